@@ -234,6 +234,18 @@ pub static CHECKPOINT: &[Key] = &[
         "0",
         "On how many other nodes each checkpoint is copied, so that `dir` may be on a node's own disk",
     ),
+    key(
+        "watch",
+        Kind::Text,
+        "none",
+        "Pattern of the checkpoints that the program writes by itself, such as output/checkpoint-*; a relative one starts at the task's working directory",
+    ),
+    key(
+        "complete",
+        Kind::Text,
+        "what the framework writes last",
+        "File that is written last and makes a watched checkpoint complete",
+    ),
 ];
 
 /// Words of `restart.on_lost_node`.

@@ -15,6 +15,7 @@ pub mod schema;
 #[cfg(test)]
 mod tests;
 mod units;
+mod watch;
 mod written;
 
 use std::borrow::Cow;
@@ -31,6 +32,7 @@ pub use order::Named;
 use reader::Table;
 use serde_json::Value;
 pub(crate) use units::thousandths;
+use watch::Watch;
 
 /// What the reader takes from the one who submits.
 pub struct Submitter<'a> {
@@ -63,13 +65,7 @@ pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, V
     };
     let table = Table::open("", keys::JOB, Some(&value), faults);
     let short = !table.has("groups");
-    let mut groups = if short {
-        vec![read_short(&table, faults)]
-    } else {
-        refuse_short_keys(&table, faults);
-        let tables = table.tables("groups", faults);
-        tables.iter().map(|g| read_group(g, faults)).collect()
-    };
+    let mut groups = read_groups(&table, faults);
     if let Some(launcher) = &launcher {
         launcher.complete(&mut groups);
     }
@@ -79,6 +75,8 @@ pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, V
     }
     let defaults = JobSpec::default();
     let directory = &submitter.directory;
+    let checkpoint = table.table("checkpoint", faults);
+    let watch = Watch::read(&checkpoint, faults);
     let mut spec = JobSpec {
         name: table
             .text("name", faults)
@@ -91,7 +89,7 @@ pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, V
         groups,
         env: table.map("env", faults).unwrap_or_default(),
         work_dir: read_path(&table, "work_dir", directory, faults),
-        checkpoint: read_checkpoint(&table.table("checkpoint", faults), directory, faults),
+        checkpoint: read_checkpoint(&checkpoint, directory, faults),
         restart: read_restart(&table.table("restart", faults), faults),
         time_limit_ms: table.duration_ms("time_limit", faults).unwrap_or(0),
         expected_ms: table.duration_ms("expected", faults).unwrap_or(0),
@@ -111,6 +109,9 @@ pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, V
     add_spec_faults(&spec, &table, short, faults);
     if let Some(launcher) = launcher.filter(|_| faults.is_empty()) {
         launch(&launcher, &submitter.secret, &mut spec, faults);
+    }
+    if let Some(watch) = watch.filter(|_| faults.is_empty()) {
+        watch.apply(&mut spec, faults);
     }
     if faults.is_empty() {
         Ok(spec)
@@ -227,6 +228,15 @@ fn in_order(mut left: Vec<Planned>) -> Result<Vec<Planned>, Vec<Fault>> {
         ordered.push(left.remove(next));
     }
     Ok(ordered)
+}
+
+fn read_groups(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<GroupSpec> {
+    if !table.has("groups") {
+        return vec![read_short(table, faults)];
+    }
+    refuse_short_keys(table, faults);
+    let tables = table.tables("groups", faults);
+    tables.iter().map(|g| read_group(g, faults)).collect()
 }
 
 fn refuse_short_keys(table: &Table<'_>, faults: &mut Vec<Fault>) {

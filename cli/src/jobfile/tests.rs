@@ -247,6 +247,46 @@ const BAD_TOML: &[(&str, &str)] = &[
         "checkpoint.keep: 0 is too small",
     ),
     (
+        "command = \"true\"\n[checkpoint]\nwatch = ''",
+        "checkpoint.watch: empty",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 3",
+        "checkpoint.watch: 3 is of the wrong type",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = './'",
+        "checkpoint.watch: `./` names no checkpoint",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 'out/**/*.ckpt'",
+        "checkpoint.watch: has `**`",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 'step-[0-9'",
+        "checkpoint.watch: has `[` without `]`",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 's3://bucket/*'",
+        "checkpoint.watch: is a URL",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = '*/../a'",
+        "checkpoint.watch: has `..` behind a wildcard",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\ncomplete = 'done'",
+        "checkpoint.complete: given without `watch`",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 'a'\ncomplete = '/done'",
+        "checkpoint.complete: `/done` is no plain relative path",
+    ),
+    (
+        "command = \"true\"\n[checkpoint]\nwatch = 'a'\n[env]\nBERTH_PROGRESS = 'off'",
+        "checkpoint.watch: given beside env.BERTH_PROGRESS",
+    ),
+    (
         "command = \"true\"\ncheckpoint = 3",
         "checkpoint: 3 is of the wrong type",
     ),
