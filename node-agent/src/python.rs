@@ -12,12 +12,22 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files![
     "berth/__init__.py",
+    "berth/agreement.py",
     "berth/channel.py",
     "berth/checkpoint.py",
     "berth/client.py",
+    "berth/formats.py",
     "berth/pace.py",
+    "berth/pattern.py",
+    "berth/registrar.py",
+    "berth/relay.py",
+    "berth/reporter.py",
+    "berth/snapshot.py",
+    "berth/supervisor.py",
     "berth/task.py",
+    "berth/trainers.py",
     "berth/watch.py",
+    "watch/berth_supervisor.py",
     "watch/sitecustomize.py",
 ];
 /// Python runs the `sitecustomize` that it finds here.
@@ -95,6 +105,6 @@ mod tests {
             .output();
         let run = run.unwrap();
         let told = String::from_utf8_lossy(&run.stdout).into_owned();
-        assert_eq!(told, "own\n4\n", "{}", String::from_utf8_lossy(&run.stderr));
+        assert_eq!(told, "own\n5\n", "{}", String::from_utf8_lossy(&run.stderr));
     }
 }

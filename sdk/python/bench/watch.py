@@ -1,6 +1,8 @@
-"""What it costs a step of PyTorch that Berth reports it: python sdk/python/bench/watch.py
+"""What Berth's hooks cost a step: torchrun --standalone --nproc-per-node 2 sdk/python/bench/watch.py
 
-An agent's socket is there and reads. Steps with and without the report take turns, and medians are compared.
+Each framework trains a small model on all ranks, with an agent's socket that reads. The time inside Berth's hooks is taken on
+rank 0, waiting for the other ranks included, and the CPU time of the thread that sends is added. Comparing whole runs would
+not do: they differ by more than what is measured.
 """
 
 from __future__ import annotations
@@ -12,67 +14,147 @@ import tempfile
 import threading
 import time
 from pathlib import Path
-from statistics import median
+from typing import Any, Callable
 
-ROUNDS = 40
-STEPS = 20
+STEPS = 600
+#: Steps before the measurement, in which the ranks find out how seldom they need to meet.
+WARM = 130
+BATCH = 128
+WIDTH = 256
+
+
+class Meter:
+    """Sums the time inside functions."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self.marks: list[tuple[float, float]] = []
+
+    def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        def timed(*args: Any, **kwargs: Any) -> Any:
+            began = time.perf_counter()
+            result = function(*args, **kwargs)
+            self.seconds += time.perf_counter() - began
+            return result
+
+        return timed
+
+    def step(self) -> None:
+        senders = [thread.ident or 0 for thread in threading.enumerate() if thread.name == "berth-channel"]
+        sending = sum(time.clock_gettime(time.pthread_getcpuclockid(ident)) for ident in senders)
+        self.marks.append((time.perf_counter(), self.seconds + sending))
+
+    def tell(self, name: str) -> None:
+        steps = len(self.marks) - 1 - WARM
+        whole, own = ((last - first) / steps for first, last in zip(self.marks[WARM], self.marks[-1]))
+        if os.environ["RANK"] == "0":
+            print(f"{name:<13} step {whole * 1e3:5.1f} ms, of which Berth {own * 1e6:4.0f} µs: {own / whole:.2%}", flush=True)
+        self.marks.clear()
+
+
+METER = Meter()
 
 
 def listen(path: str) -> None:
-    """Reads what the task says, and welcomes it."""
+    """Reads what the task says."""
     server = socket.socket(socket.AF_UNIX)
     server.bind(path)
     server.listen()
 
     def serve() -> None:
         connection, _ = server.accept()
-        connection.sendall(b'{"type":"welcome","version":1}\n')
         while connection.recv(65536):
             pass
 
     threading.Thread(target=serve, daemon=True).start()
 
 
-def main() -> None:
-    directory = tempfile.mkdtemp()
-    os.environ["BERTH_SOCKET"] = f"{directory}/task.sock"
-    listen(os.environ["BERTH_SOCKET"])
-    sys.path.insert(0, str(Path(__file__).parents[1]))
-    from berth import watch
-
-    watch.install()
+def problem() -> tuple[Any, Any, Any]:
+    """A model that returns its loss, an optimizer, and batches."""
     import torch
 
-    torch.set_num_threads(1)
-    model = torch.nn.Sequential(*[torch.nn.Linear(256, 256) for _ in range(8)])
-    optimizer = torch.optim.AdamW(model.parameters())
-    inputs = torch.randn(128, 256)
-    hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks
-    installed = dict(hooks)
+    class Model(torch.nn.Sequential):
+        def forward(self, inputs: torch.Tensor) -> dict[str, torch.Tensor]:
+            METER.step()
+            return {"loss": (super().forward(inputs) - inputs).square().mean()}
 
-    def steps() -> float:
-        began = time.perf_counter()
-        for _ in range(STEPS):
-            optimizer.zero_grad()
-            model(inputs).square().mean().backward()
-            optimizer.step()
-        return (time.perf_counter() - began) / STEPS
+    model = Model(*[torch.nn.Linear(WIDTH, WIDTH) for _ in range(8)])
+    data = [{"inputs": torch.randn(BATCH, WIDTH)}] * STEPS * int(os.environ["WORLD_SIZE"])
+    return model, torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(data)
 
-    steps()
-    plain, reported = [], []
-    for _ in range(ROUNDS):
-        hooks.clear()
-        plain.append(steps())
-        hooks.update(installed)
-        reported.append(steps())
-    hook = next(iter(installed.values()))
-    began = time.perf_counter()
-    for _ in range(10_000):
-        hook(optimizer, (), {})
-    alone = (time.perf_counter() - began) / 10_000
-    print(f"a step takes {median(plain) * 1000:.2f} ms, and {median(reported) * 1000:.2f} ms if it is reported")
-    print(f"ratio {median(reported) / median(plain):.4f}; the report alone takes {alone * 1e6:.1f} µs: {alone / median(plain):.2%}")
+
+def accelerate(directory: str) -> None:
+    from accelerate import Accelerator
+    from accelerate.utils import ProjectConfiguration
+
+    accelerator = Accelerator(cpu=True, project_config=ProjectConfiguration(directory, automatic_checkpoint_naming=True))
+    model, optimizer, batches = accelerator.prepare(*problem())
+    for batch in batches:
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def pytorch(_directory: str) -> None:
+    import torch
+
+    model, optimizer, batches = problem()
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    for _, batch in zip(range(STEPS), batches):
+        model(**batch)["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def transformers(directory: str) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    model, _, batches = problem()
+    quiet = {"save_strategy": "no", "logging_strategy": "no", "disable_tqdm": True, "ddp_find_unused_parameters": False}
+    settings = TrainingArguments(directory, max_steps=STEPS, per_device_train_batch_size=1, use_cpu=True, **quiet)
+    trainer = Trainer(model, settings, train_dataset=batches.dataset)
+    (own,) = (callback for callback in trainer.callback_handler.callbacks if type(callback).__name__ == "Berth")
+    own.on_step_end = METER.around(own.on_step_end)
+    trainer.train()
+
+
+def lightning(directory: str) -> None:
+    from lightning import LightningModule, Trainer
+
+    model, optimizer, batches = problem()
+
+    class Module(LightningModule):
+        def training_step(self, batch: dict[str, Any]) -> Any:
+            return model(**batch)
+
+        def configure_optimizers(self) -> Any:
+            return optimizer
+
+    module = Module()
+    module.model = model
+    devices = int(os.environ["WORLD_SIZE"])
+    trainer = Trainer(accelerator="cpu", devices=devices, max_steps=STEPS, default_root_dir=directory, barebones=True)
+    # In a bare trainer Berth's callback is the only one, so all that Lightning spends on callbacks counts.
+    calls: Any = sys.modules["lightning.pytorch.trainer.call"]
+    calls._call_callback_hooks = METER.around(calls._call_callback_hooks)
+    trainer.fit(module, batches)
+
+
+def main(directory: str) -> None:
+    os.environ.update(BERTH_SOCKET=f"{directory}/task.sock", BERTH_TASK_DIR=directory, BERTH_CHECKPOINT_WATCH="none")
+    listen(os.environ["BERTH_SOCKET"])
+    sys.path.insert(0, str(Path(__file__).absolute().parents[1]))
+    from berth import reporter, trainers, watch
+
+    reporter.Reporter.stepped = METER.around(reporter.Reporter.stepped)
+    trainers._AccelerateLoop._stepped = METER.around(trainers._AccelerateLoop._stepped)
+    watch.install()
+    for train in (accelerate, pytorch, transformers, lightning):
+        trainers._reporter._optimizer = None
+        train(directory)
+        METER.tell(train.__name__)
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as scratch:
+        main(scratch)

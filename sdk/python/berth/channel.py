@@ -51,8 +51,10 @@ class Channel:
     def progress(self, message: Message) -> None:
         """Replaces the progress that has not been sent yet."""
         with self._changed:
-            self._progress = message
-        self._wake()
+            waiting, self._progress = self._progress, message
+        # Otherwise the thread wakes by itself when it is due. Waking it in every step costs more than all the rest.
+        if waiting is None:
+            self._wake()
 
     def report(self, key: ReportKey, message: Message) -> None:
         """Sends a checkpoint report, again after each reconnection until `settle(key)`."""

@@ -48,6 +48,11 @@ class Saved:
     def __bool__(self) -> bool:
         return self.accepted is True
 
+    def to_json(self) -> dict[str, object]:
+        """Its report to the agent."""
+        files = [file.to_json() for file in self.files]
+        return {"type": "checkpoint", "step": self.step, "path": str(self.path), "files": files, "seconds": self.seconds}
+
     def wait(self, seconds: float | None = None) -> bool:
         """Waits for the agent's answer; true if it accepted the checkpoint by then."""
         self._answered.wait(seconds)

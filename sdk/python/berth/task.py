@@ -195,10 +195,8 @@ class Task:
     @contextlib.contextmanager
     def pause(self, seconds: float) -> Iterator[None]:
         """No steps are done inside, for at most `seconds`: the job evaluates or compiles, and does not hang."""
-        # Before the first step nobody expects a next one.
         said = self._progress
-        if self._channel is not None and said is not None:
-            self._channel.progress({**said, "pause_ms": int(seconds * 1000)})
+        self._announce_pause(seconds)
         try:
             yield
         finally:
@@ -258,6 +256,18 @@ class Task:
             self._channel.close(CLOSE_SECONDS)
             atexit.unregister(self.close)
 
+    def _announce_pause(self, seconds: float) -> None:
+        # Before the first step nobody expects a next one.
+        if self._channel is not None and self._progress is not None:
+            self._channel.progress({**self._progress, "pause_ms": int(seconds * 1000)})
+
+    def _saved_elsewhere(self) -> None:
+        """A framework has written the checkpoint that was asked for, and the supervisor reports it."""
+        with self._lock:
+            save_by, self._save_by = self._save_by, None
+        if save_by is not None:
+            self._stopping.wait(save_by - time.monotonic())
+
     def _await_stop(self, saved: Saved, save_by: float) -> None:
         if not saved.wait(save_by - time.monotonic()) and saved.accepted is False:
             with self._lock:
@@ -266,13 +276,7 @@ class Task:
         self._stopping.wait(save_by - time.monotonic())
 
     def _report(self, saved: Saved, sharded: bool) -> None:
-        message: Message = {
-            "type": "checkpoint",
-            "step": saved.step,
-            "path": str(saved.path),
-            "files": [file.to_json() for file in saved.files],
-            "seconds": saved.seconds,
-        }
+        message: Message = saved.to_json()
         key = (saved.step, -1)
         if sharded:
             message["shard"] = self.rank

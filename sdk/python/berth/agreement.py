@@ -1,0 +1,50 @@
+"""At which step all ranks save when Berth asks for a checkpoint.
+
+The request reaches the ranks at different steps, and saving is a collective operation. So rank 0 decides and broadcasts it. A
+broadcast in every step would make GPUs wait; each one therefore also says after how many steps the next one comes.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Callable
+
+#: Time between two broadcasts, unless a step takes longer. A job has at least 30 s to save.
+MEET_SECONDS = 2.0
+
+
+class Agreement:
+    """Every rank has one, and calls it after every step."""
+
+    def __init__(self, is_asked: Callable[[], bool]) -> None:
+        self._is_asked = is_asked
+        self._steps = 1
+        self._left = 1
+        self._met = time.monotonic()
+
+    def is_due(self) -> bool:
+        """Counts a step. True on all ranks alike if they have to `meet` now."""
+        self._left -= 1
+        return self._left <= 0
+
+    def meet(self, processes: int, device: object) -> bool:
+        """True on all of so many ranks alike if they save now."""
+        now = time.monotonic()
+        fitting = int(self._steps * MEET_SECONDS / max(now - self._met, 1e-6))
+        # A few quick steps say little about the next thousand.
+        word = [int(self._is_asked()), max(1, min(fitting, 2 * self._steps))]
+        save, self._steps = word if processes == 1 else _broadcast(word, processes, device)
+        self._left, self._met = self._steps, now
+        return bool(save)
+
+
+def _broadcast(word: list[int], processes: int, device: object) -> list[int]:
+    torch = sys.modules["torch"]
+    group = torch.distributed
+    if not group.is_available() or not group.is_initialized() or group.get_world_size() != processes:
+        # They talk in another way, as on TPUs. One rank alone must not save.
+        return [0, word[1]]
+    tensor = torch.tensor(word, device=device)
+    group.broadcast(tensor, 0)
+    return list(tensor.tolist())

@@ -1,0 +1,164 @@
+"""What the files of a checkpoint tell: whether it is complete, and its step. Nothing is unpickled."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import json
+import pickletools
+import re
+import zipfile
+from dataclasses import dataclass
+from pathlib import Path
+
+from .pattern import Found, Pattern
+
+#: For so long a checkpoint must stay the same if its files do not prove that nothing more will come.
+QUIET_SECONDS = 2.0
+#: Longest header of a safetensors file, as its own reader has it.
+MAX_HEADER_BYTES = 100_000_000
+
+_TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
+#: What Transformers and Accelerate write before their last file.
+_STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
+
+
+class Incomplete(Exception):
+    """Says what a checkpoint lacks."""
+
+
+@dataclass(frozen=True)
+class Complete:
+    """Nothing is seen to be missing."""
+
+    #: False if half of it would look the same.
+    proven: bool = True
+    quiet_seconds: float = 0.0
+    #: Files outside of it, without which the program would not take it.
+    beside: tuple[Path, ...] = ()
+
+
+def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
+    """Raises `Incomplete`, or `OSError` if files cannot be read. So many `processes` train together."""
+    if not any(stamp.size for stamp in found.files.values()):
+        raise Incomplete("it is empty")
+    for path in (found.path, *([] if pattern.complete else found.files)):
+        if _TEMPORARY.search(path.name) and path.name != pattern.rest:
+            raise Incomplete(f"{path.name} is a temporary name")
+    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items()]
+    if pattern.complete:
+        markers = [Path(path) for path in glob.glob(pattern.marker(found.path))]
+        if not markers:
+            raise Incomplete(f"{pattern.complete} is missing")
+        _check_last(max(markers, key=lambda path: path.stat().st_mtime_ns), list(found.files), found)
+        return Complete(beside=tuple(path for path in markers if path not in found.files))
+    if found.is_file:
+        return Complete() if all(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS)
+    _check_shards(found, processes)
+    return _check_directory(found, processes)
+
+
+def _check_directory(found: Found, processes: int) -> Complete:
+    top = {file.name for file in found.files if file.parent == found.path}
+    for last, of_each in (("trainer_state.json", "rng_state*.pth"), ("random_states_0.pkl", "random_states_*.pkl")):
+        if last in top:
+            _check_last(found.path / last, [file for file in found.named(*_STATE) if file.parent == found.path], found)
+            # Other ranks may be late with their random state, or write it to disks of their own. Both load without it.
+            return Complete(quiet_seconds=QUIET_SECONDS if len(found.named(of_each)) < processes else 0.0)
+    # Shards in a directory further down are only one part of what Transformers or Accelerate are writing.
+    if ".metadata" in top and found.named("*.distcp"):
+        # Lightning adds a file of its own afterwards.
+        if found.path.suffix == ".ckpt":
+            _check_last(found.path / "meta.pt", found.named("*.distcp"), found)
+        return Complete()
+    if any(name.endswith("_model_states.pt") for name in top):
+        latest = found.path.parent / "latest"
+        _check_last(latest, found.named("*_states.pt"), found)
+        if latest.read_text(errors="replace").strip() != found.path.name:
+            raise Incomplete("latest names another checkpoint")
+        return Complete(beside=(latest,))
+    if found.path.suffix == ".ckpt" and "latest" in top:
+        _check_last(found.path / "latest", found.named("*_states.pt"), found)
+        return Complete()
+    raise Incomplete("no file shows that it is complete; name the file that is written last in checkpoint.complete")
+
+
+def _check_last(marker: Path, before: list[Path], found: Found) -> None:
+    """A directory that is written again still has the marker of last time."""
+    if not marker.is_file():
+        raise Incomplete(f"{marker.name} is missing")
+    written_ns = marker.stat().st_mtime_ns
+    for file in before:
+        if found.files[file].modified_ns > written_ns:
+            raise Incomplete(f"{file.name} is newer than {marker.name}")
+
+
+def _check_shards(found: Found, processes: int) -> None:
+    hint = "all ranks have to write into one shared directory"
+    shards = found.named("*.distcp")
+    for directory in {shard.parent for shard in shards}:
+        metadata = directory / ".metadata"
+        _check_last(metadata, [shard for shard in shards if shard.parent == directory], found)
+        for name in set(re.findall(rb"__\d+_\d+\.distcp", metadata.read_bytes())):
+            if directory / name.decode() not in found.files:
+                raise Incomplete(f"{name.decode()} is missing; {hint}")
+    zero = len(found.named("*zero_pp_rank_*_optim_states.pt"))
+    if 0 < zero < processes:
+        raise Incomplete(f"it has the optimizers of {zero} of {processes} ranks; {hint}")
+
+
+def _check_end(file: Path, size: int) -> bool:
+    """Raises if the file is cut off. False if its format does not tell."""
+    with file.open("rb") as stream:
+        start = stream.read(8)
+        try:
+            if start.startswith(b"PK\x03\x04"):
+                # A cut file may end in a zip file that it holds.
+                whole = min(entry.header_offset for entry in zipfile.ZipFile(stream).infolist()) == 0
+            elif file.suffix == ".safetensors":
+                length = int.from_bytes(start, "little")
+                header = json.loads(stream.read(min(length, size, MAX_HEADER_BYTES)))
+                ends = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
+                whole = size == 8 + length + max(ends, default=0)
+            elif file.name == "trainer_state.json":
+                whole = "global_step" in json.loads(start + stream.read())
+            elif size == 0 and file.suffix in (".pt", ".pth", ".pkl"):
+                whole = False
+            else:
+                return False
+        except (zipfile.BadZipFile, ValueError, LookupError, TypeError, AttributeError):
+            whole = False
+    if not whole:
+        raise Incomplete(f"{file.name} is cut off")
+    return True
+
+
+def step_of(found: Found) -> int | None:
+    """The step of a complete checkpoint, if its content or its name has it."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, zipfile.BadZipFile):
+        if not found.is_file:
+            return int(json.loads((found.path / "trainer_state.json").read_bytes())["global_step"])
+        return _pickled_step(found.path)
+    name = found.path.name
+    number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", name)
+    # Accelerate numbers its checkpoints, not their steps.
+    if number is None and "epoch" not in name and not found.named("random_states_0.pkl"):
+        number = re.fullmatch(r"\D*[-_](\d{1,9})(\.\w+)?", name)
+    return int(number[1]) if number else None
+
+
+def _pickled_step(file: Path) -> int:
+    """The number behind the key `global_step` or `step` in what `torch.save` wrote."""
+    numbers: dict[object, int] = {}
+    with zipfile.ZipFile(file) as archive:
+        names = [name for name in archive.namelist() if name.endswith("/data.pkl")]
+        with archive.open(names[0]) as stream:
+            key: object = None
+            for code, value, _ in pickletools.genops(stream):
+                if isinstance(value, int) and code.name.startswith("BININT") and key in ("global_step", "step"):
+                    numbers.setdefault(key, value)
+                if "global_step" in numbers:
+                    return numbers["global_step"]
+                if not code.name.endswith(("PUT", "MEMOIZE", "FRAME")):
+                    key = value
+    return numbers["step"]

@@ -1,0 +1,101 @@
+"""What `checkpoint.watch` matches on disk."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import itertools
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+#: The variables that the command line makes of `checkpoint.watch` and `checkpoint.complete`.
+WATCH = "BERTH_CHECKPOINT_WATCH"
+COMPLETE = "BERTH_CHECKPOINT_COMPLETE"
+#: The supervisor's working directory, which a program may leave.
+ORIGIN = "BERTH_CHECKPOINT_ORIGIN"
+#: Step of the checkpoint that was put back.
+RESUMED_STEP = "BERTH_RESUMED_STEP"
+#: This file is in the task's directory while a framework saves whose files do not tell when it is done.
+SAVING = "saving"
+
+
+class Stamp(NamedTuple):
+    """Changes when a file is written."""
+
+    modified_ns: int
+    size: int
+
+
+@dataclass(frozen=True)
+class Found:
+    """A file or directory as it was at one moment."""
+
+    path: Path
+    files: dict[Path, Stamp]
+
+    @classmethod
+    def at(cls, path: Path) -> Found:
+        """Without files if there is nothing. Links to files count as these files."""
+        files = {}
+        below = (Path(parent, name) for parent, _, names in os.walk(path) for name in names)
+        for file in itertools.chain([path], below):
+            with contextlib.suppress(FileNotFoundError):
+                if file.is_file():
+                    status = file.stat()
+                    files[file] = Stamp(status.st_mtime_ns, status.st_size)
+        return cls(path, files)
+
+    @property
+    def is_file(self) -> bool:
+        """True if it is no directory."""
+        return self.path in self.files
+
+    @property
+    def modified_ns(self) -> int:
+        """When its last file was written."""
+        return max((stamp.modified_ns for stamp in self.files.values()), default=0)
+
+    def named(self, *patterns: str) -> list[Path]:
+        """Its files with such names, at any depth."""
+        return [file for file in self.files if any(file.match(pattern) for pattern in patterns)]
+
+
+class Pattern:
+    """Each match is one checkpoint."""
+
+    def __init__(self, text: str, origin: Path, complete: str = "") -> None:
+        parts = Path(os.path.expanduser(os.path.expandvars(text))).parts
+        fixed = list(itertools.takewhile(lambda part: glob.escape(part) == part, parts[:-1]))
+        #: Where a relative pattern starts.
+        self.origin = origin.resolve()
+        #: The deepest directory that holds all matches.
+        self.base = origin.joinpath(*fixed).resolve()
+        #: The pattern below it.
+        self.rest = "/".join(parts[len(fixed) :])
+        #: The file that is written last; empty if the format has to tell.
+        self.complete = complete
+        self._whole = os.path.join(glob.escape(str(self.base)), self.rest)
+
+    @classmethod
+    def of_job(cls) -> Pattern:
+        """The one in the job file."""
+        return cls(os.environ[WATCH], Path(os.environ.get(ORIGIN, ".")), os.environ.get(COMPLETE, ""))
+
+    def matches(self, path: Path) -> bool:
+        """True if a checkpoint at this place would be found."""
+        return (path.parent.resolve() / path.name).match(self._whole)
+
+    def find(self) -> list[Found]:
+        """What is there now, the newest first."""
+        paths = [Path(path) for path in glob.glob(self._whole)]
+        markers = {self.marker(path) for path in paths if self.complete}
+        found = [Found.at(path) for path in paths if glob.escape(str(path)) not in markers]
+        return sorted(found, key=lambda one: one.modified_ns, reverse=True)
+
+    def marker(self, checkpoint: Path) -> str:
+        """The pattern of the file that makes this checkpoint complete."""
+        beside = "{name}" in self.complete or not checkpoint.is_dir()
+        directory = checkpoint.parent if beside else checkpoint
+        return os.path.join(glob.escape(str(directory)), self.complete.replace("{name}", glob.escape(checkpoint.name)))

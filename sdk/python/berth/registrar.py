@@ -1,0 +1,113 @@
+"""Which of the checkpoints on disk is registered, and when."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import shutil
+import stat
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import formats, snapshot
+from .checkpoint import Saved
+from .pattern import Found, Pattern
+
+#: After so long without a change, the log says why a checkpoint is not registered.
+COMPLAIN_SECONDS = 60.0
+#: Pause after a copy has failed: a full disk is not filled again at once.
+RETRY_SECONDS = 30.0
+
+
+@dataclass
+class _Pending:
+    found: Found
+    first_seen: float
+    changed: float
+    retry_at: float = 0.0
+    complained: bool = False
+
+
+class Registrar:
+    """Copies the newest complete checkpoint into `directory`. What is there at its start is not this attempt's work."""
+
+    def __init__(self, pattern: Pattern, directory: Path, resumed_step: int) -> None:
+        self._pattern = pattern
+        self._directory = directory
+        self._step = resumed_step
+        self._done = {found.path: found for found in pattern.find()}
+        self._pending: dict[Path, _Pending] = {}
+
+    def look(self, now: float) -> None:
+        """Notes what has changed."""
+        there = {found.path: found for found in self._pattern.find()}
+        self._done = {path: found for path, found in self._done.items() if there.get(path) == found}
+        before, self._pending = self._pending, {}
+        for path, found in there.items():
+            if path not in self._done:
+                known = before.get(path, _Pending(found, now, now))
+                self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now)
+
+    def take(self, now: float, step: int | None = None, processes: int = 1, ended_well: bool | None = None) -> Saved | None:
+        """The checkpoint to report, if there is one. The training is at `step`; `ended_well` is none while it runs."""
+        newest_first = list(self._pending.values())
+        for index, pending in enumerate(newest_first):
+            try:
+                parts = self._ready(pending, now, processes, ended_well)
+                if parts:
+                    saved = self._copy(parts, step, now - pending.first_seen)
+                    self._done.update((older.found.path, older.found) for older in newest_first[index:])
+                    return saved
+            except (formats.Incomplete, FileNotFoundError) as lack:
+                if ended_well is not None or now - pending.changed >= COMPLAIN_SECONDS:
+                    _complain(pending, lack)
+            except OSError as error:
+                pending.retry_at = now + RETRY_SECONDS
+                _complain(pending, error)
+        return None
+
+    def _ready(self, pending: _Pending, now: float, processes: int, ended_well: bool | None) -> list[Found]:
+        """The checkpoint and the files beside it; nothing if it is too early."""
+        complete = formats.check(pending.found, self._pattern, processes)
+        beside = [Found.at(path) for path in complete.beside]
+        if ended_well is None and now < max(pending.changed + complete.quiet_seconds, pending.retry_at):
+            return []
+        if ended_well is False and not complete.proven:
+            raise formats.Incomplete("the program may have ended while it wrote this file")
+        if _is_open(pending.found):
+            raise formats.Incomplete("a program has it open for writing")
+        return [pending.found, *beside]
+
+    def _copy(self, parts: list[Found], reported_step: int | None, writing_seconds: float) -> Saved:
+        began = time.monotonic()
+        # The agent passes over a step that is not above the last one.
+        step = max(formats.step_of(parts[0]) or reported_step or 0, self._step + 1)
+        directory = self._directory / f"watched-{step}"
+        files = snapshot.take(parts, self._pattern.base, step, directory)
+        self._step = step
+        return Saved(step, directory, writing_seconds + time.monotonic() - began, files)
+
+
+def drop_if_refused(saved: Saved) -> None:
+    """The agent deletes only checkpoints that it has accepted."""
+    if saved.accepted is False and saved.path is not None:
+        snapshot.say(f"the checkpoint of step {saved.step} is refused: {saved.reason}")
+        shutil.rmtree(saved.path, ignore_errors=True)
+
+
+def _complain(pending: _Pending, reason: Exception) -> None:
+    if not pending.complained:
+        snapshot.say(f"{pending.found.path} is not registered: {reason}")
+        pending.complained = True
+
+
+def _is_open(found: Found) -> bool:
+    """True if a process of this user on this node may still write to it."""
+    files = {os.path.realpath(file) for file in found.files}
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(link) in files and os.lstat(link).st_mode & stat.S_IWUSR:
+                return True
+    return False

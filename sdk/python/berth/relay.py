@@ -1,0 +1,117 @@
+"""One connection to the agent for the supervisor and the programs below it.
+
+The agent answers only the newest connection of a task. So programs get this socket as theirs, and what either side says is
+passed on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import socket
+import threading
+import time
+from pathlib import Path
+
+from .channel import Channel, Message, ReportKey
+from .checkpoint import Saved
+from .task import PROTOCOL_VERSION
+
+
+class Relay:
+    """Listens at `path`, and speaks to the agent at `agent`."""
+
+    def __init__(self, path: Path, agent: str, epoch: int) -> None:
+        #: The last step that a program has reported.
+        self.step: int | None = None
+        #: How many processes train together, as far as is known.
+        self.processes = 1
+        self._lock = threading.Lock()
+        self._hellos: dict[socket.socket, Message] = {}
+        # What a program that connects later has to hear, and when it came.
+        self._standing: dict[str, tuple[Message, float]] = {}
+        self._reports: dict[ReportKey, Saved | None] = {}
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(str(path))
+        self._listener.listen()
+        hello = {"type": "hello", "version": PROTOCOL_VERSION, "rank": 0, "epoch": epoch, "pid": os.getpid()}
+        self._channel = Channel(agent, {**hello, "shows_stacks": True}, self._on_agent)
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def report(self, saved: Saved) -> None:
+        """Reports a checkpoint, which gets the agent's answer."""
+        self._report(saved.to_json(), saved)
+
+    def close(self, seconds: float) -> None:
+        """Sends what is left."""
+        self._channel.close(seconds)
+
+    def _report(self, message: Message, saved: Saved | None) -> None:
+        key = (message["step"], message.get("shard", -1))
+        with self._lock:
+            self._reports[key] = self._reports.get(key) if saved is None else saved
+        self._channel.report(key, message)
+
+    def _accept(self) -> None:
+        while True:
+            connection, _ = self._listener.accept()
+            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with connection:
+            with contextlib.suppress(OSError), connection.makefile("rb") as lines:
+                for line in lines:
+                    try:
+                        self._on_program(connection, json.loads(line))
+                    except (ValueError, LookupError, TypeError) as error:
+                        _tell(connection, {"type": "error", "reason": f"not understood: {error}"})
+            with self._lock:
+                self._hellos.pop(connection, None)
+
+    def _on_program(self, connection: socket.socket, message: Message) -> None:
+        if message["type"] == "hello":
+            self._welcome(connection, message)
+        elif message["type"] == "progress":
+            self.step = int(message["step"])
+            self._channel.progress(message)
+        elif message["type"] == "checkpoint":
+            self._report(message, None)
+
+    def _welcome(self, connection: socket.socket, hello: Message) -> None:
+        with contextlib.suppress(OSError):
+            size = re.search(rb"(?:^|\0)WORLD_SIZE=(\d+)", Path(f"/proc/{hello.get('pid')}/environ").read_bytes())
+            self.processes = int(size[1]) if size else 1
+        with self._lock:
+            self._hellos[connection] = hello
+            _tell(connection, {"type": "welcome", "version": PROTOCOL_VERSION})
+            for message, came in self._standing.values():
+                told = dict(message)
+                if "deadline_ms" in told:
+                    told["deadline_ms"] = max(0, told["deadline_ms"] - int((time.monotonic() - came) * 1000))
+                _tell(connection, told)
+
+    def _on_agent(self, message: Message) -> None:
+        kind = str(message.get("type"))
+        if kind == "welcome":
+            return
+        with self._lock:
+            if kind in ("checkpoint_interval", "checkpoint_request", "stop"):
+                self._standing[kind] = (message, time.monotonic())
+            for key in [key for key in self._reports if kind == "ack" and key[0] == message.get("step")]:
+                self._channel.settle(key)
+                saved = self._reports.pop(key)
+                if saved is not None:
+                    saved.answer(bool(message.get("accepted")), str(message.get("reason", "")))
+            for connection, hello in self._hellos.items():
+                _tell(connection, message)
+                if kind == "show_stacks" and not hello.get("shows_stacks"):
+                    with contextlib.suppress(OSError, LookupError, TypeError):
+                        os.kill(hello["pid"], hello["stack_signal"])
+
+
+def _tell(connection: socket.socket, message: Message) -> None:
+    """A program that does not read holds nobody up."""
+    with contextlib.suppress(OSError):
+        connection.send(json.dumps(message).encode() + b"\n", socket.MSG_DONTWAIT)

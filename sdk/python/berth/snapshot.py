@@ -1,0 +1,161 @@
+"""Berth's own copy of a watched checkpoint, and how it is put back.
+
+It is a copy and no hard link, because programs write their checkpoints again in place. The files lie below `files`, as they did
+below the pattern's base. `watched.json` has their times, which copies on other nodes lose.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import tempfile
+from pathlib import Path
+
+from . import formats
+from .checkpoint import CheckpointFile, write
+from .pattern import Found, Pattern
+
+INDEX = "watched.json"
+FILES = "files"
+#: Holds what was in the way of a checkpoint.
+ASIDE = ".berth-aside"
+
+
+def say(text: str) -> None:
+    """Writes a line into the task's log."""
+    with contextlib.suppress(OSError):
+        os.write(2, f"berth: {text}\n".encode("utf-8", "backslashreplace"))
+
+
+def take(parts: list[Found], base: Path, step: int, directory: Path) -> list[CheckpointFile]:
+    """Copies a checkpoint and the files beside it. Raises `Incomplete` if they change meanwhile."""
+    times = {str(file.relative_to(base)): stamp.modified_ns for part in parts for file, stamp in part.files.items()}
+    index = {"step": step, "parts": [str(part.path.relative_to(base)) for part in parts], "modified_ns": times}
+
+    def copy(into: Path) -> None:
+        for name in times:
+            _copy(base / name, into / FILES / name)
+        if any(Found.at(part.path) != part for part in parts):
+            raise formats.Incomplete("it changes faster than it can be copied")
+        (into / INDEX).write_text(json.dumps(index))
+
+    temporary = directory.with_suffix(".tmp")
+    try:
+        return write(directory, temporary, directory, copy, own=True)
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _copy(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copy(source, target)
+
+
+class Snapshot:
+    """The checkpoint that an attempt goes on from."""
+
+    def __init__(self, directory: Path, pattern: Pattern) -> None:
+        self._index = (directory / INDEX).read_bytes()
+        index = json.loads(self._index)
+        #: The step that it was registered with.
+        self.step: int = index["step"]
+        self._parts = [pattern.base / name for name in index["parts"]]
+        self._times: dict[Path, int] = {pattern.base / name: ns for name, ns in index["modified_ns"].items()}
+        self._files = directory / FILES
+        self._pattern = pattern
+
+    def put_back(self, attempt: str) -> None:
+        """Makes the program find it, or a newer complete one. Deletes and overwrites nothing.
+
+        Of the tasks that share a directory only the first does it: a late one would take away what the others are writing.
+        """
+        aside = _aside(self._pattern)
+        name = hashlib.sha256(os.fsencode(f"{self._pattern.base.name}/{self._pattern.rest}")).hexdigest()[:16]
+        stamp = f"{attempt} {hashlib.sha256(self._index).hexdigest()}"
+        with (aside / f"{name}.lock").open("a+") as lock:
+            # Some shared file systems have no locks.
+            with contextlib.suppress(OSError):
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            lock.seek(0)
+            if lock.read() != stamp:
+                self._put_parts(aside)
+                self._clear_half_written(aside)
+                lock.truncate(0)
+                lock.write(stamp)
+
+    def _times_of(self, part: Path) -> dict[Path, int]:
+        return {file: ns for file, ns in self._times.items() if file.is_relative_to(part)}
+
+    def _put_parts(self, aside: Path) -> None:
+        for part in self._parts:
+            there, times = Found.at(part), self._times_of(part)
+            if all(there.files.get(file) == (ns, self._source(file).stat().st_size) for file, ns in times.items()):
+                continue
+            if there.modified_ns > max(times.values()):
+                if part == self._parts[0] and self._is_complete(there):
+                    say(f"{part} stays: it is newer than the checkpoint of step {self.step}")
+                    return
+                if part != self._parts[0] and part.stat().st_size > 0:
+                    continue
+            self._put(part, aside)
+
+    def _source(self, file: Path) -> Path:
+        return self._files / file.relative_to(self._pattern.base)
+
+    def _put(self, part: Path, aside: Path) -> None:
+        with tempfile.TemporaryDirectory(prefix="coming-", dir=aside) as scratch:
+            for file, ns in self._times_of(part).items():
+                copy = scratch / file.relative_to(part.parent)
+                _copy(self._source(file), copy)
+                os.utime(copy, ns=(ns, ns))
+            if os.path.lexists(part):
+                _set_aside(part, aside, "is older or half written")
+            part.parent.mkdir(parents=True, exist_ok=True)
+            Path(scratch, part.name).rename(part)
+        say(f"{part} is put back from the checkpoint of step {self.step}")
+
+    def _clear_half_written(self, aside: Path) -> None:
+        """Programs take the checkpoint with the highest number, and would fail on it in every attempt."""
+        own = self._parts[0]
+        kin = [found for found in self._pattern.find() if _shape(found.path) == _shape(own)]
+        for found in sorted(kin, key=lambda found: _numbers(found.path), reverse=True):
+            if _numbers(found.path) <= _numbers(own) or self._is_complete(found):
+                return
+            _set_aside(found.path, aside, "is half written")
+
+    def _is_complete(self, found: Found) -> bool:
+        try:
+            formats.check(found, self._pattern)
+        except formats.Incomplete:
+            return False
+        return True
+
+
+def _shape(path: Path) -> Path:
+    return path.with_name(re.sub(r"\d+", "0", path.name))
+
+
+def _numbers(path: Path) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", path.name)]
+
+
+def _aside(pattern: Pattern) -> Path:
+    """On the disk of the checkpoints, but not among them: Accelerate takes every name there for one."""
+    base = pattern.base
+    base.mkdir(parents=True, exist_ok=True)
+    above = base.parent.stat()
+    is_own = above.st_uid == os.getuid() and os.access(base.parent, os.W_OK) and above.st_dev == base.stat().st_dev
+    aside = (base.parent if is_own and base != pattern.origin else base) / ASIDE
+    aside.mkdir(exist_ok=True)
+    return aside
+
+
+def _set_aside(path: Path, aside: Path, why: str) -> None:
+    target = Path(tempfile.mkdtemp(prefix="kept-", dir=aside), path.name)
+    path.rename(target)
+    say(f"{path} {why}, and is now {target}")

@@ -1,0 +1,169 @@
+"""Runs the command of a job with `checkpoint.watch`, inside the task and as its user.
+
+Every task first puts the job's checkpoint back. The first task then stays as the command's parent and registers new ones; the
+others become the command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import resource
+import signal
+import subprocess
+import tempfile
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+from .checkpoint import Saved
+from .pattern import ORIGIN, RESUMED_STEP, SAVING, Pattern
+from .registrar import Registrar, drop_if_refused
+from .relay import Relay
+from .snapshot import INDEX, Snapshot, say
+from .task import ACK_SECONDS, CLOSE_SECONDS
+
+#: Shortest and longest pause between two looks at the disk.
+LOOK_SECONDS = (0.25, 10.0)
+#: Between these, a pause is so many times as long as a look took: shared file systems are slow.
+PAUSE_PER_LOOK = 20
+#: Longest path of a Unix socket.
+MAX_SOCKET_BYTES = 107
+#: Exit codes of a program that chose to end; 75 asks for another attempt.
+ENDED_WELL = (0, 75)
+#: These reach the command by themselves. They are blocked and not handled: the agent would wait for a process that handles
+#: SIGTERM before it asks the others.
+BLOCKED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+#: Python ignores these, which the command must not inherit.
+IGNORED = (signal.SIGPIPE, signal.SIGXFSZ)
+
+
+def main(command: list[str]) -> int:
+    """Returns the command's exit code. Without a command it only puts the checkpoint back."""
+    os.environ[ORIGIN] = os.getcwd()
+    pattern = Pattern.of_job()
+    try:
+        step = _put_back(pattern)
+        if step and command and "BERTH_ALLOCATION" in os.environ:
+            _put_back_elsewhere()
+    except (OSError, subprocess.CalledProcessError) as error:
+        # Starting from the beginning would push the good checkpoints out.
+        say(f"checkpoint.watch: the checkpoint cannot be put back into {pattern.base}: {error}")
+        return 1
+    if not command:
+        return 0
+    os.environ[RESUMED_STEP] = str(step)
+    try:
+        if os.environ.get("RANK", "0") != "0":
+            for number in IGNORED:
+                signal.signal(number, signal.SIG_DFL)
+            os.execvp(command[0], command)
+        code = _supervise(command, Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step))
+    except OSError as error:
+        say(f"cannot start {command[0]}: {error}")
+        return 127 if isinstance(error, FileNotFoundError) else 126
+    if code < 0:
+        _die_of(-code)
+    return code
+
+
+def _put_back(pattern: Pattern) -> int:
+    directory = os.environ.get("BERTH_RESUME_FROM")
+    # A checkpoint that the program has reported by itself is the program's to read.
+    if not directory or not Path(directory, INDEX).exists():
+        return 0
+    snapshot = Snapshot(Path(directory), pattern)
+    snapshot.put_back(os.environ["BERTH_ATTEMPT"])
+    return snapshot.step
+
+
+def _put_back_elsewhere() -> None:
+    """The other workers of an allocation run no command that would do it."""
+
+    def on(host: str) -> None:
+        line = 'python3 -I -S "${PYTHONPATH%%:*}/berth_supervisor.py"'
+        subprocess.run(["berth", "rsh", host, line], stdin=subprocess.DEVNULL, check=True)
+
+    hosts = set(os.environ.get("BERTH_HOSTS", "").split(",")) - {"", os.environ.get("BERTH_ADDRESS")}
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(on, hosts))
+
+
+def _supervise(command: list[str], registrar: Registrar) -> int:
+    signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+    task_dir = Path(os.environ["BERTH_TASK_DIR"])
+    fits = len(os.fsencode(task_dir / "12345678/s")) <= MAX_SOCKET_BYTES
+    with tempfile.TemporaryDirectory(prefix="" if fits else "berth-", dir=task_dir if fits else "/tmp") as private:
+        path = Path(private, "s")
+        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ["BERTH_ATTEMPT"]))
+        environ = {**os.environ, "BERTH_SOCKET": str(path)}
+        if signal.SIGTERM in signal.sigpending():
+            return -signal.SIGTERM
+        child = os.posix_spawnp(command[0], command, environ, setsigmask=(), setsigdef=IGNORED)
+        with ThreadPoolExecutor(1) as pool:
+            code = pool.submit(_wait, child)
+            try:
+                _register(registrar, relay, code, task_dir / SAVING)
+            except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
+                say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
+        relay.close(CLOSE_SECONDS)
+        return code.result()
+
+
+def _wait(child: int) -> int:
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    # A shell dies of SIGTERM at once, while the program that it started saves. The job's grace bounds this.
+    while signal.SIGTERM in signal.sigpending() and _others_run():
+        time.sleep(0.05)
+    return code
+
+
+def _others_run() -> bool:
+    own = os.getpid()
+    for file in glob.iglob("/proc/[0-9]*/stat"):
+        with contextlib.suppress(OSError, ValueError):
+            state, _, group = Path(file).read_bytes().rpartition(b")")[2].split()[:3]
+            if int(group) == own and state != b"Z" and file != f"/proc/{own}/stat":
+                return True
+    return False
+
+
+def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Path) -> None:
+    """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
+    ended = threading.Event()
+    code.add_done_callback(lambda _: ended.set())
+    reported: Saved | None = None
+    pause, ended_well = LOOK_SECONDS[0], None
+    while ended_well is None:
+        if ended.wait(pause):
+            ended_well = code.result() in ENDED_WELL
+        now = time.monotonic()
+        try:
+            registrar.look(now)
+        except OSError as error:
+            say(f"checkpoint.watch: {error}")
+            pause = LOOK_SECONDS[1]
+            continue
+        pause = min(max((time.monotonic() - now) * PAUSE_PER_LOOK, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+        if reported is not None and reported.accepted is not None:
+            drop_if_refused(reported)
+            reported = None
+        if (reported is None or ended_well is not None) and not saving.exists():
+            saved = registrar.take(now, relay.step, relay.processes, ended_well)
+            if saved is not None:
+                relay.report(saved)
+                reported = saved
+    if reported is not None:
+        reported.wait(ACK_SECONDS)
+        drop_if_refused(reported)
+
+
+def _die_of(number: int) -> None:
+    """The task ends as its command did, and leaves the command's core file alone."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if number != signal.SIGKILL:
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    signal.raise_signal(number)

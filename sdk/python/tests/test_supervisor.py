@@ -1,0 +1,84 @@
+"""The supervisor as a process, against a socket that plays the agent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+from test_task import DEADLINE, Agent
+
+PACKAGE = Path(__file__).absolute().parents[1]
+SAVES_ON_REQUEST = """
+import berth, pathlib, time
+task = berth.init()
+task.progress(41)
+while not task.checkpoint_requested:
+    time.sleep(0.01)
+pathlib.Path("state").write_text("41")
+"""
+
+
+class SupervisorTest(unittest.TestCase):
+    def start(self, *command: str, **more: str) -> subprocess.Popen[str]:
+        scratch = tempfile.TemporaryDirectory()
+        self.addCleanup(scratch.cleanup)
+        self.agent = Agent(Path(scratch.name, "agent"))
+        self.addCleanup(self.agent.close)
+        environ = {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(PACKAGE),
+            "BERTH_SOCKET": str(self.agent.path),
+            "BERTH_ATTEMPT": "1",
+            "BERTH_TASK_DIR": scratch.name,
+            "BERTH_CHECKPOINT_DIR": f"{scratch.name}/berth",
+            "BERTH_CHECKPOINT_WATCH": "state",
+            **more,
+        }
+        words = [sys.executable, "-BIS", str(PACKAGE / "watch/berth_supervisor.py"), *command]
+        process = subprocess.Popen(
+            words, cwd=scratch.name, env=environ, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+        )
+
+        def end() -> None:
+            if process.poll() is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+            process.__exit__(None, None, None)
+
+        self.addCleanup(end)
+        return process
+
+    def test_it_ends_as_its_command_does(self) -> None:
+        for rank in ("0", "1"):
+            for line, code in (("exit 7", 7), ("kill -TERM $$", -15), ("kill -PIPE $$", -13)):
+                self.assertEqual(self.start("sh", "-c", line, RANK=rank).wait(DEADLINE), code, line)
+            self.assertEqual(self.start("/no/such/program", RANK=rank).wait(DEADLINE), 127)
+
+    def test_program_and_supervisor_share_one_connection(self) -> None:
+        process = self.start(sys.executable, "-Bc", SAVES_ON_REQUEST, BERTH_TASK_DIR="/" + "long" * 30)
+        self.agent.accept()
+        self.agent.send('{"type":"checkpoint_request","deadline_ms":30000}')
+        self.assertEqual(self.agent.receive("progress")["step"], 41)
+        report = self.agent.receive("checkpoint")
+        self.agent.hang_up()
+        self.agent.accept()
+        self.assertEqual(self.agent.receive("checkpoint"), report)
+        self.agent.acknowledge(41, False, "no room")
+        self.assertEqual(process.communicate(timeout=DEADLINE)[0], "berth: the checkpoint of step 41 is refused: no room\n")
+        self.assertFalse(Path(report["path"]).exists())
+
+    def test_what_is_saved_on_sigterm_behind_a_shell_is_reported(self) -> None:
+        saves = "trap 'sleep 0.3; echo 1 > state; touch done; exit' TERM; echo ready; while :; do sleep 0.05; done"
+        process = self.start("sh", "-c", 'sh -c "$SAVES"; true', SAVES=saves, BERTH_CHECKPOINT_COMPLETE="done")
+        self.agent.accept()
+        assert process.stdout is not None
+        process.stdout.readline()
+        os.killpg(process.pid, signal.SIGTERM)
+        self.agent.acknowledge(self.agent.receive("checkpoint")["step"])
+        self.assertEqual(process.wait(DEADLINE), -15)

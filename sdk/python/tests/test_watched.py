@@ -1,0 +1,170 @@
+"""Watched checkpoints on disk: which are taken, and how they are put back."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import shutil
+import tempfile
+import unittest
+import zipfile
+from pathlib import Path
+from unittest import mock
+
+from berth import formats, snapshot
+from berth.checkpoint import Saved
+from berth.pattern import Pattern
+from berth.registrar import Registrar
+
+
+def torch_file(**content: object) -> bytes:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        archive.writestr(zipfile.ZipInfo("archive/data.pkl"), pickle.dumps(content, protocol=2))
+    return buffer.getvalue()
+
+
+ZIP = torch_file()
+HEADER = b'{"w":{"data_offsets":[0,64]}}'
+TENSORS = len(HEADER).to_bytes(8, "little") + HEADER + bytes(64)
+ZERO = {f"global_step7/{name}_states.pt": ZIP for name in ("mp_rank_00_model", "zero_pp_rank_0_optim", "zero_pp_rank_1_optim")}
+# Pattern, `complete`, step, and the files in the order in which they are written.
+FORMATS: list[tuple[str, str, int, dict[str, bytes]]] = [
+    ("c-*", "", 7, {"c-1/model.safetensors": TENSORS, "c-1/optimizer.pt": ZIP, "c-1/trainer_state.json": b'{"global_step":7}'}),
+    ("c_*", "", 99, {"c_3/model.safetensors": TENSORS, "c_3/optimizer.bin": ZIP, "c_3/random_states_0.pkl": ZIP}),
+    ("step-*", "", 7, {"step-7/__0_0.distcp": b"a", "step-7/__1_0.distcp": b"b", "step-7/.metadata": b"__0_0.distcp __1_0.distcp"}),
+    ("global_step*", "", 7, {**ZERO, "latest": b"global_step7"}),
+    ("*/last.ckpt", "", 700, {"v0/last.ckpt": torch_file(epoch=2, step=1, global_step=700)}),
+    ("*.safetensors", "", 7, {"model-7.safetensors": TENSORS}),
+    ("own-*", "done", 7, {"own-7/weights": b"w", "own-7/done": b""}),
+    ("own-*", "{name}.done", 7, {"own-7": b"w", "own-7.done": b""}),
+]
+
+
+class WatchedTest(unittest.TestCase):
+    def start(self, watch: str, complete: str = "") -> None:
+        scratch = tempfile.TemporaryDirectory(prefix="odd [name] ")
+        self.addCleanup(scratch.cleanup)
+        self.root = Path(scratch.name)
+        self.out = self.root / "out"
+        self.pattern = Pattern(f"out/{watch}", self.root, complete)
+        self.registrar = Registrar(self.pattern, self.root / "berth", 0)
+        self.clock = 1000
+
+    def setUp(self) -> None:
+        self.said: list[str] = []
+        patch = mock.patch.object(snapshot, "say", self.said.append)
+        patch.start()
+        self.addCleanup(patch.stop)
+
+    def write(self, files: dict[str, bytes]) -> None:
+        for name, content in files.items():
+            self.clock += 1
+            (self.out / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.out / name).write_bytes(content)
+            os.utime(self.out / name, (self.clock, self.clock))
+
+    def take(self, after: float = 100, processes: int = 2, ended_well: bool | None = None) -> Saved | None:
+        self.registrar.look(self.clock)
+        return self.registrar.take(self.clock + after, 99, processes, ended_well)
+
+    def save(self, files: dict[str, bytes]) -> snapshot.Snapshot:
+        self.write(files)
+        saved = self.take()
+        assert saved is not None and saved.path is not None, self.said
+        return snapshot.Snapshot(saved.path, self.pattern)
+
+    def there(self) -> dict[str, bytes]:
+        return {str(file.relative_to(self.out)): file.read_bytes() for file in self.out.rglob("*") if file.is_file()}
+
+    def aside(self) -> list[bytes]:
+        return [file.read_bytes() for file in self.root.glob(".berth-aside/kept-*/**/*") if file.is_file()]
+
+    def test_each_format_counts_with_its_last_byte_also_when_written_again_in_place(self) -> None:
+        for watch, complete, step, files in FORMATS:
+            with self.subTest(watch=watch, complete=complete):
+                self.start(watch, complete)
+                for again in range(2):
+                    for name, content in files.items():
+                        self.assertIsNone(self.take(), name)
+                        # `.metadata` gets its name when it is whole.
+                        if content and not name.endswith(".metadata"):
+                            self.write({name: content[:-1]})
+                            self.assertIsNone(self.take(), name)
+                        self.write({name: content})
+                    saved = self.save({})
+                    self.assertEqual(saved.step, step + again)
+                shutil.rmtree(self.out)
+                saved.put_back("2")
+                self.assertEqual(self.there(), files)
+                formats.check(self.pattern.find()[0], self.pattern)
+
+    def test_shards_on_other_disks_are_missed(self) -> None:
+        for files in ({**ZERO, "latest": b"global_step7"}, {"step/__0_0.distcp": b"a", "step/.metadata": b"__1_0.distcp"}):
+            self.start("*step*")
+            self.write(files)
+            self.assertIsNone(self.take(processes=4))
+            self.assertIn("one shared directory", self.said.pop())
+
+    def test_an_unknown_directory_is_explained_once(self) -> None:
+        self.start("c-*")
+        self.write({"c-1/weights": b"w"})
+        self.assertEqual((self.take(), self.take()), (None, None))
+        self.assertEqual(["checkpoint.complete" in line for line in self.said], [True])
+
+    def test_a_plain_file_is_closed_and_quiet_and_of_no_crash(self) -> None:
+        self.start("state*")
+        self.write({"state": b"1", "state.tmp": b"2"})
+        self.assertIsNone(self.take(after=1))
+        self.assertIsNone(self.take(ended_well=False))
+        with (self.out / "state").open("ab"):
+            self.assertIsNone(self.take())
+        with (self.out / "state").open("rb"):
+            saved = self.take()
+        assert saved is not None
+        self.assertEqual([file.path for file in saved.files], ["files/state", "watched.json"])
+
+    def test_a_change_during_the_copy_leaves_nothing(self) -> None:
+        self.start("c.pt")
+        self.write({"c.pt": ZIP})
+        self.registrar.look(0)
+        self.write({"c.pt": ZIP})
+        self.assertIsNone(self.registrar.take(0))
+        self.assertEqual(list((self.root / "berth").iterdir()), [])
+
+    def test_neither_an_older_one_nor_one_of_an_earlier_run_is_taken(self) -> None:
+        self.start("c-*")
+        self.assertEqual(self.save({"c-9.pt": ZIP, "c-10.pt": ZIP}).step, 10)
+        self.assertIsNone(self.take())
+        self.registrar = Registrar(self.pattern, self.root / "berth", 0)
+        self.assertIsNone(self.take())
+
+    def test_what_is_in_the_way_stays_if_newer_and_is_kept_otherwise(self) -> None:
+        other = torch_file(step=9)
+        for seconds, content, there, aside in ((9, other, other, []), (-9, other, ZIP, [other]), (9, other[:40], ZIP, [other[:40]])):
+            self.start("c.pt")
+            saved = self.save({"c.pt": ZIP})
+            saved.put_back("2")
+            self.clock += seconds
+            self.write({"c.pt": content})
+            saved.put_back("3")
+            self.assertEqual((self.there(), self.aside()), ({"c.pt": there}, aside))
+
+    def test_a_half_written_successor_is_set_aside_once_in_an_attempt(self) -> None:
+        self.start("*", "done")
+        saved = self.save({"c-9/w": b"9", "c-9/done": b""})
+        self.write({"c-10/w": b"10", "c-10/done": b"", "c-11/w": b"11", "logs-12/log": b"text"})
+        saved.put_back("2")
+        self.write({"c-12/w": b"being written"})
+        saved.put_back("2")
+        self.assertEqual(sorted(os.listdir(self.out)), ["c-10", "c-12", "c-9", "logs-12"])
+        self.assertEqual(self.aside(), [b"11"])
+
+    def test_a_newer_latest_of_deepspeed_stays(self) -> None:
+        self.start("global_step*")
+        saved = self.save({**ZERO, "latest": b"global_step7"})
+        self.write({"global_step8/mp_rank_00_model_states.pt": ZIP, "latest": b"global_step8"})
+        before = self.there()
+        saved.put_back("2")
+        self.assertEqual((self.there(), self.aside()), (before, []))
