@@ -6,9 +6,9 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 18] = [
     "job", "attempt", "ledger", "jobs", "event", "nodes", "cluster", "agents", "peers", "error",
-    "security", "queues", "copies", "policies", "planning", "step",
+    "security", "queues", "copies", "policies", "planning", "step", "secrets", "supplies",
 ];
 
 /// What no master serves, so that masters do not describe it either.

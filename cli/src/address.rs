@@ -177,11 +177,12 @@ fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<Address, 
 
 fn is_address(text: &str) -> bool {
     let host_and_port = text.rsplit_once(':');
-    host_and_port.is_some_and(|(host, port)| {
-        !host.is_empty()
-            && !host.contains(['/', ' ', '@'])
-            && port.parse::<u16>().is_ok_and(|p| p > 0)
-    })
+    berth_proto::channel::is_socket(text)
+        || host_and_port.is_some_and(|(host, port)| {
+            !host.is_empty()
+                && !host.contains(['/', ' ', '@'])
+                && port.parse::<u16>().is_ok_and(|p| p > 0)
+        })
 }
 
 fn from_dir(dir: &Path) -> Result<Address, Failure> {

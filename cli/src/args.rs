@@ -1,19 +1,23 @@
 //! Every command and flag of `berth`.
 
+mod bench;
 mod forward;
 mod look;
 mod policy;
 mod queue;
+mod setup;
 
 use std::path::PathBuf;
 
 use berth_tls::MAX_USES;
 use clap::{Args, Parser, Subcommand};
 
+pub(crate) use bench::{Bench, BenchRun, BenchSubmit, BenchWhat};
 pub(crate) use forward::Forward;
 pub(crate) use look::{Events, Jobs, Logs, Since};
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
+pub(crate) use setup::{Fetch, Secret, SecretAction};
 
 use crate::show::Format;
 
@@ -112,6 +116,10 @@ pub(crate) enum Command {
     Pmi,
     /// Show what a job has printed
     Logs(Logs),
+    /// Bring back the files that a job's `download` names
+    Fetch(Fetch),
+    /// Keep passwords and keys for your jobs
+    Secret(Secret),
     /// Cancel jobs
     #[command(visible_alias = "scancel")]
     Cancel(Cancel),
@@ -276,6 +284,9 @@ pub(crate) struct Submit {
     /// For scripts that try again: the same key (a UUIDv7) never makes a second job
     #[arg(long, value_name = "UUID")]
     pub(crate) key: Option<uuid::Uuid>,
+    /// Send a large upload without asking
+    #[arg(short, long)]
+    pub(crate) yes: bool,
 }
 
 /// `berth what-if`.
@@ -340,6 +351,15 @@ pub(crate) struct Run {
     /// Start the program with a launcher, such as torchrun or ray: `berth launchers` lists them
     #[arg(long, value_name = "NAME", conflicts_with_all = ["job", "pty"])]
     pub(crate) launcher: Option<String>,
+    /// Run it in this container: docker://REPOSITORY:TAG, an image file or a directory
+    #[arg(long, conflicts_with = "job")]
+    pub(crate) image: Option<String>,
+    /// Send this directory along, and start there
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "job")]
+    pub(crate) upload: Option<String>,
+    /// Send a large upload without asking
+    #[arg(short, long)]
+    pub(crate) yes: bool,
     /// Give the program a terminal, for `berth run --pty -g 1 bash`
     #[arg(long)]
     pub(crate) pty: bool,
@@ -689,72 +709,6 @@ pub(crate) struct Dev {
     /// Scheduling policy: which jobs start first, and where
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
-}
-
-/// `berth bench`.
-#[derive(Debug, Args)]
-pub(crate) struct Bench {
-    /// What to measure.
-    #[command(subcommand)]
-    pub(crate) what: BenchWhat,
-}
-
-/// What to measure.
-#[derive(Debug, Subcommand)]
-pub(crate) enum BenchWhat {
-    /// Submission: rate, latency, and CPU of the masters. Without a cluster it brings one up for itself
-    Submit(BenchSubmit),
-    /// Trivial jobs end to end, and the time from submission to the first line of output
-    Run(BenchRun),
-}
-
-/// `berth bench submit`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct BenchSubmit {
-    /// Clients at once, each with one submission in flight
-    #[arg(long, default_value_t = 256)]
-    pub(crate) clients: usize,
-    /// For how long, after a warm-up
-    #[arg(long, default_value_t = 10)]
-    pub(crate) seconds: u64,
-    /// HTTP/2 connections that the clients share
-    #[arg(long, default_value_t = 4)]
-    pub(crate) connections: usize,
-    /// Through a follower instead of the leader
-    #[arg(long, visible_alias = "through-follower")]
-    pub(crate) follower: bool,
-    /// On a cluster with nodes: take them out of service meanwhile, so that the jobs stay in the queue
-    #[arg(long)]
-    pub(crate) held: bool,
-    /// Print each master's memory with 10,000 and with 100,000 pending jobs instead
-    #[arg(long)]
-    pub(crate) report_memory: bool,
-    /// Number of masters of its own cluster
-    #[arg(long, default_value_t = 3)]
-    pub(crate) masters: u32,
-    /// Storage of its own cluster's masters
-    #[arg(long, value_name = "NAME")]
-    pub(crate) storage: Option<String>,
-}
-
-/// `berth bench run`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct BenchRun {
-    /// Number of trivial jobs
-    #[arg(long, default_value_t = 1000)]
-    pub(crate) jobs: usize,
-    /// Submissions at once
-    #[arg(long, default_value_t = 64)]
-    pub(crate) clients: usize,
-    /// Runs of `berth submit --logs` on the idle cluster
-    #[arg(long, default_value_t = 40)]
-    pub(crate) latency_runs: usize,
-    /// Number of masters of its own cluster
-    #[arg(long, default_value_t = 3)]
-    pub(crate) masters: u32,
-    /// Measure an array of as many elements beside the jobs, one that waits, and programs started in a running job
-    #[arg(long)]
-    pub(crate) array: bool,
 }
 
 fn duration(text: &str) -> Result<std::time::Duration, String> {

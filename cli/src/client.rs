@@ -3,6 +3,8 @@
 //! Every call here may be repeated: reads change nothing, a submission carries its key, and the others say what is to
 //! hold afterwards. So a call that got no answer is simply made again, at the next master.
 
+mod setup;
+
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::ops::RangeInclusive;
@@ -93,9 +95,19 @@ impl Client {
         self.dialler.clone()
     }
 
+    /// True if it calls at a Unix socket, where no certificate is shown.
+    pub(crate) fn is_at_socket(&self) -> bool {
+        self.addresses
+            .iter()
+            .all(|address| channel::is_socket(address))
+    }
+
     /// A master on another host, if there is one.
     pub(crate) fn elsewhere(&self) -> Option<&str> {
-        let other = self.addresses.iter().find(|a| !channel::is_loopback(a));
+        let other = self
+            .addresses
+            .iter()
+            .find(|a| !channel::is_loopback(a) && !channel::is_socket(a));
         other.map(String::as_str)
     }
 

@@ -170,7 +170,7 @@ fn start(arguments: &Arguments, dir: &Path, stage: &Stage, master: &str) -> Resu
     let library = berth_fake_nvml::library().map_err(anyhow::Error::msg)?;
     let data = dir.join("data");
     let config = format!(
-        "name = \"n1\"\nmasters = [{master:?}]\ndata_dir = {data:?}\ngpus = \"auto\"\nmetrics = \"127.0.0.1:0\"\n[telemetry]\nlibrary = {library:?}\n"
+        "accounts = 'agent'\nname = \"n1\"\nmasters = [{master:?}]\ndata_dir = {data:?}\ngpus = \"auto\"\nmetrics = \"127.0.0.1:0\"\n[telemetry]\nlibrary = {library:?}\n"
     );
     let path = dir.join("agent.toml");
     std::fs::write(&path, config)?;

@@ -8,22 +8,25 @@ mod disk;
 mod health;
 mod host;
 mod parse;
+mod store;
 mod telemetry;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use berth_accounts::Rules;
 use berth_config::{Document, Section};
 use berth_proto::channel;
-use berth_types::{Fault, GpuInfo, MILLI, NodeSpec};
+use berth_types::{Admission, Fault, GpuInfo, MILLI, NodeSpec};
 
 use crate::layout::Layout;
 use crate::layout::MAX_SOCKET_PATH;
 pub use copies::CopyKeys;
 pub use disk::Disk;
 pub use health::Health;
-pub use host::{Cgroup, Hooks, IsolationKeys};
+pub use host::{Cgroup, Hooks, IsolationKeys, RunAs};
+pub use store::StoreKeys;
 pub use telemetry::Telemetry;
 pub(crate) use telemetry::dialled;
 
@@ -74,6 +77,12 @@ pub struct Config {
     pub copies: CopyKeys,
     /// Room without which the node takes no new tasks.
     pub disk: Disk,
+    /// Under which account tasks run.
+    pub accounts: RunAs,
+    /// From a job's user to an account.
+    pub account_rules: Rules,
+    /// Images, uploads and datasets.
+    pub store: StoreKeys,
 }
 
 /// What the host has, for the keys that a file leaves out.
@@ -170,6 +179,9 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
     let config = Config {
         file: None,
         masters,
+        accounts: RunAs::read(root, "accounts"),
+        account_rules: Rules::read(root),
+        store: store::read(root, &data_dir),
         copies: copies::read(root, &data_dir, tls_dir.is_some()),
         data_dir,
         tls_dir,
@@ -266,6 +278,7 @@ fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
         port_count,
         agent_version: env!("CARGO_PKG_VERSION").into(),
         metrics: String::new(),
+        admission: Admission::default(),
     }
 }
 

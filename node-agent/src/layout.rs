@@ -8,8 +8,11 @@
 //! D/task.sock                          BERTH_SOCKET
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper
 //! D/keeper/ward                        the guard of `fence` tasks
-//! D/s/ID{,.gpus}                       steps: programs beside running tasks
+//! D/s/[UID/]ID{,.gpus}                 steps: programs beside running tasks
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input}
+//! D/tasks/JOB/EPOCH/RANK.json          what was set up for the task
+//! D/tasks/JOB/work-HASH/               the upload
+//! D/cover                              mounted over the device files that a task must not open
 //! D/checkpoints/JOB/epoch-EPOCH/       where the job file names no directory
 //! ```
 
@@ -85,14 +88,15 @@ impl Layout {
         self.keeper_dir().join("ward")
     }
 
-    /// Where steps listen.
-    pub fn steps(&self) -> PathBuf {
-        self.root.join("s")
+    /// Where steps listen: those of this account, or of the agent's own.
+    pub fn steps(&self, uid: Option<u32>) -> PathBuf {
+        self.root
+            .join(uid.map_or("s".to_owned(), |uid| format!("s/{uid}")))
     }
 
-    /// Where one step listens. With nine letters no longer than the keeper's, whose length is checked.
-    pub fn step_socket(&self, id: &str) -> PathBuf {
-        self.steps().join(id)
+    /// Where one step listens. Without an account no longer than the keeper's, whose length is checked.
+    pub fn step_socket(&self, uid: Option<u32>, id: &str) -> PathBuf {
+        self.steps(uid).join(id)
     }
 
     /// Locked while a keeper runs.
@@ -120,6 +124,16 @@ impl Layout {
         self.keeper_dir().join("log")
     }
 
+    /// A file that nobody may open.
+    pub fn cover(&self) -> PathBuf {
+        self.root.join("cover")
+    }
+
+    /// The checkpoints of jobs that name no directory.
+    pub fn checkpoints(&self) -> PathBuf {
+        self.root.join("checkpoints")
+    }
+
     /// All tasks' directories.
     pub fn tasks(&self) -> PathBuf {
         self.root.join("tasks")
@@ -140,7 +154,7 @@ impl Layout {
     pub fn checkpoint_dir(&self, base: &str, job: JobId, epoch: Epoch) -> PathBuf {
         let own = format!("epoch-{epoch}");
         if base.is_empty() {
-            return self.root.join(format!("checkpoints/{job}/{own}"));
+            return self.checkpoints().join(format!("{job}/{own}"));
         }
         let base = Path::new(base);
         if base.file_name().is_some_and(|name| *name == *own) {

@@ -5,15 +5,19 @@
 //!
 //! Start reading at [`keeper`] (the parent of all tasks, which outlives the agent), then [`daemon`] (the event loop).
 
+mod acting;
 pub mod cgroup;
 pub mod clock;
 pub mod config;
+mod container;
 pub mod daemon;
+pub mod entry;
 pub mod feed;
 pub mod gpu;
 pub mod inherited;
 pub mod keeper;
 pub mod layout;
+mod note;
 mod program;
 mod python;
 mod script;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use berth_agent::config::{Config, Host};
+use berth_agent::entry;
 use berth_agent::feed;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::Groups;
@@ -74,6 +75,18 @@ enum Command {
         #[arg(last = true)]
         command: Vec<String>,
     },
+    /// Become a task's program under its account; started by the keeper.
+    Enter {
+        /// The name that it is called by, and its arguments.
+        #[arg(last = true)]
+        command: Vec<String>,
+    },
+    /// Measure what an account adds to the start of a process; started by `berth bench run`.
+    StartCost {
+        /// The account.
+        #[arg(long, default_value = "nobody")]
+        account: String,
+    },
     /// Pass standard input on from `berth run`; started by `feed`.
     Feeder {
         #[command(flatten)]
@@ -141,6 +154,14 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             let error = feed::start(&door, &program, &command);
             say(&format!("berth: {error}"));
             return Ok(ExitCode::from(NOT_RUN));
+        }
+        Some(Command::Enter { command }) => {
+            let Err(error) = entry::relay::run(&command);
+            say(&format!("berth: {error}"));
+            return Ok(ExitCode::from(NOT_RUN));
+        }
+        Some(Command::StartCost { account }) => {
+            serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
         }
         Some(Command::Feeder { door, detach: true }) => return Ok(feed::detach(&door)?),
         Some(Command::Feeder { door, .. }) => feed::serve(&door)?,

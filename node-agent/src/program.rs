@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 
 use crate::script;
 
+/// Where there is no other `PATH`.
+pub(crate) const DEFAULT_PATH: &str =
+    "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
 /// Why there is nothing to run: the shell's exit code and the words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NotRunnable {

@@ -40,7 +40,7 @@ fn first_line(file: &Path) -> Option<Vec<u8>> {
         return None;
     }
     let mut start = Vec::new();
-    let file = std::fs::File::open(file).ok()?;
+    let file = crate::acting::open_plain(file).ok()?;
     file.take(LOOKED_AT).read_to_end(&mut start).ok()?;
     let end = start.iter().position(|byte| *byte == b'\n');
     start.truncate(end.unwrap_or(start.len()));

@@ -16,7 +16,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// If `address` is no `host:port`.
 pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?
+    let scheme = if is_socket(address) { "" } else { "http://" };
+    Ok(Endpoint::from_shared(format!("{scheme}{address}"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -31,6 +32,11 @@ pub fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
 /// If `address` is no `host:port`.
 pub fn connect(address: &str) -> Result<Channel, tonic::transport::Error> {
     Ok(endpoint(address)?.connect_lazy())
+}
+
+/// True for `unix:PATH`, a master's Unix socket.
+pub fn is_socket(address: &str) -> bool {
+    address.starts_with("unix:/")
 }
 
 /// Longest `host:port` that counts as one: a DNS name and a port.

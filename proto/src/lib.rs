@@ -9,6 +9,7 @@
 //! Start reading at `proto/berth/v1/jobs.proto`, then [`convert`].
 
 pub mod channel;
+pub mod chunk;
 pub mod convert;
 pub mod run;
 pub mod status;

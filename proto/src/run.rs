@@ -7,3 +7,7 @@ pub const DIRECTORY: &str = "BERTH_SUBMIT_DIR";
 pub const INPUT: &str = "BERTH_INPUT";
 /// Id of the step that rank 0 is, with a terminal of so many rows and columns: `ID ROWS COLUMNS`.
 pub const TERMINAL: &str = "BERTH_TERMINAL";
+/// The submitter's umask in octal, if it is not [`USUAL_UMASK`].
+pub const UMASK: &str = "BERTH_UMASK";
+/// Of a task under an account whose job does not tell one.
+pub const USUAL_UMASK: u32 = 0o022;

@@ -2,6 +2,7 @@
 //!
 //! `deploy/debian/scheduler.toml` shows every key with its default.
 
+mod people;
 mod pools;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use berth_types::api::MasterInfo;
 use berth_types::{Fault, MasterId};
 use thiserror::Error;
 
+pub use people::People;
 pub use pools::PoolSettings;
 
 /// Policies that can be named.
@@ -109,6 +111,8 @@ pub struct Config {
     pub check_every: u64,
     /// Nodes that can come and go.
     pub pools: Vec<PoolSettings>,
+    /// Accounts, secrets, uploads and the audit log.
+    pub people: People,
 }
 
 /// Why there is no configuration.
@@ -249,6 +253,7 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
         timeouts: read_timeouts(top.table("timeouts")),
         masters: read_masters(top.tables("masters"), tls),
         pools: pools::read(top.tables("pools")),
+        people: people::read(top),
         policy: policy.unwrap_or(POLICIES[0].to_owned()),
         tls_dir,
         // Every key has been asked for.

@@ -12,12 +12,15 @@
 //!
 //! Start reading at [`Master::start`], then `event_loop`, then `service`.
 
+mod audit;
 mod clock;
 pub mod config;
+mod depot;
 mod event_loop;
 mod history;
 mod history_gap;
 mod history_index;
+mod imports;
 mod inbox;
 mod master;
 mod metrics;
@@ -31,6 +34,7 @@ mod sessions;
 mod shared;
 mod snapshots;
 mod storage;
+mod stores;
 
 pub use config::{Config, ConfigError, LogFormat};
 pub use master::{Master, RunError, StartError};

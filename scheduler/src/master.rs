@@ -16,24 +16,28 @@ use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_raft_store::{Backend, HistoryStore, LogStore, StoreError, StoreOptions};
 use berth_replica::Replica;
 use berth_replica::ReplicaError;
-use berth_tls::{Acceptor, Authority, Dialler, TlsError};
+use berth_tls::{Acceptor, Authority, Dialler, SealingKeys, TlsError};
 use berth_types::MasterId;
 use berth_types::api::MasterInfo;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, broadcast, oneshot, watch};
+use tokio_stream::StreamExt;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
+use crate::audit::Audit;
 use crate::clock::Clock;
 use crate::config::Config;
+use crate::depot::{self, Depot};
 use crate::event_loop::{self, End, EventLoop, Outlets};
 use crate::history;
 use crate::history_gap;
 use crate::history_index::Index;
+use crate::imports;
 use crate::inbox::{Inbox, Message, inbox};
 use crate::metrics;
 use crate::peers::{self, Peers};
@@ -86,7 +90,7 @@ pub enum StartError {
     /// The authority's files are missing or make no sense.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No such policy or backend.
+    /// No such policy or backend, or a file of the configuration cannot be used.
     #[error("{0}")]
     Setting(String),
     /// The operating system refused a thread or randomness.
@@ -171,6 +175,9 @@ impl Master {
             None => None,
         };
         let acceptor = acceptor(config)?;
+        SealingKeys::load(config.people.secret_keys.as_deref(), None)?;
+        let audit = Audit::open(config)?;
+        let local = service::socket::listen(config.people.socket.as_deref())?;
         let (inbox, messages) = inbox();
         let (shared, threads) =
             start_threads(config, address, acceptor.clone(), inbox.clone(), messages)?;
@@ -189,11 +196,12 @@ impl Master {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()
             .expect("the descriptors were compiled with this binary");
-        let mut routes = service::routes(&shared)
+        let routes = service::routes(&shared)
             .add_service(health_service)
             .add_service(reflection);
+        let routes = service::guard::guarded(routes, &shared, audit);
+        tokio::spawn(look_after_supplies(shared.clone()));
         if let Some(acceptor) = &acceptor {
-            routes = service::access::guarded(routes, Arc::clone(acceptor));
             tokio::spawn(tend(Arc::downgrade(acceptor)));
         }
         let routes = metrics::beside(routes, config, &shared);
@@ -202,9 +210,12 @@ impl Master {
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_routes(routes)
-            .serve_with_incoming_shutdown(berth_tls::incoming(listener, acceptor), async {
-                let _ = closed.await;
-            });
+            .serve_with_incoming_shutdown(
+                berth_tls::incoming(listener, acceptor).merge(local),
+                async {
+                    let _ = closed.await;
+                },
+            );
         let server = tokio::spawn(server);
         Ok(Master {
             address,
@@ -418,6 +429,9 @@ fn share(
         dialler,
         acceptor,
         data_dir: Arc::from(config.data_dir.as_path()),
+        people: Arc::new(config.people.clone()),
+        depot: Arc::new(Depot::new(config)),
+        stores: Arc::default(),
     }
 }
 
@@ -440,6 +454,16 @@ async fn tend(acceptor: Weak<Acceptor>) {
         if let Err(error) = acceptor.tick(berth_tls::now_ms()) {
             warn!(%error, "this master's certificate could not be renewed");
         }
+    }
+}
+
+/// Until the event loop has ended.
+async fn look_after_supplies(shared: Shared) {
+    let mut leader = shared.leader.clone();
+    tokio::select! {
+        _ = leader.wait_for(|_| false) => {}
+        () = imports::run(&shared) => {}
+        () = depot::tend(&shared) => {}
     }
 }
 

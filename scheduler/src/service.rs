@@ -5,17 +5,24 @@ mod agents;
 mod attach;
 mod backup;
 mod cluster;
+pub(crate) mod guard;
 mod jobs;
 mod logs;
 mod nodes;
 mod peers;
 mod policies;
+mod privacy;
 mod queues;
+mod secrets;
 mod security;
+pub(crate) mod socket;
+mod submission;
+mod supplies;
 mod watch;
 
 use std::pin::Pin;
 
+use berth_proto::chunk::MAX_PUT_BYTES;
 use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
 use berth_proto::v1::jobs_client::JobsClient;
@@ -24,7 +31,9 @@ use berth_proto::v1::nodes_server::NodesServer;
 use berth_proto::v1::peers_server::PeersServer;
 use berth_proto::v1::policies_server::PoliciesServer;
 use berth_proto::v1::queues_server::QueuesServer;
+use berth_proto::v1::secrets_server::SecretsServer;
 use berth_proto::v1::security_server::SecurityServer;
+use berth_proto::v1::supplies_server::SuppliesServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_tls::Leaf;
 use berth_types::api::{ApiError, ErrorKind, MasterInfo, Request, Response as Answer};
@@ -54,6 +63,8 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let policies = PoliciesServer::new(policies::Policies(shared.clone()));
     let queues = QueuesServer::new(queues::Queues(shared.clone()));
     let security = SecurityServer::new(security::Security(shared.clone()));
+    let secrets = SecretsServer::new(secrets::Secrets(shared.clone()));
+    let supplies = SuppliesServer::new(supplies::Supplies(shared.clone()));
     // An agent's inventory grows with its tasks, and a frame holds many messages.
     Routes::new(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
@@ -62,6 +73,8 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
         .add_service(cluster.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(agents.max_decoding_message_size(MAX_ANSWER_BYTES))
         .add_service(peers.max_decoding_message_size(MAX_ANSWER_BYTES))
+        .add_service(secrets.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(supplies.max_decoding_message_size(MAX_PUT_BYTES + MAX_REQUEST_BYTES))
         .add_service(security.max_decoding_message_size(MAX_JOIN_BYTES))
 }
 
@@ -93,6 +106,7 @@ impl Shared {
         job: JobId,
         verb: &str,
     ) -> Result<(), Status> {
+        crate::audit::note(|| Some(format!("job {job}")));
         let Some(leaf) = caller.filter(|leaf| leaf.identity.role == Role::Submitter) else {
             return Ok(());
         };
@@ -139,7 +153,7 @@ fn no_leader() -> Status {
 }
 
 /// `message`, marked as passed on.
-fn passed_on<T>(message: T) -> tonic::Request<T> {
+pub(crate) fn passed_on<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let mark = tonic::metadata::MetadataValue::from_static("1");
     request.metadata_mut().insert(PASSED_ON, mark);

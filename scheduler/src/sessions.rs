@@ -7,7 +7,7 @@ use berth_proto::convert::DirectiveParts;
 use berth_proto::v1;
 use berth_types::Directive;
 use berth_types::api::MasterInfo;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// Messages that may wait for one agent. An agent that lets more pile up is cut off; it reconnects and hears it all anew.
 const OUTBOX: usize = 256;
@@ -83,6 +83,8 @@ struct Agent {
     /// Open connections to its tasks; bounded in the same way.
     pipes: BTreeMap<u64, mpsc::UnboundedSender<PipeNews>>,
     opens_pipes: bool,
+    /// Imports under way, by job.
+    imports: BTreeMap<u64, oneshot::Sender<v1::ImageImported>>,
 }
 
 #[derive(Debug, Default)]
@@ -115,6 +117,7 @@ impl Sessions {
             outbox,
             logs: BTreeMap::new(),
             pipes: BTreeMap::new(),
+            imports: BTreeMap::new(),
             opens_pipes,
         };
         self.lock().agents.insert(node.to_owned(), agent);
@@ -174,6 +177,33 @@ impl Sessions {
         if let Some(sink) = agent.and_then(|agent| agent.pipes.get(&id)) {
             // The caller may just be going.
             let _ = sink.send(news);
+        }
+    }
+
+    /// Has a node import an image; `None` if its agent is not connected here until it is done.
+    pub(crate) async fn import(
+        &self,
+        node: &str,
+        order: v1::ImportImage,
+    ) -> Option<v1::ImageImported> {
+        let (answer, answered) = oneshot::channel();
+        let outbox = self.lock().agents.get_mut(node).map(|agent| {
+            agent.imports.insert(order.job, answer);
+            agent.outbox.clone()
+        })?;
+        let order = ToAgent::Log(v1::master_message::Kind::ImportImage(order));
+        outbox.upgrade()?.send(order).await.ok()?;
+        answered.await.ok()
+    }
+
+    pub(crate) fn on_imported(&self, node: &str, imported: v1::ImageImported) {
+        let asked = self
+            .lock()
+            .agents
+            .get_mut(node)
+            .and_then(|agent| agent.imports.remove(&imported.job));
+        if let Some(asked) = asked {
+            let _ = asked.send(imported);
         }
     }
 

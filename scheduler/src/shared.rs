@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
-use berth_tls::{Acceptor, Dialler, Leaf};
+use berth_tls::{Acceptor, Dialler, Leaf, SealingKeys, TlsError};
 use berth_types::MasterId;
 use berth_types::api::{ApiError, ErrorKind, Event, MasterInfo, Request, Response};
 use tokio::sync::{broadcast, watch};
 
+use crate::config::People;
+use crate::depot::Depot;
 use crate::inbox::Inbox;
 use crate::service::access;
 use crate::sessions::Sessions;
+use crate::stores::Stores;
 
 /// Batches of events that a slow watcher may lag behind before it has to read pages again.
 pub(crate) const EVENT_BATCHES: usize = 1_024;
@@ -53,11 +56,15 @@ pub(crate) struct Shared {
     pub(crate) acceptor: Option<Arc<Acceptor>>,
     /// Where files that are only needed for a while may be put.
     pub(crate) data_dir: Arc<std::path::Path>,
+    pub(crate) people: Arc<People>,
+    pub(crate) depot: Arc<Depot>,
+    pub(crate) stores: Arc<Stores>,
 }
 
 impl Shared {
     /// Asks the replica.
     pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
+        crate::audit::note_request(&request);
         let answer = self.inbox.call(request)?;
         match tokio::time::timeout(self.call_timeout + CALL_SLACK, answer).await {
             Ok(Ok(response)) => Ok(response),
@@ -74,6 +81,12 @@ impl Shared {
                 "try again with the same key; it is never counted twice",
             )),
         }
+    }
+
+    /// Read anew each time, so that keys are rotated without a restart.
+    pub(crate) fn sealing_keys(&self) -> Result<SealingKeys, TlsError> {
+        let authority = self.acceptor.as_deref().map(Acceptor::authority);
+        SealingKeys::load(self.people.secret_keys.as_deref(), authority)
     }
 
     pub(crate) fn set_clocks(&self, report: ClockReport) {

@@ -84,7 +84,7 @@ impl AgentFile<'_> {
     pub(crate) fn text(&self) -> String {
         let last = self.port_first + (self.port_count - 1);
         let mut text = format!(
-            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\nmetrics = \"off\"\nports = \"{}-{last}\"\n",
+            "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\naccounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{last}\"\n",
             self.name, self.data_dir, self.masters, self.cpus, self.port_first
         );
         if self.library.is_some() {

@@ -47,7 +47,7 @@ impl Cluster {
         let prolog = script(dir.path(), "prolog", "exit 0");
         let health = script(dir.path(), "health", "exit 0");
         let agent = format!(
-            "name = \"n1\"\nmasters = [{address:?}]\ndata_dir = {:?}\nmetrics = \"off\"\n[isolation]\ncgroup = \"off\"\n[hooks]\nprolog = {prolog:?}\nhealth_check = {health:?}\nhealth_check_interval = \"100ms\"\n",
+            "accounts = 'agent'\nname = \"n1\"\nmasters = [{address:?}]\ndata_dir = {:?}\nmetrics = \"off\"\n[isolation]\ncgroup = \"off\"\n[hooks]\nprolog = {prolog:?}\nhealth_check = {health:?}\nhealth_check_interval = \"100ms\"\n",
             at("a")
         );
         std::fs::write(at("m.toml"), master).unwrap();

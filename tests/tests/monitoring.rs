@@ -104,7 +104,7 @@ impl Cluster {
         let mut stage = Stage::new(&tls);
         stage.play(&Scenario::healthy(2)).unwrap();
         let text = format!(
-            "name = {name:?}\nmasters = [{:?}]\ndata_dir = {:?}\ntls_dir = {tls:?}\nmetrics = {:?}\ngpus = \"auto\"\n[telemetry]\nlibrary = {:?}\n",
+            "accounts = 'agent'\nname = {name:?}\nmasters = [{:?}]\ndata_dir = {:?}\ntls_dir = {tls:?}\nmetrics = {:?}\ngpus = \"auto\"\n[telemetry]\nlibrary = {:?}\n",
             self.master,
             self.place(&format!("{name}-data")),
             loopback(ports.one().unwrap()),

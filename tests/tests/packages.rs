@@ -224,3 +224,27 @@ fn the_command_lines_package_has_both_programs() {
         assert!(told.contains(env!("CARGO_PKG_VERSION")), "{told}");
     }
 }
+
+/// The scenarios of `tests/people`: all packages are installed into a root of their own, where people with real accounts use them.
+#[test]
+#[allow(clippy::print_stderr)]
+fn people_share_an_installed_cluster() {
+    let trial = Command::new("unshare")
+        .args(["--mount", "--net", "--pid", "--fork", "true"])
+        .status();
+    if !can_install() || !trial.is_ok_and(|status| status.success()) {
+        return eprintln!("only root on Debian can make a host with accounts: none is made here");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    for krate in ["berth-cli", "berth-scheduler", "berth-agent"] {
+        package(krate, dir.path());
+    }
+    std::fs::copy(
+        berth_fake_nvml::library().unwrap(),
+        dir.path().join("libberth_fake_nvml.so"),
+    )
+    .unwrap();
+    run(Command::new("python3")
+        .arg(repository().join("tests/people/run.py"))
+        .arg(dir.path()));
+}

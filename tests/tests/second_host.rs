@@ -204,7 +204,7 @@ fn write_files(cluster: &Cluster, tls: bool) -> (PathBuf, PathBuf) {
     );
     std::fs::write(&master, text).unwrap();
     let text = format!(
-        "name = 'gpu-02'\nmasters = ['{address}']\naddress = '{}'\ndata_dir = '{}'\nmetrics = 'off'\n{}",
+        "accounts = 'agent'\nname = 'gpu-02'\nmasters = ['{address}']\naddress = '{}'\ndata_dir = '{}'\nmetrics = 'off'\n{}",
         cluster.hosts.addresses[1],
         cluster.place("a").display(),
         line(cluster.place("gpu-02/tls")),

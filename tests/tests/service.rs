@@ -226,7 +226,7 @@ fn an_agent_feeds_the_watchdog_from_its_loop() {
     let data = own.join("data");
     let config = own.join("agent.toml");
     let text = format!(
-        "name = \"n1\"\nmasters = [\"127.0.0.1:{}\"]\ndata_dir = {data:?}\nmetrics = \"off\"\n",
+        "accounts = 'agent'\nname = \"n1\"\nmasters = [\"127.0.0.1:{}\"]\ndata_dir = {data:?}\nmetrics = \"off\"\n",
         ports[0]
     );
     std::fs::write(&config, text).unwrap();

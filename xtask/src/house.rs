@@ -25,6 +25,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("berth-codec", &[]),
     ("berth-config", &["berth-types"]),
     ("berth-host", &[]),
+    ("berth-accounts", &["berth-config", "berth-types"]),
     ("berth-proto", &["berth-types"]),
     ("berth-tls", &["berth-proto", "berth-host", "berth-types"]),
     ("berth-raft", &[]),
@@ -57,6 +58,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-scheduler",
         &[
+            "berth-accounts",
             "berth-state",
             "berth-planner",
             "berth-replica",
@@ -73,6 +75,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-agent",
         &[
+            "berth-accounts",
             "berth-agent-core",
             "berth-codec",
             "berth-proto",

@@ -47,6 +47,9 @@ pub(crate) enum Build {
     Soon,
 }
 
+/// The whole trainer, without the minutes of C++ that only linking needs.
+const UNLINKED: &str = "berth-train/unlinked";
+
 /// Cheap ones first, so that a slip shows within seconds.
 pub(crate) const ALL: [Step; 6] = [FMT, TIDY, ARROWS, DENY, CLIPPY, DOCS];
 
@@ -125,9 +128,6 @@ fn fmt() -> anyhow::Result<Vec<String>> {
 }
 
 fn clippy() -> anyhow::Result<Vec<String>> {
-    if !crate::house::root().join(".deps/libtorch").exists() {
-        bail!("the trainer needs libtorch; hint: `make libtorch`");
-    }
     let mut command = tools::cargo();
     command.args([
         "clippy",
@@ -135,7 +135,7 @@ fn clippy() -> anyhow::Result<Vec<String>> {
         "--all-targets",
         "--locked",
         "--features",
-        "berth-train/torch",
+        UNLINKED,
         "--",
         "-D",
         "warnings",

@@ -7,6 +7,7 @@ mod array;
 mod load;
 mod memory;
 mod run;
+mod start;
 mod submit;
 
 use std::path::{Path, PathBuf};

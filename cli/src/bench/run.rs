@@ -66,8 +66,10 @@ pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
     let millicpu = if target.own { berth_types::MILLI } else { 0 };
     let spec = trivial_job(&context.user(), millicpu);
     let trivial = throughput(args, &client, &target, Work::Singles(&spec)).await?;
-    let latency = submission(args, &target)?;
-    context.screen.print(&view(args, &trivial, &latency))?;
+    let latency = submission(args, &target, &[])?;
+    let mut view = view(args, &trivial, &latency);
+    super::start::add(&mut view, args, &target, latency.value_at_quantile(0.5))?;
+    context.screen.print(&view)?;
     Ok(0)
 }
 
@@ -197,13 +199,21 @@ async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
 }
 
 /// The time from `berth submit --logs` to the first line of output.
-fn submission(args: &BenchRun, target: &Target) -> Result<Histogram<u64>, Failure> {
+pub(super) fn submission(
+    args: &BenchRun,
+    target: &Target,
+    more: &[&str],
+) -> Result<Histogram<u64>, Failure> {
     let scratch = tempfile::tempdir()?;
     let job = scratch.path().join("hello.toml");
     let text = "command = [\"echo\", \"hello\"]\ncpus = 0\nlabels = { berth-bench = \"1\" }\n";
     std::fs::write(&job, text).map_err(|e| Failure::file(&job, e))?;
     let path = job.display().to_string();
-    first_line(args.latency_runs, target, &["submit", "--logs", &path])
+    first_line(
+        args.latency_runs,
+        target,
+        &[&["submit", "--logs", &path], more].concat(),
+    )
 }
 
 /// Runs `berth` with these arguments again and again and takes the time to the first `hello`.

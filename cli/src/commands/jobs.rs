@@ -1,6 +1,6 @@
 //! Jobs: list, show, cancel, why; and which job an id on the command line means.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{IsTerminal, Write};
 
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_types::api::MAX_PAGE;
@@ -373,16 +373,7 @@ async fn cancel_one(
 
 /// Asks at a terminal; elsewhere the answer is no.
 fn confirmed(job: &JobView) -> Result<bool, Failure> {
-    let stdin = std::io::stdin();
-    if !stdin.is_terminal() {
-        return Ok(false);
-    }
-    let mut err = std::io::stderr().lock();
-    write!(err, "cancel job {} ({})? [y/N] ", job.id, job.spec.name)?;
-    err.flush()?;
-    let mut answer = String::new();
-    stdin.lock().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    super::agrees(&format!("cancel job {} ({})?", job.id, job.spec.name))
 }
 
 fn is_not_found(failure: &Failure) -> bool {

@@ -4,6 +4,7 @@ mod backup;
 mod certificates;
 mod drain;
 mod events;
+mod fetch;
 mod follow;
 mod input;
 mod jobs;
@@ -17,12 +18,15 @@ mod policy;
 mod processes;
 mod queues;
 mod rsh;
+mod secrets;
 mod shell;
 mod steps;
 mod submit;
+mod upload;
 mod whatif;
 
 use std::cell::OnceCell;
+use std::io::{IsTerminal, Write};
 
 use berth_proto::v1::change_job_request::Change;
 use berth_tls::Dialler;
@@ -72,7 +76,7 @@ impl Context {
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let address = self.address()?;
         let client = Client::new(address.masters, self.global.timeout);
-        match address.tls_dir {
+        match address.tls_dir.filter(|_| !client.is_at_socket()) {
             Some(dir) => {
                 let dialler = Dialler::from_dir(&dir)?;
                 Ok(client.with(self.dialler.get_or_init(|| dialler).clone()))
@@ -116,6 +120,8 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Jobs(args) => jobs::list(context, &args).await,
         Command::Job { id, ledger } => jobs::show(context, &id, ledger).await,
         Command::Logs(args) => logs::show(context, &args).await,
+        Command::Fetch(args) => fetch::run(context, &args).await,
+        Command::Secret(args) => secrets::run(context, args).await,
         Command::Cancel(args) => jobs::cancel(context, &args).await,
         Command::Scale(args) => jobs::scale(context, &args).await,
         Command::Hold(jobs) => orders::change(context, &jobs.ids, orders::hold()).await,
@@ -134,10 +140,9 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
             evict,
             yes,
         } => {
-            let (nodes, reason) = (nodes.as_slice(), reason.as_str());
             let order = drain::Drain {
-                nodes,
-                reason,
+                nodes: &nodes,
+                reason: &reason,
                 evict,
                 yes,
             };
@@ -181,6 +186,16 @@ async fn report(context: &Context, since: std::time::Duration) -> Outcome {
     let view = ledger::report(&context.screen, &report);
     context.screen.print(&view)?;
     Ok(0)
+}
+
+/// Asks at the terminal. False if there is none.
+fn agrees(question: &str) -> Result<bool, Failure> {
+    let (stdin, mut answer) = (std::io::stdin(), String::new());
+    if stdin.is_terminal() {
+        write!(std::io::stderr(), "{question} [y/N] ")?;
+        stdin.read_line(&mut answer)?;
+    }
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
 /// The user that submits and cancels.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::follow::to_the_end;
 use super::input::{Source, pass_on};
 use super::jobs::{elements, exit_code, find, note};
-use super::{Context, Outcome, user_name};
+use super::{Context, Outcome, upload, user_name};
 use crate::args::{Run, Submit, Validate};
 use crate::client::Client;
 use crate::failure::{Failure, exit};
@@ -35,6 +35,7 @@ pub(super) async fn submit(context: &Context, args: Submit) -> Outcome {
         tell_directory(&mut job.spec, &here);
     }
     if args.dry_run {
+        upload::show(jobs.iter().map(|job| &job.spec))?;
         return show_specs(context, &jobs);
     }
     if let Some(key) = args.key.filter(|k| k.get_version_num() != 7) {
@@ -44,6 +45,7 @@ pub(super) async fn submit(context: &Context, args: Submit) -> Outcome {
         ));
     }
     let client = context.client()?;
+    upload::send(&client, jobs.iter_mut().map(|job| &mut job.spec), args.yes).await?;
     if jobs.len() > 1 {
         return workflow(context, &client, &args, jobs).await;
     }
@@ -197,6 +199,8 @@ pub(super) async fn of_command(client: &Client, args: Run) -> Result<(JobSpec, P
         ("memory", args.mem),
         ("time_limit", args.time),
         ("queue", args.queue),
+        ("image", args.image),
+        ("upload", args.upload),
     ];
     for (key, value) in others {
         if let Some(value) = value {
@@ -218,6 +222,7 @@ pub(super) async fn of_command(client: &Client, args: Run) -> Result<(JobSpec, P
     } = jobs.remove(0);
     resolve(client, &mut spec, &after, &BTreeMap::new()).await?;
     tell_where_called(&mut spec, &directory);
+    upload::send(client, [&mut spec], args.yes).await?;
     Ok((spec, directory))
 }
 
@@ -256,6 +261,9 @@ const VIRTUAL_ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// environment.
 fn tell_where_called(spec: &mut JobSpec, directory: &Path) {
     tell_directory(spec, directory);
+    if has_image(spec) {
+        return;
+    }
     for name in VIRTUAL_ENVIRONMENTS {
         if let Ok(value) = std::env::var(name) {
             spec.env.entry(name.into()).or_insert(value);
@@ -263,8 +271,22 @@ fn tell_where_called(spec: &mut JobSpec, directory: &Path) {
     }
 }
 
-/// Where a job starts that says nothing of it, if its node has that directory.
+fn has_image(spec: &JobSpec) -> bool {
+    spec.setup
+        .as_ref()
+        .is_some_and(|setup| setup.image.is_some())
+}
+
+/// Where a job starts that says nothing of it, if its node has that directory, and who may read the files that it makes.
 fn tell_directory(spec: &mut JobSpec, directory: &Path) {
+    // It cannot be read without setting it.
+    let umask = rustix::process::umask(rustix::fs::Mode::RWXO);
+    rustix::process::umask(umask);
+    if umask.bits() != told::USUAL_UMASK {
+        spec.env
+            .entry(told::UMASK.into())
+            .or_insert(format!("{:03o}", umask.bits()));
+    }
     if let Some(directory) = directory.to_str()
         && spec.work_dir.is_empty()
     {
@@ -278,7 +300,10 @@ fn warn_of_environment(context: &Context, spec: &JobSpec) {
     let names = ["PATH", VIRTUAL_ENVIRONMENTS[0], VIRTUAL_ENVIRONMENTS[1]];
     // Conda's base is active for everybody who has Conda.
     let is_base = std::env::var("CONDA_DEFAULT_ENV").is_ok_and(|name| name == "base");
-    if !context.screen.for_people() || names.iter().any(|name| spec.env.contains_key(*name)) {
+    if !context.screen.for_people()
+        || has_image(spec)
+        || names.iter().any(|name| spec.env.contains_key(*name))
+    {
         return;
     }
     for name in VIRTUAL_ENVIRONMENTS {
@@ -317,7 +342,8 @@ fn program(command: &[String]) -> Option<&str> {
 
 /// A job starts where it was submitted, and its files may lie beside its job file.
 fn warn_of_directory(context: &Context, spec: &JobSpec, here: &Path, directory: &Path) {
-    if !context.screen.for_people() || !spec.work_dir.is_empty() || here == directory {
+    let has_own = !spec.work_dir.is_empty() || upload::of(spec).is_some();
+    if !context.screen.for_people() || has_own || here == directory {
         return;
     }
     if let Some(file) = missed_file(spec, directory)

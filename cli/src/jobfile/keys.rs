@@ -493,6 +493,66 @@ pub static JOB: &[Key] = &[
         "Run second copies of tasks that take much longer than the others of a group that is no gang; the first result counts",
     ),
     key("labels", Kind::Map, "{}", "Free-form labels of the job"),
+    key(
+        "output",
+        Kind::Text,
+        "the agent's own file",
+        "File for standard output, such as logs/%x-%j_%a-%t.txt; a relative path starts at the working directory",
+    ),
+    key(
+        "error",
+        Kind::Text,
+        "that of `output`",
+        "File for standard error",
+    ),
+    key(
+        "append",
+        Kind::Flag,
+        "false",
+        "Keep what these files held before the job",
+    ),
+    key(
+        "upload",
+        Kind::Path,
+        "none",
+        "A directory that travels with the job and becomes its working directory",
+    ),
+    key(
+        "download",
+        Kind::Texts,
+        "[]",
+        "Files of the working directory that `berth fetch` brings back, such as out/**",
+    ),
+    key(
+        "datasets",
+        Kind::Map,
+        "{}",
+        "Paths or URLs by name: fetched once for each node, and found in BERTH_DATASET_NAME",
+    ),
+    key(
+        "secrets",
+        Kind::Texts,
+        "[]",
+        "Your secrets that become variables",
+    ),
+    key(
+        "secret_files",
+        Kind::Texts,
+        "[]",
+        "Your secrets that become files; the variable has the path",
+    ),
+    key(
+        "image",
+        Kind::Text,
+        "none",
+        "The container: docker://REPOSITORY:TAG, an image file, a directory, or sha256:DIGEST",
+    ),
+    key(
+        "mounts",
+        Kind::Texts,
+        "[]",
+        "Paths of the node inside the container: SOURCE[:TARGET][:ro]",
+    ),
 ];
 
 /// The table that a key belongs to, when it is known somewhere but not where it was found.

@@ -12,6 +12,7 @@ mod laws;
 mod order;
 mod reader;
 pub mod schema;
+mod setup;
 #[cfg(test)]
 mod tests;
 mod units;
@@ -103,6 +104,7 @@ pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, V
         starts: order::read_starts(&table, submitter, faults),
         ends_with: table.text("ends_with", faults),
         tasks: order::read_tasks(&table, faults),
+        setup: setup::read(&table, submitter, faults),
     };
     spec.take_settings();
     take_environment(&table, submitter, &mut spec, faults);
@@ -259,6 +261,7 @@ fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
         within: order::read_within(table, faults),
+        ..GroupSpec::default()
     }
 }
 
@@ -277,6 +280,7 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
         within: order::read_within(table, faults),
+        ..GroupSpec::default()
     }
 }
 

@@ -553,3 +553,56 @@ fn what_is_set_for_a_text_is_one() {
     });
     assert_eq!(document.value, expected);
 }
+
+#[test]
+fn paths_around_a_job_are_made_absolute() {
+    let setup = |keys: &str| {
+        read_text(&format!("command = 'true'\r\n{keys}"), Format::Toml)
+            .unwrap()
+            .setup
+    };
+    assert_eq!(setup(""), None);
+    for (typed, source) in [
+        ("python:3.12", "docker://python:3.12"),
+        ("./a.sif", "/home/ada/jobs/a.sif"),
+        ("root/", "/home/ada/jobs/root"),
+    ] {
+        let setup = setup(&format!(
+            "image = '{typed}'\nmounts = ['d:/d:ro']\ndatasets.a = './a/'"
+        ))
+        .unwrap();
+        let image = setup.image.as_ref().unwrap();
+        assert_eq!(image.source, source);
+        assert_eq!(
+            (image.mounts[0].source.as_str(), image.mounts[0].read_only),
+            ("/home/ada/jobs/d", true)
+        );
+        assert_eq!(setup.datasets["a"], "/home/ada/jobs/a");
+    }
+}
+
+#[test]
+fn mistakes_around_a_job_name_their_key() {
+    for line in [
+        "output = ''",
+        "output = '%q'",
+        "error = 1",
+        "append = 'x'",
+        "upload = true",
+        "mounts = ['/a']",
+        "mounts = ['/a:b']\nimage = 'a'",
+        "image = 'ftp://a'",
+        "image = 'sha256:12'",
+        "secrets = ['A=p4ss']",
+        "secret_files = ['../a']",
+        "download = ['../a']",
+        "datasets = { a = '' }",
+    ] {
+        let faults = read_text(&format!("command = 'true'\n{line}"), Format::Toml).expect_err(line);
+        let key = line.split(' ').next().unwrap();
+        assert!(
+            faults[0].starts_with(key) && !faults[0].contains("p4ss"),
+            "{line}: {faults:?}"
+        );
+    }
+}

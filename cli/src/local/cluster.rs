@@ -55,6 +55,7 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     } else {
         write_new(&dir, plan)?
     };
+    daemons::upgrade(&dir, &cluster)?;
     let mut started = Started {
         dir: dir.clone(),
         cluster: cluster.clone(),

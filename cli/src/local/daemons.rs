@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::layout::{MasterEntry, Place};
+use super::layout::{self, Cluster, MasterEntry, Place, SECRET_KEYS};
 use super::process::find_program;
 use crate::failure::Failure;
 
@@ -68,6 +68,7 @@ pub(crate) fn write_master(
         "id": own.id,
         "data_dir": text(&place.data())?,
         "listen": own.address,
+        "secret_keys": text(&secret_keys(place)?)?,
         "join": birth == Birth::Joins,
         "masters": masters
             .iter()
@@ -81,6 +82,43 @@ pub(crate) fn write_master(
         config["storage"] = storage.as_str().into();
     }
     write(place, &config)
+}
+
+/// The keys that all masters of the cluster share, made once.
+fn secret_keys(master: &Place) -> Result<PathBuf, Failure> {
+    let file = master.dir.with_file_name(SECRET_KEYS);
+    if !file.exists() {
+        berth_tls::add_sealing_key(&file)?;
+    }
+    Ok(file)
+}
+
+/// Gives the configurations of a cluster that an older version has made what this one would write: tasks go on running as whoever
+/// starts it, and secrets have a key.
+pub(crate) fn upgrade(dir: &Path, cluster: &Cluster) -> Result<(), Failure> {
+    let add = |place: &Place, key: &str, value: &str| {
+        let old = std::fs::read_to_string(place.config()).unwrap_or_default();
+        let lacks = !old.is_empty()
+            && old
+                .parse::<toml::Table>()
+                .is_ok_and(|keys| !keys.contains_key(key));
+        let new = format!("{key} = {}\n{old}", toml::Value::from(value));
+        lacks
+            .then(|| berth_host::replace(&place.config(), new.as_bytes()))
+            .transpose()
+            .map_err(|e| Failure::file(place.config(), e))
+    };
+    for place in cluster
+        .masters
+        .iter()
+        .map(|master| layout::master(dir, master.id))
+    {
+        add(&place, "secret_keys", &text(&secret_keys(&place)?)?)?;
+    }
+    cluster
+        .agents
+        .iter()
+        .try_for_each(|agent| add(&layout::agent(dir, &agent.name), "accounts", "agent").map(drop))
 }
 
 /// What an agent of a local cluster offers.
@@ -122,6 +160,7 @@ pub(crate) fn write_agent(
         "ports": format!("{first}-{}", first + PORTS_PER_AGENT - 1),
         // They would all want the same port of this host.
         "metrics": "off",
+        "accounts": "agent",
     });
     if settings.gpus > 0 {
         config["gpus"] = json!([{

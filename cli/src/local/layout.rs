@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
+/// In a cluster's directory: the keys of its secrets.
+pub(crate) const SECRET_KEYS: &str = "secret-keys";
+
 /// What a local cluster consists of; `cluster.toml` in its directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -101,6 +104,8 @@ pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
             std::fs::remove_dir_all(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
         }
     }
+    // Clusters of 0.1.0 have none.
+    let _ = std::fs::remove_file(dir.join(SECRET_KEYS));
     let file = cluster_file(dir);
     std::fs::remove_file(&file).map_err(|e| Failure::file(&file, e))?;
     match std::fs::remove_dir(dir) {

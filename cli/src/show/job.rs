@@ -206,7 +206,7 @@ pub(crate) fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Completed => "completed".into(),
         Outcome::Failed { code: -1 } => "could not start".into(),
-        Outcome::Failed { code } if *code > 128 => {
+        Outcome::Failed { code } if (129..=192).contains(code) => {
             format!("exit code {code}, signal {}", code - 128)
         }
         Outcome::Failed { code } => format!("exit code {code}"),
@@ -286,6 +286,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     for group in &spec.groups {
         text.push_str(&facts(&[("group", group_text(group))]));
     }
+    text.push_str(&super::setup::text(spec));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(screen, job, attempt));
     }
@@ -674,6 +675,7 @@ pub(crate) fn spec_value(spec: &JobSpec) -> Value {
         },
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
+        "setup": super::setup::value(spec),
         "signal": spec.tasks.signal.map(|signal| json!({
             "number": signal.signal,
             "before_seconds": seconds(signal.before_ms),

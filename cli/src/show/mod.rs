@@ -12,6 +12,7 @@ pub(crate) mod other;
 pub(crate) mod policy;
 pub(crate) mod progress;
 pub(crate) mod queue;
+mod setup;
 pub(crate) mod story;
 #[cfg(test)]
 pub(crate) mod tests;

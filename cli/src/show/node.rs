@@ -55,6 +55,27 @@ fn reason(node: &NodeView) -> String {
     }
 }
 
+/// Whose jobs a node takes, unless it takes everybody's.
+fn only_for(node: &NodeView) -> String {
+    match node.spec.admission.users.as_slice() {
+        [] => String::new(),
+        users => format!("only jobs of {} (its agent is not root)", users.join(", ")),
+    }
+}
+
+/// Which keys of a job file it can serve.
+fn abilities(node: &NodeView) -> Vec<&'static str> {
+    let has = node.spec.admission.abilities;
+    let all = [
+        (has.files, "files"),
+        (has.images, "images"),
+        (has.datasets, "datasets"),
+    ];
+    all.into_iter()
+        .filter_map(|(has, name)| has.then_some(name))
+        .collect()
+}
+
 /// All nodes.
 pub(crate) fn list(screen: &Screen, nodes: &[NodeView]) -> View {
     let mut headings = vec!["NODE", "STATE", "GPUS", "MODEL", "CPUS", "MEMORY", "TASKS"];
@@ -86,7 +107,12 @@ pub(crate) fn list(screen: &Screen, nodes: &[NodeView]) -> View {
                 n.spec.agent_version.clone(),
             ]);
         }
-        row.push(reason(n));
+        row.push(
+            [reason(n), only_for(n)]
+                .join("; ")
+                .trim_matches([';', ' '])
+                .to_owned(),
+        );
         row
     });
     View {
@@ -144,6 +170,8 @@ pub(crate) fn detail(screen: &Screen, node: &NodeView) -> View {
         ("ports", format!("{}-{ports}", spec.port_first)),
         ("agent", spec.agent_version.clone()),
         ("isolation", node.isolation.to_string()),
+        ("takes", only_for(node)),
+        ("serves", abilities(node).join(", ")),
         ("tasks", node.tasks.to_string()),
         ("jobs", jobs.join(" ")),
     ]);
@@ -234,6 +262,8 @@ fn value(node: &NodeView) -> Value {
         "tasks": node.tasks,
         "jobs": node.jobs.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "agent_version": spec.agent_version,
+        "users": spec.admission.users,
+        "serves": abilities(node),
         "isolation": {
             "kind": node.isolation.word(),
             "enforced": node.isolation.enforced,

@@ -69,9 +69,41 @@ pub enum PrepareFault {
         /// The system's words.
         error: String,
     },
+    /// Its account, a secret, a file, a dataset or its image cannot be had.
+    #[error("{reason}")]
+    Setup {
+        /// Which, and why.
+        reason: String,
+        /// Another node may do better.
+        node_fault: bool,
+    },
 }
 
 impl PrepareFault {
+    /// Something of the setup that no node would do better.
+    pub fn of_job(reason: impl ToString) -> Self {
+        Self::Setup {
+            reason: reason.to_string(),
+            node_fault: false,
+        }
+    }
+
+    /// Something of the setup that this node cannot do now.
+    pub fn of_node(reason: impl ToString) -> Self {
+        Self::Setup {
+            reason: reason.to_string(),
+            node_fault: true,
+        }
+    }
+
+    /// The same, with what it is about in front.
+    pub fn about(self, what: &str) -> Self {
+        Self::Setup {
+            reason: format!("{what}: {self}"),
+            node_fault: self.node_fault(),
+        }
+    }
+
     /// True if the node and not the job is to blame, so that the job is not charged for it.
     pub fn node_fault(&self) -> bool {
         match self {
@@ -79,6 +111,7 @@ impl PrepareFault {
             | PrepareFault::NodeDirectory { .. }
             | PrepareFault::Fetch { .. } => true,
             PrepareFault::WorkDir { .. } | PrepareFault::CheckpointDir { .. } => false,
+            PrepareFault::Setup { node_fault, .. } => *node_fault,
         }
     }
 }

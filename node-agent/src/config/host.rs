@@ -20,6 +20,8 @@ pub struct IsolationKeys {
     pub cgroup: Cgroup,
     /// Most processes and threads of one task.
     pub pids: u64,
+    /// Hide the device files of other GPUs.
+    pub devices: bool,
 }
 
 /// Where control groups may be made.
@@ -45,6 +47,24 @@ impl Cgroup {
     }
 }
 
+/// Under which account something of a job runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunAs {
+    /// That of the job's user.
+    Submitter,
+    /// The agent's own.
+    Agent,
+}
+
+impl RunAs {
+    pub(super) fn read(table: &mut Section<'_>, key: &'static str) -> Self {
+        match table.choice(key, &["submitter", "agent"]) {
+            Some("agent") => Self::Agent,
+            _ => Self::Submitter,
+        }
+    }
+}
+
 /// Programs of the operator that run beside tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hooks {
@@ -52,6 +72,8 @@ pub struct Hooks {
     pub prolog: Option<PathBuf>,
     /// After the last one.
     pub epilog: Option<PathBuf>,
+    /// Under which account both run.
+    pub run_as: RunAs,
     /// Longest time of either.
     pub timeout: Duration,
     /// Every so often.
@@ -77,20 +99,18 @@ pub(super) fn read_isolation(root: &mut Section<'_>) -> IsolationKeys {
         }
     };
     let pids = table.count("pids", 0..=MOST_PIDS).unwrap_or(PIDS);
-    IsolationKeys { cgroup, pids }
+    let devices = table.flag("devices").unwrap_or(true);
+    IsolationKeys {
+        cgroup,
+        pids,
+        devices,
+    }
 }
 
 /// `[hooks]`.
 pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
     let mut table = root.table("hooks");
-    let mut program = |key: &'static str| {
-        let path = PathBuf::from(table.text(key)?);
-        if !path.is_absolute() {
-            let what = format!("`{}` is not absolute", path.display());
-            table.fault(key, what, "start with `/`");
-        }
-        Some(path)
-    };
+    let mut program = |key| table.absolute(key).map(PathBuf::from);
     let (prolog, epilog) = (program("prolog"), program("epilog"));
     let health_check = program("health_check");
     let mut duration = |key: &'static str, default: u64| {
@@ -107,5 +127,6 @@ pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
         health_check,
         health_check_interval: duration("health_check_interval", 60),
         health_check_timeout: duration("health_check_timeout", 30),
+        run_as: RunAs::read(&mut table, "run_as"),
     }
 }

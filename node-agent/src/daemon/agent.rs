@@ -1,24 +1,25 @@
 //! The core with its hands: feeds it facts and carries out its effects.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::env::{LocalEnv, hook_env, task_env};
+use berth_agent_core::env::hook_env;
 use berth_agent_core::{
     AgentConfig, AgentCore, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, KnownMasters,
     StopSignal, TaskMessage,
 };
 use berth_host::service;
+use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
-use berth_proto::{step, v1};
-use berth_types::{AgentReport, Isolation, NodeSpec, TaskExit, TaskKey};
+use berth_types::{
+    Abilities, Account, Admission, AgentReport, Directive, Isolation, NodeSpec, TaskExit, TaskKey,
+};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::config::{Config, Health, Telemetry};
-use crate::daemon::copies::Copies;
+use crate::config::{Config, Health, RunAs, Telemetry};
 use crate::daemon::event_loop::Clock;
 use crate::daemon::fence_file::FenceFile;
 use crate::daemon::gpus::Gpus;
@@ -27,18 +28,19 @@ use crate::daemon::hooks;
 use crate::daemon::logs::{Logs, Writers};
 use crate::daemon::masters_file::MastersFile;
 use crate::daemon::metrics::Counts;
-use crate::daemon::pipes::{Pipes, Target};
+use crate::daemon::pipes::Pipes;
+use crate::daemon::prepare::Preparer;
 use crate::daemon::retention::{self, Retention};
 use crate::daemon::stacks::{self, ByItself};
-use crate::daemon::steps::{self, Refusal};
 use crate::daemon::task_socket::{self, Claim, Outbox};
-use crate::daemon::{ports, room, warn};
+use crate::daemon::{devices, room, steps, warn};
 use crate::feed::Door;
 use crate::gpu::watch::{self as probes, News};
 use crate::keeper::orphans::marked_task;
 use crate::keeper::protocol::Request;
 use crate::layout::Layout;
-use crate::python;
+use crate::note::Note;
+use crate::program::DEFAULT_PATH;
 
 /// How long events wait for others before they are reported together.
 const COALESCE: Duration = Duration::from_millis(1);
@@ -48,14 +50,13 @@ const VERIFIERS: usize = 2;
 const INHERITED: [&str; 10] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR",
 ];
-/// Without a `PATH` of its own.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A stream to a master.
 #[derive(Debug)]
 struct Session {
     id: u64,
     address: String,
+    is_registered: bool,
     outbox: mpsc::Sender<v1::AgentMessage>,
     /// Dropped with the session, which ends the stream.
     _close: oneshot::Sender<()>,
@@ -75,7 +76,11 @@ pub(super) struct Agent {
     /// To whoever looks for a leader.
     masters: watch::Sender<KnownMasters>,
     pub(super) verifiers: Arc<Semaphore>,
-    pub(super) copies: Arc<Copies>,
+    pub(super) preparer: Arc<Preparer>,
+    /// Whether tasks see only their own GPUs; if not, why.
+    pub(super) hides_devices: Result<(), &'static str>,
+    /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
+    sent: BTreeMap<String, Account>,
     /// This binary, and where it takes the standard input of tasks.
     pub(super) program: PathBuf,
     pub(super) door: Door,
@@ -90,7 +95,7 @@ pub(super) struct Agent {
     pub(super) task_pids: u64,
     hooks: crate::config::Hooks,
     disk: crate::config::Disk,
-    base_env: BTreeMap<String, String>,
+    pub(super) base_env: BTreeMap<String, String>,
     pub(super) node: NodeSpec,
     pub(super) health: Health,
     session: Option<Session>,
@@ -99,9 +104,9 @@ pub(super) struct Agent {
     logs: Logs,
     pipes: Pipes,
     /// The keeper can start programs beside tasks.
-    starts_steps: bool,
+    pub(super) starts_steps: bool,
     /// A terminal is closed after so long without use.
-    idle: Duration,
+    pub(super) idle: Duration,
     retention: Option<Retention>,
     keep: (usize, Duration),
     ready: bool,
@@ -110,35 +115,24 @@ pub(super) struct Agent {
 impl Agent {
     pub(super) fn new(
         config: Config,
-        layout: Layout,
+        preparer: Preparer,
         clock: Clock,
-        copies: Arc<Copies>,
         program: PathBuf,
         out: Happenings,
     ) -> std::io::Result<Self> {
+        let layout = preparer.layout.clone();
+        let hides_devices = devices::can_hide(&config, &preparer.accounts, &layout);
         let door = Door {
             host: config.node.address.clone(),
             tls_dir: config.tls_dir.clone(),
         };
         let fence_file = FenceFile::open(&layout.fence())?;
-        let times = AgentConfig {
-            heartbeat_ms: millis(config.heartbeat),
-            lease_ms: millis(config.lease),
-            hooks: Hooks {
-                prolog: config.hooks.prolog.is_some(),
-                epilog: config.hooks.epilog.is_some(),
-            },
-            ..AgentConfig::default()
-        };
         let writers = Writers::default();
         let masters_file = MastersFile::new(layout.masters());
-        let core =
-            AgentCore::new(times, fence_file.saved(), clock.now_ms()).knowing(masters_file.read());
+        let core = AgentCore::new(core_config(&config), fence_file.saved(), clock.now_ms())
+            .knowing(masters_file.read());
         let gpus = config.telemetry.is_some().then(|| Gpus::open(&layout));
-        let mut node = config.node;
-        if let Some(gpus) = &gpus {
-            node.gpus.clone_from(&gpus.offer);
-        }
+        let node = offer(&config, &preparer, gpus.as_ref());
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
@@ -151,7 +145,9 @@ impl Agent {
             fence_file,
             masters_file,
             verifiers: Arc::new(Semaphore::new(VERIFIERS)),
-            copies,
+            preparer: Arc::new(preparer),
+            hides_devices,
+            sent: BTreeMap::new(),
             program,
             door,
             tasks: BTreeMap::new(),
@@ -220,6 +216,15 @@ impl Agent {
                 .set(task.key, matches!(task.phase, KeptPhase::Running { .. }));
         }
         if self.retention.is_none() {
+            let live: Vec<TaskKey> = tasks
+                .iter()
+                .map(|task| task.key)
+                .filter(|key| self.writers.contains(*key))
+                .collect();
+            self.preparer
+                .loans()
+                .iter()
+                .for_each(|loans| loans.keep_only(&live));
             let held = |key| tasks.iter().any(|task| task.key == key);
             self.retention = Some(Retention::open(
                 &self.layout,
@@ -232,7 +237,15 @@ impl Agent {
     }
 
     /// How the keeper isolates tasks, and the group that has the tasks' groups.
-    pub(super) fn on_isolation(&mut self, isolation: Isolation, group: String, starts_steps: bool) {
+    pub(super) fn on_isolation(
+        &mut self,
+        mut isolation: Isolation,
+        group: String,
+        starts_steps: bool,
+    ) {
+        if self.preparer.accounts.are_separate() {
+            devices::tell(&mut isolation, self.hides_devices);
+        }
         self.starts_steps = starts_steps;
         steps::sweep(&self.layout);
         tracing::info!(%isolation, "tasks are held together by");
@@ -245,7 +258,79 @@ impl Agent {
     pub(super) fn run_hook(&self, run: HookRun) {
         let mut env = self.base_env.clone();
         env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
-        hooks::start(&self.hooks, run, env, self.out.clone());
+        let (preparer, run_as) = (Arc::clone(&self.preparer), self.hooks.run_as);
+        let (job, epoch, user, sent) = (
+            run.job,
+            run.epoch,
+            run.user.clone(),
+            self.sent.get(&run.user).cloned(),
+        );
+        let account = move || match run_as == RunAs::Submitter && preparer.accounts.are_separate() {
+            true => Note::account_of(&preparer.layout, job, epoch)
+                .or_else(|_| preparer.accounts.of(&user, sent.as_ref())),
+            false => Ok(None),
+        };
+        hooks::start(&self.hooks, run, env, account, self.out.clone());
+    }
+
+    pub(super) fn on_directive(&mut self, session: u64, directive: Directive) {
+        for launch in &directive.launch {
+            match launch
+                .setup
+                .as_ref()
+                .and_then(|setup| setup.account.clone())
+            {
+                Some(account) => self.sent.insert(launch.user.clone(), account),
+                None => self.sent.remove(&launch.user),
+            };
+        }
+        self.feed(Input::Directive {
+            session,
+            directive: directive.into(),
+        });
+    }
+
+    /// Imports an image in the background.
+    pub(super) fn on_import(&self, order: v1::ImportImage) {
+        let (preparer, out) = (Arc::clone(&self.preparer), self.out.clone());
+        tokio::task::spawn_blocking(move || {
+            let account = preparer
+                .accounts
+                .of(&order.user, order.account.map(Into::into).as_ref());
+            let pinned = account
+                .and_then(|account| preparer.supplies.import(&order.source, account.as_ref()));
+            let mut done = v1::ImageImported {
+                job: order.job,
+                ..Default::default()
+            };
+            match pinned {
+                Ok(pinned) => done.pinned = pinned,
+                Err(fault) => {
+                    (done.node_fault, done.error) =
+                        (fault.node_fault(), fault.about(&order.source).to_string())
+                }
+            }
+            out.send(Happening::Imported(done));
+        });
+    }
+
+    pub(super) fn on_imported(&mut self, done: v1::ImageImported) {
+        if self.is_registered() {
+            self.send(Kind::Imported(done));
+        }
+    }
+
+    pub(super) fn tell_stored(&mut self) {
+        if self.is_registered() {
+            self.send(Kind::Stored(self.preparer.supplies.stored()));
+        }
+    }
+
+    /// The registration has to be the first message of a stream.
+    fn is_registered(&self) -> bool {
+        self.session
+            .as_ref()
+            .is_some_and(|session| session.is_registered)
     }
 
     /// Has the node checked from now on, if there is a check.
@@ -257,7 +342,7 @@ impl Agent {
         room::watch(&self.disk, self.layout.root(), self.out.clone());
     }
 
-    fn gpu_uuids(&self) -> Vec<String> {
+    pub(super) fn gpu_uuids(&self) -> Vec<String> {
         match &self.gpus {
             Some(gpus) => gpus.offer.iter().map(|gpu| gpu.uuid.clone()).collect(),
             None => Vec::new(),
@@ -269,11 +354,28 @@ impl Agent {
         self.writers.set(key, false);
         self.tasks.remove(&key);
         self.stacks.remove(&key);
+        for loans in self
+            .preparer
+            .loans()
+            .into_iter()
+            .filter(|loans| loans.of(key).exists())
+        {
+            let loans = loans.clone();
+            tokio::task::spawn_blocking(move || loans.end(key));
+        }
         self.feed(Input::TaskExited { key, exit });
     }
 
     pub(super) fn on_hello(&mut self, claim: &Claim, outbox: Outbox) -> Result<TaskKey, String> {
-        let key = claim.resolve(self.core.live())?;
+        let uid_of = |key| {
+            Some(
+                Note::of(&self.layout, key)
+                    .ok()?
+                    .uid()
+                    .unwrap_or(rustix::process::geteuid().as_raw()),
+            )
+        };
+        let key = claim.resolve(self.core.live(), uid_of)?;
         if let Some(by_itself) = claim.stacks() {
             self.stacks.insert(key, by_itself);
         }
@@ -290,7 +392,7 @@ impl Agent {
         let by_itself = self.stacks.get(&key).filter(is_there).copied();
         match by_itself {
             Some(ByItself { signal: None, .. }) => self.tell_task(key, &TaskMessage::ShowStacks),
-            _ => stacks::show(by_itself, pid, &self.layout.task_dir(key)),
+            _ => stacks::show(by_itself, pid, self.layout.clone(), key),
         }
     }
 
@@ -313,6 +415,7 @@ impl Agent {
             id,
             address,
             outbox,
+            is_registered: false,
             _close: close,
         });
         self.feed(Input::Connected { session: id });
@@ -419,6 +522,16 @@ impl Agent {
             reads_launch_groups: true,
             opens_pipes: true,
         }));
+        if let Some(session) = &mut self.session {
+            session.is_registered = true;
+        }
+        self.preparer.supplies.leader.send_replace(address.clone());
+        // Masters of 0.1.0 complain of what they do not know.
+        if self.node.admission.abilities.datasets
+            || !self.preparer.supplies.stored().items.is_empty()
+        {
+            self.tell_stored();
+        }
         self.tell_ready(&format!("registered with {address}"));
     }
 
@@ -473,72 +586,14 @@ impl Agent {
         }
     }
 
-    fn target(&mut self, request: &v1::OpenPipe) -> Result<Target, Refusal> {
-        let not_found = |text: &str| Refusal::new(v1::PipeError::NotFound, text);
-        let key = request.key.map(TaskKey::try_from);
-        let Some(Ok(key)) = key else {
-            return Err(not_found("no task is named"));
-        };
-        match &request.target {
-            Some(v1::open_pipe::Target::Port(port)) => {
-                let port = u16::try_from(*port).map_err(|_| not_found("there is no such port"))?;
-                ports::find(key.job, port, &self.layout.tasks()).map(Target::Port)
-            }
-            Some(v1::open_pipe::Target::Step(step)) => {
-                let pid = self.core.first_process(key);
-                let order = steps::order(&self.layout, &self.program, self.idle, (key, pid), step)?;
-                if order.is_some() && !self.starts_steps {
-                    let text = "tasks of this node are held by a program of an older version: once none runs there, restart \
-                                it with `berth-agent keeper-stop`";
-                    return Err(Refusal::new(v1::PipeError::Node, text));
-                }
-                let order = order.map(|order| Request::SpawnBeside(Box::new(order)));
-                self.keeper_requests.extend(order);
-                Ok(Target::Step(self.layout.step_socket(&step.id)))
-            }
-            None => Err(not_found("neither a step nor a port is named")),
-        }
-    }
-
-    /// Arguments with which this binary runs a task's program at a terminal. `told` is [`run::TERMINAL`].
-    pub(super) fn at_terminal(
-        &self,
-        told: &str,
-        program: &Path,
-        command: &[String],
-    ) -> Vec<String> {
-        let mut told = told.split_whitespace();
-        let id = told
-            .next()
-            .filter(|id| step::is_id(id))
-            .unwrap_or("task00000");
-        let mut cells = |default: u16| {
-            let cells = told.next().and_then(|cells| cells.parse().ok());
-            cells.unwrap_or(default).to_string()
-        };
-        let socket = self.layout.step_socket(id);
-        // If it cannot be made, the step says so.
-        let _ = std::fs::create_dir_all(self.layout.steps());
-        let idle = format!("{}s", self.idle.as_secs());
-        let mut args = vec!["berth-agent".to_owned(), "step".to_owned()];
-        args.extend(["--socket".to_owned(), socket.display().to_string()]);
-        args.extend(["--idle".to_owned(), idle, "--terminal".to_owned()]);
-        args.extend([cells(24), cells(80)]);
-        args.extend(["--program".to_owned(), program.display().to_string()]);
-        args.push("--".to_owned());
-        args.extend_from_slice(command);
-        args
-    }
-
     pub(super) fn pipes(&mut self) -> &mut Pipes {
         &mut self.pipes
     }
 
     /// Signals a task before its time limit.
     pub(super) fn warn(&self, key: TaskKey, signal: u8) {
-        let log = self.layout.task_dir(key).join("stderr.log");
-        let tasks = self.layout.tasks();
-        tokio::task::spawn_blocking(move || warn::send(key, signal, tasks, log));
+        let layout = self.layout.clone();
+        tokio::task::spawn_blocking(move || warn::send(key, signal, &layout));
     }
 
     pub(super) fn forget(&mut self, key: TaskKey) {
@@ -579,51 +634,36 @@ impl Agent {
             .push(Request::Signal { key, kill, by_node });
     }
 
-    /// What tasks inherit, and where `berth` finds the cluster that they belong to.
-    fn base_env_for(&self, launch: &berth_types::LaunchTask) -> BTreeMap<String, String> {
-        let mut env = self.base_env.clone();
-        let masters = &self.core.masters().addresses;
-        if !masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
-            env.insert("BERTH_ADDR".into(), masters.join(","));
-        }
-        env
-    }
-
-    /// The whole environment of a task.
-    pub(super) fn environment(
-        &self,
-        launch: &berth_types::LaunchTask,
-        prepared: &berth_agent_core::Prepared,
-    ) -> BTreeMap<String, String> {
-        let local = LocalEnv {
-            base: self.base_env_for(launch),
-            socket: self.layout.task_socket().display().to_string(),
-            checkpoint_dir: prepared.checkpoint_dir.clone(),
-            resume_from: prepared
-                .resume
-                .as_ref()
-                .map(|r| r.path.clone())
-                .unwrap_or_default(),
-            task_dir: self.layout.task_dir(launch.key).display().to_string(),
-            gpu_uuids: self.gpu_uuids(),
-            gpu_numbers: self
-                .gpus
-                .as_ref()
-                .and_then(Gpus::cuda_numbers)
-                .unwrap_or_default(),
-        };
-        let mut env = task_env(launch, &local);
-        python::offer(&self.layout.python(), &mut env);
-        // Whatever `PATH` a job brings, `berth` works in it where the node has it.
-        if let (Some(path), Some(dir)) = (env.get_mut("PATH"), self.program.parent()) {
-            path.push(':');
-            path.push_str(&dir.to_string_lossy());
-        }
-        env
-    }
-
     fn carry_out(&mut self, effect: Effect) {
         super::effects::carry_out(self, effect);
+    }
+}
+
+fn core_config(config: &Config) -> AgentConfig {
+    AgentConfig {
+        heartbeat_ms: millis(config.heartbeat),
+        lease_ms: millis(config.lease),
+        hooks: Hooks {
+            prolog: config.hooks.prolog.is_some(),
+            epilog: config.hooks.epilog.is_some(),
+        },
+        ..AgentConfig::default()
+    }
+}
+
+fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec {
+    let abilities = Abilities {
+        files: true,
+        images: config.store.runtime.is_some(),
+        datasets: config.store.fetch_dataset.is_some(),
+    };
+    NodeSpec {
+        gpus: gpus.map_or(&config.node.gpus, |gpus| &gpus.offer).clone(),
+        admission: Admission {
+            users: preparer.accounts.users().to_vec(),
+            abilities,
+        },
+        ..config.node.clone()
     }
 }
 

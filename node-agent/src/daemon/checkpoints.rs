@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+use crate::acting::{open_canonical, open_plain};
+pub(super) use berth_types::supply::hex;
+
 /// Name of the manifest.
 pub(super) const MANIFEST: &str = "berth-manifest.json";
 /// Version of its format.
@@ -200,13 +203,13 @@ pub(super) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Fault
     if !real.starts_with(dir) {
         return Err(Fault::FilePath(file.path.clone()));
     }
-    let handle = File::open(&real).map_err(io(format!("file `{}`", file.path)))?;
+    if !real.is_file() {
+        return Err(Fault::FilePath(file.path.clone()));
+    }
+    let handle = open_canonical(&real).map_err(io(format!("file `{}`", file.path)))?;
     let metadata = handle
         .metadata()
         .map_err(io(format!("file `{}`", file.path)))?;
-    if !metadata.is_file() {
-        return Err(Fault::FilePath(file.path.clone()));
-    }
     if metadata.len() != file.bytes {
         return Err(Fault::Size {
             path: file.path.clone(),
@@ -235,7 +238,7 @@ fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Faul
     Ok(())
 }
 
-fn digest(mut file: &File) -> std::io::Result<String> {
+pub(super) fn digest(mut file: &File) -> std::io::Result<String> {
     let mut hasher = Sha256::new();
     let mut buffer = vec![0; READ_BYTES];
     loop {
@@ -247,14 +250,6 @@ fn digest(mut file: &File) -> std::io::Result<String> {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 /// The manifest is whole or not there, and so is the name of its directory.
 pub(super) fn write_manifest(dir: &Path, text: &[u8]) -> std::io::Result<()> {
     berth_host::replace(&dir.join(MANIFEST), text)?;
@@ -263,7 +258,19 @@ pub(super) fn write_manifest(dir: &Path, text: &[u8]) -> std::io::Result<()> {
 
 pub(super) fn read_manifest(dir: &Path) -> Result<(Vec<u8>, Manifest), Fault> {
     let path = dir.join(MANIFEST);
-    let file = File::open(&path).map_err(io(path.display().to_string()))?;
+    let file = open_plain(&path).map_err(io(path.display().to_string()))?;
+    manifest_in(file, &path)
+}
+
+/// The manifest in `dir`, which has no links, if this thread's account has written it.
+pub(super) fn read_own_manifest(dir: &Path) -> Option<(Vec<u8>, Manifest)> {
+    let path = dir.join(MANIFEST);
+    let file = open_canonical(&path).ok()?;
+    let is_own = rustix::fs::fstat(&file).ok()?.st_uid == rustix::process::geteuid().as_raw();
+    manifest_in(file, &path).ok().filter(|_| is_own)
+}
+
+fn manifest_in(file: File, path: &Path) -> Result<(Vec<u8>, Manifest), Fault> {
     let mut text = Vec::new();
     file.take(MAX_MANIFEST_BYTES)
         .read_to_end(&mut text)
@@ -323,7 +330,7 @@ pub(super) fn prune(base: &Path, job: JobId, epoch: Epoch, step: u64, keep: usiz
     let excess = found.len().saturating_sub(keep);
     let mut deleted = 0;
     for (_, dir) in found.into_iter().take(excess) {
-        match std::fs::remove_dir_all(&dir) {
+        match super::directories::remove(&dir) {
             Ok(()) => deleted += 1,
             Err(error) => {
                 tracing::warn!(dir = %dir.display(), %error, "an old checkpoint cannot be deleted")

@@ -4,19 +4,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::{Effect, Fence, Input, Prepared, TaskMemo};
-use berth_proto::run;
-use berth_types::{Epoch, JobId, LaunchTask, Rank, TaskExit, TaskKey};
+use berth_types::{Epoch, JobId, LaunchTask, TaskExit, TaskKey};
 
+use crate::acting::acting;
 use crate::cgroup::Limits;
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
 use crate::daemon::checkpoints::{self, Reported};
 use crate::daemon::happening::Happening;
+use crate::daemon::prepare::Preparer;
 use crate::daemon::shards::Part;
-use crate::daemon::{gpus, prepare, shards};
+use crate::daemon::{gpus, shards};
 use crate::keeper::guard;
-use crate::keeper::protocol::{Request, SpawnRequest};
-use crate::program;
+use crate::keeper::protocol::Request;
+use crate::note::Note;
 
 pub(super) fn carry_out(agent: &mut Agent, effect: Effect) {
     match effect {
@@ -29,7 +30,7 @@ pub(super) fn carry_out(agent: &mut Agent, effect: Effect) {
         Effect::Report { session, report } => agent.report(session, report),
         Effect::SaveFence(fence) => save_fence(agent, fence),
         Effect::SaveMasters(learned) => agent.save_masters(learned),
-        Effect::Revoke(identities) => agent.copies.door().revoke(identities),
+        Effect::Revoke(identities) => agent.preparer.copies.door().revoke(identities),
         Effect::Prepare { launch } => prepare_task(agent, launch),
         Effect::Spawn {
             launch,
@@ -48,8 +49,8 @@ pub(super) fn carry_out(agent: &mut Agent, effect: Effect) {
         Effect::VerifyCheckpoint { .. }
         | Effect::JoinCheckpoint { .. }
         | Effect::PruneCheckpoints { .. } => of_checkpoint(agent, effect),
-        Effect::CopyCheckpoint(order) => agent.copies.copy(order),
-        Effect::DropCopies(keys) => agent.copies.drop_copies(keys),
+        Effect::CopyCheckpoint(order) => agent.preparer.copies.copy(order),
+        Effect::DropCopies(keys) => agent.preparer.copies.drop_copies(keys),
         Effect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
         Effect::RunHook(run) => agent.run_hook(run),
         Effect::LookAtGpus { look } => agent.look_at_gpus(look),
@@ -117,15 +118,15 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
             step,
             checkpoint_dir,
             keep,
-        } => prune_checkpoints(checkpoint_dir, job, epoch, step, keep),
+        } => prune_checkpoints(agent, checkpoint_dir, job, epoch, step, keep),
         _ => {}
     }
 }
 
-fn prune_checkpoints(dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
-    tokio::task::spawn_blocking(move || {
-        checkpoints::prune(Path::new(&dir), job, epoch, step, keep as usize);
-    });
+fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
+    let preparer = Arc::clone(&agent.preparer);
+    let prune = move || checkpoints::prune(Path::new(&dir), job, epoch, step, keep as usize);
+    tokio::task::spawn_blocking(move || as_writer(&preparer, job, epoch, prune));
 }
 
 fn renew_lease(agent: &mut Agent, ms: u64) {
@@ -164,82 +165,64 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
-    let (layout, copies) = (agent.layout.clone(), Arc::clone(&agent.copies));
-    if prepare::is_quick(&launch) {
-        let result = prepare::prepare(&layout, &copies, &launch);
+    if agent.preparer.is_quick(&launch) {
+        let result = agent.preparer.prepare(&launch);
         agent.feed(Input::Prepared { key, result });
         return;
     }
-    let out = agent.out.clone();
+    let (preparer, writers, out) = (
+        Arc::clone(&agent.preparer),
+        agent.writers.clone(),
+        agent.out.clone(),
+    );
     tokio::task::spawn_blocking(move || {
-        let result = prepare::prepare(&layout, &copies, &launch);
+        let result = preparer.prepare(&launch);
+        // It was cancelled meanwhile.
+        if !writers.contains(key) {
+            preparer.loans().iter().for_each(|loans| loans.end(key));
+        }
         out.send(Happening::Fact(Input::Prepared { key, result }));
     });
 }
 
 fn spawn_task(agent: &mut Agent, launch: &LaunchTask, prepared: &Prepared, memo: &TaskMemo) {
-    let key = launch.key;
-    let mut env = agent.environment(launch, prepared);
-    let is_fed = env.remove(run::INPUT).is_some() && key.rank == Rank(0);
-    let terminal = env.remove(run::TERMINAL).filter(|_| key.rank == Rank(0));
-    let task_dir = agent.layout.task_dir(key);
-    let work_dir = match prepared.work_dir.as_str() {
-        "" => task_dir.clone(),
-        named => PathBuf::from(named),
-    };
-    let wanted = launch
-        .command
-        .first()
-        .map(String::as_str)
-        .unwrap_or_default();
-    let path = env.get("PATH").map(String::as_str).unwrap_or_default();
-    match program::find(wanted, path, &work_dir) {
-        Ok(found) => {
-            let (program, args) = if let Some(terminal) = terminal {
-                let args = agent.at_terminal(&terminal, &found, &launch.command);
-                (agent.program.clone(), args)
-            } else if is_fed {
-                let args = agent.door.feed(&found, &launch.command);
-                (agent.program.clone(), args)
-            } else {
-                (found, launch.command.to_vec())
-            };
-            agent.keeper_requests.push(Request::SpawnWithin {
-                spawn: Box::new(SpawnRequest {
-                    key,
-                    program: program.display().to_string(),
-                    args,
-                    env: env.into_iter().collect(),
-                    work_dir: work_dir.display().to_string(),
-                    task_dir: task_dir.display().to_string(),
-                    fence: memo.fence,
-                    memo: serde_json::to_vec(memo).expect("plain data is JSON"),
-                }),
-                limits: Limits {
-                    millicpu: launch.millicpu,
-                    mem_bytes: launch.mem_bytes,
-                    pids: agent.task_pids,
-                },
-            });
-        }
-        Err(problem) => {
-            let exit = TaskExit {
-                code: problem.code,
-                at_ms: agent.clock.now_ms(),
-                reason: problem.reason,
-                node_fault: false,
-            };
-            let exit = exit.into();
-            agent.keeper_requests.push(Request::Record { key, exit });
-        }
+    match agent.task_order(launch, prepared, memo) {
+        Ok(spawn) => agent.keeper_requests.push(Request::SpawnWithin {
+            spawn: Box::new(spawn),
+            limits: Limits {
+                millicpu: launch.millicpu,
+                mem_bytes: launch.mem_bytes,
+                pids: agent.task_pids,
+            },
+        }),
+        Err(exit) => record(agent, launch.key, exit),
     }
+}
+
+/// Does something with an attempt's checkpoints, with the rights of its account.
+fn as_writer<T>(
+    preparer: &Preparer,
+    job: JobId,
+    epoch: Epoch,
+    work: impl FnOnce() -> T,
+) -> Result<T, String> {
+    let account = match Note::account_of(&preparer.layout, job, epoch) {
+        Err(_) if !preparer.accounts.are_separate() => Ok(None),
+        found => found,
+    };
+    account
+        .and_then(|account| acting(account.as_ref(), work))
+        .map_err(|error| format!("the agent cannot act for the job's account: {error}"))
 }
 
 fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
     let out = agent.out.clone();
+    let preparer = Arc::clone(&agent.preparer);
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
     tokio::task::spawn_blocking(move || {
-        let result = match shards::join(part, reported) {
+        let result = match as_writer(&preparer, job, epoch, || shards::join(part, reported))
+            .flatten()
+        {
             // The node of the first part tells.
             Ok(None) => return,
             Ok(Some(record)) => Ok(record),
@@ -259,11 +242,13 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
 
 fn verify_checkpoint(agent: &Agent, reported: Reported) {
     let (out, verifiers) = (agent.out.clone(), Arc::clone(&agent.verifiers));
+    let preparer = Arc::clone(&agent.preparer);
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
     tokio::spawn(async move {
         let permit = verifiers.acquire_owned().await;
         let verifying = tokio::task::spawn_blocking(move || {
-            let result = checkpoints::verify(reported).map_err(|fault| fault.to_string());
+            let verify = || checkpoints::verify(reported).map_err(|fault| fault.to_string());
+            let result = as_writer(&preparer, job, epoch, verify).flatten();
             drop(permit);
             result
         });

@@ -1,8 +1,9 @@
 //! Start-up and the loop: whatever happened becomes facts for the core, and its effects are carried out.
 
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_agent_core::{Input, KeptPhase, KeptTask};
@@ -20,17 +21,23 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use crate::clock::{boot_ms, wall_ms};
 use crate::config::Config;
+use crate::daemon::accounts::Accounts;
 use crate::daemon::agent::Agent;
 use crate::daemon::configured;
 use crate::daemon::copies::Copies;
+use crate::daemon::directories;
 use crate::daemon::happening::{Happening, Happenings};
 use crate::daemon::host_load;
+use crate::daemon::loans::Loans;
 use crate::daemon::master::Dialler;
 use crate::daemon::metrics::{self, Snapshot};
+use crate::daemon::prepare::Preparer;
+use crate::daemon::supplies::{Items, Supplies};
 use crate::daemon::task_socket;
+use crate::entry::relay;
 use crate::keeper::client::{ClientError, KeeperClient};
-use crate::keeper::confinement::Groups;
-use crate::keeper::protocol::{Kept, Reply};
+use crate::keeper::confinement::{Groups, is_service};
+use crate::keeper::protocol::{Kept, Reply, Request};
 use crate::layout::Layout;
 
 /// How often the core hears that time has passed.
@@ -113,37 +120,25 @@ impl Clock {
 /// # Errors
 /// If it cannot start.
 pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
-    let tls = certificate(&config)?;
-    let (layout, _lock) = take_directory(&config.data_dir)?;
+    let accounts = Accounts::new(&config);
+    let tls = certificate(&config, &accounts)?;
+    let (layout, _lock) = take_directory(&config.data_dir, &accounts)?;
     let groups = config.isolation.cgroup.groups();
     let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await?;
     tracing::info!(pid = keeper.pid, tasks = keeper.tasks.len(), "keeper found");
     let (out, happenings) = Happenings::new();
-    let listener = listen(&layout)?;
+    let listener = listen(&layout, &accounts)?;
     tokio::spawn(task_socket::serve(listener, layout.tasks(), out.clone()));
     let configured = configured::follow(config.file.clone(), config.masters.clone());
     let silence = config.silence;
     let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
     let tls_dir = config.tls_dir.clone();
-    let copies = Copies::start(
-        &config.copies,
-        tls.clone(),
-        &config.node.address,
-        out.clone(),
-    )
-    .map_err(io(
-        "keep copies of checkpoints (see `[copies]` of the configuration)",
-    ))?;
-    copies.tell();
-    let acceptor = copies.door().clone();
-    if let Err(error) = crate::python::unpack(&layout.python()) {
-        tracing::warn!(%error, "tasks get no Python package, and report less");
-    }
+    let preparer = preparer(&config, layout, accounts, tls.clone(), &program, &out)?;
+    let acceptor = preparer.copies.door().clone();
     let mut agent = Agent::new(
         config,
-        layout,
+        preparer,
         Clock::start(),
-        copies,
         program.clone(),
         out.clone(),
     )
@@ -183,10 +178,54 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     event_loop.run(happenings).await
 }
 
+/// Opens what the node keeps for tasks, and serves it to other nodes.
+fn preparer(
+    config: &Config,
+    layout: Layout,
+    accounts: Accounts,
+    tls: berth_tls::Dialler,
+    program: &Path,
+    out: &Happenings,
+) -> Result<Preparer, DaemonError> {
+    let of_store = || io("keep images, uploads and datasets (see `[store]` of the configuration)");
+    let items = Arc::new(
+        Items::load(&config.store.dir, config.store.size_bytes, out.clone()).map_err(of_store())?,
+    );
+    let served = (layout.clone(), Arc::clone(&items));
+    let copies = Copies::start(
+        &config.copies,
+        tls,
+        &config.node.address,
+        served,
+        out.clone(),
+    )
+    .map_err(io(
+        "keep copies of checkpoints (see `[copies]` of the configuration)",
+    ))?;
+    copies.tell();
+    if let Err(error) = crate::python::unpack(&layout.python()) {
+        tracing::warn!(%error, "tasks get no Python package, and report less");
+    }
+    let in_memory = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
+    Ok(Preparer {
+        supplies: Supplies::new(config, items, Arc::clone(&copies), accounts.are_separate())
+            .map_err(of_store())?,
+        secrets: Loans::below(&in_memory.map_or_else(|| layout.root().join("run"), PathBuf::from)),
+        has_driver: config.telemetry.is_some(),
+        berth: Some(program.with_file_name("berth")).filter(|berth| berth.exists()),
+        layout,
+        accounts,
+        copies,
+    })
+}
+
 /// With `tls_dir`: this node's certificate, which masters check against its name as well.
-fn certificate(config: &Config) -> Result<berth_tls::Dialler, DaemonError> {
+fn certificate(config: &Config, accounts: &Accounts) -> Result<berth_tls::Dialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
-        return Ok(berth_tls::Dialler::plain());
+        return Ok(match accounts.are_separate() {
+            true => berth_tls::Dialler::plain_to_system(config.account_rules.min_uid),
+            false => berth_tls::Dialler::plain(),
+        });
     };
     let dialler = berth_tls::Dialler::from_dir(dir)?;
     match dialler.leaf() {
@@ -202,10 +241,10 @@ fn certificate(config: &Config) -> Result<berth_tls::Dialler, DaemonError> {
 }
 
 /// Makes the data directory, and makes sure that no other agent uses it.
-fn take_directory(dir: &Path) -> Result<(Layout, File), DaemonError> {
+fn take_directory(dir: &Path, accounts: &Accounts) -> Result<(Layout, File), DaemonError> {
     std::fs::DirBuilder::new()
         .recursive(true)
-        .mode(0o700)
+        .mode(directories::PASSABLE)
         .create(dir)
         .map_err(io(format!("make {}", dir.display())))?;
     let root = dir
@@ -220,19 +259,35 @@ fn take_directory(dir: &Path) -> Result<(Layout, File), DaemonError> {
         .open(&path)
         .map_err(io(format!("open {}", path.display())))?;
     match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok((layout, lock)),
+        Ok(()) => {
+            let set = match accounts.are_separate() {
+                true => directories::open_to_accounts(&layout),
+                false => directories::close_to_accounts(&layout),
+            };
+            set.map_err(io(format!("set the permissions in {}", dir.display())))?;
+            Ok((layout, lock))
+        }
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DaemonError::AlreadyRuns(dir.to_path_buf())),
         Err(e) => Err(io(format!("lock {}", path.display()))(e.into())),
     }
 }
 
-fn listen(layout: &Layout) -> Result<UnixListener, DaemonError> {
+fn listen(layout: &Layout, accounts: &Accounts) -> Result<UnixListener, DaemonError> {
     let path = layout.task_socket();
     // The lock is held: what lies there is a dead agent's.
     let _ = std::fs::remove_file(&path);
     let what = || io(format!("listen on {}", path.display()));
     let listener = UnixListener::bind(&path).map_err(what())?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(what())?;
+    // The kernel says who calls.
+    directories::set_mode(
+        &path,
+        if accounts.are_separate() {
+            0o666
+        } else {
+            0o600
+        },
+    )
+    .map_err(what())?;
     Ok(listener)
 }
 
@@ -342,6 +397,8 @@ impl EventLoop {
             } => self.agent.on_connected(session, address, outbox, close),
             Happening::Said { session, message } => self.on_said(session, *message),
             Happening::Gone { session } => self.agent.on_gone(session),
+            Happening::Stored => self.agent.tell_stored(),
+            Happening::Imported(done) => self.agent.on_imported(done),
             Happening::Gpus(news) => self.agent.on_gpu_news(news),
             Happening::LeftoverEnded { pid, start_ticks } => {
                 if let Some(gpus) = &mut self.agent.gpus {
@@ -367,12 +424,10 @@ impl EventLoop {
     fn on_said(&mut self, session: u64, message: v1::MasterMessage) {
         match message.kind {
             Some(Kind::Directive(directive)) => match Directive::try_from(directive) {
-                Ok(directive) => self.agent.feed(Input::Directive {
-                    session,
-                    directive: directive.into(),
-                }),
+                Ok(directive) => self.agent.on_directive(session, directive),
                 Err(error) => tracing::warn!(%error, "a directive cannot be understood"),
             },
+            Some(Kind::ImportImage(order)) => self.agent.on_import(order),
             Some(Kind::ReadLog(request)) => self.agent.on_read_log(request),
             Some(Kind::LogCredit(credit)) => self.agent.on_log_credit(credit),
             Some(Kind::CloseLog(close)) => self.agent.on_close_log(close),
@@ -446,9 +501,21 @@ impl EventLoop {
     }
 
     fn send_to_keeper(&mut self) {
-        let requests = self.agent.take_keeper_requests();
+        let mut requests = self.agent.take_keeper_requests();
         if requests.is_empty() {
             return;
+        }
+        if !self
+            .keeper
+            .as_ref()
+            .is_some_and(KeeperClient::knows_entries)
+        {
+            for request in &mut requests {
+                if let Request::SpawnWithin { spawn, .. } | Request::SpawnBeside(spawn) = request {
+                    **spawn =
+                        relay::through(&self.program, self.agent.layout(), (**spawn).clone(), None);
+                }
+            }
         }
         // Without a keeper they are lost; the core compares anew when there is one.
         if let Some(keeper) = &self.keeper

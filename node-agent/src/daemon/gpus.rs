@@ -251,6 +251,12 @@ impl Gpus {
         certain.then(|| numbers.collect()).flatten()
     }
 
+    /// The number of a GPU's device file, once its driver has told it.
+    pub(super) fn minor(&self, gpu: u16) -> Option<u32> {
+        let uuid = &self.offer.get(usize::from(gpu))?.uuid;
+        self.found.values().find(|found| found.uuid == *uuid)?.minor
+    }
+
     fn place(&self, index: u16) -> Option<usize> {
         let uuid = &self.found.get(&index)?.uuid;
         self.offer.iter().position(|known| known.uuid == *uuid)

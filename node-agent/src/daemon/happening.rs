@@ -60,6 +60,10 @@ pub(super) enum Happening {
         /// Which task it is, or why none.
         answer: oneshot::Sender<Result<TaskKey, String>>,
     },
+    /// The store has other items now.
+    Stored,
+    /// An import is over.
+    Imported(v1::ImageImported),
 }
 
 /// The way to the event loop. Unbounded, because everything that writes to it is bounded by itself: one preparation

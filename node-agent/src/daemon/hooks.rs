@@ -6,15 +6,17 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use berth_agent_core::{HookRun, Input};
-use berth_types::Hook;
+use berth_agent_core::{HookRun, Input, PrepareFault};
+use berth_types::{Account, Hook};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::config::Hooks;
+use crate::daemon::accounts::login_env;
 use crate::daemon::happening::{Happening, Happenings};
+use crate::entry::Entry;
 
 /// Kept of what a hook prints: its last words.
 const KEPT_BYTES: usize = 4 << 10;
@@ -25,7 +27,8 @@ const TOLD_BYTES: usize = 300;
 pub(super) fn start(
     settings: &Hooks,
     run: HookRun,
-    env: BTreeMap<String, String>,
+    mut env: BTreeMap<String, String>,
+    account: impl FnOnce() -> Result<Option<Account>, PrepareFault> + Send + 'static,
     out: Happenings,
 ) {
     let program = match run.hook {
@@ -35,9 +38,14 @@ pub(super) fn start(
     };
     let patience = settings.timeout;
     tokio::spawn(async move {
-        let result = match program {
-            Some(program) => run_program(&program, &env, patience).await,
-            None => Ok(()),
+        let result = match (program, tokio::task::spawn_blocking(account).await) {
+            (Some(program), Ok(Ok(account))) => {
+                env.extend(login_env(account.as_ref()));
+                run_program(&program, &env, account.as_ref(), patience).await
+            }
+            (Some(_), Ok(Err(fault))) if fault.node_fault() => Err(fault.to_string()),
+            // The tasks of an account that is refused do not start either, and the node is not to blame.
+            _ => Ok(()),
         };
         let hook = run.hook.name();
         match &result {
@@ -62,7 +70,7 @@ pub(super) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
     tokio::spawn(async move {
         let mut fit = true;
         loop {
-            let result = run_program(&program, &env, patience).await;
+            let result = run_program(&program, &env, None, patience).await;
             match &result {
                 Ok(()) if !fit => tracing::info!("the health check passes again"),
                 Err(why) if fit => {
@@ -84,6 +92,7 @@ pub(super) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
 async fn run_program(
     program: &Path,
     env: &BTreeMap<String, String>,
+    account: Option<&Account>,
     patience: Duration,
 ) -> Result<(), String> {
     let name = program.display();
@@ -98,12 +107,14 @@ async fn run_program(
     command
         .env_clear()
         .envs(env)
-        .current_dir("/")
         .stdin(Stdio::null())
         .stdout(writer.try_clone().map_err(cannot)?)
         .stderr(writer)
         .process_group(0)
         .kill_on_drop(true);
+    Entry::of(account)
+        .apply(command.as_std_mut())
+        .map_err(cannot)?;
     let child = command.spawn().map_err(cannot)?;
     // It holds the pipe's other end, too.
     drop(command);
@@ -185,7 +196,7 @@ fn describe(status: ExitStatus) -> String {
 }
 
 /// One line, without what would upset a terminal.
-fn last_words(told: &[u8]) -> String {
+pub(super) fn last_words(told: &[u8]) -> String {
     let text = String::from_utf8_lossy(told);
     let lines: Vec<String> = text
         .lines()
@@ -214,7 +225,7 @@ mod tests {
             ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
             ("BERTH_JOB_ID".to_owned(), "7".to_owned()),
         ]);
-        let result = run_program(&path, &env, patience).await;
+        let result = run_program(&path, &env, None, patience).await;
         result.map_err(|why| why.replace(&path.display().to_string(), "HOOK"))
     }
 
@@ -254,7 +265,7 @@ mod tests {
             ("/does/not/exist", "is not there"),
             ("/etc/passwd", "is not executable"),
         ] {
-            let result = run_program(Path::new(path), &BTreeMap::new(), LONG).await;
+            let result = run_program(Path::new(path), &BTreeMap::new(), None, LONG).await;
             assert_eq!(result, Err(format!("{path} {why}")));
         }
     }

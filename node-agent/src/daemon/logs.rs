@@ -14,7 +14,10 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use super::results;
+use crate::acting::{acting, open_plain};
 use crate::layout::{INPUT, Layout};
+use crate::note::Note;
 
 /// Largest chunk.
 const CHUNK_BYTES: u64 = 64 << 10;
@@ -38,7 +41,7 @@ impl Writers {
         }
     }
 
-    fn contains(&self, key: TaskKey) -> bool {
+    pub(super) fn contains(&self, key: TaskKey) -> bool {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -112,12 +115,15 @@ struct Output {
     file: Option<Arc<File>>,
     offset: u64,
     tail: Option<u64>,
+    /// Where the task's output begins in the file.
+    from: u64,
 }
 
 struct Reader {
     id: u64,
     key: TaskKey,
-    task_dir: PathBuf,
+    layout: Layout,
+    wants_results: bool,
     writers: Writers,
     outputs: Vec<Output>,
     follow: bool,
@@ -156,12 +162,14 @@ impl Reader {
             file: None,
             offset: request.offset,
             tail: request.tail_bytes,
+            from: 0,
         })
         .collect();
         Self {
             id: request.request_id,
             key,
-            task_dir,
+            layout: layout.clone(),
+            wants_results: wanted == LogStream::Results,
             writers: writers.clone(),
             outputs,
             follow: request.follow,
@@ -183,6 +191,9 @@ impl Reader {
 
     /// Sends everything there is. `Err(None)` if the reader is gone.
     async fn copy(&mut self) -> Result<(), Option<String>> {
+        if self.wants_results {
+            return self.copy_results().await;
+        }
         let mut pause_ms = POLL_MS.0;
         let mut found = false;
         loop {
@@ -194,7 +205,7 @@ impl Reader {
                 found |= self.outputs[at].file.is_some();
             }
             if !live && !found {
-                let dir = self.task_dir.display();
+                let dir = self.layout.task_dir(self.key).display().to_string();
                 return Err(Some(format!(
                     "no output of this task is left on its node ({dir})"
                 )));
@@ -211,22 +222,74 @@ impl Reader {
         }
     }
 
+    async fn copy_results(&mut self) -> Result<(), Option<String>> {
+        let note = Note::of(&self.layout, self.key).map_err(|e| e.to_string())?;
+        let (mut pieces, mut offset) = (results::archive(note), 0);
+        while let Some(piece) = pieces.recv().await {
+            let mut piece = piece.map_err(|e| e.to_string())?;
+            while !piece.is_empty() {
+                self.wait_for_credit().await.map_err(|Gone| None)?;
+                let bytes = self.left.min(CHUNK_BYTES).min(piece.len() as u64);
+                let message = data(
+                    self.id,
+                    LogStream::Results as i32,
+                    offset,
+                    piece.split_to(bytes as usize),
+                    None,
+                );
+                self.outbox.send(message).await.map_err(|_| None)?;
+                self.left -= bytes;
+                offset += bytes;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a file with the rights of the task's account, if it is there by now.
+    async fn open(&mut self, at: usize) {
+        let output = &mut self.outputs[at];
+        let (layout, key, stream, own) = (
+            self.layout.clone(),
+            self.key,
+            output.stream,
+            output.path.clone(),
+        );
+        let opened = tokio::task::spawn_blocking(move || {
+            // The note is there before the directory is.
+            layout.task_dir(key).metadata()?;
+            let note = Note::of(&layout, key)?;
+            let (path, from) = match (stream, &note.entry.output) {
+                (LogStream::Stdout, Some([out, _])) => (out.into(), note.output_from[0]),
+                // Standard output has all of it.
+                (LogStream::Stderr, Some([out, error])) if error == out => (out.into(), u64::MAX),
+                (LogStream::Stderr, Some([_, error])) => (error.into(), note.output_from[1]),
+                _ => (own, 0),
+            };
+            acting(note.account(), || open_plain(&path))?.map(|file| (Some(Arc::new(file)), from))
+        });
+        if let Ok(Ok(opened)) = opened.await {
+            (output.file, output.from) = opened;
+        }
+    }
+
     /// Sends one file up to its present end. True if anything was sent.
     async fn copy_output(&mut self, at: usize) -> Result<bool, Option<String>> {
+        if self.outputs[at].file.is_none() {
+            self.open(at).await;
+        }
         let output = &mut self.outputs[at];
-        let file = match &output.file {
-            Some(file) => Arc::clone(file),
-            None => match File::open(&output.path) {
-                Ok(file) => Arc::clone(output.file.insert(Arc::new(file))),
-                Err(_) => return Ok(false),
-            },
+        let (Some(file), from) = (output.file.clone(), output.from) else {
+            return Ok(false);
         };
-        let length = || {
-            file.metadata()
-                .map(|m| m.len())
-                .map_err(|e| Some(e.to_string()))
-        };
-        let end = length()?;
+        // The job's own file may lie on a file system that hangs.
+        let measured = Arc::clone(&file);
+        let found = tokio::task::spawn_blocking(move || measured.metadata())
+            .await
+            .map_err(|_| None)?;
+        let end = found
+            .map_err(|e| Some(e.to_string()))?
+            .len()
+            .saturating_sub(from);
         if let Some(tail) = output.tail.take() {
             output.offset = output.offset.max(end.saturating_sub(tail));
         }
@@ -235,7 +298,7 @@ impl Reader {
             let (offset, stream) = (self.outputs[at].offset, self.outputs[at].stream);
             self.wait_for_credit().await.map_err(|Gone| None)?;
             let want = (end - offset).min(CHUNK_BYTES).min(self.left);
-            let chunk = read_chunk(Arc::clone(&file), offset, want)
+            let chunk = read_chunk(Arc::clone(&file), from + offset, want)
                 .await
                 .map_err(Some)?;
             let read = chunk.len() as u64;

@@ -28,7 +28,8 @@ const LOOK: Duration = Duration::from_millis(1);
 /// Where a pipe leads.
 #[derive(Debug)]
 pub(super) enum Target {
-    Step(PathBuf),
+    /// Its socket, and the account that must be listening there.
+    Step(PathBuf, Option<u32>),
     Port(SocketAddr),
 }
 
@@ -58,7 +59,7 @@ impl Pipes {
             }
             target => target,
         };
-        let is_step = matches!(target, Ok(Target::Step(_)));
+        let is_step = matches!(target, Ok(Target::Step(..)));
         let (data, taken) = mpsc::unbounded_channel();
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let credit = Arc::new(Semaphore::new(window));
@@ -136,7 +137,7 @@ async fn serve(
         outbox: outbox.clone(),
     };
     let connected = match target {
-        Ok(Target::Step(socket)) => match reach(&socket).await {
+        Ok(Target::Step(socket, uid)) => match reach(&socket, uid).await {
             Ok(stream) => {
                 let _ = outbox.send(said(stands)).await;
                 let (from, to) = stream.into_split();
@@ -181,10 +182,14 @@ fn said(data: v1::PipeData) -> v1::AgentMessage {
 }
 
 /// Connects to a step, which may just be starting.
-async fn reach(socket: &PathBuf) -> std::io::Result<UnixStream> {
+async fn reach(socket: &PathBuf, uid: Option<u32>) -> std::io::Result<UnixStream> {
     let until = Instant::now() + STARTS_WITHIN;
     loop {
         match UnixStream::connect(socket).await {
+            // The directory is the account's, and a link in it may lead to any socket.
+            Ok(stream) if uid.is_some() && Some(stream.peer_cred()?.uid()) != uid => {
+                return Err(std::io::ErrorKind::PermissionDenied.into());
+            }
             Ok(stream) => return Ok(stream),
             Err(error) if Instant::now() >= until => return Err(error),
             Err(_) => sleep(LOOK).await,

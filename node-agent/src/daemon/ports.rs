@@ -16,8 +16,15 @@ const LISTENS: &str = "0A";
 const MAX_NAMED: usize = 10;
 
 /// Where a process of the job listens on this port. Nobody gets at the ports of others this way.
-pub(super) fn find(job: JobId, port: u16, tasks_dir: &Path) -> Result<SocketAddr, Refusal> {
-    let own: BTreeSet<u64> = processes_of(job, tasks_dir).flat_map(sockets_of).collect();
+pub(super) fn find(
+    job: JobId,
+    uid: Option<u32>,
+    port: u16,
+    tasks_dir: &Path,
+) -> Result<SocketAddr, Refusal> {
+    let own: BTreeSet<u64> = processes_of(job, uid, tasks_dir)
+        .flat_map(sockets_of)
+        .collect();
     let mut listening = listening();
     listening.retain(|socket, _| own.contains(socket));
     if let Some(address) = listening.values().find(|address| address.port() == port) {

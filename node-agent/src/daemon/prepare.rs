@@ -1,141 +1,238 @@
-//! Making a task ready: port, directories, the checkpoint to resume from.
+//! Making a task ready: port, account, directories, the checkpoint to resume from, and its [setup](super::setup).
 
-use std::fs::OpenOptions;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
 use berth_agent_core::{PrepareFault, Prepared};
 use berth_proto::run;
-use berth_types::LaunchTask;
-use rustix::fs::{Access, access};
+use berth_types::{Account, LaunchTask};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
-use crate::daemon::copies::Copies;
+use super::accounts::Accounts;
+use super::copies::Copies;
+use super::directories;
+use super::loans::Loans;
+use super::supplies::Supplies;
+use crate::acting::acting;
+use crate::entry::Entry;
 use crate::layout::Layout;
+use crate::note::{self, Note};
 
 /// Variables that name a virtual environment of Python.
 const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// True if preparation touches only the agent's own disk, so that it may be done on the event loop; a job's own
-/// directories may lie on a file system that hangs.
-pub(super) fn is_quick(launch: &LaunchTask) -> bool {
-    launch.work_dir.is_empty()
-        && !launch.env.contains_key(run::DIRECTORY)
-        && ENVIRONMENTS
-            .iter()
-            .all(|name| !launch.env.contains_key(*name))
-        && launch.checkpoint_dir.is_empty()
-        && launch.resume_from.is_empty()
+/// What preparing needs of the node.
+#[derive(Debug)]
+pub(super) struct Preparer {
+    pub(super) layout: Layout,
+    pub(super) accounts: Accounts,
+    pub(super) copies: Arc<Copies>,
+    pub(super) supplies: Supplies,
+    /// Files with secrets: in memory, where the agent is a service.
+    pub(super) secrets: Loans,
+    /// The node's GPUs are those of a driver.
+    pub(super) has_driver: bool,
+    /// The program `berth`, if the node has it.
+    pub(super) berth: Option<std::path::PathBuf>,
 }
 
-/// Makes a task ready. May block unless [`is_quick`].
-///
-/// # Errors
-/// Why it cannot start.
-pub(super) fn prepare(
-    layout: &Layout,
-    copies: &Copies,
-    launch: &LaunchTask,
-) -> Result<Prepared, PrepareFault> {
-    let is_first = launch.rank() == 0 && !launch.group.independent;
-    if is_first && launch.master_port != 0 {
-        test_bind(&launch.master_addr, launch.master_port)?;
-    }
-    if !launch.work_dir.is_empty() {
-        let fault = |error: String| PrepareFault::WorkDir {
-            path: launch.work_dir.clone(),
-            error,
-        };
-        let metadata = std::fs::metadata(&launch.work_dir).map_err(|e| fault(e.to_string()))?;
-        if !metadata.is_dir() {
-            return Err(fault("is not a directory".into()));
-        }
-    }
-    let dir = layout.checkpoint_dir(&launch.checkpoint_dir, launch.key.job, launch.key.epoch);
-    make_checkpoint_dir(&dir, launch.checkpoint_dir.is_empty())?;
-    let (resume, damaged) = copies.choose(launch)?;
-    write_host_file(layout, launch)?;
-    for name in ENVIRONMENTS {
-        if let Some(dir) = launch.env.get(name).filter(|dir| !dir.is_empty())
-            && !Path::new(dir).is_dir()
-        {
-            let line =
-                format!("berth: this node has no {dir} ({name}): programs are the node's own\n");
-            note(layout, launch, &line);
-        }
-    }
-    Ok(Prepared {
-        checkpoint_dir: dir.display().to_string(),
-        resume,
-        damaged,
-        work_dir: match launch.work_dir.as_str() {
-            "" => where_called(layout, launch).unwrap_or_default(),
-            named => named.to_owned(),
-        },
-    })
-}
-
-/// Where the other tasks are, for programs that read it from a file.
-fn write_host_file(layout: &Layout, launch: &LaunchTask) -> Result<(), PrepareFault> {
-    if launch.seats.is_empty() {
-        return Ok(());
-    }
-    let dir = layout.task_dir(launch.key);
-    let written = std::fs::create_dir_all(&dir)
-        .and_then(|()| std::fs::write(dir.join(HOST_FILE), host_file(launch)));
-    written.map_err(|error| PrepareFault::NodeDirectory {
+pub(super) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFault {
+    |error| PrepareFault::NodeDirectory {
         path: dir.display().to_string(),
         error: error.to_string(),
-    })
-}
-
-/// The directory that `berth run` was called in, if the task can work there. If not, that is said where it is read: a program
-/// that does not find its files would not tell why.
-fn where_called(layout: &Layout, launch: &LaunchTask) -> Option<String> {
-    let dir = launch.env.get(run::DIRECTORY)?;
-    let usable = Access::WRITE_OK | Access::EXEC_OK;
-    let why = match access(dir.as_str(), usable) {
-        Ok(()) if Path::new(dir).is_dir() => return Some(dir.clone()),
-        Ok(()) => "it is no directory".to_owned(),
-        Err(error) => std::io::Error::from(error).to_string(),
-    };
-    let line = format!(
-        "berth: this node cannot use {dir} ({why}): the program starts in a directory of its own, whose files are deleted \
-         after some days\n"
-    );
-    note(layout, launch, &line);
-    None
-}
-
-/// Writes a line where the task's own errors are read.
-fn note(layout: &Layout, launch: &LaunchTask, line: &str) {
-    let own = layout.task_dir(launch.key);
-    let written = std::fs::create_dir_all(&own).and_then(|()| {
-        let mut log = OpenOptions::new();
-        let log = log.create(true).append(true).open(own.join("stderr.log"));
-        log?.write_all(line.as_bytes())
-    });
-    if let Err(error) = written {
-        tracing::warn!(%error, "a task's log cannot be written");
     }
 }
 
-fn make_checkpoint_dir(dir: &Path, own: bool) -> Result<(), PrepareFault> {
-    std::fs::create_dir_all(dir).map_err(|error| {
-        let nodes = own
-            || matches!(
-                Errno::from_io_error(&error),
-                Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
-            );
-        let (path, error) = (dir.display().to_string(), error.to_string());
-        if nodes {
-            PrepareFault::NodeDirectory { path, error }
-        } else {
-            PrepareFault::CheckpointDir { path, error }
+impl Preparer {
+    /// True if preparation touches only the agent's own disk, so that it may be done on the event loop; a job's own
+    /// directories may lie on a file system that hangs.
+    pub(super) fn is_quick(&self, launch: &LaunchTask) -> bool {
+        !self.needs_note(launch)
+            && launch.work_dir.is_empty()
+            && !launch.env.contains_key(run::DIRECTORY)
+            && ENVIRONMENTS
+                .iter()
+                .all(|name| !launch.env.contains_key(*name))
+            && launch.checkpoint_dir.is_empty()
+            && launch.resume_from.is_empty()
+    }
+
+    pub(super) fn needs_note(&self, launch: &LaunchTask) -> bool {
+        self.accounts.are_separate() || launch.setup.is_some()
+    }
+
+    pub(super) fn loans(&self) -> [&Loans; 3] {
+        [
+            &self.secrets,
+            &self.supplies.items.loans,
+            &self.copies.loans,
+        ]
+    }
+
+    /// Makes a task ready. May block unless [`Self::is_quick`].
+    ///
+    /// # Errors
+    /// Why it cannot start.
+    pub(super) fn prepare(&self, launch: &LaunchTask) -> Result<Prepared, PrepareFault> {
+        let is_first = launch.rank() == 0 && !launch.group.independent;
+        if is_first && launch.master_port != 0 {
+            test_bind(&launch.master_addr, launch.master_port)?;
         }
-    })
+        let setup = launch.setup.as_deref();
+        let account = self
+            .accounts
+            .of(&launch.user, setup.and_then(|setup| setup.account.as_ref()))?;
+        let (account, key) = (account.as_ref(), launch.key);
+        let own = self.layout.task_dir(key);
+        let mut note = self.make_own(launch, account).map_err(of_directory(&own))?;
+        let mut remarks = Vec::new();
+        let checkpoint_dir = self
+            .layout
+            .checkpoint_dir(&launch.checkpoint_dir, key.job, key.epoch);
+        let work_dir = acting(account, || {
+            if !launch.seats.is_empty() {
+                std::fs::write(own.join(HOST_FILE), host_file(launch))
+                    .map_err(of_directory(&own))?;
+            }
+            let work_dir = work_dir(launch, &mut remarks)?;
+            let mode = if account.is_some() {
+                0o777 & !note.entry.umask
+            } else {
+                0o777
+            };
+            make_checkpoint_dir(&checkpoint_dir, mode, launch.checkpoint_dir.is_empty())?;
+            Ok(work_dir)
+        });
+        note.entry.work_dir = work_dir
+            .map_err(PrepareFault::of_node)
+            .flatten()?
+            .unwrap_or_else(|| own.display().to_string());
+        let (resume, damaged) = self.copies.choose(launch, account)?;
+        let mut prepared = Prepared {
+            checkpoint_dir: checkpoint_dir.display().to_string(),
+            resume,
+            damaged,
+            work_dir: String::new(),
+        };
+        if let Some(setup) = setup {
+            self.set_up(launch, setup, &prepared, &mut note)?;
+            note.save(&self.layout, key).map_err(of_directory(&own))?;
+        }
+        remarks
+            .iter()
+            .for_each(|remark| note::tell(&self.layout, key, remark));
+        prepared.work_dir = note.entry.work_dir;
+        Ok(prepared)
+    }
+
+    /// The task's directories on the agent's disk.
+    fn make_own(&self, launch: &LaunchTask, account: Option<&Account>) -> std::io::Result<Note> {
+        let own = self.layout.task_dir(launch.key);
+        let mut entry = Entry::of(account);
+        entry.umask = launch
+            .env
+            .get(run::UMASK)
+            .and_then(|octal| u32::from_str_radix(octal, 8).ok())
+            .unwrap_or(entry.umask);
+        entry.output =
+            Some(["stdout.log", "stderr.log"].map(|name| own.join(name).display().to_string()));
+        let note = Note {
+            entry,
+            ..Note::default()
+        };
+        if let Some(attempt) = own.parent().filter(|_| account.is_some()) {
+            directories::make(attempt, directories::PASSABLE)?;
+            note.save(&self.layout, launch.key)?;
+            if launch.checkpoint_dir.is_empty() {
+                directories::give(
+                    &self.layout.checkpoints().join(launch.key.job.to_string()),
+                    account,
+                )?;
+            }
+        }
+        directories::give(&own, account)?;
+        Ok(note)
+    }
+}
+
+/// True if this thread may do that with a file.
+pub(super) fn may(path: &str, access: Access) -> std::io::Result<()> {
+    match accessat(CWD, path, access, AtFlags::EACCESS) {
+        // Before Linux 5.8 only the real ids can be asked about.
+        Err(Errno::NOSYS) => std::fs::metadata(path).map(drop),
+        allowed => Ok(allowed?),
+    }
+}
+
+/// The directory that the job names, or else the one that it was submitted in if the task can work there. If not, that is said where
+/// it is read: a program that does not find its files would not tell why.
+fn work_dir(
+    launch: &LaunchTask,
+    remarks: &mut Vec<String>,
+) -> Result<Option<String>, PrepareFault> {
+    let setup = launch.setup.as_deref();
+    let image = setup.and_then(|setup| setup.image.as_ref());
+    for name in ENVIRONMENTS {
+        if let Some(dir) = launch
+            .env
+            .get(name)
+            .filter(|dir| !dir.is_empty() && image.is_none())
+            && !Path::new(dir).is_dir()
+        {
+            remarks.push(format!(
+                "this node has no {dir} ({name}): programs are the node's own"
+            ));
+        }
+    }
+    let usable = |dir: &str, access| match std::fs::metadata(dir) {
+        Ok(found) if !found.is_dir() => Err("is not a directory".to_owned()),
+        _ => may(dir, access).map_err(|error| error.to_string()),
+    };
+    if !launch.work_dir.is_empty() {
+        let path = launch.work_dir.clone();
+        return match usable(&path, Access::EXEC_OK) {
+            Ok(()) => Ok(Some(path)),
+            Err(error) => Err(PrepareFault::WorkDir { path, error }),
+        };
+    }
+    let called = launch
+        .env
+        .get(run::DIRECTORY)
+        .filter(|_| setup.is_none_or(|setup| setup.upload.is_none()));
+    if let Some(dir) = called
+        && let Err(why) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
+    {
+        remarks.push(format!(
+            "this node cannot use {dir} ({why}): the program starts in a directory of its own, whose files are deleted after some days"
+        ));
+        return Ok(None);
+    }
+    Ok(called.cloned())
+}
+
+fn make_checkpoint_dir(dir: &Path, mode: u32, own: bool) -> Result<(), PrepareFault> {
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(mode)
+        .create(dir)
+        .map_err(|error| {
+            let nodes = own
+                || matches!(
+                    Errno::from_io_error(&error),
+                    Some(Errno::NOSPC | Errno::IO | Errno::DQUOT | Errno::STALE)
+                );
+            let (path, error) = (dir.display().to_string(), error.to_string());
+            if nodes {
+                PrepareFault::NodeDirectory { path, error }
+            } else {
+                PrepareFault::CheckpointDir { path, error }
+            }
+        })
 }
 
 /// The scheduler leases ports; something that it does not know of may still hold one.

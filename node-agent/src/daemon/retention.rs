@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
 
+use super::directories;
 use crate::layout::Layout;
 
 /// Deleted in one go, so that the event loop is not held up.
@@ -62,13 +63,21 @@ impl Retention {
 /// Deletes task directories and what becomes empty above them. Blocks.
 pub(super) fn delete(dirs: Vec<PathBuf>) {
     for dir in dirs {
-        if let Err(error) = std::fs::remove_dir_all(&dir) {
+        if let Err(error) = directories::remove(&dir) {
             tracing::debug!(dir = %dir.display(), %error, "a task's directory cannot be deleted");
         }
-        // The attempt's and the job's directory, once nothing else is in them.
-        for parent in dir.ancestors().skip(1).take(2) {
-            if std::fs::remove_dir(parent).is_err() {
-                break;
+        let _ = std::fs::remove_file(dir.with_extension("json"));
+        // The attempt's directory once nothing else is in it, and the job's with its upload once it has no attempt.
+        let attempt = dir
+            .parent()
+            .filter(|attempt| std::fs::remove_dir(attempt).is_ok());
+        if let Some(job) = attempt.and_then(|attempt| attempt.parent()) {
+            let left: Vec<PathBuf> = directories::entries(job).collect();
+            if !left.iter().any(|dir| directories::is_number(dir)) {
+                let _ = left
+                    .iter()
+                    .try_for_each(|dir| directories::remove(dir))
+                    .and_then(|()| std::fs::remove_dir(job));
             }
         }
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use berth_types::{CheckpointFile, CheckpointRecord};
 use serde::{Deserialize, Serialize};
 
-use super::checkpoints::{MANIFEST, Reported, verify};
+use super::checkpoints::{MANIFEST, MAX_MANIFEST_BYTES, Reported, verify};
+use crate::acting::read_plain;
 
 /// How long the parts may take to come together. Ranks of one gang save at the same step.
 const TOGETHER_WITHIN: Duration = Duration::from_secs(300);
@@ -93,7 +94,7 @@ fn await_verdict(dir: &Path, own: &Path) -> Result<(), String> {
     let told = written(own);
     let verdict = look(|| {
         let refusal = refusal_at(dir);
-        match std::fs::read_to_string(&refusal) {
+        match read_plain(&refusal, MAX_MANIFEST_BYTES) {
             Ok(reason) if written(&refusal) >= told => Some(Err(reason)),
             _ => dir.join(MANIFEST).exists().then_some(Ok(())),
         }
@@ -110,8 +111,8 @@ fn missing(what: &str) -> String {
 fn gather(part: Part, mut whole: Reported) -> Result<Reported, String> {
     let dir = whole.path.clone();
     let read = |shard| {
-        let text = std::fs::read(note_at(&dir, shard)).ok()?;
-        let note: Note = serde_json::from_slice(&text).ok()?;
+        let text = read_plain(&note_at(&dir, shard), MAX_MANIFEST_BYTES).ok()?;
+        let note: Note = serde_json::from_str(&text).ok()?;
         (note.epoch == whole.epoch.0 && note.shards == part.shards).then_some(note)
     };
     for shard in 1..part.shards {

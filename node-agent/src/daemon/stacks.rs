@@ -4,16 +4,19 @@
 //! asked, if it is installed and may look.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::path::Path;
+use std::fs::File;
 use std::process::Stdio;
 use std::time::Duration;
 
+use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::gpu::procfs::parent_and_start;
+use crate::entry::Entry;
+use crate::gpu::procfs::{parent_and_start, real_uid};
+use crate::layout::Layout;
+use crate::note::{self, Note};
 
 /// How long looking into a process may take.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -44,24 +47,26 @@ impl ByItself {
 }
 
 /// Has the stacks of a task written to its log.
-pub(super) fn show(by_itself: Option<ByItself>, pid: u32, task_dir: &Path) {
+pub(super) fn show(by_itself: Option<ByItself>, pid: u32, layout: Layout, key: TaskKey) {
     if let Some(ByItself { pid, signal }) = by_itself
         && signal.is_some_and(|signal| kill_process(pid, signal).is_ok())
     {
         return;
     }
-    let log = OpenOptions::new()
-        .append(true)
-        .open(task_dir.join("stderr.log"));
-    let Ok(log) = log else {
-        return;
-    };
     tokio::spawn(async move {
         let mut any = false;
         // Behind a shell or a launcher it is a child that hangs.
-        let family = tokio::task::spawn_blocking(move || family(pid)).await;
-        for pid in family.unwrap_or_default() {
-            any |= dump(pid, &log).await;
+        let found = tokio::task::spawn_blocking(move || {
+            let note = Note::of(&layout, key)?;
+            let (uid, mut family) = (note.uid(), family(pid));
+            family.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
+            note::error_log(&layout, key).map(|log| (family, log, Entry::of(note.account())))
+        });
+        let Ok(Ok((family, log, entry))) = found.await else {
+            return;
+        };
+        for pid in family {
+            any |= dump(pid, &log, &entry).await;
         }
         if !any {
             tracing::info!(pid, "the stacks of a task cannot be seen");
@@ -70,7 +75,7 @@ pub(super) fn show(by_itself: Option<ByItself>, pid: u32, task_dir: &Path) {
 }
 
 /// Has `py-spy` write the stacks of one process; false if it cannot, or if that is no Python.
-async fn dump(pid: u32, log: &File) -> bool {
+async fn dump(pid: u32, log: &File, entry: &Entry) -> bool {
     let Ok(log) = log.try_clone() else {
         return false;
     };
@@ -81,6 +86,15 @@ async fn dump(pid: u32, log: &File) -> bool {
         .stdout(log)
         .stderr(Stdio::null());
     command.kill_on_drop(true);
+    // It reads what the user has made, and the user can read its environment.
+    if entry.account.is_some() {
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    }
+    if entry.apply(command.as_std_mut()).is_err() {
+        return false;
+    }
     let ended = timeout(PATIENCE, command.status()).await;
     matches!(ended, Ok(Ok(status)) if status.success())
 }

@@ -4,17 +4,21 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
 use berth_proto::{step, v1};
 use berth_types::TaskKey;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::keeper::orphans::environment_of;
+use crate::acting::read_plain;
+use crate::entry::Entry;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::Layout;
+use crate::note::Note;
 
 /// One that does not listen yet is taken for alive for so long.
 const YOUNG: Duration = Duration::from_secs(5);
@@ -35,12 +39,20 @@ impl Refusal {
     }
 }
 
-/// A step to start beside a task whose first process is `pid`; `None` if it is there.
+/// The task beside which a step is to run.
+pub(super) struct Beside<'a> {
+    pub(super) key: TaskKey,
+    pub(super) note: &'a Note,
+    /// Its environment and working directory, or why it has none.
+    pub(super) found: Result<(Vec<(String, String)>, String), Refusal>,
+}
+
+/// A step to start beside a task; `None` if it is there. Called with the rights of the task's account.
 pub(super) fn order(
     layout: &Layout,
     program: &Path,
     idle: Duration,
-    (key, pid): (TaskKey, Option<u32>),
+    task: Beside<'_>,
     wanted: &v1::StepOf,
 ) -> Result<Option<SpawnRequest>, Refusal> {
     use v1::PipeError::{Busy, Node, NotFound};
@@ -50,22 +62,19 @@ pub(super) fn order(
             "a step's id has nine letters or digits",
         ));
     }
-    let socket = layout.step_socket(&wanted.id);
+    let Beside { key, note, found } = task;
+    let (dir, socket) = (
+        layout.steps(note.uid()),
+        layout.step_socket(note.uid(), &wanted.id),
+    );
     if socket.exists() {
         return Ok(None);
     }
     if !wanted.start {
         return Err(Refusal::new(NotFound, "it is over"));
     }
-    let Some(pid) = pid else {
-        let text = format!("task {} of job {} does not run here", key.rank, key.job);
-        return Err(Refusal::new(NotFound, text));
-    };
-    let Some((mut env, work_dir)) = environment_of(pid, key, &layout.tasks()) else {
-        let text = "the environment of its first process cannot be read";
-        return Err(Refusal::new(Node, text));
-    };
-    let taken = taken(layout, key);
+    let (mut env, work_dir) = found?;
+    let taken = taken(&dir, key);
     let millicpu = wanted.millicpu.unwrap_or(0);
     if taken.millicpu.saturating_add(millicpu) > wanted.task_millicpu && millicpu > 0 {
         return Err(Refusal::new(Busy, "other steps have its CPUs"));
@@ -77,15 +86,19 @@ pub(super) fn order(
         visible.clone_from(&own);
     }
     let failed = |error: std::io::Error| {
-        let text = format!("cannot write to {}: {error}", layout.steps().display());
+        let text = format!("cannot write to {}: {error}", dir.display());
         Refusal::new(Node, text)
     };
-    std::fs::create_dir_all(layout.steps()).map_err(failed)?;
-    std::fs::write(
-        socket.with_extension("gpus"),
-        format!("{}{millicpu} {own}", mark(key)),
-    )
-    .map_err(failed)?;
+    let mut options = File::options();
+    options
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW);
+    let mut file = options
+        .open(socket.with_extension("gpus"))
+        .map_err(failed)?;
+    write!(file, "{}{millicpu} {own}", mark(key)).map_err(failed)?;
     let args = [
         "berth-agent".to_owned(),
         "step".to_owned(),
@@ -99,6 +112,11 @@ pub(super) fn order(
         program: program.display().to_string(),
         args: args.into(),
         env,
+        entry: note.account().map(|_| Entry {
+            work_dir: work_dir.clone(),
+            output: Some(["/dev/null"; 2].map(String::from)),
+            ..note.entry.clone()
+        }),
         work_dir,
         task_dir: String::new(),
         fence: false,
@@ -138,14 +156,14 @@ struct Taken {
     millicpu: u32,
 }
 
-fn taken(layout: &Layout, key: TaskKey) -> Taken {
-    let files = std::fs::read_dir(layout.steps()).into_iter().flatten();
+fn taken(dir: &Path, key: TaskKey) -> Taken {
+    let files = std::fs::read_dir(dir).into_iter().flatten();
     let mut taken = Taken::default();
     for file in files.flatten().map(|file| file.path()) {
         if file.extension().is_none_or(|kind| kind != "gpus") {
             continue;
         }
-        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let text = read_plain(&file, 64 << 10).unwrap_or_default();
         let parts = text
             .strip_prefix(&mark(key))
             .and_then(|text| text.split_once(' '));
@@ -162,7 +180,9 @@ fn taken(layout: &Layout, key: TaskKey) -> Taken {
 
 /// A step holds a lock on its file. One that was killed does not, and its files are removed.
 fn is_alive(file: &Path) -> bool {
-    let Ok(open) = File::open(file) else {
+    // A sweep comes here as root, and the directory is a user's.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let Ok(open) = rustix::fs::open(file, flags, Mode::empty()) else {
         return false;
     };
     let is_held = flock(&open, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK);
@@ -177,7 +197,7 @@ fn is_alive(file: &Path) -> bool {
 
 fn is_young(file: &Path) -> bool {
     let age = file
-        .metadata()
+        .symlink_metadata()
         .and_then(|m| m.modified())
         .map(|at| at.elapsed());
     matches!(age, Ok(Ok(age)) if age < YOUNG)
@@ -185,8 +205,8 @@ fn is_young(file: &Path) -> bool {
 
 /// Removes what killed steps have left.
 pub(super) fn sweep(layout: &Layout) {
-    let files = std::fs::read_dir(layout.steps()).into_iter().flatten();
-    for file in files.flatten().map(|file| file.path()) {
+    use super::directories::entries;
+    for file in entries(&layout.steps(None)).flat_map(|own| entries(&own).chain([own])) {
         if file.extension().is_some_and(|kind| kind == "gpus") {
             is_alive(&file);
         }

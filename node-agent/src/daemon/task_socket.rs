@@ -1,8 +1,7 @@
 //! The socket that tasks report to (`docs/task-socket.md`): one for the whole node, newline-delimited JSON.
 //!
 //! Which task speaks is told by the peer's environment (`BERTH_TASK_DIR`, read from `/proc` by the peer's process id),
-//! else by what it says in its hello. All tasks run as the agent's own user, so this guards against mistakes, not
-//! against malice.
+//! else by what it says in its hello. Both only choose among the tasks of the account that the kernel names for the peer.
 
 use std::path::Path;
 
@@ -194,7 +193,8 @@ async fn connection(stream: UnixStream, tasks_dir: &Path, out: Happenings) {
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     let pid = pid.and_then(Pid::from_raw);
     let marked = pid.and_then(|pid| marked_task(pid, tasks_dir));
-    let speaker = Speaker { pid, marked };
+    let uid = stream.peer_cred().ok().map(|peer| peer.uid());
+    let speaker = Speaker { pid, uid, marked };
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let (outbox, lines) = mpsc::channel(OUTBOX);
@@ -417,6 +417,7 @@ async fn write_lines(
 #[derive(Clone, Copy, Debug, Default)]
 struct Speaker {
     pid: Option<Pid>,
+    uid: Option<u32>,
     /// By the environment that it was started with.
     marked: Option<TaskKey>,
 }
@@ -441,11 +442,15 @@ impl Claim {
         ByItself::new(self.speaker.pid?, self.stack_signal?)
     }
 
-    /// The live task that is meant.
+    /// The live task that is meant. `uid_of` tells under which user id a task runs.
     ///
     /// # Errors
     /// Why none is; told to the task.
-    pub(super) fn resolve(&self, live: impl Iterator<Item = TaskKey>) -> Result<TaskKey, String> {
+    pub(super) fn resolve(
+        &self,
+        live: impl Iterator<Item = TaskKey>,
+        uid_of: impl Fn(TaskKey) -> Option<u32>,
+    ) -> Result<TaskKey, String> {
         if let Some(marked) = self.speaker.marked
             && self.epoch.is_some_and(|epoch| epoch != marked.epoch.0)
         {
@@ -467,7 +472,12 @@ impl Claim {
                     && self.rank.is_none_or(|rank| rank == key.rank.0)
             }
         };
-        let mut fitting = live.filter(fits);
+        let is_own = |key: &TaskKey| {
+            self.speaker
+                .uid
+                .is_some_and(|uid| uid == 0 || uid_of(*key) == Some(uid))
+        };
+        let mut fitting = live.filter(fits).filter(is_own);
         match (fitting.next(), fitting.next()) {
             (Some(key), None) => Ok(key),
             (None, _) => Err("no such task runs on this node".into()),
@@ -492,7 +502,11 @@ mod tests {
 
     fn claim(marked: Option<TaskKey>, job: Option<&str>, epoch: u32, rank: u32) -> Claim {
         Claim {
-            speaker: Speaker { pid: None, marked },
+            speaker: Speaker {
+                pid: None,
+                uid: Some(1_000),
+                marked,
+            },
             stack_signal: None,
             shows_stacks: false,
             job: job.map(|j| Number::Text(j.into())),
@@ -504,7 +518,10 @@ mod tests {
     #[test]
     fn a_speaker_is_recognised() {
         let live = [key(1, 1, 0), key(2, 1, 0), key(2, 1, 1)];
-        let resolve = |claim: Claim| claim.resolve(live.into_iter());
+        let resolve = |claim: Claim| claim.resolve(live.into_iter(), |_| Some(1_000));
+        let of_another =
+            claim(Some(live[0]), None, 1, 0).resolve(live.into_iter(), |_| Some(1_001));
+        assert!(of_another.is_err());
         assert_eq!(
             resolve(claim(Some(key(2, 1, 1)), None, 1, 0)),
             Ok(key(2, 1, 1))

@@ -19,7 +19,7 @@ pub use server::serve;
 const OWN: &str = "/proc/self/exe";
 
 /// Where a feeder listens, and as whom.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args, serde::Serialize, serde::Deserialize)]
 pub struct Door {
     /// How `berth run` reaches this node.
     #[arg(long)]
@@ -68,7 +68,7 @@ pub fn start(door: &Door, program: &Path, command: &[String]) -> Error {
 }
 
 /// Starts a feeder, and returns what it feeds.
-fn feeder(door: &Door) -> io::Result<Stdio> {
+pub(crate) fn feeder(door: &Door) -> io::Result<Stdio> {
     let (input, pipe) = io::pipe()?;
     let mut launcher = Command::new(OWN);
     launcher.arg("feeder").args(door.args()).arg("--detach");

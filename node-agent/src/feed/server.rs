@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -88,12 +88,13 @@ fn tell(host: &str, port: u16, secret: &str) -> io::Result<()> {
         false => host.to_owned(),
     };
     let dir = std::env::var_os("BERTH_TASK_DIR").unwrap_or_default();
+    // The directory may be a user's while this process is root, so no link is followed.
     let mut file = File::options()
-        .create(true)
-        .truncate(true)
+        .create_new(true)
         .write(true)
         .mode(0o600)
         .open(Path::new(&dir).join(INPUT))?;
+    std::os::unix::fs::fchown(&file, Some(Path::new(&dir).metadata()?.uid()), None)?;
     file.write_all(format!("{host}:{port} {secret}\n").as_bytes())
 }
 

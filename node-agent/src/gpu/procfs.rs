@@ -20,6 +20,21 @@ pub(crate) fn handles(pid: Pid, number: u32) -> bool {
     caught.is_some_and(|mask| mask >> (number.max(1) - 1) & 1 == 1)
 }
 
+/// The real user id of a process: who has started it, also if its program is set-uid.
+pub(crate) fn real_uid(pid: u32) -> Option<u32> {
+    let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    ids.split_whitespace().next()?.parse().ok()
+}
+
+/// True for the process that Apptainer leaves around a container. It passes every signal on, and takes the image away when the first
+/// program inside ends.
+pub(crate) fn is_around_container(pid: Pid) -> bool {
+    let name = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
+    name.is_ok_and(|name| name.starts_with(b"Apptainer runtime parent"))
+}
+
 /// What a process has started and not waited for yet; nothing where the kernel does not say it.
 pub(crate) fn children(pid: Pid) -> Vec<Pid> {
     let pid = pid.as_raw_nonzero();

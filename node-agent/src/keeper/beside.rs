@@ -2,14 +2,14 @@
 //! a task that was asked to stop lasts until they are done.
 
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::process::{PidfdFlags, WaitOptions, pidfd_open, waitpid};
 
-use crate::cgroup::enter;
 use crate::keeper::protocol::SpawnRequest;
 use crate::keeper::requests::to_pid;
 use crate::keeper::server::{HeldPhase, Keeper, Source};
+use crate::keeper::spawn;
 
 impl Keeper {
     /// Starts one, if its task runs and was not asked to stop.
@@ -25,24 +25,12 @@ impl Keeper {
         }
         let (group, fence) = (running.pid, held.fence);
         let started = self.confinement.enter(request.key).and_then(|procs| {
-            let mut command = Command::new(&request.program);
-            if let Some((name, args)) = request.args.split_first() {
-                command.arg0(name).args(args);
-            }
+            let mut command = spawn::command(request, procs, fence).map_err(|e| e.to_string())?;
             let stdin = self.null.try_clone().map_err(|e| e.to_string())?;
             command
-                .env_clear()
-                .envs(request.env.iter().map(|(name, value)| (name, value)))
-                .current_dir(&request.work_dir)
                 .stdin(stdin)
                 .stdout(Stdio::null())
                 .process_group(to_pid(group).as_raw_nonzero().get());
-            if let Some(procs) = procs {
-                enter::before_exec(&mut command, procs);
-            }
-            if fence {
-                enter::die_with_us(&mut command);
-            }
             command.spawn().map_err(|e| e.to_string())
         });
         match started {

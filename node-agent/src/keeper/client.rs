@@ -31,6 +31,8 @@ const READ_BYTES: usize = 64 << 10;
 const LEASE_UNTIL_SINCE: u32 = 3;
 /// The first version of keepers that start steps.
 const STEPS_SINCE: u32 = 4;
+/// The first version of keepers that start processes under accounts.
+const ENTRIES_SINCE: u32 = 5;
 /// Batches of replies that may wait for the agent's loop.
 const QUEUE: usize = 64;
 
@@ -150,6 +152,11 @@ impl KeeperClient {
     /// True if it knows `SpawnBeside`.
     pub fn starts_steps(&self) -> bool {
         self.version >= STEPS_SINCE
+    }
+
+    /// True if it heeds the entry of a `SpawnRequest`.
+    pub fn knows_entries(&self) -> bool {
+        self.version >= ENTRIES_SINCE
     }
 
     /// Sends requests, in order. They are lost if the connection is gone, which [`Self::replies`] tells.

@@ -13,7 +13,7 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open, pidfd_send_signal,
 };
 
-use crate::gpu::procfs::state_and_on;
+use crate::gpu::procfs::{real_uid, state_and_on};
 use crate::keeper::records::Remembered;
 
 /// The variable that marks a task's processes.
@@ -128,9 +128,12 @@ pub(crate) fn marked_task(pid: Pid, tasks_dir: &Path) -> Option<TaskKey> {
 pub(crate) fn environment_of(
     first: u32,
     key: TaskKey,
+    uid: Option<u32>,
     tasks_dir: &Path,
 ) -> Option<(Vec<(String, String)>, String)> {
-    let is_its = |pid: &u32| to_pid(*pid).and_then(|pid| marked_task(pid, tasks_dir)) == Some(key);
+    let is_its = |pid: &u32| {
+        to_pid(*pid).and_then(|pid| marked_task(pid, tasks_dir)) == Some(key) && runs_as(*pid, uid)
+    };
     let pid = std::iter::once(first).chain(numbers()).find(is_its)?;
     let environ = environ(pid);
     let pairs = environ.split(|b| *b == 0).filter_map(|pair| {
@@ -146,12 +149,21 @@ pub(crate) fn environment_of(
 }
 
 /// Processes of a job that run here.
-pub(crate) fn processes_of(job: JobId, tasks_dir: &Path) -> impl Iterator<Item = u32> {
+pub(crate) fn processes_of(
+    job: JobId,
+    uid: Option<u32>,
+    tasks_dir: &Path,
+) -> impl Iterator<Item = u32> {
     let is_its = move |pid: &u32| {
         let task = to_pid(*pid).and_then(|pid| marked_task(pid, tasks_dir));
-        task.is_some_and(|key| key.job == job)
+        task.is_some_and(|key| key.job == job) && runs_as(*pid, uid)
     };
     numbers().filter(is_its)
+}
+
+/// Anybody can put a task's mark into an environment, so it counts only for processes of the task's account.
+fn runs_as(pid: u32, uid: Option<u32>) -> bool {
+    uid.is_none() || real_uid(pid) == uid
 }
 
 /// Process groups in which a process lives.

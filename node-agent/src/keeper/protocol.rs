@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cgroup::Limits;
+use crate::entry::Entry;
 
 /// What this binary speaks. 2: limits and isolation. 3: leases that end at a moment, and records that
-/// grow. 4: steps.
-pub const PROTOCOL_VERSION: u32 = 4;
+/// grow. 4: steps. 5: accounts.
+pub const PROTOCOL_VERSION: u32 = 5;
 /// The oldest keeper that an agent can work with: one that was started before an upgrade and still has tasks.
 pub const OLDEST_VERSION: u32 = 1;
 /// The first version whose messages may get more fields.
@@ -102,6 +103,9 @@ pub struct SpawnRequest {
     pub fence: bool,
     /// For the agent, as it is.
     pub memo: Vec<u8>,
+    /// Instead of `work_dir` and the log files. Since version 5: an older keeper would pass over it, and must never get one.
+    #[serde(default)]
+    pub entry: Option<Entry>,
 }
 
 /// From the keeper.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::gpu::procfs::{children, handles};
+use crate::gpu::procfs::{children, handles, is_around_container};
 use crate::keeper::orphans::lives_in;
 
 /// Most processes of a task that are looked at.
@@ -29,13 +29,19 @@ impl Savers {
     pub(crate) fn ask(&mut self, key: TaskKey, group: Pid) -> bool {
         let savers = savers(group);
         // Not where nobody has anything to save, or everybody has.
-        let is_partial = savers.others && !savers.handle.is_empty();
+        let is_partial = (savers.others || savers.contained) && !savers.handle.is_empty();
         if !is_partial {
             // The number is ours until the task is reaped.
             let _ = kill_process_group(group, Signal::TERM);
             return false;
         }
-        for pid in savers.wait.iter().chain(&savers.handle) {
+        // The image goes with the shell that waits, so there it is asked with the others.
+        for pid in savers
+            .wait
+            .iter()
+            .filter(|_| !savers.contained)
+            .chain(&savers.handle)
+        {
             // Gone in between is as good.
             let _ = kill_process(*pid, Signal::TERM);
         }
@@ -68,6 +74,8 @@ struct Found {
     wait: Vec<Pid>,
     /// There are processes of neither kind.
     others: bool,
+    /// They are in a container.
+    contained: bool,
 }
 
 /// Looks at the first process of a task and what it has started in its group.
@@ -89,6 +97,7 @@ fn savers(first: Pid) -> Found {
             continue;
         }
         match handles(pid, Signal::TERM.as_raw().unsigned_abs()) {
+            true if is_around_container(pid) => found.contained = true,
             true => found.handle.push(pid),
             false if waits => found.wait.push(pid),
             false => found.others = true,

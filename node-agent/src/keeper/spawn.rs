@@ -1,16 +1,17 @@
 //! Starting one process, and saying clearly why it did not start.
 //!
-//! Without control groups and `fence`, everything here stays on std's `posix_spawn` path (absolute program, no hooks), which does
+//! Without control groups, accounts and `fence`, everything here stays on std's `posix_spawn` path (absolute program, no hooks), which does
 //! not copy the keeper's page tables.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 
 use rustix::io::Errno;
 
+use crate::acting::acting;
 use crate::cgroup::enter;
 use crate::keeper::protocol::{ExitRecord, SpawnRequest};
 use crate::script;
@@ -34,43 +35,74 @@ pub fn spawn(
         reason: what,
         node_fault: true,
     };
-    let dir = Path::new(&request.task_dir);
-    std::fs::create_dir_all(dir)
-        .map_err(|e| node(format!("cannot make {}: {e}", request.task_dir)))?;
-    let log = |name: &str| {
-        let path = dir.join(name);
-        let file = OpenOptions::new().create(true).append(true).open(&path);
-        file.map_err(|e| node(format!("cannot write {}: {e}", path.display())))
-    };
-    let (stdout, stderr) = (log("stdout.log")?, log("stderr.log")?);
     let stdin = null
         .try_clone()
         .map_err(|e| node(format!("no file for stdin: {e}")))?;
+    let account = request
+        .entry
+        .as_ref()
+        .and_then(|entry| entry.account.as_ref());
+    let failed = |error| {
+        acting(account, || not_started(request, &error, now_ms))
+            .unwrap_or_else(|_| node(error.to_string()))
+    };
+    let mut command = command(request, procs, request.fence).map_err(failed)?;
+    if request.entry.is_none() {
+        let dir = Path::new(&request.task_dir);
+        std::fs::create_dir_all(dir)
+            .map_err(|e| node(format!("cannot make {}: {e}", request.task_dir)))?;
+        let log = |name: &str| {
+            let path = dir.join(name);
+            let file = OpenOptions::new().create(true).append(true).open(&path);
+            file.map_err(|e| node(format!("cannot write {}: {e}", path.display())))
+        };
+        command
+            .stdout(log("stdout.log")?)
+            .stderr(log("stderr.log")?);
+    }
+    let child = command.stdin(stdin).process_group(0).spawn();
+    child.map(|child| child.id()).map_err(failed)
+}
+
+/// What tasks and steps have in common.
+pub(super) fn command(
+    request: &SpawnRequest,
+    procs: Option<File>,
+    fence: bool,
+) -> Result<Command, Error> {
     let mut command = Command::new(&request.program);
     if let Some((name, args)) = request.args.split_first() {
         command.arg0(name).args(args);
     }
     command
         .env_clear()
-        .envs(request.env.iter().map(|(k, v)| (k, v)))
-        .current_dir(&request.work_dir)
-        .stdin(Stdio::from(stdin))
-        .stdout(Stdio::from(stdout))
-        .stderr(Stdio::from(stderr))
-        .process_group(0);
+        .envs(request.env.iter().map(|(k, v)| (k, v)));
     if let Some(procs) = procs {
         enter::before_exec(&mut command, procs);
     }
-    if request.fence {
+    if fence {
         enter::die_with_us(&mut command);
     }
-    match command.spawn() {
-        Ok(child) => Ok(child.id()),
-        Err(error) => Err(not_started(request, &error, now_ms)),
+    match &request.entry {
+        Some(entry) => entry.apply(&mut command)?,
+        None => _ = command.current_dir(&request.work_dir),
     }
+    Ok(command)
 }
 
 fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord {
+    if let Some((reason, node_fault)) = request
+        .entry
+        .as_ref()
+        .and_then(|entry| entry.failure(error))
+    {
+        return ExitRecord {
+            code: -1,
+            at_ms: now_ms,
+            reason,
+            node_fault,
+        };
+    }
     let program = &request.program;
     let (code, reason) = match Errno::from_io_error(error) {
         Some(Errno::NOENT) if !Path::new(&request.work_dir).is_dir() => (

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{environment, terminal};
 use crate::cgroup::enter::die_with_us;
+use crate::container::{self, Container};
 use crate::keeper::spawn::exit_record;
 use crate::program;
 
@@ -60,13 +61,35 @@ impl Order {
 
     /// What a caller wants.
     pub(super) fn of(begin: Begin) -> Result<Self, NotStarted> {
-        let env = environment(&begin);
+        let mut env = environment(&begin);
         let asked = Path::new(&begin.work_dir);
         let work_dir = match begin.work_dir.is_empty() || !asked.is_dir() {
             true => std::env::current_dir().unwrap_or_default(),
             false => asked.to_owned(),
         };
         let mut command = begin.command;
+        if let Ok(told) = std::env::var(container::TOLD) {
+            let image: Container = serde_json::from_str(&told)
+                .map_err(|e| (NOT_EXECUTABLE, format!("its container is not known: {e}")))?;
+            if command.is_empty() {
+                command = container::SHELL.map(String::from).into();
+            }
+            let is_inside = image
+                .mounts
+                .iter()
+                .any(|mount| asked.starts_with(&mount.target));
+            let inside = if is_inside {
+                asked.to_owned()
+            } else {
+                std::env::current_dir().unwrap_or_default()
+            };
+            (command, env) = image.wrap(
+                &command,
+                env,
+                &inside.to_string_lossy(),
+                begin.terminal.is_some(),
+            );
+        }
         if command.is_empty() {
             let shell = env.get("SHELL").filter(|shell| Path::new(shell).exists());
             command.push(shell.map_or(SHELL, String::as_str).to_owned());

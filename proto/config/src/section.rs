@@ -144,6 +144,15 @@ impl<'t> Section<'t> {
         Some(text)
     }
 
+    /// An absolute path.
+    pub fn absolute(&mut self, key: &'static str) -> Option<String> {
+        let path = self.text(key)?;
+        if !path.starts_with('/') {
+            self.fault(key, format!("`{path}` is not absolute"), "start with `/`");
+        }
+        Some(path)
+    }
+
     /// True if the key is there and says just this. Otherwise it can still be read as something else.
     pub fn says(&mut self, key: &'static str, text: &str) -> bool {
         let says = self

@@ -1,11 +1,13 @@
-//! What every program of ours asks of its host in the same way: to replace a file as a whole, and to tell the service manager
-//! how it does.
+//! What every program of ours asks of its host in the same way: to replace a file as a whole, to tell the service manager
+//! how it does, and to learn who calls.
 //!
 //! Must not know who asks, or what files mean. Start reading at [`NewFile`]; daemons also at [`service`].
 
 mod file;
 mod output;
+mod peer;
 pub mod service;
 
 pub use file::{NewFile, UNFINISHED, replace, sync_dir};
 pub use output::Output;
+pub use peer::peer_uid;

@@ -1,7 +1,10 @@
 //! What a user submits.
 
+use std::sync::Arc;
+
 use berth_types::{
-    CheckpointSpec, GroupSpec, JobSpec, LostNodeRule, Resources, RestartSpec, StartRules, TaskRules,
+    CheckpointSpec, GroupSpec, JobSpec, LostNodeRule, Needs, Resources, RestartSpec, StartRules,
+    TaskRules,
 };
 
 use super::{DecodeError, list, optional, rules, wire};
@@ -84,6 +87,7 @@ impl TryFrom<v1::GroupSpec> for GroupSpec {
             nodes: g.nodes,
             exclude_nodes: g.exclude_nodes,
             within: rules::within_from(g.within)?,
+            needs: Needs::default(),
         })
     }
 }
@@ -163,6 +167,7 @@ impl From<&JobSpec> for v1::JobSpec {
             starts: (s.starts != StartRules::default()).then(|| (&s.starts).into()),
             ends_with: s.ends_with.clone(),
             tasks: (s.tasks != TaskRules::default()).then(|| (&s.tasks).into()),
+            setup: s.setup.as_deref().map(Into::into),
         }
     }
 }
@@ -197,6 +202,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             starts: optional(s.starts, "starts")?.unwrap_or_default(),
             ends_with: s.ends_with,
             tasks: optional(s.tasks, "tasks")?.unwrap_or_default(),
+            setup: s.setup.map(|setup| Arc::new(setup.into())),
         };
         spec.take_settings();
         Ok(spec)

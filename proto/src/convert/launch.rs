@@ -253,6 +253,9 @@ impl From<&LaunchTask> for v1::LaunchTask {
                 most: of.most,
             }),
             peers: t.peers.iter().map(peers_to).collect(),
+            setup: t.setup.as_deref().map(Into::into),
+            secrets: wire(&t.secrets),
+            submitted_ms: t.submitted_ms,
         }
     }
 }
@@ -348,6 +351,9 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             time_limit_ms: t.time_limit_ms,
             ports: ports(t.ports)?,
             element: t.element.map(element_from),
+            setup: t.setup.map(|setup| Arc::new(setup.into())),
+            secrets: t.secrets.into_iter().map(Into::into).collect(),
+            submitted_ms: t.submitted_ms,
             peers: (t.peers.into_iter())
                 .map(peers_from)
                 .collect::<Result<_, _>>()?,

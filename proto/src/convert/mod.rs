@@ -22,6 +22,7 @@ mod response;
 mod rollout;
 mod rules;
 mod security;
+mod setup;
 
 use berth_types::Fault;
 use berth_types::api::ApiError;

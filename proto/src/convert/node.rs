@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_types::api::NodeView;
-use berth_types::{GpuInfo, Isolation, JobId, NodeId, NodeSpec, NodeState};
+use berth_types::{Abilities, Admission, GpuInfo, Isolation, JobId, NodeId, NodeSpec, NodeState};
 
 use super::{DecodeError, list, narrow, required, wire};
 use crate::v1;
@@ -49,6 +49,10 @@ impl From<&NodeSpec> for v1::NodeSpec {
             port_count: s.port_count.into(),
             agent_version: s.agent_version.clone(),
             metrics: s.metrics.clone(),
+            users: s.admission.users.clone(),
+            takes_files: s.admission.abilities.files,
+            takes_images: s.admission.abilities.images,
+            takes_datasets: s.admission.abilities.datasets,
         }
     }
 }
@@ -73,6 +77,14 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             port_count: narrow(s.port_count, "port_count")?,
             agent_version: s.agent_version,
             metrics: s.metrics,
+            admission: Admission {
+                users: s.users,
+                abilities: Abilities {
+                    files: s.takes_files,
+                    images: s.takes_images,
+                    datasets: s.takes_datasets,
+                },
+            },
         };
         // GPU indices and their shares are 16 bits wide everywhere else.
         if spec.gpus.len() > usize::from(u16::MAX) {

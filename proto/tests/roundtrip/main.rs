@@ -1,6 +1,7 @@
 //! Everything that goes onto the wire comes back the same.
 
 mod policy;
+mod setup;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -87,6 +88,7 @@ fn group() -> GroupSpec {
         nodes: vec!["n1".into()],
         exclude_nodes: vec!["n2".into(), "n3".into()],
         within: Some(Within::Rack),
+        needs: Default::default(),
     }
 }
 
@@ -120,6 +122,7 @@ fn spec() -> JobSpec {
         start_now: true,
         labels: map(&[("team", "vision")]),
         speculation: Some(true),
+        setup: Some(setup::whole()),
         array: Some(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
             limit: 2,
@@ -345,6 +348,7 @@ fn attempts_in_every_phase_and_with_every_end() {
 
 fn node_spec() -> NodeSpec {
     NodeSpec {
+        admission: setup::admission(),
         name: "n1".into(),
         address: "127.0.0.1".into(),
         labels: map(&[("gpu", "yes")]),
@@ -479,6 +483,9 @@ fn events_and_reasons() {
 
 fn launch(key: TaskKey) -> LaunchTask {
     LaunchTask {
+        setup: Some(setup::whole()),
+        secrets: setup::secrets(),
+        submitted_ms: 5,
         key,
         job_name: "digits".into(),
         user: "ada".into(),

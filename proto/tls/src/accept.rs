@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::task::{Context, Poll};
@@ -14,7 +15,7 @@ use berth_types::{Identity, Role};
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -43,7 +44,18 @@ const REQUEST: usize = 16_384;
 const SPEAKS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks TLS: write https://, and show a certificate or a token (see docs/telemetry.md of Berth)\n";
 
-/// Who is at the other end; in the extensions of every request.
+/// The other end of a connection; in the extensions of every request.
+#[derive(Clone, Debug)]
+pub struct Remote {
+    /// Who it is.
+    pub peer: Peer,
+    /// Where it is; `None` on a Unix socket.
+    pub address: Option<SocketAddr>,
+    /// At a master without TLS: its user id, if the kernel tells it.
+    pub uid: Option<u32>,
+}
+
+/// Who is at the other end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
     /// Somebody on this host: there is no TLS.
@@ -263,7 +275,7 @@ impl Drop for Entry {
 #[derive(Debug)]
 pub struct Connection {
     io: Io,
-    peer: Peer,
+    remote: Remote,
     ended: Option<oneshot::Receiver<()>>,
     _entry: Option<Entry>,
     /// Only for readers of metrics: how long it may last, and its place among them.
@@ -274,6 +286,7 @@ pub struct Connection {
 #[derive(Debug)]
 enum Io {
     Plain(TcpStream),
+    Unix(UnixStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -283,7 +296,7 @@ pub type Incoming = ReceiverStream<io::Result<Connection>>;
 /// Accepts connections until the stream is dropped: with TLS if there is an acceptor, and in the clear otherwise. Must be
 /// called within a tokio runtime.
 pub fn incoming(listener: TcpListener, acceptor: Option<Arc<Acceptor>>) -> Incoming {
-    through(listener, acceptor.map_or(Door::Open, Door::Master), None)
+    through(listener, acceptor.map_or(Door::Local, Door::Master), None)
 }
 
 /// How many connections there may be, and how long each may last.
@@ -298,6 +311,8 @@ pub(crate) struct Bounds {
 pub(crate) enum Door {
     /// Everybody on this host.
     Open,
+    /// The same, known by their user ids.
+    Local,
     /// Whom the authority knows, and who wants to join.
     Master(Arc<Acceptor>),
     /// Other nodes.
@@ -310,6 +325,11 @@ impl Door {
     async fn shake_hands(&self, stream: TcpStream) -> io::Result<Connection> {
         match self {
             Door::Open => Ok(Connection::plain(stream)),
+            Door::Local => {
+                let theirs = stream.peer_addr()?;
+                let uid = berth_host::peer_uid(stream.local_addr()?, theirs);
+                Ok(Connection::local(Io::Plain(stream), Some(theirs), uid))
+            }
             Door::Master(acceptor) => acceptor.shake_hands(stream).await,
             Door::Node(acceptor) => acceptor.shake_hands(stream).await,
             Door::Reader(acceptor) => acceptor.admit_reader(stream).await,
@@ -402,9 +422,21 @@ async fn accept(
 impl Connection {
     /// One of a program on this host.
     pub(crate) fn plain(stream: TcpStream) -> Self {
+        let address = stream.peer_addr().ok();
+        Self::local(Io::Plain(stream), address, None)
+    }
+
+    /// One that has come over a Unix socket.
+    pub fn unix(stream: UnixStream) -> Self {
+        let uid = stream.peer_cred().ok().map(|peer| peer.uid());
+        Self::local(Io::Unix(stream), None, uid)
+    }
+
+    fn local(io: Io, address: Option<SocketAddr>, uid: Option<u32>) -> Self {
+        let peer = Peer::Local;
         Self {
-            io: Io::Plain(stream),
-            peer: Peer::Local,
+            io,
+            remote: Remote { peer, address, uid },
             ended: None,
             _entry: None,
             until: None,
@@ -432,8 +464,12 @@ impl Connection {
         let leaf = leaf.map(Arc::new);
         let (entry, ended) = registry.open(leaf.clone());
         Self {
+            remote: Remote {
+                peer: leaf.map_or(Peer::Anonymous, Peer::Certified),
+                address: stream.get_ref().0.peer_addr().ok(),
+                uid: None,
+            },
             io: Io::Tls(Box::new(stream)),
-            peer: leaf.map_or(Peer::Anonymous, Peer::Certified),
             ended: Some(ended),
             _entry: Some(entry),
             until: None,
@@ -443,10 +479,10 @@ impl Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Peer;
+    type ConnectInfo = Remote;
 
-    fn connect_info(&self) -> Peer {
-        self.peer.clone()
+    fn connect_info(&self) -> Remote {
+        self.remote.clone()
     }
 }
 
@@ -466,6 +502,7 @@ impl AsyncRead for Connection {
         self.check_time(cx)?;
         match &mut self.io {
             Io::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            Io::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
             Io::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
@@ -480,6 +517,7 @@ impl AsyncWrite for Connection {
         self.check_time(cx)?;
         match &mut self.io {
             Io::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            Io::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
             Io::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
@@ -488,6 +526,7 @@ impl AsyncWrite for Connection {
         self.check_time(cx)?;
         match &mut self.io {
             Io::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Io::Unix(stream) => Pin::new(stream).poll_flush(cx),
             Io::Tls(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
@@ -495,6 +534,7 @@ impl AsyncWrite for Connection {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.io {
             Io::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Io::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
             Io::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
@@ -507,6 +547,7 @@ impl AsyncWrite for Connection {
         self.check_time(cx)?;
         match &mut self.io {
             Io::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Io::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Io::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
         }
     }
@@ -514,6 +555,7 @@ impl AsyncWrite for Connection {
     fn is_write_vectored(&self) -> bool {
         match &self.io {
             Io::Plain(stream) => stream.is_write_vectored(),
+            Io::Unix(stream) => stream.is_write_vectored(),
             Io::Tls(stream) => stream.is_write_vectored(),
         }
     }

@@ -24,6 +24,8 @@ use crate::{Authority, Leaf, Signed, TlsError, files};
 #[derive(Clone, Debug, Default)]
 pub struct Dialler {
     pub(crate) trust: Option<Arc<Trust>>,
+    /// Without TLS: a master must run under a smaller user id than this.
+    master_uid_below: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -49,6 +51,15 @@ impl Dialler {
         Self::default()
     }
 
+    /// Without TLS, for an agent that starts tasks as anybody: any user can listen on a master's port while it is down, so only root
+    /// and system accounts are believed.
+    pub fn plain_to_system(min_uid: u32) -> Self {
+        Self {
+            trust: None,
+            master_uid_below: Some(min_uid),
+        }
+    }
+
     /// With the authorities and the certificate of a directory, read again whenever they are replaced.
     ///
     /// # Errors
@@ -57,14 +68,20 @@ impl Dialler {
         let loaded = Mutex::new(load(dir)?);
         let dir = Some(dir.to_owned());
         let trust = Some(Arc::new(Trust { dir, loaded }));
-        Ok(Self { trust })
+        Ok(Self {
+            trust,
+            ..Self::default()
+        })
     }
 
     /// As a master.
     pub(crate) fn held(authority: &Authority, signed: &Signed) -> Result<Self, TlsError> {
         let loaded = Mutex::new(hold(authority, signed)?);
         let trust = Some(Arc::new(Trust { dir: None, loaded }));
-        Ok(Self { trust })
+        Ok(Self {
+            trust,
+            ..Self::default()
+        })
     }
 
     /// A master has a new certificate.
@@ -100,6 +117,8 @@ impl Dialler {
     pub fn lazy(&self, address: &str) -> Result<Channel, Error> {
         let endpoint = channel::endpoint(address)?;
         Ok(match &self.trust {
+            None if let Some(below) = self.master_uid_below => endpoint
+                .connect_with_connector_lazy(tower::service_fn(move |uri| to_system(uri, below))),
             None => endpoint.connect_lazy(),
             Some(trust) => endpoint.connect_with_connector_lazy(connector(trust)),
         })
@@ -112,6 +131,11 @@ impl Dialler {
     pub async fn connect(&self, address: &str, within: Duration) -> Result<Channel, Error> {
         let endpoint = channel::endpoint(address)?.connect_timeout(within);
         match &self.trust {
+            None if let Some(below) = self.master_uid_below => {
+                endpoint
+                    .connect_with_connector(tower::service_fn(move |uri| to_system(uri, below)))
+                    .await
+            }
             None => endpoint.connect().await,
             Some(trust) => endpoint.connect_with_connector(connector(trust)).await,
         }
@@ -237,15 +261,40 @@ fn connector(
     })
 }
 
+async fn dial(uri: &Uri) -> io::Result<TcpStream> {
+    let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "no address");
+    let address = uri.authority().ok_or_else(no_address)?.as_str();
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+async fn to_system(uri: Uri, below: u32) -> io::Result<TokioIo<TcpStream>> {
+    let stream = dial(&uri).await?;
+    // The other end has an owner once it is accepted, and a server of HTTP/2 that also speaks HTTP/1 says nothing before the client.
+    for pause_ms in [1, 2, 5, 20, 100, 400, 1_000] {
+        match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
+            Some(uid) if uid < below => return Ok(TokioIo::new(stream)),
+            Some(uid) => {
+                let why = format!(
+                    "what listens there runs as uid {uid}: without certificates, a master must run as root or a system account"
+                );
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+            }
+            None => tokio::time::sleep(Duration::from_millis(pause_ms)).await,
+        }
+    }
+    Err(io::Error::other(
+        "the kernel does not say who listens there",
+    ))
+}
+
 pub(crate) async fn encrypted(
     uri: Uri,
     config: Arc<ClientConfig>,
     name: &'static str,
 ) -> io::Result<Encrypted> {
-    let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "no address");
-    let address = uri.authority().ok_or_else(no_address)?.as_str();
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
+    let stream = dial(&uri).await?;
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(stream))

@@ -30,9 +30,10 @@ mod nodes;
 mod pages;
 mod pin;
 mod renew;
+mod sealing;
 mod token;
 
-pub use accept::{Acceptor, Connection, Incoming, Peer, incoming};
+pub use accept::{Acceptor, Connection, Incoming, Peer, Remote, incoming};
 pub use authority::{Authority, Signed};
 pub use dial::Dialler;
 pub use error::{TlsError, why};
@@ -43,6 +44,7 @@ pub use nodes::NodeAcceptor;
 pub use pages::{Page, Readers, serve_pages};
 pub use pin::{Joined, anonymous, join};
 pub use renew::{keep_fresh, renew, renew_if_due};
+pub use sealing::{SealingKeys, add_sealing_key};
 pub use token::{Claims, MAX_TOKEN_MS, MAX_USES, Names};
 
 /// How long a person's certificate is good: 30 days.

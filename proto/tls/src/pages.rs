@@ -75,7 +75,10 @@ impl Readers {
     pub fn guard(self, pages: Router) -> Router {
         let readers = Arc::new(self);
         pages.layer(from_fn(move |request: Request, next: Next| {
-            let peer = request.extensions().get::<Peer>();
+            let peer = request
+                .extensions()
+                .get::<crate::Remote>()
+                .map(|remote| &remote.peer);
             let checked = readers.check(peer, token(request.headers()));
             async move {
                 match checked {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     CheckpointHolder, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Element, Epoch,
     GpuEvent, GpuShare, HealthCheck, Hook, HostLoad, HostReport, Identity, JobId, LostNodeRule,
-    Rank, Shares, TaskProgress, TaskRules,
+    Rank, Setup, Shares, TaskProgress, TaskRules, TaskSecret,
 };
 
 /// Most tasks that a node holds at a time, those that have ended and are not yet recorded included: two jobs of the largest
@@ -112,6 +112,15 @@ pub struct LaunchTask {
     /// By group, in the order of ranks; none unless tasks have ports of their own.
     #[serde(default)]
     pub peers: Arc<[PeersOfGroup]>,
+    /// What is set up around it.
+    #[serde(default)]
+    pub setup: Option<Arc<Setup>>,
+    /// The secrets that `setup` names.
+    #[serde(default)]
+    pub secrets: Arc<[TaskSecret]>,
+    /// When its job was submitted: tells it from a job of another cluster that has the same id.
+    #[serde(default)]
+    pub submitted_ms: u64,
 }
 
 impl LaunchTask {

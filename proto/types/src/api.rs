@@ -13,9 +13,9 @@ use crate::host::Isolation;
 use crate::identity::{CertificateView, Grant, Identity};
 use crate::{
     Attempt, CheckpointPlaces, CheckpointRecord, Dependency, Element, Epoch, Fault, GpuDigest,
-    HealthOrder, HealthView, JobChange, JobId, JobLedger, JobSpec, JobState, MasterId, NodeId,
-    NodeSpec, NodeState, Outcome, PolicyChange, PolicyExplanation, PolicyView, QueueChange,
-    QueueView, Rank, Report,
+    HealthOrder, HealthView, Import, JobChange, JobId, JobLedger, JobSpec, JobState, MasterId,
+    NodeId, NodeSpec, NodeState, Outcome, PolicyChange, PolicyExplanation, PolicyView, QueueChange,
+    QueueView, Rank, Report, SealedSecret, SecretChange, SupplyNote,
 };
 
 /// Most jobs or events in one page of an answer.
@@ -190,6 +190,19 @@ pub enum Request {
         /// Who asks.
         user: String,
     },
+    /// Set or delete a secret.
+    ChangeSecret(SecretChange),
+    /// Secrets, sealed.
+    ListSecrets {
+        /// Whose; everybody's if `None`.
+        user: Option<String>,
+    },
+    /// From a master itself: what a node has told it.
+    RecordSupply(SupplyNote),
+    /// From a master itself: jobs that wait for their images.
+    ListImports,
+    /// From a master itself: the uploads that unfinished jobs need.
+    ListUploads,
 }
 
 /// Which jobs to list.
@@ -310,6 +323,12 @@ pub enum Response {
     Policy(Box<PolicyView>),
     /// To `ExplainPolicy`.
     PolicyExplained(Box<PolicyExplanation>),
+    /// To [`Request::ListSecrets`].
+    Secrets(Vec<SealedSecret>),
+    /// To [`Request::ListImports`].
+    Imports(Vec<Import>),
+    /// To [`Request::ListUploads`]: user and index of each.
+    Uploads(Vec<(String, String)>),
 }
 
 /// Why a call failed; maps one to one to a gRPC status.

@@ -1,12 +1,13 @@
 //! Jobs: what a user submits, and where a job is in its life.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::resources::MAX_PORTS;
 use crate::units::exact_duration;
-use crate::{ArraySpec, Fault, MILLI, Resources, StartRules, TaskRules, Within};
+use crate::{ArraySpec, Fault, MILLI, Needs, Resources, Setup, StartRules, TaskRules, Within};
 
 /// Most workers in one job; bounds a log entry and an attempt's record.
 pub const MAX_WORKERS: u32 = 16_384;
@@ -60,6 +61,9 @@ pub struct GroupSpec {
     /// How near its tasks must be.
     #[serde(default)]
     pub within: Option<Within>,
+    /// Which nodes take it at all.
+    #[serde(default)]
+    pub needs: Needs,
 }
 
 impl Default for GroupSpec {
@@ -76,6 +80,7 @@ impl Default for GroupSpec {
             nodes: Vec::new(),
             exclude_nodes: Vec::new(),
             within: None,
+            needs: Needs::default(),
         }
     }
 }
@@ -189,6 +194,9 @@ pub struct JobSpec {
     /// What its tasks are told and sent.
     #[serde(default)]
     pub tasks: TaskRules,
+    /// What is set up around its processes.
+    #[serde(default)]
+    pub setup: Option<Arc<Setup>>,
 }
 
 impl Default for JobSpec {
@@ -213,6 +221,7 @@ impl Default for JobSpec {
             starts: StartRules::default(),
             ends_with: None,
             tasks: TaskRules::default(),
+            setup: None,
         }
     }
 }
@@ -310,6 +319,9 @@ impl JobSpec {
         self.text_faults(&mut faults);
         self.setting_faults(&mut faults);
         self.order_faults(&mut faults);
+        if let Some(setup) = &self.setup {
+            setup.faults(self, &mut faults);
+        }
         if self.checkpoint.keep == 0 {
             let hint = "keep at least 1";
             faults.push(Fault::new("checkpoint.keep", "0 checkpoints", hint));
@@ -466,6 +478,7 @@ impl JobSpec {
             + self.work_dir.len()
             + self.checkpoint.dir.len()
             + self.starts.workflow.len()
+            + self.setup.as_deref().map_or(0, Setup::text_bytes)
             + self.array.as_ref().map_or(0, ArraySpec::text_bytes)
     }
 }

@@ -7,6 +7,8 @@
 //! Start reading at [`job`] (what a user submits), then [`attempt`] (one incarnation of it) and [`agent`] (what a
 //! master tells an agent and hears back).
 
+pub mod account;
+pub mod admission;
 pub mod agent;
 pub mod api;
 pub mod array;
@@ -19,19 +21,26 @@ pub mod health;
 pub mod host;
 pub mod id;
 pub mod identity;
+pub mod image;
 pub mod job;
 pub mod ledger;
 pub mod node;
 pub mod options;
 pub mod pace;
+pub mod pattern;
 pub mod planning;
 pub mod queue;
 pub mod resources;
 pub mod rollout;
 pub mod rules;
+pub mod secret;
+pub mod setup;
+pub mod supply;
 pub mod telemetry;
 pub mod units;
 
+pub use account::Account;
+pub use admission::{Abilities, Admission, Needs};
 pub use agent::{
     AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, Notice,
     PeersOfGroup, Seats, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
@@ -57,6 +66,7 @@ pub use health::{
 pub use host::{Hook, HostReport, Isolation, IsolationKind};
 pub use id::{Epoch, JobId, MasterId, NodeId, Rank};
 pub use identity::{CertificateView, Grant, Identity, JoinToken, Role};
+pub use image::{Image, ImageSource, Mount};
 pub use job::{CheckpointSpec, GroupSpec, JobSpec, JobState, LostNodeRule, Outcome, RestartSpec};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
 pub use node::{GpuInfo, Layer, NodeSpec, NodeState};
@@ -70,4 +80,7 @@ pub use rollout::{
 pub use rules::{
     Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
 };
+pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
+pub use setup::{Setup, Upload};
+pub use supply::{Import, SupplyNote};
 pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};

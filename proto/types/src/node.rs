@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::admission::MAX_NODE_USERS;
 use crate::job::name_faults;
+use crate::{Admission, Fault};
 
 /// Most GPUs of one node.
 pub const MAX_GPUS: usize = 256;
@@ -59,6 +60,9 @@ pub struct NodeSpec {
     /// Where its metrics are served, `host:port`; empty if nowhere, or for its own host alone.
     #[serde(default)]
     pub metrics: String,
+    /// Which jobs it takes.
+    #[serde(default)]
+    pub admission: Admission,
 }
 
 /// A layer of the network. Nodes below one switch of a layer are a domain: what goes between domains shares their
@@ -140,6 +144,11 @@ impl NodeSpec {
         };
         at_most("gpus", self.gpus.len() as u64, MAX_GPUS as u64);
         at_most(
+            "users",
+            self.admission.users.len() as u64,
+            MAX_NODE_USERS as u64,
+        );
+        at_most(
             "millicpu",
             u64::from(self.millicpu),
             u64::from(MAX_MILLICPU),
@@ -150,6 +159,9 @@ impl NodeSpec {
             self.text_bytes() as u64,
             MAX_NODE_TEXT_BYTES as u64,
         );
+        for user in &self.admission.users {
+            name_faults("users", user, &mut faults);
+        }
         let last_port = u32::from(self.port_first) + u32::from(self.port_count);
         if self.port_count > 0 && (self.port_first == 0 || last_port > 1 << 16) {
             let what = format!("{} ports from {}", self.port_count, self.port_first);

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{GpuInfo, NodeSpec};
+use berth_types::{Admission, GpuInfo, NodeSpec};
 
 /// GPU indexes of a node by NVLink group.
 pub(super) type Links = Vec<Vec<u16>>;
@@ -14,6 +14,8 @@ pub(super) type Links = Vec<Vec<u16>>;
 pub(super) struct Class<'a> {
     /// Labels of each of its nodes.
     pub(super) labels: &'a BTreeMap<String, String>,
+    /// Which jobs they take.
+    pub(super) admission: &'a Admission,
     /// GPUs of each of its nodes.
     pub(super) gpus: &'a [GpuInfo],
     /// GPU indexes by NVLink group.
@@ -27,6 +29,7 @@ impl<'a> Class<'a> {
     pub(super) fn of(spec: &'a NodeSpec, links: Arc<Links>, is_named: bool) -> Self {
         Self {
             labels: &spec.labels,
+            admission: &spec.admission,
             gpus: &spec.gpus,
             links,
             node: is_named.then_some(&*spec.name),
@@ -80,6 +83,7 @@ impl Ord for ClassKey<'_> {
         (self.0.gpus.len().cmp(&other.0.gpus.len()))
             .then_with(|| self.gpus().cmp(other.gpus()))
             .then_with(|| self.0.labels.cmp(&other.0.labels))
+            .then_with(|| self.0.admission.cmp(&other.0.admission))
             .then_with(|| self.1.cmp(&other.1))
     }
 }

@@ -157,6 +157,9 @@ fn mismatch(class: &Class<'_>, group: &GroupSpec) -> Option<String> {
     if GpuMatch::of(group, class) != GpuMatch::No {
         return None;
     }
+    if let Some(why) = class.admission.refusal(&group.needs) {
+        return Some(why.to_owned());
+    }
     let label = group
         .node_labels
         .iter()
@@ -228,6 +231,15 @@ fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> 
     if nodes().all(|node| !group.accepts(&node.spec.name)) {
         let what = "`nodes` and `exclude_nodes` leave no node".to_owned();
         return Some((what, "other names in them".to_owned()));
+    }
+    let refusals: Option<Vec<&str>> = nodes()
+        .map(|node| node.spec.admission.refusal(&group.needs))
+        .collect();
+    if let Some(why) = refusals.and_then(|all| all.first().copied()) {
+        return Some((
+            format!("no node takes it: {why}"),
+            "a node that takes it; ask an admin".to_owned(),
+        ));
     }
     if nodes().any(|node| holds_one(node, &Class::of(&node.spec, links(&node.spec), true), group)) {
         return None;

@@ -27,6 +27,7 @@ mod elsewhere;
 mod evict;
 mod evidence;
 mod gpu_pick;
+mod locality;
 mod place;
 mod price;
 mod promise;

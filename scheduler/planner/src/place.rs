@@ -28,7 +28,7 @@ pub struct Placed {
 }
 
 /// How far apart a gang sits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Spread {
     /// On one node.
     Node,

@@ -310,13 +310,27 @@ impl<'a> Round<'a> {
         let suspects = suspects(job);
         if !suspects.is_empty() {
             self.capacity.set_closed(&suspects, true);
-            let found = self.find_anywhere(job, shape, wish, leeway);
+            let found = self.find_near_datasets(job, shape, wish, leeway);
             self.capacity.set_closed(&suspects, false);
             if !matches!(found, Ok(None)) {
                 return found;
             }
         }
-        self.find_anywhere(job, shape, wish, leeway)
+        self.find_near_datasets(job, shape, wish, leeway)
+    }
+
+    fn find_near_datasets(
+        &mut self,
+        job: &Job,
+        shape: ShapeId,
+        wish: &Wish<'_>,
+        leeway: Leeway,
+    ) -> Result<Option<Placed>, Refused> {
+        let found = self.find_anywhere(job, shape, wish, leeway)?;
+        Ok(found.map(|found| {
+            self.near_datasets(job, shape, &found, leeway)
+                .unwrap_or(found)
+        }))
     }
 
     /// Places for a wish: its own slots if they hold, else the best ones.

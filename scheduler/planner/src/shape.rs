@@ -67,7 +67,7 @@ impl GpuMatch {
             Some(name) => group.accepts(name),
             None => group.nodes.is_empty(),
         };
-        if !labels_hold || !accepted {
+        if !labels_hold || !accepted || class.admission.refusal(&group.needs).is_some() {
             return GpuMatch::No;
         }
         if group.resources.milligpu == 0 {

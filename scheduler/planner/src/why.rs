@@ -134,6 +134,9 @@ impl<'a> Pending<'a> {
         if job.hold.is_some() {
             return format!("`berth release {}`", job.label());
         }
+        if job.spec.awaited_image().is_some() {
+            return "a node that has imported its image".to_owned();
+        }
         let ids: Vec<JobId> = job.waits_for.iter().map(|before| before.job).collect();
         match ids.as_slice() {
             [] => "the end of elements that run, or room for more".to_owned(),

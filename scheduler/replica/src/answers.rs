@@ -198,6 +198,8 @@ impl Leader<'_> {
                 reason: reason.clone(),
                 user: user.clone(),
             })),
+            Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
+            Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
             _ => return None,
         })
     }
@@ -223,6 +225,7 @@ impl Leader<'_> {
         if !self.state.submissions.contains_key(&key) {
             misspelt::queue(self.state, &spec)
                 .map_err(|fault| ApiError::faults("JOB_INVALID", vec![fault]))?;
+            super::secrets::are_set(self.state, &spec)?;
             let full = self.with_full_pools();
             if let Some(named) = query::with_known_models(&full, &spec) {
                 spec = std::sync::Arc::new(named);
@@ -326,6 +329,11 @@ impl Leader<'_> {
             Request::ListQueues => {
                 Response::Queues(query::queue_views(self.state, self.state.time_ms))
             }
+            Request::ListSecrets { user } => {
+                Response::Secrets(super::secrets::list(self.state, user.as_deref()))
+            }
+            Request::ListImports => Response::Imports(query::imports(self.state)),
+            Request::ListUploads => Response::Uploads(query::uploads(self.state)),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
             Request::ExplainPolicy { job } => self.explain_policy(*job),
             Request::Events { since_seq, limit } => {

@@ -17,6 +17,7 @@ use super::leader::Leader;
 use super::proposals::{MAX_CALL_BYTES, Waiter};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, Layout};
+use berth_state::command::SETUP_SINCE;
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -213,7 +214,9 @@ impl Replica {
 
     /// False for what would be cut short on its way. A master that has just joined does not know yet what the others read.
     fn can_tell(&self, request: &Request) -> bool {
-        codec::layout(self.state.cluster_version) != Layout::Fixed || is_released(request)
+        let version = self.state.cluster_version;
+        (version >= SETUP_SINCE || !is_of_setups(request))
+            && (codec::layout(version) != Layout::Fixed || is_released(request))
     }
 
     fn forward(
@@ -254,6 +257,19 @@ impl Replica {
                 deadline_ms,
             },
         );
+    }
+}
+
+/// True for a request that masters know since [`SETUP_SINCE`].
+fn is_of_setups(request: &Request) -> bool {
+    match request {
+        Request::Submit { spec, .. } => spec.setup.is_some(),
+        Request::ChangeSecret(_)
+        | Request::ListSecrets { .. }
+        | Request::RecordSupply(_)
+        | Request::ListImports
+        | Request::ListUploads => true,
+        _ => false,
     }
 }
 

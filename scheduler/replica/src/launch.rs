@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_types::{
     Attempt, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask, GroupSpec, JobId,
-    JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord,
+    JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord, TaskSecret,
 };
 
 use berth_state::checkpoint::copies::{holders, within_reach};
@@ -59,6 +59,7 @@ struct Gang {
     ports: Vec<Vec<u16>>,
     element: Option<ElementOfTask>,
     peers: Arc<[PeersOfGroup]>,
+    secrets: Arc<[TaskSecret]>,
 }
 
 /// A node of an attempt.
@@ -137,6 +138,7 @@ impl Gang {
             addresses: addresses.into(),
             seats: seats.into(),
             peers: peers_of(&groups, &ports),
+            secrets: super::secrets::of_job(state, spec),
             groups,
             ports,
             element,
@@ -406,5 +408,8 @@ fn order(
         ports: gang.ports[rank].clone(),
         element: gang.element,
         peers: Arc::clone(&gang.peers),
+        setup: spec.setup.clone(),
+        secrets: Arc::clone(&gang.secrets),
+        submitted_ms: job.submitted_ms,
     }
 }

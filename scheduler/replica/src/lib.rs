@@ -37,6 +37,7 @@ mod proposals;
 mod rollout;
 mod rounds;
 mod scaling;
+mod secrets;
 mod snapshots;
 mod version;
 

@@ -2,13 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::extract::Request;
-use axum::middleware::{Next, from_fn};
-use berth_proto::to_status;
-use berth_tls::{Acceptor, Leaf, Peer, now_ms};
+use berth_tls::Leaf;
 use berth_types::Role;
 use berth_types::api::{ApiError, ErrorKind};
-use tonic::service::Routes;
 
 /// What a call asks of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +21,7 @@ const ADMIN: Access = Access::Roles(&[Role::Admin]);
 /// Masters pass these on as they are; the first one has looked at who calls.
 const ADMIN_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Master]);
 const SUBMITTER: Access = Access::Roles(&[Role::Admin, Role::Submitter]);
+const SUBMITTER_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Submitter, Role::Master]);
 const VIEWER: Access = Access::Roles(Role::MAY_SEE);
 const MASTER: Access = Access::Roles(&[Role::Master]);
 
@@ -40,15 +37,21 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Jobs/Why", VIEWER),
     ("/berth.v1.Jobs/Watch", VIEWER),
     // Submitters: their own jobs. What a job prints may be secret, so viewers do not see it.
-    (
-        "/berth.v1.Jobs/Logs",
-        Access::Roles(&[Role::Admin, Role::Submitter, Role::Master]),
-    ),
-    (
-        "/berth.v1.Jobs/Attach",
-        Access::Roles(&[Role::Admin, Role::Submitter, Role::Master]),
-    ),
+    ("/berth.v1.Jobs/Logs", SUBMITTER_AND_MASTER),
+    ("/berth.v1.Jobs/Attach", SUBMITTER_AND_MASTER),
     ("/berth.v1.Jobs/GetLedger", VIEWER),
+    // Submitters: their own.
+    ("/berth.v1.Secrets/Set", SUBMITTER),
+    ("/berth.v1.Secrets/Delete", SUBMITTER),
+    ("/berth.v1.Secrets/List", SUBMITTER),
+    ("/berth.v1.Secrets/Reseal", ADMIN),
+    ("/berth.v1.Supplies/MissingChunks", SUBMITTER_AND_MASTER),
+    ("/berth.v1.Supplies/PutChunks", SUBMITTER_AND_MASTER),
+    (
+        "/berth.v1.Supplies/GetChunks",
+        Access::Roles(&[Role::Node, Role::Master]),
+    ),
+    ("/berth.v1.Supplies/Locate", Access::Roles(&[Role::Node])),
     ("/berth.v1.Nodes/List", VIEWER),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
@@ -92,29 +95,9 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ),
 ];
 
-/// Lets through what [`ACCESS`] allows.
-pub(crate) fn guarded(routes: Routes, acceptor: Arc<Acceptor>) -> Routes {
-    let guard = move |request: Request, next: Next| {
-        let path = request.uri().path();
-        let refused = match request.extensions().get::<Peer>() {
-            Some(Peer::Certified(leaf)) if acceptor.is_revoked(leaf) => Err(revoked(leaf)),
-            Some(Peer::Certified(leaf)) if leaf.until_ms <= now_ms() => Err(ended(leaf)),
-            Some(Peer::Certified(leaf)) => check(path, Some(leaf)),
-            _ => check(path, None),
-        };
-        async move {
-            match refused {
-                Ok(()) => next.run(request).await,
-                Err(error) => to_status(&error).into_http(),
-            }
-        }
-    };
-    Routes::from(routes.into_axum_router().layer(from_fn(guard)))
-}
-
 type Guarded = Result<(), ApiError>;
 
-fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
+pub(super) fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
     let row = ACCESS.iter().find(|(call, _)| *call == path);
     let access = row.map(|(_, access)| *access);
     match (access, leaf) {
@@ -142,28 +125,6 @@ fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
     }
 }
 
-fn revoked(leaf: &Leaf) -> ApiError {
-    ApiError::new(
-        ErrorKind::Unauthenticated,
-        "CERTIFICATE_REVOKED",
-        format!("the certificate of {} is revoked", leaf.identity),
-        "join again with a new token from an admin",
-    )
-}
-
-fn ended(leaf: &Leaf) -> ApiError {
-    ApiError::new(
-        ErrorKind::Unauthenticated,
-        "CERTIFICATE_EXPIRED",
-        format!(
-            "the certificate of {} has ended, {} min ago by this master's clock",
-            leaf.identity,
-            now_ms().saturating_sub(leaf.until_ms) / 60_000
-        ),
-        "join again with a new token from an admin; if it cannot have ended, a clock is wrong: `berth masters` shows the masters'",
-    )
-}
-
 /// An error for who may not do this.
 pub(crate) fn denied(
     reason: &str,
@@ -173,12 +134,9 @@ pub(crate) fn denied(
     ApiError::new(ErrorKind::PermissionDenied, reason, message, hint)
 }
 
-/// The certificate on the connection of a request; none without TLS.
+/// Who calls, by certificate or by the kernel's word; `None` for an admin of this host, who may speak for anybody.
 pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Option<Arc<Leaf>> {
-    match request.extensions().get::<Peer>() {
-        Some(Peer::Certified(leaf)) => Some(Arc::clone(leaf)),
-        Some(Peer::Local | Peer::Anonymous) | None => None,
-    }
+    request.extensions().get().cloned()
 }
 
 /// Refuses a node or a master that says that it is another one.

@@ -7,9 +7,11 @@ use berth_proto::v1::agent_message::Kind;
 use berth_proto::{DecodeError, to_status, v1};
 use berth_replica::Input;
 use berth_types::agent::MAX_TASKS_BEFORE;
-use berth_types::api::{ApiError, ErrorKind};
-use berth_types::{AgentReport, NodeSpec};
+use berth_types::api::{ApiError, ErrorKind, Request as Call, Response as Answer};
+use berth_types::supply::MAX_STORED_DATASETS;
+use berth_types::{AgentReport, NodeSpec, SupplyNote};
 use futures_util::{StreamExt, stream};
+use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
@@ -17,7 +19,7 @@ use tracing::{info, warn};
 use super::Answers;
 use super::access::{caller, speaks_for};
 use crate::inbox::{Hello, Message};
-use crate::sessions::{PipeNews, outbox};
+use crate::sessions::{PipeNews, ToAgent, outbox};
 use crate::shared::Shared;
 
 /// An agent that has not said who it is by then is cut off.
@@ -48,6 +50,11 @@ impl v1::agents_server::Agents for Agents {
         let opens_pipes = register.opens_pipes;
         let hello = hello(register)?;
         let node = hello.spec.name.clone();
+        let is_personal = !hello.spec.admission.users.is_empty();
+        let (datasets, told) = watch::channel(None);
+        if hello.spec.admission.abilities.datasets {
+            tokio::spawn(record_datasets(self.0.clone(), node.clone(), told));
+        }
         speaks_for(caller.as_deref(), &node).map_err(|e| to_status(&e))?;
         let session = self.0.sessions.next_id();
         let (sender, outgoing) = outbox();
@@ -68,10 +75,17 @@ impl v1::agents_server::Agents for Agents {
             shared: self.0.clone(),
             node,
             session,
+            is_personal,
+            datasets,
         };
         tokio::spawn(reader.run(messages));
-        let outgoing = ReceiverStream::new(outgoing)
-            .flat_map(move |m| stream::iter(m.into_messages(reads_groups).map(Ok)));
+        let shared = self.0.clone();
+        let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
+            if let ToAgent::Directive(directive) = &mut message {
+                super::secrets::open_for_tasks(&shared, directive);
+            }
+            stream::iter(message.into_messages(reads_groups).map(Ok))
+        });
         Ok(Response::new(Box::pin(outgoing)))
     }
 }
@@ -104,17 +118,54 @@ fn hello(register: v1::Register) -> Result<Hello, DecodeError> {
     })
 }
 
+/// Writes the datasets that a node has into the log, in the order in which it tells them, until its stream ends.
+async fn record_datasets(
+    shared: Shared,
+    node: String,
+    mut told: watch::Receiver<Option<Vec<String>>>,
+) {
+    while told.changed().await.is_ok() {
+        let sources = told.borrow_and_update().clone().unwrap_or_default();
+        let note = SupplyNote::Datasets {
+            node: node.clone(),
+            sources,
+        };
+        if !matches!(
+            shared.call(Call::RecordSupply(note)).await,
+            Ok(Answer::Done(_))
+        ) && told.has_changed().is_ok()
+        {
+            tokio::time::sleep(REGISTER_TIMEOUT).await;
+            told.mark_changed();
+        }
+    }
+}
+
 /// Reads what one agent says until its stream ends.
 struct Reader {
     shared: Shared,
     node: String,
     session: u64,
+    /// A user runs the agent.
+    is_personal: bool,
+    datasets: watch::Sender<Option<Vec<String>>>,
 }
 
 impl Reader {
     fn on_pipe(&self, id: u64, news: PipeNews) {
         let sessions = &self.shared.sessions;
         sessions.on_pipe(&self.node, self.session, id, news);
+    }
+
+    fn on_stored(&self, mut stored: v1::Stored) {
+        stored.datasets.truncate(MAX_STORED_DATASETS);
+        let datasets = Some(std::mem::take(&mut stored.datasets));
+        if *self.datasets.borrow() != datasets {
+            self.datasets.send_replace(datasets);
+        }
+        self.shared
+            .stores
+            .on_stored(&self.node, self.session, stored, self.is_personal);
     }
 
     async fn run(self, mut messages: Streaming<v1::AgentMessage>) {
@@ -151,6 +202,8 @@ impl Reader {
                 Some(Kind::PipeCredit(credit)) => {
                     self.on_pipe(credit.pipe_id, PipeNews::Credit(credit.bytes));
                 }
+                Some(Kind::Stored(stored)) => self.on_stored(stored),
+                Some(Kind::Imported(done)) => self.shared.sessions.on_imported(&self.node, done),
                 Some(Kind::Register(_)) => break "it registered twice".to_owned(),
                 // A kind that this master does not know yet.
                 None => warn!(node = self.node, "an agent said something unknown"),
@@ -163,6 +216,7 @@ impl Reader {
             "an agent's stream ended"
         );
         self.shared.sessions.remove(&self.node, self.session);
+        self.shared.stores.on_gone(&self.node, self.session);
         let session = self.session;
         self.shared
             .inbox

@@ -84,7 +84,7 @@ impl v1::cluster_server::Cluster for Cluster {
         &self,
         request: Request<v1::EventsRequest>,
     ) -> Result<Response<v1::EventsResponse>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.show(request).await
     }
 
     async fn report(

@@ -8,7 +8,8 @@ use berth_types::{ApiError, JobId};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
-use super::{Answers, attach, logs, watch};
+use super::privacy::Onlooker;
+use super::{Answers, attach, logs, submission, watch};
 use crate::shared::Shared;
 
 pub(super) struct Jobs(pub(super) Shared);
@@ -26,7 +27,7 @@ impl v1::jobs_server::Jobs for Jobs {
             Arc::make_mut(spec).user.clone_from(&leaf.identity.name);
         }
         // Checked here, on the caller's thread, so that the event loop hears of sound jobs only.
-        if let Call::Submit { spec, .. } = &call {
+        if let Call::Submit { spec, .. } = &mut call {
             let mut faults = spec.faults();
             if !faults.is_empty() {
                 faults
@@ -34,21 +35,25 @@ impl v1::jobs_server::Jobs for Jobs {
                     .for_each(|f| f.field = format!("spec.{}", f.field));
                 return Err(to_status(&ApiError::faults("INVALID_JOB", faults)));
             }
+            submission::complete(&self.0, Arc::make_mut(spec))
+                .await
+                .map_err(|e| to_status(&e))?;
         }
         let answer = self.0.call(call).await.map_err(|e| to_status(&e))?;
         let answer = v1::SubmitResponse::try_from(answer).map_err(|e| to_status(&e))?;
+        crate::audit::note(|| Some(format!("job {}", answer.job)));
         Ok(Response::new(answer))
     }
 
     async fn get(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.show(request).await
     }
 
     async fn list(
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsResponse>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.show(request).await
     }
 
     async fn cancel(
@@ -103,7 +108,7 @@ impl v1::jobs_server::Jobs for Jobs {
         &self,
         request: Request<v1::WhyRequest>,
     ) -> Result<Response<v1::WhyResponse>, Status> {
-        self.0.serve(request.into_inner()).await
+        self.0.show(request).await
     }
 
     async fn get_ledger(
@@ -121,6 +126,7 @@ impl v1::jobs_server::Jobs for Jobs {
     ) -> Result<Response<Self::WatchStream>, Status> {
         Ok(Response::new(watch::watch(
             self.0.clone(),
+            Onlooker::of(&request),
             request.into_inner(),
         )))
     }

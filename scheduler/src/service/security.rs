@@ -132,6 +132,7 @@ impl v1::security_server::Security for Security {
         let authority = self.acceptor()?.authority();
         let request = request.into_inner();
         let role = convert::role(request.role)?;
+        crate::audit::note(|| Some(format!("{role} {}", request.name)));
         let names = Names::parse(role, &request.name)
             .map_err(|what| out_of_range("name", what, "choose another name".to_owned()))?;
         let lifetime_ms = match request.lifetime_ms {

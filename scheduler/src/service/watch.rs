@@ -12,6 +12,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tonic::Status;
 
 use super::Answers;
+use super::privacy::Onlooker;
 use crate::shared::Shared;
 
 struct Watch {
@@ -22,10 +23,15 @@ struct Watch {
     next_seq: u64,
     /// Read pages until they are empty, before listening on.
     behind: bool,
-    ready: VecDeque<v1::Event>,
+    ready: VecDeque<Event>,
+    onlooker: Option<Onlooker>,
 }
 
-pub(super) fn watch(shared: Shared, request: v1::WatchRequest) -> Answers<v1::Event> {
+pub(super) fn watch(
+    shared: Shared,
+    onlooker: Option<Onlooker>,
+    request: v1::WatchRequest,
+) -> Answers<v1::Event> {
     // Subscribed before the first page is read, so that nothing falls between.
     let live = shared.events.subscribe();
     let watch = Watch {
@@ -35,6 +41,7 @@ pub(super) fn watch(shared: Shared, request: v1::WatchRequest) -> Answers<v1::Ev
         next_seq: request.from_seq,
         behind: request.from_seq > 0,
         ready: VecDeque::new(),
+        onlooker,
     };
     Box::pin(stream::unfold(Some(watch), |watch| async {
         let mut watch = watch?;
@@ -49,8 +56,13 @@ pub(super) fn watch(shared: Shared, request: v1::WatchRequest) -> Answers<v1::Ev
 impl Watch {
     async fn next(&mut self) -> Result<Option<v1::Event>, Status> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
-                return Ok(Some(event));
+            if let Some(mut event) = self.ready.pop_front() {
+                if let Some(onlooker) = &mut self.onlooker {
+                    onlooker
+                        .hide_in_events(&self.shared, std::slice::from_mut(&mut event))
+                        .await;
+                }
+                return Ok(Some((&event).into()));
             }
             if self.behind {
                 self.read_page().await?;
@@ -82,7 +94,7 @@ impl Watch {
         }
         self.next_seq = event.seq + 1;
         if self.job.is_none_or(|job| event.job == Some(job)) {
-            self.ready.push_back(event.into());
+            self.ready.push_back(event.clone());
         }
     }
 

@@ -26,6 +26,7 @@
 //! meaning: masters of different versions must apply alike, so a changed rule is opened by
 //! [`Command::SetClusterVersion`], never by the binary.
 
+mod admission;
 mod arrays;
 mod attempts;
 mod certificates;
@@ -46,10 +47,12 @@ mod rejection;
 mod reservations;
 mod rollout;
 pub mod scale;
+mod secrets;
 mod service;
 mod settle;
 mod speculation;
 mod submit;
+mod supplies;
 mod tasks;
 mod time;
 mod transition;
@@ -72,6 +75,7 @@ pub use queues::MAX_QUEUES;
 pub use rejection::Rejection;
 pub use reservations::MAX_RESERVATIONS;
 pub use rollout::{MAX_ARTIFACTS, MAX_STAGES};
+pub use secrets::MAX_SECRETS;
 pub use settle::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
 pub use submit::MAX_UNFINISHED;
 pub use time::EARLIEST_MS;
@@ -220,6 +224,8 @@ impl Transition<'_> {
             Command::Speculate(order) => self.speculate(order).into(),
             Command::SetTime { now_ms } => self.set_time(*now_ms).into(),
             Command::ChangeJob(order) => self.change_job(order).into(),
+            Command::ChangeSecret(change) => self.change_secret(change).into(),
+            Command::RecordSupply(note) => self.record_supply(note).into(),
         }
     }
 

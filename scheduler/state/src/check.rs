@@ -22,6 +22,7 @@ mod queues;
 mod reservations;
 mod rollout;
 mod scaling;
+mod setups;
 mod speculation;
 
 use thiserror::Error;
@@ -53,6 +54,7 @@ impl State {
         ports::check(self, &mut report);
         reservations::check(self, &mut report);
         scaling::check(self, &mut report);
+        setups::check(self, &mut report);
         keys::check(self, &mut report);
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);

@@ -34,7 +34,7 @@ pub const MAX_ENTRY_BYTES: usize = 1 << 20;
 /// Most commands in one entry.
 pub const MAX_COMMANDS: usize = 65_536;
 /// Commands known to this binary.
-const COMMANDS: u32 = 32;
+const COMMANDS: u32 = 34;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]

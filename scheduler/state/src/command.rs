@@ -9,7 +9,8 @@ use berth_types::api::{Drain, MasterInfo};
 use berth_types::{
     CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, GroupSpec, HealthOrder,
     Identity, JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress,
-    QueueChange, Rank, Sign, StartRules, TaskInventory, TaskKey, TaskPlacement, TaskRules,
+    QueueChange, Rank, SecretChange, Sign, StartRules, SupplyNote, TaskInventory, TaskKey,
+    TaskPlacement, TaskRules,
 };
 use serde::{Deserialize, Serialize};
 
@@ -36,9 +37,11 @@ pub struct LogEntry {
 /// The newest cluster version that this binary can apply.
 ///
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
-/// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. Release
-/// `1d2f392` is 4.
-pub const CLUSTER_VERSION: u32 = 6;
+/// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
+/// setups, secrets and which jobs a node admits. Release `1d2f392` is 4.
+pub const CLUSTER_VERSION: u32 = 7;
+/// The version that brought setups.
+pub const SETUP_SINCE: u32 = 7;
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -263,6 +266,10 @@ pub enum Command {
     },
     /// Somebody wants something of a job.
     ChangeJob(JobOrder),
+    /// Sets or deletes a secret.
+    ChangeSecret(SecretChange),
+    /// An image was imported, or a node has other datasets.
+    RecordSupply(SupplyNote),
 }
 
 /// What somebody wants of a job.
@@ -353,6 +360,8 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
+            Command::SubmitJob { spec, .. } if spec.setup.is_some() => SETUP_SINCE,
+            Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
             Command::SubmitJob { spec, .. } if is_ordered(spec) => 6,
             Command::ChangeJob(_) => 6,
             Command::SubmitJob { .. }

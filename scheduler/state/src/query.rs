@@ -6,6 +6,7 @@ mod models;
 mod queues;
 mod reason;
 mod short;
+mod supplies;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
 pub use queues::queue_views;
 pub use reason::{of_order, of_wait};
+pub use supplies::{importers, imports, uploads};
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {

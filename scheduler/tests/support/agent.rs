@@ -154,6 +154,7 @@ impl FakeAgent {
             | Heard::OpenPipe(_)
             | Heard::PipeData(_)
             | Heard::PipeCredit(_)
+            | Heard::ImportImage(_)
             | Heard::ClosePipe(_) => {}
         }
     }

@@ -10,7 +10,7 @@ use berth_policy::registry;
 use clap::{Args, ValueEnum};
 
 use super::table::{self, Band, Comparison, Row};
-use super::{conservation, openb, preemption, queues, sia, speed};
+use super::{conservation, datasets, openb, preemption, queues, sia, speed};
 use crate::input::traces_dir;
 use crate::output::{self, Bar, INTERRUPTED, Interrupt};
 use crate::parallel::{Part, in_parallel};
@@ -67,6 +67,8 @@ pub enum What {
     Speed,
     /// What preemption throws away, by who is chosen for it. Needs no traces.
     Preemption,
+    /// What it saves to keep datasets on nodes. Needs no traces.
+    Datasets,
     /// GPU time held against the ledger, with every promise checked on every round. Needs no traces.
     Conservation,
 }
@@ -74,7 +76,7 @@ pub enum What {
 impl What {
     /// False if the workload is made up.
     fn needs_traces(&self) -> bool {
-        !matches!(self, What::Preemption | What::Conservation)
+        !matches!(self, What::Preemption | What::Datasets | What::Conservation)
     }
 }
 
@@ -164,6 +166,12 @@ fn tasks<'t>(options: &ReproduceOptions, traces: &'t Path) -> anyhow::Result<Vec
         tasks.push((
             "preemption".to_owned(),
             Box::new(|| preemption::rows(&preemption::SEEDS)),
+        ));
+    }
+    if wanted(What::Datasets) {
+        tasks.push((
+            "datasets".to_owned(),
+            Box::new(|| datasets::rows(&preemption::SEEDS)),
         ));
     }
     if wanted(What::Conservation) {

@@ -3,6 +3,7 @@
 
 pub mod command;
 pub mod conservation;
+pub mod datasets;
 pub mod openb;
 pub mod preemption;
 pub mod queues;

@@ -8,7 +8,7 @@ use serde::Serialize;
 /// One figure.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
-    /// Which result: `openb`, `sia`, `queues`, `speed`, `preemption`, `conservation`.
+    /// Which result: `openb`, `sia`, `queues`, `speed`, `preemption`, `datasets`, `conservation`.
     pub of: &'static str,
     /// What it is: workload, policy, figure.
     pub what: String,

@@ -151,7 +151,7 @@ fn machine(number: usize, gpus: usize, model: &str, ports: u16) -> NodeSpec {
         port_first: 20_000,
         port_count: ports,
         agent_version: "simulated".into(),
-        metrics: String::new(),
+        ..NodeSpec::default()
     }
 }
 

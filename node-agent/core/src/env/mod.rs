@@ -251,7 +251,7 @@ pub fn host_file(launch: &LaunchTask) -> String {
 }
 
 /// GPUs that the task sees, by the node's numbers.
-fn seen_gpus(launch: &LaunchTask) -> Vec<u16> {
+pub fn seen_gpus(launch: &LaunchTask) -> Vec<u16> {
     let has_any = !launch.gpus.is_empty();
     match launch.rules.gpu_binding {
         GpuBinding::Node if has_any && !launch.node_gpus.is_empty() => launch.node_gpus.to_vec(),

@@ -14,9 +14,9 @@ use super::part::Part;
 use crate::daemon::checkpoints::Fault;
 
 /// How long dialling may take.
-const DIAL: Duration = Duration::from_secs(5);
+pub(in crate::daemon) const DIAL: Duration = Duration::from_secs(5);
 /// A node that sends nothing for so long is given up.
-const SILENCE: Duration = Duration::from_secs(30);
+pub(in crate::daemon) const SILENCE: Duration = Duration::from_secs(30);
 
 /// Why there is no copy.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,14 +25,19 @@ use berth_agent_core::{DamagedCheckpoint, Input, PrepareFault};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
 use berth_tls::{Dialler, NodeAcceptor};
-use berth_types::{CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, LaunchTask};
+use berth_types::{Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, LaunchTask};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
+use crate::acting::acting;
 use crate::config::{CopyKeys, dialled};
 use crate::daemon::checkpoints;
 use crate::daemon::happening::{Happening, Happenings};
+use crate::daemon::loans::{self, Loans};
+use crate::daemon::supplies::Items;
+use crate::layout::Layout;
 use fetch::Trouble;
+pub(super) use fetch::{DIAL, SILENCE};
 use pace::Pace;
 use serve::Reader;
 use store::Store;
@@ -41,12 +46,14 @@ use store::Store;
 #[derive(Debug)]
 pub(super) struct Copies {
     store: Arc<Store>,
-    tls: Dialler,
+    pub(super) tls: Dialler,
     /// Lets other nodes in.
     door: NodeAcceptor,
-    runtime: Handle,
+    pub(super) runtime: Handle,
+    /// Copies that tasks of accounts resume from.
+    pub(super) loans: Loans,
     /// Where other nodes fetch, `host:port`; empty if nowhere.
-    address: String,
+    pub(super) address: String,
     out: Happenings,
     /// One copy at a time is made in the background.
     background: Arc<Semaphore>,
@@ -83,6 +90,7 @@ impl Copies {
         keys: &CopyKeys,
         tls: Dialler,
         host: &str,
+        (layout, items): (Layout, Arc<Items>),
         out: Happenings,
     ) -> std::io::Result<Arc<Self>> {
         let store = Arc::new(Store::open(keys.dir.clone(), keys.reserve)?);
@@ -92,7 +100,14 @@ impl Copies {
             None => String::new(),
         };
         let door = NodeAcceptor::new(tls.clone());
-        let (own, reader) = (door.clone(), Reader(Arc::clone(&store)));
+        let (own, reader) = (
+            door.clone(),
+            Reader {
+                store: Arc::clone(&store),
+                layout,
+                items,
+            },
+        );
         let serve = async move {
             if let Some(listener) = listener {
                 serve(listener, &own, reader).await;
@@ -106,6 +121,7 @@ impl Copies {
             tls,
             door,
             runtime,
+            loans: Loans::below(&keys.dir),
             address,
             out,
             background: Arc::new(Semaphore::new(1)),
@@ -176,10 +192,13 @@ impl Copies {
     pub(super) fn choose(
         &self,
         launch: &LaunchTask,
+        account: Option<&Account>,
     ) -> Result<(Option<CheckpointRecord>, Vec<DamagedCheckpoint>), PrepareFault> {
         let mut damaged = Vec::new();
         for record in launch.resume_from.iter() {
-            let Err(fault) = checkpoints::check(record) else {
+            let Err(fault) =
+                acting(account, || checkpoints::check(record)).map_err(PrepareFault::of_node)?
+            else {
                 return Ok((Some(record.clone()), damaged));
             };
             let holders = launch.holders.iter();
@@ -190,8 +209,13 @@ impl Copies {
                 holders: holders.cloned().collect(),
             };
             let reason = match self.fetch(&order, true) {
-                Ok(copy) => {
+                Ok(mut copy) => {
                     self.tell();
+                    if account.is_some() {
+                        copy.path = self
+                            .lend(launch, &copy, account)
+                            .map_err(PrepareFault::of_node)?;
+                    }
                     return Ok((Some(copy), damaged));
                 }
                 Err(Trouble::NotNow(error)) => {
@@ -208,6 +232,20 @@ impl Copies {
             });
         }
         Ok((None, damaged))
+    }
+
+    /// Where the task's account can read a copy.
+    fn lend(
+        &self,
+        launch: &LaunchTask,
+        copy: &CheckpointRecord,
+        account: Option<&Account>,
+    ) -> std::io::Result<String> {
+        let loan = self.loans.begin(launch.key)?;
+        let dir = loan.join(copy.step.to_string());
+        loans::link_tree(copy.path.as_ref(), &dir)?;
+        loans::hand_over(&loan, account)?;
+        Ok(dir.display().to_string())
     }
 
     fn traffic(&self) -> MutexGuard<'_, Traffic> {

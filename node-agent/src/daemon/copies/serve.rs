@@ -1,16 +1,17 @@
-//! Checkpoints of this node for other agents.
+//! Checkpoints, uploads and images of this node for other agents.
 //!
 //! Who asks must name the SHA-256 of the manifest. Only masters tell it, and only to nodes that are to copy the checkpoint or to
 //! resume from it: so a node's certificate alone reads nothing.
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
 use berth_proto::{CHUNK_BYTES, to_status};
-use berth_types::{CheckpointRecord, JobId};
+use berth_types::{Account, CheckpointRecord, JobId};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
@@ -18,7 +19,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::store::Store;
+use crate::acting::acting;
 use crate::daemon::checkpoints::{self, Manifest};
+use crate::daemon::supplies::Items;
+use crate::layout::Layout;
+use crate::note::Note;
 
 /// Pieces that are read ahead.
 const AHEAD: usize = 4;
@@ -26,7 +31,11 @@ const AHEAD: usize = 4;
 type Piece = Result<v1::CheckpointPiece, Status>;
 
 /// The service.
-pub(super) struct Reader(pub(super) Arc<Store>);
+pub(super) struct Reader {
+    pub(super) store: Arc<Store>,
+    pub(super) layout: Layout,
+    pub(super) items: Arc<Items>,
+}
 
 #[tonic::async_trait]
 impl v1::copies_server::Copies for Reader {
@@ -43,13 +52,47 @@ impl v1::copies_server::Copies for Reader {
             .ok_or_else(|| Status::invalid_argument("no record"))?;
         let record = CheckpointRecord::try_from(record).map_err(|e| to_status(&e.into()))?;
         let (pieces, stream) = mpsc::channel(AHEAD);
-        let store = Arc::clone(&self.0);
+        let (copy, layout) = (self.store.path(record.key(job)), self.layout.clone());
         tokio::task::spawn_blocking(move || {
-            let sent = find(&store, job, &record).and_then(|found| send(&found, offset, &pieces));
+            let from = |place: &Path| {
+                find(place, &record, layout.cover().exists())
+                    .map(|found| send(&found, offset, &pieces))
+            };
+            // The copy first: where the job wrote it may be a directory that nodes share, and damaged for all of them.
+            let original = || {
+                acting(writer(&layout, job, &record).as_ref(), || {
+                    from(record.path.as_ref())
+                })
+                .ok()?
+            };
+            let sent = from(&copy).or_else(original).unwrap_or_else(|| {
+                Err(Status::not_found("this node does not have the checkpoint"))
+            });
             if let Err(status) = sent {
                 // Who asked may be gone.
                 let _ = pieces.blocking_send(Err(status));
             }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    type ReadItemStream = ReceiverStream<Result<v1::ItemPiece, Status>>;
+
+    async fn read_item(
+        &self,
+        request: Request<v1::StoredItem>,
+    ) -> Result<Response<Self::ReadItemStream>, Status> {
+        let file = self
+            .items
+            .open(request.get_ref())
+            .ok_or_else(|| Status::not_found("this node does not have it"))?;
+        let mut file = Skipped::new(file, 0)?;
+        let (pieces, stream) = mpsc::channel(AHEAD);
+        tokio::task::spawn_blocking(move || {
+            // What is cut short has another hash.
+            while let Ok(Some(data)) = file.next()
+                && pieces.blocking_send(Ok(v1::ItemPiece { data })).is_ok()
+            {}
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -61,21 +104,36 @@ struct Found {
     manifest: Manifest,
 }
 
-/// This node's copy of the checkpoint, or else what lies where its job wrote it: that may be a directory which nodes share, and
-/// damaged for all of them.
-fn find(store: &Store, job: JobId, record: &CheckpointRecord) -> Result<Found, Status> {
-    let places = [store.path(record.key(job)), PathBuf::from(&record.path)];
-    let found = places.iter().find_map(|place| {
-        let dir = place.canonicalize().ok()?;
-        let (text, manifest) = checkpoints::read_manifest(&dir).ok()?;
-        let is_meant = checkpoints::hex(&Sha256::digest(&text)) == record.manifest_sha256;
-        is_meant.then_some(Found {
-            dir,
-            text,
-            manifest,
+/// The account that has written a checkpoint. Once its tasks are forgotten, whoever owns a directory on the way.
+fn writer(layout: &Layout, job: JobId, record: &CheckpointRecord) -> Option<Account> {
+    Note::account_of(layout, job, record.epoch).unwrap_or_else(|_| {
+        let mut dirs = Path::new(&record.path)
+            .ancestors()
+            .filter_map(|dir| dir.symlink_metadata().ok());
+        let dir = dirs
+            .find(|dir| dir.uid() != 0)
+            .filter(|_| layout.cover().exists())?;
+        Some(Account {
+            uid: dir.uid(),
+            gid: dir.gid(),
+            ..Account::default()
         })
-    });
-    found.ok_or_else(|| Status::not_found("this node does not have the checkpoint"))
+    })
+}
+
+fn find(place: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<Found> {
+    let dir = place.canonicalize().ok()?;
+    // The hash of a manifest that the caller wrote proves nothing about another account's files.
+    let (text, manifest) = match has_accounts {
+        true => checkpoints::read_own_manifest(&dir)?,
+        false => checkpoints::read_manifest(&dir).ok()?,
+    };
+    let is_meant = checkpoints::hex(&Sha256::digest(&text)) == record.manifest_sha256;
+    is_meant.then_some(Found {
+        dir,
+        text,
+        manifest,
+    })
 }
 
 fn send(found: &Found, mut skip: u64, pieces: &mpsc::Sender<Piece>) -> Result<(), Status> {

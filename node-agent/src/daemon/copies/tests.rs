@@ -18,7 +18,16 @@ fn node(dir: &Path, name: &str, tls: Dialler) -> Arc<Copies> {
         bandwidth: 1 << 40,
         reserve: 0,
     };
-    Copies::start(&keys, tls, "127.0.0.1", Happenings::new().0).unwrap()
+    let own = keys.dir.with_extension("agent");
+    let items = Arc::new(Items::load(&own, 0, Happenings::new().0).unwrap());
+    Copies::start(
+        &keys,
+        tls,
+        "127.0.0.1",
+        (Layout::new(own), items),
+        Happenings::new().0,
+    )
+    .unwrap()
 }
 
 fn holder(node: &str, copies: &Copies, record: &CheckpointRecord) -> CheckpointHolder {
@@ -82,7 +91,7 @@ fn a_damaged_newest_falls_back_to_the_one_before() {
     let dir = tempfile::tempdir().unwrap();
     let copies = node(dir.path(), "n1", Dialler::plain());
     let records = written(dir.path(), [30, 20, 10]);
-    let choose = || copies.choose(&launch(&records, Vec::new())).unwrap();
+    let choose = || copies.choose(&launch(&records, Vec::new()), None).unwrap();
     assert_eq!(choose().0.map(|r| r.step), Some(30));
     let epoch = dir.path().join("job/epoch-1");
     std::fs::write(epoch.join("step-30/weights"), b"w31").unwrap();
@@ -116,7 +125,7 @@ fn a_copy_outlives_the_disk_that_it_is_from() {
     std::fs::remove_dir_all(dir.path().join("job")).unwrap();
     let from_n2 = order("n2", &n2).holders;
     let (chosen, damaged) = n3
-        .choose(&launch(std::slice::from_ref(&record), from_n2))
+        .choose(&launch(std::slice::from_ref(&record), from_n2), None)
         .unwrap();
     let chosen = chosen.unwrap();
     assert_eq!((chosen.step, steps(&damaged)), (10, Vec::new()));
@@ -125,7 +134,7 @@ fn a_copy_outlives_the_disk_that_it_is_from() {
     assert_eq!(std::fs::read(optimizer).unwrap(), b"o");
     // Nobody needs to be asked again.
     assert!(
-        n3.choose(&launch(std::slice::from_ref(&record), Vec::new()))
+        n3.choose(&launch(std::slice::from_ref(&record), Vec::new()), None)
             .unwrap()
             .0
             .is_some()
@@ -157,12 +166,12 @@ fn a_damaged_copy_is_refused_and_another_is_taken() {
     // The original is damaged, the copy is not.
     spoil(Path::new(&records[0].path));
     let both = vec![from("n1", &n1, &records[0]), from("n2", &n2, &records[0])];
-    let chosen = n3.choose(&launch(&records, both.clone())).unwrap();
+    let chosen = n3.choose(&launch(&records, both.clone()), None).unwrap();
     assert_eq!((chosen.0.unwrap().step, steps(&chosen.1)), (20, Vec::new()));
     // Now both are, and so is the one that was fetched.
     spoil(&n2.store.path(records[0].key(JOB)));
     spoil(&n3.store.path(records[0].key(JOB)));
-    let (chosen, damaged) = n3.choose(&launch(&records, both)).unwrap();
+    let (chosen, damaged) = n3.choose(&launch(&records, both), None).unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
     let reason = &damaged[0].reason;
     assert!(
@@ -185,12 +194,12 @@ fn what_cannot_be_fetched_now_is_not_given_up() {
         .unwrap();
     away.address = free.to_string();
     std::fs::remove_dir_all(&records[0].path).unwrap();
-    let fault = n2.choose(&launch(&records, vec![away])).unwrap_err();
+    let fault = n2.choose(&launch(&records, vec![away]), None).unwrap_err();
     assert!(matches!(fault, PrepareFault::Fetch { step: 20, .. }) && fault.node_fault());
     assert!(is_empty(&dir.path().join("n2")));
     // Who answers and has nothing is another matter.
     let holders = vec![holder("n1", &n1, &records[0])];
-    let (chosen, damaged) = n2.choose(&launch(&records, holders)).unwrap();
+    let (chosen, damaged) = n2.choose(&launch(&records, holders), None).unwrap();
     assert_eq!((chosen.unwrap().step, steps(&damaged)), (10, vec![20]));
 }
 

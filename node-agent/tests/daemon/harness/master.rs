@@ -316,7 +316,7 @@ async fn record(
                 }
                 Some(Kind::Log(log)) => seen.logs.push(log),
                 Some(Kind::PipeData(data)) => seen.pipes.push(data),
-                Some(Kind::PipeCredit(_)) | None => {}
+                Some(Kind::PipeCredit(_) | Kind::Stored(_) | Kind::Imported(_)) | None => {}
             }
             seen.send(master_message::Kind::Directive((&seen.empty()).into()));
         }

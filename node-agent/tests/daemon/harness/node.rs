@@ -40,7 +40,7 @@ impl Node {
             "metrics = \"off\"\n"
         };
         let config = format!(
-            "name = \"n1\"\nmasters = {masters:?}\ndata_dir = {:?}\nheartbeat = \"100ms\"\nsilence = \"5s\"\n{metrics}{more}",
+            "accounts = 'agent'\nname = \"n1\"\nmasters = {masters:?}\ndata_dir = {:?}\nheartbeat = \"100ms\"\nsilence = \"5s\"\n{metrics}{more}",
             dir.path().join("data")
         );
         std::fs::write(dir.path().join("agent.toml"), config).unwrap();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use berth_types::api::MasterInfo;
 use berth_types::{
-    AgentReport, CopyStore, Directive, Epoch, HealthCheck, HostReport, JobId, NodeId, NodeSpec,
-    TaskKey, Tombstone,
+    Admission, AgentReport, CopyStore, Directive, Epoch, HealthCheck, HostReport, JobId, NodeId,
+    NodeSpec, TaskKey, Tombstone,
 };
 
 use super::Agents;
@@ -15,7 +15,7 @@ use crate::leader::Leader;
 use crate::{Effect, Replica};
 use berth_state::Node;
 use berth_state::codec::{self, Layout};
-use berth_state::command::Command;
+use berth_state::command::{Command, SETUP_SINCE};
 
 /// One connection.
 pub(super) struct Session {
@@ -191,14 +191,18 @@ impl Leader<'_> {
         }
         let known = session.node.and_then(|node| self.state.nodes.get(&node));
         let keeps_all = codec::layout(self.state.cluster_version) == Layout::Growing;
+        let mut spec = Arc::clone(&session.spec);
+        // Older masters would accept places that this one refuses.
+        if self.state.cluster_version < SETUP_SINCE {
+            Arc::make_mut(&mut spec).admission = Admission::default();
+        }
         let same = |node: &Arc<Node>| {
-            let is_kept = node.spec == session.spec
-                || !keeps_all && *node.spec == as_0_1_0_keeps_it(&session.spec);
+            let is_kept = node.spec == spec || !keeps_all && *node.spec == as_0_1_0_keeps_it(&spec);
             !node.lost && node.incarnation == session.incarnation && is_kept
         };
         if !known.is_some_and(same) {
             session.registering = true;
-            let (spec, incarnation) = (session.spec.clone(), session.incarnation);
+            let incarnation = session.incarnation;
             self.proposals
                 .push(Command::RegisterNode { spec, incarnation }, None);
         }

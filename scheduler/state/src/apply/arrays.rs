@@ -44,7 +44,9 @@ impl Transition<'_> {
         let Some(mut progress) = array.array.clone() else {
             return;
         };
-        let waits = !array.waits_for.is_empty() || array.hold.is_some();
+        let waits = !array.waits_for.is_empty()
+            || array.hold.is_some()
+            || array.spec.awaited_image().is_some();
         if waits || progress.left == 0 || progress.live.saturating_sub(progress.placed) >= FEW {
             return;
         }

@@ -51,6 +51,7 @@ impl Transition<'_> {
         node.named = self.state.named.contains_key(&spec.name);
         self.state.nodes.insert(id, Arc::new(node));
         self.state.node_ids.insert(spec.name.clone(), id);
+        self.note_node_users(spec);
         self.state.add_shape(spec);
         self.begin_service(id);
         self.touched.insert(id);
@@ -101,6 +102,7 @@ impl Transition<'_> {
             }
         }
         if changed {
+            self.note_node_users(spec);
             self.change_offer(id, spec);
         }
     }

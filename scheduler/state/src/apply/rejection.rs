@@ -34,6 +34,9 @@ pub enum Rejection {
     /// The spec is wrong by itself.
     #[error("the job has {} faults, first: {}", .0.len(), .0.first().map(ToString::to_string).unwrap_or_default())]
     BadSpec(Vec<Fault>),
+    /// The secret cannot be kept.
+    #[error("{0}")]
+    BadSecret(Fault),
     /// Too many unfinished jobs.
     #[error("{0} unfinished jobs are the limit")]
     QueueFull(usize),
@@ -194,6 +197,9 @@ impl Rejection {
         let (kind, reason, hint) = match self {
             Rejection::BadSpec(faults) => {
                 return ApiError::faults("JOB_INVALID", faults.clone());
+            }
+            Rejection::BadSecret(fault) => {
+                return ApiError::faults("SECRET_INVALID", vec![fault.clone()]);
             }
             Rejection::BadNode(faults) => {
                 return ApiError::faults("NODE_INVALID", faults.clone());

@@ -296,10 +296,12 @@ impl Transition<'_> {
             AttemptEnd::Failed { rank, code, reason } => {
                 let on = self.on_node(id, *rank);
                 let said = said(reason);
+                // Linux has 64 signals. Older masters write the reason as if it had more.
+                let is_older = self.state.cluster_version < crate::command::SETUP_SINCE;
                 match code {
                     -1 => format!("task {rank} could not start{on}{said}"),
                     &EXIT_REQUEUE => format!("task {rank} asked to be queued again{on}{said}"),
-                    code if *code > 128 => {
+                    code if *code > 128 && (*code <= 192 || is_older) => {
                         format!("task {rank} was ended by signal {}{on}{said}", code - 128)
                     }
                     code => format!("task {rank} exited {code}{on}{said}"),

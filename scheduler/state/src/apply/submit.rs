@@ -34,7 +34,7 @@ impl Transition<'_> {
         let elements = spec.array.as_ref().map_or(0, |array| array.len());
         self.state.next_job = id.0.saturating_add(1).saturating_add(elements.into());
         self.remember_key(key, hash, id);
-        let mut job = Job::new(id, Arc::clone(spec), self.now());
+        let mut job = Job::new(id, self.with_needs(spec), self.now());
         job.array = self.begin_array(&job);
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
@@ -43,6 +43,9 @@ impl Transition<'_> {
         self.state.set_waits_for(id, waits_for);
         let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
         self.job_event("job.submitted", id, &text);
+        if spec.awaited_image().is_some() {
+            self.job_event("job.importing", id, "waits for its image");
+        }
         if spec.starts.held {
             self.hold(id, HoldCause::User, "held since it was submitted");
         }

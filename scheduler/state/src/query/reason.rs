@@ -81,6 +81,15 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         };
         return Some((code, hold.text.clone()));
     }
+    if job.spec.awaited_image().is_some() {
+        let text = match super::importers(state, &job.spec).next() {
+            Some(_) => "its image is being imported",
+            None => {
+                "no node in service that would take the job has a container runtime (Apptainer, podman or enroot)"
+            }
+        };
+        return Some(("Image", text.to_owned()));
+    }
     if !job.waits_for.is_empty() {
         let told = |d: &Dependency| {
             let what = match d.when {

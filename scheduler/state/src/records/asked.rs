@@ -101,6 +101,7 @@ impl Request<'_> {
             .cmp(&numbers(b))
             .then_with(|| a.resources.gpu_types.cmp(&b.resources.gpu_types))
             .then_with(|| a.node_labels.cmp(&b.node_labels))
+            .then_with(|| a.needs.cmp(&b.needs))
             .then_with(|| rare(a).cmp(&rare(b)))
     }
 }

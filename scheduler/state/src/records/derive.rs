@@ -33,6 +33,7 @@ impl State {
         self.lines.clear();
         self.active.clear();
         self.arrays.clear();
+        self.importing.clear();
         self.followers.clear();
         self.singles.clear();
         self.named.clear();
@@ -113,6 +114,9 @@ impl State {
 
     /// Who goes before whom.
     pub(crate) fn derive_order(&mut self, job: &Job) {
+        if job.spec.awaited_image().is_some() {
+            self.importing.insert(job.id);
+        }
         if job.array.is_some() {
             self.arrays.insert(job.id);
         }

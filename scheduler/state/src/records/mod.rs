@@ -23,11 +23,13 @@ mod speculation;
 mod turns;
 mod usage;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::api::{Event, MasterInfo};
 use berth_types::{
-    CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, Rank, TaskPhase, TaskRecord,
+    CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, Rank, SealedSecret, TaskPhase,
+    TaskRecord,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
@@ -178,6 +180,18 @@ pub struct State {
     /// Elements of arrays that were cancelled before they became jobs.
     #[serde(default)]
     pub never_jobs: u64,
+    /// Secrets by user and name.
+    #[serde(default, with = "persistent::map")]
+    pub secrets: OrdMap<(String, String), Arc<SealedSecret>>,
+    /// The datasets that nodes have in their stores.
+    #[serde(default, with = "persistent::map")]
+    pub datasets: OrdMap<NodeId, Arc<BTreeSet<String>>>,
+    /// Users for whom a node is kept, or once was.
+    #[serde(default)]
+    pub node_users: Arc<BTreeSet<String>>,
+    /// Jobs that wait for their images. Derived from `jobs`.
+    #[serde(skip)]
+    pub importing: OrdSet<JobId>,
     /// Unfinished arrays. Derived from `jobs`.
     #[serde(skip)]
     pub arrays: OrdSet<JobId>,
@@ -210,6 +224,13 @@ impl State {
             next_event: 1,
             ..Self::default()
         }
+    }
+
+    /// The secrets of a user, by name.
+    pub fn secrets_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a SealedSecret> {
+        let from = self.secrets.range((user.to_owned(), String::new())..);
+        from.map(|(_, secret)| &**secret)
+            .take_while(move |secret| secret.user == user)
     }
 
     /// An unfinished job.

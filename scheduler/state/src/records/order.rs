@@ -114,7 +114,10 @@ impl ArrayProgress {
 impl Job {
     /// True if nothing but room keeps it from an attempt.
     pub fn is_free(&self) -> bool {
-        self.array.is_none() && self.hold.is_none() && self.waits_for.is_empty()
+        self.array.is_none()
+            && self.hold.is_none()
+            && self.waits_for.is_empty()
+            && self.spec.awaited_image().is_none()
     }
 
     /// The id of an array's element at a position.
@@ -232,6 +235,7 @@ impl State {
     pub(crate) fn leave_order(&mut self, id: JobId) {
         self.set_waits_for(id, Vec::new());
         self.arrays.remove(&id);
+        self.importing.remove(&id);
         let Some(job) = self.jobs.get(&id).cloned() else {
             return;
         };

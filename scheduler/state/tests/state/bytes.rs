@@ -49,6 +49,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.extend(copy_commands());
     all.extend(policy_commands());
     all.extend(speculate());
+    all.extend(crate::setups::commands());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));
     all
@@ -546,7 +547,8 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
         let entry = golden_entry(command);
         let bytes = encode_entry(&entry, layout);
         let is = hex(&bytes);
-        if update && !golden.contains_key(name) {
+        let may_grow = layout == Layout::Growing;
+        if update && golden.get(name).is_none_or(|last| may_grow && *last != is) {
             golden.insert(name, is.clone());
             lines.push((name, is.clone()));
         }
@@ -562,7 +564,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     numbers.dedup();
     assert_eq!(
         numbers,
-        (0..32).collect::<Vec<u8>>(),
+        (0..34).collect::<Vec<u8>>(),
         "a command without golden bytes"
     );
     if update {
@@ -576,10 +578,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 fn what_a_newer_binary_wrote_is_named() {
     for (layout, _, number_at) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 32;
+        bytes[number_at] = 34;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(32))
+            Err(CodecError::UnknownCommand(34))
         ));
         bytes[0] = 3;
         assert!(matches!(

@@ -14,4 +14,5 @@ mod reads;
 mod script;
 mod scripts;
 mod service;
+mod setups;
 mod time;

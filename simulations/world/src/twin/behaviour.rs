@@ -49,6 +49,11 @@ pub trait Behaviour: Debug + Send {
     /// making progress for a while.
     fn on_start(&mut self, held: &Held, now_ms: u64);
 
+    /// Right after `on_start`: its nodes fetch datasets for so long first. Ignored by default.
+    fn on_fetch(&mut self, fetch_ms: u64) {
+        let _ = fetch_ms;
+    }
+
     /// When the running attempt must be advanced next: its end, or earlier if what it publishes changes. `None` if it
     /// would run for ever like this. Asked after `on_start`, `advance` and `on_speed`.
     fn due_ms(&self) -> Option<u64>;

@@ -12,6 +12,7 @@ mod outset;
 mod pools;
 mod reports;
 mod round;
+mod stores;
 mod watching;
 
 use std::collections::BTreeMap;
@@ -199,6 +200,7 @@ struct Run<'a> {
     pools: Pools,
     ailing: Ailing,
     wards: Wards,
+    stores: stores::Stores,
     lane: Lane,
     insights: Insights,
     planner: Planner,
@@ -261,6 +263,7 @@ impl<'a> Run<'a> {
             pools: Pools::new(&setting.cluster, setting.seed),
             ailing: Ailing::default(),
             wards: Wards::default(),
+            stores: stores::Stores::default(),
             lane: Lane::new(),
             insights: Insights::new(),
             planner: Planner::new(),

@@ -52,6 +52,6 @@ pub use outcome::{JobOutcome, NodeUse, Outcome, Packed, Span};
 pub use scaling::Scaling;
 pub use series::{Point, Series};
 pub use service::{Service, ServiceModel};
-pub use setting::{Foresight, Outset, Overhead, Overheads, Rounds, Setting};
+pub use setting::{Datasets, Foresight, Outset, Overhead, Overheads, Rounds, Setting};
 pub use trace::{End, Rigid, Trace, TraceJob, Truth};
 pub use warnings::{Score, Trouble, Warning, Warnings};

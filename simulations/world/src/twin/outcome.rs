@@ -99,6 +99,8 @@ pub struct Outcome {
     pub decisions: u64,
     /// Attempts that were started.
     pub starts: u64,
+    /// Datasets that nodes have fetched.
+    pub fetches: u64,
     /// Attempts that were evicted.
     pub evictions: u64,
     /// Jobs that neither ended nor were rejected.

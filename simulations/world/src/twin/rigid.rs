@@ -64,6 +64,10 @@ impl Behaviour for RigidJob {
         self.work_progress.start(held.speed() * gain, now_ms);
     }
 
+    fn on_fetch(&mut self, fetch_ms: u64) {
+        self.work_progress.delay(fetch_ms);
+    }
+
     fn due_ms(&self) -> Option<u64> {
         self.work_progress.due_ms()
     }

@@ -50,6 +50,8 @@ impl RunDigest {
             Command::ChangeJob(order) => self.note(&[10, order.job.0]),
             // How a cluster comes up, and what is learned on the way.
             Command::Bootstrap { .. }
+            | Command::ChangeSecret(_)
+            | Command::RecordSupply(_)
             | Command::RegisterNode { .. }
             | Command::FenceNode { .. }
             | Command::SetDrain { .. }

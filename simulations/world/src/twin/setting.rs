@@ -39,6 +39,19 @@ pub struct Setting {
     pub outset: Option<Outset>,
     /// What is said to the learned policy beforehand. Only a [guarded](berth_planner::policy::Verdict) policy heeds it.
     pub rollout: Vec<PolicyChange>,
+    /// What nodes do about the datasets of rigid jobs; nothing if `None`.
+    pub datasets: Option<Datasets>,
+}
+
+/// Stores of datasets that are all of one size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Datasets {
+    /// What a node takes to fetch one.
+    pub fetch_ms: u64,
+    /// How many a node keeps.
+    pub kept: usize,
+    /// The scheduler is told where they are.
+    pub told: bool,
 }
 
 /// Where a run takes up a cluster that is already at work. Jobs may have been submitted before; nothing is planned until
@@ -75,6 +88,7 @@ impl Setting {
             until_ms: None,
             outset: None,
             rollout: Vec::new(),
+            datasets: None,
         }
     }
 }

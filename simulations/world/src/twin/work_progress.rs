@@ -151,6 +151,11 @@ impl WorkProgress {
         };
     }
 
+    /// The attempt that has just started begins its work so much later.
+    pub(super) fn delay(&mut self, ms: u64) {
+        self.attempt.start_left_ms += ms;
+    }
+
     /// When it ends; `None` if never.
     pub(super) fn due_ms(&self) -> Option<u64> {
         let left_ms = self.left_ms()?;

@@ -99,7 +99,7 @@ impl<'a> Room<'a> {
                 node: node.id,
             });
         }
-        if !group.accepts(node.name()) {
+        if !group.accepts(node.name()) || node.spec.admission.refusal(&group.needs).is_some() {
             let (job, node) = (job.id, node.id);
             return Err(PlanFault::WrongNode { job, node });
         }

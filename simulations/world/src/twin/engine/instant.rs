@@ -264,6 +264,7 @@ impl Run<'_> {
     pub(super) fn enter(&mut self, job: JobId, held: &Held, now_ms: u64) -> Result<(), TwinError> {
         let index = lane::index_of(job);
         let spec = &self.setting.trace.jobs[index].spec;
+        let fetch_ms = self.fetch_datasets(spec, held, now_ms)?;
         let entry = &mut self.entries[index];
         entry.version += 1;
         entry.starts += 1;
@@ -295,6 +296,7 @@ impl Run<'_> {
         }
         if let Some(behaviour) = &mut entry.behaviour {
             behaviour.on_start(held, now_ms);
+            behaviour.on_fetch(fetch_ms);
             if behaviour.told(now_ms).is_some() {
                 self.telling.insert(index, now_ms);
             }

@@ -1,0 +1,66 @@
+//! What is set up around a job's processes, under the keys of its job file.
+
+use berth_types::JobSpec;
+use serde_json::{Value, json};
+
+use super::facts;
+use super::time::bytes;
+
+pub(super) fn text(spec: &JobSpec) -> String {
+    let Some(setup) = &spec.setup else {
+        return String::new();
+    };
+    let image = setup.image.clone().unwrap_or_default();
+    let upload = setup
+        .upload
+        .as_ref()
+        .map(|upload| format!("{} ({})", upload.directory, bytes(upload.bytes)));
+    let datasets = setup
+        .datasets
+        .iter()
+        .map(|(name, source)| format!("{name}={source}"));
+    facts(&[
+        (
+            "account",
+            setup
+                .account
+                .as_ref()
+                .map(|account| format!("{} (uid {})", account.name, account.uid))
+                .unwrap_or_default(),
+        ),
+        ("image", image.source),
+        ("pinned", image.pinned),
+        (
+            "mounts",
+            Vec::from_iter(image.mounts.iter().map(ToString::to_string)).join(" "),
+        ),
+        ("upload", upload.unwrap_or_default()),
+        ("download", setup.download.join(" ")),
+        ("output", setup.output.clone()),
+        ("error", setup.error.clone()),
+        ("datasets", Vec::from_iter(datasets).join(" ")),
+        (
+            "secrets",
+            Vec::from_iter(setup.secret_names().cloned()).join(" "),
+        ),
+    ])
+}
+
+pub(super) fn value(spec: &JobSpec) -> Option<Value> {
+    let setup = spec.setup.as_ref()?;
+    let image = setup.image.as_ref();
+    Some(json!({
+        "output": setup.output,
+        "error": setup.error,
+        "append": setup.append,
+        "upload": setup.upload,
+        "download": setup.download,
+        "datasets": setup.datasets,
+        "secrets": setup.secrets,
+        "secret_files": setup.secret_files,
+        "image": image.map(|image| &image.source),
+        "pinned": image.map(|image| &image.pinned),
+        "mounts": image.map(|image| &image.mounts),
+        "account": setup.account,
+    }))
+}

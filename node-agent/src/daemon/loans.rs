@@ -1,0 +1,78 @@
+//! Loans: what a task has only while it lives. A loan is a directory that the agent fills and then hands to the task's account, with
+//! secrets, or with links to files that lie where no account may go.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use berth_types::{Account, TaskKey};
+
+use super::directories::{self, PASSABLE, PRIVATE, entries};
+
+/// The loans on one disk.
+#[derive(Clone, Debug)]
+pub(super) struct Loans(PathBuf);
+
+impl Loans {
+    pub(super) fn below(dir: &Path) -> Self {
+        Self(dir.join("lent"))
+    }
+
+    pub(super) fn of(&self, key: TaskKey) -> PathBuf {
+        self.0
+            .join(format!("{}.{}.{}", key.job, key.epoch, key.rank))
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = PathBuf> + use<> {
+        entries(&self.0)
+    }
+
+    /// An empty one, still the agent's.
+    pub(super) fn begin(&self, key: TaskKey) -> io::Result<PathBuf> {
+        let dir = self.of(key);
+        directories::remove(&dir)?;
+        directories::make(&dir, PRIVATE)?;
+        for above in self.0.ancestors().take(2) {
+            let mode = std::os::unix::fs::MetadataExt::mode(&above.metadata()?);
+            if mode & PASSABLE != PASSABLE {
+                directories::set_mode(above, mode | PASSABLE)?;
+            }
+        }
+        Ok(dir)
+    }
+
+    pub(super) fn end(&self, key: TaskKey) {
+        if let Err(error) = directories::remove(&self.of(key)) {
+            tracing::warn!(%error, dir = %self.of(key).display(), "what a task was lent cannot be deleted");
+        }
+    }
+
+    /// Ends those of tasks that have ended while no agent ran.
+    pub(super) fn keep_only(&self, live: &[TaskKey]) {
+        let live: BTreeSet<PathBuf> = live.iter().map(|key| self.of(*key)).collect();
+        for dir in self.all().filter(|dir| !live.contains(dir)) {
+            // The next start tries again.
+            let _ = directories::remove(&dir);
+        }
+    }
+}
+
+/// The directory alone: files in it stay the agent's, so that the account cannot change what others get.
+pub(super) fn hand_over(loan: &Path, account: Option<&Account>) -> io::Result<()> {
+    account.map_or(Ok(()), |account| {
+        std::os::unix::fs::lchown(loan, Some(account.uid), Some(account.gid))
+    })
+}
+
+/// Links all files of a tree into a loan.
+pub(super) fn link_tree(tree: &Path, to: &Path) -> io::Result<()> {
+    directories::walk(tree, &mut |path, found| {
+        let link = to.join(path.strip_prefix(tree).map_err(io::Error::other)?);
+        if let Some(dir) = link.parent().filter(|_| found.is_file()) {
+            std::fs::create_dir_all(dir)?;
+            directories::set_mode(path, 0o644)?;
+            std::fs::hard_link(path, link)?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,81 @@
+//! The host's name service: files, LDAP, SSSD, whatever `nsswitch.conf` names.
+
+use std::ffi::{CStr, CString};
+use std::io;
+use std::time::UNIX_EPOCH;
+
+use berth_types::Account;
+use nix::unistd::{Uid, User, getgrouplist};
+
+/// For one entry of the shadow database.
+const ENTRY_BYTES: usize = 16 << 10;
+const DAY_S: u64 = 86_400;
+
+/// The account of this name.
+///
+/// # Errors
+/// If the name service does not answer.
+pub fn by_name(name: &str) -> io::Result<Option<Account>> {
+    User::from_name(name)?.map(with_groups).transpose()
+}
+
+/// The account with this user id.
+///
+/// # Errors
+/// If the name service does not answer.
+pub fn by_uid(uid: u32) -> io::Result<Option<Account>> {
+    User::from_uid(Uid::from_raw(uid))?
+        .map(with_groups)
+        .transpose()
+}
+
+fn with_groups(user: User) -> io::Result<Account> {
+    let groups = getgrouplist(&CString::new(user.name.as_str())?, user.gid)?;
+    Ok(Account {
+        uid: user.uid.as_raw(),
+        gid: user.gid.as_raw(),
+        groups: groups.iter().map(|gid| gid.as_raw()).collect(),
+        home: user.dir.display().to_string(),
+        shell: match user.shell.to_str() {
+            None | Some("") => "/bin/sh".to_owned(),
+            Some(shell) => shell.to_owned(),
+        },
+        name: user.name,
+    })
+}
+
+/// What the shadow database has against an account. Only root can read it.
+pub(crate) fn lock_of(name: &str) -> Option<&'static str> {
+    let (password, expires_day) = shadow(name)?;
+    let today = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / DAY_S;
+    // `!` alone is an account that never had a password, and logs in with keys.
+    if password.starts_with('!') && !password.trim_start_matches('!').is_empty() {
+        Some("is locked")
+    } else {
+        expires_day
+            .is_some_and(|day| day <= today)
+            .then_some("has expired")
+    }
+}
+
+#[allow(unsafe_code)]
+fn shadow(name: &str) -> Option<(String, Option<u64>)> {
+    let name = CString::new(name).ok()?;
+    let mut texts = vec![0; ENTRY_BYTES];
+    let mut entry = std::mem::MaybeUninit::<libc::spwd>::uninit();
+    let mut found = std::ptr::null_mut();
+    // SAFETY: all pointers are to live memory of the stated sizes. `found` stays null or points to `entry`, which is then filled in,
+    // with texts in `texts` that end in a zero.
+    unsafe {
+        libc::getspnam_r(
+            name.as_ptr(),
+            entry.as_mut_ptr(),
+            texts.as_mut_ptr(),
+            texts.len(),
+            &raw mut found,
+        );
+        let entry = found.as_ref().filter(|entry| !entry.sp_pwdp.is_null())?;
+        let password = CStr::from_ptr(entry.sp_pwdp).to_string_lossy().into_owned();
+        Some((password, u64::try_from(entry.sp_expire).ok()))
+    }
+}

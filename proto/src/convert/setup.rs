@@ -1,0 +1,106 @@
+//! What is set up around a job's processes.
+
+use berth_types::{Account, Image, Mount, SecretValue, Setup, TaskSecret, Upload};
+
+use crate::v1;
+
+/// Both conversions of a record whose fields are the same on the wire.
+macro_rules! alike {
+    ($name:ident { $($field:ident),* }) => {
+        impl From<$name> for v1::$name {
+            fn from(from: $name) -> Self {
+                Self { $($field: from.$field),* }
+            }
+        }
+
+        impl From<v1::$name> for $name {
+            fn from(from: v1::$name) -> Self {
+                Self { $($field: from.$field),* }
+            }
+        }
+    };
+}
+
+alike!(Account {
+    name,
+    uid,
+    gid,
+    groups,
+    home,
+    shell
+});
+alike!(Upload {
+    directory,
+    index,
+    sha256,
+    bytes
+});
+alike!(Mount {
+    source,
+    target,
+    read_only
+});
+
+impl From<&Setup> for v1::Setup {
+    fn from(s: &Setup) -> Self {
+        Self {
+            output: s.output.clone(),
+            error: s.error.clone(),
+            append: s.append,
+            upload: s.upload.clone().map(Into::into),
+            download: s.download.clone(),
+            datasets: s.datasets.clone(),
+            secrets: s.secrets.clone(),
+            secret_files: s.secret_files.clone(),
+            image: s.image.clone().map(|image| v1::Image {
+                source: image.source,
+                pinned: image.pinned,
+                mounts: image.mounts.into_iter().map(Into::into).collect(),
+            }),
+            account: s.account.clone().map(Into::into),
+        }
+    }
+}
+
+impl From<v1::Setup> for Setup {
+    fn from(s: v1::Setup) -> Self {
+        Self {
+            output: s.output,
+            error: s.error,
+            append: s.append,
+            upload: s.upload.map(Into::into),
+            download: s.download,
+            datasets: s.datasets,
+            secrets: s.secrets,
+            secret_files: s.secret_files,
+            image: s.image.map(|image| Image {
+                source: image.source,
+                pinned: image.pinned,
+                mounts: image.mounts.into_iter().map(Into::into).collect(),
+            }),
+            account: s.account.map(Into::into),
+        }
+    }
+}
+
+impl From<&TaskSecret> for v1::TaskSecret {
+    fn from(s: &TaskSecret) -> Self {
+        Self {
+            name: s.name.clone(),
+            value: s.value.clone().unwrap_or_default().0.into(),
+            error: s.value.as_ref().err().cloned().unwrap_or_default(),
+        }
+    }
+}
+
+impl From<v1::TaskSecret> for TaskSecret {
+    fn from(s: v1::TaskSecret) -> Self {
+        Self {
+            name: s.name,
+            value: match s.error.is_empty() {
+                true => Ok(SecretValue(s.value.into())),
+                false => Err(s.error),
+            },
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Which jobs a node takes, whatever room it has.
+
+use serde::{Deserialize, Serialize};
+
+/// Most users that a node may be kept for.
+pub const MAX_NODE_USERS: usize = 16;
+
+/// What an agent can do beyond starting a program.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Abilities {
+    /// Output files, uploads and secrets. An agent of 0.1.0 would start the job without them.
+    pub files: bool,
+    /// It has a container runtime.
+    pub images: bool,
+    /// It has a program that fetches datasets.
+    pub datasets: bool,
+}
+
+/// A node's side.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Admission {
+    /// It takes jobs of these users alone; of everybody if empty.
+    pub users: Vec<String>,
+    /// What it can do.
+    pub abilities: Abilities,
+}
+
+/// A job's side. Masters derive it from the job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Needs {
+    /// The job's user, if some node is kept for that user. Otherwise empty, so that equal jobs of different users are planned as one
+    /// shape.
+    pub user: String,
+    /// What the node must be able to do.
+    pub abilities: Abilities,
+}
+
+impl Admission {
+    /// Why the node does not take such a job; `None` if it does.
+    pub fn refusal(&self, needs: &Needs) -> Option<&'static str> {
+        let (has, wanted) = (self.abilities, needs.abilities);
+        if !self.users.is_empty() && !self.users.contains(&needs.user) {
+            Some("the agent is not root, and takes jobs of its own account alone")
+        } else if wanted.files && !has.files {
+            Some("the agent is too old for output files, uploads, secrets, datasets and images")
+        } else if wanted.images && !has.images {
+            Some("no container runtime is installed (Apptainer, podman or enroot)")
+        } else if wanted.datasets && !has.datasets {
+            Some("no program fetches datasets (`store.fetch_dataset` of the agent)")
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Names of output files, with the placeholders of Slurm's `--output`.
+
+/// Widest padding, as in Slurm.
+const MAX_WIDTH: usize = 10;
+/// What Slurm writes for `%a` outside an array.
+pub const NO_INDEX: u32 = 4_294_967_294;
+
+/// What the placeholders stand for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Placeholders<'a> {
+    /// `%j` and `%J`.
+    pub job: u64,
+    /// `%x`.
+    pub name: &'a str,
+    /// `%u`.
+    pub user: &'a str,
+    /// `%A`.
+    pub array: u64,
+    /// `%a`.
+    pub index: u32,
+    /// `%t`.
+    pub rank: u32,
+    /// `%n`.
+    pub node_rank: u32,
+    /// `%N`.
+    pub node: &'a str,
+    /// `%r`.
+    pub restarts: u32,
+}
+
+impl Placeholders<'_> {
+    /// The path that a pattern means.
+    ///
+    /// # Errors
+    /// The placeholder that is not known.
+    pub fn fill(&self, pattern: &str) -> Result<String, String> {
+        let (mut path, mut rest) = (String::new(), pattern);
+        while let Some((before, after)) = rest.split_once('%') {
+            path.push_str(before);
+            let mut tail = after
+                .trim_start_matches(|c: char| c.is_ascii_digit())
+                .chars();
+            let digits = &after[..after.len() - tail.as_str().len()];
+            let width = digits.parse().unwrap_or(0).min(MAX_WIDTH);
+            let padded = |number: u64| format!("{number:0width$}");
+            path.push_str(&match tail.next() {
+                Some('%') => "%".to_owned(),
+                Some('j' | 'J') => padded(self.job),
+                Some('A') => padded(self.array),
+                Some('a') => padded(self.index.into()),
+                Some('b') => padded((self.index % 10).into()),
+                Some('t') => padded(self.rank.into()),
+                Some('n') => padded(self.node_rank.into()),
+                Some('r') => padded(self.restarts.into()),
+                Some('s') => padded(0),
+                Some('x') => self.name.to_owned(),
+                Some('u') => self.user.to_owned(),
+                Some('N') => self.node.to_owned(),
+                other => return Err(format!("%{digits}{}", String::from_iter(other))),
+            });
+            rest = tail.as_str();
+        }
+        Ok(path + rest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_filled_once() {
+        let task = Placeholders {
+            job: 12,
+            name: "50%j",
+            array: 7,
+            index: 4,
+            rank: 3,
+            node: "n1",
+            ..Placeholders::default()
+        };
+        for (pattern, expected) in [
+            ("logs/%x-%j_%a-%t.txt", Ok("logs/50%j-12_4-3.txt")),
+            ("%A_%4a.%N.100%%", Ok("7_0004.n1.100%")),
+            ("%99t", Ok("0000000003")),
+            ("ä%ö", Err("%ö")),
+            ("out%", Err("%")),
+        ] {
+            assert_eq!(
+                task.fill(pattern).as_deref().map_err(String::as_str),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Before every call: who it is, whether [`access`](super::access) allows it, and a line in the audit log.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use berth_proto::to_status;
+use berth_tls::{Acceptor, Leaf, Peer, Remote, now_ms};
+use berth_types::api::{ApiError, ErrorKind};
+use berth_types::{Identity, Role};
+use tonic::service::Routes;
+
+use super::access::{check, denied};
+use crate::audit::Audit;
+use crate::shared::Shared;
+
+/// Needs the certificate that it renews.
+const RENEW: &str = "/berth.v1.Security/Renew";
+
+struct Guard {
+    acceptor: Option<Arc<Acceptor>>,
+    admins: Vec<String>,
+    own_uid: u32,
+    audit: Option<Audit>,
+}
+
+/// Lets through what is allowed.
+pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> Routes {
+    let guard = Arc::new(Guard {
+        acceptor: shared.acceptor.clone(),
+        admins: shared.people.admins.clone(),
+        own_uid: rustix::process::geteuid().as_raw(),
+        audit,
+    });
+    let serve = move |request, next| Arc::clone(&guard).serve(request, next);
+    Routes::from(routes.into_axum_router().layer(from_fn(serve)))
+}
+
+impl Guard {
+    async fn serve(self: Arc<Self>, mut request: Request, next: Next) -> Response {
+        let Some(remote) = request.extensions().get::<Remote>().cloned() else {
+            return tonic::Status::internal("the connection is not known").into_http();
+        };
+        let uri = request.uri().clone();
+        let (caller, allowed) = self.admit(&remote, uri.path()).await;
+        if let Some(leaf) = &caller {
+            request.extensions_mut().insert(Arc::clone(leaf));
+        }
+        let answer = async move {
+            match allowed {
+                Ok(()) => next.run(request).await,
+                Err(error) => to_status(&error).into_http(),
+            }
+        };
+        match &self.audit {
+            Some(audit) => {
+                audit
+                    .record(&remote, caller.as_deref(), uri.path(), answer)
+                    .await
+            }
+            None => answer.await,
+        }
+    }
+
+    async fn admit(
+        &self,
+        remote: &Remote,
+        path: &str,
+    ) -> (Option<Arc<Leaf>>, Result<(), ApiError>) {
+        match &remote.peer {
+            Peer::Anonymous => (None, check(path, None)),
+            Peer::Certified(leaf) => {
+                let allowed = match &self.acceptor {
+                    Some(acceptor) if acceptor.is_revoked(leaf) => Err(revoked(leaf)),
+                    _ if leaf.until_ms <= now_ms() => Err(ended(leaf)),
+                    _ => check(path, Some(leaf)),
+                };
+                (Some(Arc::clone(leaf)), allowed)
+            }
+            Peer::Local => match self.local(remote.uid).await {
+                Ok(Some(leaf)) => {
+                    let allowed = check(path, Some(&leaf).filter(|_| path != RENEW)).map_err(|mut error| {
+                        error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
+                        error
+                    });
+                    (Some(Arc::new(leaf)), allowed)
+                }
+                other => (None, other.map(drop)),
+            },
+        }
+    }
+
+    /// An account of this host is a submitter of its name, unless it is an admin.
+    async fn local(&self, uid: Option<u32>) -> Result<Option<Leaf>, ApiError> {
+        let is_admin = |name: &str| self.admins.iter().any(|admin| admin == name);
+        if uid == Some(0) || uid == Some(self.own_uid) || is_admin("*") {
+            return Ok(None);
+        }
+        let unknown = |what: String| {
+            denied(
+                "UNKNOWN_CALLER",
+                what,
+                "call from an account of the master's host, or with a certificate",
+            )
+        };
+        let uid = uid.ok_or_else(|| unknown("the kernel does not say who calls".to_owned()))?;
+        let Ok(Ok(Some(account))) =
+            tokio::task::spawn_blocking(move || berth_accounts::by_uid(uid)).await
+        else {
+            return Err(unknown(format!("uid {uid} has no account here")));
+        };
+        let identity = Identity {
+            role: Role::Submitter,
+            name: account.name,
+        };
+        Ok((!is_admin(&identity.name)).then_some(Leaf {
+            identity,
+            serial: 0,
+            from_ms: 0,
+            until_ms: u64::MAX,
+        }))
+    }
+}
+
+fn revoked(leaf: &Leaf) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unauthenticated,
+        "CERTIFICATE_REVOKED",
+        format!("the certificate of {} is revoked", leaf.identity),
+        "join again with a new token from an admin",
+    )
+}
+
+fn ended(leaf: &Leaf) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unauthenticated,
+        "CERTIFICATE_EXPIRED",
+        format!(
+            "the certificate of {} has ended, {} min ago by this master's clock",
+            leaf.identity,
+            now_ms().saturating_sub(leaf.until_ms) / 60_000
+        ),
+        "join again with a new token from an admin; if it cannot have ended, a clock is wrong: `berth masters` shows the masters'",
+    )
+}

@@ -1,0 +1,178 @@
+//! What people see of the jobs of others: name, owner, size and state. Commands, variables and paths are hidden, and so are texts
+//! that may quote them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use berth_proto::{DecodeError, to_status};
+use berth_types::api::{Request as Call, Response as Answer};
+use berth_types::{
+    ApiError, ArraySpec, AttemptEnd, AttemptPhase, Event, GroupSpec, JobId, JobSpec, JobState,
+    JobView, Role,
+};
+use futures_util::{StreamExt, stream};
+use tonic::{Request, Response, Status};
+
+use super::access::caller;
+use crate::shared::Shared;
+
+const HIDDEN: &str = "only its owner and admins see more";
+/// Events whose texts the scheduler writes from names and numbers alone.
+const PUBLIC: [&str; 12] = [
+    "job.submitted",
+    "job.started",
+    "job.running",
+    "job.finished",
+    "job.cancelling",
+    "job.released",
+    "job.reserved",
+    "job.scaled",
+    "job.limited",
+    "job.requeued",
+    "job.importing",
+    "job.imported",
+];
+/// Owners that a watcher remembers, and that are asked for at a time.
+const REMEMBERED: usize = 10_000;
+const AT_ONCE: usize = 64;
+
+/// A caller who is no admin.
+pub(super) struct Onlooker {
+    name: String,
+    owns: BTreeMap<JobId, bool>,
+}
+
+impl Shared {
+    /// Answers a read with what its caller may see.
+    pub(super) async fn show<W, A>(&self, request: Request<W>) -> Result<Response<A>, Status>
+    where
+        Call: TryFrom<W, Error = DecodeError>,
+        A: TryFrom<Answer, Error = ApiError>,
+    {
+        let onlooker = Onlooker::of(&request);
+        let call = Call::try_from(request.into_inner())?;
+        let mut answer = self.call(call).await.map_err(|e| to_status(&e))?;
+        if let Some(mut onlooker) = onlooker {
+            onlooker.hide_in(self, &mut answer).await;
+        }
+        A::try_from(answer)
+            .map(Response::new)
+            .map_err(|e| to_status(&e))
+    }
+}
+
+impl Onlooker {
+    pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
+        let leaf = caller(request).filter(|leaf| leaf.identity.role != Role::Admin)?;
+        Some(Self {
+            name: leaf.identity.name.clone(),
+            owns: BTreeMap::new(),
+        })
+    }
+
+    async fn hide_in(&mut self, shared: &Shared, answer: &mut Answer) {
+        match answer {
+            Answer::Job(job) => self.hide_in_job(job),
+            Answer::Jobs { jobs, .. } => jobs.iter_mut().for_each(|job| self.hide_in_job(job)),
+            Answer::Events { events, .. } => self.hide_in_events(shared, events).await,
+            Answer::Why(why)
+                if may_quote(why.state, &why.reason)
+                    && owns(shared, &self.name, why.job).await != Some(true) =>
+            {
+                why.text = HIDDEN.to_owned();
+                why.evidence.clear();
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) async fn hide_in_events(&mut self, shared: &Shared, events: &mut [Event]) {
+        if self.owns.len() > REMEMBERED {
+            self.owns.clear();
+        }
+        let private = |event: &Event| event.job.filter(|_| !PUBLIC.contains(&event.kind.as_str()));
+        let unknown: BTreeSet<JobId> = events
+            .iter()
+            .filter_map(private)
+            .filter(|job| !self.owns.contains_key(job))
+            .collect();
+        let name = &self.name;
+        let asked = stream::iter(unknown)
+            .map(|job| async move { Some((job, owns(shared, name, job).await?)) });
+        let found: Vec<_> = asked.buffer_unordered(AT_ONCE).collect().await;
+        self.owns.extend(found.into_iter().flatten());
+        for event in events {
+            if let Some(job) = private(event).filter(|job| self.owns.get(job) != Some(&true)) {
+                event.text = format!("job {job}: {HIDDEN}");
+            }
+        }
+    }
+
+    fn hide_in_job(&self, job: &mut JobView) {
+        if job.spec.user == self.name {
+            return;
+        }
+        job.spec = Arc::new(outline(&job.spec));
+        if may_quote(job.state, &job.reason) && !job.reason_text.is_empty() {
+            job.reason_text = HIDDEN.to_owned();
+        }
+        job.checkpoints.clear();
+        job.places.clear();
+        job.progress = None;
+        let stopping = job
+            .attempt
+            .iter_mut()
+            .filter_map(|attempt| match &mut attempt.phase {
+                AttemptPhase::Stopping(end) => Some(end),
+                AttemptPhase::Starting | AttemptPhase::Running => None,
+            });
+        for end in stopping.chain(job.past.iter_mut().map(|past| &mut past.end)) {
+            if let AttemptEnd::Failed { reason, .. } | AttemptEnd::NotStarted { reason } = end {
+                reason.clear();
+            }
+        }
+    }
+}
+
+/// True if the text of such a reason may have what a node said of the job.
+fn may_quote(state: JobState, reason: &str) -> bool {
+    state.is_final() || state == JobState::Stopping || reason == "BeginTime"
+}
+
+async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {
+    match shared.call(Call::GetJob { job }).await {
+        Ok(Answer::Job(view)) => Some(view.spec.user == name),
+        _ => None,
+    }
+}
+
+/// Names what is shown, so that a new setting is private until somebody adds it here.
+fn outline(spec: &JobSpec) -> JobSpec {
+    let group = |group: &GroupSpec| GroupSpec {
+        name: group.name.clone(),
+        min_workers: group.min_workers,
+        max_workers: group.max_workers,
+        gang: group.gang,
+        resources: group.resources.clone(),
+        node_labels: group.node_labels.clone(),
+        ..GroupSpec::default()
+    };
+    JobSpec {
+        name: spec.name.clone(),
+        user: spec.user.clone(),
+        queue: spec.queue.clone(),
+        priority: spec.priority,
+        groups: spec.groups.iter().map(group).collect(),
+        restart: spec.restart.clone(),
+        time_limit_ms: spec.time_limit_ms,
+        expected_ms: spec.expected_ms,
+        grace_ms: spec.grace_ms,
+        starts: spec.starts.clone(),
+        array: spec.array.as_ref().map(|array| ArraySpec {
+            indices: array.indices.clone(),
+            limit: array.limit,
+            ..ArraySpec::default()
+        }),
+        ..JobSpec::default()
+    }
+}
