@@ -36,8 +36,8 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 	@echo "$$(($$(date +%s) - $(BEGAN))) s in all, building included"
 
 test: prerequisites ## every check, then every test; ends with the runner's summary
-	@$(CARGO) xtask tools
-	@$(MAKE) lint
+	@# Downloads come while the tools are built.
+	@$(MAKE) lint $(STAMP) libtorch & $(CARGO) xtask tools; wait $$!
 	@$(MAKE) sdk-test
 	@$(MAKE) demo-check
 	@$(MAKE) ci
@@ -50,7 +50,7 @@ test: prerequisites ## every check, then every test; ends with the runner's summ
 	    echo 'skipped: the tests on recorded workloads. BERTH_TRACES names their folder, see docs/workloads.md'; \
 	fi
 
-ci: prerequisites libtorch ## the checks alone: format, tidy, arrows, licences, lints, documentation
+ci: prerequisites ## the checks alone: format, tidy, arrows, licences, lints, documentation
 	@$(CARGO) xtask ci
 
 frameworks: prerequisites ## real frameworks over several agents, with a table; installs several gigabytes
