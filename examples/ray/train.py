@@ -38,6 +38,7 @@ def train() -> None:
                 torch.save({"model": model.module.state_dict(), "step": step}, Path(directory) / "model.pt")
                 saved = Checkpoint.from_directory(directory) if rank == 0 else None
                 ray.train.report({"loss": loss.item()}, checkpoint=saved)
+            print(f"worker {rank} is at step {step}", flush=True)
 
 
 trainer = TorchTrainer(

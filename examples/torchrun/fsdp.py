@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -12,7 +13,6 @@ from torch.distributed.fsdp import fully_shard
 
 STEPS = int(os.environ.get("STEPS", "60"))
 PAUSE = float(os.environ.get("PAUSE", "0"))
-CHECKPOINT = os.environ.get("CHECKPOINT", "fsdp-checkpoint")
 
 dist.init_process_group("nccl" if torch.cuda.is_available() else "gloo")
 kind = "cuda" if torch.cuda.is_available() else "cpu"
@@ -27,10 +27,10 @@ fully_shard(model, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 
 first = 0
-if os.path.exists(f"{CHECKPOINT}/.metadata"):
+if saved := sorted(Path("out").glob("step-*/.metadata")):
     weights, moments = get_state_dict(model, optimizer)
     state = {"model": weights, "optimizer": moments, "step": 0}
-    dcp.load(state, checkpoint_id=CHECKPOINT)
+    dcp.load(state, checkpoint_id=saved[-1].parent)
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     first = state["step"]
 print(f"rank {dist.get_rank()} of {dist.get_world_size()} starts at step {first}", flush=True)
@@ -44,6 +44,6 @@ for step in range(first + 1, STEPS + 1):
     time.sleep(PAUSE)
     if step % 20 == 0:
         weights, moments = get_state_dict(model, optimizer)
-        dcp.save({"model": weights, "optimizer": moments, "step": step}, checkpoint_id=CHECKPOINT)
+        dcp.save({"model": weights, "optimizer": moments, "step": step}, checkpoint_id=f"out/step-{step:06}")
 print(f"rank {dist.get_rank()} ends at step {STEPS}", flush=True)
 dist.destroy_process_group()

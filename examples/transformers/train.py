@@ -17,7 +17,7 @@ class Counting(torch.utils.data.Dataset):
         return 256
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
-        time.sleep(float(os.environ.get("PAUSE", "0")))
+        time.sleep(float(os.environ.get("PAUSE", "0")) / 4)
         tokens = (torch.arange(16) + index) % 50
         return {"input_ids": tokens, "labels": tokens}
 
@@ -27,7 +27,7 @@ settings = TrainingArguments(
     output_dir=OUT,
     max_steps=int(os.environ.get("STEPS", "40")),
     per_device_train_batch_size=4,
-    save_steps=10,
+    save_steps=int(os.environ.get("SAVE_STEPS", "20")),
     logging_steps=10,
     report_to=[],
     disable_tqdm=True,
@@ -35,5 +35,6 @@ settings = TrainingArguments(
 )
 trainer = Trainer(model=GPT2LMHeadModel(config), args=settings, train_dataset=Counting())
 last = get_last_checkpoint(OUT) if os.path.isdir(OUT) else None
+print(f"rank {settings.process_index} of {settings.world_size} starts from {last}", flush=True)
 result = trainer.train(resume_from_checkpoint=last)
-print(f"rank {settings.process_index} of {settings.world_size} went from {last} to {result.global_step}", flush=True)
+print(f"rank {settings.process_index} of {settings.world_size} ends at step {result.global_step}", flush=True)

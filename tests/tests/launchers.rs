@@ -4,9 +4,17 @@
 use berth_tests::launched::{self, Example};
 
 async fn run(name: &str) {
-    let mut cluster = launched::cluster().await.unwrap();
     let example = Example::named(name).unwrap();
-    let ran = example.start_and_cancel(&mut cluster).await;
+    let mut cluster = example.cluster().await.unwrap();
+    let ran = example.start_and_cancel(&cluster).await;
+    cluster.explain(ran).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watched_checkpoint_outlives_its_node_and_its_files() {
+    let example = Example::named("watched").unwrap();
+    let mut cluster = example.cluster().await.unwrap();
+    let ran = example.run(&mut cluster).await;
     cluster.explain(ran).unwrap();
 }
 

@@ -19,7 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from .checkpoint import Saved
-from .pattern import ORIGIN, RESUMED_STEP, SAVING, Pattern
+from .pattern import ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, Pattern
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
 from .snapshot import INDEX, Snapshot, say
@@ -105,7 +105,7 @@ def _supervise(command: list[str], registrar: Registrar) -> int:
         with ThreadPoolExecutor(1) as pool:
             code = pool.submit(_wait, child)
             try:
-                _register(registrar, relay, code, task_dir / SAVING)
+                _register(registrar, relay, code, task_dir)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
@@ -130,7 +130,7 @@ def _others_run() -> bool:
     return False
 
 
-def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Path) -> None:
+def _register(registrar: Registrar, relay: Relay, code: Future[int], task_dir: Path) -> None:
     """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
     ended = threading.Event()
     code.add_done_callback(lambda _: ended.set())
@@ -150,14 +150,21 @@ def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Pat
         if reported is not None and reported.accepted is not None:
             drop_if_refused(reported)
             reported = None
-        if (reported is None or ended_well is not None) and not saving.exists():
-            saved = registrar.take(now, relay.step, relay.processes, ended_well)
+        if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
+            saved = registrar.take(now, _saved_step(task_dir) or relay.step, relay.processes, ended_well)
             if saved is not None:
                 relay.report(saved)
                 reported = saved
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)
+
+
+def _saved_step(task_dir: Path) -> int | None:
+    try:
+        return int((task_dir / SAVED_STEP).read_text())
+    except (OSError, ValueError):
+        return None
 
 
 def _die_of(number: int) -> None:

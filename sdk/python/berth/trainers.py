@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from .agreement import Agreement
-from .pattern import SAVING, WATCH, Pattern
+from .pattern import SAVED_STEP, SAVING, WATCH, Pattern
 from .reporter import Reporter
 
 _reporter = Reporter()
@@ -146,6 +146,7 @@ def hook_accelerate(accelerator: ModuleType) -> None:
         _reporter.pause()
         result = save_state(self, *args, **kwargs)
         if self.is_main_process:
+            note.with_name(SAVED_STEP).write_text(str(_reporter.steps))
             note.unlink(missing_ok=True)
         return result
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import json
 import os
+import shutil
 import socket
 import sys
 import threading
@@ -42,12 +44,17 @@ def resource_manager() -> None:
     while True:
         stream = clients.accept()[0].makefile("rw")
         parts = json.loads(stream.readline())
-        while len(nodes) < int(os.environ["BERTH_TASKS"]):
-            time.sleep(0.01)
         total: collections.Counter[str] = collections.Counter()
-        for part, (_, node) in zip(parts, nodes):
-            print(part, file=node, flush=True)
-            total.update(json.loads(node.readline()))
+        while parts:
+            while len(nodes) < int(os.environ["BERTH_TASKS"]):
+                time.sleep(0.01)
+            name, node = nodes.pop(0)
+            # The part of a lost node manager goes to the next one.
+            with contextlib.suppress(OSError, ValueError):
+                print(parts[-1], file=node, flush=True)
+                total.update(json.loads(node.readline()))
+                parts.pop()
+                nodes.append((name, node))
         print(json.dumps([total, sorted(name for name, _ in nodes)]), file=stream, flush=True)
 
 
@@ -62,7 +69,6 @@ def node_manager() -> None:
 def jar(file: str, program: str, source: str, result: str) -> None:
     assert Path(file).is_file() and program == "wordcount", (file, program)
     stream = socket.create_connection(address("yarn.resourcemanager.address")).makefile("rw")
-    time.sleep(float(os.environ.get("PAUSE", "0")))
     parts = [str(path.absolute()) for path in sorted(Path(source).iterdir())]
     print(json.dumps(parts), file=stream, flush=True)
     total, nodes = json.loads(stream.readline())
@@ -70,6 +76,10 @@ def jar(file: str, program: str, source: str, result: str) -> None:
     lines = "".join(f"{word}\t{count}\n" for word, count in sorted(total.items()))
     (Path(result) / "part-r-00000").write_text(lines)
     print(f"Job completed successfully on {len(nodes)} nodes: to {total['to']}", flush=True)
+    if "PAUSE" in os.environ:
+        time.sleep(5 * float(os.environ["PAUSE"]))
+        shutil.rmtree(result)
+        os.execv(sys.executable, [sys.executable, *sys.argv])
 
 
 commands = {"resourcemanager": resource_manager, "nodemanager": node_manager, "jar": jar}

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use berth_tests::launched::{self, ALL, Example};
+use berth_tests::launched::{ALL, Example};
 use clap::Parser;
 
 /// Starts, cancels and interrupts real frameworks. Their environments are installed below `.deps/frameworks`.
@@ -28,22 +28,24 @@ async fn main() -> anyhow::Result<ExitCode> {
     };
     let mut code = ExitCode::SUCCESS;
     println!(
-        "{:<14} {:>8} {:>8} {:>12}  result",
+        "{:<18} {:>8} {:>8} {:>12}  result",
         "framework", "run", "cancel", "node lost"
     );
     for example in examples {
-        let mut cluster = launched::cluster().await?;
+        let mut cluster = example.cluster().await?;
         let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
-        match example.run(&mut cluster).await {
-            Ok(times) => println!(
-                "{:<14} {:>8} {:>8} {:>12}  works",
+        let ran = example.run(&mut cluster).await;
+        match cluster.explain(ran) {
+            Ok(seen) => println!(
+                "{:<18} {:>8} {:>8} {:>12}  works: {}",
                 example.name,
-                seconds(times.run),
-                seconds(times.cancel),
-                times.lost.map_or("-".to_owned(), seconds),
+                seconds(seen.run),
+                seconds(seen.cancel),
+                seconds(seen.lost),
+                seen.notes.join("; "),
             ),
             Err(error) => {
-                println!("{:<14} {:>8} {:>8} {:>12}  fails", example.name, "", "", "");
+                println!("{:<18} {:>8} {:>8} {:>12}  fails", example.name, "", "", "");
                 eprintln!("{}: {error:#}", example.name);
                 code = ExitCode::FAILURE;
             }
