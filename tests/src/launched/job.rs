@@ -15,8 +15,8 @@ use crate::wait;
 
 /// Longest time for anything; some frameworks compile at their first start.
 const LONG: Duration = Duration::from_secs(400);
-/// Pauses between two looks grow up to this: reading logs takes time from the framework.
-const LOOK: Duration = Duration::from_secs(1);
+/// Pause between two looks.
+const LOOK: Duration = Duration::from_millis(200);
 
 /// Its id.
 #[derive(Clone, Copy)]
@@ -87,10 +87,18 @@ impl Job {
         let name = |id| job.node_names.get(id).cloned().unwrap_or_default();
         let nodes: Vec<String> = ids.iter().map(name).collect();
         let mut logs = Vec::new();
-        for rank in 0..nodes.len() {
-            let (id, rank) = (self.0.to_string(), rank.to_string());
-            let printed = cluster.berth(&["logs", &id, "--rank", &rank]).await?;
-            logs.push(printed.out + &printed.err);
+        let epochs = job.past.iter().map(|past| past.epoch);
+        let epoch = epochs
+            .chain(job.attempt.as_ref().map(|attempt| attempt.epoch))
+            .max()
+            .unwrap_or(0);
+        for (rank, node) in nodes.iter().enumerate() {
+            // From the disk, because `berth logs` waits for a lost node.
+            let data = &cluster.agents[cluster.agent_named(node)?].data_dir;
+            let task = data.join(format!("tasks/{}/{epoch}/{rank}", self.0));
+            let streams = ["stdout.log", "stderr.log"]
+                .map(|name| std::fs::read(task.join(name)).unwrap_or_default());
+            logs.push(String::from_utf8_lossy(&streams.concat()).into_owned());
         }
         Ok(Seen { job, nodes, logs })
     }
@@ -116,7 +124,7 @@ impl Job {
                 seen.job.reason_text,
                 seen.logs.concat()
             );
-            tokio::time::sleep(LOOK.min(began.elapsed() / 4)).await;
+            tokio::time::sleep(LOOK).await;
         }
     }
 

@@ -74,9 +74,9 @@ impl Loss {
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {
             forget(folder)?;
-            // All nodes are on this machine, and could read the lost one's disk.
-            std::fs::remove_dir_all(&cluster.agents[agent].data_dir)?;
         }
+        // All nodes are on this machine, and could read the lost one's disk.
+        std::fs::remove_dir_all(&cluster.agents[agent].data_dir)?;
         let is_placed = |seen: &Seen| seen.epoch() > 0 && !seen.nodes.contains(lost);
         let placed = job
             .until(cluster, "leaves the lost node", is_placed)

@@ -128,13 +128,14 @@ async fn cluster_of(nodes: Nodes) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::lay_out(plan).await?;
     for (number, agent) in cluster.agents.iter().enumerate() {
         let text = std::fs::read_to_string(&agent.config)?;
-        let address = format!("address = \"127.0.0.1{}\"\n", number + 1);
+        let address = format!("127.0.0.1{}", number + 1);
         let labels = match number {
             0 => "[labels]\nsite = \"cloud\"\n",
             _ => "[labels]\nsite = \"hospital\"\ntier = \"edge\"\n",
         };
         let text = text.replace("[labels]\n", labels);
-        std::fs::write(&agent.config, address + &text)?;
+        let text = format!("address = \"{address}\"\n{text}[copies]\nlisten = \"{address}:0\"\n");
+        std::fs::write(&agent.config, text)?;
     }
     cluster.start_master(1)?;
     for agent in 0..agents {
