@@ -19,7 +19,7 @@ ORIGIN = "BERTH_CHECKPOINT_ORIGIN"
 RESUMED_STEP = "BERTH_RESUMED_STEP"
 #: This file is in the task's directory while a framework saves whose files do not tell when it is done.
 SAVING = "saving"
-#: This one has the step that such a framework saved last.
+#: What that file is called afterwards. It holds the step.
 SAVED_STEP = "saved-step"
 
 

@@ -31,18 +31,21 @@ class _Pending:
 
 
 class Registrar:
-    """Copies the newest complete checkpoint into `directory`. What is there at its start is not this attempt's work."""
+    """Copies the newest complete checkpoint into `directory`. What is there at its first look is not this attempt's work."""
 
     def __init__(self, pattern: Pattern, directory: Path, resumed_step: int) -> None:
         self._pattern = pattern
         self._directory = directory
         self._step = resumed_step
-        self._done = {found.path: found for found in pattern.find()}
+        self._has_looked = False
+        self._done: dict[Path, Found] = {}
         self._pending: dict[Path, _Pending] = {}
 
     def look(self, now: float) -> None:
         """Notes what has changed."""
         there = {found.path: found for found in self._pattern.find()}
+        if not self._has_looked:
+            self._has_looked, self._done = True, there
         self._done = {path: found for path, found in self._done.items() if there.get(path) == found}
         before, self._pending = self._pending, {}
         for path, found in there.items():
@@ -67,6 +70,11 @@ class Registrar:
                 pending.retry_at = now + RETRY_SECONDS
                 _complain(pending, error)
         return None
+
+    def complain_if_nothing_matched(self) -> None:
+        """A misspelt pattern would otherwise be noticed only when a node is lost."""
+        if not (self._step or self._done or self._pending):
+            snapshot.say(f"checkpoint.watch: nothing matches {self._pattern.base / self._pattern.rest}")
 
     def _ready(self, pending: _Pending, now: float, processes: int, ended_well: bool | None) -> list[Found]:
         """The checkpoint and the files beside it; nothing if it is too early."""

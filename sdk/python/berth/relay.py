@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import socket
 import threading
 import time
@@ -23,7 +22,9 @@ from .task import PROTOCOL_VERSION
 class Relay:
     """Listens at `path`, and speaks to the agent at `agent`."""
 
-    def __init__(self, path: Path, agent: str, epoch: int) -> None:
+    def __init__(self, path: Path, agent: str, rank: int, epoch: int) -> None:
+        #: True if the first rank of the training runs in this task.
+        self.is_first = rank == 0
         #: The last step that a program has reported.
         self.step: int | None = None
         #: How many processes train together, as far as is known.
@@ -36,7 +37,7 @@ class Relay:
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(path))
         self._listener.listen()
-        hello = {"type": "hello", "version": PROTOCOL_VERSION, "rank": 0, "epoch": epoch, "pid": os.getpid()}
+        hello = {"type": "hello", "version": PROTOCOL_VERSION, "rank": rank, "epoch": epoch, "pid": os.getpid()}
         self._channel = Channel(agent, {**hello, "shows_stacks": True}, self._on_agent)
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -80,9 +81,13 @@ class Relay:
             self._report(message, None)
 
     def _welcome(self, connection: socket.socket, hello: Message) -> None:
-        with contextlib.suppress(OSError):
-            size = re.search(rb"(?:^|\0)WORLD_SIZE=(\d+)", Path(f"/proc/{hello.get('pid')}/environ").read_bytes())
-            self.processes = int(size[1]) if size else 1
+        with contextlib.suppress(OSError, ValueError):
+            entries = Path(f"/proc/{hello.get('pid')}/environ").read_bytes().split(b"\0")
+            environ = dict(entry.partition(b"=")[::2] for entry in entries)
+            self.processes = int(environ.get(b"WORLD_SIZE", 1))
+            # An elastic torchrun numbers the workers anew.
+            if b"TORCHELASTIC_RUN_ID" in environ and int(environ.get(b"GROUP_WORLD_SIZE", 1)) > 1:
+                self.is_first = environ.get(b"GROUP_RANK") == b"0"
         with self._lock:
             self._hellos[connection] = hello
             _tell(connection, {"type": "welcome", "version": PROTOCOL_VERSION})

@@ -1,7 +1,7 @@
 """Runs the command of a job with `checkpoint.watch`, inside the task and as its user.
 
-Every task first puts the job's checkpoint back. The first task then stays as the command's parent and registers new ones; the
-others become the command.
+Every task first puts the job's checkpoint back, and then stays as the command's parent. The task with the first rank registers
+new checkpoints.
 """
 
 from __future__ import annotations
@@ -56,10 +56,6 @@ def main(command: list[str]) -> int:
         return 0
     os.environ[RESUMED_STEP] = str(step)
     try:
-        if os.environ.get("RANK", "0") != "0":
-            for number in IGNORED:
-                signal.signal(number, signal.SIG_DFL)
-            os.execvp(command[0], command)
         code = _supervise(command, Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
@@ -97,7 +93,9 @@ def _supervise(command: list[str], registrar: Registrar) -> int:
     fits = len(os.fsencode(task_dir / "12345678/s")) <= MAX_SOCKET_BYTES
     with tempfile.TemporaryDirectory(prefix="" if fits else "berth-", dir=task_dir if fits else "/tmp") as private:
         path = Path(private, "s")
-        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ["BERTH_ATTEMPT"]))
+        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ.get("RANK", "0")), int(os.environ["BERTH_ATTEMPT"]))
+        if relay.is_first:
+            registrar.look(time.monotonic())
         environ = {**os.environ, "BERTH_SOCKET": str(path)}
         if signal.SIGTERM in signal.sigpending():
             return -signal.SIGTERM
@@ -139,6 +137,8 @@ def _register(registrar: Registrar, relay: Relay, code: Future[int], task_dir: P
     while ended_well is None:
         if ended.wait(pause):
             ended_well = code.result() in ENDED_WELL
+        if not relay.is_first:
+            continue
         now = time.monotonic()
         try:
             registrar.look(now)
@@ -155,6 +155,8 @@ def _register(registrar: Registrar, relay: Relay, code: Future[int], task_dir: P
             if saved is not None:
                 relay.report(saved)
                 reported = saved
+    if ended_well and relay.is_first:
+        registrar.complain_if_nothing_matched()
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)

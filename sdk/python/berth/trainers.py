@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import os
@@ -142,12 +143,13 @@ def hook_accelerate(accelerator: ModuleType) -> None:
         # Any number of the script's own objects follow Accelerate's last file. After an error the note stays.
         note = Path(os.environ["BERTH_TASK_DIR"], SAVING)
         if self.is_main_process:
-            note.touch()
+            with contextlib.suppress(OSError):
+                note.write_text(str(_reporter.steps))
         _reporter.pause()
         result = save_state(self, *args, **kwargs)
         if self.is_main_process:
-            note.with_name(SAVED_STEP).write_text(str(_reporter.steps))
-            note.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                note.rename(note.with_name(SAVED_STEP))
         return result
 
     accelerator.Accelerator.__init__, accelerator.Accelerator.save_state = noted, announced

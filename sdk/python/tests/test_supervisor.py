@@ -55,10 +55,17 @@ class SupervisorTest(unittest.TestCase):
         return process
 
     def test_it_ends_as_its_command_does(self) -> None:
-        for rank in ("0", "1"):
-            for line, code in (("exit 7", 7), ("kill -TERM $$", -15), ("kill -PIPE $$", -13)):
-                self.assertEqual(self.start("sh", "-c", line, RANK=rank).wait(DEADLINE), code, line)
-            self.assertEqual(self.start("/no/such/program", RANK=rank).wait(DEADLINE), 127)
+        for line, code in (("exit 7", 7), ("kill -TERM $$", -15), ("kill -PIPE $$", -13)):
+            self.assertEqual(self.start("sh", "-c", line).wait(DEADLINE), code, line)
+        self.assertEqual(self.start("/no/such/program").wait(DEADLINE), 127)
+
+    def test_the_task_with_the_first_rank_of_torchrun_looks_for_checkpoints(self) -> None:
+        for task, worker in (("1", "0"), ("0", "1")):
+            place = ["env", "TORCHELASTIC_RUN_ID=7", "GROUP_WORLD_SIZE=2", f"GROUP_RANK={worker}"]
+            process = self.start(*place, sys.executable, "-Bc", SAVES_ON_REQUEST, RANK=task, BERTH_CHECKPOINT_WATCH="stale")
+            self.agent.accept()
+            self.agent.send('{"type":"checkpoint_request","deadline_ms":30000}')
+            self.assertEqual("nothing matches" in process.communicate(timeout=DEADLINE)[0], worker == "0")
 
     def test_program_and_supervisor_share_one_connection(self) -> None:
         process = self.start(sys.executable, "-Bc", SAVES_ON_REQUEST, BERTH_TASK_DIR="/" + "long" * 30)

@@ -50,6 +50,7 @@ class WatchedTest(unittest.TestCase):
         self.out = self.root / "out"
         self.pattern = Pattern(f"out/{watch}", self.root, complete)
         self.registrar = Registrar(self.pattern, self.root / "berth", 0)
+        self.registrar.look(0)
         self.clock = 1000
 
     def setUp(self) -> None:
