@@ -45,15 +45,15 @@ def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
     for path in (found.path, *([] if pattern.complete else found.files)):
         if _TEMPORARY.search(path.name) and path.name != pattern.rest:
             raise Incomplete(f"{path.name} is a temporary name")
-    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items()]
     if pattern.complete:
         markers = [Path(path) for path in glob.glob(pattern.marker(found.path))]
         if not markers:
             raise Incomplete(f"{pattern.complete} is missing")
         _check_last(max(markers, key=lambda path: path.stat().st_mtime_ns), list(found.files), found)
         return Complete(beside=tuple(path for path in markers if path not in found.files))
+    proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
     if found.is_file:
-        return Complete() if all(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS)
+        return Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS)
     _check_shards(found, processes)
     return _check_directory(found, processes)
 
@@ -113,9 +113,9 @@ def _check_end(file: Path, size: int) -> bool:
         start = stream.read(8)
         try:
             if start.startswith(b"PK\x03\x04"):
-                # A cut file may end in a zip file that it holds.
-                whole = min(entry.header_offset for entry in zipfile.ZipFile(stream).infolist()) == 0
-            elif file.suffix == ".safetensors":
+                # Of several archives in a row, nobody knows which is the last.
+                return min(entry.header_offset for entry in zipfile.ZipFile(stream).infolist()) == 0
+            if file.suffix == ".safetensors":
                 length = int.from_bytes(start, "little")
                 header = json.loads(stream.read(min(length, size, MAX_HEADER_BYTES)))
                 ends = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]

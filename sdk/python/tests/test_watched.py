@@ -33,7 +33,7 @@ ZERO = {f"global_step7/{name}_states.pt": ZIP for name in ("mp_rank_00_model", "
 FORMATS: list[tuple[str, str, int, dict[str, bytes]]] = [
     ("c-*", "", 7, {"c-1/model.safetensors": TENSORS, "c-1/optimizer.pt": ZIP, "c-1/trainer_state.json": b'{"global_step":7}'}),
     ("c_*", "", 99, {"c_3/model.safetensors": TENSORS, "c_3/optimizer.bin": ZIP, "c_3/random_states_0.pkl": ZIP}),
-    ("step-*", "", 7, {"step-7/__0_0.distcp": b"a", "step-7/__1_0.distcp": b"b", "step-7/.metadata": b"__0_0.distcp __1_0.distcp"}),
+    ("step-*", "", 7, {"step-7/__0_0.distcp": ZIP + ZIP, "step-7/__1_0.distcp": b"b", "step-7/.metadata": b"__0_0.distcp __1_0.distcp"}),
     ("global_step*", "", 7, {**ZERO, "latest": b"global_step7"}),
     ("*/last.ckpt", "", 700, {"v0/last.ckpt": torch_file(epoch=2, step=1, global_step=700)}),
     ("*.safetensors", "", 7, {"model-7.safetensors": TENSORS}),

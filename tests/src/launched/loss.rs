@@ -64,12 +64,12 @@ impl Loss {
             .iter()
             .rposition(|node| *node != before.nodes[0]);
         let other = other.context("it is on one node")?;
-        let rank = if matches!(self, Self::Resumes(_)) {
-            0
-        } else {
-            other
-        };
-        let lost = &before.nodes[rank];
+        let writer = before
+            .job
+            .places
+            .first()
+            .and_then(|at| before.job.node_names.get(&at.written_on?));
+        let lost = writer.unwrap_or(&before.nodes[other]);
         let (began, agent) = (Instant::now(), cluster.agent_named(lost)?);
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {
@@ -108,7 +108,7 @@ impl Loss {
                 (after, did)
             }
             Self::RunsElsewhere => {
-                let text = format!("{}: {says}", placed.nodes[rank]);
+                let text = format!("{}: {says}", placed.nodes[other]);
                 (
                     job.prints(cluster, &text).await?,
                     "runs the lost task again".to_owned(),
