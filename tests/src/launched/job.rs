@@ -134,11 +134,6 @@ impl Job {
     }
 
     pub(super) async fn completes(self, cluster: &Cluster, says: &str) -> anyhow::Result<Seen> {
-        let over = |job: &v1::Job| job.ended_ms.is_some();
-        cluster
-            .client()?
-            .wait(self.0, "is over", LONG, over)
-            .await?;
         let done = |seen: &Seen| seen.job.state() == JobState::Completed && seen.says(says);
         self.until(cluster, &format!("completes with `{says}`"), done)
             .await
