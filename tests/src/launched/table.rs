@@ -231,7 +231,7 @@ pub const ALL: &[Example] = &[
     Example {
         name: "ray-train",
         folder: "ray",
-        set: &["command=python train.py"],
+        set: &["command=python train.py", "env.RAY_DEDUP_LOGS=0"],
         says: "worker 0 starts at step 0",
         loss: Loss::Restores {
             saved: " is at step 30",
