@@ -134,9 +134,17 @@ def lightning(directory: str) -> None:
     module.model = model
     devices = int(os.environ["WORLD_SIZE"])
     trainer = Trainer(accelerator="cpu", devices=devices, max_steps=STEPS, default_root_dir=directory, barebones=True)
-    # In a bare trainer Berth's callback is the only one, so all that Lightning spends on callbacks counts.
     calls: Any = sys.modules["lightning.pytorch.trainer.call"]
-    calls._call_callback_hooks = METER.around(calls._call_callback_hooks)
+    call, own = calls._call_callback_hooks, trainer.callbacks
+
+    def in_turns(*args: Any, **kwargs: Any) -> None:
+        """Calling a callback costs too. Every other step has none, and the difference counts."""
+        trainer.callbacks, weight = ([], -2) if len(METER.marks) % 2 else (own, 2)
+        began = time.perf_counter()
+        call(*args, **kwargs)
+        METER.seconds += weight * (time.perf_counter() - began)
+
+    calls._call_callback_hooks = in_turns
     trainer.fit(module, batches)
 
 

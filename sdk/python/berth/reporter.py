@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import atexit
 import functools
+import math
 import os
 import time
+from typing import Any
 
 from . import task as tasks
 from .pattern import RESUMED_STEP
@@ -15,6 +17,8 @@ LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "H
 
 #: Longest time that the end of a program may take before it counts as hung.
 END_SECONDS = 600.0
+#: Shortest time between two reports. After a step the caches are cold, and a report takes some 100 µs.
+REPORT_SECONDS = 0.5
 
 
 class Reporter:
@@ -25,7 +29,12 @@ class Reporter:
         self.steps = int(os.environ.get(RESUMED_STEP, "0"))
         self._said: dict[str, object] | None = None
         self._optimizer: int | None = None
-        self._last = 0.0
+        self._step = 0
+        self._loss: Any = None
+        self._stepped = 0.0
+        self._last_step = 0
+        self._last = -math.inf
+        self._paused = False
         self._framework = False
 
     @functools.cached_property
@@ -45,16 +54,19 @@ class Reporter:
             self._optimizer = id(optimizer)
         if self._optimizer == id(optimizer):
             self.steps += 1
-            self._say(self.steps, None)
+            self._note(self.steps, None)
 
-    def told(self, step: int, loss: float | None) -> None:
-        """A framework says at which step of the whole training it is."""
+    def told(self, step: int, loss: object) -> None:
+        """A framework says at which step of the whole training it is. The loss is a number, a tensor or none."""
         self._framework = True
-        self._say(step, loss)
+        self._note(step, loss)
 
     def pause(self, seconds: float = tasks.SAVE_SECONDS) -> None:
         """The next step may take so long to come."""
         if self._task is not None:
+            if self._step != self._last_step:
+                self._say()
+            self._paused = True
             self._task._announce_pause(seconds)
 
     def is_asked(self) -> bool:
@@ -66,13 +78,20 @@ class Reporter:
         if self._task is not None:
             self._task._saved_elsewhere()
 
-    def _say(self, step: int, loss: float | None) -> None:
+    def _note(self, step: int, loss: object) -> None:
+        self._step, self._loss, self._stepped = step, loss, time.monotonic()
+        if self._paused or self._stepped - self._last >= REPORT_SECONDS:
+            self._say()
+
+    def _say(self) -> None:
+        # Infinite for the first step, and then not reported.
+        step_ms = (self._stepped - self._last) * 1000 / max(1, self._step - self._last_step)
+        self._last, self._last_step, self._paused = self._stepped, self._step, False
         task = self._task
         # A script that reports by itself knows more.
         if task is None or task._progress is not self._said:
             return
-        now = time.monotonic()
-        step_ms = (now - self._last) * 1000 if self._last else None
-        self._last = now
-        task.progress(step, loss=loss, step_ms=step_ms)
+        # Reading it from a GPU would make the step wait.
+        is_near = isinstance(self._loss, (int, float)) or (getattr(self._loss, "is_cpu", False) and self._loss.numel() == 1)
+        task.progress(self._step, loss=float(self._loss) if is_near else None, step_ms=step_ms)
         self._said = task._progress

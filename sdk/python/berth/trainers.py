@@ -78,6 +78,8 @@ def _lightning_callback(package: str) -> object:
     class Berth(callbacks.Callback):  # type: ignore[name-defined, misc]
         agreement: Agreement | None = None
         step = 0
+        # Lightning passes over these. Calling the empty ones of `Callback` costs a step more than all that is done here.
+        on_train_batch_start = on_before_zero_grad = on_before_backward = on_after_backward = on_before_optimizer_step = None
 
         def __reduce__(self) -> tuple[object, ...]:
             # `ddp_spawn` pickles the trainer.
@@ -90,10 +92,7 @@ def _lightning_callback(package: str) -> object:
             before, self.step = self.step, trainer.global_step
             if self.step == before:
                 return  # gradients are being accumulated, which no checkpoint holds
-            loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-            # Reading it from a GPU would make every step wait.
-            near = loss if getattr(loss, "is_cpu", False) else None
-            _reporter.told(self.step, None if near is None else float(near))
+            _reporter.told(self.step, outputs.get("loss") if isinstance(outputs, dict) else outputs)
             agreement = self.agreement
             if agreement and agreement.is_due() and agreement.meet(trainer.world_size, trainer.strategy.root_device):
                 _save_lightning(trainer)
