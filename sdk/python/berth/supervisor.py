@@ -1,7 +1,7 @@
 """Runs the command of a job with `checkpoint.watch`, inside the task and as its user.
 
-Every task first puts the job's checkpoint back. The first task then stays as the command's parent and registers new ones; the
-others become the command.
+Every task first puts the job's checkpoint back, and then stays as the command's parent. The task with the first rank registers
+new checkpoints.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from .checkpoint import Saved
-from .pattern import ORIGIN, RESUMED_STEP, SAVING, Pattern
+from .pattern import ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, Pattern
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
 from .snapshot import INDEX, Snapshot, say
@@ -56,10 +56,6 @@ def main(command: list[str]) -> int:
         return 0
     os.environ[RESUMED_STEP] = str(step)
     try:
-        if os.environ.get("RANK", "0") != "0":
-            for number in IGNORED:
-                signal.signal(number, signal.SIG_DFL)
-            os.execvp(command[0], command)
         code = _supervise(command, Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
@@ -97,7 +93,9 @@ def _supervise(command: list[str], registrar: Registrar) -> int:
     fits = len(os.fsencode(task_dir / "12345678/s")) <= MAX_SOCKET_BYTES
     with tempfile.TemporaryDirectory(prefix="" if fits else "berth-", dir=task_dir if fits else "/tmp") as private:
         path = Path(private, "s")
-        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ["BERTH_ATTEMPT"]))
+        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ.get("RANK", "0")), int(os.environ["BERTH_ATTEMPT"]))
+        if relay.is_first:
+            registrar.look(time.monotonic())
         environ = {**os.environ, "BERTH_SOCKET": str(path)}
         if signal.SIGTERM in signal.sigpending():
             return -signal.SIGTERM
@@ -105,7 +103,7 @@ def _supervise(command: list[str], registrar: Registrar) -> int:
         with ThreadPoolExecutor(1) as pool:
             code = pool.submit(_wait, child)
             try:
-                _register(registrar, relay, code, task_dir / SAVING)
+                _register(registrar, relay, code, task_dir)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
@@ -130,7 +128,7 @@ def _others_run() -> bool:
     return False
 
 
-def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Path) -> None:
+def _register(registrar: Registrar, relay: Relay, code: Future[int], task_dir: Path) -> None:
     """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
     ended = threading.Event()
     code.add_done_callback(lambda _: ended.set())
@@ -139,6 +137,8 @@ def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Pat
     while ended_well is None:
         if ended.wait(pause):
             ended_well = code.result() in ENDED_WELL
+        if not relay.is_first:
+            continue
         now = time.monotonic()
         try:
             registrar.look(now)
@@ -150,14 +150,23 @@ def _register(registrar: Registrar, relay: Relay, code: Future[int], saving: Pat
         if reported is not None and reported.accepted is not None:
             drop_if_refused(reported)
             reported = None
-        if (reported is None or ended_well is not None) and not saving.exists():
-            saved = registrar.take(now, relay.step, relay.processes, ended_well)
+        if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
+            saved = registrar.take(now, _saved_step(task_dir) or relay.step, relay.processes, ended_well)
             if saved is not None:
                 relay.report(saved)
                 reported = saved
+    if ended_well and relay.is_first:
+        registrar.complain_if_nothing_matched()
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)
+
+
+def _saved_step(task_dir: Path) -> int | None:
+    try:
+        return int((task_dir / SAVED_STEP).read_text())
+    except (OSError, ValueError):
+        return None
 
 
 def _die_of(number: int) -> None:
