@@ -31,7 +31,8 @@ class Gang(Scenario):
             image, layer = registry.push("team/large", "large", BYTES)
             first, again = (seconds(lambda: ada.run("true", image=image, workers=NODES, cpus=3)) for _ in range(2))
             pulls, copies = registry.pulls[layer], self.cluster.count("from another node")
-            alone = seconds(lambda: ada(f"TMPDIR=$PWD {apptainer} -s pull --disable-cache --no-https own.sif {image}"))
+            ada.env.update(TMPDIR=ada.dir, PATH=f"{Path(apptainer).parent}:{os.environ['PATH']}")
+            alone = seconds(lambda: ada(f"apptainer -s pull --disable-cache --no-https own.sif {image}"))
         print(
             f"\nfirst gang  {first:6.1f} s  {pulls} pull, {copies} copies; {first / alone:.1f} times one `apptainer pull`"
         )

@@ -22,6 +22,8 @@ mkdir "$1/layers" "$1/srv" && mount -t tmpfs none "$1/layers" && cd "$1/layers" 
 mount -t overlay none -o lowerdir=/,upperdir=upper,workdir=work root && cd root
 mkdir -p srv old && mount --bind "$1/srv" srv && shift
 mount -t proc none proc && mount --rbind /sys sys && mount -t tmpfs -o mode=755 none run && mount -t tmpfs -o mode=755 none dev
+# crun takes one version of control groups, not both.
+umount sys/fs/cgroup/unified 2> /dev/null || true
 mkdir dev/pts dev/mqueue dev/infiniband && mkdir -m 1777 dev/shm && mount -t devpts -o newinstance,ptmxmode=666,gid=5,mode=620 none dev/pts
 for device in "null c 1 3" "zero c 1 5" "full c 1 7" "random c 1 8" "urandom c 1 9" "tty c 5 0" "ptmx c 5 2" "fuse c 10 229" \\
     "nvidia0 c 1 5" "nvidia1 c 1 5" "infiniband/uverbs0 c 1 5"; do mknod -m 666 dev/$device; done

@@ -5,7 +5,7 @@ import json
 import os
 from pathlib import Path
 
-from cluster import Scenario, owner, until
+from cluster import PORTS, Scenario, owner, until
 from tasks import DRIVER, GPUS, OPENS_GPUS, REPORT, SAVES_AND_RESUMES, SAY
 
 WHO = "id; echo $HOME $USER $SHELL; grep -E '^([UG]id|Cap(Prm|Eff|Amb)):' /proc/self/status"
@@ -107,6 +107,17 @@ class OneNode(Scenario):
                 self.assertEqual(sees, [True, True, False, False])
         self.assertRegex(viewer("berth jobs"), rf"{job} +job +ada +default +R")
 
+    def test_a_forward_reaches_no_port_of_another(self):
+        serve = "$s = IO::Socket::INET->new(LocalPort => 7001, Listen => 5); print { $s->accept } 'private' while 1"
+        hers = self.ada.submit(["perl", "-MIO::Socket::INET", "-e", serve])
+        his = self.bob.start("echo ready; sleep 600")
+        until(lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7001").stdout, "her server")
+        for person, job, told in ((self.ada, hers, "private"), (self.bob, hers, ""), (self.bob, his, "")):
+            port = next(PORTS)
+            read = f"until cat < /dev/tcp/127.0.0.1/{port} || ! kill -0 $!; do sleep 0.1; done"
+            done = person.tries(f"timeout 10 berth forward {job} {port}:7001 >&2 & {read}; kill $!")
+            self.assertEqual(done.stdout, told, done)
+
     def test_a_task_reaches_nothing_of_another(self):
         job, hers = self.hers()
         data, task = self.cluster.dir / "n1", hers["BERTH_TASK_DIR"]
@@ -164,12 +175,14 @@ class Changes(Scenario):
         self.assertEqual(cluster.person("bob", "daemon").run("id -un", **keys), "daemon")
 
     def test_a_checkpoint_follows_its_job_to_another_node(self):
+        self.cluster.agent("n6", account="bob")
         self.cluster.agent("n2", 'labels.pair = "1"')
         job = self.ada.start(
             f"umask 077; {SAVES_AND_RESUMES}", node_labels={"pair": "1"}, checkpoint={"copies": 1, "grace": "0s"}
         )
         self.cluster.agent("n3", 'labels.pair = "1"')
         until(lambda: self.cluster.count("a checkpoint was copied here"), "a copy")
+        self.assertNotIn("copied here", self.cluster.log("n6"))
         original = self.cluster.dir / f"n2/checkpoints/{job}"
         self.assertEqual((original / "epoch-1/5/berth-manifest.json").owner(), "ada")
         self.admin(f"rm -r {original}; berth drain n2 --evict --yes")

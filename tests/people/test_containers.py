@@ -23,8 +23,6 @@ class Containers(Scenario):
         cls.cluster.agent("n3", KEYS)
         cls.root = root_file_system(Path("/srv/image"))
         cls.registry = Registry(cls.root)
-        # For enroot.
-        cls.cluster.admin("install -m 666 /dev/null /srv/image/.lock")
         cls.addClassCleanup(cls.registry.server_close)
         cls.image, _ = cls.registry.push("team/base", "base")
 
@@ -59,7 +57,7 @@ class Containers(Scenario):
             ],
         )
         self.assertEqual((ada.dir / "made").owner(), "ada")
-        self.assertEqual(ada(f"berth run --image {self.root} cat /etc/image -", "typed"), "inside\ntyped")
+        self.assertEqual(ada(f"cp -a {self.root} root; berth run --image root cat /etc/image -", "typed"), "inside\ntyped")
         self.assertEqual(ada.tries(f"berth run --image {self.image} sh -c 'exit 7'").returncode, 7)
         self.assertIn("cannot mount /srv/bob/x", ada.refused("true", image=self.image, mounts=["/srv/bob/x"]))
 

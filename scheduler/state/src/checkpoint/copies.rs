@@ -25,7 +25,15 @@ pub fn choose_keeper(
     let able = state
         .copy_stores
         .keys()
-        .filter_map(|id| state.nodes.get(id));
+        .filter_map(|id| state.nodes.get(id))
+        .filter(|node| {
+            // Whoever runs an agent reads its copies.
+            let users = &node.spec.admission.users;
+            users.is_empty()
+                || state
+                    .job(checkpoint.job)
+                    .is_some_and(|job| users.contains(&job.spec.user))
+        });
     able.filter(|node| node.is_schedulable() && !holders.contains(&node.id) && can_take(node.id))
         .max_by_key(|node| {
             let is_apart = !racks.contains(node.spec.rack.as_str());
