@@ -251,8 +251,8 @@ const BAD_TOML: &[(&str, &str)] = &[
         "checkpoint.watch: empty",
     ),
     (
-        "command = \"true\"\n[checkpoint]\nwatch = 3",
-        "checkpoint.watch: 3 is of the wrong type",
+        "command = \"true\"\n[checkpoint]\nwatch = [3]",
+        "checkpoint.watch: a list is of the wrong type",
     ),
     (
         "command = \"true\"\n[checkpoint]\nwatch = './'",
