@@ -94,7 +94,15 @@ impl Copies {
         out: Happenings,
     ) -> std::io::Result<Arc<Self>> {
         let store = Arc::new(Store::open(keys.dir.clone(), keys.reserve)?);
-        let listener = keys.listen.map(TcpListener::bind).transpose()?;
+        // Agents that share a host have a loopback address each.
+        let own = host.parse().ok().filter(std::net::IpAddr::is_loopback);
+        let listen = keys.listen.map(|at| {
+            (
+                own.filter(|_| at.ip().is_loopback()).unwrap_or(at.ip()),
+                at.port(),
+            )
+        });
+        let listener = listen.map(TcpListener::bind).transpose()?;
         let address = match &listener {
             Some(listener) => dialled(host, listener.local_addr()?.port()),
             None => String::new(),
