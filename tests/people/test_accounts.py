@@ -216,6 +216,24 @@ class OneHost(Scenario):
                 self.assertIn("is ada's", self.bob.fails(f"berth cancel {job}"))
                 self.assertIn("may not call", self.bob.fails("berth drain n1"))
 
+    def test_agents_with_own_loopback_addresses_copy_from_each_other(self):
+        for n in (2, 3):
+            self.cluster.agent(f"n{n}", f'address = "127.0.0.1{n}"')
+        self.ada.run("test -f job.yaml", upload=".", nodes=["n2", "n3"], workers=2, cpus=3)
+        self.assertEqual(self.cluster.count("from another node"), 1)
+
+    def test_logs_and_steps_follow_a_task_that_was_replaced(self):
+        for name in ("n4", "n5"):
+            self.cluster.agent(name, 'labels.pair = "1"')
+        keys = {"workers": 2, "gang": False, "cpus": 3, "node_labels": {"pair": "1"}, "restart": {"max_restarts": 1}}
+        job = self.ada.start("echo $BERTH_NODE_NAME ready; sleep 600", **keys)
+        lost = until(lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout).split()[0]
+        self.cluster.agent("n6", 'labels.pair = "1"')
+        self.cluster.kill(lost)
+        until(lambda: "job.replaced" in self.ada("berth events --since 5m -o json"))
+        until(lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout == "n6 ready\n")
+        self.assertEqual(self.ada(f"berth shell {job} --rank 1 -- printenv BERTH_NODE_NAME"), "n6")
+
     def test_masters_refuse_at_once(self):
         self.assertIn("is root", self.admin.refused("id"))
         self.assertIn("there is no account", self.admin.refused("id", user="missing"))

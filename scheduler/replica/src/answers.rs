@@ -589,6 +589,9 @@ fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Respons
         );
         return Response::Error(not_found("RANK_NOT_FOUND", text, "choose a smaller rank"));
     };
+    let copy = current.and(state.speculation(job.id, rank));
+    let replacement = copy.filter(|copy| copy.stake == berth_state::Stake::Alone);
+    let node = replacement.map_or(node, |copy| copy.task.placement.node);
     let node_name = state
         .nodes
         .get(&node)
