@@ -75,6 +75,10 @@ pub(super) async fn run(context: &Context, args: &Fetch) -> Outcome {
             "patterns start at its working directory",
         ));
     }
+    report(context, args, &fetched)
+}
+
+fn report(context: &Context, args: &Fetch, fetched: &Fetched) -> Outcome {
     let files: Vec<String> = fetched
         .files
         .iter()

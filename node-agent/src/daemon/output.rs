@@ -26,23 +26,7 @@ pub(super) fn open(
     base: &Path,
     note: &mut Note,
 ) -> Result<(), PrepareFault> {
-    let task = Placeholders {
-        job: launch.key.job.0,
-        name: &launch.job_name,
-        user: &launch.user,
-        array: launch
-            .element
-            .map_or(launch.key.job, |of| of.element.array)
-            .0,
-        index: launch.element.map_or(NO_INDEX, |of| of.element.index),
-        rank: launch.key.rank.0,
-        node_rank: launch.node_rank,
-        node: launch
-            .node_names
-            .get(launch.node_rank as usize)
-            .map_or("", String::as_str),
-        restarts: launch.restart_count,
-    };
+    let task = placeholders(launch);
     let error = if setup.error.is_empty() {
         &setup.output
     } else {
@@ -95,6 +79,26 @@ pub(super) fn open(
         }
     }
     Ok(())
+}
+
+fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
+    Placeholders {
+        job: launch.key.job.0,
+        name: &launch.job_name,
+        user: &launch.user,
+        array: launch
+            .element
+            .map_or(launch.key.job, |of| of.element.array)
+            .0,
+        index: launch.element.map_or(NO_INDEX, |of| of.element.index),
+        rank: launch.key.rank.0,
+        node_rank: launch.node_rank,
+        node: launch
+            .node_names
+            .get(launch.node_rank as usize)
+            .map_or("", String::as_str),
+        restarts: launch.restart_count,
+    }
 }
 
 fn create(path: &Path, umask: Option<u32>) -> io::Result<File> {

@@ -89,15 +89,7 @@ pub(super) fn order(
         let text = format!("cannot write to {}: {error}", dir.display());
         Refusal::new(Node, text)
     };
-    let mut options = File::options();
-    options
-        .create(true)
-        .write(true)
-        .truncate(true)
-        .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW);
-    let mut file = options
-        .open(socket.with_extension("gpus"))
-        .map_err(failed)?;
+    let mut file = create(&socket.with_extension("gpus")).map_err(failed)?;
     write!(file, "{}{millicpu} {own}", mark(key)).map_err(failed)?;
     let args = [
         "berth-agent".to_owned(),
@@ -122,6 +114,16 @@ pub(super) fn order(
         fence: false,
         memo: Vec::new(),
     }))
+}
+
+/// The account may have put a link or a pipe there.
+fn create(path: &Path) -> std::io::Result<File> {
+    File::options()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
+        .open(path)
 }
 
 /// So many of the task's GPUs that no other step has.

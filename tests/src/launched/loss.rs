@@ -28,6 +28,22 @@ pub(super) enum Loss {
     RunsElsewhere,
 }
 
+/// The last rank that is not with rank 0, and the node to lose.
+fn choose(before: &Seen) -> anyhow::Result<(usize, &String)> {
+    let other = before
+        .nodes
+        .iter()
+        .rposition(|node| *node != before.nodes[0]);
+    let other = other.context("it is on one node")?;
+    let writer = before
+        .job
+        .places
+        .first()
+        .and_then(|at| before.job.node_names.get(&at.written_on?));
+    let lost = writer.unwrap_or(&before.nodes[other]);
+    Ok((other, lost))
+}
+
 impl Loss {
     /// Waits until the job has something to lose. Its work ends with `says`.
     pub(super) async fn under_way(
@@ -59,17 +75,7 @@ impl Loss {
         says: &str,
     ) -> anyhow::Result<(Duration, String)> {
         let job = Job(before.job.id);
-        let other = before
-            .nodes
-            .iter()
-            .rposition(|node| *node != before.nodes[0]);
-        let other = other.context("it is on one node")?;
-        let writer = before
-            .job
-            .places
-            .first()
-            .and_then(|at| before.job.node_names.get(&at.written_on?));
-        let lost = writer.unwrap_or(&before.nodes[other]);
+        let (other, lost) = choose(before)?;
         let (began, agent) = (Instant::now(), cluster.agent_named(lost)?);
         cluster.kill_node(agent);
         if matches!(self, Self::Resumes(_)) {

@@ -44,7 +44,7 @@ impl Supplies {
         let scratch = self.items.scratch()?;
         let dir = scratch.path().join("data");
         std::fs::create_dir(&dir).map_err(of_disk)?;
-        let mut command = Self::helper(program, scratch.path());
+        let mut command = Self::command(program, scratch.path());
         command
             .arg(source)
             .arg(&dir)

@@ -172,7 +172,7 @@ impl Supplies {
         };
         std::fs::write(dir.join("logins"), json!({ "auths": logins }).to_string())
             .map_err(of_disk)?;
-        let mut pull = Self::helper(&runtime.program, dir);
+        let mut pull = Self::command(&runtime.program, dir);
         match runtime.kind {
             Kind::Apptainer => {
                 pull.args(["--silent", "pull", "--disable-cache", "--authfile=logins"])
@@ -181,7 +181,7 @@ impl Supplies {
                     .env("APPTAINER_CONFIGDIR", dir);
             }
             Kind::Podman => {
-                pull = Self::helper("skopeo", dir);
+                pull = Self::command("skopeo", dir);
                 pull.arg("--tmpdir")
                     .arg(dir)
                     .args(["copy", "--quiet", "--authfile=logins"])

@@ -7,10 +7,10 @@
 //! Datasets always come from the operator's program.
 
 mod dataset;
-mod helper;
 mod image;
 mod items;
 mod peers;
+mod programs;
 mod registry;
 mod upload;
 

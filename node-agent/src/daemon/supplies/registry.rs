@@ -181,7 +181,7 @@ impl Supplies {
         authorization: Option<&str>,
     ) -> Result<Answer, PrepareFault> {
         let scratch = self.items.scratch()?;
-        let mut curl = Self::helper("curl", scratch.path());
+        let mut curl = Self::command("curl", scratch.path());
         let always = "--silent --show-error --globoff --location --proto =https,http --max-time 20 --retry 2 --max-filesize 4M --dump-header - --output body --header @-";
         curl.args(always.split(' '))
             .args(["--header", ACCEPT])

@@ -195,9 +195,7 @@ impl Rejection {
             AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted,
         };
         let (kind, reason, hint) = match self {
-            Rejection::BadSpec(faults) => {
-                return ApiError::faults("JOB_INVALID", faults.clone());
-            }
+            Rejection::BadSpec(faults) => return ApiError::faults("JOB_INVALID", faults.clone()),
             Rejection::BadSecret(fault) => {
                 return ApiError::faults("SECRET_INVALID", vec![fault.clone()]);
             }

@@ -33,7 +33,7 @@ type Check<'a> = &'a dyn Fn() -> Result<(), PrepareFault>;
 
 impl Supplies {
     /// A command whose home and temporary files are in `scratch`.
-    pub(super) fn helper(program: impl AsRef<std::ffi::OsStr>, scratch: &Path) -> Command {
+    pub(super) fn command(program: impl AsRef<std::ffi::OsStr>, scratch: &Path) -> Command {
         let inherited = std::env::vars_os()
             .filter(|(name, _)| INHERITED.iter().any(|own| name.eq_ignore_ascii_case(own)));
         let mut command = Command::new(program);
