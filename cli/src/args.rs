@@ -3,6 +3,7 @@
 mod bench;
 mod forward;
 mod look;
+mod pmix;
 mod policy;
 mod queue;
 mod setup;
@@ -15,6 +16,7 @@ use clap::{Args, Parser, Subcommand};
 pub(crate) use bench::{Bench, BenchRun, BenchSubmit, BenchWhat};
 pub(crate) use forward::Forward;
 pub(crate) use look::{Events, Jobs, Logs, Since};
+pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
 pub(crate) use setup::{Fetch, Secret, SecretAction};
@@ -114,6 +116,9 @@ pub(crate) enum Command {
     /// Serve programs of MPI that are tasks of this job
     #[command(hide = true)]
     Pmi,
+    /// Start and serve this worker's ranks of Open MPI
+    #[command(hide = true)]
+    Pmix(Pmix),
     /// Show what a job has printed
     Logs(Logs),
     /// Bring back the files that a job's `download` names

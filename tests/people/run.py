@@ -1,7 +1,7 @@
 """Scenarios with real accounts, on a host of their own: run.py PROGRAMS [TEST ...], as root.
 
 PROGRAMS is a directory with Berth's Debian packages, or with its programs. The host is a set of namespaces with a copy-on-write root, so
-accounts, devices and processes are gone at the end. `gang_image` as TEST is a benchmark.
+accounts, devices and processes are gone at the end. `benchmarks` as TEST prints figures instead.
 """
 
 import os

@@ -14,6 +14,7 @@ mod masters;
 mod nodes;
 mod orders;
 mod pmi;
+mod pmix;
 mod policy;
 mod processes;
 mod queues;
@@ -115,6 +116,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Forward(args) => steps::forward(context, &args).await,
         Command::Rsh { args } => rsh::run(context, &args).await,
         Command::Pmi => pmi::serve().await,
+        Command::Pmix(args) => pmix::run(&args),
         Command::Launchers { action } => launchers::run(context, action),
         Command::Validate(args) => submit::validate(context, &args),
         Command::Jobs(args) => jobs::list(context, &args).await,

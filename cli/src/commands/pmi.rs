@@ -90,16 +90,19 @@ impl World {
     }
 }
 
+/// What every task of a gang is told.
+pub(super) fn variable<T: std::str::FromStr>(name: &str) -> Result<T, Failure> {
+    let value = std::env::var(name).ok().and_then(|text| text.parse().ok());
+    value.ok_or_else(|| {
+        let hint = "it works in the tasks of a gang alone, with the launcher of the same name";
+        Failure::usage(format!("{name} is not set"), hint)
+    })
+}
+
 /// Serves the tasks of this job for as long as its first one runs.
 pub(super) async fn serve() -> Outcome {
-    let variable = |name: &str| {
-        std::env::var(name).map_err(|_| {
-            let hint = "it works in the tasks of a job alone, with `launcher = \"pmi\"`";
-            Failure::usage(format!("{name} is not set"), hint)
-        })
-    };
-    let (host, port) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
-    let size = variable("WORLD_SIZE")?.parse().unwrap_or(1);
+    let (host, port): (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
+    let size = variable("WORLD_SIZE")?;
     let address = format!("{host}:{port}");
     let listener = TcpListener::bind(&address).await;
     let listener =

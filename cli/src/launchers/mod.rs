@@ -33,6 +33,7 @@ const SHIPPED: &[(&str, &str)] = shipped![
     "mpi",
     "mpich",
     "pmi",
+    "pmix",
     "ray",
     "spark",
     "tensorflow",

@@ -62,6 +62,16 @@ pub const ALL: &[Example] = &[
         ..PLAIN
     },
     Example {
+        name: "pmix",
+        folder: "mpi",
+        environment: "mpi",
+        set: &["launcher=pmix", "gpus=2"],
+        says: "rank 5 of 6",
+        endless: &["command=python held.py pi.py"],
+        nodes: Nodes::Alike(4),
+        ..PLAIN
+    },
+    Example {
         name: "mpich",
         folder: "mpi",
         environment: "horovod",
