@@ -17,10 +17,17 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Starts at a place that depends on this process, so that two programs at the same time rarely meet.
+    /// Starts at a place that depends on this process, so that two programs at the same time rarely meet, and two tests never.
     pub fn new() -> Self {
-        let spread = u32::from(LAST - FIRST);
-        let start = std::process::id().wrapping_mul(2_654_435_761) % spread;
+        let (spread, any) = (
+            u32::from(LAST - FIRST),
+            std::process::id().wrapping_mul(2_654_435_761),
+        );
+        let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").ok();
+        let start = match slot.and_then(|slot| slot.parse::<u32>().ok()) {
+            Some(slot) => slot % 2 * spread / 2 + any % (spread / 4),
+            None => any % spread,
+        };
         Self {
             next: FIRST + u16::try_from(start).unwrap_or(0),
             given: BTreeSet::new(),
