@@ -1,4 +1,4 @@
-//! Files that whoever started us left open: they must not reach the keeper, and through it every task.
+//! Open files and ignored signals of whoever started us: they must not reach the keeper, and through it every task.
 
 use std::os::fd::BorrowedFd;
 
@@ -22,5 +22,24 @@ pub fn close_on_exec() {
         let fd = unsafe { BorrowedFd::borrow_raw(fd) };
         // Fails only for the number that is closed.
         let _ = fcntl_setfd(fd, FdFlags::CLOEXEC);
+    }
+}
+
+/// `nohup` and `&` have signals ignored, and that outlasts exec: no task could be hung up on or interrupted. A handler that does
+/// nothing is the same for this process, and ends at exec.
+#[allow(unsafe_code)]
+pub fn catch_ignored_signals() {
+    extern "C" fn pass(_: libc::c_int) {}
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+        // SAFETY: zero is a value of the structure, the calls use no other memory, and the handler does nothing.
+        unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, std::ptr::null(), &raw mut action);
+            if action.sa_sigaction == libc::SIG_IGN {
+                action.sa_sigaction = pass as *const () as libc::sighandler_t;
+                action.sa_flags = libc::SA_RESTART;
+                libc::sigaction(signal, &raw const action, std::ptr::null_mut());
+            }
+        }
     }
 }

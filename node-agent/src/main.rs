@@ -122,6 +122,7 @@ const NOT_RUN: u8 = 126;
 
 fn main() -> ExitCode {
     berth_agent::inherited::close_on_exec();
+    berth_agent::inherited::catch_ignored_signals();
     let arguments = Arguments::parse();
     log_to_stderr(arguments.log_format);
     match run(arguments) {
