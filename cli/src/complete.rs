@@ -41,7 +41,9 @@ fn kind(command: &str, argument: &str) -> Option<Kind> {
     Some(match (command, argument) {
         ("cancel" | "hold" | "release" | "requeue", "ids")
         | ("scale" | "limit" | "shell" | "forward", "id") => Kind::LiveJob,
-        ("job" | "logs" | "why" | "workflow", "id") | ("events" | "explain", "job") => Kind::Job,
+        ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
+            Kind::Job
+        }
         ("drain" | "undrain" | "fence" | "quarantine" | "return", "nodes") | ("node", "name") => {
             Kind::Node
         }
@@ -208,7 +210,7 @@ mod tests {
         offered(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
         let counts = [Kind::LiveJob, Kind::Job, Kind::Node, Kind::Queue].map(count);
-        assert_eq!(counts, [8, 6, 6, 4], "{found:?}");
+        assert_eq!(counts, [8, 7, 6, 4], "{found:?}");
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub(crate) enum SecretAction {
     /// Set one: its value is asked for, or read from standard input
     Set {
         /// The name of a variable, such as WANDB_API_KEY
+        #[arg(id = "secret", value_name = "NAME")]
         name: String,
         /// Take the value from this file, byte for byte
         #[arg(long, value_name = "FILE")]
@@ -33,6 +34,7 @@ pub(crate) enum SecretAction {
     /// Delete one
     Delete {
         /// Its name
+        #[arg(id = "secret", value_name = "NAME")]
         name: String,
     },
     /// On a master: put a new key first into the file that `secret_keys` names

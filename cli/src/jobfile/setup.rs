@@ -1,5 +1,6 @@
 //! Keys of what is set up around a job's processes: files, datasets, secrets, image.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,13 +38,7 @@ pub(super) fn read(
         .iter()
         .map(|mount| read_mount(mount, submitter))
         .collect();
-    let mut datasets = table.map("datasets", faults).unwrap_or_default();
-    for source in datasets
-        .values_mut()
-        .filter(|source| !source.contains("://") && !source.is_empty())
-    {
-        *source = absolute(source, submitter);
-    }
+    let datasets = read_datasets(table, submitter, faults);
     let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
     for pattern in &download {
         if let Err(error) = patterns.add_line(None, pattern) {
@@ -79,6 +74,33 @@ pub(super) fn read(
     (setup != Setup::default()).then(|| Arc::new(setup))
 }
 
+fn read_datasets(
+    table: &Table<'_>,
+    submitter: &Submitter<'_>,
+    faults: &mut Vec<Fault>,
+) -> BTreeMap<String, String> {
+    let mut datasets = table.map("datasets", faults).unwrap_or_default();
+    for source in datasets
+        .values_mut()
+        .filter(|source| !source.contains("://") && !source.is_empty())
+    {
+        *source = absolute(source, submitter);
+    }
+    let mut variables = BTreeSet::new();
+    for name in datasets
+        .keys()
+        .filter(|name| !variables.insert(name.to_uppercase()))
+    {
+        let what = format!("two of them would be BERTH_DATASET_{}", name.to_uppercase());
+        faults.push(Fault::new(
+            "datasets",
+            what,
+            "names must differ in more than case",
+        ));
+    }
+    datasets
+}
+
 fn with_home(path: String, submitter: &Submitter<'_>) -> String {
     let in_home = path
         .strip_prefix("~/")
@@ -97,7 +119,7 @@ fn absolute(path: &str, submitter: &Submitter<'_>) -> String {
 /// `python:3.12` means what it does to Docker, unless there is such a file.
 fn image_source(text: String, submitter: &Submitter<'_>) -> String {
     let path = absolute(&text, submitter);
-    let is_file = [".sif", ".sqsh", ".tar", "/"]
+    let is_file = [".sif", ".simg", ".sqsh", ".tar", "/"]
         .iter()
         .any(|end| text.ends_with(end));
     if text.contains("://") || text.starts_with("sha256:") {

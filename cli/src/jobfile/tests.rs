@@ -384,6 +384,7 @@ fn sample(key: &Key) -> Value {
             "begin" => "2h",
             "signal" => "USR1@30s",
             "launcher" => "torchrun",
+            "image" => "docker://python",
             _ => "text",
         }
         .into(),
@@ -399,10 +400,11 @@ fn sample(key: &Key) -> Value {
         Kind::Choice(words) => words[0].into(),
         Kind::Command => json!(["true"]),
         Kind::Texts if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
+        Kind::Texts if key.name == "secrets" => json!(["KEY"]),
         Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
         Kind::Jobs => json!({}),
         Kind::Texts => json!(["text"]),
-        Kind::Map => json!({ "A": "b" }),
+        Kind::Map => json!({ "A": "/b" }),
         Kind::Table(keys) => sample_table(keys),
         Kind::Tables(keys) => json!([sample_table(keys)]),
     }
@@ -410,7 +412,9 @@ fn sample(key: &Key) -> Value {
 
 /// Every key at once, but for those that exclude each other.
 fn sample_table(keys: &[Key]) -> Value {
-    let chosen = keys.iter().filter(|k| k.name != "workers");
+    let chosen = keys
+        .iter()
+        .filter(|k| !["workers", "upload"].contains(&k.name));
     chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
 }
 
@@ -465,6 +469,12 @@ fn every_key_has_an_effect() {
         changed[key.name] = value;
         if key.name == "min_workers" {
             changed["max_workers"] = json!(9);
+        }
+        let mut before = before.clone();
+        if key.name == "mounts" {
+            let mut with_image = base.clone();
+            (with_image["image"], changed["image"]) = (json!("python"), json!("python"));
+            before = read(&with_image.into(), &submitter()).unwrap();
         }
         let after = read(&changed.into(), &submitter()).unwrap();
         assert_ne!(before, after, "{}", key.name);
@@ -586,9 +596,9 @@ fn mistakes_around_a_job_name_their_key() {
     for line in [
         "output = ''",
         "output = '%q'",
-        "error = 1",
+        "error = []",
         "append = 'x'",
-        "upload = true",
+        "upload = ''",
         "mounts = ['/a']",
         "mounts = ['/a:b']\nimage = 'a'",
         "image = 'ftp://a'",
@@ -597,6 +607,7 @@ fn mistakes_around_a_job_name_their_key() {
         "secret_files = ['../a']",
         "download = ['../a']",
         "datasets = { a = '' }",
+        "datasets = { a = '/a', A = '/b' }",
     ] {
         let faults = read_text(&format!("command = 'true'\n{line}"), Format::Toml).expect_err(line);
         let key = line.split(' ').next().unwrap();

@@ -15,7 +15,7 @@ const PROGRESS: &str = "BERTH_PROGRESS";
 /// The command follows. With `-I -S`, no module of the job takes the place of one of Python's own.
 const START: &str = r#"watch=${PYTHONPATH%%:*}/berth_supervisor.py
 [ -f "$watch" ] || { echo "berth: checkpoint.watch needs a newer agent on $BERTH_NODE_NAME" >&2; exit 127; }
-command -v python3 > /dev/null || { echo "berth: checkpoint.watch needs python3 on $BERTH_NODE_NAME" >&2; exit 127; }
+command -v python3 > /dev/null || { echo "berth: checkpoint.watch needs python3 on $BERTH_NODE_NAME, or in the image if there is one" >&2; exit 127; }
 exec python3 -I -S "$watch""#;
 const A_PATTERN: &str =
     "name the checkpoints themselves, such as \"output/checkpoint-*\" or \"last.ckpt\"";

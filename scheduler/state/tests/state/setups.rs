@@ -122,7 +122,7 @@ fn nothing_of_it_enters_a_log_that_older_masters_read() {
         datasets(),
         submit("ada", Some("docker://a")),
     ] {
-        assert!(!run(&mut after(6, []), command));
+        assert_eq!(command.since(), 7, "{command:?}");
     }
 }
 
