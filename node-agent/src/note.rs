@@ -21,6 +21,10 @@ pub(crate) struct Note {
     pub(crate) entry: Entry,
     /// Where the task's own output begins in the files of `entry`.
     pub(crate) output_from: [u64; 2],
+    /// Where it ends, once the task has.
+    pub(crate) output_to: [Option<u64>; 2],
+    /// The job that had emptied each of these files last, when the task began.
+    pub(crate) emptied_by: [String; 2],
     /// Variables that say where things are. Never a secret.
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) download: Vec<String>,
@@ -48,20 +52,14 @@ impl Note {
         }
     }
 
-    /// The account of an attempt's tasks on this node. An error if none of them has left a directory.
-    pub(crate) fn account_of(
-        layout: &Layout,
-        job: JobId,
-        epoch: Epoch,
-    ) -> io::Result<Option<Account>> {
+    /// That of any task of an attempt on this node. An error if none of them has left a directory.
+    pub(crate) fn of_attempt(layout: &Layout, job: JobId, epoch: Epoch) -> io::Result<Self> {
         let tasks = std::fs::read_dir(layout.job_dir(job).join(epoch.to_string()))?;
         let dir = tasks
             .flatten()
             .map(|task| task.path())
             .find(|path| path.is_dir());
-        Ok(Self::beside(&dir.ok_or(ErrorKind::NotFound)?)?
-            .entry
-            .account)
+        Self::beside(&dir.ok_or(ErrorKind::NotFound)?)
     }
 
     /// It is not flushed: without it, nothing of the task is touched.

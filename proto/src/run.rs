@@ -11,3 +11,5 @@ pub const TERMINAL: &str = "BERTH_TERMINAL";
 pub const UMASK: &str = "BERTH_UMASK";
 /// Of a task under an account whose job does not tell one.
 pub const USUAL_UMASK: u32 = 0o022;
+/// In the directory of an allocation's task: a `tls_dir` with the job's own certificate.
+pub const JOB_TLS: &str = "job-tls";

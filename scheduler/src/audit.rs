@@ -46,20 +46,33 @@ const MAX_TEXT_BYTES: usize = 300;
 
 tokio::task_local! {
     /// What the call that is being served is about.
-    static OBJECT: Arc<Mutex<Option<String>>>;
+    static ABOUT: Arc<Mutex<About>>;
+}
+
+#[derive(Default)]
+struct About {
+    object: Option<String>,
+    action: Option<String>,
 }
 
 /// Says what the current call is about. Never a command, a variable's value or a token.
 pub(crate) fn note(object: impl FnOnce() -> Option<String>) {
     // There is none without an audit log.
-    let _ = OBJECT.try_with(|slot| {
+    let _ = ABOUT.try_with(|about| {
         if let Some(object) = object() {
-            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(short(object));
+            about.lock().unwrap_or_else(PoisonError::into_inner).object = Some(short(object));
         }
     });
 }
 
-/// The same, from what is asked of the replica.
+/// Says which of the things that a call can do it is.
+pub(crate) fn note_action(action: impl FnOnce() -> String) {
+    let _ = ABOUT.try_with(|about| {
+        about.lock().unwrap_or_else(PoisonError::into_inner).action = Some(action());
+    });
+}
+
+/// What the call is about, from what is asked of the replica.
 pub(crate) fn note_request(request: &Request) {
     note(|| {
         Some(match request {
@@ -101,18 +114,15 @@ pub(crate) struct Audit {
 struct Line<'a> {
     audit: &'a Audit,
     fields: Value,
-    object: Arc<Mutex<Option<String>>>,
+    about: Arc<Mutex<About>>,
     is_quiet: bool,
 }
 
 impl Drop for Line<'_> {
     fn drop(&mut self) {
-        self.fields["object"] = self
-            .object
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-            .into();
+        let mut about = self.about.lock().unwrap_or_else(PoisonError::into_inner);
+        self.fields["object"] = about.object.take().into();
+        self.fields["action"] = about.action.take().into();
         if !self.is_quiet && self.audit.lines.try_send(self.fields.take()).is_err() {
             self.audit.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -162,18 +172,19 @@ impl Audit {
                 "master": self.master,
                 "who": caller.map(|leaf| &leaf.identity.name),
                 "role": role.map(Role::as_str),
+                "by_job": caller.and_then(|leaf| leaf.job).map(|job| job.0),
                 "uid": remote.uid,
                 "from": remote.address.map_or("unix".to_owned(), |address| address.to_string()),
                 "call": short(path.trim_start_matches("/berth.v1.").to_owned()),
                 "result": "unanswered",
             }),
-            object: Arc::default(),
+            about: Arc::default(),
             is_quiet: path
                 .rsplit('/')
                 .next()
                 .is_some_and(|method| QUIET.contains(&method)),
         };
-        let response = OBJECT.scope(Arc::clone(&line.object), answer).await;
+        let response = ABOUT.scope(Arc::clone(&line.about), answer).await;
         line.fields["result"] = "granted".into();
         if let Some(status) =
             Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)

@@ -175,7 +175,9 @@ impl Master {
             None => None,
         };
         let acceptor = acceptor(config)?;
-        SealingKeys::load(config.people.secret_keys.as_deref(), None)?;
+        SealingKeys::load(config.people.secret_keys.as_deref(), None).map_err(|error| {
+            StartError::Setting(format!("`secret_keys`: {}", berth_tls::why(&error)))
+        })?;
         let audit = Audit::open(config)?;
         let local = service::socket::listen(config.people.socket.as_deref())?;
         let (inbox, messages) = inbox();

@@ -6,6 +6,7 @@ mod attach;
 mod backup;
 mod cluster;
 pub(crate) mod guard;
+mod job_certificates;
 mod jobs;
 mod logs;
 mod nodes;
@@ -107,6 +108,7 @@ impl Shared {
         verb: &str,
     ) -> Result<(), Status> {
         crate::audit::note(|| Some(format!("job {job}")));
+        job_certificates::check(caller, |own| own == job).map_err(|e| to_status(&e))?;
         let Some(leaf) = caller.filter(|leaf| leaf.identity.role == Role::Submitter) else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ import json
 import os
 from pathlib import Path
 
-from cluster import PORTS, Scenario, owner, until
+from cluster import PORTS, Person, Scenario, owner, until
 from tasks import DRIVER, GPUS, OPENS_GPUS, REPORT, SAVES_AND_RESUMES, SAY
 
 WHO = "id; echo $HOME $USER $SHELL; grep -E '^([UG]id|Cap(Prm|Eff|Amb)):' /proc/self/status"
@@ -23,7 +23,7 @@ class OneNode(Scenario):
     def setUpClass(cls):
         cls.begin()
         cls.who = script("who", WHO)
-        hook = script("hook", f"{cls.who} > /dev/shm/$BERTH_HOOK-$BERTH_JOB_ID")
+        hook = script("hook", f"({cls.who}; umask) > /dev/shm/$BERTH_HOOK-$BERTH_JOB_ID")
         rules = 'account_rules.map = { "ada@example.org" = "ada" }'
         cls.keys = f'{GPUS}hooks.prolog = "{hook}"\nhooks.epilog = "{hook}"\n{rules}'
         cls.cluster.agent("n1", cls.keys, **DRIVER)
@@ -54,7 +54,10 @@ class OneNode(Scenario):
     def test_files_have_their_owner_and_umask(self):
         for person, umask, mode in ((self.ada, "077", "600"), (self.bob, "002", "664"), (self.bob, "022", "644")):
             person.write(f"touch made{umask}", output=f"out{umask}")
-            person(f"umask {umask}; berth submit job.yaml --wait")
+            job = person(f"umask {umask}; berth submit job.yaml --parsable")
+            person.ended(job)
+            for hook in ("prolog", "epilog"):
+                self.assertEqual(Path(f"/dev/shm/{hook}-{job}").read_text().split()[-1], f"0{umask}", hook)
             for name in ("made", "out"):
                 self.assertEqual(owner(person.dir / f"{name}{umask}"), f"{person.account}:{person.account} {mode}")
 
@@ -71,6 +74,24 @@ class OneNode(Scenario):
                 self.assertIn(reason, self.cluster.person("bob", name).refused("touch /dev/shm/started"))
         self.assertFalse(os.path.exists("/dev/shm/started"))
         self.assertEqual(json.loads(self.admin("berth node n1 -o json"))["state"], "ready")
+
+    def test_an_account_that_is_shut_out_opens_no_shell(self):
+        job = self.bob.start("echo ready; sleep 600")
+        self.addCleanup(self.admin, "usermod --expiredate '' bob")
+        self.admin("usermod --expiredate 1 bob")
+        self.assertIn("has expired", self.bob.fails(f"berth shell {job} -- id"))
+
+    def test_an_allocation_starts_programs_by_a_certificate_that_is_good_for_nothing_else(self):
+        other = self.ada.start("echo ready; sleep 600")
+        own = "berth run id -un; berth rsh $BERTH_ADDRESS id -un"
+        self.assertEqual(self.ada.run(own, allocation=True, workers=2), "ada\nada\nada")
+        for line in (f"job {other}", f"shell {other} -- id", "jobs", "secret list", "cert renew", "hold $BERTH_JOB_ID"):
+            with self.subTest(line):
+                told = self.ada.refused(f"berth --tls-dir $BERTH_TASK_DIR/job-tls {line}", allocation=True)
+                self.assertIn("only starts programs in that job", told)
+
+    def test_who_has_no_home_can_join(self):
+        self.cluster.join(Person("bob", **self.cluster.env, HOME="/none"), "viewer", "homeless", "tls")
 
     def test_a_task_opens_its_own_gpus_alone(self):
         self.assertIn("devices by mount namespace", self.ada("berth node n1"))
@@ -94,7 +115,7 @@ class OneNode(Scenario):
         job, _ = self.hers()
         failed = self.ada.submit(["./private"])
         self.ada.ended(failed)
-        for line in ("logs {}", "cancel {}", "hold {}", "fetch {}", "shell {}", "run --job {} id"):
+        for line in ("logs {}", "cancel {}", "hold {}", "fetch {}", "shell {}", "run --job {} id", "forward {} 7002"):
             with self.subTest(line):
                 self.assertIn("is ada's", self.bob.fails("berth " + line.format(job)))
         for line in ("list", "delete KEY", "set KEY <<< x"):
@@ -147,7 +168,8 @@ class OneNode(Scenario):
         job = bob.submit(f"ln -sf {file} $BERTH_TASK_DIR/stdout.log; ln -s {file} w; touch own", download=["w", "own"])
         bob.ended(job)
         self.assertNotIn("private", bob.tries(f"berth logs {job}").stdout)
-        self.assertEqual(bob(f"berth fetch {job} --to got > /dev/null; ls got"), "own")
+        self.assertIn("Permission denied", bob.fails(f"berth fetch {job} --to got"))
+        self.assertEqual(bob("ls got"), "own")
         for keys in ({"output": "w"}, {"work_dir": str(file.parent)}, {"checkpoint": {"dir": str(file.parent)}}):
             self.assertIn("Permission denied", bob.refused("echo x", **keys))
         link = "rmdir $BERTH_CHECKPOINT_DIR; ln -s /srv/ada $BERTH_CHECKPOINT_DIR"

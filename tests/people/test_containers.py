@@ -131,6 +131,8 @@ class Containers(Scenario):
         digest = "sha256:" + ada("sha256sum own.sif").split()[0]
         self.assertRegex(ada.run(OPENS_GPUS, image="own.sif", gpus=1), "^gpu[01]$")
         self.assertIn("Permission denied", self.bob.refused("true", image=f"{ada.dir}/own.sif"))
+        ada("truncate -s -5000 own.sif")
+        self.assertIn("copy or build it again", ada.refused("true", image="own.sif"))
         ada("rm own.sif")
         os.chmod("/dev/fuse", 0o600)
         self.addCleanup(os.chmod, "/dev/fuse", 0o666)

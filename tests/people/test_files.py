@@ -4,7 +4,7 @@ import json
 import re
 import socket
 
-from cluster import Scenario, owner, until
+from cluster import Person, Scenario, owner, until
 
 EVERY_NODE = {"workers": 3, "cpus": 3}
 
@@ -41,6 +41,55 @@ class Files(Scenario):
         ada.refused("echo attempt $BERTH_ATTEMPT; false", output="all", restart={"max_restarts": 1})
         self.assertEqual(ada("cat all"), "attempt 1\nattempt 2")
         self.assertEqual(ada.run("echo gone", output="/dev/null"), "")
+
+    def test_logs_show_the_part_of_a_file_that_their_attempt_has_written(self):
+        ada = self.ada
+        job = ada.submit("echo attempt $BERTH_ATTEMPT; false", output="all", nodes=["n1"], restart={"max_restarts": 1})
+        ada.ended(job)
+        ada.run("echo appended", output="all", append=True)
+        self.assertEqual([ada(f"berth logs {job} --attempt {n}") for n in (1, 2)], ["attempt 1", "attempt 2"])
+        ada.run("echo something else, and much longer", output="all")
+        self.assertIn(f"{ada.dir}/all has been replaced", ada.fails(f"berth logs {job}"))
+        self.assertIn(f"{ada.dir}/all: No such file", ada.fails(f"rm all; berth logs {job}"))
+
+    def test_rules_that_cannot_be_read_stop_an_upload(self):
+        self.ada("git init -q; mkdir -p src/deep")
+        self.ada.write("true", upload="src")
+        for file in (".gitignore", "src/.berthignore", "src/deep/.gitignore"):
+            for spoil, reason in {
+                "echo key | iconv -t UTF-16 >": "is not UTF-8",
+                r"printf '# caf\xe9\nkey\n' >": "is not UTF-8",
+                "install -m 0 /dev/null": "Permission denied",
+            }.items():
+                self.assertRegex(self.ada.fails(f"{spoil} {file}; berth submit job.yaml"), f"{file}:? {reason}")
+                self.ada(f"rm -f {file}")
+
+    def test_results_come_back_through_links_and_beside_what_cannot_be_read(self):
+        ada = self.ada
+        command = "mkdir scratch; ln -s scratch out; touch out/a out/b; chmod 0 out/b; echo said"
+        job = ada.submit(command, upload=".", output="logs/%j", download=["out/**", "logs"])
+        ada.ended(job)
+        self.assertIn("out/b: Permission denied", ada.fails(f"berth fetch {job}"))
+        self.assertEqual(ada(f"ls out; cat logs/{job}"), "a\nsaid")
+
+    def test_a_fetch_into_a_shared_directory_does_not_fetch_itself(self):
+        job = self.bob.submit("touch result", array="1-3", download=["result"])
+        self.bob.ended(job)
+        self.assertEqual(self.bob(f"for n in 1 2; do berth fetch {job} >&2; done; find -name result | wc -l"), "4")
+
+    def test_a_dataset_has_what_its_links_lead_to(self):
+        self.admin("mkdir -p /srv/hub/now; echo blob > /srv/hub/blob; ln -s ../blob /srv/hub/now/f")
+        self.admin("mkdir /srv/odd; ln -s /proc/self/environ /srv/odd/f")
+        self.assertEqual(self.ada.run("cat $BERTH_DATASET_D/f", datasets={"d": "/srv/hub/now"}), "blob")
+        self.assertIn("is no dataset", self.ada.refused("true", datasets={"d": "/srv/odd"}))
+
+    def test_a_local_cluster_has_datasets_and_runs_jobs_as_who_started_it(self):
+        ada = Person("ada")
+        ada.env["BERTH_DIR"] = f"{ada.dir}/cluster"
+        self.addCleanup(ada, "berth down --purge")
+        ada("trap '' HUP INT; berth up --masters 1 --agents 1; echo data > f")
+        self.assertRegex(ada("berth run grep SigIgn /proc/self/status"), "0$")
+        self.assertEqual(ada.run("id -un; cat $BERTH_DATASET_D/f", datasets={"d": "f"}), "ada\ndata")
 
     def test_output_that_cannot_be_written_fails_before_the_program(self):
         self.admin("mkdir /srv/full; mount -t tmpfs -o size=64k none /srv/full; cat /dev/zero > /srv/full/all; true")
@@ -96,15 +145,17 @@ class Files(Scenario):
         )
         reads = "cmp $BERTH_DATASET_TRAIN/x /srv/a/x && ! touch $BERTH_DATASET_TRAIN/y && echo $BERTH_NODE_NAME $BERTH_DATASET_TRAIN"
         other = min({"n1", "n2", "n3"} - {self.bob.run("echo $BERTH_NODE_NAME")})
+        before = self.cluster.count("a dataset was fetched")
         first = self.ada.run(reads, datasets={"train": "/srv/a"}, nodes=[other])
         self.assertEqual(self.bob.run(reads, datasets={"train": "/srv/a/"}), first)
         self.assertRegex(owner(first.split()[1] + "/x"), "^root:.* 444")
-        self.assertEqual(self.cluster.count("a dataset was fetched"), 1)
+        self.assertEqual(self.cluster.count("a dataset was fetched"), before + 1)
         for _ in range(2):
             self.ada.run(reads, datasets={"train": "/srv/a"}, workers=6, cpus=2)
-            self.assertEqual(self.cluster.count("a dataset was fetched"), 3)
+            self.assertEqual(self.cluster.count("a dataset was fetched"), before + 3)
         self.ada.run("true", datasets={"b": "/srv/b", "c": "/srv/c"}, nodes=[other])
         self.assertNotIn(other, self.bob.run(reads, datasets={"train": "/srv/a"}).split())
+        self.assertIn("together have more", self.bob.refused("true", datasets={n: f"/srv/{n}" for n in "abc"}))
         for source, reason in {
             "/srv/big": "`store.size`",
             str(self.ada.dir): "Permission denied",

@@ -28,7 +28,7 @@ class Secrets(Scenario):
         )
         self.assertEqual((ada.dir / "got").read_text(), VALUE)
         self.assertEqual(self.bob.run("echo $KEY", secrets=["KEY"]), "his")
-        self.admin("berth backup backup")
+        self.assertEqual(self.admin("berth backup backup > /dev/null; stat -c %a backup"), "600")
         self.assertEqual(self.admin.tries(f"grep -rlF p4ss {self.cluster.dir} backup").stdout, "")
         self.assertNotIn("p4ss", ada(f"berth job {job} -o json; berth secret list; berth events --since 5m"))
         file = ada(f"berth logs {job}").split()[0]
@@ -61,6 +61,10 @@ class Secrets(Scenario):
         new, old = keys.read_text().split()
         keys.write_text(new)
         self.assertIn("has no key that opens", self.ada.refused("true", secrets=["OLD"]))
+        keys.chmod(0o644)
+        self.assertIn("others may read or write this key", self.ada.refused("true", secrets=["OLD"]))
+        self.assertIn("`secret_keys` cannot be used", self.cluster.log("m1"))
+        keys.chmod(0o600)
         keys.write_text(f"{new}\r\n\r\n{old}")
         self.admin("berth secret reseal")
         keys.write_text(new)
@@ -70,17 +74,19 @@ class Secrets(Scenario):
         audit = self.cluster.own / "audit"
         audit.rename(audit.with_suffix(".1"))
         job = self.ada.submit("sleep 600")
-        self.bob.fails(f"berth cancel {job}; berth drain n1")
+        self.bob.fails(f"berth cancel {job}; berth hold {job}; berth drain n1")
         self.ada("berth secret set LAST", "x")
         until(lambda: "LAST" in audit.read_text())
-        lines = [json.loads(line) for line in audit.read_text().splitlines()][-4:]
+        lines = [json.loads(line) for line in audit.read_text().splitlines()][-5:]
         self.assertEqual(
             [(line["who"], line["call"], line["object"], line["result"]) for line in lines],
             [
                 ("ada", "Jobs/Submit", f"job {job}", "granted"),
                 ("bob", "Jobs/Cancel", f"job {job}", "refused"),
+                ("bob", "Jobs/Change", f"job {job}", "refused"),
                 ("bob", "Nodes/Drain", None, "refused"),
                 ("ada", "Secrets/Set", "secret LAST of ada", "granted"),
             ],
         )
+        self.assertEqual(lines[2]["action"], "hold")
         self.assertRegex(lines[0]["from"], r"127\.0\.0\.1:\d+")

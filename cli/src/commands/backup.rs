@@ -57,7 +57,8 @@ pub(super) async fn backup(context: &Context, path: &Path) -> Outcome {
 pub(super) async fn save(client: &Client, path: &Path) -> Result<Saved, Failure> {
     let mut stream = client.snapshot().await?;
     let failed = |e| Failure::file(path, e);
-    let mut target = Output::open(path).map_err(failed)?;
+    // It has everybody's commands and variables.
+    let mut target = Output::with_mode(path, 0o600).map_err(failed)?;
     let mut hash = Sha256::new();
     let (mut index, mut total, mut bytes) = (0, 0, 0u64);
     let progress = Progress::of_bytes("copying the cluster's state");

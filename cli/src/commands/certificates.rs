@@ -162,7 +162,7 @@ pub(super) async fn join(context: &Context, args: Join) -> Outcome {
     };
     let masters = context.address()?.masters;
     let joined = first_that_answers(&masters, &token, &args.name, &dir).await?;
-    let text = told(context, &joined, &dir)?;
+    let text = told(context, &joined, &dir);
     let identity = &joined.identity;
     let value = json!({
         "role": identity.role.as_str(),
@@ -177,7 +177,7 @@ pub(super) async fn join(context: &Context, args: Join) -> Outcome {
 }
 
 /// What to do next.
-fn told(context: &Context, joined: &Joined, dir: &Path) -> Result<String, Failure> {
+fn told(context: &Context, joined: &Joined, dir: &Path) -> String {
     let identity = &joined.identity;
     let mut text = format!("joined as {identity}: see {}\n", dir.display());
     let config = match identity.role {
@@ -186,18 +186,19 @@ fn told(context: &Context, joined: &Joined, dir: &Path) -> Result<String, Failur
         Role::Admin | Role::Submitter | Role::Viewer => {
             let lines = json!({ "addresses": joined.masters, "tls_dir": dir });
             let lines = toml::to_string(&lines).unwrap_or_default();
-            text += &match context.sources.found_config(&lines)? {
+            // The token is used up and the certificate is there: a home that cannot be written is no failure.
+            text += &match context.sources.found_config(&lines).unwrap_or_default() {
                 Some(path) => format!(
                     "wrote {}: `berth status` should answer now\n",
                     path.display()
                 ),
                 None => format!("put into your configuration file, or set BERTH_TLS_DIR:\n{lines}"),
             };
-            return Ok(text);
+            return text;
         }
     };
     text += &format!("put into {config}: tls_dir = \"{}\"\n", dir.display());
-    Ok(text)
+    text
 }
 
 /// Tries each master; an answer, also a refusal, is one.

@@ -9,12 +9,23 @@ use berth_proto::{from_status, v1};
 use berth_types::{JobId, JobView, NodeId};
 use serde_json::json;
 
-use super::jobs::find;
+use super::jobs::{find, is_hidden};
 use super::{Context, Outcome, note};
 use crate::args::Fetch;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::show::time::bytes;
+
+/// Begins the name of a directory with files that are on their way.
+const STAGED: &str = ".berth-fetch-";
+
+/// The files of one node that have arrived whole, in a new directory.
+struct Received {
+    staged: tempfile::TempDir,
+    names: Vec<PathBuf>,
+    /// Why these are not all.
+    fault: Option<Failure>,
+}
 
 #[derive(Default)]
 struct Fetched {
@@ -34,13 +45,7 @@ pub(super) async fn run(context: &Context, args: &Fetch) -> Outcome {
         .map(|setup| setup.download.join(", "))
         .unwrap_or_default();
     // Of another's job nothing is known here, and the master says so.
-    if patterns.is_empty()
-        && job
-            .spec
-            .groups
-            .iter()
-            .any(|group| !group.command.is_empty())
-    {
+    if patterns.is_empty() && !is_hidden(&job) {
         return Err(Failure::usage(
             format!("job {} names no files to bring back", job.id),
             "add download = [\"out/**\"] to its job file",
@@ -135,7 +140,11 @@ async fn of_job(
         .rank
         .map_or_else(|| firsts.collect(), |rank| vec![rank]);
     for &rank in &ranks {
-        let (staged, names) = match receive(client, job.id, rank, to).await {
+        let Received {
+            staged,
+            names,
+            fault,
+        } = match receive(client, job.id, rank, to).await {
             Err(failure) if ranks.len() > 1 => {
                 note(&format!("worker {rank}: {failure}"));
                 fetched.missed += 1;
@@ -143,7 +152,18 @@ async fn of_job(
             }
             received => received?,
         };
-        for name in names {
+        match fault {
+            Some(failure) if names.is_empty() && ranks.len() == 1 => return Err(failure),
+            Some(failure) => {
+                note(&format!("worker {rank}: {failure}"));
+                fetched.missed += 1;
+            }
+            None => {}
+        }
+        for name in names
+            .into_iter()
+            .filter(|name| !is_fetched_before(name, job))
+        {
             let (new, path) = (staged.path().join(&name), to.join(name));
             fetched
                 .place(&new, &path, rank, args.force)
@@ -151,6 +171,16 @@ async fn of_job(
         }
     }
     Ok(())
+}
+
+/// True for a copy that this command has made in a working directory which the nodes share.
+fn is_fetched_before(name: &Path, job: &JobView) -> bool {
+    let element = job.element.as_ref().map(|of| format!("{}_", of.array));
+    let dirs = name.parent().into_iter().flatten();
+    dirs.filter_map(|dir| dir.to_str()).any(|dir| {
+        let index = element.as_ref().and_then(|start| dir.strip_prefix(start));
+        dir.starts_with(STAGED) || index.is_some_and(|index| index.parse::<u32>().is_ok())
+    })
 }
 
 impl Fetched {
@@ -199,13 +229,7 @@ fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
     }
 }
 
-/// The files of one node, in a new directory below `to`.
-async fn receive(
-    client: &Client,
-    job: JobId,
-    rank: u32,
-    to: &Path,
-) -> Result<(tempfile::TempDir, Vec<PathBuf>), Failure> {
+async fn receive(client: &Client, job: JobId, rank: u32, to: &Path) -> Result<Received, Failure> {
     let request = v1::LogsRequest {
         job: job.0,
         rank,
@@ -214,31 +238,35 @@ async fn receive(
     };
     let mut chunks = client.logs(&request).await?;
     let staged = fs::create_dir_all(to)
-        .and_then(|()| tempfile::TempDir::with_prefix_in(".berth-fetch-", to))
+        .and_then(|()| tempfile::TempDir::with_prefix_in(STAGED, to))
         .map_err(|e| Failure::file(to, e))?;
-    let ((reader, mut writer), dir) = (io::pipe()?, staged.path().to_owned());
-    let unpacked = tokio::task::spawn_blocking(move || unpack(reader, &dir));
-    while let Some(chunk) = chunks
-        .message()
-        .await
-        .map_err(|status| from_status(&status))?
-    {
-        if writer.write_all(&chunk.data).is_err() {
-            break;
+    let ((mut reader, mut writer), dir) = (io::pipe()?, staged.path().to_owned());
+    let unpacked = tokio::task::spawn_blocking(move || {
+        let mut names = Vec::new();
+        // The node's last word comes behind the archive's end.
+        let done = unpack(&mut reader, &dir, &mut names)
+            .and_then(|()| io::copy(&mut reader, &mut io::sink()));
+        (names, done.err())
+    });
+    let of_node = loop {
+        match chunks.message().await {
+            Ok(Some(chunk)) if writer.write_all(&chunk.data).is_ok() => {}
+            Ok(_) => break None,
+            Err(status) => break Some(from_status(&status).into()),
         }
-    }
+    };
     drop(writer);
-    let names = unpacked
-        .await
-        .map_err(io::Error::other)
-        .flatten()
-        .map_err(|e| Failure::file(to, e))?;
-    Ok((staged, names))
+    let (names, of_disk) = unpacked.await.map_err(io::Error::other)?;
+    let fault = of_node.or(of_disk.map(|e| Failure::file(to, e)));
+    Ok(Received {
+        staged,
+        names,
+        fault,
+    })
 }
 
 /// Regular files below the directory, and nothing else that a node might send.
-fn unpack(archive: impl io::Read, dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut names = Vec::new();
+fn unpack(archive: impl io::Read, dir: &Path, names: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();
@@ -249,5 +277,5 @@ fn unpack(archive: impl io::Read, dir: &Path) -> io::Result<Vec<PathBuf>> {
             names.push(name);
         }
     }
-    Ok(names)
+    Ok(())
 }

@@ -425,6 +425,11 @@ pub(super) async fn id_of(client: &Client, text: &str) -> Result<JobId, Failure>
     }
 }
 
+/// True for the job of another, of which the masters show only an outline.
+pub(super) fn is_hidden(job: &JobView) -> bool {
+    job.spec.groups.iter().all(|group| group.command.is_empty())
+}
+
 /// The job that an id, the start of one, or a name means.
 pub(super) async fn find(client: &Client, text: &str) -> Result<JobView, Failure> {
     if let Some((array, indices)) = elements(text)

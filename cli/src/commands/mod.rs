@@ -28,7 +28,9 @@ mod whatif;
 
 use std::cell::OnceCell;
 use std::io::{IsTerminal, Write};
+use std::path::Path;
 
+use berth_proto::run::JOB_TLS;
 use berth_proto::v1::change_job_request::Change;
 use berth_tls::Dialler;
 
@@ -89,6 +91,20 @@ impl Context {
                     "get one with `berth join --token TOKEN`, then name its directory with --tls-dir or BERTH_TLS_DIR",
                 )),
             },
+        }
+    }
+
+    /// A client for programs in this job. Within an allocation it shows the job's own certificate: the user's need not be on the node.
+    pub(crate) fn client_in(&self, job: &str) -> Result<Client, Failure> {
+        let is_own = std::env::var("BERTH_JOB_ID").is_ok_and(|own| own == job);
+        let is_told = self.global.addr.is_some() || self.global.dir.is_some();
+        let dir = std::env::var_os("BERTH_TASK_DIR").map(|dir| Path::new(&dir).join(JOB_TLS));
+        match dir.filter(|dir| is_own && !is_told && dir.is_dir()) {
+            Some(dir) => {
+                let client = Client::new(self.address()?.masters, self.global.timeout);
+                Ok(client.with(Dialler::from_dir(&dir)?))
+            }
+            None => self.client(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! `berth up`, `berth down`, `berth dev`: a local cluster of real processes.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -73,8 +74,15 @@ pub(super) async fn up(context: &Context, args: &Up) -> Outcome {
     );
     let value =
         json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len() });
+    warn_of_others();
     context.screen.say(&sentence, value, &dir)?;
     Ok(0)
+}
+
+fn warn_of_others() {
+    if std::io::stderr().is_terminal() {
+        note("note: every account of this machine can submit jobs here, and they run as you");
+    }
 }
 
 fn counted(n: usize, what: &str) -> String {
@@ -133,6 +141,7 @@ pub(super) async fn dev(context: &Context, args: &Dev) -> Outcome {
     let mut started = cluster::start(dir, &plan)?;
     let running = async {
         started.ready(DEV_READY_WITHIN).await?;
+        warn_of_others();
         let address = started.cluster.masters.first().map(|m| m.address.clone());
         note(&format!(
             "one master at {} and one agent with {} simulated GPUs run in {}; Ctrl-C ends them",
@@ -151,5 +160,6 @@ pub(super) async fn dev(context: &Context, args: &Dev) -> Outcome {
         _ = asked => Ok(0),
     };
     cluster::end(dir, false)?;
+    layout::remove_tree(scratch.path()).map_err(|e| Failure::file(scratch.path(), e))?;
     result
 }

@@ -30,7 +30,7 @@ pub(super) async fn run(context: &Context, args: &[String]) -> Outcome {
         let hint = format!("the workers' hosts are {hosts}");
         Failure::usage(format!("no worker of job {job} is on `{host}`"), hint)
     })?;
-    let client = context.client()?;
+    let client = context.client_in(&job)?;
     let job = find(&client, &job).await?;
     let attempt = running(&job)?;
     let begin = Begin {

@@ -58,6 +58,7 @@ pub(super) async fn run(context: &Context, args: Secret) -> Outcome {
                 .text
         }
         SecretAction::NewKey { file } => {
+            let file = file.canonicalize().unwrap_or(file);
             let owner = file
                 .metadata()
                 .ok()

@@ -9,7 +9,7 @@ use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
 use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI};
 
-use super::jobs::{exit_code as job_code, find, note};
+use super::jobs::{exit_code as job_code, find, is_hidden, note};
 use super::{Context, Outcome, submit};
 use crate::args::{Forward, Run, Shell};
 use crate::client::Client;
@@ -53,7 +53,7 @@ pub(super) async fn run(context: &Context, args: Run) -> Outcome {
 
 /// Starts programs on the workers of a job.
 async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
-    let client = context.client()?;
+    let client = context.client_in(id)?;
     let job = find(&client, id).await?;
     let attempt = running(&job)?;
     if args.pty {
@@ -350,6 +350,14 @@ pub(super) async fn forward(context: &Context, args: &Forward) -> Outcome {
     let client = context.client()?;
     let job = find(&client, &args.id).await?;
     let attempt = running(&job)?;
+    // The masters would say so only at the first connection.
+    if is_hidden(&job) {
+        let (id, owner) = (job.id, &job.spec.user);
+        return Err(Failure::local(
+            format!("job {id} is {owner}'s"),
+            format!("ask {owner} or an admin"),
+        ));
+    }
     let there = match args.port {
         Some(port) => port.there,
         None => dashboard(&job, attempt)?,

@@ -100,6 +100,46 @@ fn too_large() -> Failure {
     )
 }
 
+fn unread(error: &ignore::Error) -> Failure {
+    Failure::usage(
+        format!("upload: {error}"),
+        "mend it, or leave it out in .berthignore",
+    )
+}
+
+fn repository_of(dir: &Path) -> Option<&Path> {
+    dir.ancestors().find(|dir| dir.join(".git").exists())
+}
+
+/// The directories above whose rules count: those of the same repository.
+fn rule_dirs(root: &Path) -> impl Iterator<Item = &Path> {
+    let top = repository_of(root).unwrap_or(root);
+    root.ancestors()
+        .skip(1)
+        .take_while(move |dir| dir.starts_with(top))
+}
+
+/// The walk passes over rules that it cannot read, and one of them might have kept a password at home.
+fn check_rules(dir: &Path) -> Result<(), Failure> {
+    for file in [".gitignore", ".berthignore"].map(|name| dir.join(name)) {
+        match std::fs::read(&file) {
+            Ok(text) if text.contains(&0) || str::from_utf8(&text).is_err() => {
+                let what = format!(
+                    "upload: {} is not UTF-8, so its rules would not count",
+                    file.display()
+                );
+                return Err(Failure::usage(
+                    what,
+                    "save it as UTF-8; PowerShell's `>` writes UTF-16",
+                ));
+            }
+            Err(error) if file.is_file() => return Err(Failure::file(file, error)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 impl Listing {
     fn of(root: &Path) -> Result<Self, Failure> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
@@ -108,8 +148,7 @@ impl Listing {
                 "a relative path starts at the job file",
             ));
         };
-        // Rules above a repository are not its rules.
-        let in_git = root.ancestors().any(|dir| dir.join(".git").exists());
+        let in_git = repository_of(&root).is_some();
         let mut walk = WalkBuilder::new(&root);
         walk.hidden(false)
             .ignore(false)
@@ -124,15 +163,12 @@ impl Listing {
             entries: Vec::new(),
             bytes: 0,
         };
-        let unread = |error: &ignore::Error| {
-            Failure::usage(
-                format!("upload: {error}"),
-                "mend it, or leave it out in .berthignore; rules are read as UTF-8",
-            )
-        };
+        rule_dirs(&listing.root).try_for_each(check_rules)?;
         for entry in walk.build() {
             let entry = entry.map_err(|e| unread(&e))?;
-            // A rule that cannot be read might have kept a password at home.
+            if entry.file_type().is_some_and(|kind| kind.is_dir()) {
+                check_rules(entry.path())?;
+            }
             entry.error().map_or(Ok(()), |e| Err(unread(e)))?;
             let found = entry.metadata().map_err(|e| unread(&e))?;
             let name = entry

@@ -1,5 +1,7 @@
 //! The two daemons' configuration files and command lines, as far as a local cluster needs them.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -178,7 +180,12 @@ pub(crate) fn write_agent(
     if let Some(memory) = &settings.memory {
         config["memory"] = memory.as_str().into();
     }
-    write(place, &config)
+    let fetch = place.dir.join("fetch-dataset");
+    config["store"] = json!({ "fetch_dataset": text(&fetch)? });
+    write(place, &config)?;
+    std::fs::write(&fetch, include_str!("../../../deploy/fetch-dataset"))
+        .and_then(|()| std::fs::set_permissions(&fetch, Permissions::from_mode(0o755)))
+        .map_err(|e| Failure::file(fetch, e))
 }
 
 /// Each agent has ports of its own, since all of them share the host.

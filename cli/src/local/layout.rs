@@ -87,6 +87,15 @@ pub(crate) fn agent(dir: &Path, name: &str) -> Place {
     }
 }
 
+/// Deletes a directory with all in it. Datasets are read-only.
+pub(crate) fn remove_tree(dir: &Path) -> std::io::Result<()> {
+    std::fs::remove_dir_all(dir).or_else(|_| {
+        let mut chmod = std::process::Command::new("chmod");
+        chmod.args(["-R", "u+rwX", "--"]).arg(dir).output()?;
+        std::fs::remove_dir_all(dir)
+    })
+}
+
 /// Removes all files of a cluster that has ended, and the folder itself unless something else is in it.
 pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
     // `.` itself cannot be removed by that name.
@@ -101,7 +110,7 @@ pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
         // Those of masters that were replaced, too.
         let is_daemon = name.starts_with("master-") || name.starts_with("agent-");
         if is_daemon && place.config().exists() {
-            std::fs::remove_dir_all(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
+            remove_tree(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
         }
     }
     // Clusters of 0.1.0 have none.

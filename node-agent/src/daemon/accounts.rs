@@ -51,6 +51,15 @@ impl Accounts {
         matches!(self, Self::Separate { .. })
     }
 
+    /// Why an account whose task runs may not start more: it has been locked since.
+    pub(super) fn refusal_of(&self, account: &Account) -> Option<String> {
+        let Self::Separate { rules, .. } = self else {
+            return None;
+        };
+        let (Refusal::Denied(why) | Refusal::Unanswered(why)) = rules.check(account).err()?;
+        Some(why)
+    }
+
     /// Whose jobs it takes; everybody's if empty.
     pub(super) fn users(&self) -> &[String] {
         match self {
@@ -87,7 +96,10 @@ impl Accounts {
         };
         found.map(Some).map_err(|refusal| match refusal {
             Refusal::Denied(why) => PrepareFault::of_job(why),
-            Refusal::Unanswered(why) => PrepareFault::of_node(why),
+            Refusal::Unanswered(why) => {
+                tracing::error!(user, why, "no task starts without its account");
+                PrepareFault::of_node(why)
+            }
         })
     }
 }

@@ -11,10 +11,12 @@ use berth_agent_core::{
     StopSignal, TaskMessage,
 };
 use berth_host::service;
+use berth_proto::run::USUAL_UMASK;
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
 use berth_types::{
-    Abilities, Account, Admission, AgentReport, Directive, Isolation, NodeSpec, TaskExit, TaskKey,
+    Abilities, Account, Admission, AgentReport, Directive, Isolation, JobId, NodeSpec, TaskExit,
+    TaskKey,
 };
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -29,11 +31,12 @@ use crate::daemon::logs::{Logs, Writers};
 use crate::daemon::masters_file::MastersFile;
 use crate::daemon::metrics::Counts;
 use crate::daemon::pipes::Pipes;
-use crate::daemon::prepare::Preparer;
+use crate::daemon::prepare::{Preparer, umask_of};
 use crate::daemon::retention::{self, Retention};
 use crate::daemon::stacks::{self, ByItself};
 use crate::daemon::task_socket::{self, Claim, Outbox};
-use crate::daemon::{devices, room, steps, warn};
+use crate::daemon::{devices, output, room, steps, warn};
+use crate::entry::Entry;
 use crate::feed::Door;
 use crate::gpu::watch::{self as probes, News};
 use crate::keeper::orphans::marked_task;
@@ -81,6 +84,8 @@ pub(super) struct Agent {
     pub(super) hides_devices: Result<(), &'static str>,
     /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
     sent: BTreeMap<String, Account>,
+    /// For the same reason, unusual umasks of jobs until one of their tasks has ended.
+    umasks: BTreeMap<JobId, u32>,
     /// This binary, and where it takes the standard input of tasks.
     pub(super) program: PathBuf,
     pub(super) door: Door,
@@ -148,6 +153,7 @@ impl Agent {
             preparer: Arc::new(preparer),
             hides_devices,
             sent: BTreeMap::new(),
+            umasks: BTreeMap::new(),
             program,
             door,
             tasks: BTreeMap::new(),
@@ -265,12 +271,22 @@ impl Agent {
             run.user.clone(),
             self.sent.get(&run.user).cloned(),
         );
-        let account = move || match run_as == RunAs::Submitter && preparer.accounts.are_separate() {
-            true => Note::account_of(&preparer.layout, job, epoch)
-                .or_else(|_| preparer.accounts.of(&user, sent.as_ref())),
-            false => Ok(None),
+        let umask = self.umasks.get(&job).copied().unwrap_or(USUAL_UMASK);
+        let entry = move || {
+            if run_as != RunAs::Submitter || !preparer.accounts.are_separate() {
+                return Ok(Entry::default());
+            }
+            let (account, umask) = match Note::of_attempt(&preparer.layout, job, epoch) {
+                Ok(note) => (note.entry.account, note.entry.umask),
+                Err(_) => (preparer.accounts.of(&user, sent.as_ref())?, umask),
+            };
+            Ok(Entry {
+                account,
+                umask,
+                ..Entry::default()
+            })
         };
-        hooks::start(&self.hooks, run, env, account, self.out.clone());
+        hooks::start(&self.hooks, run, env, entry, self.out.clone());
     }
 
     pub(super) fn on_directive(&mut self, session: u64, directive: Directive) {
@@ -283,6 +299,8 @@ impl Agent {
                 Some(account) => self.sent.insert(launch.user.clone(), account),
                 None => self.sent.remove(&launch.user),
             };
+            self.umasks
+                .extend(umask_of(launch).map(|umask| (launch.key.job, umask)));
         }
         self.feed(Input::Directive {
             session,
@@ -354,6 +372,9 @@ impl Agent {
         self.writers.set(key, false);
         self.tasks.remove(&key);
         self.stacks.remove(&key);
+        self.umasks.remove(&key.job);
+        let layout = self.layout.clone();
+        tokio::task::spawn_blocking(move || output::close(&layout, key));
         for loans in self
             .preparer
             .loans()

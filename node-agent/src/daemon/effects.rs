@@ -206,9 +206,9 @@ fn as_writer<T>(
     epoch: Epoch,
     work: impl FnOnce() -> T,
 ) -> Result<T, String> {
-    let account = match Note::account_of(&preparer.layout, job, epoch) {
+    let account = match Note::of_attempt(&preparer.layout, job, epoch) {
         Err(_) if !preparer.accounts.are_separate() => Ok(None),
-        found => found,
+        found => found.map(|note| note.entry.account),
     };
     account
         .and_then(|account| acting(account.as_ref(), work))

@@ -7,7 +7,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use berth_agent_core::{HookRun, Input, PrepareFault};
-use berth_types::{Account, Hook};
+use berth_types::Hook;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
@@ -28,7 +28,7 @@ pub(super) fn start(
     settings: &Hooks,
     run: HookRun,
     mut env: BTreeMap<String, String>,
-    account: impl FnOnce() -> Result<Option<Account>, PrepareFault> + Send + 'static,
+    entry: impl FnOnce() -> Result<Entry, PrepareFault> + Send + 'static,
     out: Happenings,
 ) {
     let program = match run.hook {
@@ -38,10 +38,10 @@ pub(super) fn start(
     };
     let patience = settings.timeout;
     tokio::spawn(async move {
-        let result = match (program, tokio::task::spawn_blocking(account).await) {
-            (Some(program), Ok(Ok(account))) => {
-                env.extend(login_env(account.as_ref()));
-                run_program(&program, &env, account.as_ref(), patience).await
+        let result = match (program, tokio::task::spawn_blocking(entry).await) {
+            (Some(program), Ok(Ok(entry))) => {
+                env.extend(login_env(entry.account.as_ref()));
+                run_program(&program, &env, &entry, patience).await
             }
             (Some(_), Ok(Err(fault))) if fault.node_fault() => Err(fault.to_string()),
             // The tasks of an account that is refused do not start either, and the node is not to blame.
@@ -70,7 +70,7 @@ pub(super) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
     tokio::spawn(async move {
         let mut fit = true;
         loop {
-            let result = run_program(&program, &env, None, patience).await;
+            let result = run_program(&program, &env, &Entry::default(), patience).await;
             match &result {
                 Ok(()) if !fit => tracing::info!("the health check passes again"),
                 Err(why) if fit => {
@@ -92,7 +92,7 @@ pub(super) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
 async fn run_program(
     program: &Path,
     env: &BTreeMap<String, String>,
-    account: Option<&Account>,
+    entry: &Entry,
     patience: Duration,
 ) -> Result<(), String> {
     let name = program.display();
@@ -112,9 +112,7 @@ async fn run_program(
         .stderr(writer)
         .process_group(0)
         .kill_on_drop(true);
-    Entry::of(account)
-        .apply(command.as_std_mut())
-        .map_err(cannot)?;
+    entry.apply(command.as_std_mut()).map_err(cannot)?;
     let child = command.spawn().map_err(cannot)?;
     // It holds the pipe's other end, too.
     drop(command);
@@ -225,7 +223,7 @@ mod tests {
             ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
             ("BERTH_JOB_ID".to_owned(), "7".to_owned()),
         ]);
-        let result = run_program(&path, &env, None, patience).await;
+        let result = run_program(&path, &env, &Entry::default(), patience).await;
         result.map_err(|why| why.replace(&path.display().to_string(), "HOOK"))
     }
 
@@ -265,7 +263,8 @@ mod tests {
             ("/does/not/exist", "is not there"),
             ("/etc/passwd", "is not executable"),
         ] {
-            let result = run_program(Path::new(path), &BTreeMap::new(), None, LONG).await;
+            let result =
+                run_program(Path::new(path), &BTreeMap::new(), &Entry::default(), LONG).await;
             assert_eq!(result, Err(format!("{path} {why}")));
         }
     }

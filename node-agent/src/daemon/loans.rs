@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use berth_types::{Account, TaskKey};
+use berth_types::{Account, JobId, TaskKey};
 
 use super::directories::{self, PASSABLE, PRIVATE, entries};
 
@@ -21,6 +21,11 @@ impl Loans {
     pub(super) fn of(&self, key: TaskKey) -> PathBuf {
         self.0
             .join(format!("{}.{}.{}", key.job, key.epoch, key.rank))
+    }
+
+    pub(super) fn is_of(loan: &Path, job: JobId) -> bool {
+        let name = loan.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(&format!("{job}."))
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = PathBuf> + use<> {

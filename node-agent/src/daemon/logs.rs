@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use super::results;
+use super::{output, results};
 use crate::acting::{acting, open_plain};
 use crate::layout::{INPUT, Layout};
 use crate::note::Note;
@@ -115,8 +116,10 @@ struct Output {
     file: Option<Arc<File>>,
     offset: u64,
     tail: Option<u64>,
-    /// Where the task's output begins in the file.
-    from: u64,
+    /// The task's part of the file.
+    part: Range<u64>,
+    /// Why a file that the job has named cannot be read.
+    fault: Option<String>,
 }
 
 struct Reader {
@@ -162,7 +165,8 @@ impl Reader {
             file: None,
             offset: request.offset,
             tail: request.tail_bytes,
-            from: 0,
+            part: 0..0,
+            fault: None,
         })
         .collect();
         Self {
@@ -203,6 +207,14 @@ impl Reader {
             for at in 0..self.outputs.len() {
                 sent |= self.copy_output(at).await?;
                 found |= self.outputs[at].file.is_some();
+            }
+            if let Some(fault) = self
+                .outputs
+                .iter()
+                .find_map(|output| output.fault.clone())
+                .filter(|_| !live)
+            {
+                return Err(Some(fault));
             }
             if !live && !found {
                 let dir = self.layout.task_dir(self.key).display().to_string();
@@ -254,21 +266,12 @@ impl Reader {
             output.stream,
             output.path.clone(),
         );
-        let opened = tokio::task::spawn_blocking(move || {
-            // The note is there before the directory is.
-            layout.task_dir(key).metadata()?;
-            let note = Note::of(&layout, key)?;
-            let (path, from) = match (stream, &note.entry.output) {
-                (LogStream::Stdout, Some([out, _])) => (out.into(), note.output_from[0]),
-                // Standard output has all of it.
-                (LogStream::Stderr, Some([out, error])) if error == out => (out.into(), u64::MAX),
-                (LogStream::Stderr, Some([_, error])) => (error.into(), note.output_from[1]),
-                _ => (own, 0),
-            };
-            acting(note.account(), || open_plain(&path))?.map(|file| (Some(Arc::new(file)), from))
-        });
-        if let Ok(Ok(opened)) = opened.await {
-            (output.file, output.from) = opened;
+        match tokio::task::spawn_blocking(move || open_part(&layout, key, stream, &own)).await {
+            Ok(Ok((file, part))) => {
+                (output.file, output.part, output.fault) = (Some(Arc::new(file)), part, None);
+            }
+            Ok(Err(fault)) => output.fault = fault,
+            Err(_) => {}
         }
     }
 
@@ -278,7 +281,14 @@ impl Reader {
             self.open(at).await;
         }
         let output = &mut self.outputs[at];
-        let (Some(file), from) = (output.file.clone(), output.from) else {
+        let (
+            Some(file),
+            Range {
+                start: from,
+                end: to,
+            },
+        ) = (output.file.clone(), output.part.clone())
+        else {
             return Ok(false);
         };
         // The job's own file may lie on a file system that hangs.
@@ -289,6 +299,7 @@ impl Reader {
         let end = found
             .map_err(|e| Some(e.to_string()))?
             .len()
+            .min(to)
             .saturating_sub(from);
         if let Some(tail) = output.tail.take() {
             output.offset = output.offset.max(end.saturating_sub(tail));
@@ -324,6 +335,46 @@ impl Reader {
         }
         Ok(())
     }
+}
+
+/// A stream's file, and the task's part of it. The error has a text if the job has named the file.
+fn open_part(
+    layout: &Layout,
+    key: TaskKey,
+    stream: LogStream,
+    own: &Path,
+) -> Result<(File, Range<u64>), Option<String>> {
+    // The note is there before the directory is.
+    let note = layout
+        .task_dir(key)
+        .metadata()
+        .and_then(|_| Note::of(layout, key));
+    let note = note.map_err(|_| None)?;
+    let open = |path: &Path| acting(note.account(), || open_plain(path)).flatten();
+    let (at, path) = match (stream, &note.entry.output) {
+        // Standard output has all of it.
+        (LogStream::Stderr, Some([out, error])) if error == out => {
+            return open(out.as_ref())
+                .map(|file| (file, 0..0))
+                .map_err(|_| None);
+        }
+        (LogStream::Stdout, Some([out, _])) if own != out => (0, out),
+        (LogStream::Stderr, Some([_, error])) if own != error => (1, error),
+        _ => return open(own).map(|file| (file, 0..u64::MAX)).map_err(|_| None),
+    };
+    let file = open(path.as_ref()).map_err(|error| match error.kind() {
+        // Such as /dev/null, of which nothing is left.
+        std::io::ErrorKind::Other => None,
+        _ => Some(format!("{path}: {error}")),
+    })?;
+    if output::emptied_by(&file) != note.emptied_by[at] {
+        let hint = "`%j` in its name or `append = true` keeps each job's";
+        return Err(Some(format!("{path} has been replaced since; {hint}")));
+    }
+    Ok((
+        file,
+        note.output_from[at]..note.output_to[at].unwrap_or(u64::MAX),
+    ))
 }
 
 /// Reads beside the event loop, because a disk may be slow.

@@ -19,6 +19,7 @@ mod gpus;
 mod happening;
 mod hooks;
 mod host_load;
+mod job_certificate;
 mod loans;
 mod logs;
 mod master;

@@ -7,11 +7,12 @@ use std::path::Path;
 
 use berth_agent_core::PrepareFault;
 use berth_types::pattern::{NO_INDEX, Placeholders};
-use berth_types::{LaunchTask, Setup};
+use berth_types::{LaunchTask, Setup, TaskKey};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fgetxattr, fsetxattr, fstatvfs};
 use rustix::io::Errno;
 
 use crate::acting::{acting, append_to};
+use crate::layout::Layout;
 use crate::note::Note;
 
 /// Says which job has emptied a file last.
@@ -50,9 +51,16 @@ pub(super) fn open(
                 });
         let replaces = !setup.append && !launch.env.contains_key("BERTH_COPY");
         let ready = acting(note.account(), || {
+            // Directories for logs are often left out of an upload.
+            if let Some(dir) = path
+                .parent()
+                .filter(|dir| setup.upload.is_some() && dir.starts_with(base))
+            {
+                std::fs::create_dir_all(dir)?;
+            }
             let file = create(&path, note.account().map(|_| note.entry.umask))?;
             if !file.metadata()?.is_file() {
-                return Ok(0);
+                return Ok((0, String::new()));
             }
             if replaces {
                 empty_once(
@@ -61,9 +69,9 @@ pub(super) fn open(
                     is_first && launch.restart_count == 0,
                 )?;
             }
-            room_behind(&file)
+            Ok((room_behind(&file)?, emptied_by(&file)))
         });
-        note.output_from[stream] = ready.flatten().map_err(|error| {
+        (note.output_from[stream], note.emptied_by[stream]) = ready.flatten().map_err(|error| {
             let hint = if error.kind() == ErrorKind::NotFound {
                 "; make its directory first"
             } else {
@@ -79,6 +87,28 @@ pub(super) fn open(
         }
     }
     Ok(())
+}
+
+/// Notes where the output of a task that has ended stops: later attempts and jobs may append to the same files.
+pub(super) fn close(layout: &Layout, key: TaskKey) {
+    let Ok(mut note) = Note::of(layout, key) else {
+        return;
+    };
+    let is_own = |file: &String| Path::new(file).starts_with(layout.task_dir(key));
+    let named = note
+        .entry
+        .output
+        .as_ref()
+        .filter(|files| !files.iter().all(is_own));
+    let Some(files) = named.filter(|_| note.output_to == [None; 2]) else {
+        return;
+    };
+    let length = |file: &String| Some(std::fs::metadata(file).ok()?.len());
+    if let Ok(lengths) = acting(note.account(), || files.each_ref().map(length)) {
+        note.output_to = lengths;
+        // Without it, readers get the files to their ends.
+        let _ = note.save(layout, key);
+    }
 }
 
 fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
@@ -123,14 +153,20 @@ fn empty_once(file: &File, job: &str, is_first: bool) -> io::Result<()> {
             _ => break,
         }
     }
-    let mut last = [0; 64];
-    if fgetxattr(file, EMPTIED_BY, &mut last).is_ok_and(|bytes| last[..bytes] == *job.as_bytes()) {
+    if emptied_by(file) == job {
         return Ok(());
     }
     match fsetxattr(file, EMPTIED_BY, job.as_bytes(), XattrFlags::empty()).is_ok() || is_first {
         true => file.set_len(0),
         false => Ok(()),
     }
+}
+
+/// Empty if no job has, or the file system does not keep it.
+pub(super) fn emptied_by(file: &File) -> String {
+    let mut job = [0; 64];
+    let bytes = fgetxattr(file, EMPTIED_BY, &mut job).unwrap_or(0);
+    String::from_utf8_lossy(&job[..bytes]).into_owned()
 }
 
 /// The file's length, if more can be written.

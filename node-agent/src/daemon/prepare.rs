@@ -15,9 +15,9 @@ use rustix::io::Errno;
 
 use super::accounts::Accounts;
 use super::copies::Copies;
-use super::directories;
 use super::loans::Loans;
 use super::supplies::Supplies;
+use super::{directories, job_certificate};
 use crate::acting::acting;
 use crate::entry::Entry;
 use crate::layout::Layout;
@@ -99,6 +99,7 @@ impl Preparer {
                 std::fs::write(own.join(HOST_FILE), host_file(launch))
                     .map_err(of_directory(&own))?;
             }
+            job_certificate::write(launch, &own).map_err(of_directory(&own))?;
             let work_dir = work_dir(launch, &mut remarks)?;
             let mode = if account.is_some() {
                 0o777 & !note.entry.umask
@@ -134,11 +135,7 @@ impl Preparer {
     fn make_own(&self, launch: &LaunchTask, account: Option<&Account>) -> std::io::Result<Note> {
         let own = self.layout.task_dir(launch.key);
         let mut entry = Entry::of(account);
-        entry.umask = launch
-            .env
-            .get(run::UMASK)
-            .and_then(|octal| u32::from_str_radix(octal, 8).ok())
-            .unwrap_or(entry.umask);
+        entry.umask = umask_of(launch).unwrap_or(entry.umask);
         entry.output =
             Some(["stdout.log", "stderr.log"].map(|name| own.join(name).display().to_string()));
         let note = Note {
@@ -158,6 +155,11 @@ impl Preparer {
         directories::give(&own, account)?;
         Ok(note)
     }
+}
+
+/// The submitter's, unless it is the usual one.
+pub(super) fn umask_of(launch: &LaunchTask) -> Option<u32> {
+    u32::from_str_radix(launch.env.get(run::UMASK)?, 8).ok()
 }
 
 /// True if this thread may do that with a file.
@@ -207,8 +209,12 @@ fn work_dir(
     if let Some(dir) = called
         && let Err(why) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
     {
+        let (what, hint) = match usable(dir, Access::EXEC_OK) {
+            Ok(()) => ("write to", "; `work_dir` starts it there all the same"),
+            Err(_) => ("use", ""),
+        };
         remarks.push(format!(
-            "this node cannot use {dir} ({why}): the program starts in a directory of its own, whose files are deleted after some days"
+            "this node cannot {what} {dir} ({why}): the program starts in a directory of its own, whose files are deleted after some days{hint}"
         ));
         return Ok(None);
     }

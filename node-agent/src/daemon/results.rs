@@ -1,5 +1,6 @@
 //! What `berth fetch` brings back: the files of a task's working directory that `download` names, as a tar archive.
 
+use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
@@ -40,6 +41,7 @@ pub(super) fn archive(note: Note) -> mpsc::Receiver<io::Result<Bytes>> {
     taken
 }
 
+/// What cannot be read is told after all else has been sent.
 fn pack(note: &Note, out: impl Write) -> io::Result<()> {
     if note.download.is_empty() {
         return Err(io::Error::other(
@@ -52,27 +54,66 @@ fn pack(note: &Note, out: impl Write) -> io::Result<()> {
         wanted.add_line(None, pattern).map_err(io::Error::other)?;
     }
     let wanted = wanted.build().map_err(io::Error::other)?;
-    let is_wanted = |path: &Path| {
-        path.starts_with(&root) && wanted.matched_path_or_any_parents(path, false).is_ignore()
+    let is_wanted = {
+        let root = root.clone();
+        move |path: &Path| {
+            path.starts_with(&root) && wanted.matched_path_or_any_parents(path, false).is_ignore()
+        }
     };
-    let mut archive = tar::Builder::new(out);
-    for entry in WalkBuilder::new(&root).standard_filters(false).build() {
-        let entry = match entry {
-            Ok(entry) => entry,
-            Err(ignore::Error::WithPath { path, .. }) if !is_wanted(&path.join("any")) => continue,
-            Err(error) => return Err(io::Error::other(error)),
-        };
-        if entry.file_type().is_some_and(|kind| kind.is_file()) && is_wanted(entry.path()) {
-            let name = entry.path().strip_prefix(&root).map_err(io::Error::other)?;
-            add(&mut archive, entry.path(), name)
-                .map_err(|error| io::Error::other(format!("{}: {error}", name.display())))?;
+    let may_hold = {
+        let is_wanted = is_wanted.clone();
+        move |path: &Path| is_wanted(path) || is_wanted(&path.join("any"))
+    };
+    // Links that no pattern means may lead to all of a dataset.
+    let mut walk = WalkBuilder::new(&root);
+    walk.standard_filters(false)
+        .follow_links(true)
+        .filter_entry({
+            let may_hold = may_hold.clone();
+            move |entry| !entry.path_is_symlink() || may_hold(entry.path())
+        });
+    let (mut archive, mut unread) = (tar::Builder::new(out), Vec::new());
+    for entry in walk.build() {
+        match entry {
+            Ok(entry)
+                if entry.file_type().is_some_and(|kind| kind.is_file())
+                    && is_wanted(entry.path()) =>
+            {
+                let name = entry.path().strip_prefix(&root).map_err(io::Error::other)?;
+                let named = |error| format!("{}: {error}", name.display());
+                match open_plain(entry.path()) {
+                    Ok(file) => {
+                        add(&mut archive, file, name).map_err(|e| io::Error::other(named(e)))?
+                    }
+                    Err(error) => unread.push(named(error)),
+                }
+            }
+            Err(error) if path_of(&error).is_none_or(&may_hold) => unread.push(error.to_string()),
+            _ => {}
         }
     }
-    archive.into_inner()?.flush()
+    archive.into_inner()?.flush()?;
+    match unread.as_slice() {
+        [] => Ok(()),
+        [one] => Err(io::Error::other(one.clone())),
+        [first, more @ ..] => Err(io::Error::other(format!(
+            "{first}; and {} more",
+            more.len()
+        ))),
+    }
 }
 
-fn add(archive: &mut tar::Builder<impl Write>, path: &Path, name: &Path) -> io::Result<()> {
-    let file = open_plain(path)?;
+fn path_of(error: &ignore::Error) -> Option<&Path> {
+    match error {
+        ignore::Error::WithPath { path, .. } | ignore::Error::Loop { child: path, .. } => {
+            Some(path)
+        }
+        ignore::Error::WithDepth { err, .. } => path_of(err),
+        _ => None,
+    }
+}
+
+fn add(archive: &mut tar::Builder<impl Write>, file: File, name: &Path) -> io::Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_metadata(&file.metadata()?);
     // The job may still be writing it.

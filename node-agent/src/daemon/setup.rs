@@ -9,7 +9,7 @@ use rustix::fs::Access;
 use rustix::process::{getegid, geteuid};
 
 use super::prepare::{Preparer, may, of_directory};
-use super::{directories, loans, output};
+use super::{directories, job_certificate, loans, output};
 use crate::acting::acting;
 use crate::container::Container;
 use crate::note::Note;
@@ -55,6 +55,17 @@ impl Preparer {
         if setup.datasets.is_empty() && setup.image.is_none() {
             return Ok(());
         }
+        self.lend_supplies(launch, setup, prepared, note)
+            .map_err(|fault| self.supplies.items.blame(launch.key.job, fault))
+    }
+
+    fn lend_supplies(
+        &self,
+        launch: &LaunchTask,
+        setup: &Setup,
+        prepared: &Prepared,
+        note: &mut Note,
+    ) -> Result<(), PrepareFault> {
         let loans = &self.supplies.items.loans;
         let loan = loans
             .begin(launch.key)
@@ -205,7 +216,11 @@ impl Preparer {
 /// The secrets that become variables. An error if any secret of the task is missing.
 pub(super) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, String)>, PrepareFault> {
     let mut variables = Vec::new();
-    for secret in launch.secrets.iter() {
+    for secret in launch
+        .secrets
+        .iter()
+        .filter(|secret| !job_certificate::is_file(secret))
+    {
         let (name, value) = (
             &secret.name,
             secret.value.clone().map_err(PrepareFault::of_job)?,

@@ -10,11 +10,13 @@ use berth_agent_core::{Prepared, TaskMemo};
 use berth_proto::v1::PipeError;
 use berth_proto::{run, step, v1};
 use berth_types::{LaunchTask, Rank, TaskExit, TaskKey};
+use rustix::fs::Access;
 
 use super::accounts::login_env;
 use super::agent::Agent;
 use super::gpus::Gpus;
 use super::pipes::Target;
+use super::prepare::may;
 use super::setup::{BERTH_INSIDE, secret_variables};
 use super::steps::{self, Beside, Refusal};
 use super::{devices, directories, ports};
@@ -264,10 +266,8 @@ impl Agent {
                     steps::order(&self.layout, &self.program, self.idle, task, step)
                 })
                 .map_err(of_node)??;
-                if order.is_some() && !self.starts_steps {
-                    let text = "tasks of this node are held by a program of an older version: once none runs there, restart \
-                                it with `berth-agent keeper-stop`";
-                    return Err(Refusal::new(PipeError::Node, text));
+                if let Some(why) = order.as_ref().and_then(|_| self.refusal_of_step(&note)) {
+                    return Err(Refusal::new(PipeError::Node, why));
                 }
                 self.keeper_requests
                     .extend(order.map(|order| Request::SpawnBeside(Box::new(order))));
@@ -278,6 +278,21 @@ impl Agent {
             }
             None => Err(not_found("neither a step nor a port is named")),
         }
+    }
+
+    /// Why no step can start beside a task.
+    fn refusal_of_step(&self, note: &Note) -> Option<String> {
+        if !self.starts_steps {
+            let text = "tasks of this node are held by a program of an older version: once none runs there, restart \
+                        it with `berth-agent keeper-stop`";
+            return Some(text.to_owned());
+        }
+        let program = self.program.display().to_string();
+        let account = note.account()?;
+        let may_run = acting(Some(account), || may(&program, Access::EXEC_OK)).flatten();
+        let closed = |error| format!("accounts cannot run {program}, which holds steps: {error}");
+        let locked = self.preparer.accounts.refusal_of(account);
+        locked.or_else(|| may_run.err().map(closed))
     }
 
     /// Arguments with which this binary runs a task's program at a terminal. `told` is [`run::TERMINAL`].

@@ -44,18 +44,22 @@ fn with_groups(user: User) -> io::Result<Account> {
     })
 }
 
-/// What the shadow database has against an account. Only root can read it.
-pub(crate) fn lock_of(name: &str) -> Option<&'static str> {
+/// What the shadow database can have against an account.
+pub(crate) enum Lock {
+    Password,
+    Expired,
+}
+
+/// Only root can read that database.
+pub(crate) fn lock_of(name: &str) -> Option<Lock> {
     let (password, expires_day) = shadow(name)?;
     let today = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / DAY_S;
-    // `!` alone is an account that never had a password, and logs in with keys.
-    if password.starts_with('!') && !password.trim_start_matches('!').is_empty() {
-        Some("is locked")
-    } else {
-        expires_day
-            .is_some_and(|day| day <= today)
-            .then_some("has expired")
+    if expires_day.is_some_and(|day| day <= today) {
+        return Some(Lock::Expired);
     }
+    // `!` alone is an account that never had a password, and logs in with keys.
+    (password.starts_with('!') && !password.trim_start_matches('!').is_empty())
+        .then_some(Lock::Password)
 }
 
 #[allow(unsafe_code)]

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use berth_config::Section;
 use berth_types::Account;
 
-use crate::directory;
+use crate::directory::{self, Lock};
 
 /// Where Debian and Red Hat begin to number people.
 const MIN_UID: u32 = 1_000;
@@ -95,12 +95,13 @@ impl Rules {
         let unless = "unless an admin names it in `account_rules.allow`";
         match lock {
             // Passwords of system accounts are locked as a rule.
-            _ if is_system && self.allow.contains(name) => Ok(()),
+            None | Some(Lock::Password) if is_system && self.allow.contains(name) => Ok(()),
+            Some(Lock::Expired) => denied("has expired: ask an admin".to_owned()),
             _ if *uid == 0 => denied(format!("is root, which runs no tasks {unless}")),
             _ if is_system => denied(format!(
                 "is a system account (uid {uid}), which runs no tasks {unless}"
             )),
-            Some(lock) => denied(format!("{lock}: ask an admin")),
+            Some(Lock::Password) => denied("is locked: ask an admin".to_owned()),
             None if !self.allow.contains(name)
                 && (shell.ends_with("/nologin") || shell.ends_with("/false")) =>
             {

@@ -14,7 +14,7 @@ use tempfile::{Builder, NamedTempFile};
 pub const UNFINISHED: &str = ".unfinished";
 
 /// Whoever the process's mask lets.
-const ANYBODY: u32 = 0o666;
+pub(crate) const ANYBODY: u32 = 0o666;
 
 /// A file that is being written. It gets its name when it is finished, and leaves nothing if it never is.
 #[derive(Debug)]

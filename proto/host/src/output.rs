@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::NewFile;
+use crate::file::ANYBODY;
 
 /// A file is replaced as a whole, behind whatever links lead to it. A pipe or a device takes what is written, and stays.
 #[derive(Debug)]
@@ -21,12 +22,20 @@ impl Output {
     /// # Errors
     /// If that cannot be written, as a directory cannot.
     pub fn open(path: &Path) -> io::Result<Self> {
+        Self::with_mode(path, ANYBODY)
+    }
+
+    /// The same for a file with these permissions.
+    ///
+    /// # Errors
+    /// If that cannot be written.
+    pub fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
         match fs::metadata(path) {
             Ok(found) if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
             Ok(found) if !found.is_file() => {
                 Ok(Self::Stream(File::options().write(true).open(path)?))
             }
-            _ => Ok(Self::File(NewFile::create(&behind_links(path))?)),
+            _ => Ok(Self::File(NewFile::with_mode(&behind_links(path), mode)?)),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use berth_types::{Identity, Role};
+use berth_types::{Identity, JobId, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -21,6 +21,8 @@ pub(crate) const MASTER_NAME: &str = "master.berth";
 pub(crate) const NODE_NAME: &str = "node.berth";
 /// How long the authority is good: ten years. Replacing it takes every certificate along.
 const AUTHORITY_MS: u64 = 10 * 365 * 24 * 3_600_000;
+/// A job's certificate is not renewed. It opens nothing once its job has ended.
+const JOB_MS: u64 = 2 * 365 * 24 * 3_600_000;
 /// Certificates are good before they are issued: for clocks that are behind, and for those that a master issued while its own
 /// was ahead.
 pub(crate) const SKEW_MS: u64 = 2 * 24 * 3_600_000;
@@ -147,7 +149,13 @@ impl Authority {
         let request = CertificateSigningRequestDer::from(request);
         let request = CertificateSigningRequestParams::from_der(&request)
             .map_err(|e| TlsError::Certificate(format!("the signing request: {e}")))?;
-        self.sign(&request.public_key, identity, number, now_ms, until_ms)
+        self.sign(
+            &request.public_key,
+            (identity, None),
+            number,
+            now_ms,
+            until_ms,
+        )
     }
 
     /// A certificate beside the log, with a key of its own: a master's own, or the first admin's.
@@ -162,14 +170,36 @@ impl Authority {
     ) -> Result<Signed, TlsError> {
         let key = KeyPair::generate()?;
         let until = now_ms.saturating_add(life_ms);
-        let certificate = self.sign(&key, identity, 0, now_ms, until)?;
+        let certificate = self.sign(&key, (identity, None), 0, now_ms, until)?;
         Ok(Signed { certificate, key })
+    }
+
+    /// The files of a `tls_dir` for a job of this user, by name.
+    ///
+    /// # Errors
+    /// If there is no randomness.
+    pub fn issue_to_job(
+        &self,
+        user: &Identity,
+        job: JobId,
+        now_ms: u64,
+    ) -> Result<[(&'static str, String); 2], TlsError> {
+        let key = KeyPair::generate()?;
+        // Above every revocation: those of a person leave running jobs alone.
+        let certificate = self.sign(&key, (user, Some(job)), u64::MAX, now_ms, now_ms + JOB_MS)?;
+        Ok([
+            (
+                files::AUTHORITY,
+                files::certificates_pem(&self.certificates),
+            ),
+            (files::IDENTITY, files::identity_pem(&certificate, &key)),
+        ])
     }
 
     fn sign(
         &self,
         key: &impl PublicKeyData,
-        identity: &Identity,
+        (identity, job): (&Identity, Option<JobId>),
         number: u64,
         now_ms: u64,
         until_ms: u64,
@@ -182,6 +212,10 @@ impl Authority {
             from_ms,
             life + SKEW_MS,
         )?;
+        if let Some(job) = job {
+            let unit = DnType::OrganizationalUnitName;
+            params.distinguished_name.push(unit, job.0.to_string());
+        }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let served = match identity.role {

@@ -178,8 +178,11 @@ pub(crate) fn write_identity(
     certificate: &CertificateDer<'_>,
     key: &KeyPair,
 ) -> Result<(), TlsError> {
-    let text = pem("CERTIFICATE", certificate) + &pem("PRIVATE KEY", key.serialized_der());
-    replace(&dir.join(IDENTITY), &text, 0o600)
+    replace(&dir.join(IDENTITY), &identity_pem(certificate, key), 0o600)
+}
+
+pub(crate) fn identity_pem(certificate: &CertificateDer<'_>, key: &KeyPair) -> String {
+    pem("CERTIFICATE", certificate) + &pem("PRIVATE KEY", key.serialized_der())
 }
 
 /// Writes what an agent or a person needs into a directory, which is made if need be.

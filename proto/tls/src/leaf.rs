@@ -1,6 +1,6 @@
 //! What a certificate of the cluster says.
 
-use berth_types::{Identity, Role};
+use berth_types::{Identity, JobId, Role};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -18,6 +18,8 @@ pub struct Leaf {
     pub from_ms: u64,
     /// Good until then.
     pub until_ms: u64,
+    /// Not the person's own, but that of this job of theirs.
+    pub job: Option<JobId>,
 }
 
 /// Bytes in front of the log's number, drawn at random: a cluster restored from a backup gives numbers anew.
@@ -43,6 +45,8 @@ impl Leaf {
         };
         let role: Role = role.parse().map_err(|why: String| fault(&why))?;
         let identity = Identity::new(role, name).map_err(|why| fault(&why))?;
+        let job = first(subject.iter_organizational_unit()).map(|job| job.parse().map(JobId));
+        let job = job.transpose().map_err(|_| fault("names no job"))?;
         let raw = certificate.raw_serial();
         let counter = raw.get(raw.len().saturating_sub(8)..).unwrap_or_default();
         let serial = counter.iter().fold(0u64, |n, b| (n << 8) | u64::from(*b));
@@ -53,6 +57,7 @@ impl Leaf {
             serial,
             from_ms: ms(validity.not_before.timestamp()),
             until_ms: ms(validity.not_after.timestamp()),
+            job,
         })
     }
 

@@ -151,11 +151,8 @@ impl Dialler {
         let config = self.served()?.readers;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let (_, session) = stream.get_ref();
-        let first = session.peer_certificates().and_then(<[_]>::first);
-        let leaf = first
-            .map(Leaf::read)
-            .transpose()
-            .map_err(io::Error::other)?;
+        let shown = session.peer_certificates();
+        let leaf = shown.map(|shown| first_leaf(Some(shown))).transpose()?;
         Ok((stream, leaf))
     }
 
@@ -168,7 +165,11 @@ impl Dialler {
 fn first_leaf(certificates: Option<&[CertificateDer<'static>]>) -> io::Result<Leaf> {
     let first = certificates.and_then(<[_]>::first);
     let first = first.ok_or_else(|| io::Error::other("no certificate"))?;
-    Leaf::read(first).map_err(io::Error::other)
+    let leaf = Leaf::read(first).map_err(io::Error::other)?;
+    match leaf.job {
+        None => Ok(leaf),
+        Some(_) => Err(io::Error::other("a job's certificate is for masters alone")),
+    }
 }
 
 fn must_be_node(leaf: &Leaf) -> io::Result<()> {

@@ -202,6 +202,7 @@ mod tests {
             serial: 1,
             from_ms: 0,
             until_ms: u64::MAX,
+            job: None,
         };
         let refused = check("/berth.v1.Jobs/Frobnicate", Some(&leaf)).unwrap_err();
         assert_eq!(refused.kind, ErrorKind::PermissionDenied);

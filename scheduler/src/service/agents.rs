@@ -83,6 +83,7 @@ impl v1::agents_server::Agents for Agents {
         let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
             if let ToAgent::Directive(directive) = &mut message {
                 super::secrets::open_for_tasks(&shared, directive);
+                super::job_certificates::give(&shared, directive);
             }
             stream::iter(message.into_messages(reads_groups).map(Ok))
         });

@@ -38,6 +38,10 @@ pub(super) async fn attach(
         return Err(refused("the first message does not say where to"));
     };
     let job = JobId(to.job);
+    crate::audit::note_action(|| match to.target {
+        Some(Target::Port(port)) => format!("port {port}"),
+        _ => "step".to_owned(),
+    });
     shared
         .check_owner(caller.as_deref(), job, "work in it")
         .await?;

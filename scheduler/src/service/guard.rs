@@ -12,6 +12,7 @@ use berth_types::{Identity, Role};
 use tonic::service::Routes;
 
 use super::access::{check, denied};
+use super::job_certificates;
 use crate::audit::Audit;
 use crate::shared::Shared;
 
@@ -74,7 +75,7 @@ impl Guard {
                 let allowed = match &self.acceptor {
                     Some(acceptor) if acceptor.is_revoked(leaf) => Err(revoked(leaf)),
                     _ if leaf.until_ms <= now_ms() => Err(ended(leaf)),
-                    _ => check(path, Some(leaf)),
+                    _ => check(path, Some(leaf)).and(job_certificates::check_call(leaf, path)),
                 };
                 (Some(Arc::clone(leaf)), allowed)
             }
@@ -119,6 +120,7 @@ impl Guard {
             serial: 0,
             from_ms: 0,
             until_ms: u64::MAX,
+            job: None,
         }))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
 use berth_types::api::Request as Call;
 use berth_types::{ApiError, JobId};
@@ -9,7 +10,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
 use super::privacy::Onlooker;
-use super::{Answers, attach, logs, submission, watch};
+use super::{Answers, attach, job_certificates, logs, submission, watch};
 use crate::shared::Shared;
 
 pub(super) struct Jobs(pub(super) Shared);
@@ -46,6 +47,8 @@ impl v1::jobs_server::Jobs for Jobs {
     }
 
     async fn get(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {
+        let is_own = |job: JobId| job.0 == request.get_ref().job;
+        job_certificates::check(caller(&request).as_deref(), is_own).map_err(|e| to_status(&e))?;
         self.0.show(request).await
     }
 
@@ -95,9 +98,12 @@ impl v1::jobs_server::Jobs for Jobs {
         let caller = caller(&request);
         let mut request = request.into_inner();
         let job = JobId(request.job);
+        crate::audit::note_action(|| action_of(request.change.as_ref()).to_owned());
         self.0
             .check_owner(caller.as_deref(), job, "change it")
             .await?;
+        let is_step = matches!(request.change, Some(Change::Step(_)));
+        job_certificates::check(caller.as_deref(), |_| is_step).map_err(|e| to_status(&e))?;
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -147,5 +153,18 @@ impl v1::jobs_server::Jobs for Jobs {
         request: Request<v1::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
         logs::logs(&self.0, request).await.map(Response::new)
+    }
+}
+
+/// For the audit log.
+fn action_of(change: Option<&Change>) -> &'static str {
+    match change {
+        Some(Change::Hold(_)) => "hold",
+        Some(Change::Release(_)) => "release",
+        Some(Change::Requeue(_)) => "requeue",
+        Some(Change::Limit(_)) => "limit",
+        Some(Change::Cancel(_)) => "cancel elements",
+        Some(Change::Step(_)) => "note a step",
+        None => "nothing",
     }
 }

@@ -23,15 +23,31 @@ pub(super) fn open_for_tasks(shared: &Shared, directive: &mut Directive) {
         .iter_mut()
         .filter(|launch| !launch.secrets.is_empty())
     {
-        let keys = keys.get_or_insert_with(|| shared.sealing_keys());
+        let keys = keys.get_or_insert_with(|| {
+            let unread = |error| {
+                let why = berth_tls::why(&error);
+                tracing::error!(why, "`secret_keys` cannot be used: tasks get no secrets");
+                format!(
+                    "master {} cannot use its `secret_keys`, ask an admin: {why}",
+                    shared.id
+                )
+            };
+            shared.sealing_keys().map_err(unread)
+        });
+        let unknown = |name: &str| {
+            let hint = "set it again, or ask an admin about `secret_keys`";
+            format!(
+                "master {} has no key that opens the secret `{name}`: {hint}",
+                shared.id
+            )
+        };
         let open = |TaskSecret { name, value }: TaskSecret| {
-            TaskSecret {
-            value: value.and_then(|sealed| {
-                let opened = keys.as_ref().ok().and_then(|keys| keys.open(&launch.user, &name, &sealed));
-                opened.ok_or_else(|| format!("master {} has no key that opens the secret `{name}`: set it again, or ask an admin about `secret_keys`", shared.id))
-            }),
-            name,
-        }
+            let value = value.and_then(|sealed| {
+                let keys = keys.as_ref().map_err(String::clone)?;
+                keys.open(&launch.user, &name, &sealed)
+                    .ok_or_else(|| unknown(&name))
+            });
+            TaskSecret { name, value }
         };
         launch.secrets = launch.secrets.iter().cloned().map(open).collect();
     }
@@ -42,6 +58,7 @@ fn user_of<T>(request: &Request<T>, named: &str) -> Result<String, Status> {
     match caller(request) {
         Some(leaf) if named.is_empty() => Ok(leaf.identity.name.clone()),
         Some(leaf) if leaf.identity.role != Role::Admin && leaf.identity.name != named => {
+            crate::audit::note(|| Some(format!("secrets of {named}")));
             let what = format!("{} may not handle the secrets of {named}", leaf.identity);
             Err(to_status(&denied("NOT_OWNER", what, "name no user")))
         }

@@ -49,7 +49,9 @@ async fn account_of(rules: Rules, user: String) -> Result<Account, ApiError> {
             "masters look accounts up on their own hosts",
         ),
         Refusal::Unanswered(why) => {
-            ApiError::new(ErrorKind::Unavailable, "NO_DIRECTORY", why, "try again")
+            // Not `Unavailable`, for which clients would try in silence and then blame the cluster.
+            let hint = "try again; if it stays so, ask an admin about `account_rules`";
+            ApiError::new(ErrorKind::FailedPrecondition, "NO_DIRECTORY", why, hint)
         }
     })
 }

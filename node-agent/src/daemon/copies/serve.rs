@@ -106,19 +106,21 @@ struct Found {
 
 /// The account that has written a checkpoint. Once its tasks are forgotten, whoever owns a directory on the way.
 fn writer(layout: &Layout, job: JobId, record: &CheckpointRecord) -> Option<Account> {
-    Note::account_of(layout, job, record.epoch).unwrap_or_else(|_| {
-        let mut dirs = Path::new(&record.path)
-            .ancestors()
-            .filter_map(|dir| dir.symlink_metadata().ok());
-        let dir = dirs
-            .find(|dir| dir.uid() != 0)
-            .filter(|_| layout.cover().exists())?;
-        Some(Account {
-            uid: dir.uid(),
-            gid: dir.gid(),
-            ..Account::default()
+    Note::of_attempt(layout, job, record.epoch)
+        .map(|note| note.entry.account)
+        .unwrap_or_else(|_| {
+            let mut dirs = Path::new(&record.path)
+                .ancestors()
+                .filter_map(|dir| dir.symlink_metadata().ok());
+            let dir = dirs
+                .find(|dir| dir.uid() != 0)
+                .filter(|_| layout.cover().exists())?;
+            Some(Account {
+                uid: dir.uid(),
+                gid: dir.gid(),
+                ..Account::default()
+            })
         })
-    })
 }
 
 fn find(place: &Path, record: &CheckpointRecord, has_accounts: bool) -> Option<Found> {

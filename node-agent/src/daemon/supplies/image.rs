@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
@@ -29,6 +29,21 @@ fn format_of(kind: Kind) -> (&'static str, usize, &'static [u8]) {
         Kind::Apptainer => ("sif", 32, b"SIF_MAGIC"),
         Kind::Podman => ("oci-archive", 257, b"ustar"),
         Kind::Enroot => ("sqsh", 0, b"hsqs"),
+    }
+}
+
+/// How long an image file is by its header, to tell one whose copy has broken off.
+fn stated_bytes(kind: Kind, file: &File) -> Option<u64> {
+    let number = |at| {
+        let mut bytes = [0; 8];
+        file.read_exact_at(&mut bytes, at).ok()?;
+        Some(u64::from_le_bytes(bytes))
+    };
+    match kind {
+        // Offset and size of the data.
+        Kind::Apptainer => number(112)?.checked_add(number(120)?),
+        Kind::Enroot => number(40),
+        Kind::Podman => None,
     }
 }
 
@@ -131,14 +146,20 @@ impl Supplies {
         let file = open_as(account, path)?;
         let (format, at, magic) = format_of(self.runtime()?.kind);
         let mut found = vec![0; magic.len()];
-        if std::os::unix::fs::FileExt::read_exact_at(&file, &mut found, at as u64).is_err()
-            || found != magic
-        {
+        if file.read_exact_at(&mut found, at as u64).is_err() || found != magic {
             return Err(PrepareFault::of_node(format!(
                 "it is no image in the format of this node's runtime ({format})"
             )));
         }
         let found = file.metadata().map_err(PrepareFault::of_job)?;
+        if let Some(stated) =
+            stated_bytes(self.runtime()?.kind, &file).filter(|bytes| *bytes > found.len())
+        {
+            return Err(PrepareFault::of_job(format!(
+                "it has {} of its {stated} bytes: copy or build it again",
+                found.len()
+            )));
+        }
         self.items.check_size(found.len())?;
         let key = (
             account.map(|account| account.uid),

@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime};
 
 use berth_agent_core::PrepareFault;
 use berth_proto::v1::StoredItem;
+use berth_types::JobId;
 use berth_types::supply::hex;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
@@ -32,6 +33,10 @@ const MAX_ITEMS: usize = 512;
 const RESERVE_BYTES: u64 = 2 << 30;
 /// At most this part of a small disk.
 const SMALL_DISK: u64 = 8;
+const STORE_IS_FULL: &str =
+    "the node's store is full (`store.size`), and tasks use all that it has";
+const DISK_IS_FULL: &str =
+    "the disk of the node's store is full, and tasks use all that the store has";
 
 #[derive(Debug)]
 pub(in crate::daemon) struct Items {
@@ -193,6 +198,21 @@ impl Items {
         Ok(())
     }
 
+    /// A job that fills the store by itself would be tried again for ever if that counted as the node's fault.
+    pub(in crate::daemon) fn blame(&self, job: JobId, fault: PrepareFault) -> PrepareFault {
+        let is_alone = || {
+            let others = self.loans.all().filter(|loan| !Loans::is_of(loan, job));
+            others.flat_map(|loan| entries(&loan)).next().is_none()
+        };
+        match fault.to_string().ends_with(STORE_IS_FULL) && is_alone() {
+            true => PrepareFault::of_job(format!(
+                "its datasets and image together have more than the node's store, {} MiB (`store.size`)",
+                self.size_bytes >> 20
+            )),
+            false => fault,
+        }
+    }
+
     /// Deletes what was not used for longest, until `bytes` more fit into the store and `unwritten_bytes` onto its disk.
     pub(super) fn make_room(&self, bytes: u64, unwritten_bytes: u64) -> Result<(), PrepareFault> {
         self.check_size(bytes)?;
@@ -220,9 +240,8 @@ impl Items {
                 .min_by_key(|(_, (used, _))| *used);
             let Some((id, name)) = oldest.map(|(id, (_, item))| (id.clone(), item.name.clone()))
             else {
-                return Err(PrepareFault::of_node(
-                    "the node's store or its disk is full, and tasks use all that it has",
-                ));
+                let why = if is_free { STORE_IS_FULL } else { DISK_IS_FULL };
+                return Err(PrepareFault::of_node(why));
             };
             table.busy.insert(id.clone());
             drop(table);
