@@ -43,6 +43,8 @@ const SHORTEST_TRY: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_millis(200);
 /// How long a cluster of which no process answers at all is taken for one that is just starting.
 const NOBODY_THERE: Duration = Duration::from_secs(3);
+/// How long masters that have just started take to agree on their version.
+const VERSION_RISES: Duration = Duration::from_secs(3);
 /// First and longest pause after all masters were tried in vain.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(100));
 
@@ -70,6 +72,8 @@ pub(crate) struct Client {
     /// The master that answered last.
     current: Cell<usize>,
     patience: Duration,
+    /// The cluster has at least this version.
+    version: Cell<u32>,
 }
 
 impl Client {
@@ -81,6 +85,7 @@ impl Client {
             dialler: Dialler::plain(),
             current: Cell::new(0),
             patience,
+            version: Cell::new(1),
         }
     }
 
@@ -235,6 +240,7 @@ impl Client {
         key: uuid::Uuid,
         spec: &JobSpec,
     ) -> Result<(JobId, bool), Failure> {
+        self.needs_version(spec.since()).await?;
         let request = v1::SubmitRequest::new(key.as_u128(), spec);
         let answer = self.call(|c| {
             let request = request.clone();
@@ -242,6 +248,24 @@ impl Client {
         });
         let answer = answer.await?;
         Ok((JobId(answer.job), answer.duplicate))
+    }
+
+    /// A master of 0.1.0 would take any job, and run it without the image, the hold or whatever else it does not know.
+    async fn needs_version(&self, version: u32) -> Result<(), Failure> {
+        let began = Instant::now();
+        while self.version.get() < version {
+            self.version.set(self.status().await?.cluster_version);
+            if self.version.get() >= version {
+                break;
+            } else if began.elapsed() > VERSION_RISES {
+                let what = "some masters are too old for this job, or were not there since the cluster started";
+                let hint = "upgrade every master, or start it; then it works at once";
+                let kind = ErrorKind::FailedPrecondition;
+                return Err(ApiError::new(kind, "CLUSTER_NOT_UPGRADED", what, hint).into());
+            }
+            tokio::time::sleep(PAUSE.1).await;
+        }
+        Ok(())
     }
 
     /// Submits a job under a new key. If masters refuse it because the clock of this machine is off, the cluster's clock draws

@@ -8,7 +8,7 @@ use tonic::{Request, async_trait};
 
 use super::*;
 
-/// A cluster whose first answer to each removal is lost.
+/// A cluster of 0.1.0 whose first answer to each removal is lost.
 struct Forgetful {
     members: Mutex<Vec<u64>>,
 }
@@ -51,7 +51,10 @@ impl Cluster for Forgetful {
         &self,
         _: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        Err(Status::unimplemented(""))
+        Ok(Response::new(v1::StatusResponse {
+            cluster_version: 4,
+            ..v1::StatusResponse::default()
+        }))
     }
 
     async fn add_master(
@@ -147,4 +150,17 @@ async fn a_master_is_removed_though_the_answer_went_with_it() {
     assert_eq!(removed, "master 2 is removed");
     let unknown = client.remove_master(2).await.unwrap_err();
     assert_eq!(unknown.exit_code(), exit::NOT_FOUND);
+}
+
+#[tokio::test]
+async fn old_masters_get_no_job_that_they_would_cut_short() {
+    let client = Client::new(vec![served().await], Duration::from_secs(10));
+    let with_setup = JobSpec {
+        setup: Some(std::sync::Arc::default()),
+        ..JobSpec::default()
+    };
+    for (spec, is_kept_back) in [(with_setup, true), (JobSpec::default(), false)] {
+        let told = client.submit_new(&spec).await.unwrap_err().to_string();
+        assert_eq!(told.contains("too old"), is_kept_back, "{told}");
+    }
 }

@@ -2,10 +2,34 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fault, Indices, JobId};
+use crate::{Fault, GroupSpec, Indices, JobId, JobSpec};
 
 /// Most jobs that one job waits for.
 pub const MAX_DEPENDENCIES: usize = 1_024;
+
+/// The cluster version that brought these settings, and arrays.
+const RULES_SINCE: u32 = 6;
+
+impl JobSpec {
+    /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
+    pub fn since(&self) -> u32 {
+        let places = |group: &GroupSpec| {
+            let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
+            names || group.within.is_some() || group.resources.ports > 0
+        };
+        let has_rules = self.array.is_some()
+            || self.starts != StartRules::default()
+            || self.ends_with.is_some()
+            || self.tasks != TaskRules::default()
+            || self.restart.after_time_limit.is_some()
+            || self.groups.iter().any(places);
+        match (&self.setup, has_rules) {
+            (Some(_), _) => crate::setup::SETUP_SINCE,
+            (None, true) => RULES_SINCE,
+            (None, false) => 1,
+        }
+    }
+}
 
 /// What must have happened before a job starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,8 @@ use crate::secret::variable_fault;
 use crate::supply::{MAX_SOURCE_BYTES, is_sha256};
 use crate::{Abilities, Account, Fault, Image, JobSpec};
 
+/// The cluster version that brought setups.
+pub const SETUP_SINCE: u32 = 7;
 /// Most secrets, datasets, mounts or patterns of one job.
 pub const MAX_SETUP_ITEMS: usize = 64;
 

@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use berth_types::api::{Drain, MasterInfo};
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, GroupSpec, HealthOrder,
-    Identity, JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress,
-    QueueChange, Rank, SecretChange, Sign, StartRules, SupplyNote, TaskInventory, TaskKey,
-    TaskPlacement, TaskRules,
+    CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
+    JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress, QueueChange,
+    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,8 +39,7 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. Release `1d2f392` is 4.
 pub const CLUSTER_VERSION: u32 = 7;
-/// The version that brought setups.
-pub const SETUP_SINCE: u32 = 7;
+pub use berth_types::setup::SETUP_SINCE;
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -360,9 +358,8 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::SubmitJob { spec, .. } if spec.setup.is_some() => SETUP_SINCE,
+            Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
-            Command::SubmitJob { spec, .. } if is_ordered(spec) => 6,
             Command::ChangeJob(_) => 6,
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
@@ -401,20 +398,6 @@ impl Command {
             Command::SetTime { .. } => 5,
         }
     }
-}
-
-/// True for jobs that use what masters know since version 6.
-fn is_ordered(spec: &JobSpec) -> bool {
-    let places = |group: &GroupSpec| {
-        let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
-        names || group.within.is_some() || group.resources.ports > 0
-    };
-    spec.array.is_some()
-        || spec.starts != StartRules::default()
-        || spec.ends_with.is_some()
-        || spec.tasks != TaskRules::default()
-        || spec.restart.after_time_limit.is_some()
-        || spec.groups.iter().any(places)
 }
 
 /// Evidence that came later than the rest.
