@@ -53,6 +53,7 @@ pub(super) async fn run(context: &Context, args: Run) -> Outcome {
 
 /// Starts programs on the workers of a job.
 async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
+    check_flags(&args)?;
     let client = context.client_in(id)?;
     let job = find(&client, id).await?;
     let attempt = running(&job)?;
@@ -110,6 +111,30 @@ async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
     };
     told(format!("`{name}` {how} after {took:.1} s")).await;
     code
+}
+
+/// Refuses what only a job of its own can have.
+fn check_flags(args: &Run) -> Result<(), Failure> {
+    let given = [
+        ("mem", args.mem.is_some()),
+        ("time", args.time.is_some()),
+        ("queue", args.queue.is_some()),
+        ("launcher", args.launcher.is_some()),
+        ("image", args.image.is_some()),
+        ("upload", args.upload.is_some()),
+        ("set", !args.set.is_empty()),
+    ];
+    given
+        .iter()
+        .find(|(_, is_given)| *is_given)
+        .map_or(Ok(()), |(flag, _)| {
+            let what =
+                format!("--{flag} is for a new job, and this starts programs in one that runs");
+            Err(Failure::usage(
+                what,
+                "set it in that job's file, or use `berth submit`",
+            ))
+        })
 }
 
 /// An event of the job. A cluster without a leader does not hold the program up.

@@ -617,3 +617,26 @@ fn mistakes_around_a_job_name_their_key() {
         );
     }
 }
+
+#[test]
+fn tasks_and_elements_watch_no_checkpoints_of_each_other() {
+    for (watch, more, is_sound) in [
+        ("out-$RANK/*.pt", "", false),
+        ("${RANK}.pt", "", false),
+        ("${OUT:-out}/*.pt", "", false),
+        ("$RANKING/${OUT}/*.pt", "", true),
+        ("*.pt", "array = '1-2'", false),
+        ("$BERTH_ARRAY_INDEX/*.pt", "array = '1-2'", true),
+        ("*.pt", "array = '1-2'\nupload = '.'", true),
+        ("/nfs/*.pt", "array = '1-2'\nupload = '.'", false),
+    ] {
+        let text = format!("command = 'true'\ncheckpoint.watch = '{watch}'\n{more}");
+        let faults = read_text(&text, Format::Toml).err().unwrap_or_default();
+        assert_eq!(faults.is_empty(), is_sound, "{text}: {faults:?}");
+        assert!(
+            faults
+                .iter()
+                .all(|fault| fault.starts_with("checkpoint.watch"))
+        );
+    }
+}

@@ -17,6 +17,16 @@ const START: &str = r#"watch=${PYTHONPATH%%:*}/berth_supervisor.py
 [ -f "$watch" ] || { echo "berth: checkpoint.watch needs a newer agent on $BERTH_NODE_NAME" >&2; exit 127; }
 command -v python3 > /dev/null || { echo "berth: checkpoint.watch needs python3 on $BERTH_NODE_NAME, or in the image if there is one" >&2; exit 127; }
 exec python3 -I -S "$watch""#;
+/// Each task would get the files of rank 0 in the place of its own.
+const OF_A_TASK: [&str; 7] = [
+    "RANK",
+    "LOCAL_RANK",
+    "NODE_RANK",
+    "GROUP_RANK",
+    "BERTH_GROUP_RANK",
+    "SLURM_PROCID",
+    "SLURM_NODEID",
+];
 const A_PATTERN: &str =
     "name the checkpoints themselves, such as \"output/checkpoint-*\" or \"last.ckpt\"";
 const A_MARKER: &str = "name the file that is written last, such as \"done\" in the checkpoint's directory or \"{name}.done\" beside it";
@@ -54,6 +64,17 @@ impl Watch {
             let hint = "drop that variable, or set it to \"auto\"";
             faults.push(Fault::new("checkpoint.watch", what, hint));
         }
+        let has_upload = spec
+            .setup
+            .as_ref()
+            .is_some_and(|setup| setup.upload.is_some());
+        let is_own =
+            self.pattern.contains('$') || has_upload && !self.pattern.starts_with(['/', '~']);
+        if spec.array.is_some() && !is_own {
+            let what = "the elements of the array would take each other's checkpoints";
+            let hint = "give each its own place, such as \"out/$BERTH_ARRAY_INDEX/checkpoint-*\"";
+            faults.push(Fault::new("checkpoint.watch", what, hint));
+        }
         spec.env.insert(PATTERN.into(), self.pattern);
         let complete = self.complete.map(|marker| (COMPLETE.into(), marker));
         spec.env.extend(complete);
@@ -89,6 +110,21 @@ fn check_pattern(text: &str) -> Result<(), Wrong> {
     check_wildcards(text, A_PATTERN)?;
     if text.contains("://") {
         return wrong("is a URL", "give a path on the nodes");
+    }
+    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    for rest in text.split('$').skip(1) {
+        let braced = rest.strip_prefix('{');
+        let name = braced
+            .unwrap_or(rest)
+            .split(|c| !is_name(c))
+            .next()
+            .unwrap_or_default();
+        if braced.is_some_and(|rest| !rest[name.len()..].starts_with('}')) {
+            return wrong("has more than a name in `${…}`", "write $NAME or ${NAME}");
+        } else if OF_A_TASK.contains(&name) {
+            let hint = "only rank 0 registers checkpoints: match a directory that holds the files of all ranks";
+            return wrong(&format!("has ${name}, which differs between tasks"), hint);
+        }
     }
     let last = text.trim_end_matches('/').rsplit('/').next();
     if matches!(last, Some("" | "." | ".." | "~")) {

@@ -35,7 +35,7 @@ pub(super) fn first(launcher: &Launcher, group: &GroupSpec) -> Vec<String> {
     lines.push(format!("{{\n{}\n}} &", fill(service).trim()));
     lines.push("first=$!".to_owned());
     lines.push(
-        "until ready; do kill -0 $first 2> /dev/null || { wait $first; code=$?; exit $((code ? code : 1)); }; sleep 0.2; done"
+        "until ready; do kill -0 $first 2> /dev/null || { wait $first; code=$?; echo \"berth: the launcher's service has ended before it was ready; it must stay in the foreground\" >&2; exit $((code ? code : 1)); }; sleep 0.2; done"
             .to_owned(),
     );
     if let Some(each) = &launcher.each {
@@ -59,7 +59,7 @@ fn begin(launcher: &Launcher, group: &GroupSpec) -> Vec<String> {
     lines.extend(prepare(launcher, group));
     let ready = launcher.ready.as_deref().unwrap_or(READY);
     let ready = fill(ready, launcher, group);
-    lines.push(format!("ready() {{ {}; }}", ready.trim()));
+    lines.push(format!("ready() {{ {}\n}}", ready.trim()));
     lines
 }
 

@@ -1,7 +1,7 @@
 """Berth's own copy of a watched checkpoint, and how it is put back.
 
 It is a copy and no hard link, because programs write their checkpoints again in place. The files lie below `files`, as they did
-below the pattern's base. `watched.json` has their times, which copies on other nodes lose.
+below the pattern's base. `watched.json` has what copies on other nodes lose: their times, the directories, and links to directories.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import json
 import os
 import re
 import shutil
+import stat
 import tempfile
 from pathlib import Path
 
@@ -35,7 +36,12 @@ def say(text: str) -> None:
 def take(parts: list[Found], base: Path, step: int, directory: Path) -> list[CheckpointFile]:
     """Copies a checkpoint and the files beside it. Raises `Incomplete` if they change meanwhile."""
     times = {str(file.relative_to(base)): stamp.modified_ns for part in parts for file, stamp in part.files.items()}
-    index = {"step": step, "parts": [str(part.path.relative_to(base)) for part in parts], "modified_ns": times}
+    names = [str(part.path.relative_to(base)) for part in parts]
+    below = (Path(parent, name) for part in parts for parent, inner, _ in os.walk(part.path) for name in (".", *inner))
+    directories = {str(path.relative_to(base)): path for path in below}
+    links = {name: os.readlink(path) for name, path in directories.items() if path.is_symlink() and name not in names}
+    modes = {name: stat.S_IMODE(path.stat().st_mode) for name, path in directories.items() if name not in links}
+    index = {"step": step, "parts": names, "modified_ns": times, "links": links, "modes": modes}
 
     def copy(into: Path) -> None:
         for name in times:
@@ -66,6 +72,8 @@ class Snapshot:
         self.step: int = index["step"]
         self._parts = [pattern.base / name for name in index["parts"]]
         self._times: dict[Path, int] = {pattern.base / name: ns for name, ns in index["modified_ns"].items()}
+        self._links: dict[Path, str] = {pattern.base / name: to for name, to in index.get("links", {}).items()}
+        self._modes: dict[Path, int] = {pattern.base / name: mode for name, mode in index.get("modes", {}).items()}
         self._files = directory / FILES
         self._pattern = pattern
 
@@ -109,12 +117,18 @@ class Snapshot:
 
     def _put(self, part: Path, aside: Path) -> None:
         with tempfile.TemporaryDirectory(prefix="coming-", dir=aside) as scratch:
+            for directory, mode in self._modes.items():
+                if directory.is_relative_to(part):
+                    (scratch / directory.relative_to(part.parent)).mkdir(mode | stat.S_IRWXU, parents=True, exist_ok=True)
+            for link, to in self._links.items():
+                if link.is_relative_to(part):
+                    (scratch / link.relative_to(part.parent)).symlink_to(to)
             for file, ns in self._times_of(part).items():
                 copy = scratch / file.relative_to(part.parent)
                 _copy(self._source(file), copy)
                 os.utime(copy, ns=(ns, ns))
             if os.path.lexists(part):
-                _set_aside(part, aside, "is older or half written")
+                _set_aside(part, aside, "is older or may be half written")
             part.parent.mkdir(parents=True, exist_ok=True)
             Path(scratch, part.name).rename(part)
         say(f"{part} is put back from the checkpoint of step {self.step}")
@@ -126,14 +140,14 @@ class Snapshot:
         for found in sorted(kin, key=lambda found: _numbers(found.path), reverse=True):
             if _numbers(found.path) <= _numbers(own) or self._is_complete(found):
                 return
-            _set_aside(found.path, aside, "is half written")
+            _set_aside(found.path, aside, "may be half written")
 
     def _is_complete(self, found: Found) -> bool:
+        """False, too, if half of it would look the same: it was not registered, so its writer may have died."""
         try:
-            formats.check(found, self._pattern)
+            return formats.check(found, self._pattern).proven
         except formats.Incomplete:
             return False
-        return True
 
 
 def _shape(path: Path) -> Path:

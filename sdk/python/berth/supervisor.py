@@ -7,9 +7,11 @@ new checkpoints.
 from __future__ import annotations
 
 import contextlib
+import errno
 import glob
 import os
 import resource
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -17,6 +19,7 @@ import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from .checkpoint import Saved
 from .pattern import ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, Pattern
@@ -38,6 +41,13 @@ ENDED_WELL = (0, 75)
 BLOCKED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 #: Python ignores these, which the command must not inherit.
 IGNORED = (signal.SIGPIPE, signal.SIGXFSZ)
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class _End(NamedTuple):
+    code: int
+    #: The program chose to end, so what it has written is whole.
+    is_well: bool
 
 
 def main(command: list[str]) -> int:
@@ -99,23 +109,50 @@ def _supervise(command: list[str], registrar: Registrar) -> int:
         environ = {**os.environ, "BERTH_SOCKET": str(path)}
         if signal.SIGTERM in signal.sigpending():
             return -signal.SIGTERM
-        child = os.posix_spawnp(command[0], command, environ, setsigmask=(), setsigdef=IGNORED)
+        _adopt_orphans()
+        child = _spawn(command, environ)
         with ThreadPoolExecutor(1) as pool:
-            code = pool.submit(_wait, child)
+            end = pool.submit(_wait, child)
             try:
-                _register(registrar, relay, code, task_dir)
+                _register(registrar, relay, end, task_dir)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
                 say(f"checkpoint.watch: no more checkpoints are registered: {error!r}")
         relay.close(CLOSE_SECONDS)
-        return code.result()
+        return end.result().code
 
 
-def _wait(child: int) -> int:
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+def _adopt_orphans() -> None:
+    """To learn how a program ends whose shell has died before it."""
+    with contextlib.suppress(ImportError, OSError, AttributeError):
+        import ctypes
+
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
+def _spawn(command: list[str], environ: dict[str, str]) -> int:
+    try:
+        return os.posix_spawnp(command[0], command, environ, setsigmask=(), setsigdef=IGNORED)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    # A script without `#!`, which agents run too.
+    return _spawn(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]], environ)
+
+
+def _wait(child: int) -> _End:
+    orphans = []
+    while (ended := os.wait())[0] != child:
+        if signal.SIGTERM in signal.sigpending():
+            orphans.append(os.waitstatus_to_exitcode(ended[1]))
+    code = os.waitstatus_to_exitcode(ended[1])
     # A shell dies of SIGTERM at once, while the program that it started saves. The job's grace bounds this.
     while signal.SIGTERM in signal.sigpending() and _others_run():
         time.sleep(0.05)
-    return code
+    with contextlib.suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            orphans.append(os.waitstatus_to_exitcode(ended[1]))
+    codes = orphans if code == -signal.SIGTERM and orphans else [code]
+    return _End(code, all(one in ENDED_WELL for one in codes))
 
 
 def _others_run() -> bool:
@@ -128,15 +165,15 @@ def _others_run() -> bool:
     return False
 
 
-def _register(registrar: Registrar, relay: Relay, code: Future[int], task_dir: Path) -> None:
+def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: Path) -> None:
     """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
     ended = threading.Event()
-    code.add_done_callback(lambda _: ended.set())
+    end.add_done_callback(lambda _: ended.set())
     reported: Saved | None = None
     pause, ended_well = LOOK_SECONDS[0], None
     while ended_well is None:
         if ended.wait(pause):
-            ended_well = code.result() in ENDED_WELL
+            ended_well = end.result().is_well
         if not relay.is_first:
             continue
         now = time.monotonic()

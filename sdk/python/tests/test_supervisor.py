@@ -81,11 +81,26 @@ class SupervisorTest(unittest.TestCase):
         self.assertFalse(Path(report["path"]).exists())
 
     def test_what_is_saved_on_sigterm_behind_a_shell_is_reported(self) -> None:
-        saves = "trap 'sleep 0.3; echo 1 > state; touch done; exit' TERM; echo ready; while :; do sleep 0.05; done"
-        process = self.start("sh", "-c", 'sh -c "$SAVES"; true', SAVES=saves, BERTH_CHECKPOINT_COMPLETE="done")
+        saves = "trap 'sleep 0.3; echo 1 > state; exit 0' TERM; echo ready; while :; do sleep 0.05; done"
+        process = self.start("sh", "-c", 'sh -c "$SAVES"; true', SAVES=saves)
         self.agent.accept()
         assert process.stdout is not None
         process.stdout.readline()
         os.killpg(process.pid, signal.SIGTERM)
         self.agent.acknowledge(self.agent.receive("checkpoint")["step"])
         self.assertEqual(process.wait(DEADLINE), -15)
+
+    def test_what_a_program_leaves_that_dies_of_sigterm_is_not(self) -> None:
+        process = self.start("sh", "-c", "sh -c 'echo half > state; echo ready; exec sleep 60'; true")
+        self.agent.accept()
+        assert process.stdout is not None
+        process.stdout.readline()
+        os.killpg(process.pid, signal.SIGTERM)
+        self.assertIn("may have ended while it wrote", process.communicate(timeout=DEADLINE)[0])
+
+    def test_a_script_needs_no_first_line(self) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            script = Path(scratch, "script")
+            script.write_text("exit $1\n")
+            script.chmod(0o755)
+            self.assertEqual(self.start(str(script), "7").wait(DEADLINE), 7)

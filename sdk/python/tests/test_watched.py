@@ -169,3 +169,23 @@ class WatchedTest(unittest.TestCase):
         before = self.there()
         saved.put_back("2")
         self.assertEqual((self.there(), self.aside()), (before, []))
+
+    def test_a_newer_file_that_may_be_half_of_one_gives_way(self) -> None:
+        for name in ("s-1.bin", "s-2.bin"):
+            self.start("s-*.bin")
+            saved = self.save({"s-1.bin": b"whole"})
+            self.write({name: b"wh"})
+            saved.put_back("2")
+            self.assertEqual((self.there(), self.aside()), ({"s-1.bin": b"whole"}, [b"wh"]))
+
+    def test_a_directory_comes_back_with_its_empty_ones_and_its_links(self) -> None:
+        self.start("c-*", "done")
+        (self.out / "c-1/assets").mkdir(parents=True)
+        (self.out / "c-1").chmod(0o700)
+        (self.root / "base").mkdir()
+        (self.out / "c-1/base").symlink_to("../../base")
+        saved = self.save({"c-1/w": b"w", "c-1/done": b""})
+        shutil.rmtree(self.out)
+        saved.put_back("2")
+        self.assertEqual(sorted(os.listdir(self.out / "c-1")), ["assets", "base", "done", "w"])
+        self.assertEqual((os.readlink(self.out / "c-1/base"), (self.out / "c-1").stat().st_mode & 0o777), ("../../base", 0o700))

@@ -7,6 +7,7 @@ mod library;
 mod workers;
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
@@ -52,7 +53,14 @@ pub(super) fn run(args: &Pmix) -> Outcome {
         if rank != own.start {
             command.stdin(Stdio::null());
         }
-        start(&mut command, rank, events.clone())?;
+        if let Err(error) = start(&mut command, rank, events.clone()) {
+            note(&format!(
+                "cannot run {}: {error}",
+                args.command[0].display()
+            ));
+            // As a shell.
+            return Ok(exit::NOT_STARTED + u8::from(error.kind() == ErrorKind::NotFound));
+        }
     }
     serve(&happened, &workers, own.len())
 }
@@ -127,11 +135,8 @@ fn place(rank: u32, own: &Range<u32>, size: u32) -> [(&'static str, u32); 8] {
     ]
 }
 
-fn start(command: &mut Command, rank: u32, events: Sender<Event>) -> Result<(), Failure> {
-    let mut child = command.spawn().map_err(|error| {
-        let program = command.get_program().display();
-        Failure::local(format!("cannot run {program}: {error}"), "")
-    })?;
+fn start(command: &mut Command, rank: u32, events: Sender<Event>) -> std::io::Result<()> {
+    let mut child = command.spawn()?;
     std::thread::spawn(move || {
         let status = child.wait().ok();
         let code = status.and_then(|status| status.code().or(status.signal().map(|n| 128 + n)));
