@@ -385,6 +385,7 @@ fn sample(key: &Key) -> Value {
             "signal" => "USR1@30s",
             "launcher" => "torchrun",
             "image" => "docker://python",
+            "watch" => "$BERTH_ARRAY_INDEX.pt",
             _ => "text",
         }
         .into(),
