@@ -1,7 +1,8 @@
 """At which step all ranks save when Berth asks for a checkpoint.
 
 The request reaches the ranks at different steps, and saving is a collective operation. So rank 0 decides and broadcasts it. A
-broadcast in every step would make GPUs wait; each one therefore also says after how many steps the next one comes.
+broadcast in every step would make GPUs wait; each one therefore also says after how many steps the next one comes. Between
+quick steps it is read one step later, when it has arrived and nobody waits for it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ class Agreement:
         self._steps = 1
         self._left = 1
         self._met = time.monotonic()
+        self._coming: Callable[[], list[int]] | None = None
 
     def is_due(self) -> bool:
         """Counts a step. True on all ranks alike if they have to `meet` now."""
@@ -30,21 +32,35 @@ class Agreement:
 
     def meet(self, processes: int, device: object) -> bool:
         """True on all of so many ranks alike if they save now."""
-        now = time.monotonic()
-        fitting = int(self._steps * MEET_SECONDS / max(now - self._met, 1e-6))
-        # A few quick steps say little about the next thousand.
-        word = [int(self._is_asked()), max(1, min(fitting, 2 * self._steps))]
-        save, self._steps = word if processes == 1 else _broadcast(word, processes, device)
-        self._left, self._met = self._steps, now
+        if self._coming is None:
+            self._coming = _broadcast(self._word(), processes, device)
+            if self._steps > 1 and processes > 1:
+                return False
+        (save, self._steps), self._coming = self._coming(), None
+        self._left, self._met = self._steps, time.monotonic()
         return bool(save)
 
+    def _word(self) -> list[int]:
+        """Whether to save, and the steps until the next meeting."""
+        fitting = int(self._steps * MEET_SECONDS / max(time.monotonic() - self._met, 1e-6))
+        # A few quick steps say little about the next thousand.
+        return [int(self._is_asked()), max(1, min(fitting, 2 * self._steps))]
 
-def _broadcast(word: list[int], processes: int, device: object) -> list[int]:
+
+def _broadcast(word: list[int], processes: int, device: object) -> Callable[[], list[int]]:
+    """Sends off the word of rank 0. Returns what waits for it."""
+    if processes == 1:
+        return lambda: word
     torch = sys.modules["torch"]
     group = torch.distributed
     if not group.is_available() or not group.is_initialized() or group.get_world_size() != processes:
         # They talk in another way, as on TPUs. One rank alone must not save.
-        return [0, word[1]]
+        return lambda: [0, word[1]]
     tensor = torch.tensor(word, device=device)
-    group.broadcast(tensor, 0)
-    return list(tensor.tolist())
+    work = group.broadcast(tensor, 0, async_op=True)
+
+    def arrived() -> list[int]:
+        work.wait()
+        return list(tensor.tolist())
+
+    return arrived

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import unittest
+from typing import Callable
 from unittest import mock
 
 from berth import agreement
@@ -13,10 +14,10 @@ class AgreementTest(unittest.TestCase):
         step, rank = 0, 0
         sent: list[list[int]] = []
 
-        def broadcast(word: list[int], _processes: int, _device: object) -> list[int]:
+        def broadcast(word: list[int], _processes: int, _device: object) -> Callable[[], list[int]]:
             if rank == 0:
                 sent.append(word)
-            return sent[-1]
+            return lambda of_first=sent[-1]: of_first
 
         clock = mock.Mock(monotonic=lambda: step * (0.01, 0.03)[rank])
         with mock.patch.multiple(agreement, time=clock, _broadcast=broadcast):
@@ -27,5 +28,5 @@ class AgreementTest(unittest.TestCase):
                 for rank, own in enumerate(ranks):
                     saves[rank] = own.is_due() and own.meet(2, "cpu")
         self.assertEqual(saves, [True, True])
-        self.assertIn(step, range(5000, 5201))
+        self.assertIn(step, range(5000, 5203))
         self.assertLess(len(sent), 40)
