@@ -23,7 +23,7 @@ MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 def root_file_system(root):
     for name in ("bin", "etc", "tmp", "proc", "sys", "dev"):
         (root / name).mkdir(parents=True)
-    for name in ("sh", "id", "cat", "sleep", "head", "tty", "perl", "mkdir", "sha256sum"):
+    for name in ("sh", "id", "echo", "cat", "sleep", "head", "tty", "perl", "mkdir", "sha256sum"):
         program = shutil.copy(shutil.which(name), root / "bin")
         for library in re.findall(r"/\S+", subprocess.check_output(["ldd", program], text=True)):
             (root / library[1:]).parent.mkdir(parents=True, exist_ok=True)
