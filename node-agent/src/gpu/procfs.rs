@@ -28,11 +28,15 @@ pub(crate) fn real_uid(pid: u32) -> Option<u32> {
     ids.split_whitespace().next()?.parse().ok()
 }
 
-/// True for the process that Apptainer leaves around a container. It passes every signal on, and takes the image away when the first
-/// program inside ends.
+/// True for the process that Apptainer leaves around a container, and for the podman that has started another in a namespace. It passes
+/// every signal on, and the image goes when the first program inside ends.
 pub(crate) fn is_around_container(pid: Pid) -> bool {
-    let name = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
-    name.is_ok_and(|name| name.starts_with(b"Apptainer runtime parent"))
+    let read = |pid: Pid, file| {
+        std::fs::read(format!("/proc/{}/{file}", pid.as_raw_nonzero())).unwrap_or_default()
+    };
+    let is_podman = |pid| read(pid, "comm") == b"podman\n";
+    read(pid, "cmdline").starts_with(b"Apptainer runtime parent")
+        || is_podman(pid) && children(pid).into_iter().any(is_podman)
 }
 
 /// What a process has started and not waited for yet; nothing where the kernel does not say it.
