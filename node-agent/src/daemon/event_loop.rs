@@ -26,6 +26,7 @@ use crate::daemon::agent::Agent;
 use crate::daemon::configured;
 use crate::daemon::copies::Copies;
 use crate::daemon::directories;
+use crate::daemon::gpus::Gpus;
 use crate::daemon::happening::{Happening, Happenings};
 use crate::daemon::host_load;
 use crate::daemon::loans::Loans;
@@ -356,10 +357,7 @@ impl EventLoop {
 
     /// Looks for a master, once it is known what the node offers: at once where GPUs are declared or known from before.
     fn dial(&mut self, started: Instant) {
-        let known = match &self.agent.gpus {
-            Some(gpus) => gpus.complete() || !gpus.offer.is_empty(),
-            None => true,
-        };
+        let known = self.agent.gpus.as_ref().is_none_or(Gpus::is_known);
         if (known || started.elapsed() >= FIRST_LOOK)
             && let Some(dialler) = self.dialler.take()
         {

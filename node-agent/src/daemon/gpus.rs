@@ -50,6 +50,8 @@ pub(crate) struct Gpu {
 #[derive(Debug)]
 pub(crate) struct Gpus {
     pub(crate) offer: Vec<GpuInfo>,
+    /// The agent had an offer when it started.
+    is_remembered: bool,
     pub(crate) gpus: Vec<Gpu>,
     pub(crate) driver: Option<Driver>,
     /// Probes started.
@@ -92,6 +94,7 @@ impl Gpus {
         let offer = remembered(&file);
         Self {
             gpus: vec![Gpu::default(); offer.len()],
+            is_remembered: !offer.is_empty(),
             offer,
             driver: None,
             probes: 0,
@@ -129,6 +132,11 @@ impl Gpus {
     /// True once everything that the driver lists is known.
     pub(super) fn complete(&self) -> bool {
         self.all_heard() && (self.found.len() < 2 || self.paths.is_some())
+    }
+
+    /// True once the offer is worth telling. A new one is there before the links between its GPUs are.
+    pub(super) fn is_known(&self) -> bool {
+        self.is_remembered || self.complete()
     }
 
     /// Every GPU that the driver lists was found, or is known to give no answer.

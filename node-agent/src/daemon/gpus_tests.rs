@@ -411,3 +411,16 @@ fn a_gpu_that_is_let_go_of_still_waits_for_what_its_driver_advised() {
     assert_eq!(told(gpus.on_news(silent)), unresponsive);
     assert_eq!(told(gpus.on_news(started_without(&[1]))), restart);
 }
+
+#[test]
+fn a_first_offer_is_not_known_before_its_links() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = gpus(&dir);
+    for news in [started(), driver(2), found(0, "a"), found(1, "b")] {
+        first.on_news(news);
+    }
+    assert!(!first.is_known());
+    first.on_news(News::Paths(Vec::new()));
+    assert!(first.is_known());
+    assert!(gpus(&dir).is_known());
+}
