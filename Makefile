@@ -47,7 +47,7 @@ test: prerequisites ## every check, then every test; ends with the runner's summ
 	    $(CARGO) nextest run $(WHOLE) --no-fail-fast --ignore-default-filter; \
 	else \
 	    $(CARGO) nextest run $(WHOLE) --no-fail-fast; \
-	    echo 'skipped: the tests on recorded workloads. BERTH_TRACES names their folder, see docs/workloads.md'; \
+	    echo 'skipped: the tests on recorded workloads. BERTH_TRACES names their folder, see docs/reference/workloads.md'; \
 	fi
 
 ci: prerequisites ## the checks alone: format, tidy, arrows, licences, lints, documentation

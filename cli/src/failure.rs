@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::show::printable_lines;
 
-/// Exit codes of `berth` itself. With `submit --wait` the job's own code is passed on; see `docs/cli.md`.
+/// Exit codes of `berth` itself. With `submit --wait` the job's own code is passed on; see `docs/reference/cli.md`.
 pub(crate) mod exit {
     /// The command failed.
     pub(crate) const FAILED: u8 = 1;
@@ -161,7 +161,7 @@ impl Failure {
             Failure::Unreachable { .. } => {
                 "start a cluster with `berth up --dir DIR` or `berth dev`, or name its masters with --addr or BERTH_ADDR".into()
             }
-            Failure::JobFile { .. } => "docs/job-file.md explains every key; `berth schema` prints the schema".into(),
+            Failure::JobFile { .. } => "docs/reference/job-file.md explains every key; `berth schema` prints the schema".into(),
             Failure::Named { hint, .. } | Failure::Usage { hint, .. } | Failure::Local { hint, .. } => hint.clone(),
             Failure::File { .. } | Failure::OutputClosed => String::new(),
         }
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(
             printed(&failure),
             "error: a.toml: 2 faults\n  nmae: unknown key (did you mean `name`?)\n  gpus: -1 is negative\n\
-             hint: docs/job-file.md explains every key; `berth schema` prints the schema\n"
+             hint: docs/reference/job-file.md explains every key; `berth schema` prints the schema\n"
         );
         assert_eq!(failure.exit_code(), exit::USAGE);
     }

@@ -1,5 +1,5 @@
 # How a Prometheus reads a whole cluster of Berth. Change the address of the masters; name all of them, so that new nodes are found
-# while one is away. docs/telemetry.md says where the certificate comes from.
+# while one is away. docs/operate/monitoring.md says where the certificate comes from.
 
 rule_files:
   - berth-alerts.yml

@@ -58,7 +58,7 @@ pub fn is_address(address: &str) -> bool {
 }
 
 /// What to do about an address on another host.
-pub const NEEDS_TLS: &str = "other hosts need certificates: set `tls_dir` to the directory that `berth init` or `berth join` made (docs/security.md), or use 127.0.0.1, [::1] or localhost";
+pub const NEEDS_TLS: &str = "other hosts need certificates: set `tls_dir` to the directory that `berth init` or `berth join` made (docs/operate/security.md), or use 127.0.0.1, [::1] or localhost";
 
 /// True if the host of a `host:port` is this host and no other, so that nobody else hears what is said.
 pub fn is_loopback(address: &str) -> bool {

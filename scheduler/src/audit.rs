@@ -1,4 +1,4 @@
-//! The audit log: who did what, from where, granted or refused. One JSON object a line; `docs/security.md` has the keys.
+//! The audit log: who did what, from where, granted or refused. One JSON object a line; `docs/operate/security.md` has the keys.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -232,7 +232,8 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
     let metrics = top.filled("metrics");
     let policy = top.text("policy").and_then(|name| {
         let sound = berth_policy::by_name(&name).map(|_| name);
-        let told = sound.map_err(|error| (error.to_string(), "see docs/policies".to_owned()));
+        let told =
+            sound.map_err(|error| (error.to_string(), "see docs/design/policies.md".to_owned()));
         top.checked("policy", told)
     });
     let default = ReplicaConfig::default();
@@ -380,7 +381,7 @@ fn metrics_address(text: &str) -> Result<SocketAddr, (String, String)> {
         return Ok(address);
     }
     let (what, _) = not_loopback(text);
-    let hint = "leave it out: with `tls_dir`, other hosts read https://HOST:PORT/metrics at the address of `listen` (docs/telemetry.md)";
+    let hint = "leave it out: with `tls_dir`, other hosts read https://HOST:PORT/metrics at the address of `listen` (docs/operate/monitoring.md)";
     Err((what, hint.to_owned()))
 }
 

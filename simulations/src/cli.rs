@@ -57,7 +57,7 @@ pub enum Command {
     WhatIf(WhatIfOptions),
     /// Let other schedulers and simulators ask a policy over gRPC what to run where.
     ///
-    /// Ends with Ctrl-C. See docs/policy-server.md for the messages.
+    /// Ends with Ctrl-C. See docs/reference/policy-server.md for the messages.
     PolicyServer(PolicyServerOptions),
     /// Measure how well slow ranks and slow jobs are found, explained and cured, on made-up gangs.
     ///

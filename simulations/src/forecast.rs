@@ -25,7 +25,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 /// GPUs of a node.
 const GPUS: u64 = 8;
-/// Failures of a GPU in a year, as in the training of Llama 3 (docs/forecast.md).
+/// Failures of a GPU in a year, as in the training of Llama 3 (Meta, 2024, table 5).
 const FAILURES: f64 = 0.106;
 /// Times that a GPU gets slow in a year, how long that lasts, and what is left of its speed.
 const SLOWED: f64 = 0.1;

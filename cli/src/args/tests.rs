@@ -61,7 +61,7 @@ fn slurm_s_names_are_aliases() {
 
 #[test]
 fn every_command_is_documented() {
-    let text = include_str!("../../../docs/cli.md");
+    let text = include_str!("../../../docs/reference/cli.md");
     let rows: Vec<&str> = text
         .lines()
         .filter(|l| l.starts_with("| `berth "))
@@ -72,14 +72,14 @@ fn every_command_is_documented() {
         let told: String = rows.iter().copied().filter(is_its).collect();
         assert!(
             !told.is_empty(),
-            "docs/cli.md has no row for `berth {name}`"
+            "docs/reference/cli.md has no row for `berth {name}`"
         );
         for action in command.get_subcommands() {
             let action = action.get_name();
             let mut words = told.split([' ', '`', ',']);
             assert!(
                 words.any(|word| word == action),
-                "`berth {name} {action}` is not in docs/cli.md"
+                "`berth {name} {action}` is not in docs/reference/cli.md"
             );
         }
     }

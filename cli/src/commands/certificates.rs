@@ -38,7 +38,7 @@ impl From<TlsError> for Failure {
                 let why = source.map(|s| format!(": {s}")).unwrap_or_default();
                 Failure::local(
                     format!("{other}{why}"),
-                    "docs/security.md explains the files",
+                    "docs/operate/security.md explains the files",
                 )
             }
         }

@@ -10,7 +10,7 @@ use crate::address::absolute;
 use crate::complete;
 use crate::jobfile::schema;
 
-/// What `berth exit-codes` prints; `docs/cli.md` has the same table.
+/// What `berth exit-codes` prints; `docs/reference/cli.md` has the same table.
 pub(crate) const EXIT_CODES: &str = "\
 0    success
 1    the command failed
@@ -66,18 +66,18 @@ mod tests {
 
     #[test]
     fn the_guide_has_every_exit_code_and_every_command() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
         let guide = std::fs::read_to_string(path).unwrap();
         for line in EXIT_CODES.lines() {
             let Some((code, meaning)) = line.split_once("  ") else {
                 continue;
             };
             let row = format!("| {} | {} |", code.trim(), meaning.trim());
-            assert!(guide.contains(&row), "docs/cli.md lacks {row}");
+            assert!(guide.contains(&row), "docs/reference/cli.md lacks {row}");
         }
         for command in Cli::command().get_subcommands() {
             let name = format!("`berth {}", command.get_name());
-            assert!(guide.contains(&name), "docs/cli.md lacks {name}`");
+            assert!(guide.contains(&name), "docs/reference/cli.md lacks {name}`");
         }
     }
 }

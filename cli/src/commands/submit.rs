@@ -525,7 +525,7 @@ fn read_all_file(path: &Path, set: &[String], key: Option<Uuid>) -> Result<Vec<P
         None if bytes.starts_with(b"#!") => {
             return Err(Failure::usage(
                 format!("{name} is a script, and no job file"),
-                "`berth run FILE` runs it; docs/job-file.md shows what its #SBATCH lines are called in a job file",
+                "`berth run FILE` runs it; docs/jobs/slurm.md shows what its #SBATCH lines are called in a job file",
             ));
         }
         None => {

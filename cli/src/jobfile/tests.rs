@@ -500,7 +500,7 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 
 #[test]
 fn the_guide_names_every_key() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/job-file.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let tables = [
         keys::JOB,
@@ -512,7 +512,7 @@ fn the_guide_names_every_key() {
     for key in tables.iter().flat_map(|t| t.iter()) {
         assert!(
             guide.contains(&format!("| `{}` |", key.name)),
-            "docs/job-file.md does not explain `{}`",
+            "docs/reference/job-file.md does not explain `{}`",
             key.name
         );
     }
@@ -520,7 +520,7 @@ fn the_guide_names_every_key() {
 
 #[test]
 fn the_guide_s_example_is_a_job() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/job-file.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let mut found = 0;
     for (fence, format) in [("```toml\n", Format::Toml), ("```yaml\n", Format::Yaml)] {

@@ -1,4 +1,4 @@
-//! Launchers: small files that say how a framework starts on the workers of a job. `docs/launchers.md` has their keys.
+//! Launchers: small files that say how a framework starts on the workers of a job. `docs/reference/launchers.md` has their keys.
 
 mod script;
 #[cfg(test)]

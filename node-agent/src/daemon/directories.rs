@@ -44,7 +44,7 @@ pub(super) fn open_to_accounts(layout: &Layout) -> io::Result<()> {
         tracing::warn!(
             "this agent ran all tasks as root, and now starts each under its submitter's account. Tasks that run go on. A job whose user \
              has no account here, or is root, fails at its next start: make the accounts or set [account_rules], and give users the \
-             directories that their jobs wrote as root. `accounts = \"agent\"` keeps everything as it was. See docs/accounts.md"
+             directories that their jobs wrote as root. `accounts = \"agent\"` keeps everything as it was. See docs/operate/accounts.md"
         );
     }
     let is_closed = |dir: &&Path| dir.metadata().is_ok_and(|dir| dir.mode() & 0o001 == 0);

@@ -1,4 +1,4 @@
-//! The socket that tasks report to (`docs/task-socket.md`): one for the whole node, newline-delimited JSON.
+//! The socket that tasks report to (`docs/reference/task-socket.md`): one for the whole node, newline-delimited JSON.
 //!
 //! Which task speaks is told by the peer's environment (`BERTH_TASK_DIR`, read from `/proc` by the peer's process id),
 //! else by what it says in its hello. Both only choose among the tasks of the account that the kernel names for the peer.

@@ -12,7 +12,7 @@ const MOST: f64 = 4.0;
 /// Unit of times.
 const LONG_S: f64 = 1000.0;
 
-/// Their names, in the order of a row. docs/policies/learned.md says what each one is, with its unit.
+/// Their names, in the order of a row. docs/design/learned.md says what each one is, with its unit.
 pub const NAMES: [&str; 17] = [
     "speed",
     "left",
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn every_feature_is_documented() {
-        let page = include_str!("../../../docs/policies/learned.md");
+        let page = include_str!("../../../docs/design/learned.md");
         for name in NAMES {
             assert!(page.contains(&format!("| `{name}` |")), "{name}");
         }

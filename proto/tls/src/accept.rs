@@ -42,7 +42,7 @@ const TLS: u8 = 0x16;
 const REQUEST: usize = 16_384;
 /// For a browser or a scraper that says `http://` to a port that speaks TLS.
 const SPEAKS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
-    this port speaks TLS: write https://, and show a certificate or a token (see docs/telemetry.md of Berth)\n";
+    this port speaks TLS: write https://, and show a certificate or a token (see docs/operate/monitoring.md of Berth)\n";
 
 /// The other end of a connection; in the extensions of every request.
 #[derive(Clone, Debug)]

@@ -20,7 +20,7 @@ From anywhere else::
     job = berth.Client().submit("job.toml")
     print(berth.Client().wait(job))
 
-The protocol is in docs/task-socket.md; this package has no dependencies.
+The protocol is in docs/reference/task-socket.md; this package has no dependencies.
 """
 
 from .checkpoint import CheckpointFile, Saved

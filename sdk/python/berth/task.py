@@ -17,7 +17,7 @@ from .channel import Channel, Message, ReportKey
 from .checkpoint import Saved, Writer, write
 from .pace import Pace
 
-#: Version of the protocol in docs/task-socket.md.
+#: Version of the protocol in docs/reference/task-socket.md.
 PROTOCOL_VERSION = 1
 #: How long `save_checkpoint` waits for the agent's answer unless told otherwise.
 ACK_SECONDS = 10.0

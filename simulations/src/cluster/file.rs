@@ -48,7 +48,7 @@ impl ClusterFile {
         let document = Document::parse(&text).map_err(|error| {
             let before = error.span().map_or("", |span| &text[..span.start]);
             let line = 1 + before.matches('\n').count() as u64;
-            let hint = "the file is TOML: see docs/workloads.md";
+            let hint = "the file is TOML: see docs/reference/workloads.md";
             Place::line(&file, line).error(error.message(), hint)
         })?;
         let keys = document.read(|top| Keys::read(top, &file));

@@ -184,7 +184,7 @@ impl Listing {
             Some(traces) => traces.join(&self.file),
             None => {
                 let what = format!("its nodes are listed in {}", self.file.display());
-                let hint = "set BERTH_TRACES to the folder of traces (docs/workloads.md)";
+                let hint = "set BERTH_TRACES to the folder of traces (docs/reference/workloads.md)";
                 return Err(self.place.clone().error(what, hint));
             }
         };
@@ -192,7 +192,7 @@ impl Listing {
             return Ok(path);
         }
         let what = format!("{} is not there", path.display());
-        let hint = "fetch that trace into the folder that BERTH_TRACES names (docs/workloads.md)";
+        let hint = "fetch that trace into the folder that BERTH_TRACES names (docs/reference/workloads.md)";
         Err(self.place.clone().error(what, hint))
     }
 }

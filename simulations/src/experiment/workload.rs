@@ -26,7 +26,7 @@ const MAX_LOAD: f64 = 1e6;
 
 /// Said when an order's ranks are replaced.
 const RANKS: &str = "the order's node ranks are those that FGD's simulator draws if nothing else draws; the published \
-                     runs' are taken instead (docs/policies/fgd.md)";
+                     runs' are taken instead (docs/design/policies.md)";
 
 /// What runs on what.
 #[derive(Clone, Debug, Args)]
@@ -51,7 +51,7 @@ pub struct WorkloadOptions {
     /// file, the one below BERTH_TRACES. Pairs that were not measured lose as much as the mean of those that were.
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
-    /// Elastic jobs take as long as this file says, by family, GPU model and shape (docs/workloads.md); else they gain from
+    /// Elastic jobs take as long as this file says, by family, GPU model and shape (docs/reference/workloads.md); else they gain from
     /// more GPUs what data-parallel training usually does.
     #[arg(long, value_name = "FILE")]
     pub steps: Option<PathBuf>,

@@ -31,7 +31,7 @@ pub enum Format {
     Genai,
     /// The Standard Workload Format of the Parallel Workloads Archive.
     Swf,
-    /// What `sacct -P` prints: see docs/workloads.md for the columns.
+    /// What `sacct -P` prints: see docs/reference/workloads.md for the columns.
     #[value(alias = "slurm")]
     Sacct,
     /// The finished jobs in a file that `berth backup` made.

@@ -96,7 +96,7 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
         Some(traces) => traces,
         None if !needs_traces => PathBuf::new(),
         None => bail!(
-            "BERTH_TRACES is not set; hint: it names the folder of recorded traces (docs/workloads.md)"
+            "BERTH_TRACES is not set; hint: it names the folder of recorded traces (docs/reference/workloads.md)"
         ),
     };
     if let Some(path) = &options.report {

@@ -1,5 +1,5 @@
 //! What holds of recorded workloads and of results that were published with them. They are not part of Berth: `BERTH_TRACES` names
-//! their folder, and docs/workloads.md says where each is published. The whole tables are `berth-sim reproduce`.
+//! their folder, and docs/reference/workloads.md says where each is published. The whole tables are `berth-sim reproduce`.
 
 mod clusters;
 mod loaders;

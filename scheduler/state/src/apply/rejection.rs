@@ -373,7 +373,7 @@ impl Rejection {
             Rejection::MasterIrrevocable => (
                 FailedPrecondition,
                 "MASTER_IRREVOCABLE",
-                "every master holds the authority's key: remove it with `berth masters remove`, then replace the authority as docs/security.md says",
+                "every master holds the authority's key: remove it with `berth masters remove`, then replace the authority as docs/operate/security.md says",
             ),
             Rejection::TooManyIdentities(..) => (
                 ResourceExhausted,

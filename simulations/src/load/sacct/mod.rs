@@ -216,7 +216,7 @@ fn find_names(lines: &mut Lines) -> Result<Layout, InputError> {
         let hint = "the first line names the columns; is this the right file?";
         return Err(Place::line(&file, 1).error("the file is empty", hint));
     };
-    let hint = "docs/workloads.md has the command of sacct that writes them";
+    let hint = "docs/reference/workloads.md has the command of sacct that writes them";
     Err(match text.starts_with(['{', '[']) {
         true => place.error(
             "this is JSON",

@@ -7,7 +7,7 @@
 //! **Where the numbers come from.** `half` is from what is published: NVIDIA's DCGM warns from 8 PCIe replays a minute on,
 //! and takes NVLink checksum errors seriously at rates above 100 a second only (`dcgm_gpu_hardware_limits.h`). Weights, bias
 //! and threshold are printed by `berth-sim forecast fit`, which makes them from a seed to the bit; a test holds them equal.
-//! How good they are on GPUs that fail in other ways says `berth-sim forecast score`; docs/forecast.md has the table.
+//! How good they are on GPUs that fail in other ways says `berth-sim forecast score`; docs/benchmarks.md has the figures.
 
 use super::trend::{CLUES as COUNT, Clues};
 
