@@ -1,4 +1,6 @@
 //! How many fields the records of 0.1.0 had. Complete, and never changed again: what came later is behind them.
+//!
+//! A record is found by the name that serde gives it. `cargo xtask tidy` holds each of these names to its type, see `released.txt`.
 
 /// Fields of a record, or of a variant, at that version; `None` if it did not exist.
 pub(crate) fn fields(name: &str, variant: &str) -> Option<usize> {
