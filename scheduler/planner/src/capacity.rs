@@ -5,16 +5,24 @@
 //! promise falls due: it leaves out what was promised. Which one a job sees, it sees per class of nodes (its
 //! [`Leeway`]), since each promise covers classes of its own.
 
+pub(crate) mod cache;
+pub(crate) mod class;
+pub(crate) mod domains;
+pub(crate) mod room;
+pub(crate) mod seat;
+pub(crate) mod shape;
+pub(crate) mod what_if;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
-use super::class::Class;
-use super::domains::Domains;
-use super::room::{Amounts, Claim, Look, Room, bytes};
-use super::seat::{PortRange, Seat, is_full};
-use super::stock::Layout;
+use crate::capacity::cache::Layout;
+use crate::capacity::class::Class;
+use crate::capacity::domains::Domains;
+use crate::capacity::room::{Amounts, Claim, Look, Room, bytes};
+use crate::capacity::seat::{PortRange, Seat, is_full};
 use berth_state::{Node, State};
 
 /// Which promises a job may borrow from, because it ends before they fall due. One bit per promise.
@@ -26,7 +34,7 @@ impl Leeway {
     pub const ALL: Leeway = Leeway(u8::MAX);
 
     /// May borrow from no promise made so far; those yet to be made do not concern it.
-    pub(super) fn none_of(promises: usize) -> Self {
+    pub(crate) fn none_of(promises: usize) -> Self {
         Leeway(
             u8::MAX
                 .checked_shl(u32::try_from(promises).unwrap_or(u32::MAX))
@@ -35,16 +43,16 @@ impl Leeway {
     }
 
     /// The same, and it may borrow from this promise.
-    pub(super) fn with(self, promise: usize) -> Self {
+    pub(crate) fn with(self, promise: usize) -> Self {
         Leeway(self.0 | 1 << promise)
     }
 
-    pub(super) fn has(self, promise: u8) -> bool {
+    pub(crate) fn has(self, promise: u8) -> bool {
         self.0 & (1 << promise) != 0
     }
 
     /// True if whatever `other` may borrow, this may as well.
-    pub(super) fn covers(self, other: Leeway) -> bool {
+    pub(crate) fn covers(self, other: Leeway) -> bool {
         self.0 & other.0 == other.0
     }
 }
@@ -63,10 +71,10 @@ struct Kept {
 /// Free amounts of the nodes in service, for one round.
 #[derive(Clone, Debug)]
 pub struct Capacity<'a> {
-    pub(super) seats: Vec<Seat<'a>>,
-    pub(super) classes: Vec<Class<'a>>,
-    pub(super) domains: Arc<Domains>,
-    pub(super) now: Room,
+    pub(crate) seats: Vec<Seat<'a>>,
+    pub(crate) classes: Vec<Class<'a>>,
+    pub(crate) domains: Arc<Domains>,
+    pub(crate) now: Room,
     kept: Option<Kept>,
     leased: BTreeSet<(u32, u16)>,
 }
@@ -85,13 +93,13 @@ impl<'a> Capacity<'a> {
     }
 
     /// What these nodes, in ascending order of their ids, have free, or would have.
-    pub(super) fn of_nodes(nodes: impl Iterator<Item = &'a Node>, look: Look) -> Self {
+    pub(crate) fn of_nodes(nodes: impl Iterator<Item = &'a Node>, look: Look) -> Self {
         let nodes: Vec<&Node> = nodes.collect();
         Self::of_arranged(&nodes, &Layout::of(&nodes), look)
     }
 
     /// The same, if it is known how they are arranged.
-    pub(super) fn of_arranged(nodes: &[&'a Node], layout: &Layout, look: Look) -> Self {
+    pub(crate) fn of_arranged(nodes: &[&'a Node], layout: &Layout, look: Look) -> Self {
         let mut amounts = Amounts::default();
         let mut seats = layout.seats(nodes);
         for (seat, node) in seats.iter_mut().zip(nodes) {
@@ -108,7 +116,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// From its parts, which belong together.
-    pub(super) fn new(
+    pub(crate) fn new(
         seats: Vec<Seat<'a>>,
         classes: Vec<Class<'a>>,
         domains: Arc<Domains>,
@@ -125,12 +133,12 @@ impl<'a> Capacity<'a> {
     }
 
     /// What is free, with what was changed in it.
-    pub(super) fn into_room(self) -> Room {
+    pub(crate) fn into_room(self) -> Room {
         self.now
     }
 
     /// The same nodes as if nothing ran on them. `kept` is an earlier answer's room, if there is one.
-    pub(super) fn emptied(&self, kept: Option<Room>) -> Self {
+    pub(crate) fn emptied(&self, kept: Option<Room>) -> Self {
         let mut seats = self.seats.clone();
         for seat in &mut seats {
             seat.ports_left = PortRange::of(seat.node).count;
@@ -147,7 +155,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// The same nodes with other free amounts and no promises, as they may be later.
-    pub(super) fn with_free(&self, amounts: Amounts) -> Self {
+    pub(crate) fn with_free(&self, amounts: Amounts) -> Self {
         let mut seats = self.seats.clone();
         for seat in &mut seats {
             seat.full = false;
@@ -167,13 +175,13 @@ impl<'a> Capacity<'a> {
     }
 
     /// Index of a node in service.
-    pub(super) fn seat_of(&self, node: NodeId) -> Option<u32> {
+    pub(crate) fn seat_of(&self, node: NodeId) -> Option<u32> {
         let found = self.seats.binary_search_by_key(&node, |seat| seat.node.id);
         found.ok().and_then(|index| u32::try_from(index).ok())
     }
 
     /// Leaves nodes out of searches, or lets them take part again.
-    pub(super) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
+    pub(crate) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
         for node in nodes {
             if let Some(seat) = self.seat_of(*node) {
                 self.seats[seat as usize].closed = closed;
@@ -182,7 +190,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// Classes of the nodes where these tasks sit, ascending.
-    pub(super) fn classes_of(&self, tasks: &[TaskPlacement]) -> Vec<u32> {
+    pub(crate) fn classes_of(&self, tasks: &[TaskPlacement]) -> Vec<u32> {
         let seats = tasks.iter().filter_map(|task| self.seat_of(task.node));
         let mut classes: Vec<u32> = seats.map(|seat| self.seats[seat as usize].class).collect();
         classes.sort_unstable();
@@ -191,7 +199,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// The room that a job with this leeway sees in a class.
-    pub(super) fn room(&self, class: u32, leeway: Leeway) -> &Room {
+    pub(crate) fn room(&self, class: u32, leeway: Leeway) -> &Room {
         match &self.kept {
             Some(kept) => match kept.promise[class as usize] {
                 Some(promise) if !leeway.has(promise) => &kept.long,
@@ -202,7 +210,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// What a placement claims; `None` on a node that is not in service.
-    pub(super) fn claim<'p>(
+    pub(crate) fn claim<'p>(
         &self,
         groups: &[GroupSpec],
         task: &'p TaskPlacement,
@@ -240,7 +248,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// The same for one task, taken or given as `sign` says, as if there were no promises.
-    pub(super) fn shift(&mut self, groups: &[GroupSpec], task: &TaskPlacement, sign: i32) {
+    pub(crate) fn shift(&mut self, groups: &[GroupSpec], task: &TaskPlacement, sign: i32) {
         if let Some(claim) = self.claim(groups, task) {
             self.now.change(&self.seats, claim, sign);
         }
@@ -266,7 +274,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// Keeps what a promise needs: `later` is what is free when it falls due, without what it promises.
-    pub(super) fn keep(&mut self, promise: u8, classes: &[u32], later: &Amounts) {
+    pub(crate) fn keep(&mut self, promise: u8, classes: &[u32], later: &Amounts) {
         let (seats, now) = (&self.seats, &self.now);
         let count = self.classes.len();
         let kept = self.kept.get_or_insert_with(|| Kept {
@@ -290,13 +298,13 @@ impl<'a> Capacity<'a> {
     }
 
     /// True if a promise covers this class already.
-    pub(super) fn is_promised(&self, class: u32) -> bool {
+    pub(crate) fn is_promised(&self, class: u32) -> bool {
         (self.kept.as_ref()).is_some_and(|kept| kept.promise[class as usize].is_some())
     }
 
     /// Leases a port for these tasks' rendezvous on rank 0's node: 0 for a single task where none is left, `None` for
     /// a gang there.
-    pub(super) fn lease_for(
+    pub(crate) fn lease_for(
         &mut self,
         tasks: &[TaskPlacement],
         job: JobId,
@@ -307,7 +315,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// True if each node has the ports that these tasks ask for themselves.
-    pub(super) fn has_ports(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
+    pub(crate) fn has_ports(&self, groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
         let mut wanted: BTreeMap<NodeId, u32> = BTreeMap::new();
         for task in tasks {
             let group = groups.get(usize::from(task.group));
@@ -323,7 +331,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// Takes back a lease of this round.
-    pub(super) fn end_lease(&mut self, node: NodeId, port: u16) {
+    pub(crate) fn end_lease(&mut self, node: NodeId, port: u16) {
         if let Some(index) = self.seat_of(node)
             && self.leased.remove(&(index, port))
         {

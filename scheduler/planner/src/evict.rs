@@ -1,22 +1,25 @@
 //! Evictions: only inside a bundle whose starts are proven to fit once the evicted are gone.
 
+pub(crate) mod price;
+pub(crate) mod reclaim;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_types::{AttemptPhase, JobId, TaskPhase, TaskPlacement};
 
-use super::capacity::Leeway;
-use super::place::Placed;
-use super::reason::{self, WaitCode, WaitReason};
-use super::round::{Refused, Round, Wish};
+use crate::capacity::Leeway;
+use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::place::Placed;
 use crate::policy::Action;
+use crate::round::{Refused, Round, StartRequest};
 use berth_state::apply::MAX_RESERVATIONS;
 use berth_state::command::{Bundle, Eviction, Start};
 use berth_state::{Job, State, held_milligpu};
 
 impl<'a> Round<'a> {
     /// Reservations come first: what they waited for is gone, so their jobs start exactly there.
-    pub(super) fn start_reserved(&mut self) {
+    pub(crate) fn start_reserved(&mut self) {
         let state = &self.view.state;
         for (id, reservation) in &state.reservations {
             let Some(job) = state.jobs.get(id).filter(|job| job.is_pending()) else {
@@ -57,7 +60,7 @@ impl<'a> Round<'a> {
     }
 
     /// Moves jobs off nodes that drain with eviction, each as soon as it can restart elsewhere and not before.
-    pub(super) fn evict_drained(&mut self) {
+    pub(crate) fn evict_drained(&mut self) {
         let state = &self.view.state;
         for node in state.nodes.values() {
             let Some(drain) = node
@@ -82,20 +85,20 @@ impl<'a> Round<'a> {
                     "" => format!("{} drains", node.spec.name),
                     reason => format!("{} drains ({reason})", node.spec.name),
                 };
-                let wish = Wish {
+                let request = StartRequest {
                     job: *id,
                     workers: None,
                     slots: None,
                     why: &why,
                 };
                 // What does not fit elsewhere now stays where it is until it does.
-                let _ = self.try_bundle(&[job], &[(job, wish)], &why);
+                let _ = self.try_bundle(&[job], &[(job, request)], &why);
             }
         }
     }
 
     /// Gives jobs the number of workers that was asked for while they ran, as soon as they can restart with it and not before.
-    pub(super) fn resize_scaled(&mut self) {
+    pub(crate) fn resize_scaled(&mut self) {
         let why = "restarts with the number of workers that was asked for";
         for id in self.view.state.next_specs.keys() {
             if self.is_spent() {
@@ -104,13 +107,13 @@ impl<'a> Round<'a> {
             let Some(job) = self.evictable(*id) else {
                 continue;
             };
-            let wish = Wish {
+            let request = StartRequest {
                 job: *id,
                 workers: None,
                 slots: None,
                 why: "",
             };
-            let _ = self.try_bundle(&[job], &[(job, wish)], why);
+            let _ = self.try_bundle(&[job], &[(job, request)], why);
         }
     }
 
@@ -123,9 +126,9 @@ impl<'a> Round<'a> {
     }
 
     /// Carries out a bundle of several actions, or of one that is not a plain start.
-    pub(super) fn carry_out(&mut self, actions: &[Action], why: &str) {
+    pub(crate) fn carry_out(&mut self, actions: &[Action], why: &str) {
         self.promise_deferred();
-        let (mut evicted, mut wishes) = (Vec::new(), Vec::new());
+        let (mut evicted, mut requests) = (Vec::new(), Vec::new());
         let mut refused = false;
         for action in actions {
             match action {
@@ -141,9 +144,9 @@ impl<'a> Round<'a> {
                 } => match self.evictable(*job) {
                     Some(record) => {
                         evicted.push(record);
-                        wishes.push((
+                        requests.push((
                             record,
-                            Wish {
+                            StartRequest {
                                 job: *job,
                                 workers: Some(workers),
                                 slots: slots.as_deref(),
@@ -160,9 +163,9 @@ impl<'a> Round<'a> {
                 } => match self.startable(*job) {
                     Some(record) => {
                         let (workers, slots) = (workers.as_deref(), slots.as_deref());
-                        wishes.push((
+                        requests.push((
                             record,
-                            Wish {
+                            StartRequest {
                                 job: *job,
                                 workers,
                                 slots,
@@ -175,15 +178,15 @@ impl<'a> Round<'a> {
             }
         }
         // An eviction that serves no start is not proven to be of use.
-        refused |= wishes.is_empty() && !evicted.is_empty();
-        if !refused && !wishes.is_empty() {
-            refused = self.try_bundle(&evicted, &wishes, why).is_err();
+        refused |= requests.is_empty() && !evicted.is_empty();
+        if !refused && !requests.is_empty() {
+            refused = self.try_bundle(&evicted, &requests, why).is_err();
         }
         self.plan.stats.refused += usize::from(refused);
     }
 
     /// True if a queue would lose what its quota covers, for the sake of another one.
-    fn breaks_quota(&self, evicted: &[&'a Job], wishes: &[(&'a Job, Wish<'_>)]) -> bool {
+    fn breaks_quota(&self, evicted: &[&'a Job], requests: &[(&'a Job, StartRequest<'_>)]) -> bool {
         if self.queues.is_empty() {
             return false;
         }
@@ -192,13 +195,13 @@ impl<'a> Round<'a> {
         let mut evicted = evicted.to_vec();
         evicted.sort_by_key(|job| Reverse(held_milligpu(job)));
         for job in evicted {
-            let mut restarts = wishes.iter().filter(|(other, _)| other.id == job.id);
+            let mut restarts = requests.iter().filter(|(other, _)| other.id == job.id);
             let spec = self.view.state.next_spec(job);
             // Who restarts with as much leaves the queue what it has.
-            if restarts.any(|(_, wish)| wish.milligpu(spec) >= held_milligpu(job)) {
+            if restarts.any(|(_, request)| request.milligpu(spec) >= held_milligpu(job)) {
                 continue;
             }
-            let serves_own = (wishes.iter()).all(|(other, _)| {
+            let serves_own = (requests.iter()).all(|(other, _)| {
                 self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
             });
             let lost = lost.entry(self.queues.index_of(&job.spec)).or_default();
@@ -211,21 +214,21 @@ impl<'a> Round<'a> {
     }
 
     /// Adds a bundle if its starts fit once the evicted are gone; else changes nothing.
-    pub(super) fn try_bundle(
+    pub(crate) fn try_bundle(
         &mut self,
         evicted: &[&'a Job],
-        wishes: &[(&'a Job, Wish<'_>)],
+        requests: &[(&'a Job, StartRequest<'_>)],
         why: &str,
     ) -> Result<(), Refused> {
         if has_duplicates(evicted.iter().map(|job| job.id))
-            || has_duplicates(wishes.iter().map(|(job, _)| job.id))
+            || has_duplicates(requests.iter().map(|(job, _)| job.id))
         {
             return Err(Refused);
         }
-        if self.breaks_quota(evicted, wishes) {
+        if self.breaks_quota(evicted, requests) {
             return Err(Refused);
         }
-        if !evicted.is_empty() && self.reserved + wishes.len() > MAX_RESERVATIONS {
+        if !evicted.is_empty() && self.reserved + requests.len() > MAX_RESERVATIONS {
             return Err(Refused);
         }
         let held: Vec<(&Job, Vec<TaskPlacement>)> =
@@ -233,10 +236,10 @@ impl<'a> Round<'a> {
         for (job, tasks) in &held {
             self.give(job, tasks);
         }
-        let found = self.place_all(wishes);
+        let found = self.place_all(requests);
         let starts = found.as_ref().ok().and_then(|found| {
-            let starts = (wishes.iter().zip(found))
-                .map(|((job, wish), (placed, _))| self.start(job, placed, wish.why));
+            let starts = (requests.iter().zip(found))
+                .map(|((job, request), (placed, _))| self.start(job, placed, request.why));
             starts.collect::<Option<Vec<Start>>>()
         });
         // Until the evicted are gone, both they and the starts hold their places.
@@ -254,7 +257,7 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        for ((job, _), (placed, leeway)) in wishes.iter().zip(&found) {
+        for ((job, _), (placed, leeway)) in requests.iter().zip(&found) {
             self.take(job, &placed.tasks, *leeway);
         }
         evicted.iter().for_each(|job| self.queues.evict(job));
@@ -262,7 +265,7 @@ impl<'a> Round<'a> {
             .map(|job| Eviction {
                 job: job.id,
                 epoch: job.epoch,
-                reason: eviction_reason(job.id, wishes, why),
+                reason: eviction_reason(job.id, requests, why),
             })
             .collect();
         self.reserved += if evictions.is_empty() {
@@ -274,21 +277,21 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Places for all wishes beside each other. Leaves the capacity as it was.
+    /// Places for all requests beside each other. Leaves the capacity as it was.
     fn place_all(
         &mut self,
-        wishes: &[(&'a Job, Wish<'_>)],
+        requests: &[(&'a Job, StartRequest<'_>)],
     ) -> Result<Vec<(Placed, Leeway)>, Refused> {
-        let mut found: Vec<(Placed, Leeway)> = Vec::with_capacity(wishes.len());
+        let mut found: Vec<(Placed, Leeway)> = Vec::with_capacity(requests.len());
         let mut refused = false;
-        for (job, wish) in wishes {
+        for (job, request) in requests {
             let shape = self.shape_of(job);
             let leeway = self.leeway(job);
-            if wish.milligpu(self.view.state.next_spec(job)) > self.queues.headroom(&job.spec) {
+            if request.milligpu(self.view.state.next_spec(job)) > self.queues.headroom(&job.spec) {
                 refused = true;
                 break;
             }
-            match self.find(job, shape, wish, leeway) {
+            match self.find(job, shape, request, leeway) {
                 Ok(Some(placed)) => {
                     self.take(job, &placed.tasks, Leeway::ALL);
                     found.push((placed, leeway));
@@ -299,7 +302,7 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        for ((job, _), (placed, _)) in wishes.iter().zip(&found) {
+        for ((job, _), (placed, _)) in requests.iter().zip(&found) {
             self.give(job, &placed.tasks);
         }
         if refused { Err(Refused) } else { Ok(found) }
@@ -307,11 +310,11 @@ impl<'a> Round<'a> {
 }
 
 /// Why a job is evicted, in the policy's words if it has any.
-fn eviction_reason(job: JobId, wishes: &[(&Job, Wish<'_>)], why: &str) -> String {
+fn eviction_reason(job: JobId, requests: &[(&Job, StartRequest<'_>)], why: &str) -> String {
     if !why.is_empty() {
         return why.to_owned();
     }
-    let mut others = wishes
+    let mut others = requests
         .iter()
         .map(|(other, _)| other.id)
         .filter(|other| *other != job);

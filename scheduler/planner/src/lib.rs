@@ -1,4 +1,4 @@
-//! The planner: turns a policy's wishes into a plan that holds, and says why the rest waits.
+//! The planner: turns a policy's proposal into a plan that holds, and says why the rest waits.
 //!
 //! A policy says what should run, in order; the planner finds the places and enforces the hard rules: capacity, gangs,
 //! `min..max`, GPU model and memory, labels, CPU, memory, ports, nodes out of service, back-off times, limits and quotas
@@ -8,46 +8,24 @@
 //! ```text
 //! reservations that are ready -> drains, sizes asked for -> the proposal in order -> Plan
 //!                                                             |  fits: a bundle
-//!                                                             |  first that does not: a promise (see `promise.rs`)
+//!                                                             |  first that does not: a promise (see `backfill/promise.rs`)
 //!                                                             `  behind it: only what does not delay the promise
 //! ```
 //!
 //! Start reading at `round.rs` (the walk), then `capacity.rs` (what is free), `place.rs` (where a job goes) and
-//! `promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is. [`why()`] explains one job to people.
+//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is. [`why()`] explains one job to people.
 
 pub mod goodput;
 pub mod insight;
 pub mod policy;
 
-mod blocked;
+mod backfill;
 mod capacity;
-mod class;
-mod domains;
-mod elsewhere;
 mod evict;
-mod evidence;
-mod gpu_pick;
-mod locality;
+mod explain;
 mod place;
-mod price;
-mod promise;
 mod queues;
-mod reason;
-mod reclaim;
-mod release;
-mod relocate;
-mod room;
 mod round;
-mod search;
-mod seat;
-mod shape;
-mod slots;
-mod spare;
-mod stock;
-mod trial;
-mod turns;
-mod what_if;
-mod why;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,17 +38,17 @@ use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
+pub use capacity::shape::{Shape, ShapeId, Shapes};
+pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
-pub use elsewhere::Elsewhere;
+pub use evict::price::{lost_gpu_ms, start_ms};
 pub use evict::{held, is_evictable};
+pub use explain::reason::{WaitCode, WaitReason};
+pub use explain::why::{WhyParts, why};
+pub use place::elsewhere::Elsewhere;
+pub use place::relocate::relocate;
+pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
-pub use price::{lost_gpu_ms, start_ms};
-pub use reason::{WaitCode, WaitReason};
-pub use relocate::relocate;
-pub use shape::{Shape, ShapeId, Shapes};
-pub use spare::{Spare, free_places, spare_places};
-pub use what_if::WhatIf;
-pub use why::{WhyParts, why};
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
 pub use berth_state::{Job, Node, Rollout, State, Turns, health};
@@ -178,7 +156,7 @@ pub struct PlanStats {
 /// is what [`plan()`] makes of the same view and proposal.
 #[derive(Debug, Default)]
 pub struct Planner {
-    stock: stock::Stock,
+    cache: capacity::cache::CapacityCache,
 }
 
 impl Planner {
@@ -200,9 +178,9 @@ impl Planner {
 
     /// Makes a plan of a proposal.
     pub fn plan(&mut self, view: &View, proposal: &Proposal, limits: &PlanLimits) -> Plan {
-        let stock = std::mem::take(&mut self.stock);
-        let (plan, stock) = round::Round::new(view, limits, stock).run(proposal);
-        self.stock = stock;
+        let cache = std::mem::take(&mut self.cache);
+        let (plan, cache) = round::Round::new(view, limits, cache).run(proposal);
+        self.cache = cache;
         plan
     }
 }

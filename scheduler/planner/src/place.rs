@@ -2,19 +2,28 @@
 //!
 //! Tried in this order: one node, the one that stays fullest; one rack, the one that needs fewest nodes and stays
 //! fullest; the same for one pod of racks and one spine of pods, where nodes say so; any nodes, as few as possible, the
-//! last one the tightest. Inside a node, [`gpu_pick`](super::gpu_pick) keeps to one NVLink group where it can.
+//! last one the tightest. Inside a node, [`gpu_pick`](crate::place::gpu_pick) keeps to one NVLink group where it can.
 //!
 //! For one group this is complete: it finds a place if there is one. Several groups are seated one after the other,
 //! the largest workers first; if that fails, the group that the fewest nodes suit first; if that fails, too, a
-//! [`search`](super::search) decides that goes back, and so finds a place if there is one, within its bound. Ranks
+//! [`search`](crate::place::search) decides that goes back, and so finds a place if there is one, within its bound. Ranks
 //! follow the spec's order whatever the order of seating.
+
+pub(crate) mod elsewhere;
+pub(crate) mod gpu_pick;
+pub(crate) mod locality;
+pub(crate) mod relocate;
+pub(crate) mod search;
+pub(crate) mod slots;
+pub(crate) mod spare;
+pub(crate) mod trial;
 
 use berth_types::{Layer, Rank, TaskPlacement, Within};
 
-use super::capacity::{Capacity, Leeway};
-use super::search::search;
-use super::shape::Shape;
-use super::trial::{Trial, Workers};
+use crate::capacity::shape::Shape;
+use crate::capacity::{Capacity, Leeway};
+use crate::place::search::search;
+use crate::place::trial::{Trial, Workers};
 
 /// Places for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,12 +33,12 @@ pub struct Placed {
     /// Workers by group.
     pub sizes: Vec<u32>,
     /// How far apart.
-    pub(super) spread: Spread,
+    pub(crate) spread: Spread,
 }
 
 /// How far apart a gang sits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Spread {
+pub(crate) enum Spread {
     /// On one node.
     Node,
     /// On several nodes below one switch of this layer.
@@ -127,7 +136,7 @@ pub fn largest(
 }
 
 /// The same with no more than `most` workers by group, which is at least each group's least.
-pub(super) fn largest_of(
+pub(crate) fn largest_of(
     capacity: &Capacity<'_>,
     shape: &Shape<'_>,
     most: Vec<u32>,
@@ -170,7 +179,7 @@ pub(super) fn largest_of(
 }
 
 /// How many workers of one group fit, beside nothing else of the job.
-pub(super) fn workers_that_fit(
+pub(crate) fn workers_that_fit(
     capacity: &Capacity<'_>,
     shape: &Shape<'_>,
     group: usize,

@@ -6,11 +6,13 @@
 //!
 //! Without rules for any queue there is one turn for all, and nothing here has a say.
 
+pub(crate) mod turns;
+
 use berth_types::{
     AttemptPhase, DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement,
 };
 
-use super::reason::{self, WaitCode, WaitReason};
+use crate::explain::reason::{self, WaitCode, WaitReason};
 use berth_state::{Job, State, held_milligpu, milligpu_of};
 
 /// A queue in a round.
@@ -33,22 +35,22 @@ struct Standing<'a> {
 
 /// All queues that have rules, by name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Queues<'a>(Vec<Standing<'a>>);
+pub(crate) struct Queues<'a>(Vec<Standing<'a>>);
 
 /// Index of a queue in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct QueueIndex(pub(super) usize);
+pub(crate) struct QueueIndex(pub(crate) usize);
 
 /// Whose turn it is: the smallest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Turn {
+pub(crate) struct Turn {
     borrows: bool,
     served: u128,
-    pub(super) queue: QueueIndex,
+    pub(crate) queue: QueueIndex,
 }
 
 impl<'a> Queues<'a> {
-    pub(super) fn of(state: &'a State, now_ms: u64) -> Self {
+    pub(crate) fn of(state: &'a State, now_ms: u64) -> Self {
         let standing = state.queues.iter().map(|(name, queue)| Standing {
             name,
             rules: queue.rules,
@@ -76,16 +78,16 @@ impl<'a> Queues<'a> {
     }
 
     /// True if no queue has rules.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// The queue whose rules hold for a job; `None` if no queue has any.
-    pub(super) fn index_of(&self, spec: &JobSpec) -> Option<QueueIndex> {
+    pub(crate) fn index_of(&self, spec: &JobSpec) -> Option<QueueIndex> {
         let find = |name: &str| self.0.binary_search_by(|queue| queue.name.cmp(name)).ok();
         let found = find(&spec.queue).or_else(|| find(DEFAULT_QUEUE));
         found.map(QueueIndex)
@@ -101,41 +103,41 @@ impl<'a> Queues<'a> {
     }
 
     /// What a job's queue may still take.
-    pub(super) fn headroom(&self, spec: &JobSpec) -> u64 {
+    pub(crate) fn headroom(&self, spec: &JobSpec) -> u64 {
         self.standing(spec).map_or(NO_LIMIT, |queue| {
             queue.rules.limit_milligpu.saturating_sub(queue.taken())
         })
     }
 
     /// These tasks of a job take their GPUs.
-    pub(super) fn take(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
+    pub(crate) fn take(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.standing_mut(spec) {
             queue.given += milligpu_of(tasks);
         }
     }
 
     /// These tasks of a job give their GPUs back, for now or for good.
-    pub(super) fn give(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
+    pub(crate) fn give(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.standing_mut(spec) {
             queue.returned += milligpu_of(tasks);
         }
     }
 
     /// A job that runs is stopped in this round.
-    pub(super) fn evict(&mut self, job: &Job) {
+    pub(crate) fn evict(&mut self, job: &Job) {
         if let Some(queue) = self.standing_mut(&job.spec) {
             queue.evicted += held_milligpu(job);
         }
     }
 
     /// Name of the queue whose rules hold for a job.
-    pub(super) fn name_of(&self, spec: &JobSpec) -> &str {
+    pub(crate) fn name_of(&self, spec: &JobSpec) -> &str {
         self.standing(spec)
             .map_or(DEFAULT_QUEUE, |queue| queue.name)
     }
 
     /// What a job's queue has held beyond its quota. What this round starts is no reason to stop what ran before.
-    pub(super) fn borrowed(&self, spec: &JobSpec) -> u64 {
+    pub(crate) fn borrowed(&self, spec: &JobSpec) -> u64 {
         self.standing(spec).map_or(0, |queue| {
             let stays = queue.held.saturating_sub(queue.leaving + queue.evicted);
             stays.saturating_sub(queue.rules.quota_milligpu)
@@ -143,13 +145,13 @@ impl<'a> Queues<'a> {
     }
 
     /// True if a queue's quota covers so much more.
-    pub(super) fn is_covered(&self, spec: &JobSpec, milligpu: u64) -> bool {
+    pub(crate) fn is_covered(&self, spec: &JobSpec, milligpu: u64) -> bool {
         self.standing(spec)
             .is_some_and(|queue| queue.covers(milligpu))
     }
 
     /// The turn of a queue whose next job needs so much.
-    pub(super) fn turn(&self, queue: QueueIndex, milligpu: u64) -> Turn {
+    pub(crate) fn turn(&self, queue: QueueIndex, milligpu: u64) -> Turn {
         let standing = &self.0[queue.0];
         let had = u128::from(standing.average) + u128::from(standing.lasting());
         Turn {
@@ -160,7 +162,7 @@ impl<'a> Queues<'a> {
     }
 
     /// Which other queue goes before that of this job, and why, if one does.
-    pub(super) fn who_goes_first(&self, state: &State, spec: &JobSpec) -> Option<String> {
+    pub(crate) fn who_goes_first(&self, state: &State, spec: &JobSpec) -> Option<String> {
         let own = self.turn(self.index_of(spec)?, spec.min_milligpu());
         let heads = state.lines.keys().filter_map(|asked| {
             let queue = self.index_of(asked.spec())?;
@@ -176,7 +178,7 @@ impl<'a> Queues<'a> {
     }
 
     /// What a job's queue has, such as `queue night: 20 GPUs in use, 16 guaranteed by its quota, a limit of 64`.
-    pub(super) fn told(&self, spec: &JobSpec) -> Option<String> {
+    pub(crate) fn told(&self, spec: &JobSpec) -> Option<String> {
         let queue = self.standing(spec)?;
         let mut text = format!(
             "queue {}: {} GPUs in use, {}",
@@ -195,7 +197,7 @@ impl<'a> Queues<'a> {
     }
 
     /// Why a job cannot start that needs so much more than its queue may take.
-    pub(super) fn why_at_limit(&self, spec: &JobSpec, milligpu: u64) -> WaitReason {
+    pub(crate) fn why_at_limit(&self, spec: &JobSpec, milligpu: u64) -> WaitReason {
         let text = self.standing(spec).map_or_else(String::new, |queue| {
             at_limit(
                 queue.name,
@@ -225,7 +227,7 @@ impl Standing<'_> {
 }
 
 /// Such as `queue night is at its limit of 64 GPUs: 60 are in use, and it needs 8`.
-pub(super) fn at_limit(name: &str, limit: u64, held: u64, needs: u64) -> String {
+pub(crate) fn at_limit(name: &str, limit: u64, held: u64, needs: u64) -> String {
     let gpus = if limit == u64::from(MILLI) {
         "GPU"
     } else {
@@ -240,7 +242,7 @@ pub(super) fn at_limit(name: &str, limit: u64, held: u64, needs: u64) -> String 
 }
 
 /// Most workers by group that take no more than this together. Earlier groups grow first, as without a bound.
-pub(super) fn most_workers(spec: &JobSpec, milligpu: u64) -> Vec<u32> {
+pub(crate) fn most_workers(spec: &JobSpec, milligpu: u64) -> Vec<u32> {
     let mut left = milligpu.saturating_sub(spec.min_milligpu());
     let grow = |group: &berth_types::GroupSpec| {
         let more = group.max_workers.saturating_sub(group.min_workers);

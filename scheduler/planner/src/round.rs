@@ -4,73 +4,74 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{AttemptEnd, JobId, JobSpec, NodeId, TaskPlacement};
 
-use super::capacity::{Capacity, Leeway};
-use super::place::{Placed, largest_of, place};
-use super::promise::{self, Promise};
-use super::queues::{Queues, most_workers};
-use super::reason::{self, WaitCode, WaitReason};
-use super::release::{Release, Trust};
-use super::shape::{ShapeId, Shapes};
-use super::stock::Stock;
-use super::{MAX_WAITING, Plan, PlanLimits, slots};
+use crate::backfill::promise::{self, Promise};
+use crate::backfill::release::{Release, Trust};
+use crate::capacity::cache::CapacityCache;
+use crate::capacity::shape::{ShapeId, Shapes};
+use crate::capacity::{Capacity, Leeway};
+use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::place::slots;
+use crate::place::{Placed, largest_of, place};
 use crate::policy::{Action, Backfill, Proposal, ProposedBundle, Rest, View};
+use crate::queues::{Queues, most_workers};
+use crate::{MAX_WAITING, Plan, PlanLimits};
 use berth_state::command::{Bundle, Start};
 use berth_state::{Job, milligpu_of};
 
 /// What a round has found out about a shape.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Memo {
+pub(crate) struct Memo {
     /// Leeways with which it did not fit. Nothing is freed within a round, so it will not fit with less either.
-    pub(super) failed: Vec<Leeway>,
+    pub(crate) failed: Vec<Leeway>,
     /// Whether it fits the nodes in service at all, once asked.
-    pub(super) fits_when_empty: Option<bool>,
+    pub(crate) fits_when_empty: Option<bool>,
     /// Why it waits, once told.
-    pub(super) reason: Option<WaitReason>,
+    pub(crate) reason: Option<WaitReason>,
     /// True once nobody who borrows could make room for it.
-    pub(super) unreclaimable: bool,
+    pub(crate) unreclaimable: bool,
     /// True once a job of this shape waits for what is promised; those behind it are promised nothing more.
-    pub(super) deferred: bool,
+    pub(crate) deferred: bool,
 }
 
 /// A round under way.
-pub(super) struct Round<'a> {
-    pub(super) view: &'a View,
-    pub(super) limits: &'a PlanLimits,
-    pub(super) capacity: Capacity<'a>,
-    pub(super) queues: Queues<'a>,
+pub(crate) struct Round<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) limits: &'a PlanLimits,
+    pub(crate) capacity: Capacity<'a>,
+    pub(crate) queues: Queues<'a>,
     /// Jobs of queues that hold more than their quota, the cheapest to stop first; found when first needed.
-    pub(super) borrowers: Option<Vec<&'a Job>>,
+    pub(crate) borrowers: Option<Vec<&'a Job>>,
     /// What is kept between rounds, without what is in `capacity`.
-    pub(super) stock: Stock,
-    pub(super) shapes: Shapes<'a>,
-    pub(super) memos: Vec<Memo>,
-    pub(super) promises: Vec<Promise>,
+    pub(crate) cache: CapacityCache,
+    pub(crate) shapes: Shapes<'a>,
+    pub(crate) memos: Vec<Memo>,
+    pub(crate) promises: Vec<Promise>,
     /// The nodes in service as if nothing ran; fetched when first needed.
-    pub(super) emptied: Option<Capacity<'a>>,
+    pub(crate) emptied: Option<Capacity<'a>>,
     /// Jobs that do not fit and have not been promised anything yet, in order: whether they are matters only once
     /// another job fits.
-    pub(super) deferred: Vec<(&'a Job, ShapeId)>,
+    pub(crate) deferred: Vec<(&'a Job, ShapeId)>,
     /// What attempts and reservations will release, by what is trusted; built when first needed.
-    pub(super) releases: BTreeMap<Trust, Vec<Release<'a>>>,
+    pub(crate) releases: BTreeMap<Trust, Vec<Release<'a>>>,
     /// Jobs that this round has decided about.
-    pub(super) decided: BTreeSet<JobId>,
+    pub(crate) decided: BTreeSet<JobId>,
     /// True once a job that does not fit stops everything behind it (`Strict`).
-    pub(super) stopped: bool,
+    pub(crate) stopped: bool,
     /// Shapes whose reason to wait was looked into.
-    pub(super) told: usize,
+    pub(crate) told: usize,
     /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
-    pub(super) reserved: usize,
-    pub(super) checks: u64,
-    pub(super) plan: Plan,
+    pub(crate) reserved: usize,
+    pub(crate) checks: u64,
+    pub(crate) plan: Plan,
 }
 
 impl<'a> Round<'a> {
-    pub(super) fn new(view: &'a View, limits: &'a PlanLimits, mut stock: Stock) -> Self {
+    pub(crate) fn new(view: &'a View, limits: &'a PlanLimits, mut cache: CapacityCache) -> Self {
         Self {
-            capacity: stock.take(&view.state),
+            capacity: cache.take(&view.state),
             queues: Queues::of(&view.state, view.now_ms),
             borrowers: None,
-            stock,
+            cache,
             view,
             limits,
             shapes: Shapes::new(),
@@ -89,7 +90,7 @@ impl<'a> Round<'a> {
     }
 
     /// The plan, and what is kept for the next round.
-    pub(super) fn run(mut self, proposal: &Proposal) -> (Plan, Stock) {
+    pub(crate) fn run(mut self, proposal: &Proposal) -> (Plan, CapacityCache) {
         if self.view.state.alarm.is_none() {
             self.start_reserved();
             self.evict_drained();
@@ -107,10 +108,10 @@ impl<'a> Round<'a> {
         self.plan.reservation = told.next();
         self.plan.further = told.collect();
         if let Some(emptied) = self.emptied {
-            self.stock.put_back_emptied(emptied);
+            self.cache.put_back_emptied(emptied);
         }
-        self.stock.put_back(self.capacity);
-        (self.plan, self.stock)
+        self.cache.put_back(self.capacity);
+        (self.plan, self.cache)
     }
 
     fn take_as_proposed(&mut self, proposal: &Proposal) {
@@ -127,14 +128,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    pub(super) fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         let stats = &self.plan.stats;
         stats.starts >= self.limits.max_starts
             || stats.looked_at >= self.limits.max_looked_at
             || self.checks >= self.limits.max_node_checks
     }
 
-    pub(super) fn consider(&mut self, bundle: &ProposedBundle, backfill: Backfill) {
+    pub(crate) fn consider(&mut self, bundle: &ProposedBundle, backfill: Backfill) {
         match bundle.actions.as_slice() {
             [
                 Action::Start {
@@ -143,13 +144,13 @@ impl<'a> Round<'a> {
                     slots,
                 },
             ] => {
-                let wish = Wish {
+                let request = StartRequest {
                     job: *job,
                     workers: workers.as_deref(),
                     slots: slots.as_deref(),
                     why: &bundle.reason,
                 };
-                self.start_one(&wish, backfill);
+                self.start_one(&request, backfill);
             }
             actions => {
                 for action in actions {
@@ -190,7 +191,7 @@ impl<'a> Round<'a> {
     }
 
     /// A job that could be started if there were room: pending, not spoken for, its back-off over.
-    pub(super) fn startable(&mut self, job: JobId) -> Option<&'a Job> {
+    pub(crate) fn startable(&mut self, job: JobId) -> Option<&'a Job> {
         let state = &self.view.state;
         let record = state.jobs.get(&job)?;
         if !record.is_pending()
@@ -216,12 +217,12 @@ impl<'a> Round<'a> {
         Some(record)
     }
 
-    pub(super) fn start_one(&mut self, wish: &Wish<'_>, backfill: Backfill) {
-        let Some(job) = self.startable(wish.job) else {
-            // Who waits for its reserved place or the end of its back-off may well be wished to start.
-            let job = self.view.state.jobs.get(&wish.job);
+    pub(crate) fn start_one(&mut self, request: &StartRequest<'_>, backfill: Backfill) {
+        let Some(job) = self.startable(request.job) else {
+            // Who waits for its reserved place or the end of its back-off may well be proposed.
+            let job = self.view.state.jobs.get(&request.job);
             let may_start = job.is_some_and(|job| job.is_pending());
-            let is_known = may_start || self.decided.contains(&wish.job);
+            let is_known = may_start || self.decided.contains(&request.job);
             self.plan.stats.refused += usize::from(!is_known);
             return;
         };
@@ -235,29 +236,29 @@ impl<'a> Round<'a> {
         let spec = self.view.state.next_spec(job);
         let headroom = self.queues.headroom(spec);
         // Policies that choose sizes know nothing of limits: then the largest size below the limit will do.
-        let within_limit = Wish {
+        let within_limit = StartRequest {
             workers: None,
             slots: None,
-            ..*wish
+            ..*request
         };
-        let is_too_large = wish.milligpu(spec) > headroom && spec.min_milligpu() <= headroom;
-        let wish = if is_too_large { &within_limit } else { wish };
-        let wanted = wish.milligpu(spec);
+        let is_too_large = request.milligpu(spec) > headroom && spec.min_milligpu() <= headroom;
+        let request = if is_too_large { &within_limit } else { request };
+        let wanted = request.milligpu(spec);
         if wanted > headroom {
             let reason = self.queues.why_at_limit(&job.spec, wanted);
             self.turn_away(job, reason);
             return;
         }
         let shape = self.shape_of(job);
-        let (mut leeway, mut found) = self.look(job, shape, wish);
+        let (mut leeway, mut found) = self.look(job, shape, request);
         if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
             self.promise_deferred();
-            (leeway, found) = self.look(job, shape, wish);
+            (leeway, found) = self.look(job, shape, request);
         }
         match found {
-            Ok(Some(placed)) if self.emit(job, &placed, leeway, wish.why) => {}
+            Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
             Ok(_) => {
-                if wish.workers.is_none() {
+                if request.workers.is_none() {
                     self.memos[shape.0 as usize].failed.push(leeway);
                 }
                 if self.reclaim(job, shape) {
@@ -271,86 +272,86 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Places for a wish beside what has been promised, and the leeway that they were looked for with.
+    /// Places for a request beside what has been promised, and the leeway that they were looked for with.
     fn look(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        wish: &Wish<'_>,
+        request: &StartRequest<'_>,
     ) -> (Leeway, Result<Option<Placed>, Refused>) {
         let leeway = self.leeway(job);
         let failed = &self.memos[shape.0 as usize].failed;
-        if wish.workers.is_none() && failed.iter().any(|failed| failed.covers(leeway)) {
+        if request.workers.is_none() && failed.iter().any(|failed| failed.covers(leeway)) {
             return (leeway, Ok(None));
         }
-        (leeway, self.find(job, shape, wish, leeway))
+        (leeway, self.find(job, shape, request, leeway))
     }
 
-    pub(super) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
-        let (stock, capacity) = (&mut self.stock, &self.capacity);
+    pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
+        let (cache, capacity) = (&mut self.cache, &self.capacity);
         let spec = self.view.state.next_spec(job);
-        let matches = || stock.matches(spec, capacity);
+        let matches = || cache.matches(spec, capacity);
         let shape = self.shapes.intern_with(spec, matches);
         self.memos.resize(self.shapes.len(), Memo::default());
         shape
     }
 
-    pub(super) fn leeway(&self, job: &Job) -> Leeway {
+    pub(crate) fn leeway(&self, job: &Job) -> Leeway {
         promise::leeway(&self.promises, &job.spec, self.view.now_ms)
     }
 
-    /// Places for a wish, away from nodes that could not start the job lately if others have room.
-    pub(super) fn find(
+    /// Places for a request, away from nodes that could not start the job lately if others have room.
+    pub(crate) fn find(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        wish: &Wish<'_>,
+        request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
         let suspects = suspects(job);
         if !suspects.is_empty() {
             self.capacity.set_closed(&suspects, true);
-            let found = self.find_near_datasets(job, shape, wish, leeway);
+            let found = self.find_near_datasets(job, shape, request, leeway);
             self.capacity.set_closed(&suspects, false);
             if !matches!(found, Ok(None)) {
                 return found;
             }
         }
-        self.find_near_datasets(job, shape, wish, leeway)
+        self.find_near_datasets(job, shape, request, leeway)
     }
 
     fn find_near_datasets(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        wish: &Wish<'_>,
+        request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
-        let found = self.find_anywhere(job, shape, wish, leeway)?;
+        let found = self.find_anywhere(job, shape, request, leeway)?;
         Ok(found.map(|found| {
             self.near_datasets(job, shape, &found, leeway)
                 .unwrap_or(found)
         }))
     }
 
-    /// Places for a wish: its own slots if they hold, else the best ones.
+    /// Places for a request: its own slots if they hold, else the best ones.
     fn find_anywhere(
         &mut self,
         job: &Job,
         shape: ShapeId,
-        wish: &Wish<'_>,
+        request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
         let (capacity, checks) = (&self.capacity, &mut self.checks);
         let shape = self.shapes.get(shape);
-        if let Some(slots) = wish.slots {
+        if let Some(slots) = request.slots {
             *checks += slots.len() as u64;
             if let Some(placed) = slots::check(capacity, shape, slots, leeway) {
                 return Ok(Some(placed));
             }
             self.plan.stats.replaced += 1;
         }
-        let Some(workers) = wish.workers else {
+        let Some(workers) = request.workers else {
             let spec = self.view.state.next_spec(job);
             let most = most_workers(spec, self.queues.headroom(spec));
             return Ok(largest_of(capacity, shape, most, leeway, checks));
@@ -380,19 +381,19 @@ impl<'a> Round<'a> {
     }
 
     /// A job takes these places, of its queue's as well.
-    pub(super) fn take(&mut self, job: &Job, tasks: &[TaskPlacement], leeway: Leeway) {
+    pub(crate) fn take(&mut self, job: &Job, tasks: &[TaskPlacement], leeway: Leeway) {
         self.capacity.take(&job.spec.groups, tasks, leeway);
         self.queues.take(&job.spec, tasks);
     }
 
     /// Gives back what a job holds; undoes a [`take`](Self::take) with [`Leeway::ALL`].
-    pub(super) fn give(&mut self, job: &Job, tasks: &[TaskPlacement]) {
+    pub(crate) fn give(&mut self, job: &Job, tasks: &[TaskPlacement]) {
         self.capacity.give(&job.spec.groups, tasks);
         self.queues.give(&job.spec, tasks);
     }
 
     /// The start of a job in these places, with a port of rank 0's node.
-    pub(super) fn start(&mut self, job: &Job, placed: &Placed, why: &str) -> Option<Start> {
+    pub(crate) fn start(&mut self, job: &Job, placed: &Placed, why: &str) -> Option<Start> {
         let because = if self.limits.explain {
             self.because(job, placed, why)
         } else {
@@ -431,14 +432,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    pub(super) fn wait(&mut self, job: JobId, reason: WaitReason) {
+    pub(crate) fn wait(&mut self, job: JobId, reason: WaitReason) {
         if self.limits.explain && self.plan.waiting.len() < MAX_WAITING {
             // The first one is why it did not start; what is found later stands behind it.
             self.plan.waiting.entry(job).or_insert(reason);
         }
     }
 
-    pub(super) fn push(&mut self, bundle: Bundle) {
+    pub(crate) fn push(&mut self, bundle: Bundle) {
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();
         self.decided
@@ -449,31 +450,31 @@ impl<'a> Round<'a> {
     }
 }
 
-/// A start that a policy wishes for.
-pub(super) struct Wish<'w> {
-    pub(super) job: JobId,
-    pub(super) workers: Option<&'w [u32]>,
-    pub(super) slots: Option<&'w [TaskPlacement]>,
-    pub(super) why: &'w str,
+/// A start that a policy asks for.
+pub(crate) struct StartRequest<'w> {
+    pub(crate) job: JobId,
+    pub(crate) workers: Option<&'w [u32]>,
+    pub(crate) slots: Option<&'w [TaskPlacement]>,
+    pub(crate) why: &'w str,
 }
 
-impl Wish<'_> {
+impl StartRequest<'_> {
     /// What it asks for at least, in thousandths of GPUs: no less than the job needs, since places that do not hold are
     /// replaced.
-    pub(super) fn milligpu(&self, spec: &JobSpec) -> u64 {
-        let wished = match (self.slots, self.workers) {
+    pub(crate) fn milligpu(&self, spec: &JobSpec) -> u64 {
+        let asked = match (self.slots, self.workers) {
             (Some(slots), _) => milligpu_of(slots),
             (None, Some(workers)) => (spec.groups.iter().zip(workers))
                 .map(|(group, count)| u64::from(group.resources.milligpu) * u64::from(*count))
                 .sum(),
             (None, None) => 0,
         };
-        wished.max(spec.min_milligpu())
+        asked.max(spec.min_milligpu())
     }
 }
 
-/// A wish that breaks a hard rule.
-pub(super) struct Refused;
+/// A request that breaks a hard rule.
+pub(crate) struct Refused;
 
 /// Nodes that could not start the job's newest attempts, for a cause that is theirs.
 fn suspects(job: &Job) -> Vec<NodeId> {

@@ -17,44 +17,21 @@
 //!     `-- restart, requeue, evicted, node lost, not started
 //! ```
 //!
-//! Beside this, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `fencing`.
+//! Beside this, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `attempts::fencing`.
 //!
-//! One file per family of commands; all of them are methods of `Transition`. What decides how an attempt's end
-//! continues is in one place, `settle`.
+//! One file per family of commands, in `jobs`, `attempts`, `nodes` and `cluster`; all of them are methods of `Transition`.
+//! `plan` checks what a leader planned. What decides how an attempt's end continues is in one place, `attempts::settle`.
 //!
 //! The rules here, those of [`JobSpec::faults`](berth_types::JobSpec::faults) included, are part of the log's
 //! meaning: masters of different versions must apply alike, so a changed rule is opened by
 //! [`Command::SetClusterVersion`], never by the binary.
 
-mod admission;
-mod arrays;
 mod attempts;
-mod certificates;
-mod checkpoints;
-mod copies;
-mod dependencies;
-mod fencing;
-mod health;
-mod keys;
-mod ledger;
-mod masters;
+mod cluster;
+mod jobs;
 mod nodes;
-mod orders;
-mod pace;
 mod plan;
-mod queues;
 mod rejection;
-mod reservations;
-mod rollout;
-pub mod scale;
-mod secrets;
-mod service;
-mod settle;
-mod speculation;
-mod submit;
-mod supplies;
-mod tasks;
-mod time;
 mod transition;
 
 use std::collections::BTreeSet;
@@ -63,22 +40,23 @@ use std::sync::Arc;
 use berth_types::api::Event;
 use berth_types::{JobId, NodeId};
 
-pub use certificates::{
+pub use attempts::copies::MAX_HOLDERS;
+pub use attempts::reservations::MAX_RESERVATIONS;
+pub use attempts::settle::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
+pub use cluster::certificates::{
     MAX_CERTIFICATES, MAX_LIFETIME_MS, MAX_REVOCATIONS, MAX_TOKENS, REVOKED_FOR_MS,
 };
-pub use copies::MAX_HOLDERS;
-pub use keys::key_time_ms;
-pub use nodes::MAX_NODES;
+pub use cluster::queues::MAX_QUEUES;
+pub use cluster::rollout::{MAX_ARTIFACTS, MAX_STAGES};
+pub use cluster::secrets::MAX_SECRETS;
+pub use cluster::time::EARLIEST_MS;
+pub use jobs::keys::key_time_ms;
+pub use jobs::scale;
+pub use jobs::submit::MAX_UNFINISHED;
+pub use nodes::membership::MAX_NODES;
 pub use plan::PlanFault;
 pub use plan::check_place;
-pub use queues::MAX_QUEUES;
 pub use rejection::Rejection;
-pub use reservations::MAX_RESERVATIONS;
-pub use rollout::{MAX_ARTIFACTS, MAX_STAGES};
-pub use secrets::MAX_SECRETS;
-pub use settle::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
-pub use submit::MAX_UNFINISHED;
-pub use time::EARLIEST_MS;
 
 use crate::command::{Command, LogEntry};
 use crate::{FinishedJob, State};

@@ -5,7 +5,7 @@ use berth_types::{Epoch, Fault, Identity, JobId, MasterId, NodeId, Rank};
 use thiserror::Error;
 
 use super::PlanFault;
-use super::time::span;
+use super::cluster::time::span;
 
 /// Why a command (or a bundle of a plan) was refused. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

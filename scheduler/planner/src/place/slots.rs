@@ -1,0 +1,88 @@
+//! Whether the slots that a policy proposes hold.
+
+use std::collections::BTreeMap;
+
+use berth_types::{MILLI, Resources, TaskPlacement};
+
+use crate::capacity::room::{WHOLE, bytes, signed};
+use crate::capacity::shape::{GpuMatch, Shape};
+use crate::capacity::{Capacity, Leeway};
+use crate::place::gpu_pick::NodeRoom;
+use crate::place::{Placed, Spread};
+
+/// The proposed places, if every hard rule holds for them.
+pub(crate) fn check(
+    capacity: &Capacity<'_>,
+    shape: &Shape<'_>,
+    slots: &[TaskPlacement],
+    leeway: Leeway,
+) -> Option<Placed> {
+    let sizes = sizes(shape, slots)?;
+    let mut rooms: BTreeMap<u32, NodeRoom> = BTreeMap::new();
+    for task in slots {
+        let index = capacity.seat_of(task.node)?;
+        let seat = &capacity.seats[index as usize];
+        let group = usize::from(task.group);
+        let resources = &shape.groups[group].resources;
+        let suits = &shape.matches[group][seat.class as usize];
+        if !seat.is_open(slots.len() > 1) || *suits == GpuMatch::No {
+            return None;
+        }
+        let room = rooms
+            .entry(index)
+            .or_insert_with(|| NodeRoom::of(capacity, index, leeway));
+        if !seat_one(room, resources, suits, task) {
+            return None;
+        }
+    }
+    let spread = if rooms.len() == 1 {
+        Spread::Node
+    } else {
+        Spread::Wide
+    };
+    Some(Placed {
+        tasks: slots.to_vec(),
+        sizes,
+        spread,
+    })
+}
+
+/// Workers by group, if ranks count from 0 and groups follow the spec's order within their bounds.
+fn sizes(shape: &Shape<'_>, slots: &[TaskPlacement]) -> Option<Vec<u32>> {
+    let ranks_hold = (0u32..).zip(slots).all(|(rank, task)| task.rank.0 == rank);
+    if !ranks_hold || !slots.is_sorted_by_key(|task| task.group) {
+        return None;
+    }
+    let mut sizes = vec![0u32; shape.groups.len()];
+    for task in slots {
+        *sizes.get_mut(usize::from(task.group))? += 1;
+    }
+    let held = (shape.groups.iter().zip(&sizes))
+        .all(|(group, size)| (group.min_workers..=group.max_workers).contains(size));
+    held.then_some(sizes)
+}
+
+fn seat_one(
+    room: &mut NodeRoom,
+    resources: &Resources,
+    suits: &GpuMatch,
+    task: &TaskPlacement,
+) -> bool {
+    room.cpu -= i64::from(resources.millicpu);
+    room.mem -= bytes(resources.mem_bytes);
+    let share = resources.milligpu.min(MILLI);
+    let shares_hold = task.gpus.len() == resources.devices() as usize
+        && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
+        && task
+            .gpus
+            .iter()
+            .all(|s| s.milligpu == share && suits.suits(usize::from(s.gpu)));
+    let gpus_hold = task.gpus.iter().all(|s| {
+        let Some(free) = room.gpus.get_mut(usize::from(s.gpu)) else {
+            return false;
+        };
+        *free -= signed(s.milligpu).min(WHOLE);
+        *free >= 0
+    });
+    shares_hold && gpus_hold && room.cpu >= 0 && room.mem >= 0
+}

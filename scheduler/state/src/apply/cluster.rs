@@ -1,0 +1,8 @@
+//! What belongs to no job and no node: masters, time, certificates, queues, secrets, the learned policy.
+
+pub(super) mod certificates;
+pub(super) mod masters;
+pub(super) mod queues;
+pub(super) mod rollout;
+pub(super) mod secrets;
+pub(super) mod time;

@@ -1,0 +1,113 @@
+//! Rules of queues. They hold from the next start on: nobody is stopped because a limit was lowered.
+
+use std::sync::Arc;
+
+use berth_types::{DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules};
+
+use crate::apply::Rejection;
+use crate::apply::transition::Transition;
+use crate::{Queue, State};
+
+/// Most queues with rules: each round looks at all of them.
+pub const MAX_QUEUES: usize = 1_000;
+
+impl Transition<'_> {
+    pub(in crate::apply) fn set_queue(
+        &mut self,
+        name: &str,
+        change: &QueueChange,
+    ) -> Result<(), Rejection> {
+        let known = rules_of(self.state, name);
+        let rules = known.unwrap_or_default().with(change);
+        let faults = rules.faults(name);
+        if !faults.is_empty() {
+            return Err(Rejection::BadQueue(faults));
+        }
+        if known == Some(rules) {
+            return Ok(());
+        }
+        if known.is_none() && self.state.queues.len() >= MAX_QUEUES {
+            return Err(Rejection::TooManyQueues(MAX_QUEUES));
+        }
+        self.put_rules(name, rules);
+        let text = format!("queue {name} {}", rules_text(&rules));
+        self.event("queue.set", None, None, text);
+        Ok(())
+    }
+
+    /// `default` takes the jobs of a queue that is deleted; itself it only gets the usual rules again.
+    pub(in crate::apply) fn delete_queue(&mut self, name: &str) -> Result<(), Rejection> {
+        let known = rules_of(self.state, name);
+        let known = known.ok_or_else(|| Rejection::NoSuchQueue(name.to_owned()))?;
+        if name != DEFAULT_QUEUE {
+            self.state.queues.remove(name);
+            self.state.regroup_jobs();
+            self.keep_within_limits();
+        } else if known == QueueRules::default() {
+            return Ok(());
+        } else {
+            self.put_rules(name, QueueRules::default());
+        }
+        let text = format!("queue {name} has no rules of its own any more");
+        self.event("queue.deleted", None, None, text);
+        Ok(())
+    }
+
+    fn put_rules(&mut self, name: &str, rules: QueueRules) {
+        let now = self.now();
+        let queues = &mut self.state.queues;
+        let is_new = !queues.contains_key(name);
+        for missing in [DEFAULT_QUEUE, name] {
+            if !queues.contains_key(missing) {
+                queues.insert(Arc::from(missing), Queue::new(now));
+            }
+        }
+        if let Some(queue) = queues.get_mut(name) {
+            queue.rules = rules;
+        }
+        if is_new {
+            self.state.regroup_jobs();
+        }
+        self.keep_within_limits();
+    }
+
+    /// What runs goes on. What is kept for jobs of a queue that is at its limit now could never start, so it is let go.
+    fn keep_within_limits(&mut self) {
+        self.state.each_queue(|queue| {
+            let is_above = queue.used_milligpu > queue.rules.limit_milligpu;
+            queue.kept_milligpu = if is_above { queue.used_milligpu } else { 0 };
+        });
+        let state = &*self.state;
+        let is_full = |job: &JobId| {
+            let spec = &state.jobs.get(job)?.spec;
+            let queue = state.queues.get(state.queue_of(spec)?)?;
+            Some(queue.held_milligpu() > queue.rules.limit_milligpu)
+        };
+        let concerned: Vec<_> = (state.reservations.keys())
+            .filter(|job| is_full(job) == Some(true))
+            .copied()
+            .collect();
+        for job in concerned {
+            self.drop_reservation(job);
+        }
+    }
+}
+
+/// Rules of a queue; `default` always has some.
+fn rules_of(state: &State, name: &str) -> Option<QueueRules> {
+    let known = state.queues.get(name).map(|queue| queue.rules);
+    known.or_else(|| (name == DEFAULT_QUEUE).then(QueueRules::default))
+}
+
+fn rules_text(rules: &QueueRules) -> String {
+    let gpus = |milligpu: u64| milligpu as f64 / f64::from(MILLI);
+    let limit = match rules.limit_milligpu {
+        NO_LIMIT => "without a limit".to_owned(),
+        limit => format!("at most {}", gpus(limit)),
+    };
+    let quota = gpus(rules.quota_milligpu);
+    format!(
+        "has a quota of {quota} GPUs, {limit}, and weight {}",
+        rules.weight
+    )
+}

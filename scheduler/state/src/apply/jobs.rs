@@ -1,0 +1,10 @@
+//! Jobs come in, wait for each other, and are changed by their owners.
+
+pub(super) mod admission;
+pub(super) mod arrays;
+pub(super) mod dependencies;
+pub(super) mod inputs;
+pub(super) mod keys;
+pub(super) mod orders;
+pub mod scale;
+pub(super) mod submit;

@@ -1,0 +1,69 @@
+//! Each group of a job carries what decides which nodes admit it, so that the planner looks at groups alone.
+
+use std::sync::Arc;
+
+use berth_types::{JobId, JobSpec, Needs, NodeSpec, Setup};
+
+use crate::apply::transition::Transition;
+
+impl Transition<'_> {
+    /// A spec whose groups say what they need.
+    pub(in crate::apply) fn with_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
+        let needs = Needs {
+            user: self
+                .state
+                .node_users
+                .get(&spec.user)
+                .cloned()
+                .unwrap_or_default(),
+            abilities: spec
+                .setup
+                .as_deref()
+                .map(Setup::abilities)
+                .unwrap_or_default(),
+        };
+        let mut spec = Arc::clone(spec);
+        if spec.groups.iter().any(|group| group.needs != needs) {
+            for group in &mut Arc::make_mut(&mut spec).groups {
+                group.needs = needs.clone();
+            }
+        }
+        spec
+    }
+
+    /// The first node that is kept for a user also takes the jobs that this user has submitted before.
+    pub(in crate::apply) fn note_node_users(&mut self, node: &NodeSpec) {
+        for user in &node.admission.users {
+            if !Arc::make_mut(&mut self.state.node_users).insert(user.clone()) {
+                continue;
+            }
+            let own = self
+                .state
+                .jobs
+                .values()
+                .filter(|job| job.spec.user == *user);
+            for job in own.map(|job| job.id).collect::<Vec<_>>() {
+                self.amend_spec(job, |spec| {
+                    for group in &mut spec.groups {
+                        group.needs.user.clone_from(user);
+                    }
+                });
+            }
+        }
+    }
+
+    /// Changes what a job asks for, now and from its next attempt on.
+    pub(in crate::apply) fn amend_spec(&mut self, id: JobId, change: impl Fn(&mut JobSpec)) {
+        self.state.leave_pending(id);
+        if let Some(next) = self.state.next_specs.get_mut(&id) {
+            change(Arc::make_mut(next));
+        }
+        let Some(job) = self.state.job_mut(id) else {
+            return;
+        };
+        change(Arc::make_mut(&mut job.spec));
+        if job.is_pending() {
+            self.state.join_pending(id);
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Elements of arrays become jobs shortly before there is room for them, so that those that wait cost nothing.
+
+use std::sync::Arc;
+
+use berth_types::{Dependency, Element, Indices, JobId, Outcome, When};
+
+use crate::apply::attempts::lifecycle::by;
+use crate::apply::{Rejection, transition::Transition};
+use crate::records::order::element_spec;
+use crate::{ArrayProgress, Job};
+
+/// So many elements of an array are ready to start at a time: more than a round starts.
+const AHEAD: u32 = 1_024;
+/// Others become jobs once so few are left.
+const FEW: u32 = AHEAD / 2;
+
+impl Transition<'_> {
+    /// A new array's progress.
+    pub(in crate::apply) fn begin_array(&self, job: &Job) -> Option<Box<ArrayProgress>> {
+        let array = job.spec.array.as_ref()?;
+        let each = job
+            .spec
+            .starts
+            .after
+            .iter()
+            .filter(|d| d.when == When::Each);
+        let indices = |d: &Dependency| {
+            let other = self.state.jobs.get(&d.job)?;
+            Some((d.job, other.spec.array.as_ref()?.indices.clone()))
+        };
+        Some(Box::new(ArrayProgress {
+            left: array.len(),
+            limit: array.limit,
+            each: each.filter_map(indices).collect(),
+            ..ArrayProgress::default()
+        }))
+    }
+
+    /// Makes jobs of an array's next elements, as far as they may start soon.
+    pub(in crate::apply) fn unfold(&mut self, id: JobId) {
+        let Some(array) = self.state.jobs.get(&id).cloned() else {
+            return;
+        };
+        let Some(mut progress) = array.array.clone() else {
+            return;
+        };
+        let waits = !array.waits_for.is_empty()
+            || array.hold.is_some()
+            || array.spec.awaited_image().is_some();
+        if waits || progress.left == 0 || progress.live.saturating_sub(progress.placed) >= FEW {
+            return;
+        }
+        let Some(spec) = &array.spec.array else {
+            return;
+        };
+        let of_element = element_spec(&array.spec);
+        let mut made = Vec::new();
+        let has_room = |progress: &ArrayProgress| {
+            let ready = progress.live.saturating_sub(progress.placed);
+            ready < AHEAD && (progress.limit == 0 || progress.live < progress.limit)
+        };
+        while progress.left > 0 && has_room(&progress) {
+            let position = progress.next;
+            progress.next = progress.next.saturating_add(1);
+            if progress.skipped.position(position).is_some() {
+                continue;
+            }
+            let Some(index) = spec.indices.at(position) else {
+                break;
+            };
+            progress.left -= 1;
+            progress.live += 1;
+            let mut job = Job::new(
+                array.element_at(position),
+                Arc::clone(&of_element),
+                array.submitted_ms,
+            );
+            job.element = Some(Element { array: id, index });
+            job.not_before_ms = array.not_before_ms;
+            made.push((job.id, waits_of(&progress, index)));
+            self.state.derive_order(&job);
+            self.state.jobs.insert(job.id, Arc::new(job));
+        }
+        if progress.next as usize >= spec.len() as usize {
+            progress.skipped = Indices::default();
+        }
+        if let Some(array) = self.state.job_mut(id) {
+            array.array = Some(progress);
+        }
+        for (element, waits_for) in made {
+            self.state.set_waits_for(element, waits_for);
+            self.consider(element);
+        }
+    }
+
+    /// An element has a place.
+    pub(in crate::apply) fn array_starts(&mut self, element: JobId) {
+        let now = self.now();
+        self.of_array(element, |progress| progress.placed += 1);
+        let of = self.state.jobs.get(&element).and_then(|job| job.element);
+        let Some(array) = of.and_then(|of| self.state.job_mut(of.array)) else {
+            return;
+        };
+        if array.first_started_ms.is_none() {
+            array.first_started_ms = Some(now);
+            let id = array.id;
+            self.ended.push(id);
+        }
+    }
+
+    /// Changes the progress of the array that a job is an element of.
+    pub(in crate::apply) fn of_array(
+        &mut self,
+        job: JobId,
+        change: impl FnOnce(&mut ArrayProgress),
+    ) {
+        let element = self.state.jobs.get(&job).and_then(|job| job.element);
+        let Some(element) = element else {
+            return;
+        };
+        let array = self.state.job_mut(element.array);
+        if let Some(progress) = array.and_then(|array| array.array.as_mut()) {
+            change(progress);
+            self.arrays_due.insert(element.array);
+        }
+    }
+
+    /// Elements of an array have ended or started: others may follow, or it is over.
+    pub(in crate::apply) fn review_array(&mut self, id: JobId) {
+        self.unfold(id);
+        let progress = self.state.jobs.get(&id).and_then(|job| job.array.as_ref());
+        let Some(progress) = progress.filter(|progress| progress.is_over()) else {
+            return;
+        };
+        let (outcome, told) = (progress.outcome(), progress.told());
+        self.finish(id, outcome, told);
+    }
+
+    /// Cancels all elements.
+    pub(in crate::apply) fn cancel_array(&mut self, id: JobId, user: &str) {
+        let Some(array) = self.state.jobs.get(&id).cloned() else {
+            return;
+        };
+        let count = array.spec.array.as_ref().map_or(0, |spec| spec.len());
+        let next = array.array.as_ref().map_or(0, |progress| progress.next);
+        self.job_event(
+            "job.cancelling",
+            id,
+            &format!("is being cancelled{}", by(user)),
+        );
+        let own = self.state.job_mut(id).and_then(|job| job.array.as_mut());
+        if let Some(progress) = own {
+            progress.stops = true;
+        }
+        let mut positions = self.cancel_live(&array, user, |_| true);
+        positions.extend(next..count);
+        self.skip(id, positions);
+        self.arrays_due.insert(id);
+    }
+
+    /// Cancels some elements.
+    pub(in crate::apply) fn cancel_elements(
+        &mut self,
+        id: JobId,
+        indices: &Indices,
+        user: &str,
+    ) -> Result<(), Rejection> {
+        let array = Arc::clone(self.known_job(id)?);
+        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
+            return Err(Rejection::NoArray(id));
+        };
+        let positions = indices
+            .iter()
+            .filter_map(|index| spec.indices.position(index));
+        let mut positions: Vec<u32> = positions.collect();
+        if positions.is_empty() {
+            return Err(Rejection::NoSuchElement(id, indices.to_string()));
+        }
+        positions.sort_unstable();
+        let text = format!("elements {indices} are being cancelled{}", by(user));
+        self.job_event("job.cancelling", id, &text);
+        let to_come = |position: &u32| *position >= progress.next;
+        let wanted = |position: u32| positions.binary_search(&position).is_ok();
+        let mut waiting = self.cancel_live(&array, user, wanted);
+        waiting.extend(positions.iter().copied().filter(to_come));
+        self.skip(id, waiting);
+        self.arrays_due.insert(id);
+        Ok(())
+    }
+
+    /// Cancels elements that are jobs. Those that never had an attempt count as if they had yet to become jobs: returns where they
+    /// stand.
+    fn cancel_live(&mut self, array: &Job, user: &str, wanted: impl Fn(u32) -> bool) -> Vec<u32> {
+        let first = array.element_at(0);
+        let elements = self.state.jobs.range(first..=array.last_element());
+        let position = |id: JobId| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX);
+        let live: Vec<JobId> = elements
+            .map(|(id, _)| *id)
+            .filter(|id| wanted(position(*id)))
+            .collect();
+        let mut waiting = Vec::new();
+        for element in live {
+            let is_new = (self.state.jobs.get(&element))
+                .is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
+            if is_new {
+                self.take_back(element);
+                waiting.push(position(element));
+            } else {
+                // It is there, so nothing can be wrong with that.
+                let _ = self.cancel_job(element, user);
+            }
+        }
+        waiting
+    }
+
+    /// An element that never had an attempt is a job no more.
+    fn take_back(&mut self, element: JobId) {
+        self.drop_reservation(element);
+        self.state.leave_pending(element);
+        self.of_array(element, |progress| {
+            progress.live = progress.live.saturating_sub(1);
+            progress.left = progress.left.saturating_add(1);
+        });
+        self.state.leave_order(element);
+        self.state.jobs.remove(&element);
+    }
+
+    /// Elements that are no jobs never will be.
+    pub(in crate::apply) fn skip(&mut self, id: JobId, positions: Vec<u32>) {
+        let Some(array) = self.state.job_mut(id) else {
+            return;
+        };
+        let all_left = array.spec.array.as_ref().map(|spec| spec.len());
+        let Some(progress) = &mut array.array else {
+            return;
+        };
+        let is_new = |position: &u32| progress.skipped.position(*position).is_none();
+        let new: Vec<u32> = positions.into_iter().filter(is_new).collect();
+        let count = u32::try_from(new.len()).unwrap_or(u32::MAX);
+        if count == 0 {
+            return;
+        }
+        let mut skipped: Vec<u32> = progress.skipped.iter().chain(new.iter().copied()).collect();
+        skipped.sort_unstable();
+        progress.left = progress.left.saturating_sub(count);
+        progress.count(Outcome::Cancelled, count);
+        if progress.left == 0 {
+            progress.next = all_left.unwrap_or(progress.next);
+            progress.skipped = Indices::default();
+        } else {
+            progress.skipped = Indices::of_numbers(skipped);
+        }
+        let (first, last) = (new.first().copied(), new.last().copied());
+        let runs = Indices::of_numbers(new);
+        let ids: Vec<(JobId, JobId)> = (runs.ranges().iter())
+            .map(|run| (array.element_at(run.first), array.element_at(run.last)))
+            .collect();
+        debug_assert!(first <= last, "they ascend");
+        self.state.never_jobs = self.state.never_jobs.saturating_add(count.into());
+        for (first, last) in ids {
+            self.state.note_miss(first, last, Outcome::Cancelled);
+            let followers = self.state.followers.range(first..=last);
+            let followers: Vec<JobId> = followers.map(|(id, _)| *id).collect();
+            self.ended.extend(followers);
+        }
+    }
+}
+
+/// The elements that go before this one.
+fn waits_of(progress: &ArrayProgress, index: u32) -> Vec<Dependency> {
+    let before = progress.each.iter().filter_map(|(array, indices)| {
+        let position = indices.position(index)?;
+        Some(Dependency {
+            job: JobId(array.0.saturating_add(1).saturating_add(position.into())),
+            when: When::Ok,
+        })
+    });
+    before.collect()
+}

@@ -1,0 +1,204 @@
+//! Jobs that come after others.
+//!
+//! A job waits for what has yet to happen, and is looked at again when one of those that it waits for starts or ends. One that
+//! waits for what can never be ends or is held, as it says.
+
+use berth_types::{Dependency, JobId, JobSpec, Outcome, Unmet, When};
+
+use crate::apply::Rejection;
+use crate::apply::attempts::lifecycle::by;
+use crate::apply::transition::{Transition, short};
+use crate::{Hold, HoldCause};
+
+/// Whether what a job waits for has happened.
+enum Standing {
+    Met,
+    Waits,
+    Never(String),
+}
+
+impl Transition<'_> {
+    /// Every job that is named exists, and how it ended is known if it has.
+    pub(in crate::apply) fn check_dependencies(&self, spec: &JobSpec) -> Result<(), Rejection> {
+        for dependency in &spec.starts.after {
+            let id = dependency.job;
+            if id.0 == 0 || id.0 >= self.state.next_job {
+                return Err(Rejection::NoSuchDependency(id));
+            }
+            let is_over = !self.state.jobs.contains_key(&id) && !self.state.is_to_come(id);
+            if is_over && id.0 < self.state.misses_from && dependency.when != When::Any {
+                return Err(Rejection::OutcomeForgotten(id));
+            }
+        }
+        Ok(())
+    }
+
+    /// What a new job waits for.
+    pub(in crate::apply) fn dependencies_of(&self, spec: &JobSpec) -> Vec<Dependency> {
+        let each_of = |d: &Dependency| {
+            let other = self.state.jobs.get(&d.job);
+            d.when == When::Each && other.is_some_and(|job| job.array.is_some())
+        };
+        // Of those, the elements wait one by one.
+        let after = spec.starts.after.iter().filter(|d| !each_of(d)).copied();
+        let mut all: Vec<Dependency> = after.collect();
+        if spec.starts.one_at_a_time {
+            let key = (spec.user.clone(), spec.name.clone());
+            let before = self.state.singles.get(&key).and_then(|jobs| jobs.get_max());
+            all.extend(before.map(|job| Dependency {
+                job: *job,
+                when: When::Any,
+            }));
+        }
+        all
+    }
+
+    fn standing(&self, dependency: Dependency) -> Standing {
+        let id = dependency.job;
+        if let Some(job) = self.state.jobs.get(&id) {
+            let has_started = job.first_started_ms.is_some();
+            return match dependency.when {
+                When::Started if has_started => Standing::Met,
+                _ => Standing::Waits,
+            };
+        }
+        if self.state.is_to_come(id) {
+            return Standing::Waits;
+        }
+        let miss = self.state.miss(id);
+        let label = self.state.label(id);
+        match (dependency.when, miss) {
+            (When::Any | When::Started, _) | (When::Ok | When::Each, None) => Standing::Met,
+            (
+                When::Failed,
+                Some(Outcome::Failed { .. } | Outcome::NodeLost | Outcome::TimedOut),
+            ) => Standing::Met,
+            (When::Ok | When::Each, Some(outcome)) => Standing::Never(format!(
+                "job {label} {}, and this one comes only after it has ended well",
+                verb(outcome)
+            )),
+            (When::Failed, Some(outcome)) => Standing::Never(format!(
+                "job {label} {}, and this one comes only after it has failed",
+                verb(outcome)
+            )),
+            (When::Failed, None) => Standing::Never(format!(
+                "job {label} has ended well, and this one comes only after it has failed"
+            )),
+        }
+    }
+
+    /// Looks at an unfinished job without an attempt: it may start, still waits, or never will.
+    pub(in crate::apply) fn consider(&mut self, id: JobId) {
+        let Some(job) = self.state.jobs.get(&id) else {
+            return;
+        };
+        let is_given_up = (job.hold.as_ref()).is_some_and(|hold| hold.cause == HoldCause::Unmet);
+        if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
+            return;
+        }
+        let mut left = Vec::new();
+        for dependency in job.waits_for.clone() {
+            match self.standing(dependency) {
+                Standing::Met => {}
+                Standing::Waits => left.push(dependency),
+                Standing::Never(why) => return self.never(id, &why),
+            }
+        }
+        self.state.set_waits_for(id, left);
+        let job = self.state.jobs.get(&id);
+        if job.is_some_and(|job| job.array.is_some()) {
+            self.arrays_due.insert(id);
+        } else if job.is_some_and(|job| job.is_pending()) {
+            self.state.join_pending(id);
+        }
+    }
+
+    fn never(&mut self, id: JobId, why: &str) {
+        let Some(job) = self.state.jobs.get(&id) else {
+            return;
+        };
+        let is_array = job.array.is_some();
+        match job.spec.starts.unmet {
+            Unmet::Hold => {
+                self.hold(id, HoldCause::Unmet, why);
+            }
+            Unmet::End if is_array => {
+                self.job_event("job.unmet", id, &format!("will never start: {why}"));
+                self.cancel_array(id, "");
+            }
+            Unmet::End => self.finish(id, Outcome::Cancelled, why.to_owned()),
+        }
+    }
+
+    /// Keeps a job without an attempt from starting.
+    pub(in crate::apply) fn hold(&mut self, id: JobId, cause: HoldCause, why: &str) {
+        self.drop_reservation(id);
+        self.state.leave_pending(id);
+        let text = short(why);
+        let told = match cause {
+            HoldCause::User => format!("is {text}"),
+            HoldCause::Unmet | HoldCause::Loop => format!("is held: {text}"),
+        };
+        self.job_event("job.held", id, &told);
+        if let Some(job) = self.state.job_mut(id) {
+            job.hold = Some(Box::new(Hold { cause, text }));
+        }
+    }
+
+    /// Somebody wants a job to wait.
+    pub(in crate::apply) fn hold_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
+        let job = self.known_job(id)?;
+        if job.attempt.is_some() || job.fencing.is_some() {
+            return Err(Rejection::Runs(id));
+        }
+        if job.hold.is_none() {
+            self.hold(id, HoldCause::User, &format!("held{}", by(user)));
+        }
+        Ok(())
+    }
+
+    /// A held job may start, whatever it waited for.
+    pub(in crate::apply) fn release_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
+        let job = self.known_job(id)?;
+        let Some(hold) = job.hold.clone() else {
+            return Err(Rejection::NotHeld(id));
+        };
+        if let Some(job) = self.state.job_mut(id) {
+            job.hold = None;
+            job.short_runs = 0;
+            job.requeues = 0;
+        }
+        if hold.cause == HoldCause::Unmet {
+            self.state.set_waits_for(id, Vec::new());
+        }
+        self.job_event("job.released", id, &format!("is released{}", by(user)));
+        self.consider(id);
+        Ok(())
+    }
+
+    /// What follows from the starts and ends of jobs: those that wait for them, and the next elements of arrays.
+    pub(in crate::apply) fn follow(&mut self) {
+        loop {
+            if let Some(id) = self.ended.pop() {
+                let followers = self.state.followers.get(&id).cloned();
+                for follower in followers.into_iter().flatten() {
+                    self.consider(follower);
+                }
+            } else if let Some(array) = self.arrays_due.pop_first() {
+                self.review_array(array);
+            } else {
+                return;
+            }
+        }
+    }
+}
+
+fn verb(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::Completed => "has ended well",
+        Outcome::Failed { .. } | Outcome::NodeLost => "has failed",
+        Outcome::Cancelled => "was cancelled",
+        Outcome::TimedOut => "ran out of time",
+        Outcome::Rejected => "was rejected",
+    }
+}

@@ -1,0 +1,70 @@
+//! What people want of a job that they have submitted.
+
+use berth_types::{AttemptEnd, AttemptPhase, JobChange, JobId};
+
+use crate::apply::attempts::lifecycle::by;
+use crate::apply::transition::short;
+use crate::apply::{Rejection, transition::Transition};
+use crate::command::JobOrder;
+use crate::{Hold, HoldCause};
+
+impl Transition<'_> {
+    pub(in crate::apply) fn change_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
+        let (job, user) = (order.job, order.user.as_str());
+        match &order.change {
+            JobChange::Hold => self.hold_job(job, user),
+            JobChange::Release => self.release_job(job, user),
+            JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
+            JobChange::Limit(limit) => self.limit_array(job, *limit, user),
+            JobChange::Step(text) => {
+                self.known_job(job)?;
+                self.job_event("job.step", job, &short(text));
+                Ok(())
+            }
+            JobChange::CancelElements(indices) => self.cancel_elements(job, indices, user),
+        }
+    }
+
+    /// Stops a job and puts it back into the queue. One that waits stays there.
+    fn requeue_job(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
+        let known = self.known_job(id)?;
+        let Some(attempt) = &known.attempt else {
+            return if hold {
+                self.hold_job(id, user)
+            } else {
+                Ok(())
+            };
+        };
+        let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
+        let reason = format!("queued again{}", by(user));
+        if hold && let Some(job) = self.state.job_mut(id) {
+            let text = format!("held{}", by(user));
+            let cause = HoldCause::User;
+            job.hold = Some(Box::new(Hold { cause, text }));
+        }
+        if !is_stopping {
+            self.job_event("job.requeued", id, &format!("is being {reason}"));
+            self.stop(id, AttemptEnd::Evicted { reason });
+            self.review(id);
+        }
+        Ok(())
+    }
+
+    /// Another number of elements may have places at a time. Those that have one keep it.
+    fn limit_array(&mut self, id: JobId, limit: u32, user: &str) -> Result<(), Rejection> {
+        if self.known_job(id)?.array.is_none() {
+            return Err(Rejection::NoArray(id));
+        }
+        let told = match limit {
+            0 => "has no limit any more".to_owned(),
+            _ => format!("may have {limit} elements with places at a time"),
+        };
+        self.job_event("job.limited", id, &format!("{told}{}", by(user)));
+        let array = self.state.job_mut(id).and_then(|job| job.array.as_mut());
+        if let Some(array) = array {
+            array.limit = limit;
+        }
+        self.arrays_due.insert(id);
+        Ok(())
+    }
+}

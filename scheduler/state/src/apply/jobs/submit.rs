@@ -1,0 +1,81 @@
+//! Jobs come in.
+
+use std::sync::Arc;
+
+use berth_types::{JobId, JobSpec, Outcome};
+
+use crate::apply::transition::short;
+use crate::apply::{Rejection, transition::Transition};
+use crate::{HoldCause, Job};
+
+/// Most unfinished jobs; bounds a master's memory.
+pub const MAX_UNFINISHED: usize = 1_000_000;
+
+impl Transition<'_> {
+    /// Accepts a job: its id, and whether this very submission had been accepted before.
+    pub(in crate::apply) fn submit_job(
+        &mut self,
+        key: u128,
+        hash: u128,
+        spec: &Arc<JobSpec>,
+    ) -> Result<(JobId, bool), Rejection> {
+        if let Some(job) = self.known_key(key, hash)? {
+            return Ok((job, true));
+        }
+        let faults = spec.faults();
+        if !faults.is_empty() {
+            return Err(Rejection::BadSpec(faults));
+        }
+        if self.state.jobs.len() >= MAX_UNFINISHED {
+            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        }
+        self.check_dependencies(spec)?;
+        let id = JobId(self.state.next_job.max(1));
+        let elements = spec.array.as_ref().map_or(0, |array| array.len());
+        self.state.next_job = id.0.saturating_add(1).saturating_add(elements.into());
+        self.remember_key(key, hash, id);
+        let mut job = Job::new(id, self.with_needs(spec), self.now());
+        job.array = self.begin_array(&job);
+        job.not_before_ms = spec.starts.begin_ms;
+        let waits_for = self.dependencies_of(spec);
+        self.state.derive_order(&job);
+        self.state.jobs.insert(id, Arc::new(job));
+        self.state.set_waits_for(id, waits_for);
+        let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
+        self.job_event("job.submitted", id, &text);
+        if spec.awaited_image().is_some() {
+            self.job_event("job.importing", id, "waits for its image");
+        }
+        if spec.starts.held {
+            self.hold(id, HoldCause::User, "held since it was submitted");
+        }
+        self.consider(id);
+        Ok((id, false))
+    }
+
+    /// A job that wanted to start now or never could not.
+    pub(in crate::apply) fn reject_job(
+        &mut self,
+        job: JobId,
+        reason: &str,
+    ) -> Result<(), Rejection> {
+        let record = self.known_job(job)?;
+        let never_started = record.epoch.0 == 0 && record.is_pending();
+        if !record.spec.start_now || !never_started {
+            return Err(Rejection::NotRejectable(job));
+        }
+        self.finish(job, Outcome::Rejected, short(reason));
+        Ok(())
+    }
+
+    /// An unfinished job, or what to say about its id.
+    pub(in crate::apply) fn known_job(&self, job: JobId) -> Result<&Arc<Job>, Rejection> {
+        self.state.jobs.get(&job).ok_or({
+            if job.0 == 0 || job.0 >= self.state.next_job {
+                Rejection::NoSuchJob(job)
+            } else {
+                Rejection::AlreadyFinished(job)
+            }
+        })
+    }
+}
