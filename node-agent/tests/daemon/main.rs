@@ -12,6 +12,7 @@ mod host;
 mod lifecycle;
 mod logs;
 mod masters;
+mod probe;
 mod run;
 mod socket;
 mod steps;

@@ -1,4 +1,4 @@
-//! Runs the crate's `tests/planner/scripts/*.txt`: blocks of commands, `----`, and what they must print. `UPDATE_GOLDEN=1`
+//! Runs the test program's `scripts/*.txt`: blocks of commands, `----`, and what they must print. `UPDATE_GOLDEN=1`
 //! rewrites them; read the difference before you commit it.
 
 use std::fs;
@@ -37,7 +37,11 @@ fn run(text: &str) -> String {
 
 #[test]
 fn scripts_print_what_they_should() {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/planner/scripts");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(concat!(
+        "tests/",
+        env!("CARGO_CRATE_NAME"),
+        "/scripts"
+    ));
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut files: Vec<PathBuf> = fs::read_dir(&directory)
         .expect("the directory of scripts")

@@ -1,0 +1,11 @@
+//! The agent's core without a daemon: scripts on a bench, and laws on a model.
+#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+
+mod bench;
+mod crowd;
+mod gpus;
+mod hooks;
+mod laws;
+mod model;
+mod notice;
+mod scripts;

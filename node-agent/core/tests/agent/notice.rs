@@ -1,0 +1,128 @@
+//! When tasks are told to save, and what their last checkpoint holds up.
+
+use crate::bench::{Bench, exit, key, states};
+use berth_agent_core::{Effect, Input, ReportedCheckpoint, TaskMessage};
+use berth_types::{
+    CheckpointFile, CheckpointInterval, CheckpointRecord, Epoch, JobId, Notice, TaskEvent,
+    TaskInventory, Tombstone,
+};
+
+const NOTICE: Notice = Notice {
+    job: JobId(1),
+    epoch: Epoch(2),
+    save_ms: 30_000,
+};
+
+fn told(effects: &[Effect]) -> Vec<&TaskMessage> {
+    let messages = effects.iter().filter_map(|effect| match effect {
+        Effect::TellTask { message, .. } => Some(message),
+        _ => None,
+    });
+    messages.collect()
+}
+
+fn save(bench: &mut Bench) -> Vec<Effect> {
+    let file = CheckpointFile {
+        path: "weights".into(),
+        bytes: 1,
+        sha256: "00".into(),
+    };
+    let checkpoint = ReportedCheckpoint {
+        step: 10,
+        path: "/c/step-10".into(),
+        files: vec![file],
+        save_ms: 5,
+        shard: 0,
+        shards: 1,
+    };
+    let key = key(1, 2, 0);
+    bench.step(Input::CheckpointReported { key, checkpoint })
+}
+
+fn verified(result: Result<(), String>) -> Input {
+    let record = CheckpointRecord {
+        epoch: Epoch(2),
+        step: 10,
+        path: "/c/step-10".into(),
+        bytes: 1,
+        manifest_sha256: "11".into(),
+        save_ms: 5,
+    };
+    Input::CheckpointVerified {
+        job: JobId(1),
+        epoch: Epoch(2),
+        step: 10,
+        result: result.map(|()| record),
+    }
+}
+
+#[test]
+fn a_task_is_asked_to_save_also_if_it_connects_late() {
+    let mut bench = Bench::connected();
+    bench.run(key(1, 2, 0));
+    bench.run(key(2, 2, 0));
+    let deadline_ms = bench.now_ms + 30_000;
+    let request = TaskMessage::SaveCheckpoint { deadline_ms };
+    assert_eq!(
+        told(&bench.again(|d| d.notices.push(NOTICE))),
+        [&request],
+        "the other job is not asked"
+    );
+    let greeted = Input::Greeted { key: key(1, 2, 0) };
+    assert_eq!(told(&bench.step(greeted.clone())), [&request]);
+    let stop = Tombstone {
+        job: JobId(1),
+        through: Epoch(2),
+    };
+    bench.again(|d| d.stop.push(stop));
+    assert_eq!(bench.step(greeted), [], "it is too late for that");
+    assert_eq!(bench.again(|d| d.notices.push(NOTICE)), []);
+}
+
+#[test]
+fn a_task_hears_its_interval_whenever_it_connects() {
+    let mut bench = Bench::connected();
+    bench.run(key(1, 2, 0));
+    let interval_ms = 754_000;
+    let interval = CheckpointInterval {
+        job: JobId(1),
+        epoch: Epoch(2),
+        interval_ms,
+    };
+    let message = TaskMessage::CheckpointInterval { interval_ms };
+    let effects = bench.again(|d| d.intervals.push(interval));
+    assert_eq!(told(&effects), [&message]);
+    let greeted = Input::Greeted { key: key(1, 2, 0) };
+    assert_eq!(told(&bench.step(greeted)), [&message]);
+}
+
+#[test]
+fn the_end_of_a_task_is_told_after_its_last_checkpoint() {
+    for (result, counts) in [(Ok(()), true), (Err("torn".to_owned()), false)] {
+        let mut bench = Bench::connected();
+        bench.run(key(1, 2, 0));
+        save(&mut bench);
+        let effects = bench.step(exit(key(1, 2, 0), 75));
+        assert_eq!(states(&effects), [], "the checkpoint is being read");
+        let effects = bench.step(verified(result));
+        let Some(Effect::Report { report, .. }) = effects.last() else {
+            panic!("{effects:?}");
+        };
+        let saved = |event: &TaskEvent| matches!(event, TaskEvent::CheckpointVerified { .. });
+        assert_eq!(report.events.first().is_some_and(saved), counts);
+        let ended = |event: &TaskEvent| matches!(event, TaskEvent::State(_, TaskInventory::Ended(exit)) if exit.code == 75);
+        assert!(report.events.last().is_some_and(ended), "{report:?}");
+    }
+}
+
+#[test]
+fn a_task_that_is_done_waits_for_nothing() {
+    let mut bench = Bench::connected();
+    bench.run(key(1, 2, 0));
+    save(&mut bench);
+    let effects = bench.step(exit(key(1, 2, 0), 0));
+    assert!(matches!(
+        &states(&effects)[..],
+        [(_, TaskInventory::Ended(_))]
+    ));
+}

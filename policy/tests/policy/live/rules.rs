@@ -1,0 +1,132 @@
+//! Priorities, quotas and limits of queues under policies that share out GPUs by what they are worth.
+
+use berth_policy::by_name;
+use berth_types::QueueChange;
+use berth_types::api::Request;
+
+use super::master::{Master, gang};
+
+/// Time in which a job becomes known, and gets what it can use.
+const KNOWN_MS: u64 = 300_000;
+const POLICIES: [&str; 2] = ["flow", "learned"];
+
+/// A node with four GPUs, and rules for the queue `a`.
+fn ruled(policy: &str, change: QueueChange) -> Master {
+    let mut master = Master::new(by_name(policy).expect("it is listed"), &[4]);
+    master.ask(Request::SetQueue {
+        name: "a".into(),
+        change,
+    });
+    master
+}
+
+#[test]
+fn a_job_grows_up_to_the_limit_of_its_queue_and_others_get_the_rest() {
+    for policy in POLICIES {
+        let limit = QueueChange {
+            limit_milligpu: Some(2_000),
+            ..QueueChange::default()
+        };
+        let mut master = ruled(policy, limit);
+        let mut spec = gang("bert-1", 1, 4);
+        spec.queue = "a".into();
+        let limited = master.submit(spec);
+        master.run(KNOWN_MS);
+        assert_eq!(master.workers(limited), 2, "{policy}");
+        let other = master.submit(gang("gpt", 1, 4));
+        master.run(2 * KNOWN_MS);
+        assert_eq!(master.workers(other), 2, "{policy}");
+    }
+}
+
+#[test]
+fn a_queue_gets_its_quota_back_from_who_borrows_it() {
+    for policy in POLICIES {
+        let quota = QueueChange {
+            quota_milligpu: Some(3_000),
+            ..QueueChange::default()
+        };
+        let mut master = ruled(policy, quota);
+        let borrower = master.submit(gang("gpt", 1, 4));
+        master.run(KNOWN_MS);
+        assert_eq!(master.workers(borrower), 4, "{policy}");
+        let mut spec = gang("bert-1", 3, 3);
+        spec.queue = "a".into();
+        let owner = master.submit(spec);
+        master.run(60_000);
+        let workers = [borrower, owner].map(|job| master.workers(job));
+        assert_eq!(workers, [1, 3], "{policy}");
+    }
+}
+
+#[test]
+fn a_higher_priority_goes_first() {
+    for policy in POLICIES {
+        let mut master = ruled(policy, QueueChange::default());
+        let low = master.submit(gang("gpt", 1, 4));
+        master.run(KNOWN_MS);
+        let mut spec = gang("bert-1", 4, 4);
+        spec.priority = 1;
+        let high = master.submit(spec);
+        master.run(60_000);
+        let workers = [low, high].map(|job| master.workers(job));
+        assert_eq!(workers, [0, 4], "{policy}");
+    }
+}
+
+#[test]
+fn nobody_borrows_what_a_queue_uses_of_its_quota() {
+    for policy in POLICIES {
+        let quota = QueueChange {
+            quota_milligpu: Some(3_000),
+            ..QueueChange::default()
+        };
+        let mut master = ruled(policy, quota);
+        let mut spec = gang("bert-1", 1, 4);
+        spec.queue = "a".into();
+        let owner = master.submit(spec);
+        master.run(KNOWN_MS);
+        assert_eq!(master.workers(owner), 4, "{policy}");
+        for name in ["gpt", "eval"] {
+            master.submit(gang(name, 1, 2));
+            master.run(4 * KNOWN_MS);
+            assert!(master.workers(owner) >= 3, "{policy}");
+        }
+    }
+}
+
+#[test]
+fn a_small_job_of_higher_priority_takes_the_place_of_a_large_one() {
+    for policy in POLICIES {
+        let mut master = ruled(policy, QueueChange::default());
+        let jobs = [(0, 1), (1, 4), (2, 1)].map(|(priority, workers)| {
+            let mut spec = gang("bert", workers, workers);
+            spec.priority = priority;
+            let job = master.submit(spec);
+            master.run(60_000);
+            job
+        });
+        let workers = jobs.map(|job| master.workers(job));
+        assert_eq!(workers, [1, 0, 1], "{policy}");
+    }
+}
+
+#[test]
+fn jobs_of_a_queue_share_its_quota() {
+    for policy in POLICIES {
+        let quota = QueueChange {
+            quota_milligpu: Some(4_000),
+            ..QueueChange::default()
+        };
+        let mut master = ruled(policy, quota);
+        let mut spec = gang("bert-1", 1, 4);
+        spec.queue = "a".into();
+        let first = master.submit(spec.clone());
+        master.run(KNOWN_MS);
+        assert_eq!(master.workers(first), 4, "{policy}");
+        let second = master.submit(spec);
+        master.run(60_000);
+        assert!(master.workers(first) > 0, "{policy}");
+        assert!(master.workers(second) > 0, "{policy}");
+    }
+}

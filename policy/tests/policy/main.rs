@@ -1,0 +1,24 @@
+//! Policies alone, in whole rounds, and behind a replica.
+
+mod autoscale;
+mod evictions;
+mod live;
+mod packing;
+mod rounds;
+
+// The language of `scripts/*.txt` is that of berth-planner's own, and `policy NAME` says whom rounds ask.
+#[path = "../../../scheduler/planner/tests/planner/lab.rs"]
+#[allow(dead_code)] // berth-planner's laws use the rest
+mod lab;
+#[path = "../../../scheduler/planner/tests/planner/script.rs"]
+mod script;
+#[path = "../../../scheduler/planner/tests/planner/scripts.rs"]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
+// reads golden files and UPDATE_GOLDEN
+mod scripts;
+
+use berth_planner::policy::Policy;
+
+fn policy(name: &str) -> Box<dyn Policy> {
+    berth_policy::by_name(name).unwrap_or_else(|error| panic!("{error}"))
+}

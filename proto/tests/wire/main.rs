@@ -1,0 +1,5 @@
+//! What goes onto the wire, and what comes off it.
+
+mod launches;
+mod malformed;
+mod roundtrip;

@@ -1,0 +1,250 @@
+//! What was persisted comes back.
+
+use berth_raft::{Entry, HardState, Membership, Persist, Recovered, Snapshot, SnapshotMeta};
+use berth_raft_store::{Backend, StoreError, StoreOptions, open};
+use bytes::Bytes;
+
+const BACKENDS: [Backend; 2] = [Backend::Sled, Backend::Redb];
+
+fn options() -> StoreOptions {
+    StoreOptions {
+        journal_bytes: 64 << 10,
+        ..StoreOptions::new(1)
+    }
+}
+
+fn entries(indices: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+    indices
+        .map(|i| Entry::normal(i, term, Bytes::from(vec![i as u8; 300])))
+        .collect()
+}
+
+fn batch(entries: Vec<Entry>, term: u64, commit: u64) -> Persist {
+    Persist {
+        entries,
+        hard_state: Some(HardState {
+            term,
+            vote: 1,
+            commit,
+        }),
+        must_sync: true,
+        ..Persist::default()
+    }
+}
+
+#[test]
+fn a_log_comes_back_with_its_conflicts_resolved() {
+    for backend in BACKENDS {
+        let dir = tempfile::tempdir().unwrap();
+        let mut model = Recovered::default();
+        let (blank, mut store, history) = open(dir.path(), backend, options()).unwrap();
+        assert!(blank.is_blank());
+        let first = Persist {
+            membership: Some(Membership::of_voters([1, 2, 3])),
+            ..Persist::default()
+        };
+        let mut batches = vec![first, batch(entries(1..=50, 1), 1, 0)];
+        batches.extend((51..=400).map(|i| batch(entries(i..=i, 1), 1, i - 1)));
+        batches.push(batch(entries(399..=399, 2), 2, 398));
+        for group in batches.chunks(3) {
+            store.persist(group).unwrap();
+            group.iter().for_each(|b| model.apply(b));
+        }
+        drop((store, history));
+        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(again, model);
+        assert_eq!(again.last_index(), 399);
+        drop((store, history));
+    }
+}
+
+#[test]
+fn a_snapshot_compacts_the_log_and_survives() {
+    for backend in BACKENDS {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
+        store
+            .persist(&[batch(entries(1..=5_000, 1), 1, 5_000)])
+            .unwrap();
+        let meta = SnapshotMeta {
+            index: 4_900,
+            term: 1,
+            membership: Membership::of_voters([1]),
+        };
+        let snapshot = Snapshot {
+            meta: meta.clone(),
+            data: Bytes::from(vec![9; 100_000]),
+        };
+        let compaction = Persist {
+            snapshot: Some(snapshot.clone()),
+            membership: Some(meta.membership.clone()),
+            compact_to: Some(4_800),
+            ..Persist::default()
+        };
+        store.persist(&[compaction]).unwrap();
+        store
+            .persist(&[batch(entries(5_001..=5_001, 1), 1, 5_000)])
+            .unwrap();
+        drop((store, history));
+        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(again.snapshot, Some(snapshot));
+        assert_eq!(again.membership, meta.membership);
+        assert_eq!((again.entries[0].index, again.last_index()), (4_801, 5_001));
+        drop((store, history));
+    }
+}
+
+#[test]
+fn history_is_kept_by_number_and_by_job() {
+    for backend in BACKENDS {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, store, history) = open(dir.path(), backend, options()).unwrap();
+        let record = |seq: u64| (seq, 100 + seq, Bytes::from(format!("job {seq}")));
+        history
+            .append(&(1..=20).map(record).collect::<Vec<_>>())
+            .unwrap();
+        history
+            .append(&(15..=25).map(record).collect::<Vec<_>>())
+            .unwrap();
+        let check = |history: &dyn berth_raft_store::HistoryStore| {
+            assert_eq!((history.count(), history.last_seq()), (25, Some(25)));
+            assert_eq!(
+                history.get(107).unwrap(),
+                Some(Bytes::from_static(b"job 7"))
+            );
+            assert_eq!(history.get(7).unwrap(), None);
+            assert_eq!(
+                history.scan(24, 9, false).unwrap(),
+                vec![record(24), record(25)]
+            );
+            assert_eq!(
+                history.scan(3, 2, true).unwrap(),
+                vec![record(3), record(2)]
+            );
+        };
+        check(&*history);
+        drop((store, history));
+        let (_, store, history) = open(dir.path(), backend, options()).unwrap();
+        check(&*history);
+        drop((store, history));
+    }
+}
+
+#[test]
+fn after_a_failed_write_nothing_more_is_acknowledged() {
+    for backend in BACKENDS {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, mut store, history) = open(dir.path(), backend, options()).unwrap();
+        store.persist(&[batch(entries(1..=3, 1), 1, 0)]).unwrap();
+        // A directory in the place of the snapshot makes writing it fail.
+        let meta = SnapshotMeta {
+            index: 9,
+            term: 1,
+            membership: Membership::of_voters([1]),
+        };
+        let name = format!("snapshot-{:020}-1", meta.index);
+        std::fs::create_dir(dir.path().join(&name)).unwrap();
+        let install = Persist {
+            reset_log: true,
+            snapshot: Some(Snapshot {
+                meta,
+                data: Bytes::from_static(b"x"),
+            }),
+            must_sync: true,
+            ..Persist::default()
+        };
+        assert!(matches!(
+            store.persist(&[install]),
+            Err(StoreError::Io { .. })
+        ));
+        let next = store.persist(&[batch(entries(4..=4, 1), 1, 0)]);
+        assert!(matches!(next, Err(StoreError::Failed(_))), "{next:?}");
+        drop((store, history));
+        std::fs::remove_dir(dir.path().join(&name)).unwrap();
+        let (again, store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(again.last_index(), 3);
+        drop((store, history));
+    }
+}
+
+#[test]
+fn a_gap_in_the_history_is_filled_later() {
+    for backend in BACKENDS {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, store, history) = open(dir.path(), backend, options()).unwrap();
+        let record = |seq: u64| (seq, seq % 3, Bytes::from(format!("record {seq}")));
+        history
+            .append(&[record(9), record(1), record(8), record(9)])
+            .unwrap();
+        history
+            .append(&(2..=9).map(record).collect::<Vec<_>>())
+            .unwrap();
+        assert_eq!(
+            history.scan(0, 99, false).unwrap(),
+            (1..=9).map(record).collect::<Vec<_>>()
+        );
+        for job in 0..3 {
+            assert_eq!(
+                history.get(job).unwrap(),
+                Some(record([9, 7, 8][job as usize]).2)
+            );
+        }
+        assert_eq!((history.count(), history.last_seq()), (9, Some(9)));
+        drop((store, history));
+    }
+}
+
+/// A row of the history as the engine has it: `None` to remove it.
+fn spoil(file: &std::path::Path, rows: &[(u8, u64, Option<&[u8]>)]) {
+    const HISTORY: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("history");
+    let db = redb::Database::open(file).unwrap();
+    let change = db.begin_write().unwrap();
+    {
+        let mut table = change.open_table(HISTORY).unwrap();
+        for (tag, number, bytes) in rows {
+            let key = [&[*tag][..], &number.to_be_bytes()].concat();
+            match bytes {
+                Some(bytes) => table.insert(&key[..], bytes).map(drop).unwrap(),
+                None => assert!(table.remove(&key[..]).unwrap().is_some()),
+            }
+        }
+    }
+    change.commit().unwrap();
+}
+
+#[test]
+fn old_finished_jobs_that_are_lost_are_noticed_and_can_be_had_again() {
+    for (backend, file) in [(Backend::Sled, "history.redb"), (Backend::Redb, "redb")] {
+        let dir = tempfile::tempdir().unwrap();
+        let record = |seq: u64| (seq, 1_000 + seq, Bytes::from(vec![seq as u8; 90]));
+        let (_, store, history) = open(dir.path(), backend, options()).unwrap();
+        history
+            .append(&(1..=100).map(record).collect::<Vec<_>>())
+            .unwrap();
+        drop((store, history));
+        // Record 40 is damaged, 50 is gone, and job 1060 is not found by its number.
+        let lost = [
+            (1, 40, Some(&b"noise"[..])),
+            (1, 50, None),
+            (2, 1_060, None),
+        ];
+        spoil(&dir.path().join(file), &lost);
+
+        let (_, _store, history) = open(dir.path(), backend, options()).unwrap();
+        assert_eq!(history.get(1_060).unwrap(), None);
+        let first = history.verify(1..=100, 70).unwrap();
+        let rest = history.verify(first.next.unwrap()..=100, 70).unwrap();
+        assert_eq!(rest.next, Some(101));
+        assert_eq!((first.sound + rest.sound, first.damaged), (98, 1));
+        assert_eq!(history.count(), 99);
+        history.note_missing(1).unwrap();
+        assert_eq!(history.count(), 98);
+        assert_eq!(history.get(1_060).unwrap(), Some(record(60).2));
+
+        history.append(&[record(40), record(50)]).unwrap();
+        assert_eq!(history.count(), 100);
+        for seq in [40, 50] {
+            assert_eq!(history.get(1_000 + seq).unwrap(), Some(record(seq).2));
+        }
+    }
+}

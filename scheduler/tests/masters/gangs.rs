@@ -1,0 +1,34 @@
+//! Thousands of tasks over real gRPC.
+
+use crate::support::agent::{FakeAgent, node};
+use crate::support::{finished, one_master, spec, submit, within};
+use berth_types::Outcome;
+
+/// All of them together are more than a message may have.
+const WORKERS: u32 = 3_500;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thousands_of_workers_with_much_environment_do_not_cut_off_their_node() {
+    for reads_groups in [false, true] {
+        let (_dir, master) = one_master().await;
+        let mut jobs = master.jobs();
+        let node = node("n1", 2);
+        let agent = FakeAgent::connect_as(master.channel(), &node, reads_groups).await;
+        let agent = tokio::spawn(agent.expect("registered").obey());
+        let mut large = spec("large", 0);
+        large.env.insert("LARGE".into(), "x".repeat(20 << 10));
+        large.groups[0].min_workers = WORKERS;
+        large.groups[0].max_workers = WORKERS;
+        let large = submit(&mut jobs, 1, &large).await;
+        let other = submit(&mut jobs, 2, &spec("other", 1_000)).await;
+        for id in [other, large] {
+            let view = within(finished(&mut jobs, id)).await;
+            assert_eq!(view.outcome, Some(Outcome::Completed), "{reads_groups}");
+            assert_eq!(view.past.len(), 1, "at the first attempt");
+        }
+        assert!(!agent.is_finished(), "one stream from start to end");
+        agent.abort();
+        drop(jobs);
+        master.stop().await;
+    }
+}

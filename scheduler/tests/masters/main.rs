@@ -1,0 +1,14 @@
+//! Masters within the test's process, reached over real gRPC.
+#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+
+mod backup;
+mod certificates;
+mod gangs;
+mod metrics;
+mod one_master;
+mod refusals;
+mod released;
+mod roles;
+mod support;
+mod three_masters;
+mod unknown_leader;

@@ -1,0 +1,21 @@
+//! The simulator as a library and as a program.
+
+mod autoscale;
+mod bad_rows;
+mod chaos;
+mod clusters;
+mod guard;
+mod imports;
+mod interference;
+mod interrupt;
+mod intervals;
+mod loaders;
+mod openb;
+mod policy_server;
+mod predicted;
+mod preemption;
+mod published;
+mod recorded;
+mod run;
+mod sia;
+mod whatif;

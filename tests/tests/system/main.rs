@@ -1,0 +1,14 @@
+//! The programs as real processes. What lies in `release` needs more than the compiler: `make test-release` installs it.
+#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+
+mod bad_input;
+mod cli;
+mod hooks;
+mod launchers;
+mod monitoring;
+mod nemesis;
+mod policy;
+mod release;
+mod scenarios;
+mod second_host;
+mod service;

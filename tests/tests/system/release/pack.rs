@@ -1,0 +1,83 @@
+//! What tests of packages share: making them of what was built, and unpacking them.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+/// Where the programs lie that were built with this test.
+pub(crate) fn built() -> PathBuf {
+    let own = std::env::current_exe().unwrap();
+    // TARGET/PROFILE/deps/THIS
+    own.parent().and_then(Path::parent).unwrap().to_owned()
+}
+
+pub(crate) fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .canonicalize()
+        .unwrap()
+}
+
+pub(crate) fn run(command: &mut Command) -> Output {
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    let told = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {told}");
+    output
+}
+
+/// True if Debian's tools are here; a machine that lacks them cannot install packages, and says so.
+#[allow(clippy::print_stderr)]
+pub(crate) fn can_install() -> bool {
+    let there = Command::new("dpkg-deb").arg("--version").output().is_ok();
+    if !there {
+        eprintln!("this machine has no dpkg-deb: no package is installed here");
+    }
+    there
+}
+
+/// Makes a crate's package from what lies beside this test's directory.
+pub(crate) fn package(krate: &str, out: &Path) -> PathBuf {
+    let profile_dir = built();
+    let profile = match profile_dir.file_name().unwrap().to_str().unwrap() {
+        "debug" => "dev",
+        other => other,
+    };
+    let tools = repository().join(".deps/tools/bin");
+    let mut path = OsString::from(tools);
+    path.push(":");
+    path.push(std::env::var_os("PATH").unwrap_or_default());
+    let found = Command::new("cargo")
+        .env("PATH", &path)
+        .args(["deb", "--version"])
+        .output();
+    let there = found.is_ok_and(|output| output.status.success());
+    assert!(
+        there,
+        "cargo-deb is missing. hint: `cargo xtask tools` installs it"
+    );
+    let file = out.join(format!("{krate}.deb"));
+    run(Command::new("cargo")
+        .current_dir(repository())
+        .env("PATH", &path)
+        .env("CARGO_TARGET_DIR", profile_dir.parent().unwrap())
+        .args([
+            "deb",
+            "--no-build",
+            "--fast",
+            "--locked",
+            "--offline",
+            "--profile",
+            profile,
+            "-p",
+            krate,
+        ])
+        .arg("--output")
+        .arg(&file));
+    file
+}
+
+/// Unpacks a package as an installation would.
+pub(crate) fn install(deb: &Path, root: &Path) {
+    run(Command::new("dpkg-deb").arg("--extract").arg(deb).arg(root));
+}

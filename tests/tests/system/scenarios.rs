@@ -1,0 +1,76 @@
+//! Every named scenario as a test. Promised times get slack, because tests share the machine with other work.
+
+use berth_tests::scenario::{self, Ground};
+
+const SLACK: u32 = 4;
+
+async fn holds(name: &str) {
+    let ground = Ground {
+        slack: SLACK,
+        ..Ground::default()
+    };
+    if let Err(error) = scenario::named(name).unwrap().run(&ground).await {
+        panic!("{name}: {error:#}");
+    }
+}
+
+macro_rules! scenarios {
+    ($($test:ident: $name:literal),* $(,)?) => {
+        $(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $test() {
+                holds($name).await;
+            }
+        )*
+
+        #[test]
+        fn none_is_left_out() {
+            let tested = [$($name),*];
+            let all: Vec<&str> = scenario::ALL.iter().map(|s| s.name).collect();
+            assert_eq!(all, tested);
+        }
+    };
+}
+
+scenarios! {
+    short_jobs_around_a_failover: "short-jobs-around-failover",
+    jobs_end_without_a_master: "job-ends-without-master",
+    an_agent_is_killed_under_its_task: "agent-killed-under-task",
+    a_node_is_away_and_back: "agent-away-and-back",
+    a_node_is_away_for_seconds: "node-away-briefly",
+    an_agent_is_upgraded: "agent-upgrade-restart",
+    a_torn_master_is_replaced: "torn-master",
+    rule_fence: "lost-node-fence",
+    rule_fence_without_an_agent: "lost-node-fence-alone",
+    rule_wait: "lost-node-wait",
+    the_leader_is_cut_off: "leader-cut-off",
+    the_leader_is_frozen: "leader-frozen",
+    the_leaders_disk_hangs: "disk-hangs",
+    the_leaders_disk_is_full: "disk-full",
+    the_power_is_cut: "power-cut",
+    a_backup_is_restored: "backup-and-restore",
+    a_cluster_is_restored_elsewhere: "restored-elsewhere",
+    every_master_takes_every_call: "followers",
+    masters_come_and_go: "members",
+    all_masters_are_replaced: "all-masters-replaced",
+    a_gpu_fails_under_a_gang: "fatal-xid",
+    a_gpu_is_left_before_it_fails: "gpu-failing-soon",
+    a_gpu_vanishes: "gpu-vanished",
+    slow_ranks_are_named: "slow-rank",
+    slow_ranks_are_cured: "slow-rank-cured",
+    a_gang_hangs: "hang",
+    a_node_breaks_every_task: "bad-node",
+    a_queue_gets_its_quota_back: "quota",
+    a_job_shrinks_and_grows: "elastic",
+    a_disk_dies_with_its_machine: "disk-lost",
+    a_pool_grows_and_shrinks: "pool",
+    a_late_task_has_a_copy: "late-task",
+    programs_started_in_a_job: "steps",
+    a_clock_is_wrong: "wrong-clock",
+}
+
+#[test]
+fn a_wrong_name_is_answered_with_the_right_ones() {
+    let error = scenario::named("torn").map(|s| s.name).unwrap_err();
+    assert!(error.to_string().contains("torn-master"), "{error}");
+}
