@@ -94,6 +94,7 @@ pub const ALL: &[Example] = &[
     Example {
         name: "torchrun",
         folder: "torchrun",
+        environment: "training",
         says: "rank 0 of 4 starts at step 0",
         loss: Loss::Resumes("rank 0 of 4 starts at step "),
         ..PLAIN
@@ -102,6 +103,7 @@ pub const ALL: &[Example] = &[
         name: "torchrun-elastic",
         folder: "torchrun",
         job: "elastic.toml",
+        environment: "training",
         set: ONE_ON_EACH,
         says: "rank 0 of 3 starts at step 0",
         loss: Loss::Resumes("rank 0 of 2 starts at step "),
@@ -111,6 +113,7 @@ pub const ALL: &[Example] = &[
         name: "torch-ranks",
         folder: "torchrun",
         job: "ranks.toml",
+        environment: "training",
         says: "rank 0 of 3 starts at step 0",
         loss: Loss::Resumes("rank 0 of 3 starts at step "),
         ..PLAIN
@@ -119,6 +122,7 @@ pub const ALL: &[Example] = &[
         name: "fsdp",
         folder: "torchrun",
         job: "fsdp.toml",
+        environment: "training",
         set: ONE_ON_EACH,
         says: "rank 0 of 3 starts at step 0",
         loss: Loss::Resumes("rank 0 of 2 starts at step "),
