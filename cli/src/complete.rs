@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::time::Duration;
 
+use berth_job::summary::state_word;
 use berth_types::JobFilter;
 use clap::{Command, CommandFactory};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
@@ -15,7 +16,6 @@ use clap_complete::{CompleteEnv, Shell};
 use crate::args::{Cli, Global};
 use crate::commands::Context;
 use crate::failure::Failure;
-use crate::show::job::state_word;
 use crate::show::{Format, printable};
 
 /// Set by the shell's script.

@@ -1,6 +1,6 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
-//! Owns: job files ([`jobfile`]), addresses of masters, what people and scripts see (tables, JSON, exit codes), the
+//! Owns: addresses of masters, what people and scripts see (tables, JSON, exit codes), the
 //! processes of a local cluster (`berth up`), and the load generator (`berth bench`).
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
@@ -13,12 +13,10 @@ mod client;
 mod commands;
 mod complete;
 mod failure;
-pub mod jobfile;
-pub mod launchers;
 mod local;
-mod moment;
 mod show;
 mod step;
+mod submitter;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;

@@ -16,6 +16,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-agent-core", "node-agent/core"),
     ("berth-policy", "policy"),
     ("berth-world", "simulations/world"),
+    ("berth-job", "cli/job"),
 ];
 
 /// Which crate of ours may depend on which others of ours, in normal and build dependencies.
@@ -85,9 +86,11 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-types",
         ],
     ),
+    ("berth-job", &["berth-config", "berth-types"]),
     (
         "berth-cli",
         &[
+            "berth-job",
             "berth-proto",
             "berth-tls",
             "berth-config",

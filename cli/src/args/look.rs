@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use berth_job::moment::{self, Moment};
 use clap::Args;
 
 use super::duration;
-use crate::moment::{self, Moment};
 
 /// `berth jobs`.
 #[derive(Debug, Args)]

@@ -1,9 +1,8 @@
 //! `berth queue`.
 
+use berth_job::jobfile::thousandths;
 use berth_types::{NO_LIMIT, QueueChange};
 use clap::{Args, Subcommand};
-
-use crate::jobfile::thousandths;
 
 /// Most GPUs that a flag may name.
 const MAX_GPUS: u32 = 4_000_000;

@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, Write};
 
+use berth_job::summary::{state_from, state_word};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_types::api::MAX_PAGE;
 use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobState, JobView};
@@ -11,7 +12,7 @@ use super::{Context, Outcome};
 use crate::args::{Cancel, Jobs, Scale};
 use crate::client::Client;
 use crate::failure::{Failure, exit};
-use crate::show::job::{detail, state_from, state_word};
+use crate::show::job::detail;
 use crate::show::time::now_ms;
 use crate::show::{Format, View, job, ledger, other, printable, printable_lines};
 

@@ -8,13 +8,13 @@ use serde_json::json;
 use super::{Context, Outcome};
 use crate::args::LaunchersAction;
 use crate::failure::Failure;
-use crate::launchers::Launchers;
 use crate::show::View;
+use crate::submitter::{LocalFiles, launchers};
 
 pub(super) fn run(context: &Context, action: Option<LaunchersAction>) -> Outcome {
-    let launchers = Launchers::here();
+    let launchers = launchers();
     if let Some(LaunchersAction::Show { name }) = action {
-        let found = launchers.text_of(&name, Path::new("."));
+        let found = launchers.text_of(&name, Path::new("."), &LocalFiles);
         let found = found.map_err(|fault| Failure::Named {
             what: fault.what,
             hint: fault.hint,
@@ -22,7 +22,7 @@ pub(super) fn run(context: &Context, action: Option<LaunchersAction>) -> Outcome
         std::io::stdout().lock().write_all(found.text.as_bytes())?;
         return Ok(0);
     }
-    let all = launchers.all();
+    let all = launchers.all(&LocalFiles);
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for found in &all {
         let from = found.file.as_ref();

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use berth_job::hostlist;
 use berth_types::NodeView;
 use serde_json::{Value, json};
 
@@ -9,7 +10,7 @@ use super::{Context, Outcome};
 use crate::args::{Node, NodeAction};
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::show::{View, node, nodelist};
+use crate::show::{View, node};
 
 /// `berth nodes`.
 pub(super) async fn list(context: &Context) -> Outcome {
@@ -78,7 +79,7 @@ enum Change<'a> {
 pub(super) fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
     let mut names = Vec::new();
     for list in lists {
-        names.extend(nodelist::unfold(list).ok_or_else(|| {
+        names.extend(hostlist::unfold(list).ok_or_else(|| {
             Failure::usage(
                 format!("`{list}` is no list of nodes"),
                 "such as n1, n[1-3] or n[1-3,7],login",
@@ -178,7 +179,7 @@ fn choose(name: &str, nodes: Vec<NodeView>) -> Result<NodeView, Failure> {
         }),
         1 => Ok(found.remove(0)),
         _ => {
-            let names = nodelist::fold(found.iter().map(|n| n.spec.name.as_str()));
+            let names = hostlist::fold(found.iter().map(|n| n.spec.name.as_str()));
             Err(Failure::Named {
                 what: format!("`{name}` means several nodes: {names}"),
                 hint: "give the whole name".into(),

@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use berth_job::jobfile::schema;
 use clap_complete::Shell;
 
 use super::Outcome;
 use crate::address::absolute;
 use crate::complete;
-use crate::jobfile::schema;
 
 /// What `berth exit-codes` prints; `docs/reference/cli.md` has the same table.
 pub(crate) const EXIT_CODES: &str = "\

@@ -5,6 +5,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use berth_job::jobfile::{self, Document, Format, MAX_FILE_BYTES, Named, Planned, Submitter};
+use berth_job::json::{full, spec_value};
+use berth_job::summary::outcome_text;
 use berth_proto::run as told;
 use berth_types::{Dependency, JobId, JobSpec};
 use serde_json::{Value, json};
@@ -18,11 +21,9 @@ use super::{Context, Outcome, upload, user_name};
 use crate::args::{Run, Submit, Validate};
 use crate::client::Client;
 use crate::failure::{Failure, exit};
-use crate::jobfile::{self, Document, Format, MAX_FILE_BYTES, Named, Planned, Submitter};
-use crate::launchers::Launchers;
 use crate::show::View;
-use crate::show::job::{full, outcome_text, spec_value};
 use crate::show::time::rfc3339;
+use crate::submitter::{LocalFiles, launchers};
 
 /// The file's name that means standard input.
 const STDIN: &str = "-";
@@ -588,7 +589,8 @@ fn read_document(
             .unwrap_or_default(),
         variable: &|name| std::env::var(name).ok(),
         secret: secret(key),
-        launchers: Launchers::here(),
+        launchers: launchers(),
+        files: &LocalFiles,
     };
     jobfile::read_all(&document, &submitter).map_err(wrong)
 }

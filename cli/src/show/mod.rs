@@ -7,7 +7,6 @@ mod health;
 pub(crate) mod job;
 pub(crate) mod ledger;
 pub(crate) mod node;
-pub(crate) mod nodelist;
 pub(crate) mod other;
 pub(crate) mod policy;
 pub(crate) mod progress;

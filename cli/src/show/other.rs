@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use berth_job::summary::state_word;
 use berth_types::{Event, MasterView, NodeId, PolicyMode, PolicyView, StatusView, WhyView};
 use serde_json::{Value, json};
 
-use super::job::state_word;
 use super::policy::stage_words;
 use super::time::{milli, rfc3339, span};
 use super::{Screen, View, facts, printable};
@@ -252,7 +252,7 @@ pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
         .filter_map(|t| job.node_names.get(&t.placement.node))
         .map(String::as_str)
         .collect();
-    let nodes = super::nodelist::fold(names);
+    let nodes = berth_job::hostlist::fold(names);
     let text = facts(&[
         ("job", format!("{} ({})", job.id, state_word(job.state))),
         ("attempt", attempt.epoch.to_string()),

@@ -1,7 +1,6 @@
 //! What is set up around a job's processes, under the keys of its job file.
 
 use berth_types::JobSpec;
-use serde_json::{Value, json};
 
 use super::facts;
 use super::time::bytes;
@@ -44,23 +43,4 @@ pub(super) fn text(spec: &JobSpec) -> String {
             Vec::from_iter(setup.secret_names().cloned()).join(" "),
         ),
     ])
-}
-
-pub(super) fn value(spec: &JobSpec) -> Option<Value> {
-    let setup = spec.setup.as_ref()?;
-    let image = setup.image.as_ref();
-    Some(json!({
-        "output": setup.output,
-        "error": setup.error,
-        "append": setup.append,
-        "upload": setup.upload,
-        "download": setup.download,
-        "datasets": setup.datasets,
-        "secrets": setup.secrets,
-        "secret_files": setup.secret_files,
-        "image": image.map(|image| &image.source),
-        "pinned": image.map(|image| &image.pinned),
-        "mounts": image.map(|image| &image.mounts),
-        "account": setup.account,
-    }))
 }

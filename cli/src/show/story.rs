@@ -1,9 +1,8 @@
 //! The events of a job, told from its record. Masters keep the newest 10,000 events of the cluster; a job's record lasts as long
 //! as the history.
 
+use berth_job::summary::end_text;
 use berth_types::{Event, JobView, NodeId};
-
-use super::job::end_text;
 
 /// What the record knows of before `oldest_ms`, oldest first. These events have no number any more.
 pub(crate) fn before(job: &JobView, oldest_ms: u64) -> Vec<Event> {

@@ -255,7 +255,7 @@ fn json_has_the_promised_keys_and_types() {
     assert_eq!(job["id"], "7");
     assert_eq!(job["gpus"], 1.5);
     assert_eq!(job["submitted_at"], "2023-11-14T22:13:20.000Z");
-    let full = job::full(&running(7));
+    let full = berth_job::json::full(&running(7));
     assert_eq!(full["current_attempt"]["tasks"][2]["node"], "n3");
     assert_eq!(full["past_attempts"][0]["end"]["exit_code"], 137);
     assert_eq!(full["past_attempts"][0]["seconds"], 5.0);

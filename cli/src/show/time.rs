@@ -1,25 +1,13 @@
 //! Times for people and for scripts.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-/// 9999-12-31: the last moment that RFC 3339 can write.
-const LAST_MS: u64 = 253_402_300_799_000;
+pub(crate) use berth_job::json::{rfc3339, seconds};
 
 /// Now, in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
-}
-
-/// RFC 3339 in UTC, with milliseconds.
-pub(crate) fn rfc3339(ms: u64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(ms.min(LAST_MS));
-    humantime::format_rfc3339_millis(at).to_string()
-}
-
-/// Seconds, for scripts.
-pub(crate) fn seconds(ms: u64) -> f64 {
-    ms as f64 / 1000.0
 }
 
 /// A span as Slurm writes it: `0:05`, `12:34`, `1:02:03`, `2-01:02:03`.

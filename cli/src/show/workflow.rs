@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_job::json::summary;
+use berth_job::summary::{label, run_time_ms, state_code};
 use berth_types::{JobId, JobView};
 use serde_json::{Value, json};
 
-use super::job::{label, run_time_ms, state_code, summary};
 use super::time::span;
 use super::{Screen, View};
 

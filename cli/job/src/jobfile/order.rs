@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 use super::Submitter;
 use super::reader::Table;
 use super::units;
+use crate::hostlist;
 use crate::moment::{self, Moment};
-use crate::show::nodelist;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -296,7 +296,7 @@ pub(super) fn read_nodes(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) 
     };
     let mut names = Vec::new();
     for list in lists {
-        match nodelist::unfold(&list) {
+        match hostlist::unfold(&list) {
             Some(more) => names.extend(more.into_iter().map(|name| name.trim().to_owned())),
             None => {
                 let what = format!("`{}` is no list of nodes", list.escape_debug());

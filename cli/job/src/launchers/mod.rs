@@ -2,6 +2,7 @@
 
 mod script;
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)] // they run what launchers make
 mod tests;
 
 use std::path::{Path, PathBuf};
@@ -11,11 +12,12 @@ use berth_types::{Fault, GroupSpec, JobSpec};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::Files;
 use crate::jobfile::keys;
 
 macro_rules! shipped {
     ($($name:literal),* $(,)?) => {
-        &[$(($name, include_str!(concat!("../../../launchers/", $name, ".toml")))),*]
+        &[$(($name, include_str!(concat!("../../../../launchers/", $name, ".toml")))),*]
     };
 }
 
@@ -39,8 +41,6 @@ const SHIPPED: &[(&str, &str)] = shipped![
     "tensorflow",
     "torchrun",
 ];
-/// Where an operator's own are.
-const SITE: &str = "/etc/berth/launchers";
 /// A value of `[job.env]` that stands for a text which only this job knows.
 const SECRET: &str = "{secret}";
 /// What a launcher may not set: it is the job's own, or it would make another job of it.
@@ -223,18 +223,18 @@ fn lay_beneath(table: &mut Map<String, Value>, name: &str, value: &Value) {
 }
 
 /// A launcher by its name, and where it is from.
-pub(crate) struct Found {
+pub struct Found {
     /// As job files say it.
-    pub(crate) name: String,
+    pub name: String,
     /// The file; none if it came with Berth.
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     /// Its text.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 impl Found {
     /// What it does, or why it cannot be read.
-    pub(crate) fn about(&self) -> String {
+    pub fn about(&self) -> String {
         match Launcher::read(&self.text) {
             Ok(launcher) => launcher.about,
             Err(error) => format!(
@@ -252,27 +252,20 @@ pub struct Launchers {
 }
 
 impl Launchers {
-    /// The user's own, the site's, and those that come with Berth.
-    pub(crate) fn here() -> Self {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let home = set("XDG_CONFIG_HOME").map(PathBuf::from);
-        let home = home.or_else(|| Some(Path::new(&set("HOME")?).join(".config")));
-        let own = home.map(|home| home.join("berth/launchers"));
-        Self {
-            directories: own.into_iter().chain([SITE.into()]).collect(),
-        }
+    /// Those in these directories, and those that come with Berth.
+    pub fn new(directories: Vec<PathBuf>) -> Self {
+        Self { directories }
     }
 
     /// All of them by name. One of a user takes the place of one that comes with Berth.
-    pub(crate) fn all(&self) -> Vec<Found> {
+    pub fn all(&self, files: &dyn Files) -> Vec<Found> {
         let mut all: Vec<Found> = Vec::new();
         for directory in &self.directories {
-            let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-            for file in files.map(|file| file.path()) {
+            for file in files.list(directory) {
                 let name = file.file_stem().and_then(|name| name.to_str());
                 if let Some(name) = name.filter(|_| file.extension().is_some_and(|e| e == "toml"))
                     && !all.iter().any(|found| found.name == name)
-                    && let Ok(text) = std::fs::read_to_string(&file)
+                    && let Ok(text) = files.read(&file)
                 {
                     all.push(Found {
                         name: name.to_owned(),
@@ -296,10 +289,13 @@ impl Launchers {
     }
 
     /// The launcher of this name, or of this path: one with a slash or an extension.
-    pub(crate) fn text_of(&self, name: &str, directory: &Path) -> Result<Found, Fault> {
+    ///
+    /// # Errors
+    /// If there is none.
+    pub fn text_of(&self, name: &str, directory: &Path, files: &dyn Files) -> Result<Found, Fault> {
         if name.contains('/') || name.to_ascii_lowercase().ends_with(".toml") {
             let file = directory.join(name);
-            return match std::fs::read_to_string(&file) {
+            return match files.read(&file) {
                 Ok(text) => Ok(Found {
                     name: file.file_stem().unwrap_or_default().display().to_string(),
                     file: Some(file),
@@ -312,7 +308,7 @@ impl Launchers {
                 }
             };
         }
-        let all = self.all();
+        let all = self.all(files);
         let names: Vec<String> = all.iter().map(|found| found.name.clone()).collect();
         let found = all.into_iter().find(|found| found.name == name);
         found.ok_or_else(|| {
@@ -326,8 +322,13 @@ impl Launchers {
     }
 
     /// The same, read.
-    pub(crate) fn find(&self, name: &str, directory: &Path) -> Result<Launcher, Fault> {
-        let found = self.text_of(name, directory)?;
+    pub(crate) fn find(
+        &self,
+        name: &str,
+        directory: &Path,
+        files: &dyn Files,
+    ) -> Result<Launcher, Fault> {
+        let found = self.text_of(name, directory, files)?;
         let launcher = Launcher::read(&found.text).map(|launcher| Launcher {
             name: found.name.clone(),
             ..launcher

@@ -124,7 +124,10 @@ fn image_source(text: String, submitter: &Submitter<'_>) -> String {
         .any(|end| text.ends_with(end));
     if text.contains("://") || text.starts_with("sha256:") {
         text
-    } else if is_file || text.starts_with(['/', '.']) || Path::new(&path).join("bin").exists() {
+    } else if is_file
+        || text.starts_with(['/', '.'])
+        || submitter.files.exists(&Path::new(&path).join("bin"))
+    {
         path
     } else {
         format!("docker://{text}")

@@ -7,6 +7,23 @@ use serde_json::json;
 use super::*;
 use crate::jobfile::{self, Document, Submitter};
 
+struct Disk;
+
+impl Files for Disk {
+    fn read(&self, path: &Path) -> std::io::Result<String> {
+        std::fs::read_to_string(path)
+    }
+
+    fn list(&self, directory: &Path) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(directory).unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+}
+
 fn read(launchers: Launchers, job: Value) -> Result<JobSpec, Vec<Fault>> {
     let submitter = Submitter {
         user: "ada".into(),
@@ -16,6 +33,7 @@ fn read(launchers: Launchers, job: Value) -> Result<JobSpec, Vec<Fault>> {
         variable: &|_| None,
         secret: "a secret".into(),
         launchers,
+        files: &Disk,
     };
     jobfile::read(&Document::from(job), &submitter)
 }
@@ -54,12 +72,12 @@ fn run(command: &[String], env: &[(&str, &str)]) -> String {
 
 #[test]
 fn those_that_come_with_berth_can_be_read() {
-    for found in Launchers::default().all() {
+    for found in Launchers::default().all(&Disk) {
         let launcher = Launcher::read(&found.text);
         assert!(launcher.is_ok(), "{}: {launcher:?}", found.name);
         shipped(json!({ "launcher": found.name, "command": "train.py", "workers": 2, "gpus": 1 }));
     }
-    assert_eq!(Launchers::default().all().len(), SHIPPED.len());
+    assert_eq!(Launchers::default().all(&Disk).len(), SHIPPED.len());
 }
 
 #[test]

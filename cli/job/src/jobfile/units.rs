@@ -36,7 +36,7 @@ fn unit(units: &[(&[&str], u64)], name: &str) -> Option<u64> {
 }
 
 /// What is wrong with an amount, and what would be right.
-pub(crate) type Wrong = (String, String);
+pub(super) type Wrong = (String, String);
 
 /// Milliseconds of a text such as `1h 30m`, `90min`, or `1-12:00:00` as in Slurm.
 pub(super) fn duration_ms(text: &str) -> Result<u64, Wrong> {
@@ -178,7 +178,7 @@ fn decimal(number: &str, scale: u64) -> Option<u128> {
 }
 
 /// Thousandths of a number from 0 to `max` with at most three decimals.
-pub(crate) fn thousandths(number: f64, max: u32) -> Result<u32, Wrong> {
+pub fn thousandths(number: f64, max: u32) -> Result<u32, Wrong> {
     // Far above what doubles lose in a product, far below a thousandth.
     const SLACK: f64 = 1e-6;
     let range = || format!("a number from 0 to {max}");

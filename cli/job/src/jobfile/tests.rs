@@ -17,6 +17,7 @@ pub(super) fn submitter() -> Submitter<'static> {
         variable: &|name| (name == "WANDB_MODE").then(|| "offline".to_owned()),
         secret: "secret".into(),
         launchers: crate::launchers::Launchers::default(),
+        files: &crate::NoFiles,
     }
 }
 
@@ -486,7 +487,7 @@ fn every_key_has_an_effect() {
 fn the_published_schema_is_the_one_that_the_reader_uses() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../docs/schema/job.schema.json"
+        "/../../docs/schema/job.schema.json"
     );
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
         std::fs::write(path, schema::text()).unwrap();
@@ -500,7 +501,7 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 
 #[test]
 fn the_guide_names_every_key() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let tables = [
         keys::JOB,
@@ -520,7 +521,7 @@ fn the_guide_names_every_key() {
 
 #[test]
 fn the_guide_s_example_is_a_job() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let mut found = 0;
     for (fence, format) in [("```toml\n", Format::Toml), ("```yaml\n", Format::Yaml)] {

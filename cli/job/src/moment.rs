@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// What was written, since the epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub enum Moment {
     /// With its day.
     At(Duration),
     /// A time of day: today's.
@@ -12,7 +12,7 @@ pub(crate) enum Moment {
 }
 
 /// Reads a moment; `None` if it is none.
-pub(crate) fn read(text: &str, now: Duration) -> Option<Moment> {
+pub fn read(text: &str, now: Duration) -> Option<Moment> {
     let today = humantime::format_rfc3339_seconds(UNIX_EPOCH + now).to_string();
     let today = today.split('T').next().unwrap_or_default();
     let parse = |text: String| {

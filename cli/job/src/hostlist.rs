@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 const MAX_NAMES: usize = 65_536;
 
 /// Writes names, folding those that differ only in a number at the end.
-pub(crate) fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     // Prefix and width of the number (0 without leading zeros) to the numbers; names without a number by themselves.
     let mut families: BTreeMap<(&str, usize), Vec<u64>> = BTreeMap::new();
     let mut parts: Vec<String> = Vec::new();
@@ -79,7 +79,7 @@ fn runs(numbers: &[u64]) -> Vec<(u64, u64)> {
 }
 
 /// The names that a written list stands for; `None` if it is malformed or stands for too many.
-pub(crate) fn unfold(list: &str) -> Option<Vec<String>> {
+pub fn unfold(list: &str) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for part in split_outside_brackets(list) {
         let Some((prefix, rest)) = part.split_once('[') else {

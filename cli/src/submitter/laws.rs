@@ -1,13 +1,12 @@
 //! Whatever is thrown at the reader, it answers with a sound job or with faults.
 
+use berth_job::jobfile::keys::{self, Key};
+use berth_job::jobfile::{Document, Format, Submitter, parse, read, set};
 use berth_proto::v1;
 use berth_types::JobSpec;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use serde_json::Value;
-
-use super::keys::{self, Key};
-use super::*;
 
 fn any_key() -> impl Strategy<Value = String> {
     let tables: [&[Key]; 5] = [
@@ -51,7 +50,8 @@ fn check(document: &Document) -> Result<(), TestCaseError> {
         directory: "/".into(),
         variable: &|_| None,
         secret: "secret".into(),
-        launchers: crate::launchers::Launchers::default(),
+        launchers: berth_job::launchers::Launchers::default(),
+        files: &berth_job::NoFiles,
     };
     match read(document, &submitter) {
         Ok(spec) => {

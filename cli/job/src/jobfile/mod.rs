@@ -7,13 +7,12 @@ mod document;
 #[cfg(test)]
 mod habits;
 pub mod keys;
-#[cfg(test)]
-mod laws;
 mod order;
 mod reader;
 pub mod schema;
 mod setup;
 #[cfg(test)]
+#[allow(clippy::disallowed_methods)] // they compare with the published schema and the guide
 mod tests;
 mod units;
 mod watch;
@@ -27,12 +26,13 @@ use berth_types::{
     CheckpointSpec, Fault, GroupSpec, JobSpec, LostNodeRule, MILLI, Resources, RestartSpec,
 };
 
+use crate::Files;
 use crate::launchers::{Launcher, Launchers};
 pub use document::{Document, Format, MAX_FILE_BYTES, parse, set};
 pub use order::Named;
 use reader::Table;
 use serde_json::Value;
-pub(crate) use units::thousandths;
+pub use units::thousandths;
 use watch::Watch;
 
 /// What the reader takes from the one who submits.
@@ -51,6 +51,8 @@ pub struct Submitter<'a> {
     pub secret: String,
     /// Where launchers are.
     pub launchers: Launchers,
+    /// Asked only for launchers, and for what the job file names.
+    pub files: &'a dyn Files,
 }
 
 /// Reads a job from a document.
@@ -140,7 +142,9 @@ fn read_launcher(
 ) -> Option<Launcher> {
     // What is no text is reported with the other keys.
     let name = document.get("launcher")?.as_str()?;
-    let found = submitter.launchers.find(name, &submitter.directory);
+    let found = submitter
+        .launchers
+        .find(name, &submitter.directory, submitter.files);
     found.map_err(|fault| faults.push(fault)).ok()
 }
 

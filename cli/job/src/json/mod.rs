@@ -1,0 +1,9 @@
+//! What scripts see of specs and jobs. The keys are a promise: they are added to, never renamed.
+
+mod job;
+mod spec;
+mod units;
+
+pub use job::{full, summary};
+pub use spec::spec_value;
+pub use units::{rfc3339, seconds};

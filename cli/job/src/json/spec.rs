@@ -1,0 +1,125 @@
+//! What was submitted.
+
+use berth_types::{ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Unmet, Within};
+use serde_json::{Value, json};
+
+use super::units::{gpus, rfc3339, seconds};
+
+/// What was submitted.
+pub fn spec_value(spec: &JobSpec) -> Value {
+    let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
+    let limit = (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms));
+    json!({
+        "name": spec.name,
+        "user": spec.user,
+        "queue": spec.queue,
+        "priority": spec.priority,
+        "groups": groups,
+        "env": spec.env,
+        "work_dir": spec.work_dir,
+        "checkpoint": {
+            "dir": spec.checkpoint.dir,
+            "keep": spec.checkpoint.keep,
+            "every_seconds": spec.checkpoint.every_ms.map(seconds),
+            "grace_seconds": spec.checkpoint.grace_ms.map(seconds),
+            "copies": spec.checkpoint.copies,
+        },
+        "restart": {
+            "max_restarts": spec.restart.max_restarts,
+            "backoff_seconds": seconds(spec.restart.backoff_ms),
+            "on_lost_node": match spec.restart.on_lost_node {
+                LostNodeRule::Restart => "restart",
+                LostNodeRule::Fence => "fence",
+                LostNodeRule::Wait => "wait",
+            },
+            "hang_timeout_seconds": spec.restart.hang_timeout_ms.map(seconds),
+            "cure_slow": spec.restart.cure_slow,
+            "after_time_limit": spec.restart.after_time_limit,
+        },
+        "time_limit_seconds": limit,
+        "expected_seconds": (spec.expected_ms > 0).then(|| seconds(spec.expected_ms)),
+        "grace_seconds": seconds(spec.grace_ms),
+        "start_now": spec.start_now,
+        "labels": labels_value(spec),
+        "speculation": spec.speculation,
+        "array": spec.array.as_ref().map(array_value),
+        "after": spec.starts.after.iter().map(|d| format!("{}:{}", d.job, d.when.name())).collect::<Vec<_>>(),
+        "if_unmet": match spec.starts.unmet {
+            Unmet::End => "end",
+            Unmet::Hold => "hold",
+        },
+        "one_at_a_time": spec.starts.one_at_a_time,
+        "begin_at": (spec.starts.begin_ms > 0).then(|| rfc3339(spec.starts.begin_ms)),
+        "hold": spec.starts.held,
+        "workflow": spec.starts.workflow,
+        "ends_with": spec.ends_with,
+        "gpu_binding": match spec.tasks.gpu_binding {
+            GpuBinding::Task => "task",
+            GpuBinding::Node => "node",
+        },
+        "slurm_env": !spec.tasks.without_slurm,
+        "allocation": spec.tasks.allocation,
+        "setup": setup_value(spec),
+        "signal": spec.tasks.signal.map(|signal| json!({
+            "number": signal.signal,
+            "before_seconds": seconds(signal.before_ms),
+        })),
+    })
+}
+
+fn array_value(array: &ArraySpec) -> Value {
+    json!({
+        "indices": array.indices.to_string(),
+        "count": array.len(),
+        "limit": array.limit,
+        "parameters": array.axes.iter().flat_map(|axis| &axis.names).collect::<Vec<_>>(),
+    })
+}
+
+/// With the settings that 0.1.0 showed there.
+pub(super) fn labels_value(spec: &JobSpec) -> Value {
+    let labels = spec.told_labels();
+    Value::Object(labels.map(|(label, text)| (label, text.into())).collect())
+}
+
+fn group_value(g: &GroupSpec) -> Value {
+    let r = &g.resources;
+    json!({
+        "name": g.name,
+        "command": g.command,
+        "min_workers": g.min_workers,
+        "max_workers": g.max_workers,
+        "gang": g.gang,
+        "resources": {
+            "gpus": gpus(r.milligpu.into()),
+            "cpus": gpus(r.millicpu.into()),
+            "memory_bytes": r.mem_bytes,
+            "gpu_types": r.gpu_types,
+            "gpu_memory_bytes": r.gpu_mem_bytes,
+            "ports": r.ports,
+        },
+        "node_labels": g.node_labels,
+        "nodes": g.nodes,
+        "exclude_nodes": g.exclude_nodes,
+        "within": g.within.map(Within::name),
+    })
+}
+
+fn setup_value(spec: &JobSpec) -> Option<Value> {
+    let setup = spec.setup.as_ref()?;
+    let image = setup.image.as_ref();
+    Some(json!({
+        "output": setup.output,
+        "error": setup.error,
+        "append": setup.append,
+        "upload": setup.upload,
+        "download": setup.download,
+        "datasets": setup.datasets,
+        "secrets": setup.secrets,
+        "secret_files": setup.secret_files,
+        "image": image.map(|image| &image.source),
+        "pinned": image.map(|image| &image.pinned),
+        "mounts": image.map(|image| &image.mounts),
+        "account": setup.account,
+    }))
+}

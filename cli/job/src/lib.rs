@@ -1,0 +1,18 @@
+//! The job as its user writes and reads it, for every front end. PURE: files come in through [`Files`]; variables and the
+//! clock through [`jobfile::Submitter`].
+//!
+//! Owns: job files ([`jobfile`]), [`launchers`], times as people write them ([`moment`]), and what scripts see of specs and
+//! jobs ([`json`]).
+//! Must not know: the wire, masters, terminals, or which front end asks.
+//!
+//! Start reading at [`jobfile::read`].
+
+mod files;
+pub mod hostlist;
+pub mod jobfile;
+pub mod json;
+pub mod launchers;
+pub mod moment;
+pub mod summary;
+
+pub use files::{Files, NoFiles};
