@@ -6,19 +6,22 @@
 //! Start reading at [`keeper`] (the parent of all tasks, which outlives the agent), then [`daemon`] (the event loop).
 
 mod acting;
+mod attach;
+mod cache;
 pub mod cgroup;
+mod checkpoint;
 pub mod clock;
 pub mod config;
-mod container;
 pub mod daemon;
 pub mod entry;
 pub mod feed;
 pub mod gpu;
+mod health;
 pub mod inherited;
 pub mod keeper;
+mod launch;
 pub mod layout;
-mod note;
-mod program;
-mod python;
-mod script;
+mod link;
+pub mod metrics;
 pub mod step;
+mod task;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_config::Section;
 
-use crate::container::Runtime;
+use crate::launch::container::Runtime;
 
 /// A few images of the usual frameworks, and some data.
 const SIZE: u64 = 100 << 30;

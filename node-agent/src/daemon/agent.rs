@@ -21,29 +21,33 @@ use berth_types::{
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use crate::attach::pipes::Pipes;
+use crate::attach::steps;
 use crate::config::{Config, Health, RunAs, Telemetry};
+use crate::daemon::event::{Event, EventSender};
 use crate::daemon::event_loop::Clock;
-use crate::daemon::fence_file::FenceFile;
-use crate::daemon::gpus::Gpus;
-use crate::daemon::happening::{Happening, Happenings};
-use crate::daemon::hooks;
-use crate::daemon::logs::{Logs, Writers};
-use crate::daemon::masters_file::MastersFile;
-use crate::daemon::metrics::Counts;
-use crate::daemon::pipes::Pipes;
-use crate::daemon::prepare::{Preparer, umask_of};
-use crate::daemon::retention::{self, Retention};
-use crate::daemon::stacks::{self, ByItself};
-use crate::daemon::task_socket::{self, Claim, Outbox};
-use crate::daemon::{devices, output, room, steps, warn};
 use crate::entry::Entry;
 use crate::feed::Door;
+use crate::gpu::inventory::Gpus;
 use crate::gpu::watch::{self as probes, News};
+use crate::health::disk_space;
+use crate::health::hooks;
 use crate::keeper::orphans::marked_task;
 use crate::keeper::protocol::Request;
+use crate::launch::devices;
+use crate::launch::prepare::{Preparer, umask_of};
+use crate::launch::program::DEFAULT_PATH;
 use crate::layout::Layout;
-use crate::note::Note;
-use crate::program::DEFAULT_PATH;
+use crate::link::fence_file::FenceFile;
+use crate::link::masters_file::MastersFile;
+use crate::metrics::Counts;
+use crate::task::logs::{Logs, Writers};
+use crate::task::manifest::TaskManifest;
+use crate::task::output;
+use crate::task::retention::{self, Retention};
+use crate::task::socket::{self, Claim, Outbox};
+use crate::task::stacks::{self, ByItself};
+use crate::task::warn;
 
 /// How long events wait for others before they are reported together.
 const COALESCE: Duration = Duration::from_millis(1);
@@ -67,63 +71,63 @@ struct Session {
 
 /// The agent without its event sources.
 #[derive(Debug)]
-pub(super) struct Agent {
-    pub(super) core: AgentCore,
-    pub(super) layout: Layout,
-    pub(super) clock: Clock,
-    pub(super) out: Happenings,
-    pub(super) keeper_requests: Vec<Request>,
-    pub(super) inputs: VecDeque<Input>,
-    pub(super) fence_file: FenceFile,
+pub(crate) struct Agent {
+    pub(crate) core: AgentCore,
+    pub(crate) layout: Layout,
+    pub(crate) clock: Clock,
+    pub(crate) out: EventSender,
+    pub(crate) keeper_requests: Vec<Request>,
+    pub(crate) inputs: VecDeque<Input>,
+    pub(crate) fence_file: FenceFile,
     masters_file: MastersFile,
     /// To whoever looks for a leader.
     masters: watch::Sender<KnownMasters>,
-    pub(super) verifiers: Arc<Semaphore>,
-    pub(super) preparer: Arc<Preparer>,
+    pub(crate) verifiers: Arc<Semaphore>,
+    pub(crate) preparer: Arc<Preparer>,
     /// Whether tasks see only their own GPUs; if not, why.
-    pub(super) hides_devices: Result<(), &'static str>,
+    pub(crate) hides_devices: Result<(), &'static str>,
     /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
     sent: BTreeMap<String, Account>,
     /// For the same reason, unusual umasks of jobs until one of their tasks has ended.
     umasks: BTreeMap<JobId, u32>,
     /// This binary, and where it takes the standard input of tasks.
-    pub(super) program: PathBuf,
-    pub(super) door: Door,
-    pub(super) tasks: BTreeMap<TaskKey, Vec<Outbox>>,
+    pub(crate) program: PathBuf,
+    pub(crate) door: Door,
+    pub(crate) tasks: BTreeMap<TaskKey, Vec<Outbox>>,
     /// Tasks that show their stacks themselves.
     stacks: BTreeMap<TaskKey, ByItself>,
-    pub(super) writers: Writers,
+    pub(crate) writers: Writers,
     /// Read from a driver; none if they are declared.
-    pub(super) gpus: Option<Gpus>,
-    pub(super) counts: Counts,
+    pub(crate) gpus: Option<Gpus>,
+    pub(crate) counts: Counts,
     /// Most processes of one task.
-    pub(super) task_pids: u64,
+    pub(crate) task_pids: u64,
     hooks: crate::config::Hooks,
     disk: crate::config::Disk,
-    pub(super) base_env: BTreeMap<String, String>,
-    pub(super) node: NodeSpec,
-    pub(super) health: Health,
+    pub(crate) base_env: BTreeMap<String, String>,
+    pub(crate) node: NodeSpec,
+    pub(crate) health: Health,
     session: Option<Session>,
     report: AgentReport,
     report_at: Option<Instant>,
     logs: Logs,
     pipes: Pipes,
     /// The keeper can start programs beside tasks.
-    pub(super) starts_steps: bool,
+    pub(crate) starts_steps: bool,
     /// A terminal is closed after so long without use.
-    pub(super) idle: Duration,
+    pub(crate) idle: Duration,
     retention: Option<Retention>,
     keep: (usize, Duration),
     ready: bool,
 }
 
 impl Agent {
-    pub(super) fn new(
+    pub(crate) fn new(
         config: Config,
         preparer: Preparer,
         clock: Clock,
         program: PathBuf,
-        out: Happenings,
+        out: EventSender,
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
         let hides_devices = devices::can_hide(&config, &preparer.accounts, &layout);
@@ -179,16 +183,16 @@ impl Agent {
         })
     }
 
-    pub(super) fn layout(&self) -> &Layout {
+    pub(crate) fn layout(&self) -> &Layout {
         &self.layout
     }
 
     /// Where leaders said that masters listen, now and whenever they say so.
-    pub(super) fn masters(&self) -> watch::Receiver<KnownMasters> {
+    pub(crate) fn masters(&self) -> watch::Receiver<KnownMasters> {
         self.masters.subscribe()
     }
 
-    pub(super) fn save_masters(&mut self, learned: KnownMasters) {
+    pub(crate) fn save_masters(&mut self, learned: KnownMasters) {
         tracing::info!(masters = ?learned.addresses, "a leader said where the masters are");
         if let Err(error) = self.masters_file.save(&learned) {
             tracing::error!(%error, "where the masters are cannot be saved");
@@ -197,12 +201,12 @@ impl Agent {
     }
 
     /// Queues a fact; [`Agent::settle`] takes it.
-    pub(super) fn feed(&mut self, input: Input) {
+    pub(crate) fn feed(&mut self, input: Input) {
         self.inputs.push_back(input);
     }
 
     /// Gives the core every queued fact and carries out what follows from it.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         let mut effects = Vec::new();
         while let Some(input) = self.inputs.pop_front() {
             self.core.step(self.clock.now_ms(), input, &mut effects);
@@ -212,11 +216,11 @@ impl Agent {
         }
     }
 
-    pub(super) fn take_keeper_requests(&mut self) -> Vec<Request> {
+    pub(crate) fn take_keeper_requests(&mut self) -> Vec<Request> {
         std::mem::take(&mut self.keeper_requests)
     }
 
-    pub(super) fn on_keeper_state(&mut self, incarnation: u64, tasks: Vec<KeptTask>) {
+    pub(crate) fn on_keeper_state(&mut self, incarnation: u64, tasks: Vec<KeptTask>) {
         for task in &tasks {
             self.writers
                 .set(task.key, matches!(task.phase, KeptPhase::Running { .. }));
@@ -228,9 +232,9 @@ impl Agent {
                 .filter(|key| self.writers.contains(*key))
                 .collect();
             self.preparer
-                .loans()
+                .task_mounts()
                 .iter()
-                .for_each(|loans| loans.keep_only(&live));
+                .for_each(|task_mounts| task_mounts.keep_only(&live));
             let held = |key| tasks.iter().any(|task| task.key == key);
             self.retention = Some(Retention::open(
                 &self.layout,
@@ -243,7 +247,7 @@ impl Agent {
     }
 
     /// How the keeper isolates tasks, and the group that has the tasks' groups.
-    pub(super) fn on_isolation(
+    pub(crate) fn on_isolation(
         &mut self,
         mut isolation: Isolation,
         group: String,
@@ -261,7 +265,7 @@ impl Agent {
         self.feed(Input::Isolation(isolation));
     }
 
-    pub(super) fn run_hook(&self, run: HookRun) {
+    pub(crate) fn run_hook(&self, run: HookRun) {
         let mut env = self.base_env.clone();
         env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
         let (preparer, run_as) = (Arc::clone(&self.preparer), self.hooks.run_as);
@@ -276,8 +280,8 @@ impl Agent {
             if run_as != RunAs::Submitter || !preparer.accounts.are_separate() {
                 return Ok(Entry::default());
             }
-            let (account, umask) = match Note::of_attempt(&preparer.layout, job, epoch) {
-                Ok(note) => (note.entry.account, note.entry.umask),
+            let (account, umask) = match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
+                Ok(manifest) => (manifest.entry.account, manifest.entry.umask),
                 Err(_) => (preparer.accounts.of(&user, sent.as_ref())?, umask),
             };
             Ok(Entry {
@@ -289,7 +293,7 @@ impl Agent {
         hooks::start(&self.hooks, run, env, entry, self.out.clone());
     }
 
-    pub(super) fn on_directive(&mut self, session: u64, directive: Directive) {
+    pub(crate) fn on_directive(&mut self, session: u64, directive: Directive) {
         for launch in &directive.launch {
             match launch
                 .setup
@@ -309,14 +313,14 @@ impl Agent {
     }
 
     /// Imports an image in the background.
-    pub(super) fn on_import(&self, order: v1::ImportImage) {
+    pub(crate) fn on_import(&self, order: v1::ImportImage) {
         let (preparer, out) = (Arc::clone(&self.preparer), self.out.clone());
         tokio::task::spawn_blocking(move || {
             let account = preparer
                 .accounts
                 .of(&order.user, order.account.map(Into::into).as_ref());
-            let pinned = account
-                .and_then(|account| preparer.supplies.import(&order.source, account.as_ref()));
+            let pinned =
+                account.and_then(|account| preparer.cache.import(&order.source, account.as_ref()));
             let mut done = v1::ImageImported {
                 job: order.job,
                 ..Default::default()
@@ -328,19 +332,19 @@ impl Agent {
                         (fault.node_fault(), fault.about(&order.source).to_string())
                 }
             }
-            out.send(Happening::Imported(done));
+            out.send(Event::Imported(done));
         });
     }
 
-    pub(super) fn on_imported(&mut self, done: v1::ImageImported) {
+    pub(crate) fn on_imported(&mut self, done: v1::ImageImported) {
         if self.is_registered() {
             self.send(Kind::Imported(done));
         }
     }
 
-    pub(super) fn tell_stored(&mut self) {
+    pub(crate) fn tell_stored(&mut self) {
         if self.is_registered() {
-            self.send(Kind::Stored(self.preparer.supplies.stored()));
+            self.send(Kind::Stored(self.preparer.cache.stored()));
         }
     }
 
@@ -352,22 +356,22 @@ impl Agent {
     }
 
     /// Has the node checked from now on, if there is a check.
-    pub(super) fn check_health(&self) {
+    pub(crate) fn check_health(&self) {
         let mut env = self.base_env.clone();
         env.insert("BERTH_HOOK".into(), "health_check".into());
         env.insert("BERTH_NODE_NAME".into(), self.node.name.clone());
         hooks::check_health(&self.hooks, env, self.out.clone());
-        room::watch(&self.disk, self.layout.root(), self.out.clone());
+        disk_space::watch(&self.disk, self.layout.root(), self.out.clone());
     }
 
-    pub(super) fn gpu_uuids(&self) -> Vec<String> {
+    pub(crate) fn gpu_uuids(&self) -> Vec<String> {
         match &self.gpus {
             Some(gpus) => gpus.offer.iter().map(|gpu| gpu.uuid.clone()).collect(),
             None => Vec::new(),
         }
     }
 
-    pub(super) fn on_exited(&mut self, key: TaskKey, exit: TaskExit) {
+    pub(crate) fn on_exited(&mut self, key: TaskKey, exit: TaskExit) {
         tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason, "task ended");
         self.writers.set(key, false);
         self.tasks.remove(&key);
@@ -375,22 +379,22 @@ impl Agent {
         self.umasks.remove(&key.job);
         let layout = self.layout.clone();
         tokio::task::spawn_blocking(move || output::close(&layout, key));
-        for loans in self
+        for task_mounts in self
             .preparer
-            .loans()
+            .task_mounts()
             .into_iter()
-            .filter(|loans| loans.of(key).exists())
+            .filter(|task_mounts| task_mounts.of(key).exists())
         {
-            let loans = loans.clone();
-            tokio::task::spawn_blocking(move || loans.end(key));
+            let task_mounts = task_mounts.clone();
+            tokio::task::spawn_blocking(move || task_mounts.end(key));
         }
         self.feed(Input::TaskExited { key, exit });
     }
 
-    pub(super) fn on_hello(&mut self, claim: &Claim, outbox: Outbox) -> Result<TaskKey, String> {
+    pub(crate) fn on_hello(&mut self, claim: &Claim, outbox: Outbox) -> Result<TaskKey, String> {
         let uid_of = |key| {
             Some(
-                Note::of(&self.layout, key)
+                TaskManifest::of(&self.layout, key)
                     .ok()?
                     .uid()
                     .unwrap_or(rustix::process::geteuid().as_raw()),
@@ -406,7 +410,7 @@ impl Agent {
         Ok(key)
     }
 
-    pub(super) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
+    pub(crate) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
         // A process that is gone may have left its number to another one.
         let tasks_dir = self.layout.tasks();
         let is_there = |by: &&ByItself| marked_task(by.pid, &tasks_dir) == Some(key);
@@ -417,15 +421,15 @@ impl Agent {
         }
     }
 
-    pub(super) fn tell_task(&mut self, key: TaskKey, message: &TaskMessage) {
-        let line = task_socket::message_line(message, self.clock.now_ms());
+    pub(crate) fn tell_task(&mut self, key: TaskKey, message: &TaskMessage) {
+        let line = socket::message_line(message, self.clock.now_ms());
         if let Some(outboxes) = self.tasks.get_mut(&key) {
             // A task that does not read misses it; the signal reaches it anyhow.
             outboxes.retain(|outbox| outbox.try_send(line.clone()).is_ok());
         }
     }
 
-    pub(super) fn on_connected(
+    pub(crate) fn on_connected(
         &mut self,
         id: u64,
         address: String,
@@ -442,7 +446,7 @@ impl Agent {
         self.feed(Input::Connected { session: id });
     }
 
-    pub(super) fn on_gone(&mut self, id: u64) {
+    pub(crate) fn on_gone(&mut self, id: u64) {
         if self.session.as_ref().is_some_and(|s| s.id == id) {
             self.drop_session();
             self.feed(Input::Disconnected { session: id });
@@ -450,7 +454,7 @@ impl Agent {
     }
 
     /// Has the GPUs read from now on.
-    pub(super) fn watch_gpus(&mut self, telemetry: Telemetry, program: PathBuf) {
+    pub(crate) fn watch_gpus(&mut self, telemetry: Telemetry, program: PathBuf) {
         let Some(gpus) = &mut self.gpus else {
             return;
         };
@@ -463,19 +467,19 @@ impl Agent {
         };
         let out = self.out.clone();
         gpus.watched(probes::start(settings, move |news| {
-            out.send(Happening::Gpus(news))
+            out.send(Event::Gpus(news))
         }));
         let count = gpus.count();
         self.feed(count);
     }
 
-    pub(super) fn look_at_gpus(&self, look: u64) {
+    pub(crate) fn look_at_gpus(&self, look: u64) {
         if let Some(gpus) = &self.gpus {
             gpus.look(look);
         }
     }
 
-    pub(super) fn on_gpu_news(&mut self, news: News) {
+    pub(crate) fn on_gpu_news(&mut self, news: News) {
         let Some(gpus) = &mut self.gpus else {
             return;
         };
@@ -493,11 +497,11 @@ impl Agent {
         }
     }
 
-    pub(super) fn connected(&self) -> bool {
+    pub(crate) fn connected(&self) -> bool {
         self.session.is_some()
     }
 
-    pub(super) fn drop_session(&mut self) {
+    pub(crate) fn drop_session(&mut self) {
         self.session = None;
         self.logs.close_all();
         self.pipes.close_all();
@@ -518,7 +522,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn register(
+    pub(crate) fn register(
         &mut self,
         incarnation: u64,
         fence: berth_agent_core::Fence,
@@ -546,10 +550,9 @@ impl Agent {
         if let Some(session) = &mut self.session {
             session.is_registered = true;
         }
-        self.preparer.supplies.leader.send_replace(address.clone());
+        self.preparer.cache.leader.send_replace(address.clone());
         // Masters of 0.1.0 complain of what they do not know.
-        if self.node.admission.abilities.datasets
-            || !self.preparer.supplies.stored().items.is_empty()
+        if self.node.admission.abilities.datasets || !self.preparer.cache.stored().items.is_empty()
         {
             self.tell_stored();
         }
@@ -557,7 +560,7 @@ impl Agent {
     }
 
     /// Reports soon, together with what else comes in the meantime.
-    pub(super) fn report(&mut self, session: u64, report: AgentReport) {
+    pub(crate) fn report(&mut self, session: u64, report: AgentReport) {
         if self.session.as_ref().is_none_or(|s| s.id != session) {
             return;
         }
@@ -572,11 +575,11 @@ impl Agent {
         }
     }
 
-    pub(super) fn report_at(&self) -> Option<Instant> {
+    pub(crate) fn report_at(&self) -> Option<Instant> {
         self.report_at
     }
 
-    pub(super) fn send_report(&mut self) {
+    pub(crate) fn send_report(&mut self) {
         if self.report_at.take().is_some() || self.report.full_inventory {
             self.counts.reports += 1;
             let report = std::mem::take(&mut self.report);
@@ -584,22 +587,22 @@ impl Agent {
         }
     }
 
-    pub(super) fn on_read_log(&mut self, request: v1::ReadLog) {
+    pub(crate) fn on_read_log(&mut self, request: v1::ReadLog) {
         if let Some(session) = &self.session {
             self.logs.read(request, session.outbox.clone());
         }
     }
 
-    pub(super) fn on_log_credit(&mut self, credit: v1::LogCredit) {
+    pub(crate) fn on_log_credit(&mut self, credit: v1::LogCredit) {
         self.logs.credit(credit.request_id, credit.bytes);
     }
 
-    pub(super) fn on_close_log(&mut self, close: v1::CloseLog) {
+    pub(crate) fn on_close_log(&mut self, close: v1::CloseLog) {
         self.logs.close(close.request_id);
     }
 
     /// Somebody wants to reach a step or a port of a task.
-    pub(super) fn on_open_pipe(&mut self, request: &v1::OpenPipe) {
+    pub(crate) fn on_open_pipe(&mut self, request: &v1::OpenPipe) {
         let target = self.target(request);
         if let Some(session) = &self.session {
             let outbox = session.outbox.clone();
@@ -607,17 +610,17 @@ impl Agent {
         }
     }
 
-    pub(super) fn pipes(&mut self) -> &mut Pipes {
+    pub(crate) fn pipes(&mut self) -> &mut Pipes {
         &mut self.pipes
     }
 
     /// Signals a task before its time limit.
-    pub(super) fn warn(&self, key: TaskKey, signal: u8) {
+    pub(crate) fn warn(&self, key: TaskKey, signal: u8) {
         let layout = self.layout.clone();
         tokio::task::spawn_blocking(move || warn::send(key, signal, &layout));
     }
 
-    pub(super) fn forget(&mut self, key: TaskKey) {
+    pub(crate) fn forget(&mut self, key: TaskKey) {
         if let Some(retention) = &mut self.retention {
             retention.keep(key);
         }
@@ -629,7 +632,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn retire_directories(&mut self) {
+    pub(crate) fn retire_directories(&mut self) {
         let due = self
             .retention
             .as_mut()
@@ -640,7 +643,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn tell_ready(&mut self, status: &str) {
+    pub(crate) fn tell_ready(&mut self, status: &str) {
         if !self.ready {
             self.ready = true;
             if let Err(error) = service::ready(status) {
@@ -649,7 +652,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn signal(&mut self, key: TaskKey, signal: StopSignal, by_node: bool) {
+    pub(crate) fn signal(&mut self, key: TaskKey, signal: StopSignal, by_node: bool) {
         let kill = signal == StopSignal::Kill;
         self.keeper_requests
             .push(Request::Signal { key, kill, by_node });

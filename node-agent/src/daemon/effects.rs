@@ -8,18 +8,19 @@ use berth_types::{Epoch, JobId, LaunchTask, TaskExit, TaskKey};
 
 use crate::acting::acting;
 use crate::cgroup::Limits;
+use crate::checkpoint::files::{self, Reported};
+use crate::checkpoint::shards;
+use crate::checkpoint::shards::Part;
 use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
-use crate::daemon::checkpoints::{self, Reported};
-use crate::daemon::happening::Happening;
-use crate::daemon::prepare::Preparer;
-use crate::daemon::shards::Part;
-use crate::daemon::{gpus, shards};
+use crate::daemon::event::Event;
+use crate::gpu::inventory;
 use crate::keeper::guard;
 use crate::keeper::protocol::Request;
-use crate::note::Note;
+use crate::launch::prepare::Preparer;
+use crate::task::manifest::TaskManifest;
 
-pub(super) fn carry_out(agent: &mut Agent, effect: Effect) {
+pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
     match effect {
         Effect::Register {
             session: _,
@@ -30,7 +31,7 @@ pub(super) fn carry_out(agent: &mut Agent, effect: Effect) {
         Effect::Report { session, report } => agent.report(session, report),
         Effect::SaveFence(fence) => save_fence(agent, fence),
         Effect::SaveMasters(learned) => agent.save_masters(learned),
-        Effect::Revoke(identities) => agent.preparer.copies.door().revoke(identities),
+        Effect::Revoke(identities) => agent.preparer.copies.acceptor().revoke(identities),
         Effect::Prepare { launch } => prepare_task(agent, launch),
         Effect::Spawn {
             launch,
@@ -125,7 +126,7 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
 
 fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
     let preparer = Arc::clone(&agent.preparer);
-    let prune = move || checkpoints::prune(Path::new(&dir), job, epoch, step, keep as usize);
+    let prune = move || files::prune(Path::new(&dir), job, epoch, step, keep as usize);
     tokio::task::spawn_blocking(move || as_writer(&preparer, job, epoch, prune));
 }
 
@@ -149,8 +150,8 @@ fn end_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu:
     tracing::warn!(job = %key.job, attempt = %key.epoch, rank = %key.rank, pid, gpu, "a process outlived its task and holds a GPU: killing it");
     let out = agent.out.clone();
     tokio::task::spawn_blocking(move || {
-        if gpus::end_process(pid, start_ticks) {
-            out.send(Happening::LeftoverEnded { pid, start_ticks });
+        if inventory::end_process(pid, start_ticks) {
+            out.send(Event::LeftoverEnded { pid, start_ticks });
         }
     });
 }
@@ -179,9 +180,12 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
         let result = preparer.prepare(&launch);
         // It was cancelled meanwhile.
         if !writers.contains(key) {
-            preparer.loans().iter().for_each(|loans| loans.end(key));
+            preparer
+                .task_mounts()
+                .iter()
+                .for_each(|task_mounts| task_mounts.end(key));
         }
-        out.send(Happening::Fact(Input::Prepared { key, result }));
+        out.send(Event::Fact(Input::Prepared { key, result }));
     });
 }
 
@@ -206,9 +210,9 @@ fn as_writer<T>(
     epoch: Epoch,
     work: impl FnOnce() -> T,
 ) -> Result<T, String> {
-    let account = match Note::of_attempt(&preparer.layout, job, epoch) {
+    let account = match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
         Err(_) if !preparer.accounts.are_separate() => Ok(None),
-        found => found.map(|note| note.entry.account),
+        found => found.map(|manifest| manifest.entry.account),
     };
     account
         .and_then(|account| acting(account.as_ref(), work))
@@ -231,7 +235,7 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
                 Err(reason)
             }
         };
-        out.send(Happening::Fact(Input::CheckpointVerified {
+        out.send(Event::Fact(Input::CheckpointVerified {
             job,
             epoch,
             step,
@@ -247,7 +251,7 @@ fn verify_checkpoint(agent: &Agent, reported: Reported) {
     tokio::spawn(async move {
         let permit = verifiers.acquire_owned().await;
         let verifying = tokio::task::spawn_blocking(move || {
-            let verify = || checkpoints::verify(reported).map_err(|fault| fault.to_string());
+            let verify = || files::verify(reported).map_err(|fault| fault.to_string());
             let result = as_writer(&preparer, job, epoch, verify).flatten();
             drop(permit);
             result
@@ -258,7 +262,7 @@ fn verify_checkpoint(agent: &Agent, reported: Reported) {
         if let Err(reason) = &result {
             tracing::warn!(%job, attempt = %epoch, step, reason, "a checkpoint does not verify");
         }
-        out.send(Happening::Fact(Input::CheckpointVerified {
+        out.send(Event::Fact(Input::CheckpointVerified {
             job,
             epoch,
             step,

@@ -19,31 +19,31 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use crate::cache::{Items, NodeCache};
+use crate::checkpoint::copies::Copies;
 use crate::clock::{boot_ms, wall_ms};
 use crate::config::Config;
-use crate::daemon::accounts::Accounts;
 use crate::daemon::agent::Agent;
-use crate::daemon::configured;
-use crate::daemon::copies::Copies;
-use crate::daemon::directories;
-use crate::daemon::gpus::Gpus;
-use crate::daemon::happening::{Happening, Happenings};
-use crate::daemon::host_load;
-use crate::daemon::loans::Loans;
-use crate::daemon::master::Dialler;
-use crate::daemon::metrics::{self, Snapshot};
-use crate::daemon::prepare::Preparer;
-use crate::daemon::supplies::{Items, Supplies};
-use crate::daemon::task_socket;
+use crate::daemon::event::{Event, EventSender};
 use crate::entry::relay;
+use crate::gpu::inventory::Gpus;
+use crate::health::host_load;
 use crate::keeper::client::{ClientError, KeeperClient};
 use crate::keeper::confinement::{Groups, is_service};
 use crate::keeper::protocol::{Kept, Reply, Request};
+use crate::launch::accounts::Accounts;
+use crate::launch::prepare::Preparer;
 use crate::layout::Layout;
+use crate::link::configured;
+use crate::link::dialler::Dialler;
+use crate::metrics::{self, Snapshot};
+use crate::task::directories;
+use crate::task::mounts::TaskMounts;
+use crate::task::socket;
 
 /// How often the core hears that time has passed.
-pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Happenings taken before their effects are sent off together.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
+/// Events taken before their effects are sent off together.
 const BATCH: usize = 512;
 /// Pause before a keeper that could not be had is tried again.
 const KEEPER_AGAIN: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> DaemonError {
 
 /// The node's clock for the core: the wall clock at start, then counted on steadily, also while the machine is suspended.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(crate) struct Clock {
     /// What the wall clock said at the machine's boot, had it never been set since the start.
     boot_wall_ms: u64,
 }
@@ -105,7 +105,7 @@ impl Clock {
     }
 
     /// Milliseconds since the Unix epoch; never goes back.
-    pub(super) fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.boot_wall_ms.saturating_add(boot_ms())
     }
 
@@ -127,15 +127,15 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     let groups = config.isolation.cgroup.groups();
     let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await?;
     tracing::info!(pid = keeper.pid, tasks = keeper.tasks.len(), "keeper found");
-    let (out, happenings) = Happenings::new();
+    let (out, events) = EventSender::new();
     let listener = listen(&layout, &accounts)?;
-    tokio::spawn(task_socket::serve(listener, layout.tasks(), out.clone()));
+    tokio::spawn(socket::serve(listener, layout.tasks(), out.clone()));
     let configured = configured::follow(config.file.clone(), config.masters.clone());
     let silence = config.silence;
     let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
     let tls_dir = config.tls_dir.clone();
     let preparer = preparer(&config, layout, accounts, tls.clone(), &program, &out)?;
-    let acceptor = preparer.copies.door().clone();
+    let acceptor = preparer.copies.acceptor().clone();
     let mut agent = Agent::new(
         config,
         preparer,
@@ -168,15 +168,15 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     host_load::watch(out.clone());
     event_loop.agent.settle();
     if let Some(address) = metrics {
-        let door = metrics::Door {
+        let endpoint = metrics::Endpoint {
             address,
             acceptor,
             tls_dir,
         };
-        tokio::spawn(metrics::serve(door, out.clone()));
+        tokio::spawn(metrics::serve(endpoint, out.clone()));
     }
     event_loop.dialler = Some(dialler);
-    event_loop.run(happenings).await
+    event_loop.run(events).await
 }
 
 /// Opens what the node keeps for tasks, and serves it to other nodes.
@@ -186,7 +186,7 @@ fn preparer(
     accounts: Accounts,
     tls: berth_tls::Dialler,
     program: &Path,
-    out: &Happenings,
+    out: &EventSender,
 ) -> Result<Preparer, DaemonError> {
     let of_store = || io("keep images, uploads and datasets (see `[store]` of the configuration)");
     let items = Arc::new(
@@ -204,14 +204,16 @@ fn preparer(
         "keep copies of checkpoints (see `[copies]` of the configuration)",
     ))?;
     copies.tell();
-    if let Err(error) = crate::python::unpack(&layout.python()) {
+    if let Err(error) = crate::launch::python::unpack(&layout.python()) {
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
     let in_memory = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
     Ok(Preparer {
-        supplies: Supplies::new(config, items, Arc::clone(&copies), accounts.are_separate())
+        cache: NodeCache::new(config, items, Arc::clone(&copies), accounts.are_separate())
             .map_err(of_store())?,
-        secrets: Loans::below(&in_memory.map_or_else(|| layout.root().join("run"), PathBuf::from)),
+        secrets: TaskMounts::below(
+            &in_memory.map_or_else(|| layout.root().join("run"), PathBuf::from),
+        ),
         has_driver: config.telemetry.is_some(),
         berth: Some(program.with_file_name("berth")).filter(|berth| berth.exists()),
         layout,
@@ -300,11 +302,11 @@ struct EventLoop {
     program: PathBuf,
     groups: Groups,
     watchdog: Watchdog,
-    out: Happenings,
+    out: EventSender,
 }
 
 enum Wake {
-    Happened(Box<Happening>),
+    Happened(Box<Event>),
     Replies(Option<Vec<Reply>>),
     Tick,
     ReportDue,
@@ -312,10 +314,7 @@ enum Wake {
 }
 
 impl EventLoop {
-    async fn run(
-        mut self,
-        mut happenings: mpsc::UnboundedReceiver<Happening>,
-    ) -> Result<(), DaemonError> {
+    async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>) -> Result<(), DaemonError> {
         let mut terminate = signal(SignalKind::terminate()).map_err(io("listen for SIGTERM"))?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(io("listen for SIGINT"))?;
         let mut ticks = interval(TICK);
@@ -327,13 +326,13 @@ impl EventLoop {
                 biased;
                 _ = terminate.recv() => Wake::End,
                 _ = interrupt.recv() => Wake::End,
-                Some(happening) = happenings.recv() => Wake::Happened(Box::new(happening)),
+                Some(event) = events.recv() => Wake::Happened(Box::new(event)),
                 replies = next_replies(&mut self.keeper) => Wake::Replies(replies),
                 _ = ticks.tick() => Wake::Tick,
                 () = sleep_until(report_at.unwrap_or(started)), if report_at.is_some() => Wake::ReportDue,
             };
             match wake {
-                Wake::Happened(happening) => self.on_happening(*happening),
+                Wake::Happened(event) => self.on_event(*event),
                 Wake::Replies(replies) => self.on_replies(replies),
                 Wake::Tick => self.on_tick(started),
                 Wake::ReportDue => self.agent.send_report(),
@@ -344,10 +343,10 @@ impl EventLoop {
                 }
             }
             for _ in 0..BATCH {
-                let Ok(happening) = happenings.try_recv() else {
+                let Ok(event) = events.try_recv() else {
                     break;
                 };
-                self.on_happening(happening);
+                self.on_event(event);
             }
             self.dial(started);
             self.agent.settle();
@@ -383,31 +382,31 @@ impl EventLoop {
         }
     }
 
-    fn on_happening(&mut self, happening: Happening) {
-        match happening {
-            Happening::Fact(input) => self.agent.feed(input),
-            Happening::Keeper(keeper) => self.on_keeper(*keeper),
-            Happening::Connected {
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Fact(input) => self.agent.feed(input),
+            Event::Keeper(keeper) => self.on_keeper(*keeper),
+            Event::Connected {
                 session,
                 address,
                 outbox,
                 close,
             } => self.agent.on_connected(session, address, outbox, close),
-            Happening::Said { session, message } => self.on_said(session, *message),
-            Happening::Gone { session } => self.agent.on_gone(session),
-            Happening::Stored => self.agent.tell_stored(),
-            Happening::Imported(done) => self.agent.on_imported(done),
-            Happening::Gpus(news) => self.agent.on_gpu_news(news),
-            Happening::LeftoverEnded { pid, start_ticks } => {
+            Event::Said { session, message } => self.on_said(session, *message),
+            Event::Gone { session } => self.agent.on_gone(session),
+            Event::Stored => self.agent.tell_stored(),
+            Event::Imported(done) => self.agent.on_imported(done),
+            Event::Gpus(news) => self.agent.on_gpu_news(news),
+            Event::LeftoverEnded { pid, start_ticks } => {
                 if let Some(gpus) = &mut self.agent.gpus {
                     gpus.on_leftover_ended(pid, start_ticks);
                 }
             }
-            Happening::Scrape(answer) => {
+            Event::Scrape(answer) => {
                 // Who asked may have given up.
                 let _ = answer.send(Snapshot::of(&self.agent));
             }
-            Happening::Hello {
+            Event::Hello {
                 claim,
                 outbox,
                 answer,
@@ -473,7 +472,7 @@ impl EventLoop {
                 let _ = tokio::task::spawn_blocking(move || child.wait()).await;
             }
             let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await;
-            out.send(Happening::Keeper(Box::new(keeper)));
+            out.send(Event::Keeper(Box::new(keeper)));
         });
     }
 

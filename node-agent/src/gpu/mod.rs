@@ -6,6 +6,7 @@
 //!
 //! Start reading at [`mod@line`], then [`probe::run`] and [`watch::start`].
 
+pub(crate) mod inventory;
 pub mod line;
 pub mod probe;
 pub(crate) mod procfs;

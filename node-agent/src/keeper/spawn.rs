@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::acting::acting;
 use crate::cgroup::enter;
 use crate::keeper::protocol::{ExitRecord, SpawnRequest};
-use crate::script;
+use crate::launch::script;
 
 /// The shell's code for a program that is not there.
 const NOT_FOUND: i32 = 127;

@@ -17,9 +17,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{environment, terminal};
 use crate::cgroup::enter::die_with_us;
-use crate::container::{self, Container};
 use crate::keeper::spawn::exit_record;
-use crate::program;
+use crate::launch::container::{self, Container};
+use crate::launch::program;
 
 /// The shell's code for a program that cannot be run.
 const NOT_EXECUTABLE: i32 = 126;

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use berth_agent::daemon::metrics::table::METRICS;
+use berth_agent::metrics::table::METRICS;
 use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::{Curve, Event, Hang, Mig, Process, Scenario};
 use berth_types::{GpuShare, LaunchTask, NodeSpec, TaskKey};

@@ -1,0 +1,98 @@
+//! Datasets: fetched by the operator's program, then read-only for every account.
+
+use std::fs::File;
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use berth_agent_core::PrepareFault;
+
+use super::NodeCache;
+use super::items::{Turn, of_disk};
+use crate::task::directories::{self, set_mode};
+
+/// Begins the name of a dataset in the store.
+pub(super) const PREFIX: &str = "dataset:";
+
+impl NodeCache {
+    /// Where a dataset lies, for as long as the task mount lasts.
+    pub(crate) fn dataset(&self, source: &str, task_mount: &Path) -> Result<PathBuf, PrepareFault> {
+        let turn = self
+            .items
+            .turn_while(format!("{PREFIX}{source}"), || is_wanted(task_mount))?;
+        if !turn.is_here() {
+            self.fetch(source, &turn, task_mount)?;
+            // A URL may have a token.
+            tracing::info!(id = turn.id, "a dataset was fetched");
+        }
+        let link = task_mount.join(&turn.id);
+        if !link.exists() {
+            symlink(turn.path(), link).map_err(of_disk)?;
+        }
+        Ok(turn.path())
+    }
+
+    fn fetch(&self, source: &str, turn: &Turn<'_>, task_mount: &Path) -> Result<(), PrepareFault> {
+        let program = self
+            .keys
+            .fetch_dataset
+            .as_ref()
+            .ok_or_else(|| PrepareFault::of_node("this node has no `store.fetch_dataset`"))?;
+        let scratch = self.items.scratch()?;
+        let dir = scratch.path().join("data");
+        std::fs::create_dir(&dir).map_err(of_disk)?;
+        let mut command = Self::command(program, scratch.path());
+        command
+            .arg(source)
+            .arg(&dir)
+            .env("BERTH_STORE_BYTES", self.keys.size_bytes.to_string());
+        let check = || {
+            let mut bytes = 0;
+            // Files may go while they are counted.
+            let _ = directories::walk(&dir, &mut |_, found| {
+                bytes += found.blocks() * 512;
+                Ok(())
+            });
+            is_wanted(task_mount).and(self.items.check_size(bytes))
+        };
+        let kept = self
+            .run_as(self.account.as_ref(), command, (scratch.path(), ""), &check)
+            .and_then(|_| {
+                let bytes = seal(scratch.path(), &dir).map_err(of_disk)?;
+                turn.keep(&dir, String::new(), bytes)?;
+                set_mode(&turn.path(), 0o555).map_err(of_disk)
+            });
+        // It may have read-only directories. What is left goes at the next start.
+        let _ = directories::remove(scratch.path());
+        kept
+    }
+}
+
+/// A task mount ends with its task.
+fn is_wanted(task_mount: &Path) -> Result<(), PrepareFault> {
+    task_mount
+        .metadata()
+        .map(drop)
+        .map_err(|_| PrepareFault::of_job("its task has ended"))
+}
+
+/// Makes a tree the agent's, read-only and durable. Returns its size.
+fn seal(scratch: &Path, dir: &Path) -> std::io::Result<u64> {
+    let (own, mut bytes) = (Some(rustix::process::geteuid().as_raw()), 0);
+    lchown(scratch, own, None)?;
+    if !dir.symlink_metadata()?.is_dir() {
+        return Err(std::io::ErrorKind::NotADirectory.into());
+    }
+    directories::walk(dir, &mut |path, found| {
+        bytes += found.blocks() * 512;
+        lchown(path, own, None)?;
+        match found {
+            _ if found.is_symlink() => Ok(()),
+            // It has yet to be moved.
+            _ if path == dir => set_mode(path, 0o755),
+            _ if found.is_dir() || found.mode() & 0o100 != 0 => set_mode(path, 0o555),
+            _ => set_mode(path, 0o444),
+        }
+    })?;
+    rustix::fs::syncfs(File::open(dir)?)?;
+    Ok(bytes)
+}

@@ -1,0 +1,274 @@
+//! Running the operator's programs: bounded in time and in what is kept of their words.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use berth_agent_core::{HookRun, Input, PrepareFault};
+use berth_types::Hook;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::config::Hooks;
+use crate::daemon::event::{Event, EventSender};
+use crate::entry::Entry;
+use crate::launch::accounts::login_env;
+
+/// Kept of what a hook prints: its last words.
+const KEPT_BYTES: usize = 4 << 10;
+/// Of these, told.
+const TOLD_BYTES: usize = 300;
+
+/// Runs a prolog or an epilog; its end comes back as a fact.
+pub(crate) fn start(
+    settings: &Hooks,
+    run: HookRun,
+    mut env: BTreeMap<String, String>,
+    entry: impl FnOnce() -> Result<Entry, PrepareFault> + Send + 'static,
+    out: EventSender,
+) {
+    let program = match run.hook {
+        Hook::Prolog => settings.prolog.clone(),
+        Hook::Epilog => settings.epilog.clone(),
+        Hook::HealthCheck => settings.health_check.clone(),
+    };
+    let time_limit = settings.timeout;
+    tokio::spawn(async move {
+        let result = match (program, tokio::task::spawn_blocking(entry).await) {
+            (Some(program), Ok(Ok(entry))) => {
+                env.extend(login_env(entry.account.as_ref()));
+                run_program(&program, &env, &entry, time_limit).await
+            }
+            (Some(_), Ok(Err(fault))) if fault.node_fault() => Err(fault.to_string()),
+            // The tasks of an account that is refused do not start either, and the node is not to blame.
+            _ => Ok(()),
+        };
+        let hook = run.hook.name();
+        match &result {
+            Ok(()) => tracing::debug!(job = %run.job, attempt = %run.epoch, hook, "hook ended"),
+            Err(why) => {
+                tracing::error!(job = %run.job, attempt = %run.epoch, hook, why, "a hook failed: the node takes no new work");
+            }
+        }
+        out.send(Event::Fact(Input::HookEnded { run, result }));
+    });
+}
+
+/// Checks the node at once and then every so often.
+pub(crate) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out: EventSender) {
+    let Some(program) = settings.health_check.clone() else {
+        return;
+    };
+    let (interval, time_limit) = (
+        settings.health_check_interval,
+        settings.health_check_timeout,
+    );
+    tokio::spawn(async move {
+        let mut fit = true;
+        loop {
+            let result = run_program(&program, &env, &Entry::default(), time_limit).await;
+            match &result {
+                Ok(()) if !fit => tracing::info!("the health check passes again"),
+                Err(why) if fit => {
+                    tracing::error!(why, "the health check fails: the node takes no new work");
+                }
+                Ok(()) | Err(_) => {}
+            }
+            fit = result.is_ok();
+            out.send(Event::Fact(Input::Fitness(result)));
+            sleep(interval).await;
+        }
+    });
+}
+
+/// Runs one program to its end.
+///
+/// # Errors
+/// Why it counts as failed, with its last words.
+async fn run_program(
+    program: &Path,
+    env: &BTreeMap<String, String>,
+    entry: &Entry,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let name = program.display();
+    let cannot = |e: std::io::Error| match e.kind() {
+        ErrorKind::NotFound => format!("{name} is not there"),
+        ErrorKind::PermissionDenied => format!("{name} is not executable"),
+        _ => format!("{name} cannot be run: {e}"),
+    };
+    let (reader, writer) = std::io::pipe().map_err(cannot)?;
+    let words = Receiver::from_owned_fd(reader.into()).map_err(cannot)?;
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .envs(env)
+        .stdin(Stdio::null())
+        .stdout(writer.try_clone().map_err(cannot)?)
+        .stderr(writer)
+        .process_group(0)
+        .kill_on_drop(true);
+    entry.apply(command.as_std_mut()).map_err(cannot)?;
+    let child = command.spawn().map_err(cannot)?;
+    // It holds the pipe's other end, too.
+    drop(command);
+    let (ended, told) = follow(child, words, time_limit).await;
+    let how = match ended {
+        Some(Ok(status)) if status.success() => return Ok(()),
+        Some(Ok(status)) => describe(status),
+        Some(Err(error)) => format!("cannot be waited for: {error}"),
+        None => format!(
+            "took longer than {}",
+            humantime::format_duration(time_limit)
+        ),
+    };
+    let words = last_words(&told);
+    Err(match words.as_str() {
+        "" => format!("{name} {how}"),
+        words => format!("{name} {how}: {words}"),
+    })
+}
+
+/// Until it ends or is ended; its whole process group goes with it. No status if it took too long.
+async fn follow(
+    mut child: Child,
+    words: Receiver,
+    time_limit: Duration,
+) -> (Option<std::io::Result<ExitStatus>>, Vec<u8>) {
+    let group = child.id();
+    let deadline = Instant::now() + time_limit;
+    let mut told = Vec::new();
+    let status = {
+        let reading = async {
+            while words.readable().await.is_ok() && take(&words, &mut told) != Took::End {}
+            // Closed: only its end is left to wait for.
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = reading => None,
+            status = timeout_at(deadline, child.wait()) => status.ok(),
+        }
+    };
+    // What it left running holds the pipe open and has no business here; nobody else can have the number, since a group
+    // keeps it for as long as it has members.
+    if let Some(group) = group.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
+        let _ = kill_process_group(group, Signal::KILL);
+    }
+    if status.is_none() {
+        let _ = child.wait().await;
+    }
+    while take(&words, &mut told) == Took::Words {}
+    (status, told)
+}
+
+/// What a look into the pipe found.
+#[derive(PartialEq, Eq)]
+enum Took {
+    Words,
+    NothingNow,
+    End,
+}
+
+/// Takes what is there, and keeps the end of it.
+fn take(words: &Receiver, told: &mut Vec<u8>) -> Took {
+    let mut chunk = [0; 4 << 10];
+    match words.try_read(&mut chunk) {
+        Ok(0) => Took::End,
+        Ok(read) => {
+            told.extend_from_slice(&chunk[..read]);
+            let surplus = told.len().saturating_sub(KEPT_BYTES);
+            told.drain(..surplus);
+            Took::Words
+        }
+        Err(e) if e.kind() == ErrorKind::WouldBlock => Took::NothingNow,
+        Err(_) => Took::End,
+    }
+}
+
+fn describe(status: ExitStatus) -> String {
+    match status.code() {
+        Some(code) => format!("ended with {code}"),
+        None => format!("ended: {status}"),
+    }
+}
+
+/// One line, without what would upset a terminal.
+pub(crate) fn last_words(told: &[u8]) -> String {
+    let text = String::from_utf8_lossy(told);
+    let lines: Vec<String> = text
+        .lines()
+        .map(|line| line.chars().filter(|c| !c.is_control()).collect::<String>())
+        .map(|line| line.trim().to_owned())
+        .filter(|line| !line.is_empty())
+        .collect();
+    let line = lines.join(" | ");
+    let from =
+        (line.len().saturating_sub(TOLD_BYTES)..=line.len()).find(|at| line.is_char_boundary(*at));
+    line.get(from.unwrap_or(0)..).unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    async fn script(text: &str, time_limit: Duration) -> Result<(), String> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("hook");
+        std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
+        let env = BTreeMap::from([
+            ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
+            ("BERTH_JOB_ID".to_owned(), "7".to_owned()),
+        ]);
+        let result = run_program(&path, &env, &Entry::default(), time_limit).await;
+        result.map_err(|why| why.replace(&path.display().to_string(), "HOOK"))
+    }
+
+    const LONG: Duration = Duration::from_secs(600);
+
+    #[tokio::test]
+    async fn ends_are_told_with_the_last_words() {
+        assert_eq!(script("exit 0", LONG).await, Ok(()));
+        let failed = script("echo job $BERTH_JOB_ID; echo no scratch >&2; exit 3", LONG).await;
+        assert_eq!(failed, Err("HOOK ended with 3: job 7 | no scratch".into()));
+        assert_eq!(
+            script("exit 1", LONG).await,
+            Err("HOOK ended with 1".into())
+        );
+        let killed = script("kill -9 $$", LONG).await.unwrap_err();
+        assert!(killed.contains("signal: 9"), "{killed}");
+    }
+
+    #[tokio::test]
+    async fn much_talk_neither_blocks_nor_is_kept() {
+        let long = script("yes long | head -c 1000000; echo last; exit 1", LONG).await;
+        let why = long.unwrap_err();
+        assert!(why.len() < 400 && why.ends_with("long | last"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn what_takes_too_long_or_leaves_something_behind_is_ended() {
+        let why = script("echo waiting; sleep 600 & wait", Duration::from_millis(500)).await;
+        assert_eq!(why, Err("HOOK took longer than 500ms: waiting".into()));
+        // Its own end counts, not that of what holds its output open.
+        assert_eq!(script("sleep 600 & exit 0", LONG).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn what_cannot_run_is_told() {
+        for (path, why) in [
+            ("/does/not/exist", "is not there"),
+            ("/etc/passwd", "is not executable"),
+        ] {
+            let result =
+                run_program(Path::new(path), &BTreeMap::new(), &Entry::default(), LONG).await;
+            assert_eq!(result, Err(format!("{path} {why}")));
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The certificate with which the command of an allocation starts programs on the job's other workers.
+
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use berth_proto::run::JOB_TLS;
+use berth_tls::{AUTHORITY, IDENTITY};
+use berth_types::{LaunchTask, TaskSecret};
+
+/// Its files travel among the task's secrets, under names that no user can give one.
+pub(crate) fn is_file(secret: &TaskSecret) -> bool {
+    let name = secret.name.split_once('/');
+    matches!(name, Some((JOB_TLS, AUTHORITY | IDENTITY)))
+}
+
+/// Writes it into the task's directory, if the masters have sent one.
+pub(crate) fn write(launch: &LaunchTask, task_dir: &Path) -> io::Result<()> {
+    for secret in launch.secrets.iter().filter(|secret| is_file(secret)) {
+        std::fs::create_dir_all(task_dir.join(JOB_TLS))?;
+        let mut options = std::fs::File::options();
+        options.create(true).write(true).truncate(true).mode(0o600);
+        let mut file = options.open(task_dir.join(&secret.name))?;
+        file.write_all(&secret.value.clone().unwrap_or_default().0)?;
+    }
+    Ok(())
+}

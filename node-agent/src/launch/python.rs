@@ -1,0 +1,110 @@
+//! Berth's Python package for tasks that have not installed it, so that a training reports its progress without a line of code.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+macro_rules! files {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../../sdk/python/", $name)))),*]
+    };
+}
+
+const FILES: &[(&str, &str)] = files![
+    "berth/__init__.py",
+    "berth/agreement.py",
+    "berth/channel.py",
+    "berth/checkpoint.py",
+    "berth/client.py",
+    "berth/formats.py",
+    "berth/pace.py",
+    "berth/pattern.py",
+    "berth/registrar.py",
+    "berth/relay.py",
+    "berth/reporter.py",
+    "berth/snapshot.py",
+    "berth/supervisor.py",
+    "berth/task.py",
+    "berth/trainers.py",
+    "berth/watch.py",
+    "watch/berth_supervisor.py",
+    "watch/sitecustomize.py",
+];
+/// Python runs the `sitecustomize` that it finds here.
+const WATCH: &str = "watch";
+/// With the value `auto`, a task's Python programs report their steps.
+const SWITCH: &str = "BERTH_PROGRESS";
+
+/// Writes the files that are not there yet, or are of another version.
+pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
+    for (name, text) in FILES {
+        let file = directory.join(name);
+        if std::fs::read_to_string(&file).is_ok_and(|there| there == *text) {
+            continue;
+        }
+        if let Some(parent) = file.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+        // Tasks may be reading it.
+        let new = file.with_extension("new");
+        std::fs::write(&new, text)?;
+        std::fs::rename(&new, &file)?;
+    }
+    Ok(())
+}
+
+/// Lets Python find them if the task wants that.
+pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
+    if env.get(SWITCH).is_none_or(|value| value != "auto") {
+        return;
+    }
+    let watch = directory.join(WATCH).display().to_string();
+    let path = match env.get("PYTHONPATH").filter(|path| !path.is_empty()) {
+        Some(path) => format!("{watch}:{path}"),
+        None => watch,
+    };
+    env.insert("PYTHONPATH".into(), path);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn every_file_of_the_package_comes_along() {
+        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/berth");
+        for file in std::fs::read_dir(package).unwrap().flatten() {
+            let name = format!("berth/{}", file.file_name().display());
+            let known = FILES.iter().any(|(known, _)| *known == name);
+            assert!(known || !name.ends_with(".py"), "{name}");
+        }
+    }
+
+    #[test]
+    fn python_starts_with_it_and_with_what_it_hides() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ours, own) = (dir.path().join("ours"), dir.path().join("own"));
+        unpack(&ours).unwrap();
+        unpack(&ours).unwrap();
+        std::fs::create_dir(&own).unwrap();
+        std::fs::write(own.join("sitecustomize.py"), "print('own')").unwrap();
+        let mut env: BTreeMap<String, String> = [
+            (SWITCH, "auto"),
+            ("PYTHONPATH", own.to_str().unwrap()),
+            ("BERTH_SOCKET", "/nowhere"),
+        ]
+        .map(|(name, value)| (name.into(), value.into()))
+        .into();
+        offer(&ours, &mut env);
+        let script = "import berth, sys; print(len([f for f in sys.meta_path if type(f).__name__ == 'After']))";
+        let run = Command::new("python3")
+            .args(["-c", script])
+            .envs(&env)
+            .output();
+        let run = run.unwrap();
+        let told = String::from_utf8_lossy(&run.stdout).into_owned();
+        assert_eq!(told, "own\n5\n", "{}", String::from_utf8_lossy(&run.stderr));
+    }
+}

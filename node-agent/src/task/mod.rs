@@ -1,0 +1,12 @@
+//! What the agent keeps and does for a task once it is accepted: its directories, logs, socket and signals.
+
+pub(crate) mod directories;
+pub(crate) mod logs;
+pub(crate) mod manifest;
+pub(crate) mod mounts;
+pub(crate) mod output;
+pub(crate) mod results;
+pub(crate) mod retention;
+pub(crate) mod socket;
+pub(crate) mod stacks;
+pub(crate) mod warn;
