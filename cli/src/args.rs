@@ -7,6 +7,7 @@ mod pmix;
 mod policy;
 mod queue;
 mod setup;
+mod values;
 
 use std::path::PathBuf;
 
@@ -21,6 +22,7 @@ pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 
+use self::values::duration;
 use crate::show::Format;
 
 /// Below the list of commands.
@@ -262,7 +264,7 @@ pub(crate) enum Command {
         shell: clap_complete::Shell,
     },
     /// Explain the exit codes of `berth`
-    #[command(name = "exit-codes", after_help = crate::commands::EXIT_CODES)]
+    #[command(name = "exit-codes", after_help = crate::failure::EXIT_CODES)]
     ExitCodes,
 }
 
@@ -714,10 +716,6 @@ pub(crate) struct Dev {
     /// Scheduling policy: which jobs start first, and where
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
-}
-
-fn duration(text: &str) -> Result<std::time::Duration, String> {
-    humantime::parse_duration(text).map_err(|e| format!("{e}; give a unit, such as 2s"))
 }
 
 /// The master takes none for one, as where nothing is said.

@@ -14,9 +14,10 @@ use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
 
 use crate::args::{Cli, Global};
-use crate::commands::Context;
+use crate::console::printable;
+use crate::context::Context;
 use crate::failure::Failure;
-use crate::show::{Format, printable};
+use crate::show::Format;
 
 /// Set by the shell's script.
 const VARIABLE: &str = "BERTH_COMPLETE";

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use berth_types::{ApiError, ErrorKind, Fault};
 use thiserror::Error;
 
-use crate::show::printable_lines;
+use crate::console::printable_lines;
 
 /// Exit codes of `berth` itself. With `submit --wait` the job's own code is passed on; see `docs/reference/cli.md`.
 pub(crate) mod exit {
@@ -34,6 +34,30 @@ pub(crate) mod exit {
     /// The job was cancelled: as if ended by SIGTERM. Also of `berth up`, `dev` and `bench` when they are.
     pub(crate) const CANCELLED: u8 = 143;
 }
+
+/// What `berth exit-codes` prints; `docs/reference/cli.md` has the same table.
+pub(crate) const EXIT_CODES: &str = "\
+0    success
+1    the command failed
+2    wrong usage, or a job file with faults
+3    what was named does not exist
+69   no master could be reached, or none led, for as long as --timeout says
+70   Berth is at fault
+77   the masters do not know you, or do not let you do this
+129  the terminal was closed
+130  interrupted with Ctrl-C
+
+With `submit --wait`, `submit --logs` and `run`, once the job has ended:
+
+N    the job's own exit code; 128+n if signal n ended it
+124  the job ran longer than its time limit
+125  the job ended without a code: its node was lost, or it could not start now
+126  the job's program could not be started
+143  the job was cancelled
+";
+
+/// The outcome of a command: its exit code.
+pub(crate) type Outcome = Result<u8, Failure>;
 
 /// A command that failed.
 #[derive(Debug, Error)]
@@ -215,14 +239,32 @@ impl From<ApiError> for Failure {
     }
 }
 
-impl From<berth_proto::DecodeError> for Failure {
-    fn from(error: berth_proto::DecodeError) -> Self {
-        Failure::from(ApiError::new(
-            ErrorKind::Internal,
-            "MALFORMED_ANSWER",
-            format!("the master's answer makes no sense: {error}"),
-            "client and master may be of different versions",
-        ))
+impl From<berth_client::Error> for Failure {
+    fn from(error: berth_client::Error) -> Self {
+        use berth_client::Error;
+        match error {
+            Error::Api(error) => Failure::Api(error),
+            Error::Unreachable {
+                addresses,
+                last,
+                alive,
+            } => Failure::Unreachable {
+                addresses,
+                last,
+                alive,
+            },
+            Error::NotFound { what, hint } => Failure::Named { what, hint },
+            Error::Invalid { what, hint } => Failure::Usage { what, hint },
+            Error::File { path, source } => Failure::File { path, source },
+            Error::Io(error) => error.into(),
+            Error::Failed { what, hint } => Failure::Local { what, hint },
+        }
+    }
+}
+
+impl From<berth_tls::TlsError> for Failure {
+    fn from(error: berth_tls::TlsError) -> Self {
+        berth_client::Error::from(error).into()
     }
 }
 

@@ -1,17 +1,18 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
-//! Owns: addresses of masters, what people and scripts see (tables, JSON, exit codes), the
+//! Owns: what people and scripts see (tables, JSON, exit codes), the
 //! processes of a local cluster (`berth up`), and the load generator (`berth bench`).
+//! Job files are `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
 //! Start reading at `args` (every command), then `commands`.
 
-mod address;
 mod args;
 mod bench;
-mod client;
 mod commands;
 mod complete;
+mod console;
+mod context;
 mod failure;
 mod local;
 mod show;
@@ -45,7 +46,7 @@ pub fn run() -> ExitCode {
         Err(failure) => {
             if !matches!(failure, failure::Failure::OutputClosed) {
                 let stderr = std::io::stderr();
-                let colour = show::may_colour(stderr.is_terminal());
+                let colour = console::may_colour(stderr.is_terminal());
                 failure.print(&mut stderr.lock(), colour);
             }
             ExitCode::from(failure.exit_code())

@@ -88,12 +88,22 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("berth-job", &["berth-config", "berth-types"]),
     (
-        "berth-cli",
+        "berth-client",
         &[
-            "berth-job",
             "berth-proto",
             "berth-tls",
             "berth-config",
+            "berth-host",
+            "berth-types",
+        ],
+    ),
+    (
+        "berth-cli",
+        &[
+            "berth-job",
+            "berth-client",
+            "berth-proto",
+            "berth-tls",
             "berth-host",
             "berth-types",
         ],

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use berth_job::moment::{self, Moment};
 use clap::Args;
 
-use super::duration;
+use super::values::duration;
 
 /// `berth jobs`.
 #[derive(Debug, Args)]

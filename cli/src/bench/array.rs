@@ -2,17 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use berth_client::Client;
 use berth_types::{ArraySpec, Indices, JobId, JobSpec, MILLI, StartRules, TaskRules};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
+use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::load::trivial_job;
 use super::run::{Trivial, Work, first_line, own_cluster, throughput};
-use super::{Target, cpu_ms_each, cpu_text, millis};
+use super::target::Target;
 use crate::args::BenchRun;
-use crate::client::Client;
-use crate::commands::{Context, Outcome};
-use crate::failure::Failure;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
 use crate::local::cluster::master_processes;
 use crate::show::time::bytes;
 use crate::show::{View, facts};

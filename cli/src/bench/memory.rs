@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::Target;
 use super::load::{self, Load, Until, trivial_job};
 use super::submit::{bytes_each, cancel_all, hold, own_cluster, pick_master};
+use super::target::Target;
 use crate::args::BenchSubmit;
-use crate::commands::{Context, Outcome};
-use crate::failure::Failure;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{self, Plan, master_processes};
 use crate::show::View;
 use crate::show::time::bytes;

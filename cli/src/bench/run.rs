@@ -6,20 +6,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use berth_client::Client;
+use berth_client::local_cluster::Cluster;
 use berth_types::{JobSpec, JobState};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
+use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::load::{self, Load, Until, trivial_job};
 use super::submit::pick_master;
-use super::{Target, cpu_ms_each, cpu_text, millis};
+use super::target::Target;
 use crate::args::BenchRun;
-use crate::client::Client;
-use crate::commands::{Context, Outcome};
-use crate::failure::Failure;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{Plan, keeper_process, running};
 use crate::local::daemons::{AgentSettings, MasterSettings};
-use crate::local::layout::{Cluster, agent};
+use crate::local::layout::agent;
 use crate::local::process::ProcessId;
 use crate::show::{View, facts};
 

@@ -4,8 +4,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::figures::millis;
 use super::run::submission;
-use super::{Target, millis};
+use super::target::Target;
 use crate::args::BenchRun;
 use crate::failure::Failure;
 use crate::local::daemons::Programs;

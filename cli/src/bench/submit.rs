@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use berth_client::Client;
 use berth_types::{JobFilter, JobId};
 use serde_json::{Value, json};
 
+use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::load::{self, Load, Until, trivial_job};
-use super::{Target, cpu_ms_each, cpu_text, millis};
+use super::target::Target;
 use crate::args::BenchSubmit;
-use crate::client::Client;
-use crate::commands::{Context, Outcome};
-use crate::failure::Failure;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{Plan, master_processes};
 use crate::local::daemons::{AgentSettings, MasterSettings};
 use crate::local::process::ProcessId;

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use berth_client::Client;
+use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
+
 use super::daemons::{self, AgentSettings, Birth, MasterSettings, Programs};
-use super::layout::{self, AgentEntry, Cluster, MasterEntry, Place};
+use super::layout::{self, Place};
 use super::process::{ProcessId, spawn};
-use crate::client::Client;
 use crate::failure::Failure;
 
 /// How long a daemon may take to end by itself.
@@ -382,7 +384,7 @@ pub(crate) fn forget_master(dir: &Path, id: u64) -> Result<(), Failure> {
     end_one(&layout::master(dir, id))?;
     let mut cluster = Cluster::load(dir)?;
     cluster.masters.retain(|m| m.id != id);
-    cluster.save(dir)
+    Ok(cluster.save(dir)?)
 }
 
 #[cfg(test)]
@@ -404,7 +406,7 @@ mod tests {
     #[test]
     fn a_stale_pid_file_ends_nobody() {
         let dir = tempfile::tempdir().unwrap();
-        Cluster::example().save(dir.path()).unwrap();
+        layout::tests::example().save(dir.path()).unwrap();
         let place = layout::master(dir.path(), 1);
         std::fs::create_dir_all(&place.dir).unwrap();
         // This test's own pid, with a start time that is not its own.

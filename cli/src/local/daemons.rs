@@ -4,9 +4,10 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use berth_client::local_cluster::{Cluster, MasterEntry};
 use serde_json::{Value, json};
 
-use super::layout::{self, Cluster, MasterEntry, Place, SECRET_KEYS};
+use super::layout::{self, Place, SECRET_KEYS};
 use super::process::find_program;
 use crate::failure::Failure;
 

@@ -1,43 +1,13 @@
-//! Which file of a local cluster lies where, and `cluster.toml`, which says what the cluster consists of.
+//! Which file of a local cluster lies where.
 
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use berth_client::local_cluster::cluster_file;
 
 use crate::failure::Failure;
 
 /// In a cluster's directory: the keys of its secrets.
 pub(crate) const SECRET_KEYS: &str = "secret-keys";
-
-/// What a local cluster consists of; `cluster.toml` in its directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Cluster {
-    /// Its masters.
-    #[serde(default)]
-    pub(crate) masters: Vec<MasterEntry>,
-    /// Its agents.
-    #[serde(default)]
-    pub(crate) agents: Vec<AgentEntry>,
-}
-
-/// A master of a local cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct MasterEntry {
-    /// Its id.
-    pub(crate) id: u64,
-    /// `host:port`.
-    pub(crate) address: String,
-}
-
-/// An agent of a local cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct AgentEntry {
-    /// Its node's name.
-    pub(crate) name: String,
-}
 
 /// The files of one daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,11 +36,6 @@ impl Place {
     pub(crate) fn pid(&self) -> PathBuf {
         self.dir.join("pid")
     }
-}
-
-/// Where a cluster's own file lies.
-fn cluster_file(dir: &Path) -> PathBuf {
-    dir.join("cluster.toml")
 }
 
 /// The files of a master.
@@ -125,46 +90,14 @@ pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
     }
 }
 
-impl Cluster {
-    /// True if `dir` holds a cluster.
-    pub(crate) fn exists(dir: &Path) -> bool {
-        cluster_file(dir).exists()
-    }
+#[cfg(test)]
+pub(crate) mod tests {
+    use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
 
-    /// Reads what the cluster in `dir` consists of.
-    pub(crate) fn load(dir: &Path) -> Result<Self, Failure> {
-        let path = cluster_file(dir);
-        let text = std::fs::read_to_string(&path).map_err(|e| match e.kind() {
-            std::io::ErrorKind::NotFound => Failure::local(
-                format!("there is no cluster in {}", dir.display()),
-                format!("start one with `berth up --dir {}`", dir.display()),
-            ),
-            _ => Failure::file(&path, e),
-        })?;
-        toml::from_str(&text).map_err(|e| Failure::local(format!("{}: {e}", path.display()), ""))
-    }
+    use super::*;
 
-    /// Writes it, so that a reader sees the old or the new file and never half of one.
-    pub(crate) fn save(&self, dir: &Path) -> Result<(), Failure> {
-        let text = toml::to_string(self).map_err(|e| Failure::local(e.to_string(), ""))?;
-        let path = cluster_file(dir);
-        berth_host::replace(&path, text.as_bytes()).map_err(|e| Failure::file(&path, e))
-    }
-
-    #[cfg(test)]
-    fn save_all(&self, dir: &Path) {
-        let masters = self.masters.iter().map(|m| master(dir, m.id));
-        let agents = self.agents.iter().map(|a| agent(dir, &a.name));
-        for place in masters.chain(agents) {
-            std::fs::create_dir_all(place.data()).unwrap();
-            std::fs::write(place.config(), "").unwrap();
-        }
-        self.save(dir).unwrap();
-    }
-
-    #[cfg(test)]
-    pub(crate) fn example() -> Self {
-        Self {
+    pub(crate) fn example() -> Cluster {
+        Cluster {
             masters: vec![MasterEntry {
                 id: 1,
                 address: "127.0.0.1:7001".into(),
@@ -172,18 +105,21 @@ impl Cluster {
             agents: vec![AgentEntry { name: "n1".into() }],
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn save_example(dir: &Path) {
+        for place in [master(dir, 1), agent(dir, "n1")] {
+            std::fs::create_dir_all(place.data()).unwrap();
+            std::fs::write(place.config(), "").unwrap();
+        }
+        example().save(dir).unwrap();
+    }
 
     #[test]
     fn what_is_not_the_clusters_survives_a_purge() {
         let root = tempfile::tempdir().unwrap();
         for foreign in [None, Some("train.py"), Some("agent-notes")] {
             let dir = root.path().join("cluster");
-            Cluster::example().save_all(&dir);
+            save_example(&dir);
             if let Some(name) = foreign {
                 std::fs::write(dir.join(name), "mine").unwrap();
             }
@@ -194,15 +130,5 @@ mod tests {
             assert_eq!(dir.exists(), foreign.is_some());
             let _ = std::fs::remove_dir_all(&dir);
         }
-    }
-
-    #[test]
-    fn a_cluster_is_read_as_it_was_written() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(!Cluster::exists(dir.path()));
-        Cluster::example().save(dir.path()).unwrap();
-        assert_eq!(Cluster::load(dir.path()).unwrap(), Cluster::example());
-        let files = std::fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(files, 1, "no half-written file is left");
     }
 }

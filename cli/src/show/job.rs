@@ -15,8 +15,8 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
+use super::screen::{Screen, View, facts};
 use super::time::{bytes, milli, rfc3339, seconds, span};
-use super::{Screen, View, facts};
 
 /// A page of jobs.
 pub(crate) fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms: u64) -> View {

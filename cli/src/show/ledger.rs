@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use berth_types::{JobLedger, Ledger, Report, TimeClass};
 use serde_json::{Map, Value, json};
 
+use super::screen::{Screen, View};
 use super::time::rfc3339;
-use super::{Screen, View};
 
 /// Thousandths of a GPU times milliseconds in one GPU-second.
 const GPU_SECOND: f64 = 1e6;

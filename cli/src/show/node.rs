@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use berth_types::{NodeState, NodeView};
 use serde_json::{Value, json};
 
+use super::health;
+use super::screen::{Screen, View, facts};
 use super::time::{bytes, milli, rfc3339};
-use super::{Screen, View, facts, health};
 
 fn state_word(node: &NodeView) -> &'static str {
     match node.state {

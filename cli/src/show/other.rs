@@ -7,8 +7,9 @@ use berth_types::{Event, MasterView, NodeId, PolicyMode, PolicyView, StatusView,
 use serde_json::{Value, json};
 
 use super::policy::stage_words;
+use super::screen::{Screen, View, facts};
 use super::time::{milli, rfc3339, span};
-use super::{Screen, View, facts, printable};
+use crate::console::printable;
 
 /// The cluster at a glance.
 pub(crate) fn status(screen: &Screen, s: &StatusView, policy: &PolicyView) -> View {

@@ -5,8 +5,8 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
+use super::screen::{Screen, View, facts};
 use super::time::rfc3339;
-use super::{Screen, View, facts};
 
 /// Digits of a hash that people compare.
 const SHORT_HASH: usize = 12;
@@ -146,7 +146,7 @@ pub(crate) fn artifact(a: &PolicyArtifact) -> View {
         ("sha256", a.sha256.clone()),
         ("recipe", a.recipe.clone()),
     ]);
-    let results = a.results.lines().map(super::printable);
+    let results = a.results.lines().map(crate::console::printable);
     results.for_each(|line| text.push_str(&format!("\n{line}")));
     text.push('\n');
     View {

@@ -3,8 +3,8 @@
 use berth_types::{NO_LIMIT, QueueView};
 use serde_json::{Value, json};
 
+use super::screen::{Screen, View};
 use super::time::milli;
-use super::{Screen, View};
 
 /// All queues.
 pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {

@@ -2,7 +2,7 @@
 
 use berth_types::JobSpec;
 
-use super::facts;
+use super::screen::facts;
 use super::time::bytes;
 
 pub(super) fn text(spec: &JobSpec) -> String {

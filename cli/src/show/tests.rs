@@ -10,6 +10,7 @@ use berth_types::{
     Progress, QueueRules, QueueView, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
     WhyView,
 };
+use serde_json::Value;
 
 use super::*;
 

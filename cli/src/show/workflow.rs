@@ -7,8 +7,8 @@ use berth_job::summary::{label, run_time_ms, state_code};
 use berth_types::{JobId, JobView};
 use serde_json::{Value, json};
 
+use super::screen::{Screen, View};
 use super::time::span;
-use super::{Screen, View};
 
 /// How long a job has taken, or will.
 fn length_ms(job: &JobView, now_ms: u64) -> u64 {

@@ -1,9 +1,8 @@
 //! Programs beside running tasks, seen from here: `berth shell`, `berth run` within an allocation and `berth run --pty`.
 //!
-//! [`link`] is the connection to one of them, which outlives masters; [`terminal`] makes the terminal here that of the program there;
+//! [`terminal`] makes the terminal here that of the program there;
 //! [`ranks`] starts several that work together; [`forward`] brings ports here.
 
 pub(crate) mod forward;
-pub(crate) mod link;
 pub(crate) mod ranks;
 pub(crate) mod terminal;

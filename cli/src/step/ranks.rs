@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use berth_client::Client;
+use berth_client::attach::{Ended, Request, StepConnection, StepHandle, new_step_id};
 use berth_proto::v1::{AttachTo, Begin, Cast, Place, Ready, StepOf};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::link::{Ended, Link, Remote, Wish, as_it_is, new_id};
 use super::terminal::{signal_on, type_on};
-use crate::client::Client;
-use crate::commands::note;
+use crate::console::{note, write_output};
 use crate::failure::Failure;
 
 /// First and longest pause before busy workers are asked again.
@@ -97,7 +97,7 @@ impl Step {
 
     fn wanted(&self) -> StepOf {
         StepOf {
-            id: new_id(),
+            id: new_step_id(),
             start: true,
             gpus: self.share.map(|share| share.gpus),
             millicpu: self.share.map(|share| share.millicpu),
@@ -132,28 +132,29 @@ impl Step {
 
     async fn try_on(&self, client: &Client, seats: &[u32]) -> Result<Tried, Failure> {
         let lines = RefCell::new(Lines::new(self.label));
-        let mut remotes = Vec::new();
+        let mut handles = Vec::new();
         let mut running = FuturesUnordered::new();
         for (rank, seat) in (0u32..).zip(seats) {
-            let (link, remote) = Link::new(self.to(*seat), self.wanted());
-            remotes.push(remote);
+            let (connection, handle) = StepConnection::new(self.to(*seat), self.wanted());
+            handles.push(handle);
             let lines = &lines;
             running.push(async move {
-                let print = RefCell::new(move |data: &[u8], error| {
-                    lines.borrow_mut().print(rank, data, error);
-                });
-                (rank, link.run(client, &print).await)
+                let print = |data: &[u8], error| lines.borrow_mut().print(rank, data, error);
+                (
+                    rank,
+                    connection.run(client, print).await.map_err(Failure::from),
+                )
             });
         }
         // All of them have a place before the first begins.
-        let mut ready = Box::pin(all_ready(&remotes));
+        let mut ready = Box::pin(all_ready(&handles));
         let readies = {
             tokio::select! {
                 readies = &mut ready => readies,
                 Some((rank, end)) = running.next() => match end {
                     Err(failure) if is_busy(&failure) => {
                         drop(ready);
-                        remotes.iter().for_each(|remote| remote.wish(Wish::Drop));
+                        handles.iter().for_each(|handle| handle.send(Request::Cancel));
                         let mut busy = vec![seats[rank as usize]];
                         while let Some((rank, end)) = running.next().await {
                             if end.is_err_and(|failure| is_busy(&failure)) {
@@ -170,35 +171,35 @@ impl Step {
                 },
             }
         };
-        self.begin(&remotes, &readies);
+        self.begin(&handles, &readies);
         let passing = async {
-            let typing = type_on(remotes[0].clone(), false);
-            tokio::join!(typing, signal_on(remotes.clone()));
+            let typing = type_on(handles[0].clone(), false);
+            tokio::join!(typing, signal_on(handles.clone()));
         };
-        let ends = self.ends(running, &remotes);
+        let ends = self.ends(running, &handles);
         tokio::select! {
             code = ends => code.map(Tried::Ended),
             () = passing => Err(Failure::local("signals cannot be heard", "")),
         }
     }
 
-    fn begin(&self, remotes: &[Remote], readies: &[Ready]) {
+    fn begin(&self, handles: &[StepHandle], readies: &[Ready]) {
         let places: Vec<Place> = readies.iter().filter_map(|r| r.place.clone()).collect();
         let master_port = readies.first().map_or(0, |ready| ready.port);
-        for (rank, remote) in (0u32..).zip(remotes) {
+        for (rank, handle) in (0u32..).zip(handles) {
             let cast = Cast {
                 rank,
                 places: places.clone(),
                 master_port,
                 step: self.number,
             };
-            remote.wish(Wish::Begin(Box::new(Begin {
+            handle.send(Request::Begin(Box::new(Begin {
                 cast: Some(cast),
                 ..self.begin.clone()
             })));
             // What is typed goes to the first rank.
             if rank > 0 {
-                remote.wish(Wish::EndInput);
+                handle.send(Request::EndInput);
             }
         }
     }
@@ -207,7 +208,7 @@ impl Step {
     async fn ends<F>(
         &self,
         mut running: FuturesUnordered<F>,
-        remotes: &[Remote],
+        handles: &[StepHandle],
     ) -> Result<u8, Failure>
     where
         F: Future<Output = (u32, Result<Ended, Failure>)>,
@@ -224,7 +225,7 @@ impl Step {
             let next = tokio::select! {
                 next = running.next() => next,
                 () = killing => {
-                    remotes.iter().for_each(|remote| remote.wish(Wish::Signal(KILL)));
+                    handles.iter().for_each(|handle| handle.send(Request::Signal(KILL)));
                     kill_at = Some(tokio::time::Instant::now() + GRACE);
                     continue;
                 }
@@ -245,9 +246,9 @@ impl Step {
                 note(&format!(
                     "rank {rank} has failed: {reason}; the others are stopped"
                 ));
-                remotes
+                handles
                     .iter()
-                    .for_each(|remote| remote.wish(Wish::Signal(TERM)));
+                    .for_each(|handle| handle.send(Request::Signal(TERM)));
                 kill_at = Some(tokio::time::Instant::now() + GRACE);
             } else if !end.reason.is_empty() {
                 note(&reason);
@@ -271,9 +272,9 @@ fn is_busy(failure: &Failure) -> bool {
     matches!(failure, Failure::Api(error) if error.reason == "GPUS_BUSY")
 }
 
-async fn all_ready(remotes: &[Remote]) -> Vec<Ready> {
-    let each = remotes.iter().map(|remote| async {
-        let mut ready = remote.ready.clone();
+async fn all_ready(handles: &[StepHandle]) -> Vec<Ready> {
+    let each = handles.iter().map(|handle| async {
+        let mut ready = handle.ready.clone();
         match ready.wait_for(Option::is_some).await {
             Ok(ready) => ready.clone().unwrap_or_default(),
             // Its end tells why.
@@ -297,13 +298,13 @@ impl Lines {
 
     fn print(&mut self, rank: u32, data: &[u8], error: bool) {
         if !self.label {
-            return as_it_is(data, error);
+            return write_output(data, error);
         }
         let open = self.open.entry((rank, error)).or_default();
         open.extend_from_slice(data);
         while let Some(end) = open.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = open.drain(..=end).collect();
-            as_it_is(&[format!("{rank}: ").as_bytes(), &line].concat(), error);
+            write_output(&[format!("{rank}: ").as_bytes(), &line].concat(), error);
         }
     }
 }
@@ -314,7 +315,7 @@ impl Drop for Lines {
         for ((rank, error), line) in std::mem::take(&mut self.open) {
             if !line.is_empty() {
                 let line = [format!("{rank}: ").as_bytes(), &line, b"\n"].concat();
-                as_it_is(&line, error);
+                write_output(&line, error);
             }
         }
     }

@@ -3,14 +3,13 @@
 use std::io::{IsTerminal, Read};
 use std::os::fd::AsFd;
 
+use berth_client::attach::{Request, StepHandle};
 use berth_proto::step::WINDOW_BYTES;
 use berth_proto::v1::TerminalSize;
 use bytes::Bytes;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-
-use super::link::{Remote, Wish};
 
 /// Typed at the start of a line, as in ssh, it gives up.
 const ESCAPE: &[u8] = b"~.";
@@ -58,7 +57,7 @@ impl Drop for Raw {
 }
 
 /// Passes on what is typed, or what comes through a pipe, until there is no more. Returns if the caller wants to leave.
-pub(crate) async fn type_on(remote: Remote, is_raw: bool) {
+pub(crate) async fn type_on(handle: StepHandle, is_raw: bool) {
     let (tell, mut typed) = mpsc::channel::<Bytes>(1);
     // It may wait in a read for ever, and ends with the process.
     std::thread::spawn(move || {
@@ -71,7 +70,7 @@ pub(crate) async fn type_on(remote: Remote, is_raw: bool) {
         }
     });
     let (mut sent, mut at_line_start, mut waits) = (0u64, true, false);
-    let mut taken = remote.taken.clone();
+    let mut taken = handle.taken.clone();
     while let Some(data) = typed.recv().await {
         let mut data = data;
         if is_raw {
@@ -89,28 +88,28 @@ pub(crate) async fn type_on(remote: Remote, is_raw: bool) {
             at_line_start = data.ends_with(b"\r") || data.ends_with(b"\n");
         }
         sent += data.len() as u64;
-        remote.wish(Wish::Type(data));
+        handle.send(Request::Input(data));
         let has_room = |taken: &u64| sent < *taken + WINDOW_BYTES;
         if taken.wait_for(has_room).await.is_err() {
             break;
         }
     }
-    remote.wish(Wish::EndInput);
+    handle.send(Request::EndInput);
     std::future::pending::<()>().await;
 }
 
 /// Tells the program when the terminal here gets another size.
-pub(crate) async fn resize_on(remote: Remote) {
+pub(crate) async fn resize_on(handle: StepHandle) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else {
         return std::future::pending().await;
     };
     while changes.recv().await.is_some() {
-        remote.wish(Wish::Size(size()));
+        handle.send(Request::Size(size()));
     }
 }
 
 /// Passes signals on that are meant for the program.
-pub(crate) async fn signal_on(remotes: Vec<Remote>) {
+pub(crate) async fn signal_on(handles: Vec<StepHandle>) {
     let kinds = [
         SignalKind::interrupt(),
         SignalKind::terminate(),
@@ -134,8 +133,8 @@ pub(crate) async fn signal_on(remotes: Vec<Remote>) {
         });
     }
     while let Some(number) = heard.recv().await {
-        for remote in &remotes {
-            remote.wish(Wish::Signal(u32::try_from(number).unwrap_or_default()));
+        for handle in &handles {
+            handle.send(Request::Signal(u32::try_from(number).unwrap_or_default()));
         }
     }
 }

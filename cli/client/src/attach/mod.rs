@@ -1,0 +1,9 @@
+//! Connections to running tasks, over the masters: to a program beside one (a step), or to one of its ports.
+
+mod pipe;
+mod port;
+mod step;
+
+pub use pipe::{Outbox, running_attempt, task_of};
+pub use port::forward;
+pub use step::{Ended, Request, StepConnection, StepHandle, new_step_id};

@@ -1,0 +1,59 @@
+//! The stream of bytes between a caller and a running task.
+
+use berth_proto::v1::attach_request::Kind;
+use berth_proto::v1::{self, AttachTo};
+use berth_types::{Attempt, JobView};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use crate::client::{Client, jobs};
+use crate::error::Error;
+
+/// Messages to a program that may wait here.
+const ATTACH_AHEAD: usize = 16;
+
+/// Takes what goes to the task. Dropping it ends that direction.
+pub type Outbox = tokio::sync::mpsc::Sender<v1::AttachRequest>;
+
+impl Client {
+    /// A connection to a step or a port of a running task: what goes there, and what comes from it.
+    pub async fn attach(
+        &self,
+        to: &v1::AttachTo,
+    ) -> Result<(Outbox, Streaming<v1::AttachResponse>), Error> {
+        let mut outbox = None;
+        let call = self.call(|c| {
+            let (sender, requests) = tokio::sync::mpsc::channel(ATTACH_AHEAD);
+            let kind = Some(Kind::To(to.clone()));
+            // There is room for the first.
+            let _ = sender.try_send(v1::AttachRequest { kind });
+            outbox = Some(sender);
+            async move { jobs(c).attach(ReceiverStream::new(requests)).await }
+        });
+        let answers = call.await?;
+        let outbox = outbox.expect("a call was made");
+        Ok((outbox, answers))
+    }
+}
+
+/// The attempt that can be attached to.
+pub fn running_attempt(job: &JobView) -> Result<&Attempt, Error> {
+    job.attempt.as_ref().ok_or_else(|| {
+        let hint = match job.state.is_final() {
+            true => format!("`berth job {}` tells how it ended", job.id),
+            false => format!("`berth why {}` tells what it waits for", job.id),
+        };
+        let what = format!("job {} does not run", job.id);
+        Error::NotFound { what, hint }
+    })
+}
+
+/// A task of an attempt, still without a step or a port.
+pub fn task_of(job: &JobView, attempt: &Attempt, rank: u32) -> AttachTo {
+    AttachTo {
+        job: job.id.0,
+        attempt: Some(attempt.epoch.0),
+        rank,
+        target: None,
+    }
+}

@@ -1,0 +1,124 @@
+//! Calls about the cluster as a whole: its masters, certificates, events and state.
+
+use std::time::Duration;
+
+use berth_proto::v1::cluster_client::ClusterClient;
+use berth_proto::v1::security_client::SecurityClient;
+use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_types::{CertificateView, ErrorKind, Event, Identity, MasterView, Report, StatusView};
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use crate::client::Client;
+use crate::error::Error;
+
+impl Client {
+    /// The cluster at a glance.
+    pub async fn status(&self) -> Result<StatusView, Error> {
+        let call = self.call(|c| async move { cluster(c).status(v1::StatusRequest {}).await });
+        Ok(StatusView::try_from(call.await?)?)
+    }
+
+    /// What the GPU time of the cluster was for.
+    pub async fn report(&self, last: Duration) -> Result<Report, Error> {
+        let last_ms = u64::try_from(last.as_millis()).unwrap_or(u64::MAX);
+        let request = v1::ReportRequest { last_ms };
+        let call = self.call(|c| async move { cluster(c).report(request).await });
+        Ok(Report::try_from(call.await?)?)
+    }
+
+    /// All masters.
+    pub async fn masters(&self) -> Result<Vec<MasterView>, Error> {
+        let call = self.call(|c| async move { cluster(c).members(v1::MembersRequest {}).await });
+        let views = call.await?.masters.into_iter().map(MasterView::try_from);
+        Ok(views.collect::<Result<_, _>>()?)
+    }
+
+    /// Lets a master join.
+    pub async fn add_master(
+        &self,
+        id: u64,
+        address: &str,
+        replaces: Option<u64>,
+    ) -> Result<String, Error> {
+        let request = v1::AddMasterRequest {
+            id,
+            address: address.to_owned(),
+            replaces,
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { cluster(c).add_master(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Removes a master.
+    pub async fn remove_master(&self, id: u64) -> Result<String, Error> {
+        let was_member = self.masters().await?.iter().any(|m| m.id.0 == id);
+        let request = v1::RemoveMasterRequest { id };
+        let call = self.call(|c| async move { cluster(c).remove_master(request).await });
+        match call.await {
+            // The answer to an earlier try went with the master that it removed.
+            Err(error) if was_member && error.is_refusal(ErrorKind::NotFound) => {
+                Ok(format!("master {id} is removed"))
+            }
+            done => Ok(done?.text),
+        }
+    }
+
+    /// Makes a join token.
+    pub async fn create_token(
+        &self,
+        request: v1::CreateTokenRequest,
+    ) -> Result<v1::CreateTokenResponse, Error> {
+        self.call(|c| {
+            let request = request.clone();
+            async move { SecurityClient::new(c).create_token(request).await }
+        })
+        .await
+    }
+
+    /// Certificates on record.
+    pub async fn certificates(&self) -> Result<Vec<CertificateView>, Error> {
+        let request = v1::ListCertificatesRequest {};
+        let call = self.call(|c| async move {
+            let client = SecurityClient::new(c).max_decoding_message_size(MAX_ANSWER_BYTES);
+            { client }.list_certificates(request).await
+        });
+        Ok(Vec::try_from(call.await?)?)
+    }
+
+    /// Voids every certificate of somebody.
+    pub async fn revoke(&self, identity: &Identity) -> Result<String, Error> {
+        let request = v1::RevokeRequest {
+            role: v1::Role::from(identity.role).into(),
+            name: identity.name.clone(),
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { SecurityClient::new(c).revoke(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// The replicated state, in chunks.
+    pub async fn snapshot(&self) -> Result<Streaming<v1::SnapshotChunk>, Error> {
+        self.call(|c| async move { cluster(c).snapshot(v1::SnapshotRequest {}).await })
+            .await
+    }
+
+    /// A page of events, and the number to ask for next.
+    pub async fn events(&self, since_seq: u64, limit: u32) -> Result<(Vec<Event>, u64), Error> {
+        let request = v1::EventsRequest { since_seq, limit };
+        let answer = self
+            .call(|c| async move { cluster(c).events(request).await })
+            .await?;
+        let events = answer.events.into_iter().map(Event::try_from);
+        Ok((events.collect::<Result<_, _>>()?, answer.next_seq))
+    }
+}
+
+fn cluster(channel: Channel) -> ClusterClient<Channel> {
+    ClusterClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+}

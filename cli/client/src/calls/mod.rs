@@ -1,0 +1,7 @@
+//! The calls of `berth.v1` as methods of the client, in the types of `berth-types`.
+
+mod cluster;
+mod jobs;
+mod nodes;
+mod scheduling;
+mod setup;

@@ -1,0 +1,100 @@
+//! Calls about nodes.
+
+use berth_proto::v1::nodes_client::NodesClient;
+use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_types::NodeView;
+use tonic::transport::Channel;
+
+use crate::client::Client;
+use crate::error::Error;
+
+impl Client {
+    /// All nodes.
+    pub async fn nodes(&self) -> Result<Vec<NodeView>, Error> {
+        let call = self.call(|c| async move { nodes(c).list(v1::ListNodesRequest {}).await });
+        let views = call.await?.nodes.into_iter().map(NodeView::try_from);
+        let mut nodes: Vec<NodeView> = views.collect::<Result<_, _>>()?;
+        nodes.sort_by(|a, b| natural(&a.spec.name).cmp(&natural(&b.spec.name)));
+        Ok(nodes)
+    }
+
+    /// Takes a node out of service.
+    pub async fn drain(&self, name: &str, reason: &str, evict: bool) -> Result<String, Error> {
+        let request = v1::DrainRequest {
+            name: name.to_owned(),
+            reason: reason.to_owned(),
+            evict,
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { nodes(c).drain(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Puts a node back into service.
+    pub async fn undrain(&self, name: &str) -> Result<String, Error> {
+        let request = v1::UndrainRequest {
+            name: name.to_owned(),
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { nodes(c).undrain(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Says that a lost node is not running anything.
+    pub async fn fence(&self, name: &str) -> Result<String, Error> {
+        let request = v1::FenceRequest {
+            name: name.to_owned(),
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { nodes(c).fence(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Takes a node, or one of its GPUs, out of service.
+    pub async fn quarantine(
+        &self,
+        name: &str,
+        gpu: Option<String>,
+        reason: &str,
+    ) -> Result<String, Error> {
+        let request = v1::QuarantineRequest {
+            name: name.to_owned(),
+            gpu,
+            reason: reason.to_owned(),
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { nodes(c).quarantine(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Has a node, or one of its GPUs, tested and used again.
+    pub async fn put_back(&self, name: &str, gpu: Option<String>) -> Result<String, Error> {
+        let request = v1::ReturnRequest {
+            name: name.to_owned(),
+            gpu,
+        };
+        let call = self.call(|c| {
+            let request = request.clone();
+            async move { nodes(c).r#return(request).await }
+        });
+        Ok(call.await?.text)
+    }
+}
+
+/// Orders `n2` before `n10`.
+fn natural(name: &str) -> (&str, u64, &str) {
+    let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
+    (prefix, name[prefix.len()..].parse().unwrap_or(0), name)
+}
+
+fn nodes(channel: Channel) -> NodesClient<Channel> {
+    NodesClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+}

@@ -1,0 +1,208 @@
+//! Calls to whichever master answers.
+//!
+//! Every call here may be repeated: reads change nothing, a submission carries its key, and the others say what is to
+//! hold afterwards. So a call that got no answer is simply made again, at the next master.
+
+use std::future::Future;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use berth_proto::v1::jobs_client::JobsClient;
+use berth_proto::{MAX_ANSWER_BYTES, channel, from_status};
+use berth_tls::Dialler;
+use berth_types::ErrorKind;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::error::Error;
+
+/// How long one master may take before the next is asked. Less if there is no time for that: each gets its turn.
+const TRY_TIMEOUT: Duration = Duration::from_secs(6);
+/// The least that a master gets, however little time is left.
+const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(100);
+/// A master that does not take a connection within this time may be off, and the next is dialled as well.
+const HEAD_START: Duration = Duration::from_millis(200);
+/// How long a cluster of which no process answers at all is taken for one that is just starting.
+const NO_MASTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// First and longest pause after all masters were tried in vain.
+pub(crate) const PAUSE: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_millis(100));
+
+/// No master takes a connection, for this reason.
+struct NoConnection(String);
+
+/// A client of one cluster. Tasks and threads may share it.
+pub struct Client {
+    addresses: Vec<String>,
+    dialler: Dialler,
+    channels: Mutex<Vec<Option<Channel>>>,
+    /// The master that answered last.
+    current: AtomicUsize,
+    timeout: Duration,
+    /// The cluster has at least this version.
+    pub(crate) version: AtomicU32,
+}
+
+impl Client {
+    /// A client that dials on first use. A call gives up after `timeout`.
+    pub fn new(addresses: Vec<String>, timeout: Duration) -> Self {
+        Self {
+            channels: Mutex::new(vec![None; addresses.len()]),
+            addresses,
+            dialler: Dialler::plain(),
+            current: AtomicUsize::new(0),
+            timeout,
+            version: AtomicU32::new(1),
+        }
+    }
+
+    /// The same with a certificate.
+    pub fn with(mut self, dialler: Dialler) -> Self {
+        self.dialler = dialler;
+        self
+    }
+
+    /// How it dials.
+    pub fn dialler(&self) -> Dialler {
+        self.dialler.clone()
+    }
+
+    /// A connection to the current master or, if there is none yet, to the first that takes one. Nothing is remembered of
+    /// those that do not: they may be back for the next command.
+    async fn connect(&self, within: Duration) -> Result<(usize, Channel), NoConnection> {
+        let first = self.current.load(Ordering::Relaxed);
+        if let Some(channel) = self.channels()[first].clone() {
+            return Ok((first, channel));
+        }
+        let masters = self.addresses.len();
+        let mut next = (0..masters).map(|turn| (first + turn) % masters);
+        let mut dials = FuturesUnordered::new();
+        let (mut last, mut left) = (String::new(), masters);
+        let end = tokio::time::sleep(within);
+        tokio::pin!(end);
+        while left > 0 {
+            if let Some(master) = next.next() {
+                let address = &self.addresses[master];
+                dials.push(async move {
+                    let dialled = self
+                        .dialler
+                        .connect(address, channel::CONNECT_TIMEOUT)
+                        .await;
+                    (master, dialled)
+                });
+            }
+            let is_last = dials.len() == left;
+            tokio::select! {
+                Some((master, dialled)) = dials.next() => match dialled {
+                    Ok(channel) => {
+                        self.current.store(master, Ordering::Relaxed);
+                        self.channels()[master] = Some(channel.clone());
+                        return Ok((master, channel));
+                    }
+                    Err(error) => {
+                        last = berth_tls::why(&error);
+                        left -= 1;
+                    }
+                },
+                () = tokio::time::sleep(HEAD_START), if !is_last => {}
+                () = &mut end => return Err(NoConnection("no answer".to_owned())),
+            }
+        }
+        Err(NoConnection(last))
+    }
+
+    /// A master is of no use now. Of several calls that find this out, only the first moves on to the next.
+    fn leave(&self, master: usize) {
+        self.channels()[master] = None;
+        let next = (master + 1) % self.addresses.len();
+        let _ = self
+            .current
+            .compare_exchange(master, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    fn channels(&self) -> MutexGuard<'_, Vec<Option<Channel>>> {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn check_addresses(&self) -> Result<(), Error> {
+        if self.addresses.is_empty() {
+            return Err(Error::invalid("no master is named", "give host:port"));
+        }
+        for address in &self.addresses {
+            channel::endpoint(address).map_err(|e| {
+                Error::invalid(format!("`{address}` is no address: {e}"), "give host:port")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Makes a call at one master after the other until one answers.
+    pub(crate) async fn call<T, F>(&self, mut make: impl FnMut(Channel) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.check_addresses()?;
+        let start = Instant::now();
+        let mut pause = PAUSE.0;
+        // A master that says that it cannot answer now is a sign of life.
+        let mut alive = false;
+        loop {
+            let mut last = String::new();
+            let mut refusal = None;
+            for left in (1..=u32::try_from(self.addresses.len()).unwrap_or(1)).rev() {
+                let remaining = || self.timeout.saturating_sub(start.elapsed());
+                let (master, channel) = match self.connect(remaining().max(MIN_TRY_TIMEOUT)).await {
+                    Ok(connected) => connected,
+                    Err(NoConnection(why)) => {
+                        // All of them were tried.
+                        last = why;
+                        break;
+                    }
+                };
+                let turn = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
+                match tokio::time::timeout(turn, make(channel)).await {
+                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                    Ok(Err(status)) => {
+                        let error = from_status(&status);
+                        if error.kind != ErrorKind::Unavailable {
+                            return Err(error.into());
+                        }
+                        last = error.message.clone();
+                        if !status.details().is_empty() {
+                            alive = true;
+                            refusal = Some(error);
+                        }
+                    }
+                    Err(_) => {
+                        alive = true;
+                        last = format!("no answer within {:.1} s", turn.as_secs_f64());
+                    }
+                }
+                self.leave(master);
+            }
+            let limit = if alive {
+                self.timeout
+            } else {
+                self.timeout.min(NO_MASTER_TIMEOUT)
+            };
+            if start.elapsed() + pause > limit {
+                let addresses = self.addresses.clone();
+                let unreachable = Error::Unreachable {
+                    addresses,
+                    last,
+                    alive,
+                };
+                return Err(refusal.map_or(unreachable, Error::from));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE.1);
+        }
+    }
+}
+
+pub(crate) fn jobs(channel: Channel) -> JobsClient<Channel> {
+    JobsClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
+}

@@ -1,0 +1,287 @@
+//! A job's results, from its nodes to here. A file arrives whole or not at all, and replaces none unasked.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Component, Path, PathBuf};
+
+use berth_proto::{from_status, v1};
+use berth_types::{JobId, JobView, NodeId};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::lookup::is_hidden;
+
+/// Begins the name of a directory with files that are on their way.
+const STAGED: &str = ".berth-fetch-";
+
+/// The files of one node that have arrived whole, in a new directory.
+struct Received {
+    staged: tempfile::TempDir,
+    names: Vec<PathBuf>,
+    /// Why these are not all.
+    fault: Option<Error>,
+}
+
+/// What is fetched, and where to.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The directory; elements of an array get one each below it.
+    pub to: PathBuf,
+    /// The worker whose node is asked; all nodes without it.
+    pub rank: Option<u32>,
+    /// Files that are here with another content are replaced.
+    pub force: bool,
+}
+
+/// What has arrived.
+#[derive(Debug, Default)]
+pub struct Fetched {
+    /// Where the files lie now.
+    pub files: BTreeSet<PathBuf>,
+    /// Of all of them together.
+    pub bytes: u64,
+    /// How often something was [`Missed`].
+    pub missed: usize,
+}
+
+/// What was not fetched, while the rest was.
+#[derive(Debug)]
+pub enum Missed {
+    /// An element of an array, such as `7_3`.
+    Element(String, Error),
+    /// Files of the node of this rank.
+    Worker(u32, Error),
+    /// A file that this rank has with another content than a rank before it.
+    Differs(u32, PathBuf),
+    /// A file that is here with another content.
+    Exists(PathBuf),
+}
+
+/// A fetch that is under way.
+struct Fetch<'a, F> {
+    options: &'a Options,
+    fetched: Fetched,
+    on_missed: F,
+}
+
+/// Brings the files here that a job names in `download`.
+pub async fn fetch(
+    client: &Client,
+    job: &JobView,
+    options: &Options,
+    on_missed: impl FnMut(Missed),
+) -> Result<Fetched, Error> {
+    let patterns = job
+        .spec
+        .setup
+        .as_ref()
+        .map(|setup| setup.download.join(", "))
+        .unwrap_or_default();
+    // Of another's job nothing is known here, and the master says so.
+    if patterns.is_empty() && !is_hidden(job) {
+        return Err(Error::invalid(
+            format!("job {} names no files to bring back", job.id),
+            "add download = [\"out/**\"] to its job file",
+        ));
+    }
+    let mut fetch = Fetch {
+        options,
+        fetched: Fetched::default(),
+        on_missed,
+    };
+    match &job.spec.array {
+        None => of_job(client, job, &options.to, &mut fetch).await?,
+        Some(array) => {
+            for (id, index) in (job.id.0 + 1..).zip(array.indices.iter()) {
+                let name = format!("{}_{index}", job.id);
+                let element = async {
+                    of_job(
+                        client,
+                        &client.job(JobId(id)).await?,
+                        &options.to.join(&name),
+                        &mut fetch,
+                    )
+                    .await
+                };
+                if let Err(error) = element.await {
+                    fetch.miss(Missed::Element(name, error));
+                }
+            }
+        }
+    }
+    let fetched = fetch.fetched;
+    if fetched.files.is_empty() && fetched.missed == 0 {
+        return Err(Error::failed(
+            format!("no file of job {} matches {patterns}", job.id),
+            "patterns start at its working directory",
+        ));
+    }
+    Ok(fetched)
+}
+
+async fn of_job(
+    client: &Client,
+    job: &JobView,
+    to: &Path,
+    fetch: &mut Fetch<'_, impl FnMut(Missed)>,
+) -> Result<(), Error> {
+    let nodes: Vec<NodeId> = match (&job.attempt, job.past.last()) {
+        (Some(attempt), _) => attempt
+            .tasks
+            .iter()
+            .map(|task| task.placement.node)
+            .collect(),
+        (None, Some(past)) => past.nodes.clone(),
+        (None, None) => {
+            return Err(Error::failed(
+                format!("job {} has not run", job.id),
+                format!("`berth why {}` says why", job.id),
+            ));
+        }
+    };
+    let mut seen = BTreeSet::new();
+    let firsts = (0..)
+        .zip(nodes)
+        .filter(|(_, node)| seen.insert(*node))
+        .map(|(rank, _)| rank);
+    let ranks = fetch
+        .options
+        .rank
+        .map_or_else(|| firsts.collect(), |rank| vec![rank]);
+    for &rank in &ranks {
+        let Received {
+            staged,
+            names,
+            fault,
+        } = match receive(client, job.id, rank, to).await {
+            Err(error) if ranks.len() > 1 => {
+                fetch.miss(Missed::Worker(rank, error));
+                continue;
+            }
+            received => received?,
+        };
+        match fault {
+            Some(error) if names.is_empty() && ranks.len() == 1 => return Err(error),
+            Some(error) => {
+                fetch.miss(Missed::Worker(rank, error));
+            }
+            None => {}
+        }
+        for name in names
+            .into_iter()
+            .filter(|name| !is_fetched_before(name, job))
+        {
+            let (new, path) = (staged.path().join(&name), to.join(name));
+            fetch
+                .place(&new, &path, rank)
+                .map_err(|e| Error::file(path, e))?;
+        }
+    }
+    Ok(())
+}
+
+/// True for a copy that a fetch has made in a working directory which the nodes share.
+fn is_fetched_before(name: &Path, job: &JobView) -> bool {
+    let element = job.element.as_ref().map(|of| format!("{}_", of.array));
+    let dirs = name.parent().into_iter().flatten();
+    dirs.filter_map(|dir| dir.to_str()).any(|dir| {
+        let index = element.as_ref().and_then(|start| dir.strip_prefix(start));
+        dir.starts_with(STAGED) || index.is_some_and(|index| index.parse::<u32>().is_ok())
+    })
+}
+
+impl<F: FnMut(Missed)> Fetch<'_, F> {
+    fn miss(&mut self, missed: Missed) {
+        self.fetched.missed += 1;
+        (self.on_missed)(missed);
+    }
+
+    fn place(&mut self, new: &Path, path: &Path, rank: u32) -> io::Result<()> {
+        let (bytes, is_fetched) = (new.metadata()?.len(), self.fetched.files.contains(path));
+        if !path.exists() || self.options.force && !is_fetched {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            // A directory on the way may be a link to another disk.
+            fs::rename(new, path).or_else(|_| fs::copy(new, path).map(drop))?;
+        } else if !are_equal(new, path)? {
+            self.miss(match is_fetched {
+                true => Missed::Differs(rank, path.to_owned()),
+                false => Missed::Exists(path.to_owned()),
+            });
+            return Ok(());
+        }
+        self.fetched.bytes += if self.fetched.files.insert(path.to_owned()) {
+            bytes
+        } else {
+            0
+        };
+        Ok(())
+    }
+}
+
+fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
+    let (mut one, mut other) = (
+        BufReader::new(File::open(one)?),
+        BufReader::new(File::open(other)?),
+    );
+    loop {
+        let (a, b) = (one.fill_buf()?, other.fill_buf()?);
+        let both = a.len().min(b.len());
+        if both == 0 || a[..both] != b[..both] {
+            return Ok(a == b);
+        }
+        one.consume(both);
+        other.consume(both);
+    }
+}
+
+async fn receive(client: &Client, job: JobId, rank: u32, to: &Path) -> Result<Received, Error> {
+    let request = v1::LogsRequest {
+        job: job.0,
+        rank,
+        stream: v1::LogStream::Results.into(),
+        ..v1::LogsRequest::default()
+    };
+    let mut chunks = client.logs(&request).await?;
+    let staged = fs::create_dir_all(to)
+        .and_then(|()| tempfile::TempDir::with_prefix_in(STAGED, to))
+        .map_err(|e| Error::file(to, e))?;
+    let ((mut reader, mut writer), dir) = (io::pipe()?, staged.path().to_owned());
+    let unpacked = tokio::task::spawn_blocking(move || {
+        let mut names = Vec::new();
+        // The node's last word comes behind the archive's end.
+        let done = unpack(&mut reader, &dir, &mut names)
+            .and_then(|()| io::copy(&mut reader, &mut io::sink()));
+        (names, done.err())
+    });
+    let of_node = loop {
+        match chunks.message().await {
+            Ok(Some(chunk)) if writer.write_all(&chunk.data).is_ok() => {}
+            Ok(_) => break None,
+            Err(status) => break Some(from_status(&status).into()),
+        }
+    };
+    drop(writer);
+    let (names, of_disk) = unpacked.await.map_err(io::Error::other)?;
+    let fault = of_node.or(of_disk.map(|e| Error::file(to, e)));
+    Ok(Received {
+        staged,
+        names,
+        fault,
+    })
+}
+
+/// Regular files below the directory, and nothing else that a node might send.
+fn unpack(archive: impl io::Read, dir: &Path, names: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.into_owned();
+        let is_below = name
+            .components()
+            .all(|part| matches!(part, Component::Normal(part) if part != ".git"));
+        if is_below && entry.header().entry_type().is_file() && entry.unpack_in(dir)? {
+            names.push(name);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,26 @@
+//! The client of a cluster, for every front end. It prints nothing and asks nobody: output, notices and progress go to its caller.
+//!
+//! Owns: where the masters are ([`address`]), calls that outlive a master ([`Client`]), which job a name means ([`lookup`]),
+//! following ([`events`], [`logs`], [`follow`]), [`attach`]ing to running tasks, [`upload`]s and [`fetch`]ing results.
+//! Must not know: job files, terminals, command lines; how masters decide, store or replicate anything.
+//!
+//! Start reading at [`Client`].
+
+pub mod address;
+pub mod attach;
+mod calls;
+mod client;
+mod error;
+pub mod events;
+pub mod fetch;
+pub mod follow;
+pub mod local_cluster;
+pub mod logs;
+pub mod lookup;
+mod submit;
+#[cfg(test)]
+mod tests;
+pub mod upload;
+
+pub use client::Client;
+pub use error::Error;

@@ -1,0 +1,258 @@
+//! A directory that travels with a job: listed, packed, and sent as far as the masters lack it.
+//!
+//! The archive is cut where its content says so. A changed file then changes the chunks around it and no others.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use berth_proto::chunk::{MAX_ASKED, MAX_UPLOAD_BYTES};
+use berth_proto::{CHUNK_BYTES, v1};
+use berth_types::Upload;
+use berth_types::supply::hex;
+use fastcdc::v2020::StreamCDC;
+use ignore::WalkBuilder;
+use sha2::{Digest, Sha256};
+
+use crate::client::Client;
+use crate::error::Error;
+
+const MAX_FILES: usize = 200_000;
+/// Smallest and usual size of a chunk.
+const CUT_BYTES: (u32, u32) = (64 << 10, 256 << 10);
+/// The hint for an upload that is too large.
+pub const LESS: &str =
+    "leave files out in .berthignore, which is written like .gitignore; `datasets` is for data";
+
+/// What is to travel, in a stable order.
+#[derive(Debug)]
+pub struct Listing {
+    /// The directory, without links in its path.
+    pub root: PathBuf,
+    /// Below the root, with the size of files.
+    entries: Vec<(PathBuf, Option<u64>)>,
+    /// Of all files together.
+    pub bytes: u64,
+    /// Links that lead out of the directory: they travel without what they lead to.
+    pub outward_links: Vec<PathBuf>,
+}
+
+fn too_large() -> Error {
+    Error::invalid(
+        format!(
+            "an upload has at most {} GiB and {MAX_FILES} files",
+            MAX_UPLOAD_BYTES >> 30
+        ),
+        LESS,
+    )
+}
+
+fn unread(error: &ignore::Error) -> Error {
+    Error::invalid(
+        format!("upload: {error}"),
+        "mend it, or leave it out in .berthignore",
+    )
+}
+
+fn repository_of(dir: &Path) -> Option<&Path> {
+    dir.ancestors().find(|dir| dir.join(".git").exists())
+}
+
+/// The directories above whose rules count: those of the same repository.
+fn rule_dirs(root: &Path) -> impl Iterator<Item = &Path> {
+    let top = repository_of(root).unwrap_or(root);
+    root.ancestors()
+        .skip(1)
+        .take_while(move |dir| dir.starts_with(top))
+}
+
+/// The walk passes over rules that it cannot read, and one of them might have kept a password at home.
+fn check_rules(dir: &Path) -> Result<(), Error> {
+    for file in [".gitignore", ".berthignore"].map(|name| dir.join(name)) {
+        match std::fs::read(&file) {
+            Ok(text) if text.contains(&0) || str::from_utf8(&text).is_err() => {
+                let what = format!(
+                    "upload: {} is not UTF-8, so its rules would not count",
+                    file.display()
+                );
+                return Err(Error::invalid(
+                    what,
+                    "save it as UTF-8; PowerShell's `>` writes UTF-16",
+                ));
+            }
+            Err(error) if file.is_file() => return Err(Error::file(file, error)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+impl Listing {
+    /// Walks a directory by its `.gitignore` and `.berthignore`. It stops as soon as it has found too much for an upload.
+    pub fn of(root: &Path) -> Result<Self, Error> {
+        let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
+            return Err(Error::invalid(
+                format!("upload: {} is no directory", root.display()),
+                "a relative path starts at the job file",
+            ));
+        };
+        let in_git = repository_of(&root).is_some();
+        let mut walk = WalkBuilder::new(&root);
+        walk.hidden(false)
+            .ignore(false)
+            .git_global(false)
+            .parents(in_git)
+            .require_git(in_git);
+        walk.add_custom_ignore_filename(".berthignore")
+            .filter_entry(|entry| entry.file_name() != ".git")
+            .sort_by_file_name(Ord::cmp);
+        let mut listing = Self {
+            root,
+            entries: Vec::new(),
+            bytes: 0,
+            outward_links: Vec::new(),
+        };
+        rule_dirs(&listing.root).try_for_each(check_rules)?;
+        for entry in walk.build() {
+            let entry = entry.map_err(|e| unread(&e))?;
+            if entry.file_type().is_some_and(|kind| kind.is_dir()) {
+                check_rules(entry.path())?;
+            }
+            entry.error().map_or(Ok(()), |e| Err(unread(e)))?;
+            let found = entry.metadata().map_err(|e| unread(&e))?;
+            let name = entry
+                .path()
+                .strip_prefix(&listing.root)
+                .unwrap_or(entry.path());
+            if found.is_symlink()
+                && !entry
+                    .path()
+                    .canonicalize()
+                    .is_ok_and(|to| to.starts_with(&listing.root))
+            {
+                listing.outward_links.push(name.to_owned());
+            }
+            if entry.depth() > 0 && (found.is_file() || found.is_dir() || found.is_symlink()) {
+                let size = found.is_file().then_some(found.len());
+                listing.bytes += size.unwrap_or(0);
+                listing.entries.push((name.to_owned(), size));
+            }
+            if listing.check_size().is_err() {
+                break;
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Regular files below the root, with their bytes.
+    pub fn files(&self) -> impl Iterator<Item = (&Path, u64)> {
+        let entries = self.entries.iter();
+        entries.filter_map(|(name, size)| Some((name.as_path(), (*size)?)))
+    }
+
+    /// Refuses what is too large for an upload.
+    pub fn check_size(&self) -> Result<(), Error> {
+        match self.bytes > MAX_UPLOAD_BYTES || self.entries.len() > MAX_FILES {
+            true => Err(too_large()),
+            false => Ok(()),
+        }
+    }
+
+    fn pack(&self) -> Result<File, Error> {
+        let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
+        for (name, _) in &self.entries {
+            let path = self.root.join(name);
+            add(&mut archive, &path, name).map_err(|e| Error::file(path, e))?;
+        }
+        let mut file = archive
+            .into_inner()?
+            .into_inner()
+            .map_err(io::Error::from)?;
+        file.rewind()?;
+        Ok(file)
+    }
+}
+
+fn add(archive: &mut tar::Builder<impl io::Write>, path: &Path, name: &Path) -> io::Result<()> {
+    let (found, mut header) = (path.symlink_metadata()?, tar::Header::new_gnu());
+    header.set_metadata_in_mode(&found, tar::HeaderMode::Deterministic);
+    if found.is_symlink() {
+        return archive.append_link(&mut header, name, path.read_link()?);
+    } else if found.is_dir() {
+        return archive.append_data(&mut header, name, io::empty());
+    }
+    // For `make`, and for programs that refuse keys which others may read.
+    header.set_mtime(found.mtime().try_into().unwrap_or(0));
+    header.set_mode(found.mode() & 0o777);
+    let mut data = File::open(path)?.take(found.len());
+    archive.append_data(&mut header, name, &mut data)?;
+    match data.limit() {
+        0 => Ok(()),
+        _ => Err(io::Error::other("it has shrunk while it was read")),
+    }
+}
+
+/// Sends what the masters lack of a listing, and writes into `upload` how they know it. Returns the bytes that were sent;
+/// `progress` is told those so far, and all.
+pub async fn send(
+    client: &Client,
+    user: &str,
+    listing: &Listing,
+    upload: &mut Upload,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<u64, Error> {
+    listing.check_size()?;
+    let archive = listing.pack()?;
+    upload.bytes = archive.metadata()?.len();
+    if upload.bytes > MAX_UPLOAD_BYTES {
+        return Err(too_large());
+    }
+    let (mut whole, mut index, mut places) = (Sha256::new(), Vec::new(), BTreeMap::new());
+    for chunk in StreamCDC::new(&archive, CUT_BYTES.0, CUT_BYTES.1, CHUNK_BYTES as u32) {
+        let chunk = chunk.map_err(io::Error::from)?;
+        let hash = Sha256::digest(&chunk.data);
+        whole.update(&chunk.data);
+        index.extend(hash);
+        places.insert(hex(&hash), (chunk.offset, chunk.length));
+    }
+    (upload.sha256, upload.index) = (hex(&whole.finalize()), hex(&Sha256::digest(&index)));
+    let mut missing = Vec::new();
+    for names in Vec::from_iter(places.keys().chain([&upload.index]).cloned()).chunks(MAX_ASKED) {
+        let answer = client
+            .missing_chunks(v1::ChunkNames {
+                user: user.to_owned(),
+                sha256: names.to_vec(),
+            })
+            .await?;
+        missing.extend(
+            answer
+                .sha256
+                .iter()
+                .filter_map(|name| places.get(name).copied()),
+        );
+    }
+    let total: u64 = missing.iter().map(|(_, length)| *length as u64).sum();
+    let (mut batch, mut done) = (Vec::new(), 0);
+    let put = |data| {
+        client.put_chunks(v1::Chunks {
+            user: user.to_owned(),
+            data,
+        })
+    };
+    for (offset, length) in missing {
+        let mut data = vec![0; length];
+        archive.read_exact_at(&mut data, offset)?;
+        // Small requests, so that each is in time on a slow line.
+        if batch.iter().map(bytes::Bytes::len).sum::<usize>() + length > CHUNK_BYTES {
+            put(std::mem::take(&mut batch)).await?;
+            progress(done, total);
+        }
+        batch.push(data.into());
+        done += length as u64;
+    }
+    batch.push(index.into());
+    put(batch).await?;
+    Ok(total)
+}

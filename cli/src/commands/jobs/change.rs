@@ -1,0 +1,171 @@
+//! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue` and `limit`.
+
+use std::io::Write;
+
+use berth_client::Client;
+use berth_client::lookup::{elements, find, id_of};
+use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
+use berth_types::{ErrorKind, JobId, JobView};
+use serde_json::{Value, json};
+
+use crate::args::{Cancel, Scale};
+use crate::console::agrees;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
+use crate::show::View;
+
+/// `berth hold`, `berth release` and `berth requeue`. Tries all of them; fails if one failed.
+pub(crate) async fn change(context: &Context, ids: &[String], change: Change) -> Outcome {
+    let client = context.client()?;
+    let user = context.user();
+    let (mut done, mut code) = (Vec::new(), 0);
+    for text in ids {
+        let changed = async {
+            refuse_waiting_element(&client, text).await?;
+            let id = id_of(&client, text).await?;
+            Ok::<_, Failure>((id, client.change(id, change.clone(), &user).await?))
+        };
+        match changed.await {
+            Ok((id, text)) => {
+                if context.screen.for_people() {
+                    writeln!(std::io::stdout().lock(), "{text}")?;
+                }
+                done.push((id, text));
+            }
+            Err(failure) => {
+                code = failure.exit_code();
+                failure.print(&mut std::io::stderr().lock(), false);
+            }
+        }
+    }
+    if !context.screen.for_people() {
+        let value = |(id, text): &(JobId, String)| json!({ "id": id.to_string(), "text": text });
+        context.screen.print(&View {
+            text: String::new(),
+            value: json!({ "changed": done.iter().map(value).collect::<Vec<Value>>() }),
+            names: done.iter().map(|(id, _)| id.to_string()).collect(),
+        })?;
+    }
+    Ok(code)
+}
+
+/// An element that has no job yet waits with its array.
+async fn refuse_waiting_element(client: &Client, text: &str) -> Result<(), Failure> {
+    let Some((array, indices)) = elements(text) else {
+        return Ok(());
+    };
+    let job = client.job(array).await?;
+    let position = |index| job.spec.array.as_ref()?.indices.position(index);
+    let position = indices.at(0).and_then(position);
+    let jobs = job.array.as_ref().map_or(u32::MAX, |array| array.jobs);
+    match position {
+        Some(position) if position >= jobs && !job.state.is_final() => Err(Failure::Named {
+            what: format!("{text} waits with its array"),
+            hint: format!("`berth hold {array}` and `berth release {array}` are for all that wait"),
+        }),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn hold() -> Change {
+    Change::Hold(Hold {})
+}
+
+pub(crate) fn release() -> Change {
+    Change::Release(Release {})
+}
+
+pub(crate) fn requeue(hold: bool) -> Change {
+    Change::Requeue(Requeue { hold })
+}
+
+/// `berth cancel ID…`. Tries all of them; fails if one failed.
+pub(crate) async fn cancel(context: &Context, args: &Cancel) -> Outcome {
+    let client = context.client()?;
+    let user = context.user();
+    let mut done: Vec<(JobId, String)> = Vec::new();
+    let mut code = 0;
+    for id in &args.ids {
+        match cancel_one(&client, id, &user, args.yes).await {
+            Ok(result) => {
+                if context.screen.for_people() {
+                    writeln!(std::io::stdout().lock(), "{}", result.1)?;
+                }
+                done.push(result);
+            }
+            Err(failure) => {
+                code = failure.exit_code();
+                failure.print(&mut std::io::stderr().lock(), false);
+            }
+        }
+    }
+    if !context.screen.for_people() {
+        let values: Vec<Value> = done
+            .iter()
+            .map(|(id, text)| json!({ "id": id.to_string(), "text": text }))
+            .collect();
+        context.screen.print(&View {
+            text: String::new(),
+            value: json!({ "cancelled": values }),
+            names: done.iter().map(|(id, _)| id.to_string()).collect(),
+        })?;
+    }
+    Ok(code)
+}
+
+/// `berth scale ID WORKERS`.
+pub(crate) async fn scale(context: &Context, args: &Scale) -> Outcome {
+    let client = context.client()?;
+    let id = id_of(&client, &args.id).await?;
+    let group = args.group.as_deref();
+    let text = client
+        .scale(id, group, &args.workers, &context.user())
+        .await?;
+    context.screen.print(&View {
+        value: json!({ "id": id.to_string(), "text": text }),
+        names: vec![id.to_string()],
+        text: text + "\n",
+    })?;
+    Ok(0)
+}
+
+async fn cancel_one(
+    client: &Client,
+    id: &str,
+    user: &str,
+    yes: bool,
+) -> Result<(JobId, String), Failure> {
+    if let Some((array, indices)) = elements(id) {
+        let ranges = indices.ranges().iter().map(Into::into).collect();
+        let change = Change::Cancel(Elements { indices: ranges });
+        return Ok((array, client.change(array, change, user).await?));
+    }
+    let job = match id.parse::<u64>() {
+        // The usual case needs no question first.
+        Ok(number) => match client.cancel(JobId(number), user).await {
+            Ok(text) => return Ok((JobId(number), text)),
+            Err(error) if error.is_refusal(ErrorKind::NotFound) => find(client, id).await?,
+            Err(error) => return Err(error.into()),
+        },
+        Err(_) => find(client, id).await?,
+    };
+    if !yes && !confirmed(&job)? {
+        return Err(Failure::Named {
+            what: format!(
+                "`{id}` is no job's whole id; the only job that it can mean is {} ({})",
+                job.id, job.spec.name
+            ),
+            hint: format!("say `berth cancel {}` if that is meant", job.id),
+        });
+    }
+    let text = client.cancel(job.id, user).await?;
+    Ok((job.id, text))
+}
+
+/// Asks at a terminal; elsewhere the answer is no.
+fn confirmed(job: &JobView) -> Result<bool, Failure> {
+    Ok(agrees(&format!(
+        "cancel job {} ({})?",
+        job.id, job.spec.name
+    ))?)
+}

@@ -1,0 +1,12 @@
+//! Commands of those who run jobs.
+
+pub(super) mod change;
+pub(super) mod fetch;
+mod input;
+pub(super) mod launchers;
+pub(super) mod list;
+pub(super) mod logs;
+pub(super) mod secrets;
+pub(super) mod steps;
+pub(super) mod submit;
+mod upload;

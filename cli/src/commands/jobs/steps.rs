@@ -1,0 +1,387 @@
+//! Commands that work in running jobs: `run`, `shell` and `forward`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use berth_client::Client;
+use berth_client::attach::{Ended, Request, StepConnection, new_step_id, running_attempt, task_of};
+use berth_client::lookup::{find, is_hidden};
+use berth_proto::run as told;
+use berth_proto::v1::change_job_request::Change;
+use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
+use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI};
+
+use super::list::exit_code as job_code;
+use super::submit;
+use crate::args::{Forward, Run, Shell};
+use crate::console::note;
+use crate::console::write_output;
+use crate::context::Context;
+use crate::failure::{Failure, Outcome, exit};
+use crate::step::ranks::{Share, Step, exit_code};
+use crate::step::{forward as ports, terminal};
+
+/// Set for the command of an allocation.
+const ALLOCATION: &str = "BERTH_ALLOCATION";
+/// How often a job that waits is looked at, and after which time it is told why it does.
+const LOOK: Duration = Duration::from_millis(50);
+const TELL_AFTER: Duration = Duration::from_secs(2);
+/// Longest that a short note on a step may hold up its end.
+const NOTED_WITHIN: Duration = Duration::from_secs(1);
+/// Longest command in such a note.
+const MAX_TOLD: usize = 80;
+/// Beginnings of names that a program's place decides, and not its caller.
+const PLACED: [&str; 9] = [
+    "BERTH_",
+    "SLURM_",
+    "CUDA_",
+    "MASTER_",
+    "LOCAL_",
+    "GROUP_",
+    "ROLE_",
+    "NODE_RANK",
+    "WORLD_SIZE",
+];
+
+/// `berth run`.
+pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
+    let own = std::env::var("BERTH_JOB_ID").ok();
+    let own = own.filter(|_| std::env::var_os(ALLOCATION).is_some());
+    match args.job.clone().or(own) {
+        Some(job) => in_job(context, &job, args).await,
+        None if args.pty => at_terminal(context, args).await,
+        None => submit::run(context, args).await,
+    }
+}
+
+/// Starts programs on the workers of a job.
+async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
+    check_flags(&args)?;
+    let client = context.client_in(id)?;
+    let job = find(&client, id).await?;
+    let attempt = running_attempt(&job)?;
+    if args.pty {
+        let begin = Begin {
+            command: args.command,
+            ..Begin::default()
+        };
+        return beside(&client, task_of(&job, attempt, 0), begin, true).await;
+    }
+    let workers = u32::try_from(attempt.tasks.len()).unwrap_or(u32::MAX);
+    let ranks = args.workers.unwrap_or(workers);
+    if ranks == 0 {
+        return Err(Failure::usage("0 workers", "at least 1"));
+    }
+    let share = match args.overlap {
+        true => None,
+        false => Some(share(&job.spec, &args, ranks.div_ceil(workers.max(1)))?),
+    };
+    // Of another job only what it has itself.
+    let is_inside = std::env::var("BERTH_JOB_ID").ok() == Some(job.id.to_string());
+    let env = std::env::vars().filter(|(name, _)| {
+        let is_placed = PLACED.iter().any(|start| name.starts_with(start));
+        is_inside && !is_placed && name != "RANK"
+    });
+    let work_dir = std::env::current_dir().ok().filter(|_| is_inside);
+    let step = Step {
+        job: job.id.0,
+        attempt: attempt.epoch.0,
+        workers,
+        ranks,
+        share,
+        begin: Begin {
+            command: args.command.clone(),
+            env: env.collect(),
+            work_dir: work_dir.map_or(String::new(), |dir| dir.display().to_string()),
+            ..Begin::default()
+        },
+        number: std::process::id(),
+        label: args.label,
+    };
+    let name = shortened(&args.command.join(" "));
+    let began = Instant::now();
+    let told = |text: String| remember(context, &client, job.id, text);
+    let on = match ranks {
+        1 => "1 worker".to_owned(),
+        ranks => format!("{ranks} workers"),
+    };
+    let starts = told(format!("runs `{name}` on {on}"));
+    let (code, ()) = tokio::join!(step.run(&client), starts);
+    let took = began.elapsed().as_secs_f64();
+    let how = match &code {
+        Ok(code) => format!("ended with {code}"),
+        Err(failure) => format!("failed: {failure}"),
+    };
+    told(format!("`{name}` {how} after {took:.1} s")).await;
+    code
+}
+
+/// Refuses what only a job of its own can have.
+fn check_flags(args: &Run) -> Result<(), Failure> {
+    let given = [
+        ("mem", args.mem.is_some()),
+        ("time", args.time.is_some()),
+        ("queue", args.queue.is_some()),
+        ("launcher", args.launcher.is_some()),
+        ("image", args.image.is_some()),
+        ("upload", args.upload.is_some()),
+        ("set", !args.set.is_empty()),
+    ];
+    given
+        .iter()
+        .find(|(_, is_given)| *is_given)
+        .map_or(Ok(()), |(flag, _)| {
+            let what =
+                format!("--{flag} is for a new job, and this starts programs in one that runs");
+            Err(Failure::usage(
+                what,
+                "set it in that job's file, or use `berth submit`",
+            ))
+        })
+}
+
+/// An event of the job. A cluster without a leader does not hold the program up.
+async fn remember(context: &Context, client: &Client, job: JobId, text: String) {
+    let user = context.user();
+    let noted = client.change(job, Change::Step(text), &user);
+    let _ = tokio::time::timeout(NOTED_WITHIN, noted).await;
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(MAX_TOLD) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// What each of the programs has for itself, where so many share a worker.
+fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
+    let resources = spec.groups.first().map(|group| &group.resources);
+    let of_gpus = resources.map_or(0, |r| if r.milligpu == 0 { 0 } else { r.devices() });
+    let of_millicpu = resources.map_or(0, |r| r.millicpu);
+    let each = each.max(1);
+    let wrong = |option: &str, text: &str, most: String| {
+        let what = format!("--{option} {text}: its workers have {most}");
+        Failure::usage(what, "ask for less, or add --overlap")
+    };
+    let gpus = match &args.gpus {
+        None => of_gpus / each,
+        Some(text) => {
+            let number = text.parse::<u32>().ok().filter(|gpus| *gpus <= of_gpus);
+            number.ok_or_else(|| wrong("gpus", text, format!("{of_gpus} whole GPUs each")))?
+        }
+    };
+    let millicpu = match &args.cpus {
+        None => of_millicpu / each,
+        Some(text) => {
+            let milli = text.parse::<f64>().ok().map(|cpus| cpus * f64::from(MILLI));
+            let fits = milli.filter(|milli| (0.0..=f64::from(of_millicpu)).contains(milli));
+            let most = f64::from(of_millicpu) / f64::from(MILLI);
+            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+            fits.map(|milli| milli as u32)
+                .ok_or_else(|| wrong("cpus", text, format!("{most} CPUs each")))?
+        }
+    };
+    if gpus == 0 && of_gpus > 0 && args.gpus.is_none() {
+        let what = format!("{each} programs on each worker, which has {of_gpus} GPUs");
+        let hint = "start fewer with -n, or add --gpus 0 or --overlap";
+        return Err(Failure::usage(what, hint));
+    }
+    Ok(Share {
+        gpus,
+        millicpu,
+        of_gpus,
+        of_millicpu,
+    })
+}
+
+/// `berth shell`.
+pub(crate) async fn shell(context: &Context, args: Shell) -> Outcome {
+    let client = context.client()?;
+    let job = find(&client, &args.id).await?;
+    let attempt = running_attempt(&job)?;
+    let begin = Begin {
+        command: args.command,
+        ..Begin::default()
+    };
+    beside(&client, task_of(&job, attempt, args.rank), begin, false).await
+}
+
+/// Runs one program beside a task, at the terminal here if there is one.
+pub(crate) async fn beside(
+    client: &Client,
+    to: AttachTo,
+    mut begin: Begin,
+    wants_terminal: bool,
+) -> Outcome {
+    let at_terminal = terminal::is_here() || wants_terminal;
+    if at_terminal {
+        begin.terminal = Some(terminal::size());
+        begin.env.extend(term());
+    }
+    let step = StepOf {
+        id: new_step_id(),
+        start: true,
+        ..StepOf::default()
+    };
+    let ended = converse(client, to, step, Some(begin), at_terminal).await?;
+    Ok(tell(&ended))
+}
+
+/// The kind of terminal here.
+fn term() -> BTreeMap<String, String> {
+    let names = ["TERM", "COLORTERM"];
+    let set = names
+        .into_iter()
+        .filter_map(|n| Some((n.to_owned(), std::env::var(n).ok()?)));
+    set.collect()
+}
+
+fn tell(ended: &Ended) -> u8 {
+    // A shell that ended with its last command's code says nothing more.
+    if ended.code < 0 || ended.code == i32::from(exit::NOT_STARTED) || ended.code == 127 {
+        note(&ended.reason);
+    }
+    exit_code(ended.code)
+}
+
+/// Types and prints until the program is over, or somebody leaves it.
+async fn converse(
+    client: &Client,
+    to: AttachTo,
+    step: StepOf,
+    begin: Option<Begin>,
+    at_terminal: bool,
+) -> Result<Ended, Failure> {
+    let (connection, handle) = StepConnection::new(to, step);
+    if let Some(begin) = begin {
+        handle.send(Request::Begin(Box::new(begin)));
+    }
+    let serving = connection.run(client, write_output);
+    tokio::pin!(serving);
+    // Until it begins, Ctrl-C ends the command here.
+    let mut ready = handle.ready.clone();
+    tokio::select! {
+        ended = &mut serving => return Ok(ended?),
+        _ = ready.wait_for(Option::is_some) => {}
+    }
+    let raw = at_terminal.then(terminal::Raw::begin).flatten();
+    let is_raw = raw.is_some();
+    let typing = terminal::type_on(handle.clone(), is_raw);
+    let sizes = terminal::resize_on(handle.clone());
+    let signals = terminal::signal_on(vec![handle]);
+    let ended = tokio::select! {
+        ended = &mut serving => Some(ended.map_err(Failure::from)),
+        () = typing => None,
+        () = async { tokio::join!(sizes, signals); } => None,
+    };
+    drop(raw);
+    ended.unwrap_or_else(|| {
+        let what = "left; what runs there ends in a minute";
+        Err(Failure::local(what, ""))
+    })
+}
+
+/// `berth run --pty`: a job that is a program at this terminal.
+async fn at_terminal(context: &Context, args: Run) -> Outcome {
+    if !terminal::is_here() {
+        let hint = "drop --pty: output is shown and standard input is passed on without it";
+        return Err(Failure::usage("--pty needs a terminal here", hint));
+    }
+    let client = context.client()?;
+    let (mut spec, _) = submit::of_command(&client, args).await?;
+    let (id, size) = (new_step_id(), terminal::size());
+    let at = format!("{id} {} {}", size.rows, size.columns);
+    spec.env.insert(told::TERMINAL.into(), at);
+    for (name, value) in term() {
+        spec.env.entry(name).or_insert(value);
+    }
+    let (job, _) = client.submit_new(&spec).await?;
+    note(&format!("job {job}"));
+    let started = tokio::select! {
+        started = starts(&client, job) => started?,
+        _ = tokio::signal::ctrl_c() => {
+            client.cancel(job, &context.user()).await?;
+            note(&format!("job {job} is cancelled"));
+            return Ok(exit::INTERRUPTED);
+        }
+    };
+    let attempt = match &started.attempt {
+        Some(attempt) => attempt,
+        None => {
+            note(&format!("job {job}: {}", started.reason_text));
+            return Ok(job_code(&started));
+        }
+    };
+    let step = StepOf {
+        id,
+        ..StepOf::default()
+    };
+    let ended = converse(&client, task_of(&started, attempt, 0), step, None, true).await?;
+    Ok(exit_code(ended.code))
+}
+
+/// Waits until a job runs or is over, and tells why it does not.
+async fn starts(client: &Client, id: JobId) -> Result<JobView, Failure> {
+    let (began, mut told) = (Instant::now(), String::new());
+    loop {
+        let job = client.job(id).await?;
+        let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
+        if job.state.is_final() || matches!(phase, Some(AttemptPhase::Running)) {
+            return Ok(job);
+        }
+        if began.elapsed() > TELL_AFTER && told != job.reason_text {
+            told.clone_from(&job.reason_text);
+            note(&format!("job {id} waits: {told}"));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Label of a job that says where its dashboard listens: a port, or 1 for the first of its first worker's own ports.
+const DASHBOARD: &str = "dashboard";
+
+fn dashboard(job: &JobView, attempt: &Attempt) -> Result<u16, Failure> {
+    let label = job.spec.labels.get(DASHBOARD);
+    let number = label.and_then(|label| label.parse::<u16>().ok());
+    let own = number.and_then(|number| attempt.ports.get(usize::from(number).checked_sub(1)?));
+    own.copied().or(number).ok_or_else(|| {
+        let what = format!("job {} does not say where its dashboard is", job.id);
+        let hint = "give its port, or set `labels.dashboard` in the job file";
+        Failure::usage(what, hint)
+    })
+}
+
+/// `berth forward`.
+pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
+    let client = context.client()?;
+    let job = find(&client, &args.id).await?;
+    let attempt = running_attempt(&job)?;
+    // The masters would say so only at the first connection.
+    if is_hidden(&job) {
+        let (id, owner) = (job.id, &job.spec.user);
+        return Err(Failure::local(
+            format!("job {id} is {owner}'s"),
+            format!("ask {owner} or an admin"),
+        ));
+    }
+    let there = match args.port {
+        Some(port) => port.there,
+        None => dashboard(&job, attempt)?,
+    };
+    let here = args.port.and_then(|port| port.here);
+    let target = AttachTo {
+        target: Some(Target::Port(there.into())),
+        ..task_of(&job, attempt, args.rank)
+    };
+    let listener = ports::listen(here.unwrap_or(there), here.is_some()).await?;
+    let here = listener.local_addr()?;
+    note(&format!(
+        "port {there} of job {} is reachable at http://{here} until Ctrl-C",
+        job.id
+    ));
+    tokio::select! {
+        failure = ports::serve(&client, listener, target) => Err(failure),
+        _ = tokio::signal::ctrl_c() => Ok(0),
+    }
+}

@@ -1,0 +1,4 @@
+//! Commands that concern this machine alone.
+
+pub(super) mod cluster;
+pub(super) mod help;

@@ -1,0 +1,4 @@
+//! Commands about nodes and their GPUs.
+
+pub(super) mod drain;
+pub(super) mod node;
