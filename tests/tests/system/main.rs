@@ -5,6 +5,7 @@ mod bad_input;
 mod cli;
 mod hooks;
 mod launchers;
+mod manual;
 mod monitoring;
 mod nemesis;
 mod policy;
