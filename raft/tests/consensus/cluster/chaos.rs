@@ -219,10 +219,11 @@ fn run(seed: u64) -> Chaos {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods)] // `make soak` names other seeds
 fn promises_hold_through_chaos_and_progress_resumes() {
-    let number = |set: Option<&str>, or| set.map_or(or, |n| n.parse().unwrap());
-    let first: u64 = number(option_env!("BERTH_RAFT_FIRST_SEED"), 0);
-    let seeds: u64 = number(option_env!("BERTH_RAFT_SEEDS"), 300);
+    let number = |name: &str, or| std::env::var(name).map_or(or, |n| n.parse().unwrap());
+    let first: u64 = number("BERTH_RAFT_FIRST_SEED", 0);
+    let seeds: u64 = number("BERTH_RAFT_SEEDS", 300);
     let (mut proposals, mut reads, mut installs, mut members) = (0, 0, 0, 0);
     for seed in first..first + seeds {
         let chaos = run(seed);
