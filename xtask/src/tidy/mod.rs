@@ -4,6 +4,7 @@
 
 mod links;
 mod manifests;
+mod programs;
 mod records;
 mod sources;
 
@@ -35,6 +36,7 @@ pub(crate) fn check() -> anyhow::Result<Vec<String>> {
         check_file(&root, file, &mut faults)?;
     }
     faults.extend(manifests::check(&root, &files)?);
+    faults.extend(programs::check(&root, &files)?);
     faults.extend(records::check(&root, &files)?);
     faults.sort();
     Ok(faults)
