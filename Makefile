@@ -1,4 +1,4 @@
-# `make demo` shows Berth's main job on real data; `make test` runs every check and every test.
+# `make demo` shows Berth's main job on real data. `make check`, `make test` and `make test-release` are all checks and tests.
 # Each sets up what it needs in .deps and target; nothing is installed on the machine.
 SHELL      := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -14,20 +14,28 @@ BEGAN  := $(shell date +%s)
 
 # Tools that `cargo xtask tools` installed come before the machine's own.
 export PATH := $(CURDIR)/.deps/tools/bin:$(PATH)
-# A test that needs numpy finds it here; without it such a test would not run at all.
 export PYTHONDONTWRITEBYTECODE := 1
+# Tests are weighed in quarters of a core: .config/nextest.toml.
+export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help demo demo-check test ci sdk-test venv libtorch packages prerequisites clean lint frameworks
+.PHONY: help demo check test test-release test-upgrade soak frameworks packages clean
+.PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
+.PHONY: tools release-build licences documentation release-tests released-build upgrade-tests soak-tests chaos
+.PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
 DEMO := -p berth-cli -p berth-scheduler -p berth-agent -p berth-tests \
     --bin berth --bin berth-scheduler --bin berth-agent --bin demo
 
-# The trainer's part that needs libtorch is checked and tested with all else.
-WHOLE := --locked --features berth-train/torch
+# Runs targets one after the other and prints their times.
+PHASES  := MAKE=$(MAKE) tests/tiers/phases
+# Not `cargo xtask`: with -p its dependencies have other features, and would be built once more.
+XTASK   := $(CARGO) run --quiet --locked --bin xtask --
+NEXTEST := $(CARGO) nextest run --locked
+TORCH   := --features berth-train/torch
 
 help: ## this text
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: prerequisites ## train on real data while a leader and an agent are killed; compare to the bit
 	@# The packages come while the programs are built.
@@ -35,29 +43,34 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 	@PATH="$(CURDIR)/$(VENV)/bin:$$PATH" VIRTUAL_ENV="$(CURDIR)/$(VENV)" "$${CARGO_TARGET_DIR:-target}/quick/demo"
 	@echo "$$(($$(date +%s) - $(BEGAN))) s in all, building included"
 
-test: prerequisites ## every check, then every test; ends with the runner's summary
-	@# Downloads come while the tools are built.
-	@$(MAKE) lint $(STAMP) libtorch & $(CARGO) xtask tools; wait $$!
-	@$(MAKE) sdk-test
-	@$(MAKE) demo-check
-	@$(MAKE) ci
-	@# Tests with real processes start these. With the tests, so that both are built once, for the same features.
-	@$(CARGO) build --quiet $(WHOLE) --bins --tests
-	@if [ -n "$${BERTH_TRACES:-}" ]; then \
-	    $(CARGO) nextest run $(WHOLE) --no-fail-fast --ignore-default-filter; \
-	else \
-	    $(CARGO) nextest run $(WHOLE) --no-fail-fast; \
-	    echo 'skipped: the tests on recorded workloads. BERTH_TRACES names their folder, see docs/reference/workloads.md'; \
-	fi
+# Before `make test`, which has the fast tests too, `make check FAST=` leaves them out.
+FAST := fast-tests
 
-ci: prerequisites ## the checks alone: format, tidy, arrows, licences, lints, documentation
-	@$(CARGO) xtask ci
+check: prerequisites ## for the edit loop: format, lints and the fast tests
+	@$(PHASES) 'make check' lint rust-lint $(FAST)
+
+test: prerequisites ## all tests that need only Rust, a C compiler and Python
+	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
+
+test-release: release-prerequisites ## packages, installs, accounts, frameworks, the trainer, licences; on Debian, 3 GB
+	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests
+
+test-upgrade: prerequisites ## the command line of the last release on today's masters; builds that release
+	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests
+
+soak: prerequisites ## property tests and chaos with a new seed; SEED=N repeats a run
+	@seed=$(or $(SEED),$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')); echo "seed $$seed"; \
+	SEED=$$seed $(PHASES) "make soak SEED=$$seed" build soak-tests chaos || { \
+	    echo "all of it again: make soak SEED=$$seed"; \
+	    echo "one test again:  PROPTEST_RNG_SEED=$$seed BERTH_RAFT_FIRST_SEED=$$seed cargo nextest run NAME"; exit 1; }
 
 frameworks: prerequisites ## real frameworks over several agents, with a table; installs several gigabytes
 	@$(CARGO) xtask frameworks
 
 packages: prerequisites ## Debian packages into target/debian and a Python wheel into target/wheels
 	@$(CARGO) xtask packages
+
+# --- The phases of the tiers; each can be made alone. ---
 
 lint: $(LINT)/.installed ## Python code: the usual rules, and types
 	@$(LINT)/bin/ruff check --quiet .
@@ -74,6 +87,73 @@ sdk-test: ## tests of the Python package, standard library only
 demo-check: prerequisites $(STAMP) ## the demo's training job by itself: kill, resume, compare
 	@PYTHONPATH=sdk/python $(VENV)/bin/python -m unittest discover --start-directory examples/digits --pattern 'test_*.py'
 
+rust-lint:
+	@$(XTASK) lints
+
+fast-tests: nextest
+	@$(NEXTEST) --lib --status-level slow
+
+# Tests with real processes start the programs. They are built together, so that they have the same features.
+build:
+	@$(MAKE) $(STAMP) & $(CARGO) build --quiet --locked --bins --tests; wait $$!
+
+doc-tests:
+	@$(CARGO) test --quiet --locked --doc
+
+rust-tests: nextest
+	@$(NEXTEST) --tests
+
+# Downloads come while something is built.
+tools:
+	@$(MAKE) libtorch prometheus & $(XTASK) tools; wait $$!
+
+release-build:
+	@$(MAKE) environments & $(CARGO) build --quiet --locked $(TORCH) --bins --tests; wait $$!
+
+licences:
+	@$(XTASK) deny
+
+documentation:
+	@$(XTASK) docs
+
+release-tests: nextest
+	@$(NEXTEST) $(TORCH) --tests --profile release --filterset "$$(tests/tiers/possible)"
+
+RELEASE  := 539a154
+RELEASED := .deps/released/$(RELEASE)
+
+released-build: $(RELEASED)/quick/berth
+
+$(RELEASED)/quick/berth:
+	@mkdir -p $(RELEASED)/source && git archive $(RELEASE) | tar -x -C $(RELEASED)/source
+	@cd $(RELEASED)/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth
+
+upgrade-tests: nextest
+	@$(NEXTEST) --tests --profile upgrade
+
+soak-tests: nextest
+	@PROPTEST_RNG_SEED=$(SEED) BERTH_RAFT_FIRST_SEED=$(SEED) $(NEXTEST) --tests --profile soak --status-level slow
+
+chaos:
+	@"$${CARGO_TARGET_DIR:-target}/debug/berth-sim" chaos --start $(SEED) --seeds 1000
+
+# --- What the phases need. ---
+
+nextest:
+	@$(CARGO) nextest --version > /dev/null 2>&1 || $(XTASK) tools cargo-nextest
+
+prometheus: .deps/prometheus/usr/bin/promtool
+
+# promtool has a package of its own from Debian 13 on.
+.deps/prometheus/usr/bin/promtool:
+	@tests/tiers/unpack-debian .deps/prometheus prometheus promtool
+
+# A test installs one that is missing here, and its time runs meanwhile.
+environments:
+	@for name in training apptainer dask mpi edge flower jax; do \
+	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
+	done
+
 venv: $(STAMP) ## the demo's Python packages, into .deps/venv
 
 libtorch: prerequisites ## libtorch for training by gradient, into .deps/libtorch: an installed one, or 0.5 GB
@@ -85,8 +165,18 @@ $(STAMP): examples/digits/requirements.txt
 	@$(VENV)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
+NEED = need() { command -v "$$1" > /dev/null || { echo "error: $$1 is missing. hint: $$2" >&2; exit 1; }; }
+
+release-prerequisites: prerequisites
+	@$(NEED); \
+	need dpkg-deb 'these tests make and install Debian packages: run them on Debian or Ubuntu'; \
+	need c++ 'apt-get install g++'; \
+	need systemd-analyze 'apt-get install systemd'; \
+	need ip 'apt-get install iproute2'; \
+	command -v mamba conda > /dev/null || need micromamba 'install micromamba, mamba or conda'
+
 prerequisites:
-	@need() { command -v "$$1" > /dev/null || { echo "error: $$1 is missing. hint: $$2" >&2; exit 1; }; }; \
+	@$(NEED); \
 	need $(CARGO) 'install rustup, then open a new shell; rust-toolchain.toml picks the version'; \
 	need cc 'install a C compiler, on Debian or Ubuntu: apt-get install gcc libc6-dev'; \
 	need git 'install git'; \

@@ -8,6 +8,8 @@ use anyhow::{Context, bail};
 /// Where to look. The kernel's own range starts at 32768.
 const FIRST: u16 = 12_000;
 const LAST: u16 = 31_000;
+/// Tests that run at the same time, at most: `real-processes` in `.config/nextest.toml`. Each has its own part of the ports.
+const SLOTS: u32 = 8;
 
 /// Hands out ports that were free a moment ago, never the same one twice.
 #[derive(Debug)]
@@ -25,7 +27,7 @@ impl Ports {
         );
         let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").ok();
         let start = match slot.and_then(|slot| slot.parse::<u32>().ok()) {
-            Some(slot) => slot % 2 * spread / 2 + any % (spread / 4),
+            Some(slot) => slot % SLOTS * (spread / SLOTS) + any % (spread / SLOTS / 2),
             None => any % spread,
         };
         Self {

@@ -1,4 +1,4 @@
-//! Checks and chores of this repository: `cargo xtask ci` is what every change must pass.
+//! Checks and chores of this repository. The Makefile calls them: `make check` the lints, `make test-release` the others.
 //!
 //! Start at [`Task`]. Each check is one file with one entry point that returns the faults it found; [`steps`] runs
 //! them and prints. The table of crates that must stay PURE is [`house::PURE`].
@@ -29,6 +29,8 @@ struct Cli {
 enum Task {
     /// Every check below, in the order of their price
     Ci,
+    /// The checks that need no tool but Rust's own: fmt, tidy, arrows, clippy
+    Lints,
     /// Formatting, without changing anything
     Fmt,
     /// Sizes, crate docs, leftovers, PURE bans, file names and links
@@ -42,7 +44,10 @@ enum Task {
     /// Documentation, warnings denied
     Docs,
     /// Installs the pinned tools that are missing into .deps/tools
-    Tools,
+    Tools {
+        /// Only this one, such as cargo-nextest
+        name: Option<String>,
+    },
     /// Debian packages into target/debian, a Python wheel into target/wheels, and how large the programs are
     Packages,
     /// The Python wheel alone, of programs that are built already
@@ -77,13 +82,14 @@ enum Task {
 fn main() -> ExitCode {
     let result = match Cli::parse().task {
         Task::Ci => steps::run(&steps::ALL),
+        Task::Lints => steps::run(&steps::LINTS),
         Task::Fmt => steps::run(&[steps::FMT]),
         Task::Tidy => steps::run(&[steps::TIDY]),
         Task::Arrows => steps::run(&[steps::ARROWS]),
         Task::Deny => steps::run(&[steps::DENY]),
         Task::Clippy => steps::run(&[steps::CLIPPY]),
         Task::Docs => steps::run(&[steps::DOCS]),
-        Task::Tools => tools::install_all(),
+        Task::Tools { name } => tools::install(name.as_deref()),
         Task::Packages => packages::all(),
         Task::Wheel { programs, out } => packages::wheel(&programs, &out),
         Task::Nemesis { args } => steps::with_daemons(Build::Fast, "nemesis", &args),

@@ -52,6 +52,8 @@ const UNLINKED: &str = "berth-train/unlinked";
 
 /// Cheap ones first, so that a slip shows within seconds.
 pub(crate) const ALL: [Step; 6] = [FMT, TIDY, ARROWS, DENY, CLIPPY, DOCS];
+/// Those of the edit loop.
+pub(crate) const LINTS: [Step; 4] = [FMT, TIDY, ARROWS, CLIPPY];
 
 /// Runs every step, also after a failed one, so that one run shows everything.
 pub(crate) fn run(steps: &[Step]) -> anyhow::Result<()> {

@@ -68,9 +68,14 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     Ok(PathBuf::from(path))
 }
 
-/// Installs whatever `make test` needs and this machine lacks.
-pub(crate) fn install_all() -> anyhow::Result<()> {
-    for tool in [DENY, NEXTEST, DEB] {
+/// Installs the tool of this name, or all, unless the machine has them.
+pub(crate) fn install(name: Option<&str>) -> anyhow::Result<()> {
+    let mut tools = vec![DENY, NEXTEST, DEB];
+    tools.retain(|tool| name.is_none_or(|name| name == tool.name));
+    if tools.is_empty() {
+        bail!("there is no such tool. hint: cargo-deny, cargo-nextest or cargo-deb");
+    }
+    for tool in tools {
         let path = tool.ensure()?;
         println!("{:<14} {}", tool.name, path.display());
     }

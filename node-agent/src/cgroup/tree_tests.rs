@@ -139,28 +139,15 @@ fn a_process_is_told_by_its_group() {
     }
 }
 
-/// A group of the real kernel for one test, if this machine lets us make one.
+/// A group of the real kernel for one test.
 struct Real(Tree);
 
 impl Real {
-    #[allow(clippy::print_stderr)]
-    fn make(name: &str) -> Option<Self> {
-        let made = || -> Result<Tree, String> {
-            let mount = Mount::of_host().ok_or("no control groups of version 2 are mounted")?;
-            let dir = mount
-                .point
-                .join(format!("berth-test-{name}-{}", std::process::id()));
-            Tree::open_at(&dir)
-        };
-        match made() {
-            Ok(tree) => Some(Self(tree)),
-            Err(why) => {
-                eprintln!(
-                    "this machine gives the test no real control group ({why}): only the way without is checked here"
-                );
-                None
-            }
-        }
+    fn make(name: &str) -> Self {
+        let mount = Mount::of_host().expect("this test needs control groups of version 2");
+        let name = format!("berth-test-{name}-{}", std::process::id());
+        let tree = Tree::open_at(&mount.point.join(name));
+        Self(tree.expect("this test needs the right to make a control group"))
     }
 }
 
@@ -172,18 +159,13 @@ impl Drop for Real {
 }
 
 /// A shell in the group, whose child is in a session of its own, out of reach of signals to the process group.
-fn gang_member(tree: Option<&Tree>) -> Child {
-    // Without a group nothing would end what left the session.
-    let script = match tree {
-        Some(_) => "setsid sleep 600 & sleep 600",
-        None => "sleep 600 & sleep 600",
-    };
+fn gang_member(tree: &Tree) -> Child {
     let mut command = Command::new("sh");
-    command.args(["-c", script]).process_group(0);
-    if let Some(tree) = tree {
-        let procs = tree.make(KEY, &Limits::default()).unwrap();
-        crate::cgroup::enter::before_exec(&mut command, procs);
-    }
+    command
+        .args(["-c", "setsid sleep 600 & sleep 600"])
+        .process_group(0);
+    let procs = tree.make(KEY, &Limits::default()).unwrap();
+    crate::cgroup::enter::before_exec(&mut command, procs);
     command.spawn().unwrap()
 }
 
@@ -196,17 +178,10 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[test]
-fn one_write_ends_a_gang_of_real_processes() {
-    let Some(real) = Real::make("gang") else {
-        // The way without control groups: what a keeper does, and what it cannot reach.
-        let mut child = gang_member(None);
-        let pid = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-        rustix::process::kill_process_group(pid, Signal::KILL).unwrap();
-        assert!(!child.wait().unwrap().success());
-        return;
-    };
+fn one_write_ends_a_gang_in_a_control_group() {
+    let real = Real::make("gang");
     let tree = &real.0;
-    let mut child = gang_member(Some(tree));
+    let mut child = gang_member(tree);
     let procs = || read(tree, "cgroup.procs").unwrap_or_default();
     until("three processes in the group", || {
         procs().lines().count() == 3
@@ -221,11 +196,9 @@ fn one_write_ends_a_gang_of_real_processes() {
 }
 
 #[test]
-fn what_an_earlier_keeper_left_is_ended() {
-    let Some(real) = Real::make("sweep") else {
-        return;
-    };
-    let mut child = gang_member(Some(&real.0));
+fn what_an_earlier_keeper_left_is_ended_in_a_control_group() {
+    let real = Real::make("sweep");
+    let mut child = gang_member(&real.0);
     let waiter = std::thread::spawn(move || child.wait().unwrap());
     assert_eq!(real.0.sweep(), Ok(1));
     assert!(!waiter.join().unwrap().success());

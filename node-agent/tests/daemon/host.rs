@@ -39,24 +39,17 @@ fn pid_in(node: &Node, task: berth_types::TaskKey) -> Option<u32> {
     node.stdout(task).trim().parse().ok()
 }
 
-/// A control group for one agent, if this machine lets the test make one; removed with the test.
+/// A control group for one agent; removed with the test.
 struct Group(PathBuf);
 
 impl Group {
-    #[allow(clippy::print_stderr)]
-    fn make() -> Option<Self> {
-        let made = Mount::of_host().and_then(|mount| {
-            let dir = mount
-                .point
-                .join(format!("berth-test-agent-{}", std::process::id()));
-            std::fs::create_dir(&dir).ok().map(|()| Self(dir))
-        });
-        if made.is_none() {
-            eprintln!(
-                "this machine gives the test no control group: only process groups are checked here"
-            );
-        }
-        made
+    fn make() -> Self {
+        let mount = Mount::of_host().expect("this test needs control groups of version 2");
+        let dir = mount
+            .point
+            .join(format!("berth-test-agent-{}", std::process::id()));
+        std::fs::create_dir(&dir).expect("this test needs the right to make a control group");
+        Self(dir)
     }
 }
 
@@ -68,9 +61,7 @@ impl Drop for Group {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_leaves_its_session_ends_with_its_task_in_a_control_group() {
-    let Some(group) = Group::make() else {
-        return;
-    };
+    let group = Group::make();
     let master = FakeMaster::start().await;
     let keys = format!("[isolation]\ncgroup = {:?}\n", group.0);
     let mut node = Node::start_with(&[&master.address], &keys);

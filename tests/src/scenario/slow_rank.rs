@@ -11,6 +11,10 @@ use crate::paced::{self, Gang, Trouble};
 const STEPS: u64 = 10;
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
+    ensure!(
+        Trouble::ALL.into_iter().all(Trouble::is_possible),
+        "no CPU quota can be set. hint: run this as root, on a host whose control groups have the controller `cpu`"
+    );
     let plan = Gang::plan(ground.dir.clone());
     let mut cluster = Cluster::start(plan).await?;
     let result = play(&mut cluster, ground).await;
@@ -26,10 +30,6 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
     .await?;
     gang.reach(&client, 15).await?;
     for (number, trouble) in Trouble::ALL.into_iter().enumerate() {
-        if !trouble.is_possible() {
-            measured.say(trouble.name(), "this host has none");
-            continue;
-        }
         // Rank 0 has no link to itself.
         let rank = 1 + number % (paced::RANKS - 1);
         let since = paced::next_event(&client).await?;

@@ -1,8 +1,8 @@
-//! Real frameworks start by their launchers. `make frameworks` runs all of them.
+//! Launchers whose examples need nothing installed. Those of real frameworks are in `release`.
 
 use berth_tests::launched::{self, Example};
 
-async fn run(name: &str) {
+pub(crate) async fn run(name: &str) {
     let example = Example::named(name).unwrap();
     let mut cluster = example.cluster().await.unwrap();
     let ran = example.start_and_cancel(&cluster).await;
@@ -18,52 +18,8 @@ async fn a_watched_checkpoint_outlives_its_node_and_its_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dask() {
-    run("dask").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mpi() {
-    run("mpi").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pmix() {
-    run("pmix").await;
-}
-
-/// Its other ranks wait in `MPI_Finalize` or at a barrier, and would do so for ever.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rank_that_leaves_ends_its_job_under_pmix() {
-    let environment = launched::environment("mpi").unwrap();
-    let active = format!("env.VIRTUAL_ENV={}", environment.display());
-    let cluster = launched::cluster().await.unwrap();
-    for (leaves, code) in [
-        ("world.Abort(7)", 7),
-        ("os._exit(0)", 1),
-        ("os.abort()", 134),
-    ] {
-        let program = format!(
-            "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {leaves}"
-        );
-        let job = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0 --set";
-        let args = Vec::from_iter(job.split(' ').chain([&*active, "python", "-c", &program]));
-        let ran = cluster.berth(&args).await.unwrap();
-        assert_eq!(ran.code, Some(code), "{leaves}: {ran:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hadoop() {
     run("hadoop").await;
-}
-
-/// Those with small environments take turns by the day.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_in_turn() {
-    const NAMES: [&str; 3] = ["edge", "flower", "jax"];
-    let seconds = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    run(NAMES[(seconds / 86_400 % 3) as usize]).await;
 }
 
 /// As a user writes one, without a new build of anything.

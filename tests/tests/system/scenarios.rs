@@ -56,7 +56,7 @@ scenarios! {
     a_gpu_fails_under_a_gang: "fatal-xid",
     a_gpu_is_left_before_it_fails: "gpu-failing-soon",
     a_gpu_vanishes: "gpu-vanished",
-    slow_ranks_are_named: "slow-rank",
+    slow_ranks_are_named_under_cpu_quotas: "slow-rank",
     slow_ranks_are_cured: "slow-rank-cured",
     a_gang_hangs: "hang",
     a_node_breaks_every_task: "bad-node",

@@ -1,9 +1,8 @@
-//! Daemons as services: what the service manager is told, by whom, and what its own tools say of the units.
+//! Daemons as services: what the service manager is told, and by whom.
 
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -244,73 +243,10 @@ fn an_agent_feeds_the_watchdog_from_its_loop() {
     master.stops_when_asked();
 }
 
-fn unit(name: &str) -> PathBuf {
+pub(crate) fn unit(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../deploy/systemd")
         .join(name)
-}
-
-/// True if systemd's tool is here; a machine that lacks it cannot check units, and says so.
-#[allow(clippy::print_stderr)]
-fn can_analyze() -> bool {
-    let there = Command::new("systemd-analyze")
-        .arg("--version")
-        .output()
-        .is_ok();
-    if !there {
-        eprintln!("this machine has no systemd-analyze: the units are not checked here");
-    }
-    there
-}
-
-#[test]
-fn systemd_finds_no_fault_in_the_units() {
-    if !can_analyze() {
-        return;
-    }
-    let programs = Programs::find().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    for (name, program) in [
-        ("berth-agent", &programs.agent),
-        ("berth-scheduler", &programs.scheduler),
-    ] {
-        let file = format!("{name}.service");
-        let text = std::fs::read_to_string(unit(&file)).unwrap();
-        let installed = format!("/usr/bin/{name}");
-        assert!(text.contains(&installed));
-        // The program is looked for, so it has to be one that is there.
-        let here = dir.path().join(&file);
-        std::fs::write(
-            &here,
-            text.replace(&installed, &program.display().to_string()),
-        )
-        .unwrap();
-        let verify = Command::new("systemd-analyze")
-            .arg("verify")
-            .arg(&here)
-            .output()
-            .unwrap();
-        let told = String::from_utf8_lossy(&verify.stderr);
-        assert!(verify.status.success() && !told.contains(&file), "{told}");
-    }
-}
-
-#[test]
-fn the_units_are_as_hardened_as_they_can_be() {
-    if !can_analyze() {
-        return;
-    }
-    // In tenths of systemd's measure. What the agent's unit forbids, every job would be forbidden.
-    for (file, most) in [("berth-scheduler.service", 15), ("berth-agent.service", 92)] {
-        let checked = Command::new("systemd-analyze")
-            .args(["security", "--offline=yes", "--no-pager"])
-            .arg(format!("--threshold={most}"))
-            .arg(unit(file))
-            .output()
-            .unwrap();
-        let told = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success(), "{file}\n{told}");
-    }
 }
 
 #[test]
@@ -349,48 +285,4 @@ fn the_units_say_what_the_daemons_rely_on() {
             assert!(there, "{file} without {line}");
         }
     }
-}
-
-/// As before a packaged master starts: root has made the authority, and the master is somebody else.
-#[test]
-#[allow(clippy::print_stderr)]
-fn a_master_may_read_the_key_that_root_made() {
-    const BERTH: u32 = 4_242;
-    let tool = Command::new("systemd-tmpfiles").arg("--version").output();
-    if tool.is_err() || !rustix::process::geteuid().is_root() {
-        eprintln!("this needs systemd-tmpfiles and root: no key is handed over here");
-        return;
-    }
-    let programs = Programs::find().unwrap();
-    let root = tempfile::tempdir().unwrap();
-    let etc = root.path().join("etc");
-    let tls = etc.join("berth/tls");
-    let init = Command::new(&programs.berth).arg("init").arg(&tls).output();
-    assert!(init.unwrap().status.success());
-    // As a careful root copies it.
-    let private = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(tls.join("ca.pem"), private).unwrap();
-    std::fs::write(
-        etc.join("passwd"),
-        format!("berth:x:{BERTH}:{BERTH}::/:/x\n"),
-    )
-    .unwrap();
-    std::fs::write(etc.join("group"), format!("root:x:0:\nberth:x:{BERTH}:\n")).unwrap();
-    let hand_over = Command::new("systemd-tmpfiles")
-        .arg("--create")
-        .arg(format!("--root={}", root.path().display()))
-        .arg(unit("../debian/berth-scheduler/tmpfiles.conf"))
-        .output()
-        .unwrap();
-    let told = String::from_utf8_lossy(&hand_over.stderr);
-    assert!(hand_over.status.success(), "{told}");
-    let found = |path: &Path| {
-        let meta = std::fs::metadata(path).unwrap();
-        (meta.uid(), meta.gid(), meta.mode() & 0o777)
-    };
-    assert_eq!(found(&etc.join("berth")).2 & 0o055, 0o055, "{told}");
-    assert_eq!(found(&tls), (0, BERTH, 0o710));
-    assert_eq!(found(&tls.join("ca-key.pem")), (BERTH, BERTH, 0o600));
-    assert_eq!(found(&tls.join("ca.pem")).2, 0o644);
-    assert_eq!(found(&tls.join("admin")), (0, 0, 0o700));
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::pack::{built, can_install, install, package, repository, run};
+use super::pack::{built, install, package, repository, run};
 
 const PROGRAMS: [&str; 4] = ["berth", "berth-agent", "berth-scheduler", "berth-sim"];
 
@@ -45,9 +45,6 @@ fn a_job_runs(bin: &Path, dir: &Path) {
 
 #[test]
 fn debian_packages() {
-    if !can_install() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     std::fs::create_dir(&root).unwrap();

@@ -2,5 +2,9 @@
 
 mod frameworks;
 mod installed;
+mod launchers;
+mod monitoring;
 mod pack;
 mod packages;
+mod second_host;
+mod units;

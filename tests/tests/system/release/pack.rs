@@ -20,20 +20,10 @@ pub(crate) fn repository() -> PathBuf {
 
 pub(crate) fn run(command: &mut Command) -> Output {
     let output = command.stdin(Stdio::null()).output();
-    let output = output.unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    let output = output.unwrap_or_else(|e| panic!("{command:?} does not start: {e}"));
     let told = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {told}");
     output
-}
-
-/// True if Debian's tools are here; a machine that lacks them cannot install packages, and says so.
-#[allow(clippy::print_stderr)]
-pub(crate) fn can_install() -> bool {
-    let there = Command::new("dpkg-deb").arg("--version").output().is_ok();
-    if !there {
-        eprintln!("this machine has no dpkg-deb: no package is installed here");
-    }
-    there
 }
 
 /// Makes a crate's package from what lies beside this test's directory.

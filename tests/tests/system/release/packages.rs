@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::pack::{can_install, install, package, repository, run};
+use super::pack::{install, package, repository, run};
 
 /// How long anything may take before a test fails.
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -104,9 +104,6 @@ fn free_port() -> String {
 
 #[test]
 fn the_agents_package_installs_and_its_agent_starts() {
-    if !can_install() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let (root, data) = (dir.path().join("root"), dir.path().join("data"));
     std::fs::create_dir(&root).unwrap();
@@ -167,9 +164,6 @@ fn the_agents_unit_hides_no_gpu() {
 
 #[test]
 fn the_masters_package_installs_and_its_master_starts() {
-    if !can_install() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let (root, data) = (dir.path().join("root"), dir.path().join("data"));
     std::fs::create_dir(&root).unwrap();
@@ -206,9 +200,6 @@ fn the_masters_package_installs_and_its_master_starts() {
 
 #[test]
 fn the_command_lines_package_has_both_programs() {
-    if !can_install() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     std::fs::create_dir(&root).unwrap();
@@ -224,14 +215,8 @@ fn the_command_lines_package_has_both_programs() {
 
 /// The scenarios of `tests/people`: all packages are installed into a root of their own, where people with real accounts use them.
 #[test]
-#[allow(clippy::print_stderr)]
-fn people_share_an_installed_cluster() {
-    let trial = Command::new("unshare")
-        .args(["--mount", "--net", "--pid", "--fork", "true"])
-        .status();
-    if !can_install() || !trial.is_ok_and(|status| status.success()) {
-        return eprintln!("only root on Debian can make a host with accounts: none is made here");
-    }
+fn people_share_an_installed_cluster_in_namespaces() {
+    run(Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]));
     let dir = tempfile::tempdir().unwrap();
     for krate in ["berth-cli", "berth-scheduler", "berth-agent"] {
         package(krate, dir.path());

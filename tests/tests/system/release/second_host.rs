@@ -1,7 +1,6 @@
 //! Two hosts with addresses of their own: a master on one, an agent and people on the other, and certificates between them.
 //!
-//! The hosts are network namespaces. Where none can be made they are two loopback addresses of this host, and the test says so.
-#![allow(clippy::print_stderr)] // a test
+//! The hosts are network namespaces.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -17,8 +16,7 @@ const PORT: u16 = 7600;
 
 /// Where the two hosts are.
 struct Hosts {
-    /// Names of the namespaces, if there are some.
-    namespaces: Option<[String; 2]>,
+    namespaces: [String; 2],
     addresses: [&'static str; 2],
 }
 
@@ -40,21 +38,12 @@ impl Hosts {
         let pid = std::process::id();
         let names = [format!("berth-{pid}-a"), format!("berth-{pid}-b")];
         let hosts = Self {
-            namespaces: Some(names.clone()),
+            namespaces: names.clone(),
             addresses: ["10.203.0.1", "10.203.0.2"],
         };
-        match hosts.connect(&names) {
-            Ok(()) => hosts,
-            Err(why) => {
-                eprintln!(
-                    "no network namespaces here ({why}): 127.0.0.2 and 127.0.0.3 are the two hosts"
-                );
-                Self {
-                    namespaces: None,
-                    addresses: ["127.0.0.2", "127.0.0.3"],
-                }
-            }
-        }
+        let connected = hosts.connect(&names);
+        connected.expect("network namespaces need root and iproute2");
+        hosts
     }
 
     fn connect(&self, [a, b]: &[String; 2]) -> Result<(), String> {
@@ -73,20 +62,17 @@ impl Hosts {
 
     /// A program on one of them.
     fn on(&self, host: usize, program: &Path) -> Command {
-        match &self.namespaces {
-            None => Command::new(program),
-            Some(names) => {
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", &names[host]]).arg(program);
-                command
-            }
-        }
+        let mut command = Command::new("ip");
+        command
+            .args(["netns", "exec", &self.namespaces[host]])
+            .arg(program);
+        command
     }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        for name in self.namespaces.iter().flatten() {
+        for name in &self.namespaces {
             let _ = ip(&format!("netns delete {name}"));
         }
     }
@@ -216,17 +202,15 @@ fn write_files(cluster: &Cluster, tls: bool) -> (PathBuf, PathBuf) {
 fn nothing_leaves_without_certificates(cluster: &Cluster) -> (PathBuf, PathBuf) {
     let programs = &cluster.programs;
     let (master_file, agent_file) = write_files(cluster, false);
-    if cluster.hosts.namespaces.is_some() {
-        for (program, file) in [
-            (&programs.scheduler, &master_file),
-            (&programs.agent, &agent_file),
-        ] {
-            let told = refusal(program, file);
-            assert!(
-                told.contains("not a loopback address") && told.contains("berth init"),
-                "{told}"
-            );
-        }
+    for (program, file) in [
+        (&programs.scheduler, &master_file),
+        (&programs.agent, &agent_file),
+    ] {
+        let told = refusal(program, file);
+        assert!(
+            told.contains("not a loopback address") && told.contains("berth init"),
+            "{told}"
+        );
     }
     (master_file, agent_file)
 }
@@ -290,7 +274,7 @@ fn people_are_shut_out(cluster: &Cluster) {
 }
 
 #[test]
-fn a_second_host_joins_works_and_is_shut_out() {
+fn a_second_host_joins_works_and_is_shut_out_in_namespaces() {
     let cluster = Cluster {
         hosts: Hosts::new(),
         programs: Programs::find().unwrap(),

@@ -1,6 +1,5 @@
 //! `deploy/monitoring` with the real programs: Prometheus finds and reads a cluster over TLS, and every expression of the board and the
-//! rules has something to show. Without `prometheus` and `promtool` on this machine there is nothing to try, and the tests say so.
-#![allow(clippy::print_stderr)] // a test
+//! rules has something to show.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,6 +15,8 @@ use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
 use serde_json::Value;
 
+use super::pack::repository;
+
 /// Nothing here takes this long; a test that does has found something.
 const DEADLINE: Duration = Duration::from_secs(90);
 
@@ -23,14 +24,13 @@ fn files() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring")
 }
 
-fn is_here(program: &str) -> bool {
-    let found = Command::new(program).arg("--version").output().is_ok();
-    if !found {
-        eprintln!(
-            "skipped: there is no {program} on this machine (Debian: apt-get install prometheus)"
-        );
-    }
-    found
+fn program(name: &str) -> Command {
+    let path = repository().join(".deps/prometheus/usr/bin").join(name);
+    assert!(
+        path.is_file(),
+        "{name} is missing. hint: `make prometheus` fetches it"
+    );
+    Command::new(path)
 }
 
 fn succeeds(command: &mut Command) -> String {
@@ -152,7 +152,7 @@ impl Prometheus {
     fn start(dir: &Path, config: &str, ports: &mut Ports) -> Self {
         let (file, address) = (dir.join("prometheus.yml"), loopback(ports.one().unwrap()));
         std::fs::write(&file, config).unwrap();
-        let mut command = Command::new("prometheus");
+        let mut command = program("prometheus");
         command.arg(format!("--config.file={}", file.display()));
         command.arg(format!(
             "--storage.tsdb.path={}",
@@ -237,9 +237,6 @@ fn expressions() -> Vec<(String, String)> {
 
 #[test]
 fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
-    if !is_here("prometheus") {
-        return;
-    }
     let mut ports = Ports::new();
     let cluster = Cluster::start(&mut ports);
     until("all GPUs", || {
@@ -279,11 +276,6 @@ fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
 
 #[test]
 fn alerts_come_with_their_causes() {
-    if is_here("promtool") {
-        succeeds(
-            Command::new("promtool")
-                .args(["test", "rules"])
-                .arg(files().join("berth-alerts.test.yml")),
-        );
-    }
+    let rules = files().join("berth-alerts.test.yml");
+    succeeds(program("promtool").args(["test", "rules"]).arg(rules));
 }

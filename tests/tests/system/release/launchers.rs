@@ -1,0 +1,61 @@
+//! Real frameworks start by their launchers. `make frameworks` runs all of them.
+
+use berth_tests::launched;
+
+use crate::launchers::run;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dask() {
+    run("dask").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mpi() {
+    run("mpi").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pmix() {
+    run("pmix").await;
+}
+
+/// Its other ranks wait in `MPI_Finalize` or at a barrier, and would do so for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rank_that_leaves_ends_its_job_under_pmix() {
+    let environment = launched::environment("mpi").unwrap();
+    let active = format!("env.VIRTUAL_ENV={}", environment.display());
+    let cluster = launched::cluster().await.unwrap();
+    for (leaves, code) in [
+        ("world.Abort(7)", 7),
+        ("os._exit(0)", 1),
+        ("os.abort()", 134),
+    ] {
+        let program = format!(
+            "import os; from mpi4py.MPI import COMM_WORLD as world; world.rank == 3 and {leaves}"
+        );
+        let job = "run --launcher pmix -n 2 -g 2 --set restart.max_restarts=0 --set";
+        let args = Vec::from_iter(job.split(' ').chain([&*active, "python", "-c", &program]));
+        let ran = cluster.berth(&args).await.unwrap();
+        assert_eq!(ran.code, Some(code), "{leaves}: {ran:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn torchrun() {
+    run("torchrun").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn edge() {
+    run("edge").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flower() {
+    run("flower").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jax() {
+    run("jax").await;
+}
