@@ -9,5 +9,7 @@ mod manual;
 mod nemesis;
 mod policy;
 mod release;
+mod released;
 mod scenarios;
 mod service;
+mod upgrade;

@@ -1,0 +1,136 @@
+"""Jobs of every kind. Each writes what it finds into `results`, by the program `say` of the folder `project`."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any
+
+from cluster import PROJECT, Cluster
+
+DEADLINE_S = 120
+SECRET = "it's a $ecret"
+SWEEP = {"LR": ["0.1", "1e-3"]}
+ONCE = {"max_restarts": 0}
+#: These wait when all others have ended.
+STAYING = {"held", "begin-far"}
+ENDED = {"completed", "failed", "cancelled", "timed_out"}
+
+
+def watched(name: str) -> dict[str, Any]:
+    checkpoint = {"watch": f"{name}/step-*", "complete": "done", "dir": str(PROJECT / "checkpoints")}
+    return {"command": ["./train", name], "checkpoint": checkpoint, "restart": {"max_restarts": 1}}
+
+
+def says_group(name: str, workers: int, gpus: int) -> dict[str, Any]:
+    command = "./say group-$RANK $BERTH_GROUP $BERTH_GROUP_RANK $BERTH_GROUP_SIZE $WORLD_SIZE"
+    return {"name": name, "workers": workers, "command": command, "resources": {"gpus": gpus}}
+
+
+JOBS: dict[str, dict[str, Any]] = {
+    "plain": {"command": ["echo", "to the log"]},
+    "list": {"command": ["./say", "list", "two words", "$HOME", "it's", "{LR}", "~"]},
+    "shell": {"command": './say shell "$GREETING" $((6 * 7)) && exit 0', "env": {"GREETING": "a 'b' ${c}"}},
+    "fails": {"command": "exit 3", "restart": ONCE},
+    "held": {"command": "./say held released", "hold": True},
+    "begin-soon": {"command": "./say begin-soon begun", "begin": "10s"},
+    "begin-far": {"command": "./say begin-far too early", "begin": "2999-01-01 00:00"},
+    "after-ok": {"command": "./say after-ok $(tail -n 1 results/shell)", "after": ["shell:ok"]},
+    "after-failed": {"command": "./say after-failed tidies up", "after": ["fails:failed"]},
+    "after-unmet": {"command": "./say after-unmet must not run", "after": ["fails:ok"]},
+    "workflow": {
+        "env": {"SHARED": "by all"},
+        "jobs": {
+            "prepare": {"command": 'sleep 0.5; ./say prepare "$SHARED"'},
+            "evaluate": {"command": './say evaluate "$(cat results/prepare)"', "after": ["prepare"]},
+        },
+    },
+    "array": {"command": "./say array-$BERTH_ARRAY_INDEX of $BERTH_ARRAY_COUNT", "array": "1,3-4%2"},
+    "sweep-list": {
+        "command": ["./say", "sweep-list-{LR}", "--lr={LR}", "{NOTE}"],
+        "parameters": {**SWEEP, "NOTE": ["it's two"]},
+    },
+    "sweep-shell": {"command": "./say sweep-shell-{LR} --lr={LR} '{LR}' \"{LR}\" $LR", "parameters": SWEEP},
+    "sweep-launched": {
+        "launcher": "./every.toml",
+        "command": "./say sweep-launched-{LR} --lr={LR} $LR",
+        "parameters": SWEEP,
+    },
+    "sweep-launched-list": {
+        "launcher": "./every.toml",
+        "command": ["./say", "sweep-launched-list-{LR}", "--lr={LR}"],
+        "parameters": SWEEP,
+    },
+    "every": {
+        "launcher": "./every.toml",
+        "command": 'python sh -c \'./say every-$RANK $STARTED_BY "$SHAPE" $OF_THE_LAUNCHER\'',
+        "workers": 2,
+        "gpus": 2,
+        "cpus": 3,
+        "memory": "2GiB",
+    },
+    "head": {"launcher": "./head.toml", "command": "./say head-command rank $RANK", "workers": 3},
+    "allocation": {
+        "launcher": "./allocation.toml",
+        "command": ["sh", "-c", "./say allocation-$RANK of $WORLD_SIZE"],
+        "workers": 2,
+    },
+    "elastic": {
+        "launcher": "./every.toml",
+        "command": '''sh -c '[ $RANK != 0 ] || ./say elastic "$SHAPE"' ''',
+        "min_workers": 2,
+        "max_workers": 4,
+    },
+    "groups": {"groups": [says_group("server", 1, 0), says_group("worker", 2, 1)]},
+    "watched": watched("watched"),
+    "watched-launched": {**watched("watched-launched"), "launcher": "./every.toml"},
+    "output": {
+        "command": "echo out of $RANK; echo error of $RANK >&2",
+        "workers": 2,
+        "output": "results/%x-%t.out",
+        "error": "results/%x-%t.err",
+    },
+    "upload": {"command": f'{PROJECT}/say upload "$(cat letter)"', "upload": "uploaded"},
+    "secret": {
+        "command": './say secret "$TOKEN" "$(cat "$TOKEN_FILE")"',
+        "secrets": ["TOKEN"],
+        "secret_files": ["TOKEN_FILE"],
+    },
+    "work-dir": {"command": '../say work-dir "$PWD"', "work_dir": "uploaded"},
+    "umask": {"command": './say umask "$PWD" "$BERTH_SUBMIT_DIR" "$BERTH_UMASK"'},
+}
+
+
+def submit(cluster: Cluster) -> None:
+    for name in ("TOKEN", "TOKEN_FILE"):
+        cluster.berth("secret", "set", name, typed=SECRET)
+    for name, job in JOBS.items():
+        (PROJECT / f"{name}.json").write_text(json.dumps(job))
+        cluster.berth("submit", f"{name}.json", umask=0o027 if name == "umask" else 0o022)
+
+
+def wait_for_ends(cluster: Cluster, but: set[str]) -> list[dict[str, Any]]:
+    end = time.monotonic() + DEADLINE_S
+    while True:
+        jobs = json.loads(cluster.berth("jobs", "--all", "--limit", "200", "-o", "json"))["jobs"]
+        left = [job for job in jobs if job["state"] not in ENDED and job["name"] not in but]
+        if not left:
+            return sorted(jobs, key=lambda job: job["name"])
+        assert time.monotonic() < end, f"these do not end: {json.dumps(left, indent=1)}"
+        time.sleep(0.3)
+
+
+def outcome(cluster: Cluster) -> str:
+    """Lets all jobs end, and tells what became of them and what they found."""
+    staying = [job for job in wait_for_ends(cluster, but=STAYING) if job["name"] in STAYING]
+    lines = [f"waits: {job['name']}: {job['state']}, {job['reason']}" for job in staying]
+    ids = {job["name"]: job["id"] for job in staying}
+    cluster.berth("release", ids["held"])
+    cluster.berth("cancel", ids["begin-far"])
+    for job in wait_for_ends(cluster, but=set()):
+        code = (job["outcome"] or {}).get("exit_code")
+        lines.append(f"job: {job['name']}: {job['state']}, code {code}, {job['restarts']} restarts")
+    lines.append(f"log: plain: {cluster.berth('logs', 'plain').splitlines()}")
+    results = sorted((PROJECT / "results").iterdir())
+    lines += [f"file: {file.name}: {file.read_text().splitlines()}" for file in results]
+    return "".join(f"{line}\n" for line in lines)

@@ -1,0 +1,56 @@
+"""Makes the fixture of a release with that release's own programs: make.py PROGRAMS FIXTURE.
+
+PROGRAMS is `target/debug` of a checkout of the release, after `cargo build --bins`. FIXTURE is a folder beside this file, named after
+the release's commit. It gets a master's data directory and a backup, in which all jobs of `jobs.py` wait, the key of their secrets,
+and `outcome.txt`: what the release makes of both. A fixture is made once, and never changed to suit newer programs.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+
+import jobs
+from check import OPENERS, run
+from cluster import Cluster, project
+
+#: 2020-01-01: on whatever day a test opens the fixture, it is years later.
+MADE_AT_S = 1_577_836_800
+
+
+def clock_set_back(programs: Path, home: Path) -> dict[str, str]:
+    """The variables of `tests/fake-host` for it."""
+    dial = home / "clock"
+    dial.write_text(str(int((MADE_AT_S - time.time()) * 1000)))
+    library = next(programs.glob("**/libberth_fake_host.so"))
+    return {"LD_PRELOAD": str(library), "FAKE_CLOCK": str(dial)}
+
+
+def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", MADE_AT_S
+    return entry
+
+
+def main(programs: Path, fixture: Path, scratch: Path) -> None:
+    fixture.mkdir()
+    cluster = Cluster(programs, scratch / "making", clock_set_back(programs, scratch))
+    with project(), cluster:
+        cluster.berth("secret", "new-key", cluster.secret_keys)
+        cluster.start_master()
+        jobs.submit(cluster)
+        cluster.berth("backup", fixture / "state.backup")
+    shutil.copy(cluster.secret_keys, fixture)
+    with tarfile.open(fixture / "directory.tar.gz", "w:gz") as archive:
+        archive.add(cluster.data, "data", filter=anonymous)
+    outcomes = [run(programs, fixture, scratch / way, way) for way in OPENERS]
+    assert len(set(outcomes)) == 1, outcomes
+    (fixture / "outcome.txt").write_text(outcomes[0])
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        main(Path(sys.argv[1]).resolve(), Path(sys.argv[2]).resolve(), Path(directory))
