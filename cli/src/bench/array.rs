@@ -8,8 +8,9 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::figures::{cpu_ms_each, cpu_text, millis};
+use super::latency::first_line;
 use super::load::trivial_job;
-use super::run::{Trivial, Work, first_line, own_cluster, throughput};
+use super::run::{Trivial, Work, own_cluster, throughput};
 use super::target::Target;
 use crate::args::BenchRun;
 use crate::context::Context;

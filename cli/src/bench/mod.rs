@@ -5,6 +5,7 @@
 
 mod array;
 mod figures;
+mod latency;
 mod load;
 mod memory;
 mod run;

@@ -1,9 +1,6 @@
 //! `berth bench run`: trivial jobs end to end, and the time from submission to the first line of output.
 
-use std::ffi::OsStr;
-use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
@@ -13,6 +10,7 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::figures::{cpu_ms_each, cpu_text, millis};
+use super::latency::submission;
 use super::load::{self, Load, Until, trivial_job};
 use super::submit::pick_master;
 use super::target::Target;
@@ -31,8 +29,6 @@ const SLOTS: u32 = 64;
 const COUNT_EVERY: Duration = Duration::from_millis(20);
 /// A measurement in which nothing finishes for so long has failed.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Pause between two runs, so that each finds an idle cluster.
-const IDLE: Duration = Duration::from_millis(150);
 
 /// The cluster that is brought up if nobody names one.
 pub(super) fn own_cluster(args: &BenchRun) -> Plan {
@@ -198,70 +194,6 @@ async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// The time from `berth submit --logs` to the first line of output.
-pub(super) fn submission(
-    args: &BenchRun,
-    target: &Target,
-    more: &[&str],
-) -> Result<Histogram<u64>, Failure> {
-    let scratch = tempfile::tempdir()?;
-    let job = scratch.path().join("hello.toml");
-    let text = "command = [\"echo\", \"hello\"]\ncpus = 0\nlabels = { berth-bench = \"1\" }\n";
-    std::fs::write(&job, text).map_err(|e| Failure::file(&job, e))?;
-    let path = job.display().to_string();
-    first_line(
-        args.latency_runs,
-        target,
-        &[&["submit", "--logs", &path], more].concat(),
-    )
-}
-
-/// Runs `berth` with these arguments again and again and takes the time to the first `hello`.
-pub(super) fn first_line(
-    runs: usize,
-    target: &Target,
-    call: &[&str],
-) -> Result<Histogram<u64>, Failure> {
-    let berth: PathBuf = std::env::current_exe()?;
-    let failed = |e: hdrhistogram::CreationError| Failure::local(e.to_string(), "");
-    let mut latency_us = Histogram::new_with_max(120_000_000, 3).map_err(failed)?;
-    let certificate = target
-        .tls_dir
-        .iter()
-        .flat_map(|dir| [OsStr::new("--tls-dir"), dir.as_os_str()]);
-    for _ in 0..runs {
-        std::thread::sleep(IDLE);
-        let start = Instant::now();
-        let mut child = Command::new(&berth)
-            .args(["--addr", &target.masters.join(",")])
-            .args(certificate.clone())
-            .args(call)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .map_err(|e| Failure::file(&berth, e))?;
-        let mut line = String::new();
-        if let Some(out) = child.stdout.take() {
-            BufReader::new(out).read_line(&mut line)?;
-        }
-        let us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let output = child.wait_with_output()?;
-        if line.trim() != "hello" || !output.status.success() {
-            return Err(Failure::local(
-                format!(
-                    "`berth {}` failed: {}",
-                    call.join(" "),
-                    String::from_utf8_lossy(&output.stderr).trim()
-                ),
-                "look into the daemons' logs",
-            ));
-        }
-        latency_us.saturating_record(us);
-    }
-    Ok(latency_us)
 }
 
 fn view(args: &BenchRun, trivial: &Trivial, latency_us: &Histogram<u64>) -> View {

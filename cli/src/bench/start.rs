@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::figures::millis;
-use super::run::submission;
+use super::latency::submission;
 use super::target::Target;
 use crate::args::BenchRun;
 use crate::failure::Failure;
