@@ -6,8 +6,9 @@ mod laws;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use berth_job::Files;
 use berth_job::launchers::Launchers;
+use berth_job::{Files, NoFiles};
+use jiff::tz::TimeZone;
 
 /// Where an operator's own launchers are.
 const SITE_LAUNCHERS: &str = "/etc/berth/launchers";
@@ -27,6 +28,11 @@ impl Files for LocalFiles {
 
     fn exists(&self, path: &Path) -> bool {
         path.exists()
+    }
+
+    /// The host's own rules are kept up to date; a container may have none.
+    fn time_zone(&self, name: &str) -> Option<TimeZone> {
+        TimeZone::get(name).ok().or_else(|| NoFiles.time_zone(name))
     }
 }
 

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
 /// What a front end lets the reader see of the submitter's files.
 pub trait Files {
     /// The text of a file.
@@ -16,6 +18,11 @@ pub trait Files {
 
     /// True if there is a file or a directory.
     fn exists(&self, path: &Path) -> bool;
+
+    /// The rules of a zone such as `Europe/Berlin`. Those that come with Berth are as old as its build.
+    fn time_zone(&self, name: &str) -> Option<TimeZone> {
+        TimeZoneDatabase::bundled().get(name).ok()
+    }
 }
 
 /// For a front end that gets a job file and nothing else.

@@ -2,17 +2,17 @@
 //! clock through [`jobfile::Submitter`].
 //!
 //! Owns: job files ([`jobfile`]), [`launchers`], times as people write them ([`moment`]), and what scripts see of specs and
-//! jobs ([`json`]).
+//! jobs ([`json`], [`yaml`]).
 //! Must not know: the wire, masters, terminals, or which front end asks.
 //!
 //! Start reading at [`jobfile::read`].
 
 mod files;
-pub mod hostlist;
 pub mod jobfile;
 pub mod json;
 pub mod launchers;
 pub mod moment;
 pub mod summary;
+pub mod yaml;
 
 pub use files::{Files, NoFiles};

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use berth_job::moment::{self, Moment};
+use berth_job::moment::{self, Nearest};
 use clap::Args;
 
 use super::values::duration;
+use crate::submitter::LocalFiles;
 
 /// `berth jobs`.
 #[derive(Debug, Args)]
@@ -82,7 +83,7 @@ pub(crate) struct Events {
     /// Only events of this job: its id, the start of its id, or its name
     #[arg(long)]
     pub(crate) job: Option<String>,
-    /// Only newer events: 5m, 2h or 1d ago, a date, or a time in UTC such as 14:30; or the number of an event
+    /// Only newer events: 5m, 2h or 1d ago, a date, or a time such as 14:30 (UTC), 14:30+02:00 or "14:30 Europe/Berlin"; or the number of an event
     #[arg(long, value_name = "WHEN", value_parser = since, default_value = "1", hide_default_value = true)]
     pub(crate) since: Since,
     /// With --follow: nothing that happened before
@@ -113,17 +114,12 @@ fn since_at(text: &str, now: Duration) -> Result<Since, String> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(Since::Ago(ago));
     }
-    let at = match moment::read(text, now) {
-        Some(Moment::At(at)) => at,
-        // A time of day that is still to come was yesterday's.
-        Some(Moment::Today(at)) if at > now => at - Duration::from_secs(86_400),
-        Some(Moment::Today(at)) => at,
-        None => {
-            let hint = "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time in UTC, such as 14:30 \
-                        or \"2026-12-24 14:30\"";
-            return Err(hint.to_owned());
-        }
-    };
+    let at = moment::read(text, now, Nearest::Previous, &LocalFiles);
+    let at = at.map_err(|wrong| format!("it {}; {}", wrong.what, wrong.hint))?;
+    let at = at.ok_or(
+        "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time such as 14:30 (UTC) or \
+         \"2026-12-24 14:30 Europe/Berlin\"",
+    )?;
     Ok(Since::At(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)))
 }
 
@@ -146,6 +142,9 @@ mod tests {
             ("10:00", hours(2)),
             ("11:00:00", hours(1)),
             ("13:00", hours(23)),
+            ("13:00+02:00", hours(1)),
+            ("2026-12-24 10:00 Europe/Berlin", hours(3)),
+            ("yesterday", hours(36)),
         ] {
             assert_eq!(since_at(text, now), Ok(expected), "{text}");
         }

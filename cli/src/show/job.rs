@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use berth_job::hostlist;
 use berth_job::json::{full, summary};
 use berth_job::summary::{
     current_nodes, end_text, label, milligpu, node_name, outcome_text, places_of, run_time_ms,
     state_code, state_word, workers,
 };
 use berth_types::api::ArrayView;
+use berth_types::hostlist;
 use berth_types::{
     Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobView, NodeId, PastAttempt, Progress,
     TaskPhase,

@@ -253,7 +253,7 @@ pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
         .filter_map(|t| job.node_names.get(&t.placement.node))
         .map(String::as_str)
         .collect();
-    let nodes = berth_job::hostlist::fold(names);
+    let nodes = berth_types::hostlist::fold(names);
     let text = facts(&[
         ("job", format!("{} ({})", job.id, state_word(job.state))),
         ("attempt", attempt.epoch.to_string()),

@@ -108,7 +108,7 @@ impl Screen {
         match self.format {
             Format::Table | Format::Wide => view.text.clone(),
             Format::Json => format!("{:#}\n", view.value),
-            Format::Yaml => serde_yaml_ng::to_string(&view.value).unwrap_or_default(),
+            Format::Yaml => berth_job::yaml::to_string(&view.value),
             Format::Name => view.names.iter().map(|n| format!("{n}\n")).collect(),
         }
     }

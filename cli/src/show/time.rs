@@ -2,7 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub(crate) use berth_job::json::{rfc3339, seconds};
+pub(crate) use berth_job::json::seconds;
+pub(crate) use berth_job::moment::rfc3339;
 
 /// Now, in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {

@@ -19,6 +19,7 @@ pub mod fault;
 pub mod gpu_model;
 pub mod health;
 pub mod host;
+pub mod hostlist;
 pub mod id;
 pub mod identity;
 pub mod image;

@@ -1,5 +1,9 @@
 //! Dates as traces write them.
 
+use jiff::civil::DateTime;
+
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+
 /// A point in time with the clock that showed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Moment {
@@ -28,15 +32,14 @@ pub(super) fn moment(text: &str) -> Option<Moment> {
         2 => numbers(&format!("{time}:0"), ':')?,
         _ => numbers(time, ':')?,
     };
-    let sound = (1..=9999).contains(&year)
-        && (1..=12).contains(&month)
-        && (1..=days_of(year, month)).contains(&day)
-        && hour < 24
-        && minute < 60
-        && second <= 60;
-    let seconds = hour * 3600 + minute * 60 + second;
-    sound.then(|| Moment {
-        unix_s: days_since_1970(year, month, day) * 86_400 + seconds - ahead_s.unwrap_or(0),
+    let [month, day, hour, minute, second] =
+        [month, day, hour, minute, second].map(|n| i8::try_from(n).ok());
+    let year = i16::try_from(year).ok().filter(|year| *year > 0)?;
+    // A leap second is the first of the next minute.
+    let second = second.filter(|second| *second <= 60)?;
+    let minute = DateTime::new(year, month?, day?, hour?, minute?, 0, 0).ok()?;
+    Some(Moment {
+        unix_s: minute.duration_since(EPOCH).as_secs() + i64::from(second) - ahead_s.unwrap_or(0),
         ahead_s,
     })
 }
@@ -83,28 +86,6 @@ fn numbers(text: &str, separator: char) -> Option<[i64; 3]> {
     });
     let numbers = [parts.next()??, parts.next()??, parts.next()??];
     parts.next().is_none().then_some(numbers)
-}
-
-fn days_of(year: i64, month: i64) -> i64 {
-    let leap = (year % 4 == 0 && year % 100 != 0) || year % 400 == 0;
-    match month {
-        2 if leap => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// In the proleptic Gregorian calendar, with years that begin in March so that leap days come last.
-fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
-    let (year, month) = if month > 2 {
-        (year, month - 3)
-    } else {
-        (year - 1, month + 9)
-    };
-    let of_year = (153 * month + 2) / 5 + day - 1;
-    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    year * 365 + leap_days + of_year - 719_468
 }
 
 #[cfg(test)]

@@ -7,17 +7,18 @@ use berth_types::Fault;
 use serde_json::{Map, Value};
 
 use super::keys::{JOB, Kind};
+use super::syntax;
 use super::written::{TOML_DATE, Written};
 
-/// Largest job file; a spec has to fit into one log entry, and free text is bounded far below this.
-pub const MAX_FILE_BYTES: usize = 1 << 20;
+/// Largest job file: room for a workflow of 10,000 jobs with 1,600 bytes each.
+pub const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// In which language a job file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// TOML.
     Toml,
-    /// YAML; JSON is YAML too.
+    /// YAML or JSON: what begins with `{` or a comment of JSON is read as JSON.
     Yaml,
 }
 
@@ -31,15 +32,21 @@ impl Format {
         }
     }
 
-    /// The format of a text without a name. What parses as TOML is TOML: YAML that does is the same document.
+    /// The format of a text without a name, by its first line that says something: TOML begins with a table or with `key =`.
     pub fn guess(bytes: &[u8]) -> Self {
         let text = decode(bytes).unwrap_or_default();
-        // A line that only TOML would have decides whose error message is of use.
-        let is_toml = toml::from_str::<Map<String, Value>>(&text).is_ok()
-            || text
-                .lines()
-                .any(|l| l.contains(" = ") || l.starts_with("[["));
-        if is_toml { Format::Toml } else { Format::Yaml }
+        let mut lines = text.lines().map(str::trim);
+        let Some(first) = lines.find(|line| !line.is_empty() && !line.starts_with('#')) else {
+            return Format::Toml;
+        };
+        let unquoted = first.split(['"', '\'']).step_by(2);
+        let sign = unquoted
+            .flat_map(str::chars)
+            .find(|c| "[=:{/#".contains(*c));
+        match sign {
+            Some('[' | '=') => Format::Toml,
+            _ => Format::Yaml,
+        }
     }
 }
 
@@ -64,53 +71,29 @@ impl From<Value> for Document {
 /// Parses a document of at most [`MAX_FILE_BYTES`].
 ///
 /// # Errors
-/// One fault that says where the text breaks the language's rules.
+/// One fault that says where the text breaks the language's rules, or the limits of nesting and aliases.
 pub fn parse(bytes: &[u8], format: Format) -> Result<Document, Vec<Fault>> {
     let fault = |what: String, hint: &str| vec![Fault::new("job file", what, hint)];
     if bytes.len() > MAX_FILE_BYTES {
         return Err(fault(
-            format!("{} bytes long", bytes.len()),
-            "at most 1 MiB; put large data into files",
+            format!("more than {MAX_FILE_BYTES} bytes long"),
+            "at most 16 MiB; put large data into files",
         ));
     }
     let text = decode(bytes).map_err(|what| fault(what, "save it as UTF-8"))?;
-    let (mut value, written) = match format {
-        Format::Toml => {
-            let value = toml::from_str::<Value>(&text).map_err(|e| {
-                let what = format!("no valid TOML: {}", e.to_string().trim_end());
-                fault(what, toml_hint(&text))
-            })?;
-            (value, Written::of_toml(&text))
-        }
-        Format::Yaml => {
-            let text = without_comments(&text);
-            let value = yaml(&text).map_err(|e| {
-                fault(
-                    format!("no valid {}: {e}", language(&text)),
-                    yaml_hint(&text),
-                )
-            })?;
-            (value, Written::of_yaml(&text))
-        }
+    let written = match format {
+        Format::Toml => syntax::toml::parse(&text),
+        Format::Yaml if syntax::json::begins(&text) => syntax::json::parse(&text),
+        Format::Yaml => syntax::yaml::parse(&text),
     };
-    if let Some(written) = &written {
-        written.take_texts(&mut value, Kind::Table(JOB));
-    }
+    let written = written.map_err(|refusal| vec![refusal.into()])?;
+    let mut value = written.to_value();
+    written.take_texts(&mut value, Kind::Table(JOB));
     Ok(Document {
         value,
-        written,
+        written: Some(written),
         changed: Vec::new(),
     })
-}
-
-/// By way of YAML's own value, which refuses keys that are given twice.
-fn yaml(text: &str) -> Result<Value, String> {
-    let mut value: serde_yaml_ng::Value =
-        serde_yaml_ng::from_str(text).map_err(|e| e.to_string())?;
-    value
-        .apply_merge()
-        .map_err(|e| format!("a merge key `<<` needs a table or a list of tables: {e}"))?;
-    serde_json::to_value(value).map_err(|e| e.to_string())
 }
 
 /// The text with `\n` as line end. Editors and shells on Windows write `\r\n`, a byte order mark, and UTF-16.
@@ -129,75 +112,6 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     Ok(text.replace("\r\n", "\n"))
-}
-
-/// JSON with its comments blanked out, so that lines and columns stay. Other YAML is left as it is.
-fn without_comments(text: &str) -> Cow<'_, str> {
-    let start = text.trim_start();
-    if !["{", "//", "/*"].iter().any(|s| start.starts_with(s)) {
-        return Cow::from(text);
-    }
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    let mut quote = None;
-    let mut before = ' ';
-    while let Some(c) = rest.chars().next() {
-        let begins = quote.is_none() && (before.is_whitespace() || ",[]{}\"'".contains(before));
-        let comment = match rest.get(..2) {
-            Some("//") if begins => rest.find('\n').unwrap_or(rest.len()),
-            Some("/*") if begins => rest.find("*/").map_or(rest.len(), |at| at + 2),
-            _ => 0,
-        };
-        if comment > 0 {
-            let blank = |c| if c == '\n' { '\n' } else { ' ' };
-            out.extend(rest[..comment].chars().map(blank));
-            (rest, before) = (&rest[comment..], ' ');
-            continue;
-        }
-        let escaped = quote == Some('"') && c == '\\';
-        let taken = if escaped {
-            rest.chars().take(2).map(char::len_utf8).sum()
-        } else {
-            c.len_utf8()
-        };
-        match quote {
-            None if c == '"' || c == '\'' => quote = Some(c),
-            Some(open) if c == open => quote = None,
-            _ => {}
-        }
-        out.push_str(&rest[..taken]);
-        (rest, before) = (&rest[taken..], c);
-    }
-    Cow::from(out)
-}
-
-fn toml_hint(text: &str) -> &'static str {
-    let ends = |word: &str| text.lines().any(|line| line.trim_end().ends_with(word));
-    if text.contains(['\u{201c}', '\u{201d}']) {
-        "write straight quotes: \""
-    } else if ends("= True") || ends("= False") {
-        "true and false are written in small letters"
-    } else {
-        ""
-    }
-}
-
-/// What the writer of a text would call it: JSON is YAML, too.
-fn language(text: &str) -> &'static str {
-    match text.trim_start().starts_with('{') {
-        true => "JSON",
-        false => "YAML",
-    }
-}
-
-fn yaml_hint(text: &str) -> &'static str {
-    let indent = |line: &str| line.len() - line.trim_start().len();
-    let mut lines = text.lines();
-    if lines.any(|line| line[..indent(line)].contains('\t')) {
-        "indent with spaces instead of tabs"
-    } else {
-        ""
-    }
 }
 
 impl Document {
@@ -279,19 +193,16 @@ fn kind_below(kind: Kind, part: &str) -> Option<Kind> {
 fn value_of(text: &str, kind: Option<Kind>) -> Value {
     let as_it_stands = || Value::String(text.to_owned());
     let line = format!("v = {text}");
-    let Some(mut value) = (toml::from_str::<Value>(&line).ok())
-        .and_then(|mut document| document.get_mut("v").map(Value::take))
-    else {
+    let Ok(written) = syntax::toml::parse(&line) else {
         return as_it_stands();
     };
+    let mut value = written.to_value()["v"].take();
     match kind {
         Some(Kind::Text | Kind::Path) if !value.is_string() => as_it_stands(),
         // `12:00:00` is a time of day in TOML.
         Some(Kind::Duration) if value.get(TOML_DATE).is_some() => as_it_stands(),
         Some(kind) => {
-            if let Some(written) = Written::of_toml(&line) {
-                written.take_texts_of_key("v", &mut value, kind);
-            }
+            written.take_texts_of_key("v", &mut value, kind);
             value
         }
         None => value,

@@ -168,6 +168,9 @@ fn standard_input_may_be_either_language() {
         ("[[groups]]\ncommand = [", Format::Toml),
         ("groups:\n- command: [", Format::Yaml),
         ("", Format::Toml),
+        ("# why: so\n\"x-a:b\" = 1", Format::Toml),
+        ("command: |\n  x = 1", Format::Yaml),
+        ("{\"command\": \"x = 1\"}", Format::Yaml),
     ] {
         assert_eq!(Format::guess(text.as_bytes()), format, "{text}");
     }

@@ -132,7 +132,7 @@ const GANG: Key = key(
     "gang",
     Kind::Flag,
     "true",
-    "All workers start together or none does",
+    "If true, the tasks work together and all are stopped when one fails; if false, each runs to its own end. In both cases all start together or none does",
 );
 const NODE_LABELS: Key = key(
     "node_labels",
@@ -398,7 +398,7 @@ pub static JOB: &[Key] = &[
         "begin",
         Kind::Text,
         "at once",
-        "Not before this: a span such as 2h, or a time in UTC such as 20:00 or 2026-12-24 20:00",
+        "Not before this: a span such as 2h, or a time such as 20:00 or 2026-12-24 20:00, in UTC unless an offset such as +02:00 or a zone such as Europe/Berlin follows",
     ),
     key("hold", Kind::Flag, "false", "Wait for `berth release`"),
     key(
@@ -447,7 +447,7 @@ pub static JOB: &[Key] = &[
     key(
         "work_dir",
         Kind::Path,
-        "a directory of its own for each task, deleted after a week or 2,000 newer tasks",
+        "the directory of the submission, if the task can write there on its node; otherwise a new one, deleted after a week or 2,000 newer tasks",
         "Working directory of every task; a relative one starts at the job file's directory",
     ),
     key(

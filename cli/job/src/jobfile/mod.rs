@@ -3,6 +3,7 @@
 //! [`parse`] makes a generic document, [`set`] changes a key of it (`--set`), [`read`] walks it. The keys are declared
 //! once, in [`keys`]; [`schema`] publishes them.
 
+mod begin;
 mod document;
 #[cfg(test)]
 mod habits;
@@ -11,6 +12,7 @@ mod order;
 mod reader;
 pub mod schema;
 mod setup;
+mod syntax;
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)] // they compare with the published schema and the guide
 mod tests;
@@ -32,6 +34,7 @@ pub use document::{Document, Format, MAX_FILE_BYTES, parse, set};
 pub use order::Named;
 use reader::Table;
 use serde_json::Value;
+pub use syntax::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub use units::thousandths;
 use watch::Watch;
 

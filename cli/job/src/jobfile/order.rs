@@ -1,7 +1,7 @@
 //! Keys that say when a job starts, what it consists of, and what its tasks are told: arrays, dependencies, signals.
 
-use std::time::Duration;
-
+use berth_types::hostlist::{self, Malformed};
+use berth_types::job::MAX_ITEMS;
 use berth_types::{
     ArraySpec, Axis, Dependency, Fault, GpuBinding, Indices, JobId, LimitSignal, StartRules,
     TaskRules, Unmet, When, Within,
@@ -9,12 +9,9 @@ use berth_types::{
 use serde_json::{Map, Value};
 
 use super::Submitter;
-use super::reader::Table;
+use super::begin::read_begin;
+use super::reader::{Table, clip};
 use super::units;
-use crate::hostlist;
-use crate::moment::{self, Moment};
-
-const DAY: Duration = Duration::from_secs(86_400);
 
 /// A job that comes first, by a name that only its cluster or its file knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,31 +88,6 @@ pub(super) fn read_starts(
         held: table.flag("hold", faults).unwrap_or(false),
         workflow: String::new(),
     }
-}
-
-/// A span from now on, or a moment. A time of day that is over today is tomorrow's.
-fn read_begin(table: &Table<'_>, submitter: &Submitter<'_>, faults: &mut Vec<Fault>) -> u64 {
-    let Some(text) = table.text("begin", faults) else {
-        return 0;
-    };
-    let now = submitter.now;
-    let text = text.trim();
-    let span = text.strip_prefix("now+").unwrap_or(text);
-    let at = match (units::duration_ms(span), moment::read(text, now)) {
-        // `20:00:00` is a time of day here, and no span.
-        (_, Some(Moment::At(at))) => at,
-        (_, Some(Moment::Today(at))) if at < now => at + DAY,
-        (_, Some(Moment::Today(at))) => at,
-        (Ok(ms), None) => now + Duration::from_millis(ms),
-        (Err(_), None) => {
-            let what = format!("`{}` is no time", text.escape_debug());
-            let hint =
-                "a span such as \"2h\", or a time in UTC such as \"20:00\" or \"2026-12-24 20:00\"";
-            faults.push(Fault::new(table.path("begin"), what, hint));
-            return 0;
-        }
-    };
-    u64::try_from(at.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn read_array(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<ArraySpec> {
@@ -296,10 +268,19 @@ pub(super) fn read_nodes(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) 
     };
     let mut names = Vec::new();
     for list in lists {
-        match hostlist::unfold(&list) {
-            Some(more) => names.extend(more.into_iter().map(|name| name.trim().to_owned())),
-            None => {
-                let what = format!("`{}` is no list of nodes", list.escape_debug());
+        match hostlist::unfold(&list, MAX_ITEMS - names.len()) {
+            Ok(more) => names.extend(more),
+            Err(Malformed::TooMany(_)) => {
+                let what = format!("more than {MAX_ITEMS} nodes");
+                let hint = "give them a label, and ask for it with `node_labels`";
+                faults.push(Fault::new(table.path(key), what, hint));
+                break;
+            }
+            Err(why) => {
+                let what = format!(
+                    "`{}` is no list of nodes: {why}",
+                    clip(&list).escape_debug()
+                );
                 let hint = "such as \"n1,n3\" or \"gpu[01-16]\"";
                 faults.push(Fault::new(table.path(key), what, hint));
             }
@@ -380,6 +361,15 @@ mod tests {
         assert_eq!(hours("20:00"), 8);
         assert_eq!(hours("10:00"), 22);
         assert_eq!(hours("2026-12-25 00:00"), 12);
+        assert_eq!(hours("now+7200"), 2);
+        assert_eq!(hours("now + 2 weeks"), 336);
+        assert_eq!(hours("now+20:00:00"), 20);
+        assert_eq!(hours("20:00:00"), 8);
+        assert_eq!(hours("3:00:00"), 3);
+        assert_eq!(hours("36:00:00"), 36);
+        assert_eq!(hours("1-12:00:00"), 36);
+        assert_eq!(hours("20:00 Europe/Berlin"), 7);
+        assert_eq!(read("begin = \"now\"").unwrap().starts.begin_ms, 0);
         assert!(read("begin = \"soon\"").is_err());
     }
 

@@ -331,12 +331,13 @@ fn found(value: &Value) -> String {
 fn quoted_hint(value: &Value) -> String {
     match value {
         Value::Bool(_) | Value::Number(_) => format!("put it into quotes: \"{value}\""),
+        Value::Null => "give it here or with --set; \"\" is an empty text".into(),
         _ => "a text in quotes".into(),
     }
 }
 
 /// Enough of a text to recognise it.
-fn clip(text: &str) -> String {
+pub(super) fn clip(text: &str) -> String {
     const SHOWN: usize = 40;
     match text.char_indices().nth(SHOWN) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -204,10 +204,7 @@ const BAD_TOML: &[(&str, &str)] = &[
     ),
     ("command = \"true\"\ngpus = -1", "gpus: -1 is negative"),
     ("command = \"true\"\ngpus = 1e300", "gpus: 1"),
-    (
-        "command = \"true\"\ngpus = nan",
-        "gpus: nothing where a value is wanted",
-    ),
+    ("command = \"true\"\ngpus = nan", "gpus: NaN is no amount"),
     (
         "command = \"true\"\ngpu_types = [\"a100\"]",
         "gpus: the kind of GPU is given, but no number",
@@ -501,7 +498,10 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 
 #[test]
 fn the_guide_names_every_key() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/job-file.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/job-file.md"
+    );
     let guide = std::fs::read_to_string(path).unwrap();
     let tables = [
         keys::JOB,
@@ -521,7 +521,10 @@ fn the_guide_names_every_key() {
 
 #[test]
 fn the_guide_s_example_is_a_job() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/job-file.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/job-file.md"
+    );
     let guide = std::fs::read_to_string(path).unwrap();
     let mut found = 0;
     for (fence, format) in [("```toml\n", Format::Toml), ("```yaml\n", Format::Yaml)] {

@@ -1,158 +1,70 @@
-//! How a job file is written: the line of each key, and the exact text of each value.
+//! How a job file is written, in whichever language: the line of each key, and the exact text of each value.
 //!
 //! Values that must be texts are taken as they stand in the file, so `LR: 0.10` sets `0.10` and not `0.1`.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
-use saphyr_parser::{Event, Parser};
 use serde_json::Value;
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
 
 use super::keys::{JOB, Key, Kind};
 
-/// What TOML's parser makes of a date.
+/// The only key of a table that stands for a date of TOML.
 pub(super) const TOML_DATE: &str = "$__toml_private_datetime";
-/// The key of YAML that takes over the keys of another table.
-const MERGE: &str = "<<";
 
-/// A value with its place in the file.
+/// A value with its place in the file. What YAML names twice by an alias is here once.
 #[derive(Debug)]
 pub(super) struct Written {
-    line: u64,
-    what: What,
+    pub(super) line: u64,
+    pub(super) what: What,
 }
 
 #[derive(Debug)]
-enum What {
-    Plain(String),
-    Table(Vec<Entry>),
-    List(Vec<Rc<Written>>),
+pub(super) enum What {
+    Text(String),
+    /// A number, a flag, a date or nothing, and how it is spelled.
+    Literal(Value, String),
+    Table(BTreeMap<String, Entry>),
+    List(Vec<Arc<Written>>),
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
-    name: String,
-    line: u64,
-    value: Rc<Written>,
-}
-
-/// A table or list whose end was not read yet.
-struct Open {
-    anchor: usize,
-    value: Written,
-    /// A key that waits for its value.
-    key: Option<(String, u64)>,
-}
-
-impl Open {
-    fn push(&mut self, value: Rc<Written>) {
-        match (&mut self.value.what, self.key.take()) {
-            (What::List(items), _) => items.push(value),
-            (What::Table(entries), Some((name, line))) => entries.push(Entry { name, line, value }),
-            (What::Table(_), None) => {
-                let name = match &value.what {
-                    What::Plain(text) => text.clone(),
-                    What::Table(_) | What::List(_) => String::new(),
-                };
-                self.key = Some((name, value.line));
-            }
-            (What::Plain(_), _) => {}
-        }
-    }
+pub(super) struct Entry {
+    /// Of the key.
+    pub(super) line: u64,
+    pub(super) value: Arc<Written>,
 }
 
 impl Written {
-    /// Of a document in YAML; `None` if it is none.
-    pub(super) fn of_yaml(text: &str) -> Option<Self> {
-        let mut anchors: BTreeMap<usize, Rc<Written>> = BTreeMap::new();
-        let mut open: Vec<Open> = Vec::new();
-        for event in Parser::new_from_str(text) {
-            let (event, span) = event.ok()?;
-            let line = span.start.line() as u64;
-            let mut begin = |anchor, what| {
-                let value = Written { line, what };
-                let key = None;
-                open.push(Open { anchor, value, key });
-            };
-            let (anchor, value) = match event {
-                Event::MappingStart(anchor, _) => {
-                    begin(anchor, What::Table(Vec::new()));
-                    continue;
-                }
-                Event::SequenceStart(anchor, _) => {
-                    begin(anchor, What::List(Vec::new()));
-                    continue;
-                }
-                Event::MappingEnd | Event::SequenceEnd => {
-                    let done = open.pop()?;
-                    (done.anchor, Rc::new(done.value))
-                }
-                Event::Scalar(text, _, anchor, _) => {
-                    let what = What::Plain(text.into_owned());
-                    (anchor, Rc::new(Written { line, what }))
-                }
-                Event::Alias(anchor) => (0, Rc::clone(anchors.get(&anchor)?)),
-                _ => continue,
-            };
-            if anchor > 0 {
-                anchors.insert(anchor, Rc::clone(&value));
+    /// The plain value, with a copy for each alias.
+    pub(super) fn to_value(&self) -> Value {
+        match &self.what {
+            What::Text(text) => Value::String(text.clone()),
+            What::Literal(value, _) => value.clone(),
+            What::Table(entries) => {
+                let pair =
+                    |(name, entry): (&String, &Entry)| (name.clone(), entry.value.to_value());
+                Value::Object(entries.iter().map(pair).collect())
             }
-            match open.last_mut() {
-                Some(parent) => parent.push(value),
-                None => {
-                    drop(anchors);
-                    return Rc::into_inner(value);
-                }
-            }
+            What::List(items) => items.iter().map(|item| item.to_value()).collect(),
         }
-        None
-    }
-
-    /// Of a document in TOML; `None` if it is none.
-    pub(super) fn of_toml(text: &str) -> Option<Self> {
-        let ends: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
-        let line = |offset: usize| 1 + ends.partition_point(|end| *end < offset) as u64;
-        let top = DeTable::parse(text).ok()?;
-        Some(Self {
-            line: 1,
-            what: table(top.get_ref(), text, &line),
-        })
     }
 
     /// The line of a field such as `groups[0].resources.gpus`, or of the nearest part of its path that is written.
     pub(super) fn line_of(&self, field: &str) -> Option<u64> {
-        let rest = field.strip_prefix('.').unwrap_or(field);
+        let path = field.strip_prefix('.').unwrap_or(field);
         match &self.what {
-            What::Plain(_) => None,
-            What::Table(_) => {
-                let entries = self.entries().into_iter();
-                let (entry, rest) = entries
-                    .filter_map(|entry| Some((after(rest, &entry.name)?, entry)))
-                    .map(|(rest, entry)| (entry, rest))
-                    .min_by_key(|(_, rest)| rest.len())?;
+            What::Text(_) | What::Literal(..) => None,
+            What::Table(entries) => {
+                let (entry, rest) = first_of_path(entries, path)?;
                 entry.value.line_of(rest).or(Some(entry.line))
             }
             What::List(items) => {
-                let (index, rest) = rest.strip_prefix('[')?.split_once(']')?;
+                let (index, rest) = path.strip_prefix('[')?.split_once(']')?;
                 let item = items.get(index.parse::<usize>().ok()?)?;
                 item.line_of(rest).or(Some(item.line))
             }
         }
-    }
-
-    /// The keys of a table: first its own, then those that it takes over.
-    fn entries(&self) -> Vec<&Entry> {
-        let What::Table(own) = &self.what else {
-            return Vec::new();
-        };
-        let merged = own.iter().filter(|entry| entry.name == MERGE);
-        let merged = merged.flat_map(|entry| match &entry.value.what {
-            What::List(tables) => tables.iter().flat_map(|table| table.entries()).collect(),
-            _ => entry.value.entries(),
-        });
-        own.iter().chain(merged).collect()
     }
 
     /// Makes texts of the numbers, flags and dates that stand where a text is wanted.
@@ -215,10 +127,10 @@ impl Written {
     }
 
     fn value_of(&self, name: &str) -> Option<&Written> {
-        let mut entries = self.entries().into_iter();
-        entries
-            .find(|entry| entry.name == name)
-            .map(|entry| &*entry.value)
+        match &self.what {
+            What::Table(entries) => entries.get(name).map(|entry| &*entry.value),
+            _ => None,
+        }
     }
 
     fn item(&self, index: usize) -> Option<&Written> {
@@ -229,48 +141,26 @@ impl Written {
     }
 }
 
-/// What follows a name at the beginning of a path.
-fn after<'p>(path: &'p str, name: &str) -> Option<&'p str> {
-    let quoted = format!("{name:?}");
-    let rest = path
-        .strip_prefix(name)
-        .filter(|_| !name.is_empty())
-        .or_else(|| path.strip_prefix(&quoted))?;
-    (rest.is_empty() || rest.starts_with(['.', '['])).then_some(rest)
-}
-
-fn table(table: &DeTable<'_>, text: &str, line: &dyn Fn(usize) -> u64) -> What {
-    let entries = table.iter().map(|(name, value)| Entry {
-        name: name.get_ref().to_string(),
-        line: line(name.span().start),
-        value: Rc::new(toml_value(value, text, line)),
-    });
-    What::Table(entries.collect())
-}
-
-fn toml_value(value: &Spanned<DeValue<'_>>, text: &str, line: &dyn Fn(usize) -> u64) -> Written {
-    let what = match value.get_ref() {
-        DeValue::Table(inner) => table(inner, text, line),
-        DeValue::Array(items) => {
-            let items = items.iter().map(|item| toml_value(item, text, line));
-            What::List(items.map(Rc::new).collect())
-        }
-        _ => What::Plain(text.get(value.span()).unwrap_or_default().to_owned()),
-    };
-    Written {
-        line: line(value.span().start),
-        what,
-    }
+/// The entry that a path begins with, and the rest of the path. Names may have dots, so the longest one counts.
+fn first_of_path<'e, 'p>(
+    entries: &'e BTreeMap<String, Entry>,
+    path: &'p str,
+) -> Option<(&'e Entry, &'p str)> {
+    let ends = path.rmatch_indices(['.', '[']).map(|(at, _)| at);
+    let mut ends = [path.len()].into_iter().chain(ends).filter(|end| *end > 0);
+    let bare = ends.find_map(|end| Some((entries.get(&path[..end])?, &path[end..])));
+    bare.or_else(|| {
+        let mut quoted = serde_json::Deserializer::from_str(path).into_iter::<String>();
+        let name = quoted.next()?.ok()?;
+        Some((entries.get(&name)?, &path[quoted.byte_offset()..]))
+    })
 }
 
 /// Makes a text of a number, a flag or a date that stands where a text is wanted.
 fn take_text(value: &mut Value, written: Option<&Written>) {
-    let is_plain = match value {
-        Value::Bool(_) | Value::Number(_) => true,
-        Value::Object(map) => map.contains_key(TOML_DATE),
-        Value::Null | Value::String(_) | Value::Array(_) => false,
-    };
-    if let Some(What::Plain(text)) = written.filter(|_| is_plain).map(|w| &w.what) {
+    if let Some(What::Literal(_, text)) = written.map(|written| &written.what)
+        && !value.is_null()
+    {
         *value = Value::String(text.clone());
     }
 }

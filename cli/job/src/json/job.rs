@@ -7,7 +7,8 @@ use berth_types::{
 use serde_json::{Value, json};
 
 use super::spec::{labels_value, spec_value};
-use super::units::{gpus, rfc3339, seconds};
+use super::units::{gpus, seconds};
+use crate::moment::rfc3339;
 use crate::summary::{
     current_nodes, end_text, milligpu, node_name, places_of, state_word, workers,
 };

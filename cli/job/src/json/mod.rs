@@ -6,4 +6,4 @@ mod units;
 
 pub use job::{full, summary};
 pub use spec::spec_value;
-pub use units::{rfc3339, seconds};
+pub use units::seconds;

@@ -3,7 +3,8 @@
 use berth_types::{ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Unmet, Within};
 use serde_json::{Value, json};
 
-use super::units::{gpus, rfc3339, seconds};
+use super::units::{gpus, seconds};
+use crate::moment::rfc3339;
 
 /// What was submitted.
 pub fn spec_value(spec: &JobSpec) -> Value {

@@ -408,7 +408,7 @@ fn show_specs(context: &Context, jobs: &[Planned]) -> Outcome {
         1 => values.remove(0),
         _ => json!({ "jobs": values }),
     };
-    let text = serde_yaml_ng::to_string(&value).unwrap_or_default();
+    let text = berth_job::yaml::to_string(&value);
     let sentence = format!("would submit:\n{}", text.trim_end());
     let names: Vec<&str> = jobs.iter().map(|job| job.spec.name.as_str()).collect();
     context.screen.say(&sentence, value, &names.join(" "))?;

@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use berth_client::Client;
-use berth_job::hostlist;
 use berth_types::NodeView;
+use berth_types::hostlist;
 use serde_json::{Value, json};
 
 use crate::args::{Node, NodeAction};
@@ -75,13 +75,16 @@ enum Change<'a> {
     Return { gpus: &'a [String] },
 }
 
+/// Most names that one written list may stand for.
+const MAX_NAMES: usize = 65_536;
+
 /// The names that these lists stand for.
 pub(crate) fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
     let mut names = Vec::new();
     for list in lists {
-        names.extend(hostlist::unfold(list).ok_or_else(|| {
+        names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|why| {
             Failure::usage(
-                format!("`{list}` is no list of nodes"),
+                format!("`{list}` is no list of nodes: {why}"),
                 "such as n1, n[1-3] or n[1-3,7],login",
             )
         })?);

@@ -12,7 +12,6 @@ use berth_types::{GpuBinding, LaunchTask};
 
 use crate::hooks::HookRun;
 use cast::Cast;
-pub use slurm::node_list;
 
 /// Linux starts no program with a longer variable, its name included (`MAX_ARG_STRLEN` is 128 KiB). Thousands of nodes with
 /// names that cannot be folded make one.

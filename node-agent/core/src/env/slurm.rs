@@ -10,7 +10,7 @@ use super::{MAX_VARIABLE_BYTES, cpus};
 /// What a task under `srun` finds.
 pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnMut(&str, String)) {
     let hosts: Vec<&str> = cast.hosts().collect();
-    let list = node_list(&hosts);
+    let list = berth_types::hostlist::fold_in_order(&hosts);
     let tasks = runs(cast.nodes.iter().map(|(_, tasks)| *tasks));
     // Programs would start others with `srun`.
     if launch.rules.allocation
@@ -120,74 +120,9 @@ fn runs(numbers: impl Iterator<Item = u32>) -> String {
     text
 }
 
-/// First and last number, and how many digits they are written with.
-type Run = (u64, u64, usize);
-
-/// Slurm's notation for node names: `gpu[01-03,07],login`. Runs of equal prefix and width are folded, order is kept.
-pub fn node_list(names: &[&str]) -> String {
-    let mut groups: Vec<(&str, Vec<Run>, bool)> = Vec::new();
-    for name in names {
-        let digits = name.len() - name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
-        let (prefix, number) = name.split_at(name.len() - digits);
-        let Ok(value) = number.parse::<u64>() else {
-            groups.push((name, Vec::new(), false));
-            continue;
-        };
-        match groups.last_mut() {
-            Some((last, runs, true)) if *last == prefix => match runs.last_mut() {
-                Some((_, end, width)) if *end + 1 == value && *width == digits => *end = value,
-                _ => runs.push((value, value, digits)),
-            },
-            _ => groups.push((prefix, vec![(value, value, digits)], true)),
-        }
-    }
-    let parts: Vec<String> = groups
-        .into_iter()
-        .map(|(p, runs, _)| group_text(p, &runs))
-        .collect();
-    parts.join(",")
-}
-
-fn group_text(prefix: &str, runs: &[Run]) -> String {
-    match runs {
-        [] => prefix.to_owned(),
-        [(first, last, width)] if first == last => format!("{prefix}{first:0width$}"),
-        runs => {
-            let runs: Vec<String> = runs
-                .iter()
-                .map(|(first, last, width)| {
-                    if first == last {
-                        format!("{first:0width$}")
-                    } else {
-                        format!("{first:0width$}-{last:0width$}")
-                    }
-                })
-                .collect();
-            format!("{prefix}[{}]", runs.join(","))
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn node_lists_are_written_as_slurm_does() {
-        for (names, expected) in [
-            (&[][..], ""),
-            (&["login"], "login"),
-            (&["gpu7"], "gpu7"),
-            (&["gpu01", "gpu02", "gpu03", "gpu07"], "gpu[01-03,07]"),
-            (&["a1", "a2", "b1", "b2"], "a[1-2],b[1-2]"),
-            (&["n9", "n10"], "n[9,10]"),
-            (&["n2", "n1"], "n[2,1]"),
-            (&["x", "n1", "n2", "x"], "x,n[1-2],x"),
-            (&["n99999999999999999999999"], "n99999999999999999999999"),
-        ] {
-            assert_eq!(node_list(names), expected);
-        }
-    }
 
     #[test]
     fn numbers_by_node_are_written_as_slurm_does() {
