@@ -81,6 +81,13 @@ pub(crate) fn note_request(request: &Request) {
             | Request::Scale { job, .. }
             | Request::ChangeJob { job, .. } => format!("job {job}"),
             Request::Submit { spec, .. } => format!("job `{}` of {}", spec.name, spec.user),
+            Request::SubmitWorkflow { workflow, .. } => {
+                format!(
+                    "workflow `{}` with {} jobs",
+                    workflow.name,
+                    workflow.jobs.len()
+                )
+            }
             Request::SetDrain { name, .. }
             | Request::FenceNode { name }
             | Request::SetHealth { name, .. } => format!("node {name}"),

@@ -5,6 +5,7 @@ mod agents;
 mod attach;
 mod backup;
 mod cluster;
+mod earlier;
 pub(crate) mod guard;
 mod job_certificates;
 mod jobs;
@@ -38,6 +39,7 @@ use berth_proto::v1::supplies_server::SuppliesServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_tls::Leaf;
 use berth_types::api::{ApiError, ErrorKind, MasterInfo, Request, Response as Answer};
+use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{JobId, Role};
 use futures_util::Stream;
 use tonic::service::Routes;
@@ -67,7 +69,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let secrets = SecretsServer::new(secrets::Secrets(shared.clone()));
     let supplies = SuppliesServer::new(supplies::Supplies(shared.clone()));
     // An agent's inventory grows with its tasks, and a frame holds many messages.
-    Routes::new(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
+    Routes::new(jobs.max_decoding_message_size(MAX_WORKFLOW_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(policies.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(queues.max_decoding_message_size(MAX_REQUEST_BYTES))

@@ -9,6 +9,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-types", "proto/types"),
     ("berth-codec", "proto/codec"),
     ("berth-config", "proto/config"),
+    ("berth-template", "proto/template"),
     ("berth-raft", "raft"),
     ("berth-state", "scheduler/state"),
     ("berth-planner", "scheduler/planner"),
@@ -25,6 +26,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("berth-types", &[]),
     ("berth-codec", &[]),
     ("berth-config", &["berth-types"]),
+    ("berth-template", &["berth-types"]),
     ("berth-host", &[]),
     ("berth-accounts", &["berth-config", "berth-types"]),
     ("berth-proto", &["berth-types"]),
@@ -38,6 +40,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         &[
             "berth-types",
             "berth-codec",
+            "berth-template",
             "berth-state",
             "berth-planner",
             "berth-raft",
@@ -60,6 +63,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         "berth-scheduler",
         &[
             "berth-accounts",
+            "berth-job",
+            "berth-template",
             "berth-state",
             "berth-planner",
             "berth-replica",
@@ -86,7 +91,10 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-types",
         ],
     ),
-    ("berth-job", &["berth-config", "berth-types"]),
+    (
+        "berth-job",
+        &["berth-config", "berth-template", "berth-types"],
+    ),
     (
         "berth-client",
         &[
@@ -102,6 +110,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         &[
             "berth-job",
             "berth-client",
+            "berth-template",
             "berth-proto",
             "berth-tls",
             "berth-host",

@@ -1,16 +1,25 @@
 //! Submission: under a key, so that a lost answer never makes a second job, and only to masters that know all of the job.
 
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use berth_proto::v1;
-use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
+use berth_proto::{DecodeError, run, v1};
+use berth_types::api::Accepted;
+use berth_types::options::DASHBOARD_LABEL;
+use berth_types::rules::AS_WRITTEN_SINCE;
+use berth_types::workflow::MAX_WORKFLOW_BYTES;
+use berth_types::{ApiError, ErrorKind, Fault, JobId, JobSpec, Workflow};
+use prost::Message;
 
 use crate::client::{Client, PAUSE, jobs};
 use crate::error::Error;
 
 /// How long masters that have just started take to agree on their version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The cluster version of the first release. A lower one is that of masters that have not agreed yet.
+const FIRST_RELEASED: u32 = 4;
 
 /// A clock that differs less from the cluster's is no reason to refuse a key.
 const CLOCK_IS_OFF_MS: u64 = 60_000;
@@ -22,11 +31,35 @@ fn key_at(now_ms: u64) -> uuid::Uuid {
     uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, nanos))
 }
 
+/// Says directory, umask and dashboard as masters before cluster version 8 know them, since nearly every job has one of these.
+fn as_released(spec: &mut JobSpec) {
+    if let Some(port) = spec.dashboard.take() {
+        spec.labels.insert(DASHBOARD_LABEL.into(), port.to_string());
+    }
+    let origin = spec
+        .origin
+        .take_if(|origin| origin.input.is_none() && origin.terminal.is_none());
+    let Some(origin) = origin else { return };
+    if !origin.directory.is_empty() {
+        spec.env
+            .insert(run::DIRECTORY.into(), origin.directory.clone());
+    }
+    let umask = origin.umask.map(|umask| format!("{umask:03o}"));
+    spec.env
+        .extend(umask.map(|umask| (run::UMASK.into(), umask)));
+}
+
 impl Client {
     /// Submits a job under a key; repeating it makes no second job. Returns its id, and whether it was there already.
     pub async fn submit(&self, key: uuid::Uuid, spec: &JobSpec) -> Result<(JobId, bool), Error> {
+        let mut spec = Cow::Borrowed(spec);
+        if spec.since() >= AS_WRITTEN_SINCE
+            && self.version_from(FIRST_RELEASED).await? < AS_WRITTEN_SINCE
+        {
+            as_released(spec.to_mut());
+        }
         self.needs_version(spec.since()).await?;
-        let request = v1::SubmitRequest::new(key.as_u128(), spec);
+        let request = v1::SubmitRequest::new(key.as_u128(), &spec);
         let answer = self.call(|c| {
             let request = request.clone();
             async move { jobs(c).submit(request).await }
@@ -35,29 +68,95 @@ impl Client {
         Ok((JobId(answer.job), answer.duplicate))
     }
 
-    /// A master of 0.1.0 would take any job, and run it without the image, the hold or whatever else it does not know.
-    async fn needs_version(&self, version: u32) -> Result<(), Error> {
+    /// Submits a job under a new key.
+    pub async fn submit_new(&self, spec: &JobSpec) -> Result<(JobId, bool), Error> {
+        self.with_new_key(async |key| self.submit(key, spec).await)
+            .await
+    }
+
+    /// Submits all jobs of a workflow or none, under a key or a new one. Repeating it under the same key makes no job twice.
+    pub async fn submit_workflow(
+        &self,
+        key: Option<uuid::Uuid>,
+        workflow: &Workflow,
+    ) -> Result<Accepted, Error> {
+        let submit = async |key| self.submit_together(key, workflow).await;
+        match key {
+            Some(key) => submit(key).await,
+            None => self.with_new_key(submit).await,
+        }
+    }
+
+    async fn submit_together(
+        &self,
+        key: uuid::Uuid,
+        workflow: &Workflow,
+    ) -> Result<Accepted, Error> {
+        // Masters of every version take a single job that names no other.
+        if let ([job], "") = (workflow.jobs.as_slice(), workflow.name.as_str())
+            && job.after.is_empty()
+        {
+            let (id, duplicate) = self.submit(key, &job.spec).await?;
+            return Ok(Accepted {
+                workflow: String::new(),
+                jobs: vec![id],
+                duplicate,
+            });
+        }
+        let request = v1::SubmitWorkflowRequest::new(key.as_u128(), workflow);
+        if request.encoded_len() > MAX_WORKFLOW_BYTES {
+            let what = format!("they take {} bytes", request.encoded_len());
+            let hint = format!("at most {MAX_WORKFLOW_BYTES}; an array holds its texts once");
+            return Err(
+                ApiError::faults("INVALID_JOB", vec![Fault::new("jobs", what, hint)]).into(),
+            );
+        }
+        self.needs_version(AS_WRITTEN_SINCE).await?;
+        let answer = self.call(|c| {
+            let request = request.clone();
+            async move { jobs(c).submit_workflow(request).await }
+        });
+        let accepted = Accepted::from(answer.await?);
+        match accepted.jobs.len() == workflow.jobs.len() {
+            true => Ok(accepted),
+            false => Err(DecodeError::new("jobs", "not one id for each job", "").into()),
+        }
+    }
+
+    /// The cluster's version, once it is at least this one or has had the time to rise.
+    async fn version_from(&self, version: u32) -> Result<u32, Error> {
         let began = Instant::now();
-        while self.version.load(Ordering::Relaxed) < version {
-            let found = self.status().await?.cluster_version;
+        let mut found = self.version.load(Ordering::Relaxed);
+        while found < version.max(AS_WRITTEN_SINCE) {
+            found = self.status().await?.cluster_version;
             self.version.store(found, Ordering::Relaxed);
-            if found >= version {
+            if found >= version || began.elapsed() > VERSION_TIMEOUT {
                 break;
-            } else if began.elapsed() > VERSION_TIMEOUT {
-                let what = "some masters are too old for this job, or were not there since the cluster started";
-                let hint = "upgrade every master, or start it; then it works at once";
-                let kind = ErrorKind::FailedPrecondition;
-                return Err(ApiError::new(kind, "CLUSTER_NOT_UPGRADED", what, hint).into());
             }
             tokio::time::sleep(PAUSE.1).await;
         }
-        Ok(())
+        Ok(found)
     }
 
-    /// Submits a job under a new key. If masters refuse it because the clock of this machine is off, the cluster's clock draws
-    /// one.
-    pub async fn submit_new(&self, spec: &JobSpec) -> Result<(JobId, bool), Error> {
-        let answer = self.submit(uuid::Uuid::now_v7(), spec).await;
+    /// A master of 0.1.0 would take any job, and run it without the image, the hold or whatever else it does not know.
+    async fn needs_version(&self, version: u32) -> Result<(), Error> {
+        let is_known = self.version.load(Ordering::Relaxed) >= version;
+        if is_known || self.version_from(version).await? >= version {
+            return Ok(());
+        }
+        let what =
+            "some masters are too old for this job, or were not there since the cluster started";
+        let hint = "upgrade every master, or start it; then it works at once";
+        let kind = ErrorKind::FailedPrecondition;
+        Err(ApiError::new(kind, "CLUSTER_NOT_UPGRADED", what, hint).into())
+    }
+
+    /// If masters refuse a new key because the clock of this machine is off, the cluster's clock draws one.
+    async fn with_new_key<T>(
+        &self,
+        submit: impl AsyncFn(uuid::Uuid) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let answer = submit(uuid::Uuid::now_v7()).await;
         let is_off = |e: &ApiError| ["KEY_EXPIRED", "KEY_FROM_FUTURE"].contains(&e.reason.as_str());
         match &answer {
             Err(Error::Api(error)) if is_off(error) => {}
@@ -70,6 +169,6 @@ impl Client {
             // The key has grown old on the way: an earlier try may have made the job.
             return answer;
         }
-        self.submit(key_at(cluster_ms), spec).await
+        submit(key_at(cluster_ms)).await
     }
 }

@@ -10,7 +10,7 @@ use berth_proto::v1::change_job_request::Change;
 
 use self::admin::{backup, certificates, events, masters, policy, queues, status, whatif};
 use self::in_task::{pmi, pmix, rsh};
-use self::jobs::{change, fetch, launchers, list, logs, secrets, steps, submit};
+use self::jobs::{change, fetch, launchers, list, logs, secrets, steps, submit, validate};
 use self::local::{cluster, help};
 use self::nodes::{drain, node};
 use crate::args::{Cli, Command};
@@ -36,7 +36,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Pmi => pmi::serve().await,
         Command::Pmix(args) => pmix::run(&args),
         Command::Launchers { action } => launchers::run(context, action),
-        Command::Validate(args) => submit::validate(context, &args),
+        Command::Validate(args) => validate::validate(context, &args),
         Command::Jobs(args) => list::list(context, &args).await,
         Command::Job { id, ledger } => list::show(context, &id, ledger).await,
         Command::Logs(args) => logs::show(context, &args).await,

@@ -7,6 +7,7 @@ use berth_job::summary::{
     current_nodes, end_text, label, milligpu, node_name, outcome_text, places_of, run_time_ms,
     state_code, state_word, workers,
 };
+use berth_template::shell_text;
 use berth_types::api::ArrayView;
 use berth_types::hostlist;
 use berth_types::{
@@ -27,7 +28,13 @@ pub(crate) fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms:
         headings.extend(["PRIORITY", "WORKERS", "RESTARTS", "STEP", "SUBMITTED"]);
     }
     headings.push("NODELIST(REASON)");
-    let rows = jobs.iter().map(|j| row(j, screen.wide(), now_ms));
+    let has_values = jobs.iter().any(|job| !job.parameters.is_empty());
+    headings.extend(has_values.then_some("PARAMETERS"));
+    let rows = jobs.iter().map(|job| {
+        let mut row = row(job, screen.wide(), now_ms);
+        row.extend(has_values.then(|| parameters_text(job)));
+        row
+    });
     let right = [
         "JOBID", "TIME", "NODES", "GPUS", "PRIORITY", "WORKERS", "RESTARTS", "STEP",
     ];
@@ -118,6 +125,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
             job.array.as_ref().map(elements_text).unwrap_or_default(),
         ),
         ("name", spec.name.clone()),
+        ("parameters", parameters_text(job)),
         ("user", spec.user.clone()),
         (
             "queue",
@@ -145,6 +153,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     for group in &spec.groups {
         text.push_str(&facts(&[("group", group_text(group))]));
     }
+    text.push_str(&super::setup::start_text(spec));
     text.push_str(&super::setup::text(spec));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(screen, job, attempt));
@@ -198,6 +207,20 @@ fn count(thousandths: u64, unit: &str) -> String {
     format!("{} {unit}{plural}", milli(thousandths))
 }
 
+/// An argument or a value, in quotes where its end would not be seen.
+fn quoted(word: &str) -> String {
+    match word.is_empty() || word.contains(|c: char| c.is_whitespace() || c == '\'') {
+        true => shlex::try_quote(word).map_or_else(|_| word.to_owned(), Into::into),
+        false => word.to_owned(),
+    }
+}
+
+/// The values of an element, such as `LR=0.1 NAME='a b'`.
+fn parameters_text(job: &JobView) -> String {
+    let value = |(name, value): (&String, &String)| format!("{name}={}", quoted(value));
+    Vec::from_iter(job.parameters.iter().map(value)).join(" ")
+}
+
 fn group_text(group: &GroupSpec) -> String {
     let r = &group.resources;
     let size = if group.min_workers == group.max_workers {
@@ -216,14 +239,10 @@ fn group_text(group: &GroupSpec) -> String {
         needs.push(r.gpu_types.join("|"));
     }
     let gang = if group.gang { ", all or none" } else { "" };
-    // Scripts of launchers begin with what they start.
-    let told = match group.command.as_slice() {
-        [_, _, script] => script
-            .strip_prefix("# ")
-            .and_then(|text| text.lines().next()),
-        _ => None,
+    let command = match (shell_text(&group.command), group.command.as_slice()) {
+        (Some(text), _) => text.trim().to_owned(),
+        (None, words) => Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "),
     };
-    let command = told.map_or_else(|| group.command.join(" "), str::to_owned);
     format!(
         "{}: {size} x ({}){gang}: {command}",
         group.name,

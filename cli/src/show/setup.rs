@@ -5,6 +5,20 @@ use berth_types::JobSpec;
 use super::screen::facts;
 use super::time::bytes;
 
+/// How its commands start.
+pub(super) fn start_text(spec: &JobSpec) -> String {
+    let launcher = spec.launcher.as_ref().map(|launcher| launcher.name.clone());
+    let watch = spec
+        .checkpoint
+        .watch
+        .as_ref()
+        .map(|watch| watch.pattern.clone());
+    facts(&[
+        ("launcher", launcher.unwrap_or_default()),
+        ("watch", watch.unwrap_or_default()),
+    ])
+}
+
 pub(super) fn text(spec: &JobSpec) -> String {
     let Some(setup) = &spec.setup else {
         return String::new();

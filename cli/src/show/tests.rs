@@ -70,6 +70,7 @@ fn pending(id: u64) -> JobView {
         array: None,
         element: None,
         waits_for: Vec::new(),
+        parameters: [].into(),
     }
 }
 

@@ -48,8 +48,8 @@ pub(crate) fn view(screen: &Screen, jobs: &[JobView], now_ms: u64) -> View {
     let (path, total_ms) = critical(jobs, now_ms);
     let on_path: BTreeSet<JobId> = path.iter().copied().collect();
     let name = |id: &JobId| {
-        let job = jobs.iter().find(|job| job.id == *id);
-        job.map_or_else(|| id.to_string(), |job| job.spec.name.clone())
+        let at = jobs.binary_search_by_key(id, |job| job.id);
+        at.map_or_else(|_| id.to_string(), |at| jobs[at].spec.name.clone())
     };
     let rows = jobs.iter().map(|job| {
         let after = job.spec.starts.after.iter();

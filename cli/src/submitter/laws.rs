@@ -52,6 +52,7 @@ fn check(document: &Document) -> Result<(), TestCaseError> {
         secret: "secret".into(),
         launchers: berth_job::launchers::Launchers::default(),
         files: &berth_job::NoFiles,
+        from_shell: false,
     };
     match read(document, &submitter) {
         Ok(spec) => {

@@ -7,7 +7,7 @@ use berth_types::{
     TaskRules,
 };
 
-use super::{DecodeError, list, optional, rules, wire};
+use super::{DecodeError, list, narrow, optional, rules, wire};
 use crate::v1;
 
 pub(super) fn lost_node_to(rule: LostNodeRule) -> i32 {
@@ -100,6 +100,7 @@ impl From<&CheckpointSpec> for v1::CheckpointSpec {
             every_ms: c.every_ms,
             grace_ms: c.grace_ms,
             copies: c.copies,
+            watch: c.watch.as_deref().map(Into::into),
         }
     }
 }
@@ -112,6 +113,7 @@ impl From<v1::CheckpointSpec> for CheckpointSpec {
             every_ms: c.every_ms,
             grace_ms: c.grace_ms,
             copies: c.copies,
+            watch: c.watch.map(|watch| Arc::new(watch.into())),
         }
     }
 }
@@ -168,6 +170,9 @@ impl From<&JobSpec> for v1::JobSpec {
             ends_with: s.ends_with.clone(),
             tasks: (s.tasks != TaskRules::default()).then(|| (&s.tasks).into()),
             setup: s.setup.as_deref().map(Into::into),
+            launcher: s.launcher.as_deref().map(Into::into),
+            origin: s.origin.as_deref().map(Into::into),
+            dashboard: s.dashboard.map(Into::into),
         }
     }
 }
@@ -203,6 +208,12 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             ends_with: s.ends_with,
             tasks: optional(s.tasks, "tasks")?.unwrap_or_default(),
             setup: s.setup.map(|setup| Arc::new(setup.into())),
+            launcher: optional(s.launcher, "launcher")?.map(Arc::new),
+            origin: optional(s.origin, "origin")?.map(Arc::new),
+            dashboard: s
+                .dashboard
+                .map(|port| narrow(port, "dashboard"))
+                .transpose()?,
         };
         spec.take_settings();
         Ok(spec)

@@ -129,6 +129,7 @@ impl From<&JobView> for v1::Job {
                 index: element.index,
             }),
             waits_for: wire(&j.waits_for),
+            parameters: j.parameters.clone(),
         }
     }
 }
@@ -197,6 +198,7 @@ impl TryFrom<v1::Job> for JobView {
                 index: element.index,
             }),
             waits_for: list(j.waits_for, "waits_for")?,
+            parameters: j.parameters,
         })
     }
 }

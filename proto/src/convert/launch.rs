@@ -256,6 +256,8 @@ impl From<&LaunchTask> for v1::LaunchTask {
             setup: t.setup.as_deref().map(Into::into),
             secrets: wire(&t.secrets),
             submitted_ms: t.submitted_ms,
+            origin: t.origin.as_deref().map(Into::into),
+            watch: t.watch.as_deref().map(Into::into),
         }
     }
 }
@@ -354,6 +356,8 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             setup: t.setup.map(|setup| Arc::new(setup.into())),
             secrets: t.secrets.into_iter().map(Into::into).collect(),
             submitted_ms: t.submitted_ms,
+            origin: optional(t.origin, "origin")?.map(Arc::new),
+            watch: t.watch.map(|watch| Arc::new(watch.into())),
             peers: (t.peers.into_iter())
                 .map(peers_from)
                 .collect::<Result<_, _>>()?,

@@ -23,6 +23,8 @@ mod rollout;
 mod rules;
 mod security;
 mod setup;
+mod start;
+mod workflow;
 
 use berth_types::Fault;
 use berth_types::api::ApiError;

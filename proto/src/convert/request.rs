@@ -13,7 +13,7 @@ use crate::v1;
 
 const KEY_HINT: &str = "draw a UUIDv7 per submission and repeat it on retries";
 
-fn key_from(key: &str) -> Result<u128, DecodeError> {
+pub(super) fn key_from(key: &str) -> Result<u128, DecodeError> {
     if key.is_empty() {
         return Err(DecodeError::new("key", "missing", KEY_HINT));
     }

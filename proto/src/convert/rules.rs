@@ -61,18 +61,33 @@ impl TryFrom<v1::ArraySpec> for ArraySpec {
     }
 }
 
+pub(super) fn when_to(when: When) -> i32 {
+    let when = match when {
+        When::Ok => v1::When::Ok,
+        When::Any => v1::When::Any,
+        When::Failed => v1::When::Failed,
+        When::Started => v1::When::Started,
+        When::Each => v1::When::Each,
+    };
+    when.into()
+}
+
+pub(super) fn when_from(when: i32) -> Result<When, DecodeError> {
+    match v1::When::try_from(when) {
+        Ok(v1::When::Ok) => Ok(When::Ok),
+        Ok(v1::When::Any) => Ok(When::Any),
+        Ok(v1::When::Failed) => Ok(When::Failed),
+        Ok(v1::When::Started) => Ok(When::Started),
+        Ok(v1::When::Each) => Ok(When::Each),
+        Err(_) => Err(DecodeError::unknown("when", when)),
+    }
+}
+
 impl From<&Dependency> for v1::Dependency {
     fn from(d: &Dependency) -> Self {
-        let when = match d.when {
-            When::Ok => v1::When::Ok,
-            When::Any => v1::When::Any,
-            When::Failed => v1::When::Failed,
-            When::Started => v1::When::Started,
-            When::Each => v1::When::Each,
-        };
         Self {
             job: d.job.0,
-            when: when.into(),
+            when: when_to(d.when),
         }
     }
 }
@@ -81,16 +96,10 @@ impl TryFrom<v1::Dependency> for Dependency {
     type Error = DecodeError;
 
     fn try_from(d: v1::Dependency) -> Result<Self, DecodeError> {
-        let when = match v1::When::try_from(d.when) {
-            Ok(v1::When::Ok) => When::Ok,
-            Ok(v1::When::Any) => When::Any,
-            Ok(v1::When::Failed) => When::Failed,
-            Ok(v1::When::Started) => When::Started,
-            Ok(v1::When::Each) => When::Each,
-            Err(_) => return Err(DecodeError::unknown("when", d.when)),
-        };
-        let job = JobId(d.job);
-        Ok(Self { job, when })
+        Ok(Self {
+            job: JobId(d.job),
+            when: when_from(d.when)?,
+        })
     }
 }
 

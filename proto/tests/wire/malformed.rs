@@ -193,6 +193,7 @@ fn convert<W: Message + Default, D: TryFrom<W>>(bytes: &[u8]) {
 
 fn all(bytes: &[u8]) {
     convert::<v1::SubmitRequest, Request>(bytes);
+    convert::<v1::SubmitWorkflowRequest, Request>(bytes);
     convert::<v1::ListJobsRequest, Request>(bytes);
     convert::<v1::AddMasterRequest, Request>(bytes);
     convert::<v1::DrainRequest, Request>(bytes);

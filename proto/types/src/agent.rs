@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     CheckpointHolder, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Element, Epoch,
     GpuEvent, GpuShare, HealthCheck, Hook, HostLoad, HostReport, Identity, JobId, LostNodeRule,
-    Rank, Setup, Shares, TaskProgress, TaskRules, TaskSecret,
+    Origin, Rank, Setup, Shares, TaskProgress, TaskRules, TaskSecret, Watch,
 };
 
 /// Most tasks that a node holds at a time, those that have ended and are not yet recorded included: two jobs of the largest
@@ -121,6 +121,12 @@ pub struct LaunchTask {
     /// When its job was submitted: tells it from a job of another cluster that has the same id.
     #[serde(default)]
     pub submitted_ms: u64,
+    /// Where and how its job was submitted.
+    #[serde(default)]
+    pub origin: Option<Arc<Origin>>,
+    /// Checkpoints that its program writes by itself.
+    #[serde(default)]
+    pub watch: Option<Arc<Watch>>,
 }
 
 impl LaunchTask {

@@ -15,7 +15,7 @@ use crate::{
     Attempt, CheckpointPlaces, CheckpointRecord, Dependency, Element, Epoch, Fault, GpuDigest,
     HealthOrder, HealthView, Import, JobChange, JobId, JobLedger, JobSpec, JobState, MasterId,
     NodeId, NodeSpec, NodeState, Outcome, PolicyChange, PolicyExplanation, PolicyView, QueueChange,
-    QueueView, Rank, Report, SealedSecret, SecretChange, SupplyNote,
+    QueueView, Rank, Report, SealedSecret, SecretChange, SupplyNote, Workflow,
 };
 
 /// Most jobs or events in one page of an answer.
@@ -203,6 +203,16 @@ pub enum Request {
     ListImports,
     /// From a master itself: the uploads that unfinished jobs need.
     ListUploads,
+    /// Submit several jobs, all or none. The same key with the same workflow is the same submission.
+    SubmitWorkflow {
+        /// UUIDv7 as a number.
+        key: u128,
+        /// The jobs.
+        workflow: Arc<Workflow>,
+        /// What the master that took the call has found for names that mean no job of the workflow. A repeated call may find
+        /// others, and is the same submission.
+        earlier: BTreeMap<String, JobId>,
+    },
 }
 
 /// Which jobs to list.
@@ -329,6 +339,19 @@ pub enum Response {
     Imports(Vec<Import>),
     /// To [`Request::ListUploads`]: user and index of each.
     Uploads(Vec<(String, String)>),
+    /// To [`Request::SubmitWorkflow`].
+    WorkflowSubmitted(Accepted),
+}
+
+/// A workflow that the cluster has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accepted {
+    /// What its jobs have as [`StartRules::workflow`](crate::StartRules::workflow).
+    pub workflow: String,
+    /// The ids of its jobs, as they were given.
+    pub jobs: Vec<JobId>,
+    /// True if this key had been used for it before.
+    pub duplicate: bool,
 }
 
 /// Why a call failed; maps one to one to a gRPC status.
@@ -483,6 +506,9 @@ pub struct JobView {
     /// Jobs that it still waits for.
     #[serde(default)]
     pub waits_for: Vec<Dependency>,
+    /// Its values, if it is an element of an array with parameters.
+    #[serde(default)]
+    pub parameters: BTreeMap<String, String>,
 }
 
 /// How far the elements of an array are.

@@ -1,5 +1,6 @@
 //! Arrays: one job with many elements, which are alike but for their index and their parameters.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -269,6 +270,12 @@ impl ArraySpec {
             found.extend(named);
         }
         found
+    }
+
+    /// The same by name.
+    pub fn values(&self, index: u32) -> BTreeMap<String, String> {
+        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+        self.parameters(index).into_iter().map(owned).collect()
     }
 
     /// Bytes of its texts.

@@ -6,8 +6,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::resources::MAX_PORTS;
+use crate::rules::AS_WRITTEN_SINCE;
 use crate::units::exact_duration;
-use crate::{ArraySpec, Fault, MILLI, Needs, Resources, Setup, StartRules, TaskRules, Within};
+use crate::{
+    ArraySpec, Fault, Launcher, MILLI, Needs, Origin, Resources, Setup, StartRules, TaskRules,
+    Watch, Within,
+};
 
 /// Most workers in one job; bounds a log entry and an attempt's record.
 pub const MAX_WORKERS: u32 = 16_384;
@@ -40,7 +44,7 @@ pub enum LostNodeRule {
 pub struct GroupSpec {
     /// Name, unique in the job.
     pub name: String,
-    /// Program and arguments; each worker runs it.
+    /// Program and arguments, as the user wrote them; each worker runs it. Empty for workers that only serve under a launcher.
     pub command: Vec<String>,
     /// Fewest workers that make sense.
     pub min_workers: u32,
@@ -134,6 +138,9 @@ pub struct CheckpointSpec {
     /// On how many other nodes each checkpoint is copied.
     #[serde(default)]
     pub copies: Option<u32>,
+    /// Checkpoints that the program writes by itself.
+    #[serde(default)]
+    pub watch: Option<Arc<Watch>>,
 }
 
 impl Default for CheckpointSpec {
@@ -144,6 +151,7 @@ impl Default for CheckpointSpec {
             every_ms: None,
             grace_ms: None,
             copies: None,
+            watch: None,
         }
     }
 }
@@ -197,6 +205,15 @@ pub struct JobSpec {
     /// What is set up around its processes.
     #[serde(default)]
     pub setup: Option<Arc<Setup>>,
+    /// Starts a framework around the commands.
+    #[serde(default)]
+    pub launcher: Option<Arc<Launcher>>,
+    /// Where and how it was submitted.
+    #[serde(default)]
+    pub origin: Option<Arc<Origin>>,
+    /// Where its dashboard listens: the n-th of its first worker's own ports, from 1, or a port if it has fewer.
+    #[serde(default)]
+    pub dashboard: Option<u16>,
 }
 
 impl Default for JobSpec {
@@ -222,6 +239,9 @@ impl Default for JobSpec {
             ends_with: None,
             tasks: TaskRules::default(),
             setup: None,
+            launcher: None,
+            origin: None,
+            dashboard: None,
         }
     }
 }
@@ -311,16 +331,26 @@ impl JobSpec {
 
     /// Every fault of the spec by itself (whether it fits any node is the cluster's to say). Empty if it is sound.
     pub fn faults(&self) -> Vec<Fault> {
+        self.faults_at(u32::MAX)
+    }
+
+    /// The faults for which a cluster of this version refuses it. All masters of that version must agree on them, so a rule or
+    /// limit only ever changes with a new version: a test holds what each one refuses.
+    pub fn faults_at(&self, version: u32) -> Vec<Fault> {
         let mut faults = Vec::new();
         name_faults("name", &self.name, &mut faults);
         name_faults("queue", &self.queue, &mut faults);
         name_faults("user", &self.user, &mut faults);
-        self.group_faults(&mut faults);
-        self.text_faults(&mut faults);
+        let as_written = version >= AS_WRITTEN_SINCE;
+        self.group_faults(as_written && self.has_head(), &mut faults);
+        self.text_faults(as_written, &mut faults);
+        if as_written {
+            self.start_faults(&mut faults);
+        }
         self.setting_faults(&mut faults);
         self.order_faults(&mut faults);
         if let Some(setup) = &self.setup {
-            setup.faults(self, &mut faults);
+            setup.faults(self, as_written, &mut faults);
         }
         if self.checkpoint.keep == 0 {
             let hint = "keep at least 1";
@@ -332,6 +362,29 @@ impl JobSpec {
             faults.push(Fault::new("grace", what, hint));
         }
         faults
+    }
+
+    /// What is wrong with the settings that say how its commands start.
+    fn start_faults(&self, faults: &mut Vec<Fault>) {
+        if let Some(launcher) = &self.launcher {
+            launcher.faults(self, faults);
+        }
+        if let Some(origin) = &self.origin {
+            origin.faults(faults);
+        }
+        if let Some(watch) = &self.checkpoint.watch {
+            watch.faults(faults);
+            // With that value, tasks find the part of the Python package that saves on request.
+            if let Some(other) = self.env.get("BERTH_PROGRESS").filter(|v| *v != "auto") {
+                let what = format!("given beside env.BERTH_PROGRESS = {other:?}");
+                let hint = "drop that variable, or set it to \"auto\"";
+                faults.push(Fault::new("checkpoint.watch", what, hint));
+            }
+        }
+        if self.dashboard == Some(0) {
+            let hint = "a port, or 1 for the first of the worker's own ports";
+            faults.push(Fault::new("dashboard", "0 is no port", hint));
+        }
     }
 
     /// What is wrong with arrays, dependencies and ends.
@@ -391,7 +444,7 @@ impl JobSpec {
         }
     }
 
-    fn group_faults(&self, faults: &mut Vec<Fault>) {
+    fn group_faults(&self, may_serve: bool, faults: &mut Vec<Fault>) {
         if self.groups.is_empty() {
             let hint = "add [[groups]] with a command";
             faults.push(Fault::new("groups", "no group of workers", hint));
@@ -402,7 +455,7 @@ impl JobSpec {
             return;
         }
         for (i, group) in self.groups.iter().enumerate() {
-            group.faults(&format!("groups[{i}]"), faults);
+            group.faults(&format!("groups[{i}]"), may_serve, faults);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
                 let what = format!(
                     "another group is named `{}`, too",
@@ -422,7 +475,7 @@ impl JobSpec {
         }
     }
 
-    fn text_faults(&self, faults: &mut Vec<Fault>) {
+    fn text_faults(&self, has_placeholders: bool, faults: &mut Vec<Fault>) {
         if self.text_bytes() > MAX_TEXT_BYTES {
             let what = format!("commands, env and labels take {} bytes", self.text_bytes());
             let hint = format!("at most {MAX_TEXT_BYTES}; put large data into files");
@@ -447,7 +500,9 @@ impl JobSpec {
             ("checkpoint.dir", &self.checkpoint.dir),
         ];
         for (field, directory) in directories {
-            if !directory.is_empty() && !directory.starts_with('/') {
+            // Whether a placeholder stands for an absolute path is checked with its values.
+            let is_open = has_placeholders && directory.starts_with(['{', '$']);
+            if !directory.is_empty() && !directory.starts_with('/') && !is_open {
                 let what = format!("`{}` is not absolute", directory.escape_debug());
                 faults.push(Fault::new(field, what, "start with `/`"));
             }
@@ -480,6 +535,8 @@ impl JobSpec {
             + self.starts.workflow.len()
             + self.setup.as_deref().map_or(0, Setup::text_bytes)
             + self.array.as_ref().map_or(0, ArraySpec::text_bytes)
+            + (self.origin.as_ref()).map_or(0, |origin| origin.directory.len())
+            + (self.checkpoint.watch.as_ref()).map_or(0, |w| w.pattern.len() + w.complete.len())
     }
 }
 
@@ -511,9 +568,9 @@ impl GroupSpec {
         }
     }
 
-    fn faults(&self, at: &str, faults: &mut Vec<Fault>) {
+    fn faults(&self, at: &str, may_serve: bool, faults: &mut Vec<Fault>) {
         name_faults(&format!("{at}.name"), &self.name, faults);
-        if self.command.first().is_none_or(String::is_empty) {
+        if self.command.first().map_or(!may_serve, String::is_empty) {
             faults.push(Fault::new(
                 format!("{at}.command"),
                 "no program",

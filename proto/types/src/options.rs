@@ -8,6 +8,8 @@ use crate::{Fault, JobSpec, LostNodeRule};
 
 /// Labels that begin so are the scheduler's own.
 const PREFIX: &str = "berth.";
+/// Where programs that know no [`JobSpec::dashboard`] put it, and look for it.
+pub const DASHBOARD_LABEL: &str = "dashboard";
 
 struct Setting {
     label: &'static str,
@@ -68,6 +70,9 @@ impl JobSpec {
     /// Takes settings out of the labels. What has a field already keeps that; what makes no sense stays a label, and is a
     /// [fault](JobSpec::faults).
     pub fn take_settings(&mut self) {
+        if self.dashboard.is_some() {
+            self.labels.remove(DASHBOARD_LABEL);
+        }
         if !self.labels.keys().any(|label| label.starts_with(PREFIX)) {
             return;
         }
@@ -89,10 +94,18 @@ impl JobSpec {
     pub fn told_labels(&self) -> impl Iterator<Item = (String, String)> + '_ {
         let own = self.labels.iter();
         let own = own.map(|(label, text)| (label.clone(), text.clone()));
-        own.chain(SETTINGS.iter().filter_map(|setting| {
-            let value = (setting.get)(self)?;
-            Some((setting.label.to_owned(), value.to_string()))
-        }))
+        let dashboard = (self.dashboard).map(|port| (DASHBOARD_LABEL.to_owned(), port.to_string()));
+        own.chain(dashboard)
+            .chain(SETTINGS.iter().filter_map(|setting| {
+                let value = (setting.get)(self)?;
+                Some((setting.label.to_owned(), value.to_string()))
+            }))
+    }
+
+    /// The number of its dashboard's port, also if it was given as a label.
+    pub fn dashboard_port(&self) -> Option<u16> {
+        let label = || self.labels.get(DASHBOARD_LABEL)?.parse().ok();
+        self.dashboard.or_else(label)
     }
 
     /// The same job for 0.1.0; `None` if there is no difference.

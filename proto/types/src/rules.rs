@@ -9,10 +9,26 @@ pub const MAX_DEPENDENCIES: usize = 1_024;
 
 /// The cluster version that brought these settings, and arrays.
 const RULES_SINCE: u32 = 6;
+/// The cluster version from which on masters keep a job as it was written: with its launcher, watched checkpoints, origin and
+/// dashboard, and with parameters that are values. Workflows are one command since then.
+pub const AS_WRITTEN_SINCE: u32 = 8;
 
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        let is_open = |path: &str| !path.is_empty() && !path.starts_with('/');
+        if self.launcher.is_some()
+            || self.origin.is_some()
+            || self.dashboard.is_some()
+            || self.checkpoint.watch.is_some()
+            || is_open(&self.work_dir)
+            || is_open(&self.checkpoint.dir)
+            || self
+                .dataset_sources()
+                .any(|source| source.starts_with(['{', '$']))
+        {
+            return AS_WRITTEN_SINCE;
+        }
         let places = |group: &GroupSpec| {
             let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
             names || group.within.is_some() || group.resources.ports > 0

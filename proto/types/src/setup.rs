@@ -83,7 +83,7 @@ impl Setup {
         texts.into_iter().map(String::len).sum()
     }
 
-    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
+    pub(crate) fn faults(&self, spec: &JobSpec, has_placeholders: bool, faults: &mut Vec<Fault>) {
         for (field, count) in [
             ("download", self.download.len()),
             ("datasets", self.datasets.len()),
@@ -121,7 +121,8 @@ impl Setup {
             faults.extend(variable_fault("datasets", name));
             let is_url =
                 source.starts_with(|c: char| c.is_ascii_alphabetic()) && source.contains("://");
-            if !(source.starts_with('/') || is_url)
+            let is_open = has_placeholders && source.starts_with(['{', '$']);
+            if !(source.starts_with('/') || is_url || is_open)
                 || source.len() > MAX_SOURCE_BYTES
                 || source.contains(char::is_control)
             {

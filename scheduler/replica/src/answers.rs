@@ -11,7 +11,6 @@ use berth_types::{
 use super::agents::{by_operator, saves_first};
 use super::calls::Origin;
 use super::leader::Leader;
-use super::misspelt;
 use super::proposals::Waiter;
 use super::{Effect, HistoryLookup, Replica};
 use berth_state::apply::{CommandResult, Rejection};
@@ -39,10 +38,9 @@ pub(super) fn no_such_job(job: JobId) -> ApiError {
 /// The answer to a caller whose command was carried out or refused.
 pub(super) fn response_to(request: &Request, result: &CommandResult) -> Response {
     match result {
-        CommandResult::Submitted { job, duplicate } => Response::Submitted {
-            job: *job,
-            duplicate: *duplicate,
-        },
+        CommandResult::Submitted { job, duplicate } => {
+            super::submission::answer(request, *job, *duplicate)
+        }
         CommandResult::Rejected(Rejection::AlreadyFinished(job)) => {
             Response::Done(format!("job {job} had ended already"))
         }
@@ -139,6 +137,11 @@ impl Leader<'_> {
     pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
         Some(match request {
             Request::Submit { key, spec } => self.submission(*key, spec),
+            Request::SubmitWorkflow {
+                key,
+                workflow,
+                earlier,
+            } => self.workflow_submission(*key, workflow, earlier),
             Request::Cancel { job, user } => self.known(*job).map(|job| Command::CancelJob {
                 job,
                 user: user.clone(),
@@ -209,33 +212,6 @@ impl Leader<'_> {
         exists.then_some(job).ok_or_else(|| no_such_job(job))
     }
 
-    fn submission(
-        &self,
-        key: u128,
-        spec: &std::sync::Arc<berth_types::JobSpec>,
-    ) -> Result<Command, ApiError> {
-        let faults = spec.faults();
-        if !faults.is_empty() {
-            return Err(ApiError::faults("JOB_INVALID", faults));
-        }
-        // The hash is of what was sent, whatever GPU models the cluster has by now.
-        let hash = berth_state::codec::spec_hash(spec);
-        let mut spec = spec.clone();
-        // A repeated submission is answered as before, even if the cluster has shrunk since.
-        if !self.state.submissions.contains_key(&key) {
-            misspelt::queue(self.state, &spec)
-                .map_err(|fault| ApiError::faults("JOB_INVALID", vec![fault]))?;
-            super::secrets::are_set(self.state, &spec)?;
-            let full = self.with_full_pools();
-            if let Some(named) = query::with_known_models(&full, &spec) {
-                spec = std::sync::Arc::new(named);
-            }
-            query::can_ever_fit(&full, &spec)
-                .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
-        }
-        Ok(Command::SubmitJob { key, hash, spec })
-    }
-
     pub(super) fn node_id(&self, name: &str) -> Result<NodeId, ApiError> {
         let found = self.state.node_ids.get(name).copied();
         found.ok_or_else(|| {
@@ -256,7 +232,7 @@ impl Leader<'_> {
             Request::GetJob { job } => match self.state.job(*job) {
                 Some(record) => Response::Job(Box::new(self.view_of(record))),
                 None if let Some(view) = query::element_to_come(self.state, *job) => {
-                    Response::Job(Box::new(view))
+                    Response::Job(Box::new(with_values(view)))
                 }
                 None => return self.look_up_job(*job, origin, request, out),
             },
@@ -400,7 +376,7 @@ impl Leader<'_> {
             view.at_stake_ms = loss_ms.or_else(|| self.state.at_stake_ms(job, self.now_ms));
             view.saves_first = job.fencing.is_none() && saves_first(job);
         }
-        view
+        with_values(view)
     }
 
     fn list(
@@ -492,12 +468,16 @@ impl Replica {
                 let full = jobs.len() >= limit as usize && oldest > 1;
                 let next = full.then_some(HISTORY_PAGE | oldest);
                 Response::Jobs {
-                    jobs: jobs.iter().map(query::finished_view).collect(),
+                    jobs: jobs
+                        .iter()
+                        .map(query::finished_view)
+                        .map(with_values)
+                        .collect(),
                     next,
                 }
             }
             (Request::GetJob { .. }, Some(found)) => {
-                Response::Job(Box::new(query::finished_view(found)))
+                Response::Job(Box::new(with_values(query::finished_view(found))))
             }
             (Request::Why { .. }, Some(found)) => Response::Why(why_finished(found)),
             (Request::GetLedger { job }, Some(found)) => match query::finished_ledger(found) {
@@ -522,6 +502,11 @@ impl Replica {
         };
         origin.respond(response, out);
     }
+}
+
+fn with_values(mut view: JobView) -> JobView {
+    berth_template::fill_view(&mut view);
+    view
 }
 
 /// Why there is no record of a job that is over.

@@ -14,10 +14,10 @@ use berth_types::MasterId;
 use berth_types::api::{ApiError, ErrorKind, Request, Response};
 
 use super::leader::Leader;
-use super::proposals::{MAX_CALL_BYTES, Waiter};
+use super::proposals::{Waiter, most_bytes_of_call};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, Layout};
-use berth_state::command::SETUP_SINCE;
+use berth_state::command::{AS_WRITTEN_SINCE, SETUP_SINCE};
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,7 +215,7 @@ impl Replica {
     /// False for what would be cut short on its way. A master that has just joined does not know yet what the others read.
     fn can_tell(&self, request: &Request) -> bool {
         let version = self.state.cluster_version;
-        (version >= SETUP_SINCE || !is_of_setups(request))
+        version >= since(request)
             && (codec::layout(version) != Layout::Fixed || is_released(request))
     }
 
@@ -260,16 +260,17 @@ impl Replica {
     }
 }
 
-/// True for a request that masters know since [`SETUP_SINCE`].
-fn is_of_setups(request: &Request) -> bool {
+/// The cluster version from which on every master reads all of a request; 0 for what [`is_released`] judges.
+fn since(request: &Request) -> u32 {
     match request {
-        Request::Submit { spec, .. } => spec.setup.is_some(),
+        Request::Submit { spec, .. } if spec.since() >= SETUP_SINCE => spec.since(),
+        Request::SubmitWorkflow { .. } => AS_WRITTEN_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)
         | Request::ListImports
-        | Request::ListUploads => true,
-        _ => false,
+        | Request::ListUploads => SETUP_SINCE,
+        _ => 0,
     }
 }
 
@@ -296,11 +297,14 @@ impl Leader<'_> {
             return;
         }
         match self.command_of(&call.request) {
-            Some(Ok(command)) if codec::command_bytes(&command) > MAX_CALL_BYTES => {
+            Some(Ok(command)) if codec::command_bytes(&command) > most_bytes_of_call(&command) => {
                 let error = ApiError::new(
                     ErrorKind::InvalidArgument,
                     "REQUEST_TOO_LARGE",
-                    format!("the request takes more than {MAX_CALL_BYTES} bytes"),
+                    format!(
+                        "the request takes more than {} bytes",
+                        most_bytes_of_call(&command)
+                    ),
                     "shorten its texts",
                 );
                 call.origin.respond(Response::Error(error), out);
@@ -393,9 +397,10 @@ impl Replica {
             .parked
             .pop_front_if(|call| call.deadline_ms <= now)
         {
-            let response = match self.lead {
-                Some(_) => not_upgraded(),
-                None => unavailable("NO_LEADER", "no leader could be reached in time"),
+            let is_too_new = self.raft.leader().is_some() && !self.can_tell(&call.request);
+            let response = match self.lead.is_some() || is_too_new {
+                true => not_upgraded(),
+                false => unavailable("NO_LEADER", "no leader could be reached in time"),
             };
             call.origin.respond(response, out);
         }

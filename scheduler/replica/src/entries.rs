@@ -140,7 +140,9 @@ impl Leader<'_> {
                     self.rounds.want();
                 }
             }
-            (Command::SubmitJob { .. }, _) => self.rounds.want_for_arrival(),
+            (Command::SubmitJob { .. } | Command::SubmitWorkflow(_), _) => {
+                self.rounds.want_for_arrival()
+            }
             (Command::ChangePolicy { .. }, _) => self.rounds.want_for_policy(),
             (
                 Command::RecordProgress { .. }

@@ -8,6 +8,8 @@ use berth_types::{
     JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord, TaskSecret,
 };
 
+use berth_template::{Filled, Instance};
+
 use berth_state::checkpoint::copies::{holders, within_reach};
 use berth_state::{Job, Node, Speculation, State, ports_of};
 
@@ -43,8 +45,8 @@ struct Gang {
     local_ranks: Vec<u32>,
     node_names: Arc<[String]>,
     master_addr: String,
-    /// By group.
-    commands: Vec<Arc<[String]>>,
+    /// Its `env` is in the field of that name.
+    filled: Filled,
     /// What the workers of an allocation do until there is a step.
     waiter: Arc<[String]>,
     env: Arc<BTreeMap<String, String>>,
@@ -114,14 +116,8 @@ impl Gang {
         let master = first.and_then(|node| state.nodes.get(&node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
         let older = within_reach(state, job).filter(|c| c.epoch < attempt.epoch);
-        let (parameters, element) = element_of(state, job);
-        let commands = spec.groups.iter().map(|group| {
-            let arguments = group.command.iter();
-            let filled = arguments.map(|text| filled_in(text, &parameters));
-            filled.collect()
-        });
-        let mut env = spec.env.clone();
-        env.extend(parameters.iter().cloned());
+        let (mut filled, element) = filled(state, job);
+        let epoch = attempt.epoch;
         let ports = ports_of(spec, attempt).map(|(_, ports)| ports.to_vec());
         let ports: Vec<Vec<u16>> = ports.collect();
         let groups = groups_of(job, attempt);
@@ -130,10 +126,14 @@ impl Gang {
             local_ranks,
             node_names: names.into(),
             master_addr: master.map(|n| n.spec.address.clone()).unwrap_or_default(),
-            commands: commands.collect(),
             waiter: WAITER.map(String::from).into(),
-            env: Arc::new(env),
-            checkpoint_dir: checkpoint_dir(job, attempt),
+            env: Arc::new(std::mem::take(&mut filled.env)),
+            checkpoint_dir: below_checkpoints(
+                &filled.checkpoint_dir,
+                job.id,
+                format_args!("epoch-{epoch}"),
+            ),
+            filled,
             resume_from: older.cloned().collect(),
             addresses: addresses.into(),
             seats: seats.into(),
@@ -146,26 +146,28 @@ impl Gang {
     }
 }
 
-/// Where the attempt saves.
-fn checkpoint_dir(job: &Job, attempt: &Attempt) -> String {
-    let dir = job.spec.checkpoint.dir.trim_end_matches('/');
-    match job.spec.checkpoint.dir.is_empty() {
+/// A directory below the one that the job names for its checkpoints, if it names one.
+fn below_checkpoints(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> String {
+    match dir.is_empty() {
         true => String::new(),
-        false => format!("{dir}/job-{}/epoch-{}", job.id, attempt.epoch),
+        false => format!("{}/job-{job}/{rest}", dir.trim_end_matches('/')),
     }
 }
 
-/// Names and values.
-type Parameters = Vec<(String, String)>;
-
-/// What an element of an array is given beside what all of them are given.
-fn element_of(state: &State, job: &Job) -> (Parameters, Option<ElementOfTask>) {
+/// The job's texts with its values, and which element of which array it is.
+fn filled(state: &State, job: &Job) -> (Filled, Option<ElementOfTask>) {
     let array = job.element.and_then(|element| {
-        let array = state.jobs.get(&element.array)?.spec.array.as_ref()?;
-        Some((element, array))
+        let array = state.jobs.get(&element.array)?;
+        Some((element, array.spec.array.as_ref()?, array.array.as_ref()?))
     });
-    let Some((element, array)) = array else {
-        return (Vec::new(), None);
+    let none = BTreeMap::new();
+    let instance = Instance {
+        id: job.id,
+        element: job.element,
+        parameters: job.parameters.as_deref().unwrap_or(&none),
+    };
+    let Some((element, array, progress)) = array else {
+        return (berth_template::fill(&job.spec, instance), None);
     };
     let ranges = array.indices.ranges();
     let told = ElementOfTask {
@@ -174,17 +176,11 @@ fn element_of(state: &State, job: &Job) -> (Parameters, Option<ElementOfTask>) {
         least: ranges.first().map_or(0, |range| range.first),
         most: ranges.last().map_or(0, |range| range.last),
     };
-    let parameters = array.parameters(element.index).into_iter();
-    let parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    (parameters.collect(), Some(told))
-}
-
-/// An argument with `{name}` replaced by the parameter of that name. Other braces stay.
-fn filled_in(text: &str, parameters: &[(String, String)]) -> String {
-    let named = parameters.iter().filter(|_| text.contains('{'));
-    named.fold(text.to_owned(), |text, (name, value)| {
-        text.replace(&format!("{{{name}}}"), value)
-    })
+    let filled = match progress.has_values {
+        true => berth_template::fill(&job.spec, instance),
+        false => berth_template::pasted(&job.spec, &array.parameters(element.index)),
+    };
+    (filled, Some(told))
 }
 
 /// Nothing where no task has a port.
@@ -334,14 +330,11 @@ impl<'a> Launcher<'a> {
             launch.master_port = 0;
         }
         Arc::make_mut(&mut launch.env).insert("BERTH_COPY".to_owned(), "1".to_owned());
-        if !launch.checkpoint_dir.is_empty() {
-            launch.checkpoint_dir = format!(
-                "{}/job-{}/copy-of-{rank}/epoch-{}",
-                job.spec.checkpoint.dir.trim_end_matches('/'),
-                job.id,
-                attempt.epoch
-            );
-        }
+        launch.checkpoint_dir = below_checkpoints(
+            &gang.filled.checkpoint_dir,
+            job.id,
+            format_args!("copy-of-{rank}/epoch-{}", attempt.epoch),
+        );
         launch
     }
 }
@@ -370,14 +363,14 @@ fn order(
             epoch: attempt.epoch,
             rank: placement.rank,
         },
-        job_name: spec.name.clone(),
+        job_name: gang.filled.name.clone(),
         user: spec.user.clone(),
         command: match spec.tasks.allocation && placement.rank.0 > 0 {
             true => Arc::clone(&gang.waiter),
-            false => Arc::clone(&gang.commands[group]),
+            false => Arc::clone(&gang.filled.commands[group]),
         },
         env: Arc::clone(&gang.env),
-        work_dir: spec.work_dir.clone(),
+        work_dir: gang.filled.work_dir.clone(),
         gpus: placement.gpus.clone(),
         millicpu: resources.millicpu,
         mem_bytes: resources.mem_bytes,
@@ -408,8 +401,10 @@ fn order(
         ports: gang.ports[rank].clone(),
         element: gang.element,
         peers: Arc::clone(&gang.peers),
-        setup: spec.setup.clone(),
+        setup: gang.filled.setup.clone(),
         secrets: Arc::clone(&gang.secrets),
         submitted_ms: job.submitted_ms,
+        origin: spec.origin.clone(),
+        watch: gang.filled.watch.clone(),
     }
 }

@@ -39,6 +39,7 @@ mod rounds;
 mod scaling;
 mod secrets;
 mod snapshots;
+mod submission;
 mod version;
 
 use berth_raft::{Raft, Ready, Recovered, Snapshot, Status};

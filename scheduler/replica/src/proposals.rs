@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use berth_raft::Raft;
 use berth_types::api::Request;
+use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use bytes::Bytes;
 
 use super::Replica;
@@ -63,7 +64,7 @@ impl Proposals {
     /// The same. True if it was queued.
     pub(super) fn offer(&mut self, command: Command, waiter: Option<Waiter>) -> bool {
         let is_open = command.since() <= self.version;
-        let is_queued = is_open && codec::command_bytes(&command) <= MAX_COMMAND_BYTES;
+        let is_queued = is_open && codec::command_bytes(&command) <= most_bytes(&command);
         if is_queued {
             self.queue.push_back((command, waiter));
         }
@@ -192,10 +193,19 @@ impl Proposals {
 
 /// An entry holds at least one command whatever its size, and must stay below what the codec reads back. The largest are plans
 /// that place a gang: 7 bytes for each worker and 3 for each of its GPUs.
-pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_ENTRY_BYTES - 4_096;
+pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096;
 
-/// Largest command that a call may ask for.
-pub(super) const MAX_CALL_BYTES: usize = codec::MAX_ENTRY_BYTES / 2;
+/// Largest command of this kind that a call may ask for.
+pub(super) fn most_bytes_of_call(command: &Command) -> usize {
+    match command {
+        Command::SubmitWorkflow(_) => MAX_WORKFLOW_BYTES,
+        _ => codec::MAX_PLAIN_ENTRY_BYTES / 2,
+    }
+}
+
+fn most_bytes(command: &Command) -> usize {
+    most_bytes_of_call(command).max(MAX_COMMAND_BYTES)
+}
 
 /// Entries in one batch; more would only make one flush long.
 const MAX_ENTRIES_PER_BATCH: usize = 16;

@@ -29,7 +29,8 @@ impl Leader<'_> {
         };
         let spec = self.state.next_spec(record);
         let group = group_index(spec, group)?;
-        let wanted = scaled(spec, group, workers.clone()).map_err(|refused| refused.to_api())?;
+        let wanted = scaled(spec, group, workers.clone(), self.state.cluster_version)
+            .map_err(|refused| refused.to_api())?;
         query::can_ever_fit(&self.with_full_pools(), &wanted)
             .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
         let (min_workers, max_workers) = workers.into_inner();

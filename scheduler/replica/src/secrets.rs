@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_state::State;
-use berth_types::{ApiError, Fault, JobSpec, SealedSecret, TaskSecret};
+use berth_types::{Fault, JobSpec, SealedSecret, TaskSecret};
 
 /// Those of a user, or of everybody.
 pub(super) fn list(state: &State, user: Option<&str>) -> Vec<SealedSecret> {
@@ -32,7 +32,7 @@ pub(super) fn of_job(state: &State, spec: &JobSpec) -> Arc<[TaskSecret]> {
 }
 
 /// Refuses a job that names a secret which its user does not have.
-pub(super) fn are_set(state: &State, spec: &JobSpec) -> Result<(), ApiError> {
+pub(super) fn are_set(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
     let fault = |secret: &TaskSecret| {
         let hint = format!("set it with `berth secret set {}`", secret.name);
         Some(Fault::new("secrets", secret.value.as_ref().err()?, hint))
@@ -40,6 +40,6 @@ pub(super) fn are_set(state: &State, spec: &JobSpec) -> Result<(), ApiError> {
     let faults: Vec<Fault> = of_job(state, spec).iter().filter_map(fault).collect();
     match faults.is_empty() {
         true => Ok(()),
-        false => Err(ApiError::faults("JOB_INVALID", faults)),
+        false => Err(faults),
     }
 }

@@ -28,6 +28,7 @@ const MASTER: Access = Access::Roles(&[Role::Master]);
 /// Every call, by its path.
 pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Jobs/Submit", SUBMITTER),
+    ("/berth.v1.Jobs/SubmitWorkflow", SUBMITTER),
     ("/berth.v1.Jobs/Get", VIEWER),
     ("/berth.v1.Jobs/List", VIEWER),
     // Submitters: their own jobs, which the call itself checks.

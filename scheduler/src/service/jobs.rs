@@ -1,11 +1,8 @@
 //! `berth.v1.Jobs`.
 
-use std::sync::Arc;
-
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
-use berth_types::api::Request as Call;
-use berth_types::{ApiError, JobId};
+use berth_types::JobId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
@@ -22,28 +19,17 @@ impl v1::jobs_server::Jobs for Jobs {
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
         let caller = caller(&request);
-        let mut call = Call::try_from(request.into_inner())?;
-        if let (Call::Submit { spec, .. }, Some(leaf)) = (&mut call, caller) {
-            // Whoever a certificate names, and not whoever the job says.
-            Arc::make_mut(spec).user.clone_from(&leaf.identity.name);
-        }
-        // Checked here, on the caller's thread, so that the event loop hears of sound jobs only.
-        if let Call::Submit { spec, .. } = &mut call {
-            let mut faults = spec.faults();
-            if !faults.is_empty() {
-                faults
-                    .iter_mut()
-                    .for_each(|f| f.field = format!("spec.{}", f.field));
-                return Err(to_status(&ApiError::faults("INVALID_JOB", faults)));
-            }
-            submission::complete(&self.0, Arc::make_mut(spec))
-                .await
-                .map_err(|e| to_status(&e))?;
-        }
-        let answer = self.0.call(call).await.map_err(|e| to_status(&e))?;
-        let answer = v1::SubmitResponse::try_from(answer).map_err(|e| to_status(&e))?;
-        crate::audit::note(|| Some(format!("job {}", answer.job)));
-        Ok(Response::new(answer))
+        let answer = submission::job(&self.0, caller.as_deref(), request.into_inner()).await;
+        answer.map(Response::new).map_err(|e| to_status(&e))
+    }
+
+    async fn submit_workflow(
+        &self,
+        request: Request<v1::SubmitWorkflowRequest>,
+    ) -> Result<Response<v1::SubmitWorkflowResponse>, Status> {
+        let caller = caller(&request);
+        let answer = submission::workflow(&self.0, caller.as_deref(), request.into_inner()).await;
+        answer.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn get(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {

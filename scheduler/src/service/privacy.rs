@@ -119,6 +119,7 @@ impl Onlooker {
         job.checkpoints.clear();
         job.places.clear();
         job.progress = None;
+        job.parameters.clear();
         let stopping = job
             .attempt
             .iter_mut()

@@ -1,42 +1,168 @@
-//! The parts of a job that masters vouch for, whatever the submitter has sent.
+//! Jobs and workflows on their way to the leader. They are checked on the caller's thread, so that the event loop hears of sound
+//! ones only, and get the parts that masters vouch for, whatever the submitter has sent.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_accounts::{Refusal, Rules};
-use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup};
+use berth_proto::v1;
+use berth_tls::Leaf;
+use berth_types::api::{Request as Call, Response as Answer};
+use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow};
 
 use super::access::denied;
+use super::earlier;
 use crate::depot;
 use crate::shared::Shared;
 
-/// Sets the account, unpins the image, and makes sure that the upload has arrived.
-pub(super) async fn complete(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
-    let mut setup = spec
-        .setup
-        .take()
-        .map(Arc::unwrap_or_clone)
-        .unwrap_or_default();
-    setup.account = match &shared.people.sends_accounts {
-        Some(rules) => Some(account_of(rules.clone(), spec.user.clone()).await?),
-        None => None,
+/// Most faults in one answer.
+const MAX_FAULTS: usize = 16;
+
+/// Name and text of a launcher's file.
+type LauncherFile = Option<(String, String)>;
+
+/// `Jobs.Submit`.
+pub(super) async fn job(
+    shared: &Shared,
+    caller: Option<&Leaf>,
+    mut request: v1::SubmitRequest,
+) -> Result<v1::SubmitResponse, ApiError> {
+    let file = (request.spec.as_mut()).and_then(v1::JobSpec::take_launcher_file);
+    let mut call = Call::try_from(request)?;
+    if let Call::Submit { key, spec } = &mut call {
+        let spec = Arc::make_mut(spec);
+        let faults = prepare(spec, caller, file, (*key, ""));
+        if !faults.is_empty() {
+            let faults = faults.into_iter().map(|fault| fault.within("spec"));
+            return Err(ApiError::faults("INVALID_JOB", faults.collect()));
+        }
+        Vouched::default().complete(shared, spec).await?;
+    }
+    let answer = v1::SubmitResponse::try_from(shared.call(call).await?)?;
+    crate::audit::note(|| Some(format!("job {}", answer.job)));
+    Ok(answer)
+}
+
+/// `Jobs.SubmitWorkflow`.
+pub(super) async fn workflow(
+    shared: &Shared,
+    caller: Option<&Leaf>,
+    request: v1::SubmitWorkflowRequest,
+) -> Result<v1::SubmitWorkflowResponse, ApiError> {
+    let caller = caller.cloned();
+    // Thousands of jobs take longer than the thread's other calls may wait.
+    let checked = tokio::task::spawn_blocking(move || checked(request, caller.as_ref())).await;
+    let lost = |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
+    let (key, mut workflow, names) = checked.map_err(lost)??;
+    let mut vouched = Vouched::default();
+    for job in &mut workflow.jobs {
+        let spec = Arc::make_mut(&mut job.spec);
+        vouched.complete(shared, spec).await?;
+    }
+    let (earlier, missed) = earlier::find_all(shared, &workflow, names).await;
+    let call = Call::SubmitWorkflow {
+        key,
+        workflow: Arc::new(workflow),
+        earlier,
     };
-    if let Some(image) = &mut setup.image {
-        image.pinned.clear();
+    // A repeated call is answered as before, also if a name means something else by now.
+    match (shared.call(call).await?, missed) {
+        (Answer::Error(error), Some(missed)) if error.reason == earlier::NOT_FOUND => Err(missed),
+        (answer, _) => answer.try_into(),
     }
-    if let Some(upload) = &setup.upload
-        && depot::get(shared, &spec.user, &upload.index)
-            .await
-            .is_none()
+}
+
+/// The key, a sound workflow, and the names of jobs outside it, each with a job that waits for it.
+fn checked(
+    mut request: v1::SubmitWorkflowRequest,
+    caller: Option<&Leaf>,
+) -> Result<(u128, Workflow, BTreeMap<String, usize>), ApiError> {
+    let specs = request.jobs.iter_mut().map(|job| job.spec.as_mut());
+    let files: Vec<LauncherFile> = specs.map(|spec| spec?.take_launcher_file()).collect();
+    let Call::SubmitWorkflow { key, workflow, .. } = Call::try_from(request)? else {
+        unreachable!("that is what the message converts to");
+    };
+    let mut workflow = Arc::unwrap_or_clone(workflow);
+    let invalid = |mut faults: Vec<Fault>| {
+        faults.truncate(MAX_FAULTS);
+        ApiError::faults("INVALID_JOB", faults)
+    };
+    let graph = workflow.graph().map_err(invalid)?;
+    let (mut faults, mut names) = (Vec::new(), BTreeMap::new());
+    for (index, file) in files.into_iter().enumerate() {
+        let job = &mut workflow.jobs[index];
+        let outside = job.after.iter().zip(&graph.meant[index]);
+        let outside = outside.filter(|(_, meant)| meant.is_none());
+        names.extend(outside.map(|(after, _)| (after.name.clone(), index)));
+        let own = prepare(Arc::make_mut(&mut job.spec), caller, file, (key, &job.key));
+        faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
+    }
+    let user = &workflow.jobs[0].spec.user;
+    if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {
+        let fault = Fault::new("user", "differs from the first job's", "give all one user");
+        faults.push(workflow.fault_of(other, fault));
+    }
+    match faults.is_empty() {
+        true => Ok((key, workflow, names)),
+        false => Err(invalid(faults)),
+    }
+}
+
+/// Gives a job its user and its launcher, and tells what is wrong with it then.
+fn prepare(
+    spec: &mut JobSpec,
+    caller: Option<&Leaf>,
+    file: LauncherFile,
+    (key, job): (u128, &str),
+) -> Vec<Fault> {
+    if let Some(leaf) = caller {
+        // Whoever a certificate names, and not whoever the job says.
+        spec.user.clone_from(&leaf.identity.name);
+    }
+    if let Some((name, text)) = file
+        && let Err(faults) = berth_job::launchers::adopt(spec, &name, &text, key, job)
     {
-        let fault = Fault::new(
-            "spec.setup.upload",
-            "the masters do not have it",
-            "send its chunks first, as `berth submit` does",
-        );
-        return Err(ApiError::faults("INVALID_JOB", vec![fault]));
+        return faults;
     }
-    spec.setup = (setup != Setup::default()).then(|| Arc::new(setup));
-    Ok(())
+    spec.arrange_head();
+    berth_template::faults(spec)
+}
+
+/// What was looked up for the jobs of one call, which have one user.
+#[derive(Default)]
+struct Vouched {
+    account: Option<Account>,
+    uploads: BTreeSet<String>,
+}
+
+impl Vouched {
+    /// Sets the account, unpins the image, and makes sure that the upload has arrived.
+    async fn complete(&mut self, shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
+        let setup = spec.setup.take().map(Arc::unwrap_or_clone);
+        let mut setup = setup.unwrap_or_default();
+        if let (None, Some(rules)) = (&self.account, &shared.people.sends_accounts) {
+            self.account = Some(account_of(rules.clone(), spec.user.clone()).await?);
+        }
+        setup.account.clone_from(&self.account);
+        if let Some(image) = &mut setup.image {
+            image.pinned.clear();
+        }
+        if let Some(upload) = &setup.upload
+            && self.uploads.insert(upload.index.clone())
+            && depot::get(shared, &spec.user, &upload.index)
+                .await
+                .is_none()
+        {
+            let fault = Fault::new(
+                "spec.setup.upload",
+                "the masters do not have it",
+                "send its chunks first, as `berth submit` does",
+            );
+            return Err(ApiError::faults("INVALID_JOB", vec![fault]));
+        }
+        spec.setup = (setup != Setup::default()).then(|| Arc::new(setup));
+        Ok(())
+    }
 }
 
 async fn account_of(rules: Rules, user: String) -> Result<Account, ApiError> {

@@ -22,7 +22,7 @@
 //! One file per family of commands, in `jobs`, `attempts`, `nodes` and `cluster`; all of them are methods of `Transition`.
 //! `plan` checks what a leader planned. What decides how an attempt's end continues is in one place, `attempts::settle`.
 //!
-//! The rules here, those of [`JobSpec::faults`](berth_types::JobSpec::faults) included, are part of the log's
+//! The rules here, those of [`JobSpec::faults_at`](berth_types::JobSpec::faults_at) included, are part of the log's
 //! meaning: masters of different versions must apply alike, so a changed rule is opened by
 //! [`Command::SetClusterVersion`], never by the binary.
 
@@ -80,9 +80,9 @@ pub struct Applied {
 pub enum CommandResult {
     /// Carried out, or nothing was left to do.
     Done,
-    /// To [`Command::SubmitJob`].
+    /// To [`Command::SubmitJob`] and [`Command::SubmitWorkflow`].
     Submitted {
-        /// The job's id.
+        /// The job's id; of a workflow, the smallest.
         job: JobId,
         /// True if this key had been used for it before.
         duplicate: bool,
@@ -146,6 +146,7 @@ impl Transition<'_> {
                 masters,
             } => self.bootstrap(*cluster_id, masters).into(),
             Command::SubmitJob { key, hash, spec } => self.submit_job(*key, *hash, spec).into(),
+            Command::SubmitWorkflow(order) => self.submit_workflow(order).into(),
             Command::CancelJob { job, user } => self.cancel_job(*job, user).into(),
             Command::ApplyPlan { plan: _, bundles } => self.apply_plan(bundles),
             Command::RegisterNode { spec, incarnation } => {

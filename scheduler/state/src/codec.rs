@@ -30,11 +30,13 @@ pub const STATE_VERSION: u8 = 5;
 /// Format of finished jobs written now.
 pub const FINISHED_VERSION: u8 = 3;
 /// Largest entry that is read. One that is longer stops every master for good, so whoever proposes stays below it.
-pub const MAX_ENTRY_BYTES: usize = 1 << 20;
+pub const MAX_ENTRY_BYTES: usize = 16 << 20;
+/// The same for masters that know no workflows. Only a workflow makes an entry larger.
+pub const MAX_PLAIN_ENTRY_BYTES: usize = 1 << 20;
 /// Most commands in one entry.
 pub const MAX_COMMANDS: usize = 65_536;
 /// Commands known to this binary.
-const COMMANDS: u32 = 34;
+const COMMANDS: u32 = 35;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]
@@ -212,9 +214,40 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     let known = known.as_ref().unwrap_or(spec);
     let (mut bytes, whole) = berth_codec::as_released(known);
     if !whole {
-        bytes = berth_codec::extend(Layout::Growing, known, bytes);
+        bytes = match known.since() < crate::command::AS_WRITTEN_SINCE {
+            true => as_of_version_7(known, bytes),
+            false => berth_codec::extend(Layout::Growing, known, bytes),
+        };
     }
-    let digest = Sha256::digest(&bytes);
+    short_hash(&bytes)
+}
+
+/// A spec without the fields that came later, so that a call which is repeated across an upgrade is known again.
+fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Fields<T> {
+        all: T,
+    }
+    let c = &s.checkpoint;
+    let all = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
+    let checkpoint = Fields { all };
+    let all = (
+        (&s.name, &s.user, &s.queue, s.priority, &s.groups, &s.env),
+        (&s.work_dir, checkpoint, &s.restart, s.time_limit_ms),
+        (s.expected_ms, s.grace_ms, s.start_now, &s.labels),
+        (s.speculation, &s.array, &s.starts, &s.ends_with),
+        (s.tasks, &s.setup),
+    );
+    berth_codec::extend(Layout::Growing, &Fields { all }, bytes)
+}
+
+/// The same of a workflow.
+pub fn workflow_hash(workflow: &berth_types::Workflow) -> u128 {
+    short_hash(&berth_codec::to_vec(Layout::Growing, workflow))
+}
+
+fn short_hash(bytes: &[u8]) -> u128 {
+    let digest = Sha256::digest(bytes);
     let mut first = [0; 16];
     first.copy_from_slice(&digest[..16]);
     u128::from_be_bytes(first)

@@ -3,13 +3,14 @@
 //! The list is append-only: a variant keeps its position for ever and its fields never change (a new field is a new
 //! variant), because old logs must read the same. Golden bytes in the codec's tests hold this.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::api::{Drain, MasterInfo};
 use berth_types::{
     CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
     JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress, QueueChange,
-    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement,
+    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement, Workflow,
 };
 use serde::{Deserialize, Serialize};
 
@@ -37,8 +38,10 @@ pub struct LogEntry {
 ///
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
-/// setups, secrets and which jobs a node admits. Release `1d2f392` is 4.
-pub const CLUSTER_VERSION: u32 = 7;
+/// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
+/// Release `1d2f392` is 4, and `539a154` is 7.
+pub const CLUSTER_VERSION: u32 = 8;
+pub use berth_types::rules::AS_WRITTEN_SINCE;
 pub use berth_types::setup::SETUP_SINCE;
 
 /// A change to the replicated state.
@@ -268,6 +271,21 @@ pub enum Command {
     ChangeSecret(SecretChange),
     /// An image was imported, or a node has other datasets.
     RecordSupply(SupplyNote),
+    /// Accept several jobs, all or none.
+    SubmitWorkflow(WorkflowOrder),
+}
+
+/// Jobs that are accepted together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkflowOrder {
+    /// Idempotency key (UUIDv7 as a number).
+    pub key: u128,
+    /// Of the workflow as it was sent.
+    pub hash: u128,
+    /// The jobs.
+    pub workflow: Arc<Workflow>,
+    /// The jobs that are meant by names that mean none of the workflow.
+    pub earlier: BTreeMap<String, JobId>,
 }
 
 /// What somebody wants of a job.
@@ -361,6 +379,7 @@ impl Command {
             Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
             Command::ChangeJob(_) => 6,
+            Command::SubmitWorkflow(_) => AS_WRITTEN_SINCE,
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
             | Command::ApplyPlan { .. }

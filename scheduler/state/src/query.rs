@@ -61,6 +61,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         array: array_view(job),
         element: job.element,
         waits_for: job.waits_for.clone(),
+        parameters: (job.element).map_or_else(BTreeMap::new, |of| state.parameters_of(of)),
     }
 }
 
@@ -82,7 +83,8 @@ fn array_view(job: &Job) -> Option<ArrayView> {
 /// An element that has yet to become a job.
 pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
     let (array, position) = state.array_of(id).filter(|_| state.is_to_come(id))?;
-    let index = array.spec.array.as_ref()?.indices.at(position)?;
+    let elements = array.spec.array.as_ref()?;
+    let index = elements.indices.at(position)?;
     let reason = "elements of its array before it go first".to_owned();
     Some(JobView {
         id,
@@ -97,6 +99,7 @@ pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
             index,
         }),
         waits_for: Vec::new(),
+        parameters: elements.values(index),
         ..job_view(state, array, None)
     })
 }
@@ -126,6 +129,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         array: array_view(job),
         element: job.element,
         waits_for: Vec::new(),
+        parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
     }
 }
 

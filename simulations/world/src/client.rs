@@ -16,6 +16,17 @@ pub(crate) enum Purpose {
         /// Its key.
         key: u128,
     },
+    /// Submit these planned jobs together.
+    SubmitWorkflow {
+        /// Their numbers in the workload.
+        planned: Vec<usize>,
+        /// Its key.
+        key: u128,
+        /// What its jobs are listed under.
+        id: String,
+        /// The client is killed once it has sent the call, and never repeats it.
+        dies: bool,
+    },
     /// Use a key again for something else: must be refused.
     ReuseKey,
     /// Submit nonsense: must be refused.

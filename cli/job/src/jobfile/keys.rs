@@ -492,6 +492,15 @@ pub static JOB: &[Key] = &[
         "false",
         "Run second copies of tasks that take much longer than the others of a group that is no gang; the first result counts",
     ),
+    key(
+        "dashboard",
+        Kind::Integer {
+            min: 1,
+            max: 65_535,
+        },
+        "none",
+        "The port that `berth forward` opens: a number, or 1 for the first of the first worker's own `ports`",
+    ),
     key("labels", Kind::Map, "{}", "Free-form labels of the job"),
     key(
         "output",

@@ -9,6 +9,7 @@ mod document;
 mod habits;
 pub mod keys;
 mod order;
+mod paths;
 mod reader;
 pub mod schema;
 mod setup;
@@ -17,26 +18,30 @@ mod syntax;
 #[allow(clippy::disallowed_methods)] // they compare with the published schema and the guide
 mod tests;
 mod units;
-mod watch;
+mod workflow;
 mod written;
 
 use std::borrow::Cow;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use berth_types::options::DASHBOARD_LABEL;
 use berth_types::{
-    CheckpointSpec, Fault, GroupSpec, JobSpec, LostNodeRule, MILLI, Resources, RestartSpec,
+    After, CheckpointSpec, Fault, GroupSpec, JobSpec, LostNodeRule, MILLI, Resources, RestartSpec,
+    Watch, WorkflowJob,
 };
 
 use crate::Files;
-use crate::launchers::{Launcher, Launchers};
+use crate::launchers::{self, LauncherFile, Launchers};
 pub use document::{Document, Format, MAX_FILE_BYTES, parse, set};
-pub use order::Named;
+use paths::{Paths, Scope};
 use reader::Table;
 use serde_json::Value;
 pub use syntax::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub use units::thousandths;
-use watch::Watch;
+pub use workflow::read_all;
 
 /// What the reader takes from the one who submits.
 pub struct Submitter<'a> {
@@ -50,193 +55,120 @@ pub struct Submitter<'a> {
     pub now: Duration,
     /// The value of an environment variable; asked only for what the job file names.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// For programs of the job that know each other by it; the same for the same submission.
+    /// What the secrets of launchers are made from; the same for the same submission.
     pub secret: String,
     /// Where launchers are.
     pub launchers: Launchers,
     /// Asked only for launchers, and for what the job file names.
     pub files: &'a dyn Files,
+    /// True if a shell has read the command already, so that `~` and `$NAME` in its arguments are text.
+    pub from_shell: bool,
 }
 
-/// Reads a job from a document.
+/// Reads a document with a single job. Names in `after` are left out; [`read_all`] has them.
 ///
 /// # Errors
 /// Every fault of the document, with the line and the path of its key.
 pub fn read(document: &Document, submitter: &Submitter<'_>) -> Result<JobSpec, Vec<Fault>> {
-    let faults = &mut Vec::new();
-    let launcher = read_launcher(&document.value, submitter, faults);
-    let value = match &launcher {
-        Some(launcher) => Cow::Owned(launcher.beneath(&document.value)),
-        None => Cow::Borrowed(&document.value),
-    };
-    let table = Table::open("", keys::JOB, Some(&value), faults);
-    let short = !table.has("groups");
-    let mut groups = read_groups(&table, faults);
-    if let Some(launcher) = &launcher {
-        launcher.complete(&mut groups);
-    }
-    if short && groups.iter().any(|group| group.command.is_empty()) && !table.has("command") {
-        let hint = "give a list such as [\"python3\", \"train.py\"]";
-        faults.push(Fault::new("command", "no command and no [[groups]]", hint));
-    }
-    let defaults = JobSpec::default();
-    let directory = &submitter.directory;
-    let checkpoint = table.table("checkpoint", faults);
-    let watch = Watch::read(&checkpoint, faults);
-    let mut spec = JobSpec {
-        name: table
-            .text("name", faults)
-            .unwrap_or_else(|| submitter.job_name.clone()),
-        user: table
-            .text("user", faults)
-            .unwrap_or_else(|| submitter.user.clone()),
-        queue: table.text("queue", faults).unwrap_or(defaults.queue),
-        priority: table.integer("priority", faults).unwrap_or(0),
-        groups,
-        env: table.map("env", faults).unwrap_or_default(),
-        work_dir: read_path(&table, "work_dir", directory, faults),
-        checkpoint: read_checkpoint(&checkpoint, directory, faults),
-        restart: read_restart(&table.table("restart", faults), faults),
-        time_limit_ms: table.duration_ms("time_limit", faults).unwrap_or(0),
-        expected_ms: table.duration_ms("expected", faults).unwrap_or(0),
-        grace_ms: table
-            .duration_ms("grace", faults)
-            .unwrap_or(defaults.grace_ms),
-        start_now: table.flag("start_now", faults).unwrap_or(false),
-        labels: table.map("labels", faults).unwrap_or_default(),
-        speculation: table.flag("speculation", faults),
-        array: order::read_array(&table, faults),
-        starts: order::read_starts(&table, submitter, faults),
-        ends_with: table.text("ends_with", faults),
-        tasks: order::read_tasks(&table, faults),
-        setup: setup::read(&table, submitter, faults),
-    };
-    spec.take_settings();
-    take_environment(&table, submitter, &mut spec, faults);
-    add_spec_faults(&spec, &table, short, faults);
-    if let Some(launcher) = launcher.filter(|_| faults.is_empty()) {
-        launch(&launcher, &submitter.secret, &mut spec, faults);
-    }
-    if let Some(watch) = watch.filter(|_| faults.is_empty()) {
-        watch.apply(&mut spec, faults);
-    }
-    if faults.is_empty() {
-        Ok(spec)
-    } else {
-        let faults = faults.drain(..);
-        Err(faults.map(|fault| document.located(fault)).collect())
+    match read_all(document, submitter)?.jobs.as_slice() {
+        [job] => Ok(JobSpec::clone(&job.spec)),
+        jobs => {
+            let what = format!("{} jobs", jobs.len());
+            Err(vec![Fault::new("jobs", what, "give a file with one")])
+        }
     }
 }
 
-fn launch(launcher: &Launcher, secret: &str, spec: &mut JobSpec, faults: &mut Vec<Fault>) {
-    faults.extend(launcher.apply(spec, secret).err());
-    // What was sound before can only be too long now.
-    let too_much = spec.faults().into_iter().map(|fault| Fault {
-        field: "launcher".to_owned(),
-        ..fault
-    });
-    faults.extend(too_much);
+/// Reads and checks the job with this key in its file; the only one has none.
+fn read_job(own: &Value, key: &str, submitter: &Submitter<'_>) -> Result<WorkflowJob, Vec<Fault>> {
+    let mut faults = Vec::new();
+    let launcher = read_launcher(own, submitter, &mut faults);
+    let value = match &launcher {
+        Some(launcher) => Cow::Owned(launcher.beneath(own)),
+        None => Cow::Borrowed(own),
+    };
+    let (mut spec, after) = read_keys(&value, submitter, &mut faults);
+    if own.get("name").is_none() && !key.is_empty() {
+        key.clone_into(&mut spec.name);
+    }
+    let short = own.get("groups").is_none();
+    if let Some(launcher) = &launcher {
+        launcher.attach(&mut spec, &launchers::secret(&submitter.secret, key));
+    }
+    if short && own.get("command").is_none() && !spec.has_head() {
+        let hint = "give a list such as [\"python3\", \"train.py\"]";
+        faults.push(Fault::new("command", "no command and no [[groups]]", hint));
+    }
+    spec.arrange_head();
+    add_spec_faults(&spec, short, &mut faults);
+    let (key, spec) = (key.to_owned(), Arc::new(spec));
+    match faults.is_empty() {
+        true => Ok(WorkflowJob { key, spec, after }),
+        false => Err(faults),
+    }
+}
+
+/// What the keys of a job say, sound or not, and the jobs that come first.
+pub(crate) fn read_keys(
+    value: &Value,
+    submitter: &Submitter<'_>,
+    faults: &mut Vec<Fault>,
+) -> (JobSpec, Vec<After>) {
+    let table = Table::open("", keys::JOB, Some(value), faults);
+    let defaults = JobSpec::default();
+    let mut groups = read_groups(&table, faults);
+    let written = table.map("env", faults).unwrap_or_default();
+    let mut env = written.clone();
+    take_environment(&table, submitter, &mut env, faults);
+    let array = order::read_array(&table, faults);
+    let paths = Paths::new(submitter, &env, array.as_ref());
+    for group in groups.iter_mut().filter(|_| !submitter.from_shell) {
+        paths.arguments(group);
+    }
+    let mut spec = JobSpec {
+        name: (table.text("name", faults)).unwrap_or_else(|| submitter.job_name.clone()),
+        user: (table.text("user", faults)).unwrap_or_else(|| submitter.user.clone()),
+        queue: table.text("queue", faults).unwrap_or(defaults.queue),
+        priority: table.integer("priority", faults).unwrap_or(0),
+        groups,
+        env: env.clone().into_iter().chain(paths.env(&written)).collect(),
+        work_dir: read_path(&table, "work_dir", &paths, faults),
+        checkpoint: read_checkpoint(&table.table("checkpoint", faults), &paths, faults),
+        restart: read_restart(&table.table("restart", faults), faults),
+        time_limit_ms: table.duration_ms("time_limit", faults).unwrap_or(0),
+        expected_ms: table.duration_ms("expected", faults).unwrap_or(0),
+        grace_ms: (table.duration_ms("grace", faults)).unwrap_or(defaults.grace_ms),
+        start_now: table.flag("start_now", faults).unwrap_or(false),
+        labels: table.map("labels", faults).unwrap_or_default(),
+        speculation: table.flag("speculation", faults),
+        starts: order::read_starts(&table, submitter, faults),
+        ends_with: table.text("ends_with", faults),
+        tasks: order::read_tasks(&table, faults),
+        setup: setup::read(&table, (submitter, &paths), faults),
+        dashboard: table.integer("dashboard", faults),
+        array,
+        launcher: None,
+        origin: None,
+    };
+    // Files of earlier releases say it with a label, which then comes before what a launcher says.
+    let label = spec.labels.get(DASHBOARD_LABEL);
+    let label = label.and_then(|label| label.parse().ok());
+    spec.dashboard = label.filter(|port| *port > 0).or(spec.dashboard);
+    spec.take_settings();
+    (spec, order::read_after(&table, faults))
 }
 
 fn read_launcher(
     document: &Value,
     submitter: &Submitter<'_>,
     faults: &mut Vec<Fault>,
-) -> Option<Launcher> {
+) -> Option<LauncherFile> {
     // What is no text is reported with the other keys.
     let name = document.get("launcher")?.as_str()?;
-    let found = submitter
-        .launchers
-        .find(name, &submitter.directory, submitter.files);
+    let key = ("launcher", Scope::Submission);
+    let name = Paths::new(submitter, &BTreeMap::new(), None).expand(key, name, faults);
+    let found = (submitter.launchers).find(&name, &submitter.directory, submitter.files);
     found.map_err(|fault| faults.push(fault)).ok()
-}
-
-/// A job of a file, and the jobs that it names as coming first.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Planned {
-    /// Its key in `jobs`; empty for the only one.
-    pub key: String,
-    /// What is submitted.
-    pub spec: JobSpec,
-    /// Jobs that come first and are named otherwise than by their ids.
-    pub after: Vec<Named>,
-}
-
-/// Reads all jobs of a document, each behind those of them that it names.
-///
-/// # Errors
-/// As [`read`].
-pub fn read_all(
-    document: &Document,
-    submitter: &Submitter<'_>,
-) -> Result<Vec<Planned>, Vec<Fault>> {
-    let named = |value: &Value| {
-        let table = Table::open("", keys::JOB, Some(value), &mut Vec::new());
-        order::read_after(&table, &mut Vec::new()).1
-    };
-    let Some(jobs) = document.value.get("jobs") else {
-        let spec = read(document, submitter)?;
-        let after = named(&document.value);
-        let key = String::new();
-        return Ok(vec![Planned { key, spec, after }]);
-    };
-    let Some(jobs) = jobs.as_object().filter(|jobs| !jobs.is_empty()) else {
-        let hint = "a table for each job: [jobs.prepare], [jobs.train]";
-        return Err(vec![Fault::new("jobs", "no table of jobs", hint)]);
-    };
-    let (mut planned, mut faults) = (Vec::new(), Vec::new());
-    for (key, job) in jobs {
-        // What stands beside `jobs` holds for all of them.
-        let mut value = document.value.clone();
-        if let (Some(all), Some(own)) = (value.as_object_mut(), job.as_object()) {
-            all.remove("jobs");
-            all.remove("name");
-            let own = own.iter().map(|(key, value)| (key.clone(), value.clone()));
-            all.extend(own);
-        }
-        let submitter = Submitter {
-            user: submitter.user.clone(),
-            job_name: key.clone(),
-            directory: submitter.directory.clone(),
-            launchers: submitter.launchers.clone(),
-            secret: submitter.secret.clone(),
-            ..*submitter
-        };
-        let after = named(&value);
-        match read(&Document::from(value), &submitter) {
-            Ok(spec) => planned.push(Planned {
-                key: key.clone(),
-                spec,
-                after,
-            }),
-            Err(wrong) => faults.extend(wrong.into_iter().map(|mut fault| {
-                fault.field = format!("jobs.{key}.{}", fault.field);
-                document.located(fault)
-            })),
-        }
-    }
-    match faults.is_empty() {
-        true => in_order(planned),
-        false => Err(faults),
-    }
-}
-
-fn in_order(mut left: Vec<Planned>) -> Result<Vec<Planned>, Vec<Fault>> {
-    let mut ordered: Vec<Planned> = Vec::new();
-    while !left.is_empty() {
-        let waits = |job: &Planned| {
-            let mut names = job.after.iter();
-            names.any(|after| left.iter().any(|other| other.key == after.name))
-        };
-        let Some(next) = left.iter().position(|job| !waits(job)) else {
-            let keys: Vec<&str> = left.iter().map(|job| job.key.as_str()).collect();
-            let what = format!("{} wait for each other", keys.join(", "));
-            let hint = "one of them has to come first";
-            return Err(vec![Fault::new("jobs", what, hint)]);
-        };
-        ordered.push(left.remove(next));
-    }
-    Ok(ordered)
 }
 
 fn read_groups(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<GroupSpec> {
@@ -320,16 +252,37 @@ fn read_resources(table: &Table<'_>, faults: &mut Vec<Fault>) -> Resources {
     }
 }
 
-fn read_checkpoint(table: &Table<'_>, directory: &Path, faults: &mut Vec<Fault>) -> CheckpointSpec {
+fn read_checkpoint(
+    table: &Table<'_>,
+    paths: &Paths<'_>,
+    faults: &mut Vec<Fault>,
+) -> CheckpointSpec {
     CheckpointSpec {
-        dir: read_path(table, "dir", directory, faults),
+        dir: read_path(table, "dir", paths, faults),
         keep: table
             .integer("keep", faults)
             .unwrap_or(CheckpointSpec::default().keep),
         every_ms: table.duration_ms("every", faults),
         grace_ms: table.duration_ms("grace", faults),
         copies: table.integer("copies", faults),
+        watch: read_watch(table, faults).map(Arc::new),
     }
+}
+
+/// Its `~` and variables are read on the node.
+fn read_watch(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Watch> {
+    let complete = table.text("complete", faults);
+    let field = table.path("complete");
+    if table.has("complete") && !table.has("watch") {
+        let hint = "add `watch`, such as \"output/checkpoint-*\", or drop this key";
+        faults.push(Fault::new(field, "given without `watch`", hint));
+    } else if complete.as_deref() == Some("") {
+        faults.push(Fault::new(field, "empty", "name a file, or drop the key"));
+    }
+    Some(Watch {
+        pattern: table.text("watch", faults)?,
+        complete: complete.unwrap_or_default(),
+    })
 }
 
 fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
@@ -353,7 +306,7 @@ fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
 }
 
 /// A path of the document, made absolute; empty if there is none.
-fn read_path(table: &Table<'_>, key: &str, directory: &Path, faults: &mut Vec<Fault>) -> String {
+fn read_path(table: &Table<'_>, key: &str, paths: &Paths<'_>, faults: &mut Vec<Fault>) -> String {
     let Some(text) = table.text(key, faults) else {
         return String::new();
     };
@@ -362,26 +315,24 @@ fn read_path(table: &Table<'_>, key: &str, directory: &Path, faults: &mut Vec<Fa
         faults.push(Fault::new(table.path(key), "empty", hint));
         return text;
     }
-    let mut path = directory.to_path_buf();
-    path.extend(Path::new(&text).components());
-    path.to_string_lossy().into_owned()
+    paths.absolute((&table.path(key), Scope::Job), &text, faults)
 }
 
 /// Copies the variables that the file names from the submitter's environment. The file's own values win.
 fn take_environment(
     table: &Table<'_>,
     submitter: &Submitter<'_>,
-    spec: &mut JobSpec,
+    env: &mut BTreeMap<String, String>,
     faults: &mut Vec<Fault>,
 ) {
     let names = table.texts("env_from_submitter", faults);
     for name in names.unwrap_or_default() {
-        if spec.env.contains_key(&name) {
+        if env.contains_key(&name) {
             continue;
         }
         match (submitter.variable)(&name) {
             Some(value) => {
-                spec.env.insert(name, value);
+                env.insert(name, value);
             }
             None => faults.push(Fault::new(
                 "env_from_submitter",
@@ -393,9 +344,13 @@ fn take_environment(
 }
 
 /// Adds what is wrong with the job as a whole, named as the file names it, and nothing that was reported already.
-fn add_spec_faults(spec: &JobSpec, table: &Table<'_>, short: bool, faults: &mut Vec<Fault>) {
+fn add_spec_faults(spec: &JobSpec, short: bool, faults: &mut Vec<Fault>) {
     let reported: Vec<String> = faults.iter().map(|f| f.field.clone()).collect();
-    for mut fault in spec.faults() {
+    for mut fault in berth_template::faults(spec) {
+        if short && fault.field.starts_with("groups[1].") {
+            // A launcher has made that group of the first one, whose faults it has.
+            continue;
+        }
         if short && let Some(key) = fault.field.strip_prefix("groups[0].") {
             fault.field = key.strip_prefix("resources.").unwrap_or(key).to_owned();
         }
@@ -403,8 +358,7 @@ fn add_spec_faults(spec: &JobSpec, table: &Table<'_>, short: bool, faults: &mut 
         let stands_in = reported.iter().any(|field| {
             fault.field.starts_with(field.as_str()) || field.starts_with(&fault.field)
         });
-        let no_command = short && fault.field == "command" && !table.has("command");
-        if !stands_in && !no_command {
+        if !stands_in {
             faults.push(fault);
         }
     }

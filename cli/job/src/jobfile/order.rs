@@ -3,8 +3,8 @@
 use berth_types::hostlist::{self, Malformed};
 use berth_types::job::MAX_ITEMS;
 use berth_types::{
-    ArraySpec, Axis, Dependency, Fault, GpuBinding, Indices, JobId, LimitSignal, StartRules,
-    TaskRules, Unmet, When, Within,
+    After, ArraySpec, Axis, Fault, GpuBinding, Indices, LimitSignal, StartRules, TaskRules, Unmet,
+    When, Within,
 };
 use serde_json::{Map, Value};
 
@@ -13,21 +13,9 @@ use super::begin::read_begin;
 use super::reader::{Table, clip};
 use super::units;
 
-/// A job that comes first, by a name that only its cluster or its file knows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Named {
-    /// What was written: a job's name, or an element such as `7_3`.
-    pub name: String,
-    /// What it must have done.
-    pub when: When,
-}
-
-/// What `after` says: jobs by their ids, and others.
-pub(super) fn read_after(
-    table: &Table<'_>,
-    faults: &mut Vec<Fault>,
-) -> (Vec<Dependency>, Vec<Named>) {
-    let (mut known, mut named) = (Vec::new(), Vec::new());
+/// What `after` says, by ids and names alike.
+pub(super) fn read_after(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<After> {
+    let mut after = Vec::new();
     for text in table.texts("after", faults).unwrap_or_default() {
         // Names of jobs may have colons, conditions have none.
         let (job, when) = match text.rsplit_once(':') {
@@ -43,18 +31,10 @@ pub(super) fn read_after(
             },
             None => (text.as_str(), When::Ok),
         };
-        match job.trim().parse() {
-            Ok(id) => known.push(Dependency {
-                job: JobId(id),
-                when,
-            }),
-            Err(_) => named.push(Named {
-                name: job.trim().to_owned(),
-                when,
-            }),
-        }
+        let name = job.trim().to_owned();
+        after.push(After { name, when });
     }
-    (known, named)
+    after
 }
 
 /// Also by Slurm's names.
@@ -81,7 +61,7 @@ pub(super) fn read_starts(
         _ => Unmet::End,
     };
     StartRules {
-        after: read_after(table, faults).0,
+        after: Vec::new(),
         unmet,
         one_at_a_time: table.flag("one_at_a_time", faults).unwrap_or(false),
         begin_ms: read_begin(table, submitter, faults),
@@ -141,14 +121,15 @@ const SET: [&str; 13] = [
     "CUDA_DEVICE_ORDER",
 ];
 
+pub(super) fn is_set_by_berth(name: &str) -> bool {
+    SET.contains(&name) || name.starts_with("BERTH_") || name.starts_with("SLURM_")
+}
+
 /// A table of lists is a grid; a list of tables has one element for each.
 fn read_axes(at: &str, value: &Value, faults: &mut Vec<Fault>) -> Vec<Axis> {
     let axes = axes_of(at, value, faults);
     let mut names = axes.iter().flat_map(|axis| &axis.names);
-    let is_taken = |name: &&String| {
-        SET.contains(&name.as_str()) || name.starts_with("BERTH_") || name.starts_with("SLURM_")
-    };
-    if let Some(name) = names.find(is_taken) {
+    if let Some(name) = names.find(|name| is_set_by_berth(name)) {
         let what = "is a variable that Berth sets itself";
         let hint = format!("call it `my_{}`, for example", name.to_lowercase());
         faults.push(Fault::new(format!("{at}.{name}"), what, hint));

@@ -1,29 +1,31 @@
 //! Keys of what is set up around a job's processes: files, datasets, secrets, image.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use berth_types::{Fault, Image, Mount, Setup, Upload};
 
 use super::Submitter;
+use super::paths::{Paths, Scope};
 use super::reader::Table;
 
 /// `None` for a job without any, which masters of every version take.
 pub(super) fn read(
     table: &Table<'_>,
-    submitter: &Submitter<'_>,
+    (submitter, paths): (&Submitter<'_>, &Paths<'_>),
     faults: &mut Vec<Fault>,
 ) -> Option<Arc<Setup>> {
-    let mut filled = |key: &str| {
+    let mut filled = |key: &str, scope| {
         let text = table.text(key, faults)?;
         if text.trim().is_empty() {
             faults.push(Fault::new(key, "empty", "give a value, or drop the key"));
             return None;
         }
-        Some(with_home(text, submitter))
+        Some(paths.expand((key, scope), &text, faults))
     };
-    let [output, error, upload, image] = ["output", "error", "upload", "image"].map(&mut filled);
+    let [output, error] = ["output", "error"].map(|key| filled(key, Scope::Job));
+    let [upload, image] = ["upload", "image"].map(|key| filled(key, Scope::Submission));
     let [download, secrets, secret_files, mounts] =
         ["download", "secrets", "secret_files", "mounts"]
             .map(|key| table.texts(key, faults).unwrap_or_default());
@@ -36,9 +38,14 @@ pub(super) fn read(
     }
     let mounts = mounts
         .iter()
-        .map(|mount| read_mount(mount, submitter))
+        .map(|mount| read_mount(mount, paths, faults))
         .collect();
-    let datasets = read_datasets(table, submitter, faults);
+    let datasets = read_datasets(table, paths, faults);
+    let download = download.iter().map(|pattern| {
+        let pattern = pattern.trim_start_matches("./");
+        paths.expand(("download", Scope::Job), pattern, faults)
+    });
+    let download: Vec<String> = download.collect();
     let mut patterns = ignore::gitignore::GitignoreBuilder::new("/");
     for pattern in &download {
         if let Err(error) = patterns.add_line(None, pattern) {
@@ -54,18 +61,15 @@ pub(super) fn read(
         error: error.unwrap_or_default(),
         append: table.flag("append", faults).unwrap_or(false),
         upload: upload.map(|directory| Upload {
-            directory: absolute(&directory, submitter),
+            directory: paths.joined(&directory),
             ..Upload::default()
         }),
-        download: download
-            .iter()
-            .map(|pattern| pattern.trim_start_matches("./").to_owned())
-            .collect(),
+        download,
         datasets,
         secrets,
         secret_files,
         image: image.map(|source| Image {
-            source: image_source(source, submitter),
+            source: image_source(source, submitter, paths),
             pinned: String::new(),
             mounts,
         }),
@@ -76,15 +80,19 @@ pub(super) fn read(
 
 fn read_datasets(
     table: &Table<'_>,
-    submitter: &Submitter<'_>,
+    paths: &Paths<'_>,
     faults: &mut Vec<Fault>,
 ) -> BTreeMap<String, String> {
     let mut datasets = table.map("datasets", faults).unwrap_or_default();
-    for source in datasets
-        .values_mut()
-        .filter(|source| !source.contains("://") && !source.is_empty())
-    {
-        *source = absolute(source, submitter);
+    for (name, source) in datasets.iter_mut().filter(|(_, source)| !source.is_empty()) {
+        // What follows `?` in a URL is its server's business.
+        let query = source.find('?').filter(|_| source.contains("://"));
+        let (place, query) = source.split_at(query.unwrap_or(source.len()));
+        let place = paths.expand((&format!("datasets.{name}"), Scope::Job), place, faults);
+        *source = match place.contains("://") || paths.begins_absolute(&place) {
+            true => place + query,
+            false => paths.joined(&place),
+        };
     }
     let mut variables = BTreeSet::new();
     for name in datasets
@@ -101,24 +109,9 @@ fn read_datasets(
     datasets
 }
 
-fn with_home(path: String, submitter: &Submitter<'_>) -> String {
-    let in_home = path
-        .strip_prefix("~/")
-        .and_then(|rest| Some(format!("{}/{rest}", (submitter.variable)("HOME")?)));
-    in_home.unwrap_or(path)
-}
-
-/// One spelling for each path, so that jobs share what it names.
-fn absolute(path: &str, submitter: &Submitter<'_>) -> String {
-    let path = submitter
-        .directory
-        .join(with_home(path.to_owned(), submitter));
-    PathBuf::from_iter(path.components()).display().to_string()
-}
-
 /// `python:3.12` means what it does to Docker, unless there is such a file.
-fn image_source(text: String, submitter: &Submitter<'_>) -> String {
-    let path = absolute(&text, submitter);
+fn image_source(text: String, submitter: &Submitter<'_>, paths: &Paths<'_>) -> String {
+    let path = paths.joined(&text);
     let is_file = [".sif", ".simg", ".sqsh", ".tar", "/"]
         .iter()
         .any(|end| text.ends_with(end));
@@ -134,17 +127,21 @@ fn image_source(text: String, submitter: &Submitter<'_>) -> String {
     }
 }
 
-fn read_mount(text: &str, submitter: &Submitter<'_>) -> Mount {
-    let paths = text
+fn read_mount(text: &str, paths: &Paths<'_>, faults: &mut Vec<Fault>) -> Mount {
+    let key = ("mounts", Scope::Submission);
+    let both = text
         .strip_suffix(":ro")
         .or(text.strip_suffix(":rw"))
         .unwrap_or(text);
-    let (source, target) = paths
+    let (source, target) = both
         .split_once(':')
-        .map_or((paths, None), |(source, target)| (source, Some(target)));
-    let source = absolute(source, submitter);
+        .map_or((both, None), |(source, target)| (source, Some(target)));
+    let source = paths.absolute(key, source, faults);
     Mount {
-        target: target.unwrap_or(&source).to_owned(),
+        target: target.map_or_else(
+            || source.clone(),
+            |target| paths.expand(key, target, faults),
+        ),
         source,
         read_only: text.ends_with(":ro"),
     }

@@ -18,6 +18,7 @@ pub(super) fn submitter() -> Submitter<'static> {
         secret: "secret".into(),
         launchers: crate::launchers::Launchers::default(),
         files: &crate::NoFiles,
+        from_shell: false,
     }
 }
 

@@ -31,6 +31,7 @@ pub fn summary(job: &JobView) -> Value {
     if let Some(element) = job.element {
         value["array"] = json!(element.array.to_string());
         value["index"] = json!(element.index);
+        value["parameters"] = json!(job.parameters);
     }
     if let Some(array) = &job.array {
         value["elements"] = json!({

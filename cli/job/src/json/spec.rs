@@ -1,6 +1,6 @@
 //! What was submitted.
 
-use berth_types::{ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Unmet, Within};
+use berth_types::{ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Origin, Unmet, Within};
 use serde_json::{Value, json};
 
 use super::units::{gpus, seconds};
@@ -10,6 +10,7 @@ use crate::moment::rfc3339;
 pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
     let limit = (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms));
+    let watch = spec.checkpoint.watch.as_ref();
     json!({
         "name": spec.name,
         "user": spec.user,
@@ -24,6 +25,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "every_seconds": spec.checkpoint.every_ms.map(seconds),
             "grace_seconds": spec.checkpoint.grace_ms.map(seconds),
             "copies": spec.checkpoint.copies,
+            "watch": watch.map(|watch| &watch.pattern),
+            "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
         },
         "restart": {
             "max_restarts": spec.restart.max_restarts,
@@ -61,6 +64,9 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
         "setup": setup_value(spec),
+        "launcher": spec.launcher,
+        "origin": spec.origin.as_deref().map(origin_value),
+        "dashboard": spec.dashboard_port(),
         "signal": spec.tasks.signal.map(|signal| json!({
             "number": signal.signal,
             "before_seconds": seconds(signal.before_ms),
@@ -74,6 +80,16 @@ fn array_value(array: &ArraySpec) -> Value {
         "count": array.len(),
         "limit": array.limit,
         "parameters": array.axes.iter().flat_map(|axis| &axis.names).collect::<Vec<_>>(),
+        "axes": array.axes,
+    })
+}
+
+fn origin_value(origin: &Origin) -> Value {
+    json!({
+        "directory": origin.directory,
+        "umask": origin.umask.map(|umask| format!("{umask:03o}")),
+        "input": origin.input.is_some(),
+        "terminal": origin.terminal.is_some(),
     })
 }
 

@@ -2,7 +2,8 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::json;
+use berth_types::{JobId, JobSpec};
+use serde_json::{Value, json};
 
 use super::*;
 use crate::jobfile::{self, Document, Submitter};
@@ -34,6 +35,7 @@ fn read(launchers: Launchers, job: Value) -> Result<JobSpec, Vec<Fault>> {
         secret: "a secret".into(),
         launchers,
         files: &Disk,
+        from_shell: false,
     };
     jobfile::read(&Document::from(job), &submitter)
 }
@@ -43,7 +45,14 @@ fn shipped(job: Value) -> JobSpec {
 }
 
 /// What a worker's script does, with programs that print how they were called.
-fn run(command: &[String], env: &[(&str, &str)]) -> String {
+fn run(spec: &JobSpec, env: &[(&str, &str)]) -> String {
+    let instance = berth_template::Instance {
+        id: JobId(1),
+        element: None,
+        parameters: &spec.array.as_ref().map(|a| a.values(0)).unwrap_or_default(),
+    };
+    let filled = berth_template::fill(spec, instance);
+    let command = &filled.commands[0];
     let dir = tempfile::tempdir().unwrap();
     let mut all: BTreeMap<&str, &str> = env.iter().copied().collect();
     let path = format!("{}:/usr/bin:/bin", dir.path().display());
@@ -60,6 +69,7 @@ fn run(command: &[String], env: &[(&str, &str)]) -> String {
     let done = Command::new(&command[0])
         .args(&command[1..])
         .env_clear()
+        .envs(&filled.env)
         .envs(all)
         .output()
         .unwrap();
@@ -73,7 +83,7 @@ fn run(command: &[String], env: &[(&str, &str)]) -> String {
 #[test]
 fn those_that_come_with_berth_can_be_read() {
     for found in Launchers::default().all(&Disk) {
-        let launcher = Launcher::read(&found.text);
+        let launcher = LauncherFile::read(&found.name, &found.text);
         assert!(launcher.is_ok(), "{}: {launcher:?}", found.name);
         shipped(json!({ "launcher": found.name, "command": "train.py", "workers": 2, "gpus": 1 }));
     }
@@ -96,7 +106,7 @@ fn a_command_is_what_follows_the_program() {
         json!(["python3", "train.py", "--name", "a b"]),
     ] {
         let job = json!({ "launcher": "torchrun", "command": command, "workers": 2, "gpus": 4 });
-        let told = run(&shipped(job).groups[0].command, &place);
+        let told = run(&shipped(job), &place);
         assert!(
             told.starts_with("torchrun --nnodes=2 --node-rank=1 --master-addr=h --master-port=9 "),
             "{told}"
@@ -116,7 +126,7 @@ fn deepspeed_is_told_the_gpus_of_its_worker() {
         ("NODE_RANK", "1"),
         ("CUDA_VISIBLE_DEVICES", "4,5"),
     ];
-    let told = run(&shipped(job).groups[0].command, &place);
+    let told = run(&shipped(job), &place);
     assert!(
         told.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
         "{told}"
@@ -134,14 +144,11 @@ fn a_first_worker_is_a_group_of_its_own() {
     assert!(spec.groups[0].gang && !spec.groups[1].gang);
     assert_eq!(spec.ends_with.as_deref(), Some("head"));
     assert_eq!(spec.groups[1].resources.ports, 3);
-    assert_eq!(spec.labels["dashboard"], "1");
-    assert_eq!(spec.env["RAY_AUTH_TOKEN"], "a secret");
+    assert_eq!(spec.dashboard, Some(1));
+    assert_eq!(spec.env["RAY_AUTH_TOKEN"], secret("a secret", ""));
     let alone = shipped(json!({ "launcher": "ray" }));
     assert_eq!(alone.groups.len(), 1);
-    assert!(
-        alone.groups[0].command[2].ends_with("\nwait"),
-        "it only serves"
-    );
+    assert!(alone.groups[0].command.is_empty(), "it only serves");
 }
 
 #[test]
@@ -185,7 +192,7 @@ fn a_directory_has_more_launchers_and_errors_name_them() {
     write("key.toml", "about = \"a\"\n[job]\ngpu = 1");
     let job = |name: &str| json!({ "launcher": name, "command": ["echo", "a b", "$HOME"] });
     let spec = read(launchers(), job("greet")).unwrap();
-    assert_eq!(run(&spec.groups[0].command, &[]), "3 2 {x}\na b $HOME\n");
+    assert_eq!(run(&spec, &[]), "3 2 {x}\na b $HOME\n");
     let by_path = dir.path().join("greet.toml").display().to_string();
     assert_eq!(read(launchers(), job(&by_path)).unwrap(), spec);
     for (name, says) in [
@@ -198,4 +205,50 @@ fn a_directory_has_more_launchers_and_errors_name_them() {
         let told = fault.to_string();
         assert!(fault.field == "launcher" && told.contains(says), "{told}");
     }
+}
+
+#[test]
+fn torchrun_is_told_the_size_of_each_attempt() {
+    let mut spec = shipped(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
+    assert_eq!(spec.groups[0].command, ["/bin/sh", "-c", "train.py"]);
+    (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2);
+    let told = run(&spec, &[("GROUP_WORLD_SIZE", "2")]);
+    assert!(told.starts_with("torchrun --nnodes=2 "), "{told}");
+}
+
+#[test]
+fn parameters_with_everyday_names_pass_a_launcher() {
+    let job = json!({
+        "launcher": "deepspeed",
+        "command": "train.py $hosts {worker} $use",
+        "parameters": { "hosts": ["it's"], "worker": ["$(id)"], "use": ["x"] },
+    });
+    let told = run(
+        &shipped(job),
+        &[("GROUP_WORLD_SIZE", "1"), ("NODE_RANK", "0")],
+    );
+    assert!(told.ends_with(" train.py it's $(id) x\n"), "{told}");
+}
+
+#[test]
+fn a_launchers_file_gives_the_same_job_without_a_job_file() {
+    for found in Launchers::default().all(&Disk) {
+        let job = json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
+        let mut adopted = shipped(job.clone());
+        adopt(&mut adopted, &found.name, &found.text, 7, "").unwrap();
+        adopted.arrange_head();
+        let mut job = job;
+        job["launcher"] = found.name.clone().into();
+        let mut read = shipped(job);
+        for value in read
+            .env
+            .values_mut()
+            .filter(|v| **v == secret("a secret", ""))
+        {
+            *value = secret(&format!("{:032x}", 7), "");
+        }
+        assert_eq!(adopted, read, "{}", found.name);
+    }
+    let faults = adopt(&mut JobSpec::default(), "x", "about = 1", 7, "").unwrap_err();
+    assert_eq!(faults[0].field, "launcher");
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::backup;
 use crate::args::WhatIf;
-use crate::commands::jobs::submit::read_file;
+use crate::commands::jobs::read::read_file;
 use crate::commands::nodes::node::names_in;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};

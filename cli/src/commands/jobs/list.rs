@@ -354,6 +354,7 @@ mod tests {
             array: None,
             element: None,
             waits_for: Vec::new(),
+            parameters: [].into(),
         }
     }
 

@@ -1,12 +1,15 @@
 //! Commands of those who run jobs.
 
+mod advice;
 pub(super) mod change;
 pub(super) mod fetch;
 mod input;
 pub(super) mod launchers;
 pub(super) mod list;
 pub(super) mod logs;
+pub(super) mod read;
 pub(super) mod secrets;
 pub(super) mod steps;
 pub(super) mod submit;
 mod upload;
+pub(super) mod validate;

@@ -289,14 +289,14 @@ async fn at_terminal(context: &Context, args: Run) -> Outcome {
         return Err(Failure::usage("--pty needs a terminal here", hint));
     }
     let client = context.client()?;
-    let (mut spec, _) = submit::of_command(&client, args).await?;
+    let (mut spec, after) = submit::of_command(&client, args).await?;
     let (id, size) = (new_step_id(), terminal::size());
     let at = format!("{id} {} {}", size.rows, size.columns);
     spec.env.insert(told::TERMINAL.into(), at);
     for (name, value) in term() {
         spec.env.entry(name).or_insert(value);
     }
-    let (job, _) = client.submit_new(&spec).await?;
+    let job = submit::submit_command(&client, &spec, after).await?;
     note(&format!("job {job}"));
     let started = tokio::select! {
         started = starts(&client, job) => started?,
@@ -338,16 +338,12 @@ async fn starts(client: &Client, id: JobId) -> Result<JobView, Failure> {
     }
 }
 
-/// Label of a job that says where its dashboard listens: a port, or 1 for the first of its first worker's own ports.
-const DASHBOARD: &str = "dashboard";
-
 fn dashboard(job: &JobView, attempt: &Attempt) -> Result<u16, Failure> {
-    let label = job.spec.labels.get(DASHBOARD);
-    let number = label.and_then(|label| label.parse::<u16>().ok());
+    let number = job.spec.dashboard_port();
     let own = number.and_then(|number| attempt.ports.get(usize::from(number).checked_sub(1)?));
     own.copied().or(number).ok_or_else(|| {
         let what = format!("job {} does not say where its dashboard is", job.id);
-        let hint = "give its port, or set `labels.dashboard` in the job file";
+        let hint = "give its port, or set `dashboard` in the job file";
         Failure::usage(what, hint)
     })
 }

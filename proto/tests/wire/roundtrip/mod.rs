@@ -2,6 +2,7 @@
 
 mod policy;
 mod setup;
+mod start;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -107,6 +108,7 @@ fn spec() -> JobSpec {
             every_ms: Some(60_000),
             grace_ms: Some(0),
             copies: Some(2),
+            watch: Some(start::watch()),
         },
         restart: RestartSpec {
             max_restarts: 0,
@@ -122,6 +124,9 @@ fn spec() -> JobSpec {
         start_now: true,
         labels: map(&[("team", "vision")]),
         speculation: Some(true),
+        launcher: Some(start::launcher()),
+        origin: Some(start::origin()),
+        dashboard: Some(6006),
         setup: Some(setup::whole()),
         array: Some(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
@@ -225,6 +230,7 @@ fn job(state: JobState) -> JobView {
         id: JobId(u64::MAX),
         spec: Arc::new(spec()),
         state,
+        parameters: map(&[("lr", "0.1")]),
         reason: "Resources".into(),
         reason_text: "waits".into(),
         submitted_ms: 1,
@@ -486,6 +492,8 @@ fn launch(key: TaskKey) -> LaunchTask {
         setup: Some(setup::whole()),
         secrets: setup::secrets(),
         submitted_ms: 5,
+        origin: Some(start::origin()),
+        watch: Some(start::watch()),
         key,
         job_name: "digits".into(),
         user: "ada".into(),

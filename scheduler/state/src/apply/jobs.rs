@@ -8,3 +8,4 @@ pub(super) mod keys;
 pub(super) mod orders;
 pub mod scale;
 pub(super) mod submit;
+pub(super) mod workflow;

@@ -174,6 +174,9 @@ pub enum Rejection {
     /// A job that should come first does not exist.
     #[error("job {0}, which this one is to come after, does not exist")]
     NoSuchDependency(JobId),
+    /// No job has the name of one that should come first.
+    #[error("`after` names `{}`, and there is no job of that name", .0.escape_debug())]
+    NoSuchName(String),
     /// A job that should come first ended too long ago.
     #[error("job {0} ended too long ago to tell how")]
     OutcomeForgotten(JobId),
@@ -270,7 +273,7 @@ impl Rejection {
                 "ELEMENT_NOT_FOUND",
                 "`berth job ID` shows the indices of an array",
             ),
-            Rejection::NoSuchDependency(_) => (
+            Rejection::NoSuchDependency(_) | Rejection::NoSuchName(_) => (
                 NotFound,
                 "DEPENDENCY_NOT_FOUND",
                 "see `berth jobs --all` for known ids",

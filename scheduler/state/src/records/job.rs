@@ -1,7 +1,7 @@
 //! A job's replicated record.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{
@@ -72,6 +72,9 @@ pub struct Job {
     /// Tasks of the current attempt that went with their nodes and are to run elsewhere, because the others go on without them.
     #[serde(default)]
     pub lost: BTreeSet<Rank>,
+    /// Its values, if it is an element of an array with parameters: the history has them when the array is gone.
+    #[serde(default)]
+    pub parameters: Option<Arc<BTreeMap<String, String>>>,
     /// Tasks of the current attempt by phase, so that nobody has to look at thousands after each word of one. Derived.
     #[serde(skip)]
     pub tally: Tally,
@@ -192,6 +195,7 @@ impl Job {
             waits_for: Vec::new(),
             short_runs: 0,
             lost: BTreeSet::new(),
+            parameters: None,
             tally: Tally::default(),
         }
     }

@@ -1,5 +1,6 @@
 //! What keeps a job from being looked at for a place: other jobs, people, or being an array, whose elements are looked at instead.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{Dependency, Element, Indices, JobId, JobSpec, Outcome, StartRules};
@@ -56,6 +57,9 @@ pub struct ArrayProgress {
     pub each: Vec<(JobId, Indices)>,
     /// All of it was cancelled.
     pub stops: bool,
+    /// Its parameters are values. In an array from before cluster version 8 they are text that is pasted into commands.
+    #[serde(default)]
+    pub has_values: bool,
 }
 
 /// A job that did not end well, or several in a row.
@@ -160,6 +164,13 @@ impl State {
         let position = id.0.checked_sub(array.id.0)?.checked_sub(1)?;
         let position = u32::try_from(position).ok()?;
         (id <= array.last_element()).then_some((array, position))
+    }
+
+    /// The values of an element whose array is not over.
+    pub fn parameters_of(&self, element: Element) -> BTreeMap<String, String> {
+        let array = self.jobs.get(&element.array);
+        let array = array.and_then(|array| array.spec.array.as_ref());
+        array.map_or_else(BTreeMap::new, |array| array.values(element.index))
     }
 
     /// A job as people name it, as far as that is known.

@@ -34,6 +34,7 @@ use proptest::prelude::*;
 
 use crate::make;
 use crate::script::Script;
+use berth_state::command::AS_WRITTEN_SINCE;
 
 /// One command of each kind, with every field set.
 fn commands() -> Vec<(&'static str, Command)> {
@@ -50,6 +51,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.extend(policy_commands());
     all.extend(speculate());
     all.extend(crate::setups::commands());
+    all.push(crate::workflows::command());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));
     all
@@ -544,6 +546,11 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut numbers = Vec::new();
     for (name, command) in commands() {
+        // It is never written as 0.1.0 did, which would cut its jobs short.
+        if layout == Layout::Fixed && command.since() >= AS_WRITTEN_SINCE {
+            numbers.push(berth_codec::to_vec(layout, &command)[0]);
+            continue;
+        }
         let entry = golden_entry(command);
         let bytes = encode_entry(&entry, layout);
         let is = hex(&bytes);
@@ -564,7 +571,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     numbers.dedup();
     assert_eq!(
         numbers,
-        (0..34).collect::<Vec<u8>>(),
+        (0..35).collect::<Vec<u8>>(),
         "a command without golden bytes"
     );
     if update {

@@ -45,6 +45,11 @@ impl Finished {
         self.by_job.get(&job)
     }
 
+    /// All jobs that have ended.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &FinishedJob> {
+        self.by_job.values()
+    }
+
     /// Every end is one that the job can have.
     pub(crate) fn check_ends(
         &self,

@@ -15,6 +15,7 @@
 //! | [`tombstones`] | only a committed decision, or the lease, stops a task |
 //! | [`finished`] | a job's end is what its processes did |
 //! | [`order`] | a job starts after those that it waits for; an array ends as its elements |
+//! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`leaks`] | when all is over, nothing is held |
 
 pub(crate) mod copies;
@@ -31,6 +32,7 @@ pub(crate) mod order;
 pub(crate) mod prefix;
 pub(crate) mod submissions;
 pub(crate) mod tombstones;
+pub(crate) mod workflows;
 
 use berth_state::State;
 use berth_types::TaskKey;
@@ -54,6 +56,7 @@ pub(crate) struct Checkers {
     pub(crate) tombstones: tombstones::Tombstones,
     pub(crate) finished: finished::Finished,
     pub(crate) order: order::Order,
+    pub(crate) workflows: workflows::Workflows,
 }
 
 impl Checkers {

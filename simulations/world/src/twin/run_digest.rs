@@ -47,6 +47,7 @@ impl RunDigest {
             Command::ExpireAttempt { job, epoch } => self.note(&[7, job.0, u64::from(epoch.0)]),
             Command::MarkNodeLost { node, .. } => self.note(&[8, u64::from(node.0)]),
             Command::ScaleJob { job, .. } => self.note(&[9, job.0]),
+            Command::SubmitWorkflow(order) => self.note(&[11, order.workflow.jobs.len() as u64]),
             Command::ChangeJob(order) => self.note(&[10, order.job.0]),
             // How a cluster comes up, and what is learned on the way.
             Command::Bootstrap { .. }

@@ -13,7 +13,7 @@ use crate::network::Place;
 use crate::report::Violation;
 use crate::workload::condition;
 
-const DESERVED: &str = "calls get the answer that they deserve";
+pub(super) const DESERVED: &str = "calls get the answer that they deserve";
 
 /// A client waits so long before it asks another master.
 const CALL_TIMEOUT_MS: u64 = 2_500;
@@ -56,6 +56,9 @@ impl World<'_> {
         }
         let healed = self.healing.is_some();
         let submit = healed || self.fates.client.chance(500);
+        if submit && let Some(workflow) = self.workflow(number) {
+            return Some(workflow);
+        }
         if submit && let Some(planned) = self.clients[number].queue.pop_front() {
             return Some(self.submission(number, planned));
         }
@@ -83,7 +86,7 @@ impl World<'_> {
     }
 
     /// A UUIDv7 of now.
-    fn draw_key(&mut self) -> u128 {
+    pub(super) fn draw_key(&mut self) -> u128 {
         let at_ms = u128::from(EPOCH_MS + self.now());
         let high = u128::from(self.fates.client.bits() & 0xfff);
         let low = u128::from(self.fates.client.bits() >> 2);
@@ -147,6 +150,7 @@ impl World<'_> {
     }
 
     fn call(&mut self, number: usize, purpose: Purpose, request: Request) {
+        let dies = matches!(purpose, Purpose::SubmitWorkflow { dies: true, .. });
         self.clients[number].call = Some(Call {
             number: 0,
             purpose,
@@ -154,6 +158,11 @@ impl World<'_> {
             host: 0,
         });
         self.send_call(number);
+        if dies {
+            self.clients[number].call = None;
+            // Another one takes its place, once the call has had its time.
+            (self.calendar).after(CALL_TIMEOUT_MS, Event::ClientActs(number));
+        }
     }
 
     /// Sends the call under way, for the first time or again, to a master of chance.
@@ -267,6 +276,9 @@ impl World<'_> {
     fn should_fit(&self, client: usize) -> bool {
         match self.clients[client].call.as_ref().map(|c| &c.purpose) {
             Some(Purpose::Submit { planned, .. }) => self.load.jobs[*planned].fits,
+            Some(Purpose::SubmitWorkflow { planned, .. }) => {
+                planned.iter().all(|job| self.load.jobs[*job].fits)
+            }
             _ => false,
         }
     }
@@ -280,6 +292,12 @@ impl World<'_> {
             (Purpose::Submit { planned, key }, Response::Submitted { job, duplicate }) => {
                 self.on_acknowledged(client, *planned, *key, *job, *duplicate)
             }
+            (
+                Purpose::SubmitWorkflow {
+                    planned, key, id, ..
+                },
+                _,
+            ) => self.on_workflow_answered(client, (planned, *key, id), &answer),
             // Not every master has said yet what it knows: some may be off. The client comes again.
             (Purpose::Submit { planned, .. }, Response::Error(error))
                 if error.reason == "CLUSTER_NOT_UPGRADED" =>
@@ -350,7 +368,7 @@ impl World<'_> {
         self.checkers.epochs.on_cancelled(job);
     }
 
-    fn on_acknowledged(
+    pub(super) fn on_acknowledged(
         &mut self,
         client: usize,
         planned: usize,

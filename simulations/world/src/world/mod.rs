@@ -4,7 +4,7 @@
 //! calendar --event--> masters.rs (replica steps, effects)   peers.rs (messages between masters, history)
 //!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
 //!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
-//!                     contact.rs (who knows the masters)
+//!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
 //! ```
 
 pub(crate) mod agents;
@@ -19,6 +19,7 @@ mod peers;
 mod replay;
 mod setup;
 mod streams;
+mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,6 +6,7 @@ use berth_types::{Dependency, Element, Indices, JobId, Outcome, When};
 
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::{Rejection, transition::Transition};
+use crate::command::AS_WRITTEN_SINCE;
 use crate::records::order::element_spec;
 use crate::{ArrayProgress, Job};
 
@@ -32,6 +33,7 @@ impl Transition<'_> {
             left: array.len(),
             limit: array.limit,
             each: each.filter_map(indices).collect(),
+            has_values: self.state.cluster_version >= AS_WRITTEN_SINCE,
             ..ArrayProgress::default()
         }))
     }
@@ -77,6 +79,9 @@ impl Transition<'_> {
             );
             job.element = Some(Element { array: id, index });
             job.not_before_ms = array.not_before_ms;
+            if progress.has_values && !spec.axes.is_empty() {
+                job.parameters = Some(Arc::new(spec.values(index)));
+            }
             made.push((job.id, waits_of(&progress, index)));
             self.state.derive_order(&job);
             self.state.jobs.insert(job.id, Arc::new(job));

@@ -19,8 +19,11 @@ enum Standing {
 
 impl Transition<'_> {
     /// Every job that is named exists, and how it ended is known if it has.
-    pub(in crate::apply) fn check_dependencies(&self, spec: &JobSpec) -> Result<(), Rejection> {
-        for dependency in &spec.starts.after {
+    pub(in crate::apply) fn check_dependencies(
+        &self,
+        after: &[Dependency],
+    ) -> Result<(), Rejection> {
+        for dependency in after {
             let id = dependency.job;
             if id.0 == 0 || id.0 >= self.state.next_job {
                 return Err(Rejection::NoSuchDependency(id));

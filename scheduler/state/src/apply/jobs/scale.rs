@@ -21,7 +21,7 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         let known = self.known_job(job)?;
         let before = self.state.next_spec(known);
-        let wanted = scaled(before, group, workers.clone())?;
+        let wanted = scaled(before, group, workers.clone(), self.state.cluster_version)?;
         if wanted == **before {
             return Ok(());
         }
@@ -63,13 +63,14 @@ pub fn scaled(
     spec: &JobSpec,
     group: u16,
     workers: RangeInclusive<u32>,
+    cluster_version: u32,
 ) -> Result<JobSpec, Rejection> {
     let mut scaled = spec.clone();
     let Some(changed) = scaled.groups.get_mut(usize::from(group)) else {
         return Err(Rejection::NoSuchGroup(group));
     };
     (changed.min_workers, changed.max_workers) = workers.into_inner();
-    let faults = scaled.faults();
+    let faults = scaled.faults_at(cluster_version);
     if faults.is_empty() {
         Ok(scaled)
     } else {

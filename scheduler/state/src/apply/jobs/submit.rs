@@ -22,18 +22,23 @@ impl Transition<'_> {
         if let Some(job) = self.known_key(key, hash)? {
             return Ok((job, true));
         }
-        let faults = spec.faults();
+        let faults = spec.faults_at(self.state.cluster_version);
         if !faults.is_empty() {
             return Err(Rejection::BadSpec(faults));
         }
         if self.state.jobs.len() >= MAX_UNFINISHED {
             return Err(Rejection::QueueFull(MAX_UNFINISHED));
         }
-        self.check_dependencies(spec)?;
+        self.check_dependencies(&spec.starts.after)?;
         let id = JobId(self.state.next_job.max(1));
-        let elements = spec.array.as_ref().map_or(0, |array| array.len());
-        self.state.next_job = id.0.saturating_add(1).saturating_add(elements.into());
         self.remember_key(key, hash, id);
+        self.accept(id, spec);
+        Ok((id, false))
+    }
+
+    /// Makes a job, with the next free id, of a spec that has passed every check.
+    pub(super) fn accept(&mut self, id: JobId, spec: &Arc<JobSpec>) {
+        self.state.next_job = spec.id_behind(id).0;
         let mut job = Job::new(id, self.with_needs(spec), self.now());
         job.array = self.begin_array(&job);
         job.not_before_ms = spec.starts.begin_ms;
@@ -50,7 +55,6 @@ impl Transition<'_> {
             self.hold(id, HoldCause::User, "held since it was submitted");
         }
         self.consider(id);
-        Ok((id, false))
     }
 
     /// A job that wanted to start now or never could not.

@@ -1,0 +1,205 @@
+//! `~` and `$NAME`, which mean the same in every key that has a path.
+//!
+//! A name is a parameter, a variable that Berth gives the whole job, one of `env`, or one of the submitter's, in this order. The
+//! first two stay as they are written, for the leader to fill.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use berth_config::nearest;
+use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
+use berth_template::{JOB_VARIABLES, MAX_FILLED_BYTES, is_shell_text};
+use berth_types::{ArraySpec, Fault, GroupSpec};
+
+use super::Submitter;
+use super::order::is_set_by_berth;
+
+/// Variables of `env` that refer to each other are followed so far.
+const MAX_DEPTH: usize = 8;
+
+/// Whether the elements of an array may differ in a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The leader fills it for each job.
+    Job,
+    /// It is needed before there is a job.
+    Submission,
+}
+
+/// What the paths of one job may name.
+pub(super) struct Paths<'a> {
+    submitter: &'a Submitter<'a>,
+    env: &'a BTreeMap<String, String>,
+    array: Option<&'a ArraySpec>,
+    /// Bytes that were put in. Past the limit no more are: the job is too large by then.
+    used: Cell<usize>,
+}
+
+impl<'a> Paths<'a> {
+    pub(super) fn new(
+        submitter: &'a Submitter<'a>,
+        env: &'a BTreeMap<String, String>,
+        array: Option<&'a ArraySpec>,
+    ) -> Self {
+        let used = Cell::new(0);
+        Self {
+            submitter,
+            env,
+            array,
+            used,
+        }
+    }
+
+    fn parameters(&self) -> impl Iterator<Item = &'a String> {
+        let axes = self.array.into_iter().flat_map(|array| &array.axes);
+        axes.flat_map(|axis| &axis.names)
+    }
+
+    /// The value of `$name` in the variable `within` of `env`, or in another key.
+    fn variable(&self, name: &str, within: &str, depth: usize) -> Option<String> {
+        let is_for_later = is_set_by_berth(name) || self.parameters().any(|own| own == name);
+        let value = match self.env.get(name).filter(|_| name != within) {
+            _ if self.used.get() > MAX_FILLED_BYTES => String::new(),
+            Some(value) if depth < MAX_DEPTH && !is_for_later => self.loose(value, name, depth + 1),
+            None if !is_for_later => (self.submitter.variable)(name)?,
+            _ => return None,
+        };
+        self.used.set(self.used.get() + value.len() + 1);
+        Some(value)
+    }
+
+    fn home(&self) -> Option<String> {
+        (self.submitter.variable)("HOME").filter(|home| !home.is_empty())
+    }
+
+    /// A text that may be a path, or a list of them. What is not known stays: the program may read it.
+    fn loose(&self, text: &str, within: &str, depth: usize) -> String {
+        if !text.contains(['~', '$']) || !is_path(text) {
+            return text.to_owned();
+        }
+        let part = |part: &str| {
+            let home = part.strip_prefix("~/").zip(self.home());
+            let (home, rest) = home.map_or((String::new(), part), |(_, home)| (home, &part[1..]));
+            home + &placeholder::replace(rest, |found| {
+                let found = Some(found).filter(Placeholder::has_dollar)?;
+                self.variable(found.name, within, depth)
+            })
+        };
+        text.split(':').map(part).collect::<Vec<_>>().join(":")
+    }
+
+    /// The variables of the file.
+    pub(super) fn env(&self, own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let variable = |(name, text): (&String, &String)| (name.clone(), self.loose(text, name, 0));
+        own.iter().map(variable).collect()
+    }
+
+    /// Arguments that no shell has read or will read.
+    pub(super) fn arguments(&self, group: &mut GroupSpec) {
+        for index in 0..group.command.len() {
+            if is_shell_text(group.command[..index].iter().rev().map(String::as_str)) {
+                continue;
+            }
+            let text = &group.command[index];
+            let option = text.find('=').filter(|at| !text[..*at].contains('/'));
+            let (option, path) = text.split_at(option.map_or(0, |at| at + 1));
+            group.command[index] = option.to_owned() + &self.loose(path, "", 0);
+        }
+    }
+
+    /// A path in which every name must be known. `$$` is a dollar sign.
+    pub(super) fn expand(
+        &self,
+        (field, scope): (&str, Scope),
+        text: &str,
+        faults: &mut Vec<Fault>,
+    ) -> String {
+        let (first, _) = text.split_once('/').unwrap_or((text, ""));
+        let mut wrong = None;
+        let (home, rest) = match self.home() {
+            Some(home) if first == "~" => (home, &text[1..]),
+            _ if first == "~" || (first.starts_with('~') && first != text) => {
+                let what = format!("the directory of `{}` is not known", first.escape_debug());
+                wrong = Some((what, "write the whole path".to_owned()));
+                (String::new(), text)
+            }
+            _ => (String::new(), text),
+        };
+        let mut piece = |piece: &str| {
+            placeholder::replace(piece, |found| {
+                let is_parameter = self.parameters().any(|own| own == found.name);
+                let is_of_job = scope == Scope::Job && self.is_job_variable(found.name);
+                if !found.has_dollar() || is_parameter || is_of_job {
+                    return None;
+                }
+                let value = self.variable(found.name, "", 0).filter(|v| !v.is_empty());
+                if value.is_none() && wrong.is_none() {
+                    wrong = Some(self.unknown(found));
+                }
+                value
+            })
+        };
+        let pieces: Vec<String> = rest.split("$$").map(&mut piece).collect();
+        faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
+        home + &pieces.join("$")
+    }
+
+    fn is_job_variable(&self, name: &str) -> bool {
+        JOB_VARIABLES.contains(&name) && (self.array.is_some() || !name.contains("ARRAY"))
+    }
+
+    fn unknown(&self, found: Placeholder<'_>) -> (String, String) {
+        let written = found.written.escape_debug();
+        let names = self.parameters().chain(self.env.keys());
+        let (what, hint) = match nearest(found.name, names.map(String::as_str)) {
+            _ if self.used.get() > MAX_FILLED_BYTES => {
+                ("makes the path too long", "put large values into files".into())
+            }
+            _ if !is_identifier(found.name) => ("is more than a name", "write $NAME or ${NAME}".into()),
+            _ if is_set_by_berth(found.name) => (
+                "has no value here",
+                "paths of a job may have $BERTH_JOB_ID, and those of an array $BERTH_ARRAY_INDEX; `output` has %t for the rank".into(),
+            ),
+            Some(near) if near != found.name => ("is not set", format!("did you mean `${near}`?")),
+            _ => (
+                "is not set, or empty",
+                "set it before you submit, or in `env`; write $$ for a dollar sign".into(),
+            ),
+        };
+        (format!("`{written}` {what}"), hint)
+    }
+
+    /// The same, from the job file's directory on. One spelling for each path, so that jobs share what it names.
+    pub(super) fn absolute(
+        &self,
+        key: (&str, Scope),
+        text: &str,
+        faults: &mut Vec<Fault>,
+    ) -> String {
+        let path = self.expand(key, text, faults);
+        match self.begins_absolute(&path) {
+            true => path,
+            false => self.joined(&path),
+        }
+    }
+
+    /// A path that is expanded already.
+    pub(super) fn joined(&self, path: &str) -> String {
+        let path = self.submitter.directory.join(path);
+        PathBuf::from_iter(path.components()).display().to_string()
+    }
+
+    /// True if it begins with a parameter that has an absolute path or a URL among its values.
+    pub(super) fn begins_absolute(&self, path: &str) -> bool {
+        let Some(found) = Placeholder::leading(path) else {
+            return false;
+        };
+        let mut axes = self.array.into_iter().flat_map(|array| &array.axes);
+        axes.any(|axis| {
+            let column = axis.names.iter().position(|name| name == found.name);
+            let mut values = axis.rows.iter().filter_map(|row| row.get(column?));
+            values.any(|value| value.starts_with('/') || value.contains("://"))
+        })
+    }
+}

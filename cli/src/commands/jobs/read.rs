@@ -1,0 +1,168 @@
+//! Job files from this host's disk or from standard input.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use berth_job::jobfile::{self, Document, Format, MAX_FILE_BYTES, Submitter};
+use berth_types::{JobSpec, Workflow};
+use uuid::Uuid;
+
+use crate::context::user_name;
+use crate::failure::Failure;
+use crate::submitter::{LocalFiles, launchers};
+
+/// The file's name that means standard input.
+const STDIN: &str = "-";
+/// What faults call the document that `berth run` makes.
+pub(super) const COMMAND_LINE: &str = "command line";
+
+pub(super) fn current_dir() -> Result<PathBuf, Failure> {
+    std::env::current_dir().map_err(|e| Failure::file(".", e))
+}
+
+/// What relative paths of a job file start from.
+pub(super) fn directory_of(path: &Path) -> Result<PathBuf, Failure> {
+    match path.parent() {
+        Some(parent) if path != Path::new(STDIN) => {
+            let parent = if parent.as_os_str().is_empty() {
+                Path::new(".")
+            } else {
+                parent
+            };
+            parent.canonicalize().map_err(|e| Failure::file(parent, e))
+        }
+        _ => current_dir(),
+    }
+}
+
+/// Reads a job file with a single job, with `--set` applied.
+pub(crate) fn read_file(path: &Path, set: &[String]) -> Result<JobSpec, Failure> {
+    let mut jobs = read_all_file(path, set, None)?.jobs;
+    match jobs.len() {
+        1 => Ok(std::sync::Arc::unwrap_or_clone(jobs.remove(0).spec)),
+        several => Err(Failure::usage(
+            format!("{} has {several} jobs", path.display()),
+            "give a file with one",
+        )),
+    }
+}
+
+/// Reads a job file, with `--set` applied.
+pub(super) fn read_all_file(
+    path: &Path,
+    set: &[String],
+    key: Option<Uuid>,
+) -> Result<Workflow, Failure> {
+    let from_stdin = path == Path::new(STDIN);
+    let bytes = if from_stdin {
+        read_limited(std::io::stdin().lock()).map_err(|e| Failure::file(path, e))?
+    } else {
+        let file = std::fs::File::open(path).map_err(|e| Failure::file(path, e))?;
+        read_limited(file).map_err(|e| Failure::file(path, e))?
+    };
+    let name = if from_stdin {
+        "standard input".into()
+    } else {
+        path.display().to_string()
+    };
+    let with_name = |faults| Failure::JobFile {
+        file: name.clone(),
+        faults,
+    };
+    let format = match Format::of(path) {
+        Some(format) => format,
+        None if from_stdin => Format::guess(&bytes),
+        None if bytes.starts_with(b"#!") => {
+            return Err(Failure::usage(
+                format!("{name} is a script, and no job file"),
+                "`berth run FILE` runs it; docs/jobs/slurm.md shows what its #SBATCH lines are called in a job file",
+            ));
+        }
+        None => {
+            return Err(Failure::usage(
+                format!("{name}: neither .toml nor .yaml"),
+                "name it so, or give it as standard input: `berth submit - < FILE`",
+            ));
+        }
+    };
+    let document = jobfile::parse(&bytes, format).map_err(with_name)?;
+    let directory = directory_of(path)?;
+    let stem = path
+        .file_stem()
+        .and_then(|s| s.to_str())
+        .filter(|_| !from_stdin);
+    let job_name = stem.unwrap_or("job").to_owned();
+    read_document(document, set, &name, (job_name, key), directory)
+}
+
+/// One byte more than is allowed, so that a file that is too long is noticed.
+fn read_limited(input: impl Read) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input
+        .take(MAX_FILE_BYTES as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn read_document(
+    mut document: Document,
+    set: &[String],
+    file: &str,
+    (job_name, key): (String, Option<Uuid>),
+    directory: PathBuf,
+) -> Result<Workflow, Failure> {
+    let wrong = |faults| Failure::JobFile {
+        file: file.to_owned(),
+        faults,
+    };
+    let mut faults = Vec::new();
+    for assignment in set {
+        faults.extend(jobfile::set(&mut document, assignment).err());
+    }
+    if !faults.is_empty() {
+        return Err(wrong(faults));
+    }
+    let submitter = Submitter {
+        user: user_name(),
+        job_name,
+        directory,
+        now: SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default(),
+        variable: &|name| std::env::var(name).ok(),
+        // Whoever submits the same again under the same key has to come to the same.
+        secret: key.unwrap_or_else(Uuid::now_v7).to_string(),
+        launchers: launchers(),
+        files: &LocalFiles,
+        from_shell: file == COMMAND_LINE,
+    };
+    jobfile::read_all(&document, &submitter).map_err(wrong)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::exit;
+
+    #[test]
+    fn a_file_is_read_with_its_name_and_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("night.toml");
+        std::fs::write(&path, "command = \"true\"\nwork_dir = \"data\"").unwrap();
+        let spec = read_file(&path, &["workers=3".into()]).unwrap();
+        assert_eq!((spec.name.as_str(), spec.min_workers()), ("night", 3));
+        let directory = dir.path().canonicalize().unwrap().join("data");
+        assert_eq!(Path::new(&spec.work_dir), directory);
+    }
+
+    #[test]
+    fn unknown_extensions_and_missing_files_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("job.txt");
+        let missing = read_file(&path, &[]).unwrap_err();
+        assert!(matches!(missing, Failure::File { .. }));
+        std::fs::write(&path, "").unwrap();
+        assert_eq!(read_file(&path, &[]).unwrap_err().exit_code(), exit::USAGE);
+    }
+}

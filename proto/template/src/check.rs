@@ -1,0 +1,346 @@
+//! What is wrong with the placeholders of a job, and with what would result from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use berth_types::{Element, Fault, JobId, JobSpec};
+
+use crate::job::fill_with;
+use crate::misspelt::{folded, is_assigned, is_near};
+use crate::placeholder::{self, Placeholder};
+use crate::shell::{Script, shell_text};
+use crate::values::{MAX_FILLED_BYTES, Values};
+use crate::{Filled, Instance};
+
+/// Most parameters of an array.
+const MAX_PARAMETERS: usize = 256;
+
+/// The values of each parameter.
+type Parameters<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+
+/// What a parameter means in a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// Any value will do.
+    Text,
+    /// The value becomes part of a path.
+    Path,
+    /// The key is the same for all elements.
+    Shared,
+}
+
+/// Every fault of a job: [its own](JobSpec::faults), and those of its placeholders.
+pub fn faults(spec: &JobSpec) -> Vec<Fault> {
+    let mut faults = spec.faults();
+    if !faults.is_empty() || is_plain(spec) {
+        return faults;
+    }
+    let parameters = parameters(spec, &mut faults);
+    if !faults.is_empty() {
+        return faults;
+    }
+    let names: Vec<_> = parameters
+        .keys()
+        .map(|name| (*name, folded(name)))
+        .collect();
+    for (field, used, text) in texts(spec) {
+        let mut seen = BTreeSet::new();
+        let found = placeholder::all(text).into_iter();
+        let mut found = found.filter(|found| seen.insert(found.written));
+        let wrong = found.find_map(|found| match parameters.get(found.name) {
+            Some(values) => misused(found, (used, text), values),
+            None if used == Use::Shared || field == "checkpoint.complete" => None,
+            None => misspelt(found, text, &names, spec),
+        });
+        faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
+    }
+    faults.extend(shared_checkpoints(spec));
+    if faults.is_empty() {
+        result_faults(spec, &parameters, &mut faults);
+    }
+    faults
+}
+
+/// True for most jobs: they run as they were written.
+fn is_plain(spec: &JobSpec) -> bool {
+    let has_some = |text: &str| text.contains(['{', '$']);
+    spec.array.is_none()
+        && spec.launcher.is_none()
+        && spec.setup.is_none()
+        && !has_some(&spec.work_dir)
+        && !has_some(&spec.checkpoint.dir)
+}
+
+fn parameters<'a>(spec: &'a JobSpec, faults: &mut Vec<Fault>) -> Parameters<'a> {
+    let mut all = Parameters::new();
+    for axis in spec.array.iter().flat_map(|array| &array.axes) {
+        for (column, name) in axis.names.iter().enumerate() {
+            let values = axis.rows.iter().filter_map(|row| row.get(column));
+            let values: Vec<&str> = values.map(String::as_str).collect();
+            let field = format!("parameters.{}", name.escape_debug());
+            if values.iter().any(|value| value.contains('\0')) {
+                faults.push(Fault::new(
+                    field,
+                    "a value contains a NUL byte",
+                    "remove it",
+                ));
+            } else if all.insert(name, values).is_some() {
+                faults.push(Fault::new(field, "is given twice", "name it once"));
+            }
+        }
+    }
+    if all.len() > MAX_PARAMETERS {
+        let (what, hint) = (
+            format!("{} of them", all.len()),
+            format!("at most {MAX_PARAMETERS}"),
+        );
+        faults.push(Fault::new("parameters", what, hint));
+    }
+    all
+}
+
+/// Every text in which somebody might write a placeholder, with its field.
+fn texts(spec: &JobSpec) -> Vec<(String, Use, &str)> {
+    let mut texts: Vec<(String, Use, &str)> = Vec::new();
+    let mut add = |field: &str, used, text| texts.push((field.to_owned(), used, text));
+    add("name", Use::Text, &spec.name);
+    add("queue", Use::Shared, &spec.queue);
+    add("work_dir", Use::Path, &spec.work_dir);
+    add("checkpoint.dir", Use::Path, &spec.checkpoint.dir);
+    if let Some(watch) = &spec.checkpoint.watch {
+        add("checkpoint.watch", Use::Path, &watch.pattern);
+        add("checkpoint.complete", Use::Path, &watch.complete);
+    }
+    for (index, group) in spec.groups.iter().enumerate() {
+        for argument in &group.command {
+            add(&format!("groups[{index}].command"), Use::Text, argument);
+        }
+        for model in &group.resources.gpu_types {
+            add(
+                &format!("groups[{index}].resources.gpu_types"),
+                Use::Shared,
+                model,
+            );
+        }
+        for label in group.node_labels.values() {
+            add(&format!("groups[{index}].node_labels"), Use::Shared, label);
+        }
+    }
+    for (table, values) in [("env", &spec.env), ("labels", &spec.labels)] {
+        for (name, value) in values {
+            add(&format!("{table}.{name}"), Use::Text, value);
+        }
+    }
+    if let Some(setup) = &spec.setup {
+        add("output", Use::Path, &setup.output);
+        add("error", Use::Path, &setup.error);
+        for pattern in &setup.download {
+            add("download", Use::Path, pattern);
+        }
+        for (name, source) in &setup.datasets {
+            add(&format!("datasets.{name}"), Use::Path, source);
+        }
+        if let Some(upload) = &setup.upload {
+            add("upload", Use::Shared, &upload.directory);
+        }
+        if let Some(image) = &setup.image {
+            add("image", Use::Shared, &image.source);
+            for path in image.mounts.iter().flat_map(|m| [&m.source, &m.target]) {
+                add("mounts", Use::Shared, path);
+            }
+        }
+    }
+    texts
+}
+
+/// What is wrong with a parameter in this place, and what would be right.
+fn misused(
+    found: Placeholder<'_>,
+    (used, text): (Use, &str),
+    values: &[&str],
+) -> Option<(String, String)> {
+    let Placeholder { name, written } = found;
+    if used == Use::Shared {
+        let what = format!("has `{written}`, and is the same for all elements of an array");
+        return Some((what, "write a job for each value, in `jobs`".to_owned()));
+    }
+    if text.contains(&format!("{{{{{name}}}}}")) {
+        let what = format!("has `{{{{{name}}}}}`, which would leave braces around the value");
+        return Some((what, format!("write `{{{name}}}`")));
+    }
+    let is_odd = |value: &&&str| used == Use::Path && value.contains(char::is_control);
+    let odd = values.iter().find(is_odd)?.escape_debug();
+    let what = format!("`{written}` is `{odd}` for an element, which belongs in no path");
+    Some((what, "use $BERTH_ARRAY_INDEX here".to_owned()))
+}
+
+fn misspelt(
+    found: Placeholder<'_>,
+    text: &str,
+    names: &[(&str, String)],
+    spec: &JobSpec,
+) -> Option<(String, String)> {
+    let written = folded(found.name);
+    let (near, _) = (names.iter()).find(|(_, name)| is_near(found, &written, name))?;
+    let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
+    let is_set = spec.env.contains_key(found.name) || secrets.any(|name| name == found.name);
+    if (found.has_dollar() && is_set) || is_assigned(text, found.name) {
+        return None;
+    }
+    let what = format!("`{}` is no parameter", found.written.escape_debug());
+    let hint = format!("did you mean `{{{near}}}`? If not, give the parameter another name");
+    Some((what, hint))
+}
+
+/// The elements of an array must not find each other's checkpoints.
+fn shared_checkpoints(spec: &JobSpec) -> Option<Fault> {
+    let (array, watch) = (spec.array.as_ref()?, spec.checkpoint.watch.as_ref()?);
+    let is_relative = !watch.pattern.starts_with(['/', '~']);
+    let has_upload = spec.setup.iter().any(|setup| setup.upload.is_some());
+    let mut found = placeholder::all(&watch.pattern);
+    if is_relative {
+        found.extend(placeholder::all(&spec.work_dir));
+    }
+    let of_env = |found: &Placeholder<'_>| spec.env.get(found.name);
+    let of_env: Vec<&String> = found.iter().filter_map(of_env).collect();
+    found.extend(of_env.into_iter().flat_map(|text| placeholder::all(text)));
+    let has = |name: &str| found.iter().any(|found| found.name == name);
+    let of_element = [
+        "BERTH_ARRAY_INDEX",
+        "SLURM_ARRAY_TASK_ID",
+        "BERTH_JOB_ID",
+        "SLURM_JOB_ID",
+        "SLURM_JOBID",
+        "BERTH_TASK_DIR",
+        "BERTH_CHECKPOINT_DIR",
+    ];
+    let tells_apart = |axis: &berth_types::Axis| {
+        let columns: Vec<bool> = axis.names.iter().map(|name| has(name)).collect();
+        let named = |row: &'_ Vec<String>| -> Vec<String> {
+            let named = row.iter().zip(&columns).filter(|(_, is_named)| **is_named);
+            named.map(|(value, _)| value.clone()).collect()
+        };
+        axis.rows.iter().map(named).collect::<BTreeSet<_>>().len() == axis.rows.len()
+    };
+    let is_own = array.len() == 1
+        || (has_upload && is_relative)
+        || of_element.into_iter().any(has)
+        || (!array.axes.is_empty() && array.axes.iter().all(tells_apart));
+    (!is_own).then(|| {
+        let what = "the elements of the array would take each other's checkpoints";
+        let hint = "give each its own place, such as \"out/$BERTH_ARRAY_INDEX/checkpoint-*\"";
+        Fault::new("checkpoint.watch", what, hint)
+    })
+}
+
+/// Judges the largest element that there could be, and the beginnings of paths and programs for all.
+fn result_faults(spec: &JobSpec, parameters: &Parameters<'_>, faults: &mut Vec<Fault>) {
+    // Quoting takes up to four bytes more for each character that is no letter.
+    let weight =
+        |value: &&&str| value.len() + 4 * value.matches(|c: char| !c.is_alphanumeric()).count();
+    let largest = |(name, values): (&&str, &Vec<&str>)| {
+        let value = values.iter().max_by_key(weight).copied();
+        ((*name).to_owned(), value.unwrap_or_default().to_owned())
+    };
+    let largest = parameters.iter().map(largest).collect();
+    let instance = instance(spec, &largest);
+    let values = Values::new(spec, instance);
+    let filled = fill_with(spec, instance, &values);
+    let bytes = values.used().max(size(&filled));
+    if bytes > MAX_FILLED_BYTES {
+        let field = if parameters.is_empty() {
+            "command"
+        } else {
+            "parameters"
+        };
+        let what = format!("commands, env and paths take {bytes} bytes once they are filled in");
+        let hint = format!("at most {MAX_FILLED_BYTES}; put large values into files");
+        return faults.push(Fault::new(field, what, hint));
+    }
+    let leading =
+        |text: &str| Placeholder::leading(text).and_then(|found| parameters.get(found.name));
+    let directories = [
+        ("work_dir", &spec.work_dir, &filled.work_dir),
+        (
+            "checkpoint.dir",
+            &spec.checkpoint.dir,
+            &filled.checkpoint_dir,
+        ),
+    ];
+    let sources = spec.setup.iter().zip(&filled.setup);
+    let sources =
+        sources.flat_map(|(own, filled)| own.datasets.values().zip(filled.datasets.values()));
+    let sources = sources.map(|(text, filled)| ("datasets", text, filled));
+    for (field, text, filled) in directories.into_iter().chain(sources) {
+        let is_url = |path: &str| {
+            field == "datasets" && path.starts_with(char::is_alphabetic) && path.contains("://")
+        };
+        let starts = leading(text).into_iter().flatten().copied();
+        let mut starts = starts.chain([filled.as_str()]);
+        if let Some(path) =
+            starts.find(|path| !text.is_empty() && !path.starts_with('/') && !is_url(path))
+        {
+            let what = format!("`{}` is not absolute", path.escape_debug());
+            faults.push(Fault::new(field, what, "start with `/`"));
+        }
+    }
+    for (index, group) in spec.groups.iter().enumerate() {
+        let program = group.command.first().map_or("", String::as_str);
+        let is_whole = Placeholder::leading(program).is_some_and(|found| found.written == program);
+        if is_whole && leading(program).is_some_and(|values| values.contains(&"")) {
+            let what = format!("`{program}` is empty for an element");
+            faults.push(Fault::new(
+                format!("groups[{index}].command"),
+                what,
+                "name a program",
+            ));
+        }
+    }
+}
+
+/// A job of the spec, with numbers as long as they get.
+fn instance<'a>(spec: &JobSpec, parameters: &'a BTreeMap<String, String>) -> Instance<'a> {
+    let (id, index) = (JobId(u64::MAX), u32::MAX);
+    Instance {
+        id,
+        element: spec.array.as_ref().map(|_| Element { array: id, index }),
+        parameters,
+    }
+}
+
+/// Bytes of what one task is given, at most.
+fn size(filled: &Filled) -> usize {
+    let command =
+        |command: &std::sync::Arc<[String]>| command.iter().map(String::len).sum::<usize>();
+    let env = filled
+        .env
+        .iter()
+        .map(|(name, value)| name.len() + value.len());
+    filled.commands.iter().map(command).max().unwrap_or(0)
+        + env.sum::<usize>()
+        + filled.work_dir.len()
+        + filled.checkpoint_dir.len()
+}
+
+/// A parameter and one of its values that looks like several options or like none, and that a shell's text gets as one argument.
+pub fn unsplit(spec: &JobSpec) -> Option<(&str, &str)> {
+    let parameters = parameters(spec, &mut Vec::new());
+    let empty = parameters
+        .keys()
+        .map(|name| ((*name).to_owned(), String::new()));
+    let empty = empty.collect();
+    let values = Values::new(spec, instance(spec, &empty));
+    let mut script = Script::new(&values);
+    for group in &spec.groups {
+        script.fill(shell_text(&group.command).unwrap_or_default());
+    }
+    let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
+    let mut unquoted =
+        (script.unquoted.iter()).filter_map(|name| parameters.get_key_value(name.as_str()));
+    unquoted.find_map(|(name, values)| {
+        let is_odd = |value: &&&str| match value.is_empty() {
+            true => values.iter().any(is_option),
+            false => is_option(value) && value.contains(' '),
+        };
+        Some((*name, *values.iter().find(is_odd)?))
+    })
+}

@@ -1,0 +1,174 @@
+//! Every text of a job that may have placeholders, filled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::job::MAX_NAME_LEN;
+use berth_types::{Element, JobId, JobSpec, JobView, Setup, Watch};
+
+use crate::placeholder::{self, is_path};
+use crate::values::Values;
+use crate::{launcher, shell};
+
+/// Which job of those that a spec describes.
+#[derive(Clone, Copy, Debug)]
+pub struct Instance<'a> {
+    /// Its id.
+    pub id: JobId,
+    /// Which element of which array it is.
+    pub element: Option<Element>,
+    /// The values of that element.
+    pub parameters: &'a BTreeMap<String, String>,
+}
+
+/// What the tasks of a job are given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Filled {
+    /// The job's name.
+    pub name: String,
+    /// Program and arguments, by group.
+    pub commands: Vec<Arc<[String]>>,
+    /// The job's variables, and its parameters.
+    pub env: BTreeMap<String, String>,
+    /// [`JobSpec::work_dir`].
+    pub work_dir: String,
+    /// [`CheckpointSpec::dir`](berth_types::CheckpointSpec::dir).
+    pub checkpoint_dir: String,
+    /// [`CheckpointSpec::watch`](berth_types::CheckpointSpec::watch).
+    pub watch: Option<Arc<Watch>>,
+    /// [`JobSpec::setup`].
+    pub setup: Option<Arc<Setup>>,
+}
+
+/// What the tasks of a sound job are given, with its groups at the sizes that the spec has now.
+pub fn fill(spec: &JobSpec, instance: Instance<'_>) -> Filled {
+    fill_with(spec, instance, &Values::new(spec, instance))
+}
+
+pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<'_>) -> Filled {
+    let name = name(spec, values);
+    let variable = |(key, text): (&String, &String)| {
+        let value = match text.contains('$') && is_path(text) {
+            true => values.path(text, (&name, &BTreeMap::new()), str::to_owned),
+            false => values.text(text, str::to_owned),
+        };
+        (key.clone(), value)
+    };
+    let mut env: BTreeMap<String, String> = spec.env.iter().map(variable).collect();
+    let path = |text: &str, escape: fn(&str) -> String| values.path(text, (&name, &env), escape);
+    let work_dir = path(&spec.work_dir, str::to_owned);
+    let checkpoint_dir = path(&spec.checkpoint.dir, str::to_owned);
+    let setup = spec.setup.as_deref().map(|setup| {
+        let mut setup = setup.clone();
+        for file in [&mut setup.output, &mut setup.error] {
+            *file = path(file, |value| value.replace('%', "%%"));
+        }
+        for source in setup.datasets.values_mut() {
+            *source = path(source, str::to_owned);
+        }
+        for pattern in &mut setup.download {
+            *pattern = path(pattern, as_in_gitignore);
+        }
+        Arc::new(setup)
+    });
+    let command = |(index, group)| match &spec.launcher {
+        Some(template) => launcher::command(template, (index, group), values).into(),
+        None => shell::arguments(&group.command, values).into(),
+    };
+    env.extend(instance.parameters.clone());
+    Filled {
+        commands: spec.groups.iter().enumerate().map(command).collect(),
+        watch: (spec.checkpoint.watch.as_deref()).map(|own| Arc::new(watch(own, values))),
+        name,
+        env,
+        work_dir,
+        checkpoint_dir,
+        setup,
+    }
+}
+
+/// The same for an element of an array from before cluster version 8, whose commands were written for this: each `{NAME}` is
+/// replaced in turn, as text.
+pub fn pasted(spec: &JobSpec, parameters: &[(&str, &str)]) -> Filled {
+    let paste = |text: &String| {
+        let named = parameters.iter().filter(|_| text.contains('{'));
+        named.fold(text.clone(), |text, (name, value)| {
+            text.replace(&format!("{{{name}}}"), value)
+        })
+    };
+    let commands = spec.groups.iter();
+    let commands = commands.map(|group| group.command.iter().map(paste).collect());
+    let mut env = spec.env.clone();
+    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    env.extend(parameters.iter().map(owned));
+    Filled {
+        name: spec.name.clone(),
+        commands: commands.collect(),
+        env,
+        work_dir: spec.work_dir.clone(),
+        checkpoint_dir: spec.checkpoint.dir.clone(),
+        watch: None,
+        setup: spec.setup.clone(),
+    }
+}
+
+/// Gives the view of an element its own name and labels, which nobody but people reads.
+pub fn fill_view(view: &mut JobView) {
+    let has_some = |text: &String| text.contains(['{', '$']);
+    let spec = &view.spec;
+    if view.parameters.is_empty() || !(has_some(&spec.name) || spec.labels.values().any(has_some)) {
+        return;
+    }
+    let instance = Instance {
+        id: view.id,
+        element: view.element,
+        parameters: &view.parameters,
+    };
+    let values = Values::new(spec, instance);
+    let mut own = JobSpec::clone(spec);
+    own.name = name(spec, &values);
+    for label in own.labels.values_mut() {
+        *label = values.text(label, str::to_owned);
+    }
+    view.spec = Arc::new(own);
+}
+
+/// Names become parts of paths, so a value such as `org/model` loses its slash here.
+fn name(spec: &JobSpec, values: &Values<'_>) -> String {
+    let plain = |value: &str| value.replace(|c: char| c == '/' || c.is_control(), "_");
+    let mut name = values.text(&spec.name, plain);
+    name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
+    match name.as_str() {
+        "" | "." | ".." => spec.name.clone(),
+        _ => name,
+    }
+}
+
+/// Its other variables are the task's, and are read on the node.
+fn watch(own: &Watch, values: &Values<'_>) -> Watch {
+    let complete = placeholder::replace(&own.complete, |found| {
+        // That one is the checkpoint's name.
+        let found = Some(found).filter(|found| found.written != "{name}")?;
+        values.parameter(found.name).map(as_in_glob)
+    });
+    Watch {
+        pattern: values.text(&own.pattern, as_in_glob),
+        complete,
+    }
+}
+
+fn as_in_glob(value: &str) -> String {
+    let escaped = value.chars().map(|c| match c {
+        '*' | '?' | '[' | '$' => format!("[{c}]"),
+        _ => c.to_string(),
+    });
+    escaped.collect()
+}
+
+fn as_in_gitignore(value: &str) -> String {
+    let escaped = value.chars().map(|c| match c {
+        '*' | '?' | '[' | ']' | '{' | '}' | '\\' | '!' | '#' => format!("\\{c}"),
+        _ => c.to_string(),
+    });
+    escaped.collect()
+}

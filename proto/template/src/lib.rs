@@ -1,0 +1,19 @@
+//! From a job as it was written to what its tasks run.
+//!
+//! A leader calls [`fill`] for each attempt: parameters and the job's variables go into commands, `env` and paths, and the
+//! launcher's template is put around the commands. Whoever takes a job in calls [`faults`], which also judges what would result.
+//!
+//! PURE. Must not know: any framework, job files, the log. `apply` never calls it, so its rules need no cluster version.
+
+mod check;
+mod job;
+mod launcher;
+mod misspelt;
+pub mod placeholder;
+mod shell;
+mod values;
+
+pub use check::{faults, unsplit};
+pub use job::{Filled, Instance, fill, fill_view, pasted};
+pub use shell::{is_shell_text, shell_text};
+pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};

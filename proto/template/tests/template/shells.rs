@@ -1,0 +1,119 @@
+//! A parameter arrives unharmed wherever it stands.
+
+use super::{ODD, first, list, run, shell, sweep};
+
+/// Each prints the value between brackets.
+const PLACES: [&str; 26] = [
+    "printf '[%s]' {V}",
+    "printf '[%s]' $V",
+    "printf '[%s]' ${V}",
+    "printf '[%s]' \"{V}\"",
+    "printf '[%s]' \"$V\"",
+    "printf '[%s]' \"${V}\"",
+    "printf '[%s]' '{V}'",
+    "printf %s [{V}]",
+    "printf %s '['{V}\"]\"",
+    "x={V}; printf '[%s]' \"$x\"",
+    "A=[; printf %s \"$A{V}]\"",
+    "printf %s \"$(printf '[%s]' {V})\"",
+    "printf %s \"`printf '[%s]' {V}`\"",
+    "printf '[%s]' \"${UNSET:-{V}}\"",
+    "# it's a comment with {V}\nprintf '[%s]' {V}",
+    "printf '[%s]' {V}>&1",
+    ": $((1 << 2)) 'a\"b' \"c'd\" \\'; printf '[%s]' {V}",
+    "head -c -1 <<END\n[{V}]\nEND\n",
+    "head -c -1 <<-END\n\t[$V]\n\tEND\n",
+    "head -c -1 <<'END'\n[{V}]\nEND\n",
+    "printf [; head -c -1 <<'END'\n{V}\nEND\nprintf ]",
+    ": <<A <<'B'\nit's\nA\n\"\nB\nprintf '[%s]' {V}",
+    "env bash -c 'printf \"[%s]\" {V}'",
+    "sh -e -c 'printf \"[%s]\" $V'",
+    "sh -c \"printf '[%s]' {V}\"",
+    "sh -c \"printf %s '[{V}]'\"",
+];
+
+#[test]
+fn every_value_arrives_in_every_place_of_a_shell_text() {
+    for program in ["/bin/sh", "bash"] {
+        for text in PLACES {
+            for value in ODD {
+                let command = list(&[program, "-c", &format!("set -f; {text}")]);
+                let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
+                let printed = run(&first(&spec), &[]);
+                assert_eq!(printed, format!("[{value}]"), "{program}: {text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_wildcard_is_not_expanded() {
+    let spec = sweep(shell("printf '[%s]' {V} $V"), &[("V", &["/*"])]);
+    assert_eq!(run(&first(&spec), &[]), "[/*][/*]");
+}
+
+#[test]
+fn in_a_list_a_value_stays_one_argument() {
+    for value in ODD {
+        let command = list(&[
+            "printf", "[%s]", "{V}", "$V", "${V}", "x={V}.", "$HOME", "{}",
+        ]);
+        let spec = sweep(command, &[("V", &[value]), ("W", &["other"])]);
+        let expected = format!("[{value}][{value}][{value}][x={value}.][$HOME][{{}}]");
+        assert_eq!(run(&first(&spec), &[]), expected);
+    }
+}
+
+#[test]
+fn names_that_no_shell_takes_have_values_too() {
+    let command = shell("printf '[%s]' {model.name} ${model.name} {drop-out}");
+    let spec = sweep(command, &[("model.name", &["a b"]), ("drop-out", &["0.5"])]);
+    assert_eq!(run(&first(&spec), &[]), "[a b][a b][0.5]");
+}
+
+#[test]
+fn the_shell_keeps_what_is_its_own() {
+    for (text, printed) in [
+        ("echo $(( {N} * 2 )) $(( $N + 1 ))", "6 4"),
+        ("echo {1..{N}} {a,b}", "1 2 3 a b"),
+        ("echo a b c | awk '{print $N}' N=2", "b"),
+        ("echo '{\"n\": {N}}' '${N}' \\${N}", "{\"n\": 3} ${N} ${N}"),
+        ("N=5; echo $N {N} ${N}0 $NN", "5 3 50"),
+        ("printf '[%s]' ${ARGS:-}; echo", "[-a][1]"),
+        ("echo $'{ARGS}\\x21'", "-a 1!"),
+    ] {
+        let spec = sweep(
+            list(&["bash", "-c", text]),
+            &[("N", &["3"]), ("ARGS", &["-a 1"])],
+        );
+        assert_eq!(run(&first(&spec), &[]).trim_end(), printed, "{text}");
+    }
+}
+
+#[test]
+fn a_job_without_parameters_runs_as_it_was_written() {
+    let command = shell("echo {LR} $LR ${x:-{}} <<E\n'");
+    assert_eq!(*first(&sweep(command.clone(), &[])).commands[0], *command);
+}
+
+#[test]
+fn no_text_makes_the_scanner_panic() {
+    let pieces = [
+        "'", "\"", "\\", "`", "$", "(", ")", "{", "}", "V", "<<", "-", "\n", "é", " sh -c ", "#",
+        "{V}",
+    ];
+    let mut seed = 1u64;
+    for _ in 0..20_000 {
+        let text: String = (0..14)
+            .map(|_| {
+                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                pieces[(seed >> 33) as usize % pieces.len()]
+            })
+            .collect();
+        let spec = sweep(shell(&text), &[("V", &["it's"])]);
+        if berth_template::faults(&spec).is_empty() {
+            let filled = &first(&spec).commands[0][2];
+            assert!(filled.matches('é').eq(text.matches('é')), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Users' orders to run a job or a workflow: what a leader refuses before it proposes them.
+//!
+//! Unlike the checks of `apply`, these may change from one binary to the next: only the leader makes them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_state::command::{Command, WorkflowOrder};
+use berth_state::{State, codec, query};
+use berth_types::api::{Accepted, ApiError, Request, Response};
+use berth_types::{Fault, JobId, JobSpec, Workflow};
+
+use super::leader::Leader;
+use super::{misspelt, secrets};
+
+/// Most faults in one answer.
+const MAX_FAULTS: usize = 16;
+
+/// The reason of an error, and its faults.
+type Refusal = (&'static str, Vec<Fault>);
+
+impl Leader<'_> {
+    pub(super) fn submission(&self, key: u128, spec: &Arc<JobSpec>) -> Result<Command, ApiError> {
+        // The hash is of what was sent, whatever GPU models the cluster has by now.
+        let hash = codec::spec_hash(spec);
+        // A repeated submission is answered as before, even if the cluster has shrunk since.
+        let spec = match self.state.submissions.contains_key(&key) {
+            true => Arc::clone(spec),
+            false => admitted(&self.with_full_pools(), spec)
+                .map_err(|(reason, faults)| ApiError::faults(reason, faults))?,
+        };
+        Ok(Command::SubmitJob { key, hash, spec })
+    }
+
+    pub(super) fn workflow_submission(
+        &self,
+        key: u128,
+        workflow: &Arc<Workflow>,
+        earlier: &BTreeMap<String, JobId>,
+    ) -> Result<Command, ApiError> {
+        let hash = codec::workflow_hash(workflow);
+        let workflow = match self.state.submissions.contains_key(&key) {
+            true => Arc::clone(workflow),
+            false => Arc::new(all_admitted(&self.with_full_pools(), workflow)?),
+        };
+        Ok(Command::SubmitWorkflow(WorkflowOrder {
+            key,
+            hash,
+            workflow,
+            earlier: earlier.clone(),
+        }))
+    }
+}
+
+/// The job as it goes into the log, if it is sound and the cluster could ever hold it.
+fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
+    let invalid = |faults| ("JOB_INVALID", faults);
+    let faults = berth_template::faults(spec);
+    if !faults.is_empty() {
+        return Err(invalid(faults));
+    }
+    misspelt::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
+    secrets::are_set(state, spec).map_err(invalid)?;
+    let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
+    query::can_ever_fit(state, &spec).map_err(|faults| ("JOB_NEVER_FITS", faults))?;
+    Ok(spec)
+}
+
+fn all_admitted(state: &State, workflow: &Workflow) -> Result<Workflow, ApiError> {
+    let mut all = workflow.clone();
+    let (mut reason, mut faults) = (None, Vec::new());
+    for (index, job) in all.jobs.iter_mut().enumerate() {
+        match admitted(state, &job.spec) {
+            Ok(spec) => job.spec = spec,
+            Err((why, own)) => {
+                reason.get_or_insert(why);
+                faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
+            }
+        }
+        if faults.len() >= MAX_FAULTS {
+            break;
+        }
+    }
+    reason.map_or(Ok(all), |reason| Err(ApiError::faults(reason, faults)))
+}
+
+/// The answer to a submission that has become these jobs, from `first` on.
+pub(super) fn answer(request: &Request, first: JobId, duplicate: bool) -> Response {
+    let Request::SubmitWorkflow { key, workflow, .. } = request else {
+        let job = first;
+        return Response::Submitted { job, duplicate };
+    };
+    match workflow.graph() {
+        Ok(graph) => Response::WorkflowSubmitted(Accepted {
+            workflow: workflow.id(*key),
+            jobs: workflow.ids(&graph, first),
+            duplicate,
+        }),
+        Err(faults) => Response::Error(ApiError::faults("JOB_INVALID", faults)),
+    }
+}

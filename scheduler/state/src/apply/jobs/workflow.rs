@@ -1,0 +1,74 @@
+//! Several jobs come in together. Everything is checked before the first of them exists.
+
+use std::sync::Arc;
+
+use berth_types::workflow::Graph;
+use berth_types::{Dependency, Fault, JobId, JobSpec};
+
+use super::submit::MAX_UNFINISHED;
+use crate::apply::{Rejection, transition::Transition};
+use crate::command::WorkflowOrder;
+
+impl Transition<'_> {
+    /// Accepts all jobs or none: the smallest of their ids, and whether this very submission had been accepted before.
+    pub(in crate::apply) fn submit_workflow(
+        &mut self,
+        order: &WorkflowOrder,
+    ) -> Result<(JobId, bool), Rejection> {
+        if let Some(first) = self.known_key(order.key, order.hash)? {
+            return Ok((first, true));
+        }
+        let workflow = &order.workflow;
+        let graph = workflow.graph().map_err(Rejection::BadSpec)?;
+        if self.state.jobs.len().saturating_add(workflow.jobs.len()) > MAX_UNFINISHED {
+            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        }
+        let first = JobId(self.state.next_job.max(1));
+        let ids = workflow.ids(&graph, first);
+        let linked = (graph.order.iter()).map(|index| self.linked(order, &graph, &ids, *index));
+        let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
+        self.remember_key(order.key, order.hash, first);
+        for (index, spec) in graph.order.iter().zip(&specs) {
+            self.accept(ids[*index], spec);
+            self.follow();
+        }
+        Ok((first, false))
+    }
+
+    /// A sound spec that has ids in the place of names.
+    fn linked(
+        &self,
+        order: &WorkflowOrder,
+        graph: &Graph,
+        ids: &[JobId],
+        index: usize,
+    ) -> Result<Arc<JobSpec>, Rejection> {
+        let workflow = &order.workflow;
+        let refused = |faults: Vec<Fault>| {
+            let faults = faults.into_iter();
+            Rejection::BadSpec(faults.map(|f| workflow.fault_of(index, f)).collect())
+        };
+        let job = &workflow.jobs[index];
+        let mut spec = JobSpec::clone(&job.spec);
+        // These name jobs that exist already, never one that is about to.
+        self.check_dependencies(&spec.starts.after)?;
+        for (after, meant) in job.after.iter().zip(&graph.meant[index]) {
+            let earlier = || order.earlier.get(&after.name).copied();
+            let Some(job) = meant.map(|index| ids[index]).or_else(earlier) else {
+                return Err(Rejection::NoSuchName(after.name.clone()));
+            };
+            let when = after.when;
+            let dependency = Dependency { job, when };
+            if meant.is_none() {
+                self.check_dependencies(&[dependency])?;
+            }
+            spec.starts.after.push(dependency);
+        }
+        spec.starts.workflow = workflow.id(order.key);
+        let faults = spec.faults_at(self.state.cluster_version);
+        match faults.is_empty() {
+            true => Ok(Arc::new(spec)),
+            false => Err(refused(faults)),
+        }
+    }
+}
