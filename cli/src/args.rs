@@ -213,8 +213,8 @@ pub(crate) enum Command {
     Status,
     /// Show what GPU time went into, by queue and user
     Report {
-        /// How far back, at most 31 days; whole hours count
-        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "24h")]
+        /// How far back, at most 31 days: 24h, a date, or a time such as "08:00 Europe/Berlin"; whole hours count
+        #[arg(long, value_name = "WHEN", value_parser = look::ago, default_value = "24h")]
         since: std::time::Duration,
     },
     /// List the masters, which plan and keep the cluster's state; add, remove or replace one

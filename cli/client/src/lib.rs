@@ -4,6 +4,8 @@
 //! following ([`events`], [`logs`], [`follow`]), [`attach`]ing to running tasks, [`upload`]s and [`fetch`]ing results.
 //! Must not know: job files, terminals, command lines; how masters decide, store or replicate anything.
 //!
+//! Uploads and fetching read and write files on the thread that calls them.
+//!
 //! Start reading at [`Client`].
 
 pub mod address;

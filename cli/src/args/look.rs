@@ -114,13 +114,30 @@ fn since_at(text: &str, now: Duration) -> Result<Since, String> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(Since::Ago(ago));
     }
+    let at = past(text, now)?;
+    Ok(Since::At(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)))
+}
+
+/// How long ago something was that is given as a span or as a moment.
+pub(super) fn ago(text: &str) -> Result<Duration, String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    ago_at(text.trim(), now.unwrap_or_default())
+}
+
+fn ago_at(text: &str, now: Duration) -> Result<Duration, String> {
+    humantime::parse_duration(text).or_else(|_| {
+        let ago = now.checked_sub(past(text, now)?);
+        ago.ok_or_else(|| "it is still to come; give an earlier time".to_owned())
+    })
+}
+
+/// Since the epoch. A time of day that is still to come was yesterday's.
+fn past(text: &str, now: Duration) -> Result<Duration, String> {
     let at = moment::read(text, now, Nearest::Previous, &LocalFiles);
     let at = at.map_err(|wrong| format!("it {}; {}", wrong.what, wrong.hint))?;
-    let at = at.ok_or(
-        "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time such as 14:30 (UTC) or \
-         \"2026-12-24 14:30 Europe/Berlin\"",
-    )?;
-    Ok(Since::At(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)))
+    let hint = "give how long ago, such as 5m, 2h or 1d; a date such as 2026-12-24; or a time such as 14:30 (UTC) or \
+         \"2026-12-24 14:30 Europe/Berlin\"";
+    at.ok_or_else(|| hint.to_owned())
 }
 
 #[cfg(test)]
@@ -148,6 +165,10 @@ mod tests {
         ] {
             assert_eq!(since_at(text, now), Ok(expected), "{text}");
         }
+        for text in ["3h", "10:00 Europe/Berlin"] {
+            assert_eq!(ago_at(text, now), Ok(Duration::from_secs(3 * 3_600)));
+        }
+        assert!(ago_at("tomorrow", now).is_err());
         for bad in ["", "soon", "2026-13-01", "25:00", "-5m"] {
             assert!(since_at(bad, now).is_err(), "{bad}");
         }

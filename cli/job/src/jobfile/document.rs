@@ -86,7 +86,7 @@ pub fn parse(bytes: &[u8], format: Format) -> Result<Document, Vec<Fault>> {
         Format::Yaml if syntax::json::begins(&text) => syntax::json::parse(&text),
         Format::Yaml => syntax::yaml::parse(&text),
     };
-    let written = written.map_err(|refusal| vec![refusal.into()])?;
+    let written = written.map_err(|refusal| vec![refusal.of_pasted(&text).into()])?;
     let mut value = written.to_value();
     written.take_texts(&mut value, Kind::Table(JOB));
     Ok(Document {
@@ -96,7 +96,7 @@ pub fn parse(bytes: &[u8], format: Format) -> Result<Document, Vec<Fault>> {
     })
 }
 
-/// The text with `\n` as line end. Editors and shells on Windows write `\r\n`, a byte order mark, and UTF-16.
+/// The text with `\n` as line end. Editors and shells on Windows write `\r\n`, a byte order mark, and UTF-16; old ones on a Mac `\r`.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let pairs = bytes[2..].chunks_exact(2);
@@ -111,7 +111,8 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         _ => Cow::from(std::str::from_utf8(bytes).map_err(|e| format!("not UTF-8: {e}"))?),
     };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    Ok(text.replace("\r\n", "\n"))
+    let line_end = if text.contains('\n') { "\r\n" } else { "\r" };
+    Ok(text.replace(line_end, "\n"))
 }
 
 impl Document {

@@ -104,7 +104,8 @@ fn files_from_windows_are_the_same_job() {
     assert_eq!(expected.groups[0].command[2], "set -e\necho done\n");
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf16 = |unit: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(unit).collect();
-    let files: [Vec<u8>; 3] = [
+    let files: [Vec<u8>; 4] = [
+        text.replace('\n', "\r").into_bytes(),
         windows.clone().into_bytes(),
         utf16(u16::to_le_bytes),
         utf16(u16::to_be_bytes),

@@ -32,6 +32,27 @@ pub(in crate::jobfile) enum Refusal {
     },
 }
 
+impl Refusal {
+    /// With a hint at what pasting has left in the text, if its language has none.
+    pub(in crate::jobfile) fn of_pasted(mut self, text: &str) -> Self {
+        if let Refusal::Syntax {
+            hint: hint @ "", ..
+        } = &mut self
+        {
+            *hint = if text.trim_start().starts_with("```") {
+                "take away the lines with ```, which are Markdown's"
+            } else if text.contains(['\u{201c}', '\u{201d}']) {
+                "write straight quotes: \""
+            } else if text.contains('\u{a0}') {
+                "it has no-break spaces (U+00A0), as text from web pages does; make plain spaces of them"
+            } else {
+                ""
+            };
+        }
+        self
+    }
+}
+
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
         let (what, hint) = match refusal {

@@ -64,6 +64,19 @@ fn yaml_is_taken_as_libyaml_takes_it() {
             json!({ "a": { "b": ["x", "y"] } }),
         ),
         ("a:\n  b: \"x\ny\n\"", json!({ "a": { "b": "x y " } })),
+        (
+            "é: [python3, -]\nb: [-, {c: -}]",
+            json!({ "é": ["python3", "-"], "b": ["-", { "c": "-" }] }),
+        ),
+        (
+            "a: \"x\"# one\nb: [y,# two\n z]#three",
+            json!({ "a": "x", "b": ["y", "z"] }),
+        ),
+        ("a: &k x\n*k: y", json!({ "a": "x", "x": "y" })),
+        (
+            "a:\n- b: {\n\tc: [\n\t\tx,\n\t],\n\t}",
+            json!({ "a": [{ "b": { "c": ["x"] } }] }),
+        ),
         ("a: |\n  x", json!({ "a": "x" })),
         ("---\n# nothing\n---\na: 1\n---\n", json!({ "a": 1 })),
         (
@@ -104,10 +117,14 @@ fn faulty_yaml_is_refused_with_its_line() {
         ),
         ("a: 1\nb: {{ name }}", "as a key at line 2"),
         ("a:\n\tb: 1", "indent with spaces"),
+        ("nodes: [n[1-2], x]", "into quotes"),
+        ("```yaml\na: 1\n```", "Markdown"),
+        ("a:\u{a0}1\nb: 2", "no-break spaces"),
     ] {
         let refusal = refusal(text, Format::Yaml);
         assert!(refusal.contains(told), "{text}: {refusal}");
     }
+    assert!(refusal(&"- [-]\n".repeat(20_000), Format::Yaml).contains("'-'"));
     assert!(read_text("command: !ENV PROGRAM", Format::Yaml).is_err());
 }
 

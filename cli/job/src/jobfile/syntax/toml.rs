@@ -90,9 +90,7 @@ impl Source<'_> {
 
 fn hint(text: &str) -> &'static str {
     let ends = |word: &str| text.lines().any(|line| line.trim_end().ends_with(word));
-    if text.contains(['\u{201c}', '\u{201d}']) {
-        "write straight quotes: \""
-    } else if ends("= True") || ends("= False") {
+    if ends("= True") || ends("= False") {
         "true and false are written in small letters"
     } else {
         ""

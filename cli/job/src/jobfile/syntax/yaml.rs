@@ -1,12 +1,14 @@
 //! YAML, with anchors and merge keys.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::lenient;
 use super::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING, Refusal};
 use crate::jobfile::written::{Entry, What, Written};
 use crate::yaml::literal;
-use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 
 const LANGUAGE: &str = "YAML";
 /// The key that takes over the keys of other tables.
@@ -28,6 +30,7 @@ struct Open {
     size: Size,
     /// A key that waits for its value, with its line.
     key: Option<(String, u64)>,
+    is_in_brackets: bool,
 }
 
 /// Puts the parser's events together.
@@ -41,33 +44,52 @@ struct Builder {
 }
 
 pub(in crate::jobfile) fn parse(text: &str) -> Result<Written, Refusal> {
-    // As libyaml and PyYAML have it, by which people check their files.
-    let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
-    let mut builder = Builder::default();
-    for event in Parser::new_from_str_with_options(text, options) {
-        let (event, span) = event.map_err(|error| refusal(&error, text))?;
-        builder.on_event(event, span.start.line() as u64)?;
+    let (mut text, mut read_bytes) = (Cow::from(text), 0);
+    loop {
+        let mut builder = Builder::default();
+        let Some(error) = builder.read(&text)? else {
+            return Ok(builder.into_document());
+        };
+        read_bytes += text.len();
+        let is_in_brackets = builder.open.last().is_some_and(|open| open.is_in_brackets);
+        match lenient::mended(&text, &error, is_in_brackets) {
+            Some(mended) if read_bytes <= lenient::MAX_REREAD_BYTES => text = mended.into(),
+            _ => return Err(refusal(&error, &text)),
+        }
     }
-    drop(builder.anchors);
-    let nothing = || Written {
-        line: 1,
-        what: What::Literal(serde_json::Value::Null, String::new()),
-    };
-    Ok(builder
-        .top
-        .and_then(Arc::into_inner)
-        .unwrap_or_else(nothing))
 }
 
 impl Builder {
+    /// Reads to the end, or to what the parser does not take.
+    fn read(&mut self, text: &str) -> Result<Option<ScanError>, Refusal> {
+        // As libyaml and PyYAML have it, by which people check their files.
+        let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
+        for event in Parser::new_from_str_with_options(text, options) {
+            match event {
+                Ok((event, span)) => self.on_event(event, span.start.line() as u64)?,
+                Err(error) => return Ok(Some(error)),
+            }
+        }
+        Ok(None)
+    }
+
+    fn into_document(self) -> Written {
+        drop(self.anchors);
+        let nothing = || Written {
+            line: 1,
+            what: What::Literal(serde_json::Value::Null, String::new()),
+        };
+        self.top.and_then(Arc::into_inner).unwrap_or_else(nothing)
+    }
+
     fn on_event(&mut self, event: Event<'_>, line: u64) -> Result<(), Refusal> {
         match event {
-            Event::MappingStart { anchor_id, .. } => {
-                self.begin(anchor_id, What::Table(BTreeMap::new()), line)
-            }
-            Event::SequenceStart { anchor_id, .. } => {
-                self.begin(anchor_id, What::List(Vec::new()), line)
-            }
+            Event::MappingStart {
+                anchor_id, style, ..
+            } => self.begin(anchor_id, What::Table(BTreeMap::new()), style, line),
+            Event::SequenceStart {
+                anchor_id, style, ..
+            } => self.begin(anchor_id, What::List(Vec::new()), style, line),
             Event::MappingEnd { .. } | Event::SequenceEnd { .. } => self.end(),
             Event::Scalar {
                 value,
@@ -90,7 +112,13 @@ impl Builder {
         }
     }
 
-    fn begin(&mut self, anchor: usize, what: What, line: u64) -> Result<(), Refusal> {
+    fn begin(
+        &mut self,
+        anchor: usize,
+        what: What,
+        style: StructureStyle,
+        line: u64,
+    ) -> Result<(), Refusal> {
         if self.open.len() == MAX_NESTING {
             return Err(Refusal::TooDeep { line });
         }
@@ -104,6 +132,7 @@ impl Builder {
             written: Written { line, what },
             size,
             key: None,
+            is_in_brackets: style == StructureStyle::Flow,
         });
         Ok(())
     }
@@ -247,9 +276,13 @@ fn refusal(error: &ScanError, text: &str) -> Refusal {
         return Refusal::TooDeep { line };
     }
     let indent = |line: &str| line.len() - line.trim_start().len();
-    let hint = match text.lines().any(|line| line[..indent(line)].contains('\t')) {
-        true => "indent with spaces instead of tabs",
-        false => "",
+    let rest = error.marker().byte_offset().and_then(|at| text.get(at..));
+    let hint = if rest.is_some_and(|rest| rest.starts_with(['[', '{'])) {
+        "put a text with brackets into quotes, such as \"n[1-4]\""
+    } else if text.lines().any(|line| line[..indent(line)].contains('\t')) {
+        "indent with spaces instead of tabs"
+    } else {
+        ""
     };
     invalid(
         format!("{} at line {line} column {column}", error.info()),
