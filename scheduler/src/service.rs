@@ -21,9 +21,12 @@ pub(crate) mod socket;
 mod submission;
 mod supplies;
 mod watch;
+mod workflow_size;
 
 use std::pin::Pin;
 
+use axum::middleware::from_fn;
+use axum::routing::post_service;
 use berth_proto::chunk::MAX_PUT_BYTES;
 use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
@@ -68,8 +71,13 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let security = SecurityServer::new(security::Security(shared.clone()));
     let secrets = SecretsServer::new(secrets::Secrets(shared.clone()));
     let supplies = SuppliesServer::new(supplies::Supplies(shared.clone()));
+    let large = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
+    let large = post_service(large).layer(from_fn(workflow_size::limit));
+    let workflows = Routes::default().into_axum_router();
+    let workflows = workflows.route(workflow_size::PATH, large);
     // An agent's inventory grows with its tasks, and a frame holds many messages.
-    Routes::new(jobs.max_decoding_message_size(MAX_WORKFLOW_BYTES))
+    Routes::from(workflows)
+        .add_service(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(policies.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(queues.max_decoding_message_size(MAX_REQUEST_BYTES))

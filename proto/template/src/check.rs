@@ -339,7 +339,7 @@ pub fn unsplit(spec: &JobSpec) -> Option<(&str, &str)> {
     unquoted.find_map(|(name, values)| {
         let is_odd = |value: &&&str| match value.is_empty() {
             true => values.iter().any(is_option),
-            false => is_option(value) && value.contains(' '),
+            false => value.contains(' ') && (is_option(value) || value.contains(" -")),
         };
         Some((*name, *values.iter().find(is_odd)?))
     })

@@ -115,11 +115,24 @@ impl<'t> Scan<'t> {
         self.enter(place, bytes);
     }
 
-    fn is_behind_shell(&self) -> bool {
+    /// Enough to see how a command begins, and so little that a scan stays linear.
+    fn just_before(&self) -> &'t str {
         let before = &self.text[..self.at];
-        let near = &before[before.floor_char_boundary(before.len().saturating_sub(200))..];
+        &before[before.floor_char_boundary(before.len().saturating_sub(200))..]
+    }
+
+    fn is_behind_shell(&self) -> bool {
+        let near = self.just_before();
         let words = near.split_whitespace().rev().filter(|word| *word != "\\");
         near.ends_with(char::is_whitespace) && is_shell_text(words)
+    }
+
+    /// True among the words of `for NAME in`, where a value is a list.
+    fn is_in_loop_head(&self) -> bool {
+        let command = self.just_before().rsplit([';', '\n', '(', '&', '|']).next();
+        let words = command.unwrap_or_default().split_whitespace();
+        let mut words = words.skip_while(|word| ["do", "then", "else", "{"].contains(word));
+        words.next() == Some("for") && words.nth(1) == Some("in")
     }
 
     /// Reads `<<WORD`.
@@ -322,6 +335,8 @@ impl<'a> Script<'a> {
         let Some(value) = self.values.parameter(found.name) else {
             return false;
         };
+        let is_list = matches!(place, Place::Words(_)) && scan.is_in_loop_head();
+        let place = if is_list { Place::Document } else { place };
         scan.at += found.written.len();
         if matches!(place, Place::Words(_)) {
             self.unquoted.push(found.name.to_owned());

@@ -51,6 +51,7 @@ pub use config::{Bootstrap, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{GIVEN_BACK, PoolConfig, ProviderRequest};
+pub use submission::MAX_WORKFLOW_FAULTS;
 
 use agents::Hello;
 use berth_state::State;

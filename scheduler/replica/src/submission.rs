@@ -13,8 +13,8 @@ use berth_types::{Fault, JobId, JobSpec, Workflow};
 use super::leader::Leader;
 use super::{misspelt, secrets};
 
-/// Most faults in one answer.
-const MAX_FAULTS: usize = 16;
+/// Most faults in the answer to a workflow. An error travels in headers, of which gRPC clients take 8 KiB.
+pub const MAX_WORKFLOW_FAULTS: usize = 5;
 
 /// The reason of an error, and its faults.
 type Refusal = (&'static str, Vec<Fault>);
@@ -77,7 +77,8 @@ fn all_admitted(state: &State, workflow: &Workflow) -> Result<Workflow, ApiError
                 faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
             }
         }
-        if faults.len() >= MAX_FAULTS {
+        if faults.len() >= MAX_WORKFLOW_FAULTS {
+            faults.truncate(MAX_WORKFLOW_FAULTS);
             break;
         }
     }

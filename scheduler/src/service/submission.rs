@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use berth_accounts::{Refusal, Rules};
 use berth_proto::v1;
+use berth_replica::MAX_WORKFLOW_FAULTS;
 use berth_tls::Leaf;
 use berth_types::api::{Request as Call, Response as Answer};
 use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow};
@@ -14,9 +15,6 @@ use super::access::denied;
 use super::earlier;
 use crate::depot;
 use crate::shared::Shared;
-
-/// Most faults in one answer.
-const MAX_FAULTS: usize = 16;
 
 /// Name and text of a launcher's file.
 type LauncherFile = Option<(String, String)>;
@@ -84,7 +82,7 @@ fn checked(
     };
     let mut workflow = Arc::unwrap_or_clone(workflow);
     let invalid = |mut faults: Vec<Fault>| {
-        faults.truncate(MAX_FAULTS);
+        faults.truncate(MAX_WORKFLOW_FAULTS);
         ApiError::faults("INVALID_JOB", faults)
     };
     let graph = workflow.graph().map_err(invalid)?;

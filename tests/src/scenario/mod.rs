@@ -36,6 +36,7 @@ mod torn;
 mod upgrade;
 mod vanished_gpu;
 mod wait_rule;
+mod workflow_killed;
 mod wrong_clock;
 
 use std::future::Future;
@@ -196,6 +197,8 @@ scenarios! {
         "the last task of a sweep gets nowhere on its node: a copy elsewhere has its result, and the original is stopped";
     "steps": steps,
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
+    "workflow-killed": workflow_killed,
+        "the client, or the leader too, is killed while a workflow is submitted: the cluster has all of its jobs or none";
     "wrong-clock": wrong_clock,
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }

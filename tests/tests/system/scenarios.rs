@@ -66,6 +66,7 @@ scenarios! {
     a_pool_grows_and_shrinks: "pool",
     a_late_task_has_a_copy: "late-task",
     programs_started_in_a_job: "steps",
+    a_workflow_is_whole_whoever_is_killed: "workflow-killed",
     a_clock_is_wrong: "wrong-clock",
 }
 

@@ -10,6 +10,8 @@ mod habits;
 pub mod keys;
 mod order;
 mod paths;
+#[cfg(test)]
+mod paths_tests;
 mod reader;
 pub mod schema;
 mod setup;
@@ -19,6 +21,8 @@ mod syntax;
 mod tests;
 mod units;
 mod workflow;
+#[cfg(test)]
+mod workflow_tests;
 mod written;
 
 use std::borrow::Cow;

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use berth_config::nearest;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
 use berth_template::{JOB_VARIABLES, MAX_FILLED_BYTES, is_shell_text};
+use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, Fault, GroupSpec};
 
 use super::Submitter;
@@ -56,9 +57,14 @@ impl<'a> Paths<'a> {
         axes.flat_map(|axis| &axis.names)
     }
 
+    /// True for what has a value only once there is a job.
+    fn is_for_later(&self, name: &str) -> bool {
+        is_set_by_berth(name) || self.parameters().any(|own| own == name)
+    }
+
     /// The value of `$name` in the variable `within` of `env`, or in another key.
     fn variable(&self, name: &str, within: &str, depth: usize) -> Option<String> {
-        let is_for_later = is_set_by_berth(name) || self.parameters().any(|own| own == name);
+        let is_for_later = self.is_for_later(name);
         let value = match self.env.get(name).filter(|_| name != within) {
             _ if self.used.get() > MAX_FILLED_BYTES => String::new(),
             Some(value) if depth < MAX_DEPTH && !is_for_later => self.loose(value, name, depth + 1),
@@ -73,20 +79,37 @@ impl<'a> Paths<'a> {
         (self.submitter.variable)("HOME").filter(|home| !home.is_empty())
     }
 
+    /// The value of `$NAME`, `${NAME}` or `${NAME:-DEFAULT}`.
+    fn value(&self, found: Placeholder<'_>, within: &str, depth: usize) -> Option<String> {
+        let Some((name, default)) = found.name.split_once(":-") else {
+            return self.variable(found.name, within, depth);
+        };
+        if self.is_for_later(name) {
+            return None;
+        }
+        let value = self.variable(name, within, depth).filter(|v| !v.is_empty());
+        Some(value.unwrap_or_else(|| self.loose(default, within, depth + 1)))
+    }
+
     /// A text that may be a path, or a list of them. What is not known stays: the program may read it.
     fn loose(&self, text: &str, within: &str, depth: usize) -> String {
-        if !text.contains(['~', '$']) || !is_path(text) {
+        if !text.contains(['~', '$']) || text.len() > MAX_TEXT_BYTES {
             return text.to_owned();
         }
-        let part = |part: &str| {
-            let home = part.strip_prefix("~/").zip(self.home());
-            let (home, rest) = home.map_or((String::new(), part), |(_, home)| (home, &part[1..]));
-            home + &placeholder::replace(rest, |found| {
-                let found = Some(found).filter(Placeholder::has_dollar)?;
-                self.variable(found.name, within, depth)
-            })
-        };
-        text.split(':').map(part).collect::<Vec<_>>().join(":")
+        let is_path = is_path(text);
+        // One word of `env` may be made of others, such as `run-${MODEL}`.
+        let is_word = !within.is_empty() && !text.contains(char::is_whitespace);
+        let mut text = text.to_owned();
+        if let Some(home) = self.home().filter(|_| is_path) {
+            text = format!(":{text}")
+                .replace(":~/", &format!(":{home}/"))
+                .split_off(1);
+        }
+        placeholder::replace(&text, |found| {
+            let is_own = is_word && found.name != within && self.env.contains_key(found.name);
+            let found = Some(found).filter(|found| found.has_dollar() && (is_path || is_own))?;
+            self.value(found, within, depth)
+        })
     }
 
     /// The variables of the file.
@@ -133,7 +156,8 @@ impl<'a> Paths<'a> {
                 if !found.has_dollar() || is_parameter || is_of_job {
                     return None;
                 }
-                let value = self.variable(found.name, "", 0).filter(|v| !v.is_empty());
+                let value = self.value(found, "", 0);
+                let value = value.filter(|value| !value.is_empty() || found.name.contains(":-"));
                 if value.is_none() && wrong.is_none() {
                     wrong = Some(self.unknown(found));
                 }
@@ -156,7 +180,7 @@ impl<'a> Paths<'a> {
             _ if self.used.get() > MAX_FILLED_BYTES => {
                 ("makes the path too long", "put large values into files".into())
             }
-            _ if !is_identifier(found.name) => ("is more than a name", "write $NAME or ${NAME}".into()),
+            _ if !is_identifier(found.name) => ("is more than a name", "write $NAME, ${NAME} or, unless it is a parameter, ${NAME:-DEFAULT}".into()),
             _ if is_set_by_berth(found.name) => (
                 "has no value here",
                 "paths of a job may have $BERTH_JOB_ID, and those of an array $BERTH_ARRAY_INDEX; `output` has %t for the rank".into(),

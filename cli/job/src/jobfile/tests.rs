@@ -402,7 +402,7 @@ fn sample(key: &Key) -> Value {
         Kind::Texts if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
         Kind::Texts if key.name == "secrets" => json!(["KEY"]),
         Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
-        Kind::Jobs => json!({}),
+        Kind::Jobs => json!({ "only": {} }),
         Kind::Texts => json!(["text"]),
         Kind::Map => json!({ "A": "/b" }),
         Kind::Table(keys) => sample_table(keys),

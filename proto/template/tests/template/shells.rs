@@ -80,6 +80,10 @@ fn the_shell_keeps_what_is_its_own() {
         ("echo '{\"n\": {N}}' '${N}' \\${N}", "{\"n\": 3} ${N} ${N}"),
         ("N=5; echo $N {N} ${N}0 $NN", "5 3 50"),
         ("printf '[%s]' ${ARGS:-}; echo", "[-a][1]"),
+        (
+            "for a in $ARGS {ARGS} \"$ARGS\"; do printf '[%s]' \"$a\"; done",
+            "[-a][1][-a][1][-a 1]",
+        ),
         ("echo $'{ARGS}\\x21'", "-a 1!"),
     ] {
         let spec = sweep(

@@ -585,10 +585,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 fn what_a_newer_binary_wrote_is_named() {
     for (layout, _, number_at) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 34;
+        bytes[number_at] = 35;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(34))
+            Err(CodecError::UnknownCommand(35))
         ));
         bytes[0] = 3;
         assert!(matches!(

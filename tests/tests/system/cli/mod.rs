@@ -1,6 +1,7 @@
 //! The command line on a live cluster, as a user and as a script see it.
 
 mod order;
+mod written;
 
 use std::fs::Permissions;
 use std::io::Write;

@@ -1,6 +1,7 @@
 //! The tests of `make test-release`: packages, installs, real accounts and real frameworks.
 
 mod frameworks;
+mod grpc;
 mod installed;
 mod launchers;
 mod monitoring;

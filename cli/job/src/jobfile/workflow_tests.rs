@@ -1,0 +1,98 @@
+//! Files with several jobs.
+
+use berth_types::{JobId, Workflow};
+
+use super::paths_tests::read_file;
+
+fn read(text: &str) -> Result<Workflow, Vec<String>> {
+    read_file(&format!("command = 'true'\n{text}"), false)
+}
+
+#[test]
+fn tables_are_merged_with_the_shared_ones() {
+    let text = "workers = 2
+        env = { DATA = 'full', LR = '1' }
+        restart = { max_restarts = 9, backoff = '5s' }
+        checkpoint.keep = 7
+        [jobs.a]
+        env.LR = '2'
+        restart.backoff = '1s'
+        checkpoint.watch = '*.pt'
+        max_workers = 4
+        [jobs.b]
+        env = {}";
+    let jobs = read(text).unwrap().jobs;
+    let (a, b) = (&jobs[0].spec, &jobs[1].spec);
+    assert_eq!(
+        (a.env["DATA"].as_str(), a.env["LR"].as_str()),
+        ("full", "2")
+    );
+    assert_eq!((a.restart.max_restarts, a.restart.backoff_ms), (9, 1_000));
+    assert!(a.checkpoint.keep == 7 && a.checkpoint.watch.is_some());
+    assert_eq!((a.min_workers(), b.min_workers()), (1, 2));
+    assert!(b.env.is_empty() && b.checkpoint.watch.is_none());
+}
+
+#[test]
+fn a_number_is_a_key_of_the_file_before_it_is_an_id() {
+    let workflow = read("[jobs.1]\nafter = [2, '3:any', 'old']\n[jobs.2]").unwrap();
+    let keys: Vec<&str> = workflow.jobs.iter().map(|job| job.key.as_str()).collect();
+    assert_eq!((workflow.name.as_str(), keys), ("night", vec!["2", "1"]));
+    let last = &workflow.jobs[1];
+    let names: Vec<&str> = last.after.iter().map(|after| after.name.as_str()).collect();
+    assert_eq!(names, ["2", "old"]);
+    assert_eq!(last.spec.starts.after[0].job, JobId(3));
+}
+
+#[test]
+fn each_job_has_a_secret_of_its_own() {
+    let jobs = read("launcher = 'ray'\n[jobs.a]\n[jobs.b]").unwrap().jobs;
+    let [a, b] = [0, 1].map(|at| &jobs[at].spec.env["RAY_AUTH_TOKEN"]);
+    assert!(a != b && a.len() == 64);
+}
+
+#[test]
+fn faults_are_told_once_and_where_they_were_written() {
+    for (text, told) in [
+        ("gpus = -1\n[jobs.a]\n[jobs.b]", "line 2: gpus: "),
+        (
+            "restart.backof = 1\n[jobs.a]\nrestart.max_restarts = 1\n[jobs.b]",
+            "line 2: restart.backof: ",
+        ),
+        ("[jobs.a]\n[jobs.b]\ngpus = -1", "line 4: jobs.b.gpus: "),
+        ("[jobs.a.jobs.b]", "jobs.a: has `jobs` of its own"),
+        ("jobs.a = 'echo'", "jobs.a: is no table"),
+        (
+            "[jobs.a]\n[jobs.b]\nafter = 'a:each'",
+            "jobs.b.after: `each`",
+        ),
+        (
+            "[jobs.a]\nafter = 'b'\n[jobs.b]\nafter = 'c'\n[jobs.c]\nafter = 'b'",
+            "jobs: b, c wait for each other",
+        ),
+        (
+            "[jobs.a]\nname = 'x'\n[jobs.b]\nname = 'x'\n[jobs.c]\nafter = 'x'",
+            "several jobs are called `x`",
+        ),
+    ] {
+        let faults = read(text).unwrap_err();
+        assert!(
+            faults.len() == 1 && faults[0].contains(told),
+            "{text}: {faults:?}"
+        );
+    }
+}
+
+#[test]
+fn the_longest_chain_is_read_and_a_longer_one_refused() {
+    let link = |n: usize| format!("[jobs.j{n}]\nafter = 'j{}'\n", n + 1);
+    let chain = |jobs: usize| String::from_iter((0..jobs).map(link));
+    let jobs = read(&chain(10_000)).unwrap().jobs;
+    assert_eq!(
+        (jobs[0].key.as_str(), jobs[9_999].key.as_str()),
+        ("j9999", "j0")
+    );
+    assert!(read(&chain(10_001)).unwrap_err()[0].contains("10001 jobs"));
+    let large = format!("env.X = '{}'\n{}", "x".repeat(20_000), chain(1_000));
+    assert!(read(&large).unwrap_err()[0].contains("bytes"));
+}
