@@ -9,7 +9,7 @@
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper
 //! D/keeper/ward                        the guard of `fence` tasks
 //! D/s/[UID/]ID{,.gpus}                 steps: programs beside running tasks
-//! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input}
+//! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
 //! D/tasks/JOB/EPOCH/RANK.json          what was set up for the task
 //! D/tasks/JOB/work-HASH/               the upload
 //! D/cover                              mounted over the device files that a task must not open
@@ -23,8 +23,8 @@ use berth_types::{Epoch, JobId, TaskKey};
 /// Longest path of a Unix socket on Linux, without the closing zero.
 pub const MAX_SOCKET_PATH: usize = 107;
 
-/// In a task's directory: where its standard input is taken.
-pub const INPUT: &str = ".input";
+/// In a task's directory: where the host of its standard input listens.
+pub const INPUT_SOCKET: &str = ".input.sock";
 
 /// Paths of one agent.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,17 @@
 //! decision is `berth-agent-core`'s.
 //!
 //! Start reading at [`keeper`] (the parent of all tasks, which outlives the agent), then [`daemon`] (the event loop).
+//!
+//! | folder | has |
+//! | --- | --- |
+//! | `daemon` | the event loop |
+//! | `link` | the stream to the leader |
+//! | `launch` | from an order to a request to the keeper: the pure plan, and what is prepared for it |
+//! | `entry`, `cgroup` | what happens between fork and exec |
+//! | `task` | directories, logs and socket of tasks |
+//! | `attach`, `step` | callers' connections to tasks; the processes that host steps, terminals and standard input |
+//! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
+//! | `gpu`, `health`, `metrics` | what the node knows of itself |
 
 mod acting;
 mod attach;
@@ -14,7 +25,6 @@ pub mod clock;
 pub mod config;
 pub mod daemon;
 pub mod entry;
-pub mod feed;
 pub mod gpu;
 mod health;
 pub mod inherited;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use berth_agent::config::{Config, Host};
 use berth_agent::entry;
-use berth_agent::feed;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::Groups;
 use berth_agent::keeper::{guard, server, stop};
@@ -64,17 +63,6 @@ enum Command {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
         grace: Duration,
     },
-    /// Become a task's program, with standard input from `berth run`; started by the keeper.
-    Feed {
-        #[command(flatten)]
-        door: feed::Door,
-        /// The program's file.
-        #[arg(long)]
-        program: PathBuf,
-        /// The name that it is called by, and its arguments.
-        #[arg(last = true)]
-        command: Vec<String>,
-    },
     /// Become a task's program under its account; started by the keeper.
     Enter {
         /// The name that it is called by, and its arguments.
@@ -87,13 +75,11 @@ enum Command {
         #[arg(long, default_value = "nobody")]
         account: String,
     },
-    /// Pass standard input on from `berth run`; started by `feed`.
-    Feeder {
-        #[command(flatten)]
-        door: feed::Door,
-        /// Start it and end.
+    /// Pass a caller's input on to a task; started by `enter`.
+    Input {
+        /// Listen, start the one that passes it on, and end.
         #[arg(long)]
-        detach: bool,
+        listen: bool,
     },
     /// Hold a program beside a task, or a task at a terminal; started by the keeper.
     Step(step::Options),
@@ -147,15 +133,6 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
                 say(&format!("no keeper runs; ended {n} processes of its tasks"))
             }
         },
-        Some(Command::Feed {
-            door,
-            program,
-            command,
-        }) => {
-            let error = feed::start(&door, &program, &command);
-            say(&format!("berth: {error}"));
-            return Ok(ExitCode::from(NOT_RUN));
-        }
         Some(Command::Enter { command }) => {
             let Err(error) = entry::relay::run(&command);
             say(&format!("berth: {error}"));
@@ -164,8 +141,8 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::StartCost { account }) => {
             serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
         }
-        Some(Command::Feeder { door, detach: true }) => return Ok(feed::detach(&door)?),
-        Some(Command::Feeder { door, .. }) => feed::serve(&door)?,
+        Some(Command::Input { listen: true }) => step::input::listen()?,
+        Some(Command::Input { listen: false }) => step::input::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),
         Some(Command::NvmlProbe {
             interval,

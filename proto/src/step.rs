@@ -9,6 +9,9 @@ const MAX_BYTES: usize = 4 << 20;
 /// Letters and digits of a step's id.
 const ID_LENGTH: usize = 9;
 
+/// The id that `berth` gives the step of a task's standard input, and that it has if an older job names none. It counts within its task.
+pub const INPUT_ID: &str = "stdinput0";
+
 /// Output that may be on its way to the caller, and input that may be on its way to the program.
 pub const WINDOW_BYTES: u64 = 256 << 10;
 /// Most bytes of data in one message.

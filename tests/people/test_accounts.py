@@ -35,7 +35,7 @@ class OneNode(Scenario):
         job = ada.start(f"{who}; echo ready; sleep 600", restart={"on_lost_node": "fence"})
         ways = {
             "task": ada(f"berth logs {job}"),
-            "task with input": ada("berth run sh", f"{who}\n"),
+            "task with input": ada("berth run sh /dev/stdin", f"{who}\n"),
             "task at a terminal": ada(f"script -qec 'berth run --pty {who}' /dev/null"),
             "step": ada(f"berth run --job {job} {who}"),
             "shell": ada(f"script -qec 'berth shell {job}' /dev/null", f"{who}; exit\n"),

@@ -31,22 +31,15 @@ fn key_at(now_ms: u64) -> uuid::Uuid {
     uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, nanos))
 }
 
-/// Says directory, umask and dashboard as masters before cluster version 8 know them, since nearly every job has one of these.
+/// Says origin and dashboard as masters before cluster version 8 know them, since nearly every job has one of these.
 fn as_released(spec: &mut JobSpec) {
     if let Some(port) = spec.dashboard.take() {
         spec.labels.insert(DASHBOARD_LABEL.into(), port.to_string());
     }
-    let origin = spec
-        .origin
-        .take_if(|origin| origin.input.is_none() && origin.terminal.is_none());
-    let Some(origin) = origin else { return };
-    if !origin.directory.is_empty() {
-        spec.env
-            .insert(run::DIRECTORY.into(), origin.directory.clone());
+    if let Some(origin) = spec.origin.take() {
+        run::publish(&origin, &spec.work_dir, None, &mut spec.env);
+        run::name_caller(&origin, &mut spec.env);
     }
-    let umask = origin.umask.map(|umask| format!("{umask:03o}"));
-    spec.env
-        .extend(umask.map(|umask| (run::UMASK.into(), umask)));
 }
 
 impl Client {

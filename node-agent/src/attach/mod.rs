@@ -1,5 +1,10 @@
-//! Connections from callers to running tasks, over the stream to a master.
+//! Connections from callers to running tasks, over the stream to a master: to steps, to standard input and to ports.
+//!
+//! [`target`] finds where one leads, beside the event loop; [`pipes`] carries its bytes.
 
+pub(crate) mod legacy_input;
 pub(crate) mod pipes;
-pub(crate) mod ports;
+mod ports;
+mod sockets;
 pub(crate) mod steps;
+pub(crate) mod target;

@@ -1,37 +1,25 @@
 //! Connections from callers to steps and ports of tasks, over the stream to a master.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use berth_proto::step::{CHUNK_BYTES, WINDOW_BYTES, encode};
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
-use berth_proto::v1::{ToStep, to_step};
+use berth_proto::v1::{FromStep, ToStep, from_step, to_step};
+use berth_types::TaskKey;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::net::TcpStream;
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep};
 
-use crate::attach::steps::Refusal;
+use super::sockets;
+use super::steps::Refusal;
+use super::target::{Lookup, Target};
 
 /// Most connections at a time.
 const MOST_PIPES: usize = 1_024;
-/// How long a step may take until it listens, and how often that is looked at.
-const STARTS_WITHIN: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(1);
-
-/// Where a pipe leads.
-#[derive(Debug)]
-pub(crate) enum Target {
-    /// Its socket, and the account that must be listening there.
-    Step(PathBuf, Option<u32>),
-    Port(SocketAddr),
-}
 
 #[derive(Debug)]
 struct Pipe {
@@ -43,29 +31,49 @@ struct Pipe {
     is_step: bool,
 }
 
+impl Pipe {
+    /// The caller sends no more. A master that only passes the call on says this of a caller that has broken off, too.
+    fn end(&self) {
+        // Both fail if it is over.
+        if self.is_step {
+            let kind = Some(to_step::Kind::Left(to_step::Done {}));
+            let _ = self.data.send(Some(encode(&ToStep { kind })));
+        }
+        let _ = self.data.send(None);
+    }
+}
+
 /// Pipes of the current stream to a master.
 #[derive(Debug, Default)]
-pub(crate) struct Pipes(BTreeMap<u64, Pipe>);
+pub(crate) struct Pipes {
+    open: BTreeMap<u64, Pipe>,
+    /// The lookups of one task take turns, so that two steps never get the same GPU.
+    turns: BTreeMap<Option<TaskKey>, Weak<Mutex<()>>>,
+}
 
 type Outbox = mpsc::Sender<v1::AgentMessage>;
 
 impl Pipes {
-    pub(crate) fn open(&mut self, id: u64, target: Result<Target, Refusal>, outbox: Outbox) {
-        self.0.retain(|_, pipe| !pipe.task.is_finished());
-        let target = match target {
-            Ok(_) if self.0.len() >= MOST_PIPES => {
-                let text = "the node has too many connections to its tasks";
-                Err(Refusal::new(v1::PipeError::Node, text))
+    pub(crate) fn open(&mut self, lookup: Lookup, outbox: Outbox) {
+        self.open.retain(|_, pipe| !pipe.task.is_finished());
+        let id = lookup.request.pipe_id;
+        let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
+        let (is_full, turn) = (self.open.len() >= MOST_PIPES, self.turn(lookup.key()));
+        let target = async move {
+            let of_node = |text: &str| Refusal::new(v1::PipeError::Node, text);
+            if is_full {
+                return Err(of_node("the node has too many connections to its tasks"));
             }
-            target => target,
+            let turn = turn.lock_owned().await;
+            let found = tokio::task::spawn_blocking(move || (lookup.target(), turn).0).await;
+            found.unwrap_or_else(|error| Err(of_node(&error.to_string())))
         };
-        let is_step = matches!(target, Ok(Target::Step(..)));
         let (data, taken) = mpsc::unbounded_channel();
         let window = usize::try_from(WINDOW_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let credit = Arc::new(Semaphore::new(window));
         let task = tokio::spawn(serve(id, target, taken, Arc::clone(&credit), outbox));
         let task = task.abort_handle();
-        self.0.insert(
+        self.open.insert(
             id,
             Pipe {
                 data,
@@ -76,20 +84,28 @@ impl Pipes {
         );
     }
 
+    fn turn(&mut self, key: Option<TaskKey>) -> Arc<Mutex<()>> {
+        self.turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = self.turns.get(&key).and_then(Weak::upgrade);
+        let turn = turn.unwrap_or_default();
+        self.turns.insert(key, Arc::downgrade(&turn));
+        turn
+    }
+
     pub(crate) fn on_data(&mut self, said: v1::PipeData) {
-        if let Some(pipe) = self.0.get(&said.pipe_id) {
+        if let Some(pipe) = self.open.get(&said.pipe_id) {
             // It may have ended.
             if !said.data.is_empty() {
                 let _ = pipe.data.send(Some(said.data));
             }
             if said.end {
-                let _ = pipe.data.send(None);
+                pipe.end();
             }
         }
     }
 
     pub(crate) fn on_credit(&mut self, credit: &v1::PipeCredit) {
-        if let Some(pipe) = self.0.get(&credit.pipe_id) {
+        if let Some(pipe) = self.open.get(&credit.pipe_id) {
             let more = usize::try_from(credit.bytes.min(WINDOW_BYTES)).unwrap_or(0);
             pipe.credit.add_permits(more);
         }
@@ -97,24 +113,19 @@ impl Pipes {
 
     /// The caller has broken off. A step is told, and does not wait for it as long as for one whose master is gone.
     pub(crate) fn close(&mut self, id: u64) {
-        let Some(pipe) = self.0.remove(&id) else {
+        let Some(pipe) = self.open.remove(&id) else {
             return;
         };
         if !pipe.is_step {
             return pipe.task.abort();
         }
-        let left = ToStep {
-            kind: Some(to_step::Kind::Left(to_step::Done {})),
-        };
-        // Both fail if it is over.
-        let _ = pipe.data.send(Some(encode(&left)));
-        let _ = pipe.data.send(None);
+        pipe.end();
         pipe.credit.close();
     }
 
     /// The stream is gone, and its pipes with it.
     pub(crate) fn close_all(&mut self) {
-        for pipe in std::mem::take(&mut self.0).into_values() {
+        for pipe in std::mem::take(&mut self.open).into_values() {
             pipe.task.abort();
         }
     }
@@ -122,78 +133,27 @@ impl Pipes {
 
 async fn serve(
     id: u64,
-    target: Result<Target, Refusal>,
+    target: impl Future<Output = Result<Target, Refusal>>,
     data: mpsc::UnboundedReceiver<Option<Bytes>>,
     credit: Arc<Semaphore>,
     outbox: Outbox,
 ) {
-    let stands = v1::PipeData {
-        pipe_id: id,
-        ..v1::PipeData::default()
-    };
-    let way = Way {
-        id,
-        credit,
-        outbox: outbox.clone(),
-    };
-    let connected = match target {
-        Ok(Target::Step(socket, uid)) => match reach(&socket, uid).await {
-            Ok(stream) => {
-                let _ = outbox.send(said(stands)).await;
-                let (from, to) = stream.into_split();
-                way.carry(from, to, data).await;
-                return;
-            }
-            Err(error) => Err(Refusal::new(
-                v1::PipeError::Node,
-                format!("the step did not start: {error}"),
-            )),
-        },
-        Ok(Target::Port(address)) => match TcpStream::connect(address).await {
-            Ok(stream) => {
-                let _ = stream.set_nodelay(true);
-                let _ = outbox.send(said(stands)).await;
-                let (from, to) = stream.into_split();
-                way.carry(from, to, data).await;
-                return;
-            }
-            Err(error) => Err(Refusal::new(
-                v1::PipeError::NotFound,
-                format!("cannot connect to {address}: {error}"),
-            )),
-        },
-        Err(refusal) => Err::<(), _>(refusal),
-    };
-    if let Err(refusal) = connected {
+    let way = Way { id, credit, outbox };
+    if let Err(refusal) = async { way.connect(target.await?, data).await }.await {
         let end = v1::PipeData {
+            pipe_id: id,
             end: true,
             error: refusal.text,
             kind: refusal.kind.into(),
-            ..stands
+            ..v1::PipeData::default()
         };
-        let _ = outbox.send(said(end)).await;
+        let _ = way.outbox.send(said(end)).await;
     }
 }
 
 fn said(data: v1::PipeData) -> v1::AgentMessage {
     v1::AgentMessage {
         kind: Some(Kind::PipeData(data)),
-    }
-}
-
-/// Connects to a step, which may just be starting.
-async fn reach(socket: &PathBuf, uid: Option<u32>) -> std::io::Result<UnixStream> {
-    let until = Instant::now() + STARTS_WITHIN;
-    loop {
-        match UnixStream::connect(socket).await {
-            // The directory is the account's, and a link in it may lead to any socket.
-            Ok(stream) if uid.is_some() && Some(stream.peer_cred()?.uid()) != uid => {
-                return Err(std::io::ErrorKind::PermissionDenied.into());
-            }
-            Ok(stream) => return Ok(stream),
-            Err(error) if Instant::now() >= until => return Err(error),
-            Err(_) => sleep(LOOK).await,
-        }
     }
 }
 
@@ -204,6 +164,41 @@ struct Way {
 }
 
 impl Way {
+    async fn connect(
+        &self,
+        target: Target,
+        data: mpsc::UnboundedReceiver<Option<Bytes>>,
+    ) -> Result<(), Refusal> {
+        let step = match target {
+            Target::Step(socket, uid) => sockets::step(socket, uid).await.map(Some),
+            Target::Input(task_dir, uid) => sockets::input(task_dir, uid).await,
+            Target::Port(address) => {
+                let stream = TcpStream::connect(address).await.map_err(|error| {
+                    let text = format!("cannot connect to {address}: {error}");
+                    Refusal::new(v1::PipeError::NotFound, text)
+                })?;
+                let _ = stream.set_nodelay(true);
+                let (from, to) = stream.into_split();
+                self.carry(from, to, data).await;
+                return Ok(());
+            }
+        };
+        let failed = |error| format!("the step did not start: {error}");
+        match step.map_err(|error| Refusal::new(v1::PipeError::Node, failed(error)))? {
+            Some(stream) => {
+                let (from, to) = stream.into_split();
+                self.carry(from, to, data).await;
+            }
+            // What the host said last, for a caller that has missed it.
+            None => {
+                let kind = Some(from_step::Kind::Ended(v1::Ended::default()));
+                let ended = encode(&FromStep { kind });
+                self.carry(&ended[..], tokio::io::sink(), data).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Copies both ways until both are over.
     async fn carry(
         &self,
@@ -211,6 +206,11 @@ impl Way {
         to: impl AsyncWrite + Unpin,
         data: mpsc::UnboundedReceiver<Option<Bytes>>,
     ) {
+        let stands = v1::PipeData {
+            pipe_id: self.id,
+            ..v1::PipeData::default()
+        };
+        let _ = self.outbox.send(said(stands)).await;
         tokio::join!(self.bring(from), self.take(to, data));
     }
 

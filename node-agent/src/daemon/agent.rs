@@ -1,4 +1,4 @@
-//! The core with its hands: feeds it facts and carries out its effects.
+//! The core with all that the loop keeps beside it: feeds it facts and carries out its effects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -8,26 +8,26 @@ use std::time::Duration;
 use berth_agent_core::env::hook_env;
 use berth_agent_core::{
     AgentConfig, AgentCore, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, KnownMasters,
-    StopSignal, TaskMessage,
+    PrepareFault, Prepared, StopSignal, TaskMessage,
 };
 use berth_host::service;
 use berth_proto::run::USUAL_UMASK;
 use berth_proto::v1;
-use berth_proto::v1::agent_message::Kind;
 use berth_types::{
     Abilities, Account, Admission, AgentReport, Directive, Isolation, JobId, NodeSpec, TaskExit,
     TaskKey,
 };
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
+use crate::attach::legacy_input::InputAddress;
 use crate::attach::pipes::Pipes;
 use crate::attach::steps;
 use crate::config::{Config, Health, RunAs, Telemetry};
 use crate::daemon::event::{Event, EventSender};
 use crate::daemon::event_loop::Clock;
+use crate::daemon::session::Session;
 use crate::entry::Entry;
-use crate::feed::Door;
 use crate::gpu::inventory::Gpus;
 use crate::gpu::watch::{self as probes, News};
 use crate::health::disk_space;
@@ -35,7 +35,9 @@ use crate::health::hooks;
 use crate::keeper::orphans::marked_task;
 use crate::keeper::protocol::Request;
 use crate::launch::devices;
-use crate::launch::prepare::{Preparer, umask_of};
+use crate::launch::legacy;
+use crate::launch::plan::NodeFacts;
+use crate::launch::prepare::{Preparer, Start};
 use crate::launch::program::DEFAULT_PATH;
 use crate::layout::Layout;
 use crate::link::fence_file::FenceFile;
@@ -49,25 +51,12 @@ use crate::task::socket::{self, Claim, Outbox};
 use crate::task::stacks::{self, ByItself};
 use crate::task::warn;
 
-/// How long events wait for others before they are reported together.
-const COALESCE: Duration = Duration::from_millis(1);
 /// Checkpoints verified at once: hashing takes a core each.
 const VERIFIERS: usize = 2;
 /// What tasks inherit of the agent's own environment.
 const INHERITED: [&str; 10] = [
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR",
 ];
-
-/// A stream to a master.
-#[derive(Debug)]
-struct Session {
-    id: u64,
-    address: String,
-    is_registered: bool,
-    outbox: mpsc::Sender<v1::AgentMessage>,
-    /// Dropped with the session, which ends the stream.
-    _close: oneshot::Sender<()>,
-}
 
 /// The agent without its event sources.
 #[derive(Debug)]
@@ -90,9 +79,10 @@ pub(crate) struct Agent {
     sent: BTreeMap<String, Account>,
     /// For the same reason, unusual umasks of jobs until one of their tasks has ended.
     umasks: BTreeMap<JobId, u32>,
-    /// This binary, and where it takes the standard input of tasks.
-    pub(crate) program: PathBuf,
-    pub(crate) door: Door,
+    /// This binary.
+    pub(super) program: PathBuf,
+    /// Of tasks that are ready, until the keeper has them.
+    pub(super) starts: BTreeMap<TaskKey, Start>,
     pub(crate) tasks: BTreeMap<TaskKey, Vec<Outbox>>,
     /// Tasks that show their stacks themselves.
     stacks: BTreeMap<TaskKey, ByItself>,
@@ -107,11 +97,11 @@ pub(crate) struct Agent {
     pub(crate) base_env: BTreeMap<String, String>,
     pub(crate) node: NodeSpec,
     pub(crate) health: Health,
-    session: Option<Session>,
-    report: AgentReport,
-    report_at: Option<Instant>,
-    logs: Logs,
-    pipes: Pipes,
+    pub(super) session: Option<Session>,
+    pub(super) report: AgentReport,
+    pub(super) report_at: Option<Instant>,
+    pub(super) logs: Logs,
+    pub(super) pipes: Pipes,
     /// The keeper can start programs beside tasks.
     pub(crate) starts_steps: bool,
     /// A terminal is closed after so long without use.
@@ -131,10 +121,8 @@ impl Agent {
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
         let hides_devices = devices::can_hide(&config, &preparer.accounts, &layout);
-        let door = Door {
-            host: config.node.address.clone(),
-            tls_dir: config.tls_dir.clone(),
-        };
+        let (copies, host) = (Arc::clone(&preparer.copies), config.node.address.clone());
+        let input_address = InputAddress::new(layout.clone(), copies, host);
         let fence_file = FenceFile::open(&layout.fence())?;
         let writers = Writers::default();
         let masters_file = MastersFile::new(layout.masters());
@@ -145,7 +133,7 @@ impl Agent {
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
-            logs: Logs::new(layout.clone(), writers.clone()),
+            logs: Logs::new(layout.clone(), writers.clone(), input_address),
             layout,
             clock,
             out,
@@ -159,7 +147,7 @@ impl Agent {
             sent: BTreeMap::new(),
             umasks: BTreeMap::new(),
             program,
-            door,
+            starts: BTreeMap::new(),
             tasks: BTreeMap::new(),
             stacks: BTreeMap::new(),
             writers,
@@ -222,6 +210,7 @@ impl Agent {
 
     pub(crate) fn on_keeper_state(&mut self, incarnation: u64, tasks: Vec<KeptTask>) {
         for task in &tasks {
+            self.starts.remove(&task.key);
             self.writers
                 .set(task.key, matches!(task.phase, KeptPhase::Running { .. }));
         }
@@ -257,7 +246,8 @@ impl Agent {
             devices::tell(&mut isolation, self.hides_devices);
         }
         self.starts_steps = starts_steps;
-        steps::sweep(&self.layout);
+        let layout = self.layout.clone();
+        tokio::task::spawn_blocking(move || steps::sweep(&layout));
         tracing::info!(%isolation, "tasks are held together by");
         if let Some(gpus) = &mut self.gpus {
             gpus.set_group(group);
@@ -303,8 +293,11 @@ impl Agent {
                 Some(account) => self.sent.insert(launch.user.clone(), account),
                 None => self.sent.remove(&launch.user),
             };
-            self.umasks
-                .extend(umask_of(launch).map(|umask| (launch.key.job, umask)));
+            self.umasks.extend(
+                legacy::origin(launch)
+                    .umask
+                    .map(|umask| (launch.key.job, umask)),
+            );
         }
         self.feed(Input::Directive {
             session,
@@ -336,25 +329,6 @@ impl Agent {
         });
     }
 
-    pub(crate) fn on_imported(&mut self, done: v1::ImageImported) {
-        if self.is_registered() {
-            self.send(Kind::Imported(done));
-        }
-    }
-
-    pub(crate) fn tell_stored(&mut self) {
-        if self.is_registered() {
-            self.send(Kind::Stored(self.preparer.cache.stored()));
-        }
-    }
-
-    /// The registration has to be the first message of a stream.
-    fn is_registered(&self) -> bool {
-        self.session
-            .as_ref()
-            .is_some_and(|session| session.is_registered)
-    }
-
     /// Has the node checked from now on, if there is a check.
     pub(crate) fn check_health(&self) {
         let mut env = self.base_env.clone();
@@ -371,10 +345,46 @@ impl Agent {
         }
     }
 
+    pub(super) fn node_facts(&self) -> NodeFacts {
+        let gpus = self.gpus.as_ref();
+        let minors = |gpus: &Gpus| {
+            (0..)
+                .zip(&gpus.offer)
+                .map(|(gpu, _)| gpus.minor(gpu))
+                .collect()
+        };
+        NodeFacts {
+            layout: self.layout.clone(),
+            program: self.program.clone(),
+            base_env: self.base_env.clone(),
+            masters: self.core.masters().addresses.clone(),
+            gpu_uuids: self.gpu_uuids(),
+            cuda_numbers: gpus.and_then(Gpus::cuda_numbers).unwrap_or_default(),
+            gpu_minors: gpus.filter(|_| self.hides_devices.is_ok()).map(minors),
+            terminal_idle: self.idle,
+        }
+    }
+
+    pub(super) fn on_prepared(
+        &mut self,
+        key: TaskKey,
+        result: Result<(Prepared, Start), PrepareFault>,
+    ) {
+        let result = result.map(|(prepared, start)| {
+            // Unless it was cancelled meanwhile.
+            if self.writers.contains(key) {
+                self.starts.insert(key, start);
+            }
+            prepared
+        });
+        self.feed(Input::Prepared { key, result });
+    }
+
     pub(crate) fn on_exited(&mut self, key: TaskKey, exit: TaskExit) {
         tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason, "task ended");
         self.writers.set(key, false);
         self.tasks.remove(&key);
+        self.starts.remove(&key);
         self.stacks.remove(&key);
         self.umasks.remove(&key.job);
         let layout = self.layout.clone();
@@ -429,30 +439,6 @@ impl Agent {
         }
     }
 
-    pub(crate) fn on_connected(
-        &mut self,
-        id: u64,
-        address: String,
-        outbox: mpsc::Sender<v1::AgentMessage>,
-        close: oneshot::Sender<()>,
-    ) {
-        self.session = Some(Session {
-            id,
-            address,
-            outbox,
-            is_registered: false,
-            _close: close,
-        });
-        self.feed(Input::Connected { session: id });
-    }
-
-    pub(crate) fn on_gone(&mut self, id: u64) {
-        if self.session.as_ref().is_some_and(|s| s.id == id) {
-            self.drop_session();
-            self.feed(Input::Disconnected { session: id });
-        }
-    }
-
     /// Has the GPUs read from now on.
     pub(crate) fn watch_gpus(&mut self, telemetry: Telemetry, program: PathBuf) {
         let Some(gpus) = &mut self.gpus else {
@@ -495,123 +481,6 @@ impl Agent {
                 self.feed(Input::Disconnected { session });
             }
         }
-    }
-
-    pub(crate) fn connected(&self) -> bool {
-        self.session.is_some()
-    }
-
-    pub(crate) fn drop_session(&mut self) {
-        self.session = None;
-        self.logs.close_all();
-        self.pipes.close_all();
-        self.report = AgentReport::default();
-        self.report_at = None;
-    }
-
-    fn send(&mut self, kind: Kind) {
-        let Some(session) = &self.session else {
-            return;
-        };
-        let message = v1::AgentMessage { kind: Some(kind) };
-        if session.outbox.try_send(message).is_err() {
-            let (id, address) = (session.id, session.address.clone());
-            tracing::warn!(address, "the master takes no messages");
-            self.drop_session();
-            self.feed(Input::Disconnected { session: id });
-        }
-    }
-
-    pub(crate) fn register(
-        &mut self,
-        incarnation: u64,
-        fence: berth_agent_core::Fence,
-        inventory: &AgentReport,
-    ) {
-        self.report = AgentReport::default();
-        self.report_at = None;
-        let address = self
-            .session
-            .as_ref()
-            .map(|s| s.address.clone())
-            .unwrap_or_default();
-        tracing::info!(master = address, tasks = self.core.held(), "registering");
-        self.send(Kind::Register(v1::Register {
-            spec: Some((&self.node).into()),
-            incarnation,
-            cluster_id: fence.cluster_id,
-            term: fence.term,
-            applied: fence.applied,
-            inventory: Some(inventory.into()),
-            most_tasks: self.core.most_tasks(),
-            reads_launch_groups: true,
-            opens_pipes: true,
-        }));
-        if let Some(session) = &mut self.session {
-            session.is_registered = true;
-        }
-        self.preparer.cache.leader.send_replace(address.clone());
-        // Masters of 0.1.0 complain of what they do not know.
-        if self.node.admission.abilities.datasets || !self.preparer.cache.stored().items.is_empty()
-        {
-            self.tell_stored();
-        }
-        self.tell_ready(&format!("registered with {address}"));
-    }
-
-    /// Reports soon, together with what else comes in the meantime.
-    pub(crate) fn report(&mut self, session: u64, report: AgentReport) {
-        if self.session.as_ref().is_none_or(|s| s.id != session) {
-            return;
-        }
-        if report.full_inventory {
-            self.send_report();
-            self.report = report;
-            self.send_report();
-        } else {
-            self.report.events.extend(report.events);
-            self.report_at
-                .get_or_insert_with(|| Instant::now() + COALESCE);
-        }
-    }
-
-    pub(crate) fn report_at(&self) -> Option<Instant> {
-        self.report_at
-    }
-
-    pub(crate) fn send_report(&mut self) {
-        if self.report_at.take().is_some() || self.report.full_inventory {
-            self.counts.reports += 1;
-            let report = std::mem::take(&mut self.report);
-            self.send(Kind::Report((&report).into()));
-        }
-    }
-
-    pub(crate) fn on_read_log(&mut self, request: v1::ReadLog) {
-        if let Some(session) = &self.session {
-            self.logs.read(request, session.outbox.clone());
-        }
-    }
-
-    pub(crate) fn on_log_credit(&mut self, credit: v1::LogCredit) {
-        self.logs.credit(credit.request_id, credit.bytes);
-    }
-
-    pub(crate) fn on_close_log(&mut self, close: v1::CloseLog) {
-        self.logs.close(close.request_id);
-    }
-
-    /// Somebody wants to reach a step or a port of a task.
-    pub(crate) fn on_open_pipe(&mut self, request: &v1::OpenPipe) {
-        let target = self.target(request);
-        if let Some(session) = &self.session {
-            let outbox = session.outbox.clone();
-            self.pipes.open(request.pipe_id, target, outbox);
-        }
-    }
-
-    pub(crate) fn pipes(&mut self) -> &mut Pipes {
-        &mut self.pipes
     }
 
     /// Signals a task before its time limit.

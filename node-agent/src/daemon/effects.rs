@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_agent_core::{Effect, Fence, Input, Prepared, TaskMemo};
+use berth_agent_core::{Effect, Fence, Input, TaskMemo};
 use berth_types::{Epoch, JobId, LaunchTask, TaskExit, TaskKey};
 
 use crate::acting::acting;
@@ -33,11 +33,7 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
         Effect::SaveMasters(learned) => agent.save_masters(learned),
         Effect::Revoke(identities) => agent.preparer.copies.acceptor().revoke(identities),
         Effect::Prepare { launch } => prepare_task(agent, launch),
-        Effect::Spawn {
-            launch,
-            prepared,
-            memo,
-        } => spawn_task(agent, &launch, &prepared, &memo),
+        Effect::Spawn { launch, memo, .. } => spawn_task(agent, &launch, &memo),
         Effect::Signal {
             key,
             signal,
@@ -166,18 +162,14 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
-    if agent.preparer.is_quick(&launch) {
-        let result = agent.preparer.prepare(&launch);
-        agent.feed(Input::Prepared { key, result });
-        return;
-    }
+    let node = agent.node_facts();
     let (preparer, writers, out) = (
         Arc::clone(&agent.preparer),
         agent.writers.clone(),
         agent.out.clone(),
     );
     tokio::task::spawn_blocking(move || {
-        let result = preparer.prepare(&launch);
+        let result = preparer.prepare(&launch, &node);
         // It was cancelled meanwhile.
         if !writers.contains(key) {
             preparer
@@ -185,22 +177,34 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
                 .iter()
                 .for_each(|task_mounts| task_mounts.end(key));
         }
-        out.send(Event::Fact(Input::Prepared { key, result }));
+        out.send(Event::Prepared { key, result });
     });
 }
 
-fn spawn_task(agent: &mut Agent, launch: &LaunchTask, prepared: &Prepared, memo: &TaskMemo) {
-    match agent.task_order(launch, prepared, memo) {
-        Ok(spawn) => agent.keeper_requests.push(Request::SpawnWithin {
-            spawn: Box::new(spawn),
-            limits: Limits {
+fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
+    // It is kept until the keeper has the task: the core asks again if the request is lost on its way.
+    let (code, reason, node_fault) = match agent.starts.get(&launch.key).cloned() {
+        Some(Ok(mut spawn)) => {
+            spawn.fence = memo.fence;
+            spawn.memo = serde_json::to_vec(memo).expect("plain data is JSON");
+            let limits = Limits {
                 millicpu: launch.millicpu,
                 mem_bytes: launch.mem_bytes,
                 pids: agent.task_pids,
-            },
-        }),
-        Err(exit) => record(agent, launch.key, exit),
-    }
+            };
+            let request = Request::SpawnWithin { spawn, limits };
+            return agent.keeper_requests.push(request);
+        }
+        Some(Err(problem)) => (problem.code, problem.reason, false),
+        None => (-1, "the node has lost the plan of its start".into(), true),
+    };
+    let exit = TaskExit {
+        code,
+        at_ms: agent.clock.now_ms(),
+        reason,
+        node_fault,
+    };
+    record(agent, launch.key, exit);
 }
 
 /// Does something with an attempt's checkpoints, with the rights of its account.

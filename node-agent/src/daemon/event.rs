@@ -1,12 +1,14 @@
 //! What the event loop hears from everything that runs beside it.
 
-use berth_agent_core::Input;
+use berth_agent_core::{Input, PrepareFault, Prepared};
 use berth_proto::v1;
 use berth_types::TaskKey;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::gpu::watch::News;
 use crate::keeper::client::{ClientError, KeeperClient};
+use crate::keeper::protocol::SpawnRequest;
+use crate::launch::prepare::Start;
 use crate::metrics::Snapshot;
 use crate::task::socket::{Claim, Outbox};
 
@@ -60,6 +62,13 @@ pub(crate) enum Event {
         /// Which task it is, or why none.
         answer: oneshot::Sender<Result<TaskKey, String>>,
     },
+    /// A task is ready, or cannot be.
+    Prepared {
+        key: TaskKey,
+        result: Result<(Prepared, Start), PrepareFault>,
+    },
+    /// A caller wants a step that is not there yet.
+    StartStep(Box<SpawnRequest>),
     /// The store has other items now.
     Stored,
     /// An import is over.

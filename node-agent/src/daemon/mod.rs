@@ -1,11 +1,13 @@
 //! The event loop: feeds facts into the core and carries out its effects. One thread; what may block, and whatever touches a
 //! user's files, goes to tokio's blocking pool and comes back as an [`event::Event`].
 //!
-//! Start reading at [`run`] in `event_loop.rs`, then `effects.rs`.
+//! Start reading at [`run`] in `startup.rs`, then `event_loop.rs` and `effects.rs`.
 
 pub(crate) mod agent;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;
+mod session;
+mod startup;
 
-pub use event_loop::{DaemonError, run};
+pub use startup::{DaemonError, run};

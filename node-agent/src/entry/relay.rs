@@ -1,20 +1,21 @@
-//! `berth-agent enter`: takes the way in where the keeper cannot. Its keeper may be of an older version, or the task's feeder has to
-//! be started first, since it needs the node's key.
+//! `berth-agent enter`: takes the way in where the keeper cannot. Its keeper may be of an older version, or the host of the task's
+//! standard input has to be started first.
 //!
 //! It starts as the agent's user, so the task's variables travel under other names: `LD_PRELOAD` must mean nothing to it.
 
-use std::io::{self, Error};
+use std::io::{self, Error, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
-use crate::feed::{self, Door};
+use crate::acting::{acting, append_to};
 use crate::keeper::orphans::MARK;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::Layout;
+use crate::step::input;
 
 const ORDER: &str = "BERTH_ENTER";
 const CARRIED: &str = "BERTH_ENTER_";
@@ -23,15 +24,20 @@ const CARRIED: &str = "BERTH_ENTER_";
 struct Order {
     entry: Entry,
     program: String,
-    door: Option<Door>,
+    /// The task reads what a caller sends.
+    #[serde(default)]
+    has_input: bool,
+    /// The same from an older agent, whose binary has just been replaced by this one.
+    #[serde(default, skip_serializing, rename = "door")]
+    input_port: Option<serde::de::IgnoredAny>,
 }
 
-/// The same start through `own`, this binary. With a `door`, standard input is taken there.
+/// The same start through `own`, this binary. With `has_input`, the task reads what a caller sends.
 pub(crate) fn through(
     own: &Path,
     layout: &Layout,
     request: SpawnRequest,
-    door: Option<Door>,
+    has_input: bool,
 ) -> SpawnRequest {
     let Some(entry) = request.entry else {
         return request;
@@ -39,7 +45,8 @@ pub(crate) fn through(
     let order = Order {
         entry,
         program: request.program,
-        door,
+        has_input,
+        input_port: None,
     };
     let mut env = vec![
         (
@@ -85,14 +92,33 @@ pub fn run(command: &[String]) -> io::Result<std::convert::Infallible> {
     }
     let carried = std::env::vars()
         .filter_map(|(name, value)| Some((name.strip_prefix(CARRIED)?.to_owned(), value)));
-    task.env_clear().envs(carried);
-    if let Some(door) = &order.door {
-        task.stdin(feed::feeder(door)?);
+    let carried: Vec<(String, String)> = carried.collect();
+    if order.has_input || order.input_port.is_some() {
+        task.stdin(host_input(&order, &carried)?);
     }
+    task.env_clear().envs(carried);
     order.entry.apply(&mut task)?;
     let error = task.exec();
     let failure = order.entry.failure(&error).map(|(why, _)| why);
     Err(Error::other(failure.unwrap_or_else(|| {
         format!("cannot run {}: {error}", order.program)
     })))
+}
+
+/// Starts the host of the task's input. A failure is written to the task's log, which is not this process's standard error yet.
+fn host_input(order: &Order, env: &[(String, String)]) -> io::Result<Stdio> {
+    let started = match order.input_port {
+        Some(_) => Err(Error::other("the node's agent is being upgraded")),
+        None => {
+            let task_dir = std::env::var_os(MARK).unwrap_or_default();
+            input::start(&order.entry, task_dir.as_ref(), env)
+        }
+    };
+    if let (Err(error), Some([_, log])) = (&started, &order.entry.output) {
+        let log = acting(order.entry.account.as_ref(), || {
+            append_to(log.as_ref(), 0o666)
+        });
+        writeln!(log??, "berth: no standard input: {error}")?;
+    }
+    started
 }

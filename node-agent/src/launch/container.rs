@@ -11,10 +11,10 @@ use crate::keeper::orphans::MARK;
 
 /// Stands for the image's own `PATH` in that of a task.
 pub(crate) const IMAGE_PATH: &str = "{image}";
-/// Tells a step's holder the task's [`Container`].
+/// Tells a step host the task's [`Container`].
 pub(crate) const TOLD: &str = "BERTH_CONTAINER";
 /// Runs first in the image, since only there it is known what the image has set.
-const START: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; shift 6; exec "$@""#;
+const START: &str = r#"cd "$1" || exit 126; export HOME="$2" PATH="$3${4:+$PATH}$5"; [ -z "$6" ] || export PYTHONPATH="$6${PYTHONPATH:+:$PYTHONPATH}"; [ -z "$7" ] || command -v "$8" > /dev/null || { echo "berth: $7" >&2; exit 127; }; shift 7; exec "$@""#;
 /// The best shell that an image has.
 pub(crate) const SHELL: [&str; 3] = [
     "/bin/sh",
@@ -88,16 +88,25 @@ pub(crate) struct Container {
     pub(crate) has_fuse: bool,
     /// The task has GPUs of a driver.
     pub(crate) has_gpus: bool,
+    /// The node has such devices. Manifests of older agents do not say.
+    #[serde(default = "has_infiniband")]
+    pub(crate) has_infiniband: bool,
+}
+
+pub(super) fn has_infiniband() -> bool {
+    Path::new(INFINIBAND).exists()
 }
 
 impl Container {
     /// Command and environment that run `command` inside with `env`. No value of a variable becomes an argument but paths.
+    /// `if_missing` is said if the image lacks the program.
     pub(crate) fn wrap(
         &self,
         command: &[String],
         mut env: Env,
         work_dir: &str,
         at_terminal: bool,
+        if_missing: Option<&str>,
     ) -> (Vec<String>, Env) {
         let [home, path, python] =
             ["HOME", "PATH", "PYTHONPATH"].map(|name| env.remove(name).unwrap_or_default());
@@ -124,6 +133,7 @@ impl Container {
             ]
             .map(String::from),
         );
+        args.push(if_missing.unwrap_or_default().to_owned());
         args.extend_from_slice(command);
         (args, outer)
     }
@@ -183,8 +193,7 @@ impl Container {
                 .map(|gpu| format!("--device=nvidia.com/gpu={gpu}")),
         );
         args.extend(
-            Path::new(INFINIBAND)
-                .exists()
+            self.has_infiniband
                 .then(|| format!("--volume={INFINIBAND}:{INFINIBAND}:dev")),
         );
         args.extend(self.mounts.iter().map(|mount| format!("--volume={mount}")));

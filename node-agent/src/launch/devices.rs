@@ -1,6 +1,6 @@
 //! The device files of GPUs that are not a task's own.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_types::Isolation;
@@ -58,14 +58,8 @@ pub(crate) fn tell(isolation: &mut Isolation, hides: Result<(), &str>) {
     berth_types::host::shorten(&mut isolation.note, berth_types::host::MAX_HOST_TEXT_BYTES);
 }
 
-/// Every `/dev/nvidiaN` but those with these numbers.
-pub(crate) fn others(own: &[u32]) -> Vec<String> {
-    let files = entries(Path::new("/dev")).map(|file| file.display().to_string());
-    files
-        .filter(|file| {
-            file.strip_prefix("/dev/nvidia")
-                .and_then(|minor| minor.parse().ok())
-                .is_some_and(|minor| !own.contains(&minor))
-        })
-        .collect()
+/// The `N` of each `/dev/nvidiaN`.
+pub(super) fn minors() -> Vec<u32> {
+    let minor = |file: PathBuf| file.to_str()?.strip_prefix("/dev/nvidia")?.parse().ok();
+    entries(Path::new("/dev")).filter_map(minor).collect()
 }

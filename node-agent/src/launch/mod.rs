@@ -1,12 +1,20 @@
 //! From a leader's order to the request that the keeper starts a task with.
+//!
+//! ```text
+//! event loop      NodeFacts --.                                           .--> Spawn: the request goes to the keeper
+//! blocking pool               `--> prepare, setup --> plan --> program --'
+//!                                  (account, files)   (pure)   (found in PATH)
+//! ```
+//! Start reading at [`plan`], then [`prepare`].
 
 pub(crate) mod accounts;
 pub(crate) mod container;
 pub(crate) mod devices;
-pub(crate) mod job_certificate;
+mod job_certificate;
+pub(crate) mod legacy;
+pub(crate) mod plan;
 pub(crate) mod prepare;
 pub(crate) mod program;
 pub(crate) mod python;
 pub(crate) mod script;
-pub(crate) mod setup;
-pub(crate) mod start;
+mod setup;

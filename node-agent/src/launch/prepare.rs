@@ -1,31 +1,39 @@
-//! Making a task ready: port, account, directories, the checkpoint to resume from, and its [setup](super::setup).
+//! Making a task ready: port, account, directories, the checkpoint to resume from, its [setup](super::setup), and the files that its
+//! [plan](super::plan) asks for. Everything here blocks: a user's directories may lie on a file system that hangs.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
 use berth_agent_core::{PrepareFault, Prepared};
-use berth_proto::run;
-use berth_types::{Account, LaunchTask};
+use berth_types::{Account, LaunchTask, TaskKey};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use crate::acting::acting;
+use crate::attach::legacy_input;
 use crate::cache::NodeCache;
 use crate::checkpoint::copies::Copies;
 use crate::entry::Entry;
+use crate::keeper::protocol::SpawnRequest;
 use crate::launch::accounts::Accounts;
 use crate::launch::job_certificate;
-use crate::layout::Layout;
+use crate::launch::plan::{Env, Found, NodeFacts, Plan, Stdin};
+use crate::launch::program::{self, NotRunnable};
+use crate::launch::{devices, legacy};
+use crate::layout::{INPUT_SOCKET, Layout};
 use crate::task::directories;
 use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
 
 /// Variables that name a virtual environment of Python.
 const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+
+/// What to ask the keeper for, or why the task ends as a shell's command would that cannot be run.
+pub(crate) type Start = Result<Box<SpawnRequest>, NotRunnable>;
 
 /// What preparing needs of the node.
 #[derive(Debug)]
@@ -39,7 +47,7 @@ pub(crate) struct Preparer {
     /// The node's GPUs are those of a driver.
     pub(crate) has_driver: bool,
     /// The program `berth`, if the node has it.
-    pub(crate) berth: Option<std::path::PathBuf>,
+    pub(crate) berth: Option<PathBuf>,
 }
 
 pub(crate) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFault {
@@ -50,23 +58,6 @@ pub(crate) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFaul
 }
 
 impl Preparer {
-    /// True if preparation touches only the agent's own disk, so that it may be done on the event loop; a job's own
-    /// directories may lie on a file system that hangs.
-    pub(crate) fn is_quick(&self, launch: &LaunchTask) -> bool {
-        !self.needs_manifest(launch)
-            && launch.work_dir.is_empty()
-            && !launch.env.contains_key(run::DIRECTORY)
-            && ENVIRONMENTS
-                .iter()
-                .all(|name| !launch.env.contains_key(*name))
-            && launch.checkpoint_dir.is_empty()
-            && launch.resume_from.is_empty()
-    }
-
-    pub(crate) fn needs_manifest(&self, launch: &LaunchTask) -> bool {
-        self.accounts.are_separate() || launch.setup.is_some()
-    }
-
     pub(crate) fn task_mounts(&self) -> [&TaskMounts; 3] {
         [
             &self.secrets,
@@ -75,11 +66,63 @@ impl Preparer {
         ]
     }
 
-    /// Makes a task ready. May block unless [`Self::is_quick`].
+    /// No process of a container has the environment from which it was made. It may have secrets, so it lies with them.
+    pub(crate) fn image_env_file(&self, key: TaskKey) -> PathBuf {
+        self.secrets.of(key).join("environment")
+    }
+
+    /// Makes a task ready.
     ///
     /// # Errors
     /// Why it cannot start.
-    pub(crate) fn prepare(&self, launch: &LaunchTask) -> Result<Prepared, PrepareFault> {
+    pub(crate) fn prepare(
+        &self,
+        launch: &LaunchTask,
+        node: &NodeFacts,
+    ) -> Result<(Prepared, Start), PrepareFault> {
+        let mut found = self.make_files(launch)?;
+        if node.gpu_minors.is_some() {
+            found.device_minors = devices::minors();
+        }
+        let prepared = found.prepared.clone();
+        let mut plan = Plan::new(launch, node, found)?;
+        let of_node = |error| PrepareFault::of_node(format!("the node cannot start it: {error}"));
+        self.write_down(launch, &mut plan).map_err(of_node)?;
+        let wanted = plan.command.first().map_or("", String::as_str);
+        let path = plan.env.get("PATH").map_or("", String::as_str);
+        let find = || program::find(wanted, path, prepared.work_dir.as_ref());
+        let start = match acting(plan.manifest.account(), find).map_err(of_node)? {
+            Ok(file) => Ok(Box::new(plan.request(node, &file))),
+            Err(problem) => Err(plan.explain(problem)),
+        };
+        Ok((prepared, start))
+    }
+
+    /// What steps, logs and checkpoints need of a plan, also after a restart of the agent.
+    fn write_down(&self, launch: &LaunchTask, plan: &mut Plan) -> std::io::Result<()> {
+        let manifest = &mut plan.manifest;
+        if manifest.input.is_some() {
+            // A cluster that was restored from a backup gives ids of jobs again, and a dead socket means that the input is over.
+            let _ = std::fs::remove_file(self.layout.task_dir(launch.key).join(INPUT_SOCKET));
+        }
+        if let Some(input) = &mut manifest.input
+            && legacy::asks_for_input_port(launch)
+        {
+            input.secret = Some(legacy_input::new_secret(launch.key)?);
+        }
+        if let Stdin::Terminal(_) = plan.stdin {
+            directories::give(&self.layout.steps(manifest.uid()), manifest.account())?;
+        }
+        if let Some(env) = &plan.image_env {
+            save_env(&self.image_env_file(launch.key), env)?;
+        }
+        match plan.needs_manifest {
+            true => manifest.save(&self.layout, launch.key),
+            false => Ok(()),
+        }
+    }
+
+    fn make_files(&self, launch: &LaunchTask) -> Result<Found, PrepareFault> {
         let is_first = launch.rank() == 0 && !launch.group.independent;
         if is_first && launch.master_port != 0 {
             test_bind(&launch.master_addr, launch.master_port)?;
@@ -130,8 +173,12 @@ impl Preparer {
         remarks
             .iter()
             .for_each(|remark| manifest::tell(&self.layout, key, remark));
-        prepared.work_dir = manifest.entry.work_dir;
-        Ok(prepared)
+        prepared.work_dir.clone_from(&manifest.entry.work_dir);
+        Ok(Found {
+            prepared,
+            manifest,
+            device_minors: Vec::new(),
+        })
     }
 
     /// The task's directories on the agent's disk.
@@ -142,7 +189,7 @@ impl Preparer {
     ) -> std::io::Result<TaskManifest> {
         let own = self.layout.task_dir(launch.key);
         let mut entry = Entry::of(account);
-        entry.umask = umask_of(launch).unwrap_or(entry.umask);
+        entry.umask = legacy::origin(launch).umask.unwrap_or(entry.umask);
         entry.output =
             Some(["stdout.log", "stderr.log"].map(|name| own.join(name).display().to_string()));
         let manifest = TaskManifest {
@@ -164,9 +211,11 @@ impl Preparer {
     }
 }
 
-/// The submitter's, unless it is the usual one.
-pub(crate) fn umask_of(launch: &LaunchTask) -> Option<u32> {
-    u32::from_str_radix(launch.env.get(run::UMASK)?, 8).ok()
+fn save_env(path: &Path, env: &Env) -> std::io::Result<()> {
+    let mut options = std::fs::File::options();
+    options.create(true).write(true).truncate(true).mode(0o600);
+    let pairs = serde_json::to_vec(&Vec::from_iter(env))?;
+    options.open(path)?.write_all(&pairs)
 }
 
 /// True if this thread may do that with a file.
@@ -209,11 +258,9 @@ fn work_dir(
             Err(error) => Err(PrepareFault::WorkDir { path, error }),
         };
     }
-    let called = launch
-        .env
-        .get(run::DIRECTORY)
-        .filter(|_| setup.is_none_or(|setup| setup.upload.is_none()));
-    if let Some(dir) = called
+    let called = Some(legacy::origin(launch).directory)
+        .filter(|dir| !dir.is_empty() && setup.is_none_or(|setup| setup.upload.is_none()));
+    if let Some(dir) = &called
         && let Err(why) = usable(dir, Access::WRITE_OK | Access::EXEC_OK)
     {
         let (what, hint) = match usable(dir, Access::EXEC_OK) {
@@ -225,7 +272,7 @@ fn work_dir(
         ));
         return Ok(None);
     }
-    Ok(called.cloned())
+    Ok(called)
 }
 
 fn make_checkpoint_dir(dir: &Path, mode: u32, own: bool) -> Result<(), PrepareFault> {

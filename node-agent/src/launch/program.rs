@@ -9,6 +9,9 @@ use crate::launch::script;
 pub(crate) const DEFAULT_PATH: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// The shell's code for a program that is not there.
+pub(crate) const NOT_FOUND: i32 = 127;
+
 /// Why there is nothing to run: the shell's exit code and the words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NotRunnable {
@@ -80,7 +83,7 @@ fn kind(file: &Path) -> Kind {
 
 fn not_found(what: String) -> NotRunnable {
     NotRunnable {
-        code: 127,
+        code: NOT_FOUND,
         reason: format!("command not found: {what}"),
     }
 }

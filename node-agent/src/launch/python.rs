@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use berth_proto::run::PROGRESS;
+use berth_types::Watch;
+
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
         &[$(($name, include_str!(concat!("../../../sdk/python/", $name)))),*]
@@ -32,8 +35,6 @@ const FILES: &[(&str, &str)] = files![
 ];
 /// Python runs the `sitecustomize` that it finds here.
 const WATCH: &str = "watch";
-/// With the value `auto`, a task's Python programs report their steps.
-const SWITCH: &str = "BERTH_PROGRESS";
 
 /// Writes the files that are not there yet, or are of another version.
 pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
@@ -55,7 +56,7 @@ pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
 
 /// Lets Python find them if the task wants that.
 pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
-    if env.get(SWITCH).is_none_or(|value| value != "auto") {
+    if env.get(PROGRESS).is_none_or(|value| value != "auto") {
         return;
     }
     let watch = directory.join(WATCH).display().to_string();
@@ -64,6 +65,20 @@ pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
         None => watch,
     };
     env.insert("PYTHONPATH".into(), path);
+}
+
+/// `command` under the supervisor of watched checkpoints. With `-I -S`, no module of the job takes the place of one of Python's own.
+pub(super) fn supervisor(directory: &Path, watch: &Watch, command: &[String]) -> Vec<String> {
+    let script = directory.join(WATCH).join("berth_supervisor.py");
+    let mut words = vec!["python3".to_owned(), "-I".to_owned(), "-S".to_owned()];
+    words.push(script.display().to_string());
+    words.push(format!("--watch={}", watch.pattern));
+    if !watch.complete.is_empty() {
+        words.push(format!("--complete={}", watch.complete));
+    }
+    words.push("--".to_owned());
+    words.extend_from_slice(command);
+    words
 }
 
 #[cfg(test)]
@@ -91,7 +106,7 @@ mod tests {
         std::fs::create_dir(&own).unwrap();
         std::fs::write(own.join("sitecustomize.py"), "print('own')").unwrap();
         let mut env: BTreeMap<String, String> = [
-            (SWITCH, "auto"),
+            (PROGRESS, "auto"),
             ("PYTHONPATH", own.to_str().unwrap()),
             ("BERTH_SOCKET", "/nowhere"),
         ]

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use berth_agent_core::{PrepareFault, Prepared};
-use berth_proto::run;
 use berth_types::{Image, LaunchTask, Mount, Setup};
 use rustix::fs::Access;
 use rustix::process::{getegid, geteuid};
 
 use crate::acting::acting;
-use crate::launch::container::Container;
+use crate::launch::container::{self, Container};
 use crate::launch::job_certificate;
+use crate::launch::legacy;
 use crate::launch::prepare::{Preparer, may, of_directory};
 use crate::task::directories;
 use crate::task::manifest::TaskManifest;
@@ -30,11 +30,8 @@ impl Preparer {
         manifest: &mut TaskManifest,
     ) -> Result<(), PrepareFault> {
         self.write_secrets(launch, setup, manifest)?;
-        let mut base = launch
-            .env
-            .get(run::DIRECTORY)
-            .filter(|_| launch.work_dir.is_empty())
-            .cloned();
+        let mut base = Some(legacy::origin(launch).directory)
+            .filter(|dir| !dir.is_empty() && launch.work_dir.is_empty());
         if let Some(upload) = &setup.upload {
             let dir = self.cache.unpack(
                 &launch.user,
@@ -160,6 +157,7 @@ impl Preparer {
                 .flatten()
                 .is_ok(),
             has_gpus: self.has_driver && !launch.gpus.is_empty(),
+            has_infiniband: container::has_infiniband(),
         })
     }
 

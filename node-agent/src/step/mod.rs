@@ -5,10 +5,14 @@
 //!                         ^ Unix socket
 //!      agent --pipe--> masters --pipe--> whoever called `berth run`, `berth shell`
 //! ```
-//! The holder keeps what was printed until the caller has it, so agents and masters may die in between. It is a process of its task:
+//! The step host keeps what was printed until the caller has it, so agents and masters may die in between. It is a process of its task:
 //! in its process group and its control group. The program has a session of its own, as in a terminal.
+//!
+//! A task's standard [`input`] is a step that takes input and prints nothing.
 
+pub mod input;
 mod program;
+mod readers;
 mod serve;
 mod talk;
 mod terminal;

@@ -88,6 +88,7 @@ impl Order {
                 env,
                 &inside.to_string_lossy(),
                 begin.terminal.is_some(),
+                None,
             );
         }
         if command.is_empty() {

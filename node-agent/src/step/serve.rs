@@ -1,4 +1,4 @@
-//! The loop of a step's holder.
+//! The loop of a step host.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Options;
 use super::program::{End, News, Order, Program, Told};
-use super::talk::Caller;
+use super::talk::{Caller, is_trusted, next};
 
 /// How long the caller may be away. A cluster that has lost its leader has another long before.
 const AWAY: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ struct Printed {
     error: bool,
 }
 
-struct Holder {
+struct Host {
     is_task: bool,
     caller: Option<Caller>,
     /// It has said where it stands.
@@ -62,7 +62,7 @@ struct Holder {
     active: Instant,
     seen: Instant,
     /// How long it may be away.
-    patience: Duration,
+    away_timeout: Duration,
     /// When it is killed.
     kill_at: Option<Instant>,
 }
@@ -73,7 +73,7 @@ pub(super) async fn serve(options: &Options) -> io::Result<i32> {
     let listener = UnixListener::bind(&options.socket)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let now = Instant::now();
-    let mut holder = Holder {
+    let mut host = Host {
         is_task: options.program.is_some(),
         caller: None,
         greeted: false,
@@ -90,7 +90,7 @@ pub(super) async fn serve(options: &Options) -> io::Result<i32> {
         typed_bytes: 0,
         active: now,
         seen: now,
-        patience: AWAY,
+        away_timeout: AWAY,
         kill_at: None,
     };
     if let Some(program) = &options.program {
@@ -100,33 +100,33 @@ pub(super) async fn serve(options: &Options) -> io::Result<i32> {
             rows: cells(0),
             columns: cells(1),
         };
-        holder.begin(Ok(Order::of_task(
+        host.begin(Ok(Order::of_task(
             program.clone(),
             options.command.clone(),
             size,
         )));
     }
-    while !holder.is_over() {
-        let due = holder.due(options.idle);
-        let has_room = holder.unread_bytes() < WINDOW_BYTES;
+    while !host.is_over() {
+        let due = host.due(options.idle);
+        let has_room = host.unread_bytes() < WINDOW_BYTES;
         tokio::select! {
             accepted = listener.accept() => {
                 if let Ok((stream, _)) = accepted
-                    && stream.peer_cred().is_ok_and(|peer| is_trusted(peer.uid()))
+                    && is_trusted(&stream)
                 {
-                    holder.caller = Some(Caller::new(stream));
-                    holder.greeted = false;
+                    host.caller = Some(Caller::new(stream));
+                    host.greeted = false;
                 }
             }
-            message = next(&mut holder.caller) => holder.on_message(message),
-            news = news_of(&mut holder.news), if has_room => holder.on_news(news),
-            end = end_of(&mut holder.end) => holder.on_end(end, options).await,
-            _ = terminate.recv() => holder.stop(),
-            () = sleep_until(due) => holder.on_time(options.idle),
+            message = next(&mut host.caller) => host.on_message(message),
+            news = news_of(&mut host.news), if has_room => host.on_news(news),
+            end = end_of(&mut host.end) => host.on_end(end, options).await,
+            _ = terminate.recv() => host.stop(),
+            () = sleep_until(due) => host.on_time(options.idle),
         }
     }
     forget(options);
-    Ok(holder.ended.map_or(1, |(code, _)| code))
+    Ok(host.ended.map_or(1, |(code, _)| code))
 }
 
 /// Says that this step lives, for as long as the file is open.
@@ -134,11 +134,6 @@ fn hold(options: &Options) -> Option<File> {
     let file = File::open(options.socket.with_extension("gpus")).ok()?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
     Some(file)
-}
-
-/// The agent runs as this user, or as root.
-fn is_trusted(uid: u32) -> bool {
-    uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
 /// Nobody need look here any more.
@@ -150,13 +145,6 @@ fn forget(options: &Options) {
 /// Others may have them.
 fn release_gpus(options: &Options) {
     let _ = std::fs::remove_file(options.socket.with_extension("gpus"));
-}
-
-async fn next(caller: &mut Option<Caller>) -> Option<to_step::Kind> {
-    match caller {
-        Some(caller) => caller.next().await,
-        None => pending().await,
-    }
 }
 
 async fn news_of(news: &mut Option<mpsc::Receiver<News>>) -> Option<News> {
@@ -173,7 +161,7 @@ async fn end_of(end: &mut Option<oneshot::Receiver<End>>) -> End {
     }
 }
 
-impl Holder {
+impl Host {
     fn is_over(&self) -> bool {
         self.ended.is_some() && self.news.is_none() && self.over
     }
@@ -187,7 +175,7 @@ impl Holder {
     fn away(&self) -> Duration {
         match self.is_task && self.ended.is_some() {
             true => FAREWELL,
-            false => self.patience,
+            false => self.away_timeout,
         }
     }
 
@@ -277,10 +265,10 @@ impl Holder {
         };
         match message {
             to_step::Kind::Resume(resume) => {
-                self.patience = AWAY;
+                self.away_timeout = AWAY;
                 self.greet(resume.taken);
             }
-            to_step::Kind::Left(_) => self.patience = LEFT,
+            to_step::Kind::Left(_) => self.away_timeout = LEFT,
             to_step::Kind::Begin(begin) if !self.begun => self.begin(Order::of(begin)),
             to_step::Kind::Begin(_) => {}
             to_step::Kind::Typed(typed) => self.on_typed(&typed),

@@ -16,11 +16,14 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use crate::acting::{acting, open_plain};
-use crate::layout::{INPUT, Layout};
+use crate::attach::legacy_input::InputAddress;
+use crate::layout::Layout;
 use crate::task::manifest::TaskManifest;
 use crate::task::output;
 use crate::task::results;
 
+/// In the directory of a task that an older agent has started: where its input is taken.
+const INPUT: &str = ".input";
 /// Largest chunk.
 const CHUNK_BYTES: u64 = 64 << 10;
 /// Readers served at once.
@@ -56,15 +59,17 @@ impl Writers {
 pub(crate) struct Logs {
     layout: Layout,
     writers: Writers,
+    input_address: Arc<InputAddress>,
     readers: BTreeMap<u64, (mpsc::UnboundedSender<u64>, AbortHandle)>,
 }
 
 impl Logs {
     /// Serves files below this directory.
-    pub(crate) fn new(layout: Layout, writers: Writers) -> Self {
+    pub(crate) fn new(layout: Layout, writers: Writers, input_address: InputAddress) -> Self {
         Self {
             layout,
             writers,
+            input_address: Arc::new(input_address),
             readers: BTreeMap::new(),
         }
     }
@@ -77,8 +82,7 @@ impl Logs {
             _ if self.readers.len() >= MOST_READERS => "too many readers on this node".to_owned(),
             Some(Ok(key)) => {
                 let (credits, credit) = mpsc::unbounded_channel();
-                let reader =
-                    Reader::new(&self.layout, &self.writers, key, &request, outbox, credit);
+                let reader = Reader::new(self, key, &request, outbox, credit);
                 let task = tokio::spawn(reader.run());
                 self.readers.insert(id, (credits, task.abort_handle()));
                 return;
@@ -128,6 +132,8 @@ struct Reader {
     key: TaskKey,
     layout: Layout,
     wants_results: bool,
+    /// If that is what the reader wants.
+    input_address: Option<Arc<InputAddress>>,
     writers: Writers,
     outputs: Vec<Output>,
     follow: bool,
@@ -141,14 +147,13 @@ struct Gone;
 
 impl Reader {
     fn new(
-        layout: &Layout,
-        writers: &Writers,
+        logs: &Logs,
         key: TaskKey,
         request: &v1::ReadLog,
         outbox: mpsc::Sender<v1::AgentMessage>,
         credit: mpsc::UnboundedReceiver<u64>,
     ) -> Self {
-        let task_dir = layout.task_dir(key);
+        let task_dir = logs.layout.task_dir(key);
         let wanted = LogStream::try_from(request.stream).unwrap_or(LogStream::Unspecified);
         let outputs = [
             (LogStream::Stdout, "stdout.log"),
@@ -173,9 +178,10 @@ impl Reader {
         Self {
             id: request.request_id,
             key,
-            layout: layout.clone(),
+            layout: logs.layout.clone(),
             wants_results: wanted == LogStream::Results,
-            writers: writers.clone(),
+            writers: logs.writers.clone(),
+            input_address: (wanted == LogStream::Input).then(|| Arc::clone(&logs.input_address)),
             outputs,
             follow: request.follow,
             left: request.credit_bytes,
@@ -198,6 +204,11 @@ impl Reader {
     async fn copy(&mut self) -> Result<(), Option<String>> {
         if self.wants_results {
             return self.copy_results().await;
+        }
+        if let Some(line) = self.input_line().await {
+            let line = line.map_err(|error| format!("no port for standard input: {error}"))?;
+            let message = data(self.id, LogStream::Input as i32, 0, line.into(), None);
+            return self.outbox.send(message).await.map_err(|_| None);
         }
         let mut pause_ms = POLL_MS.0;
         let mut found = false;
@@ -233,6 +244,12 @@ impl Reader {
             };
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
+    }
+
+    async fn input_line(&self) -> Option<std::io::Result<String>> {
+        let (address, key) = (self.input_address.clone()?, self.key);
+        let line = tokio::task::spawn_blocking(move || address.line(key));
+        line.await.ok()?
     }
 
     async fn copy_results(&mut self) -> Result<(), Option<String>> {

@@ -1,5 +1,5 @@
 //! The task manifest: what the agent has set up for a task, in a file beside the task's directory that only the agent can write. Steps, logs and
-//! checkpoints go by it, also after a restart of the agent. A task without an account and without a setup has none.
+//! checkpoints go by it, also after a restart of the agent. A task without an account, a setup and input has none.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,6 +29,15 @@ pub(crate) struct TaskManifest {
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) download: Vec<String>,
     pub(crate) container: Option<Container>,
+    pub(crate) input: Option<InputStep>,
+}
+
+/// The step through which a task reads standard input.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InputStep {
+    pub(crate) id: String,
+    /// What an older caller shows: see [`crate::attach::legacy_input`].
+    pub(crate) secret: Option<String>,
 }
 
 impl TaskManifest {

@@ -9,6 +9,7 @@ mod gpus;
 mod guard;
 mod harness;
 mod host;
+mod input;
 mod lifecycle;
 mod logs;
 mod masters;

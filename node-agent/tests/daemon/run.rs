@@ -1,12 +1,13 @@
-//! Tasks of `berth run`: where they start, and what they read.
+//! Tasks of `berth run`: where they start, and what they read from an older `berth`.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_fake_host::mount::HangingMount;
 use berth_proto::run;
 use berth_proto::v1::input_client::InputClient;
 use berth_proto::v1::{InputPiece, LogStream, ReadLog};
-use berth_types::{LaunchTask, TaskKey};
+use berth_types::{LaunchTask, TaskEvent, TaskKey, Watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
@@ -42,8 +43,8 @@ async fn a_task_starts_where_it_was_called_if_it_can() {
 }
 
 /// Where the task takes its input, and the word that it wants.
-async fn place(master: &FakeMaster, task: TaskKey) -> (String, String) {
-    for request_id in 1.. {
+async fn place(master: &FakeMaster, task: TaskKey, first_id: u64) -> (String, String) {
+    for request_id in first_id.. {
         master.read_log(ReadLog {
             request_id,
             key: Some((&task).into()),
@@ -66,12 +67,18 @@ async fn place(master: &FakeMaster, task: TaskKey) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn input_arrives_once_and_outlives_the_agent() {
+async fn input_of_an_older_caller_arrives_once_and_outlives_the_agent() {
+    for config in ["", "[copies]\nlisten = 'off'\n"] {
+        sends_as_an_older_caller(&format!("address = '127.0.0.11'\n{config}")).await;
+    }
+}
+
+async fn sends_as_an_older_caller(config: &str) {
     let master = FakeMaster::start().await;
-    let mut node = Node::start(&[&master.address]);
+    let mut node = Node::start_with(&[&master.address], config);
     let task = key(1, 1, 0);
     master.launch([told(task, "cat", run::INPUT, "1")]).await;
-    let (address, secret) = place(&master, task).await;
+    let (address, secret) = place(&master, task, 1).await;
     let piece = |offset, text: &'static str, last| InputPiece {
         secret: secret.clone(),
         offset,
@@ -81,7 +88,7 @@ async fn input_arrives_once_and_outlives_the_agent() {
     let client = InputClient::connect(format!("http://{address}")).await;
     let mut client = client.unwrap();
     let stranger = InputPiece {
-        secret: "a guess".into(),
+        secret: "1.1.guess".into(),
         ..piece(0, "no", true)
     };
     let refused = client.write(tokio_stream::iter([stranger])).await;
@@ -94,9 +101,68 @@ async fn input_arrives_once_and_outlives_the_agent() {
     until("the first line", || node.stdout(task) == "first\n").await;
     node.kill_agent();
     broken.abort();
-    // After a break it is sent from its start.
+    node.start_agent();
+    master.registration(1).await;
+    // After a break it asks for the address again, and sends from the start.
+    let (address, _) = place(&master, task, 1_000_000).await;
+    let client = InputClient::connect(format!("http://{address}")).await;
+    let mut client = client.unwrap();
     let again = [piece(0, "first\nsec", false), piece(9, "ond\n", true)];
     let taken = client.write(tokio_stream::iter(again)).await.unwrap();
     assert_eq!(taken.into_inner().bytes, 13);
-    until("all of it", || node.stdout(task) == "first\nsecond\n").await;
+    assert_eq!(master.ended(task).await.code, 0);
+    assert_eq!(node.stdout(task), "first\nsecond\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_home_that_hangs_stops_its_own_tasks_alone() {
+    let master = FakeMaster::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let home = dir.path().join("home");
+    let mount = HangingMount::new(&home).unwrap();
+    std::os::unix::fs::symlink("/bin/sh", home.join("sh")).unwrap();
+    let mut agent = std::process::Command::new("agent");
+    mount.hold(&mut agent).unwrap();
+    let env: Vec<(&str, &Path)> = agent
+        .get_envs()
+        .map(|(name, value)| (name.to_str().unwrap(), Path::new(value.unwrap())))
+        .collect();
+    let _node = Node::start_in(dir, &[&master.address], "", &env);
+    let (late, cancelled, other) = (key(1, 1, 0), key(2, 1, 0), key(3, 1, 0));
+    let at_home = |task| told(task, "exit 5", "PATH", home.to_str().unwrap());
+    master.launch([at_home(late), at_home(cancelled)]).await;
+    until("the search for the program", || mount.is_awaited()).await;
+
+    master.launch([shell(other, "exit 7")]).await;
+    assert_eq!(master.ended(other).await.code, 7);
+    master.tombstone(cancelled).await;
+    let reason = master.ended(cancelled).await.reason;
+    assert!(reason.starts_with("never started"), "{reason}");
+    mount.go_on().unwrap();
+    assert_eq!(master.ended(late).await.code, 5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_agent_starts_the_supervisor_of_watched_checkpoints() {
+    let master = FakeMaster::start().await;
+    let _node = Node::start(&[&master.address]);
+    let watched = |mut launch: LaunchTask| {
+        launch.watch = Some(Arc::new(Watch {
+            pattern: "it's-*".into(),
+            complete: "done".into(),
+        }));
+        launch
+    };
+    let (saves, no_python) = (key(1, 1, 0), key(2, 1, 0));
+    let script = "mkdir \"it's-5\" && cd it*5 && echo 5 > weights && touch done && sleep 1000";
+    let without = told(no_python, "true", "PATH", "/absent");
+    master
+        .launch([shell(saves, script), without].map(watched))
+        .await;
+    let verified =
+        |event: &TaskEvent| matches!(event, TaskEvent::CheckpointVerified { .. }).then_some(());
+    master.event("a checkpoint", verified).await;
+    let exit = master.ended(no_python).await;
+    assert_eq!(exit.code, 127);
+    assert!(exit.reason.contains("needs python3 on n1"), "{exit:?}");
 }

@@ -12,13 +12,13 @@ use berth_types::TaskKey;
 use crate::harness::{FakeMaster, Node, key, shell};
 
 /// A connection to a step, as a caller has it.
-struct Caller<'a> {
+pub(crate) struct Caller<'a> {
     master: &'a FakeMaster,
     pipe: u64,
 }
 
 impl<'a> Caller<'a> {
-    fn open(master: &'a FakeMaster, pipe: u64, task: TaskKey, step: StepOf) -> Self {
+    pub(crate) fn open(master: &'a FakeMaster, pipe: u64, task: TaskKey, step: StepOf) -> Self {
         master.say(master_message::Kind::OpenPipe(OpenPipe {
             pipe_id: pipe,
             key: Some((&task).into()),
@@ -29,7 +29,7 @@ impl<'a> Caller<'a> {
         caller
     }
 
-    fn say(&self, kind: to_step::Kind) {
+    pub(crate) fn say(&self, kind: to_step::Kind) {
         let data = encode(&ToStep { kind: Some(kind) });
         self.master.say(master_message::Kind::PipeData(PipeData {
             pipe_id: self.pipe,
@@ -38,7 +38,7 @@ impl<'a> Caller<'a> {
         }));
     }
 
-    fn types(&self, offset: u64, text: &'static str) {
+    pub(crate) fn types(&self, offset: u64, text: &'static str) {
         let (data, last) = (text.into(), false);
         self.say(to_step::Kind::Typed(Typed { offset, data, last }));
     }
@@ -64,7 +64,7 @@ impl<'a> Caller<'a> {
         self.master.pipes(what, found).await;
     }
 
-    async fn ends(&self) -> (String, i32) {
+    pub(crate) async fn ends(&self) -> (String, i32) {
         let over = |pipes: &[PipeData]| {
             let (text, code) = self.heard(pipes);
             Some((text, code?))
@@ -73,7 +73,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-fn of(id: &str) -> StepOf {
+pub(crate) fn of(id: &str) -> StepOf {
     StepOf {
         id: id.to_owned(),
         start: true,
@@ -89,7 +89,7 @@ fn begin(command: &[&str]) -> Begin {
 }
 
 /// Why a pipe does not stand.
-async fn refused(master: &FakeMaster, pipe: u64) -> (PipeError, String) {
+pub(crate) async fn refused(master: &FakeMaster, pipe: u64) -> (PipeError, String) {
     let end = |pipes: &[PipeData]| {
         let mut own = pipes.iter().filter(|data| data.pipe_id == pipe && data.end);
         own.next().map(|data| (data.kind(), data.error.clone()))

@@ -13,6 +13,7 @@ mod job;
 mod job_view;
 mod launch;
 mod ledger;
+pub mod lower;
 mod node;
 mod pace;
 mod planning;

@@ -47,6 +47,7 @@ impl v1::agents_server::Agents for Agents {
             ));
         };
         let reads_groups = register.reads_launch_groups;
+        let reads_origin = register.reads_origin;
         let opens_pipes = register.opens_pipes;
         let hello = hello(register)?;
         let node = hello.spec.name.clone();
@@ -84,6 +85,9 @@ impl v1::agents_server::Agents for Agents {
             if let ToAgent::Directive(directive) = &mut message {
                 super::secrets::open_for_tasks(&shared, directive);
                 super::job_certificates::give(&shared, directive);
+                if !reads_origin {
+                    berth_proto::convert::lower::to_variables(&mut directive.launch);
+                }
             }
             stream::iter(message.into_messages(reads_groups).map(Ok))
         });

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-#: The variables that the command line makes of `checkpoint.watch` and `checkpoint.complete`.
+#: `checkpoint.watch` and `checkpoint.complete`, as agent and supervisor tell them to a task's programs.
 WATCH = "BERTH_CHECKPOINT_WATCH"
 COMPLETE = "BERTH_CHECKPOINT_COMPLETE"
 #: The supervisor's working directory, which a program may leave.

@@ -6,6 +6,7 @@ new checkpoints.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import errno
 import glob
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .checkpoint import Saved
-from .pattern import ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, Pattern
+from .pattern import COMPLETE, ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, WATCH, Pattern
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
 from .snapshot import INDEX, Snapshot, say
@@ -50,8 +51,12 @@ class _End(NamedTuple):
     is_well: bool
 
 
-def main(command: list[str]) -> int:
-    """Returns the command's exit code. Without a command it only puts the checkpoint back."""
+def main(arguments: list[str]) -> int:
+    """Takes `--watch=PATTERN [--complete=MARKER] -- COMMAND…`, and returns the command's exit code.
+
+    Without a command it only puts the checkpoint back.
+    """
+    command = _take_options(arguments)
     os.environ[ORIGIN] = os.getcwd()
     pattern = Pattern.of_job()
     try:
@@ -73,6 +78,20 @@ def main(command: list[str]) -> int:
     if code < 0:
         _die_of(-code)
     return code
+
+
+def _take_options(arguments: list[str]) -> list[str]:
+    """Returns the command. The options become variables, since the package reads them in the command's programs, too."""
+    # The scripts of older jobs give the command alone, and have set the variables.
+    if not arguments or not arguments[0].startswith("--watch="):
+        return arguments
+    parser = argparse.ArgumentParser(prog="berth_supervisor.py")
+    parser.add_argument("--watch", required=True)
+    parser.add_argument("--complete", default="")
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    options = parser.parse_args(arguments[:end])
+    os.environ[WATCH], os.environ[COMPLETE] = options.watch, options.complete
+    return arguments[end + 1 :]
 
 
 def _put_back(pattern: Pattern) -> int:

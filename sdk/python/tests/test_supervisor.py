@@ -59,6 +59,12 @@ class SupervisorTest(unittest.TestCase):
             self.assertEqual(self.start("sh", "-c", line).wait(DEADLINE), code, line)
         self.assertEqual(self.start("/no/such/program").wait(DEADLINE), 127)
 
+    def test_pattern_and_marker_are_arguments(self) -> None:
+        shows = 'printf "%s|" "$BERTH_CHECKPOINT_WATCH" "$BERTH_CHECKPOINT_COMPLETE" "$@"; exit 3'
+        process = self.start("--watch=-it's a-*", "--complete=done", "--", "sh", "-c", shows, "sh", "--", "--watch=no")
+        self.assertEqual(process.communicate(timeout=DEADLINE)[0], "-it's a-*|done|--|--watch=no|")
+        self.assertEqual(process.returncode, 3)
+
     def test_the_task_with_the_first_rank_of_torchrun_looks_for_checkpoints(self) -> None:
         for task, worker in (("1", "0"), ("0", "1")):
             place = ["env", "TORCHELASTIC_RUN_ID=7", "GROUP_WORLD_SIZE=2", f"GROUP_RANK={worker}"]

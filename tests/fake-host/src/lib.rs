@@ -1,12 +1,13 @@
 //! What a process sees on a machine whose clock is wrong, or whose disk hangs or loses power.
 //!
 //! Owns the functions that a process calls in place of the C library's ([`preloaded`]), and what tests do to it: set its
-//! [`clock`], hang its [`disk`], cut its power. Must not know: who is started with it.
+//! [`clock`], hang its [`disk`] or a [`mount`], cut its power. Must not know: who is started with it.
 //!
 //! Start reading at [`clock::Dial`] and [`disk::Disk`].
 
 pub mod clock;
 pub mod disk;
+pub mod mount;
 pub mod preloaded;
 mod shadow;
 

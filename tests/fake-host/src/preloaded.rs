@@ -1,9 +1,9 @@
-//! `clock_gettime`, `fsync` and `fdatasync` as C has them, in front of the C library's own.
+//! `clock_gettime`, `fsync`, `fdatasync` and `statx` as C has them, in front of the C library's own.
 //!
 //! A program that depends on this crate may be linked with them as well. Without their variables they only pass calls on.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char, c_int, c_long, c_void};
+use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_void};
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use crate::{clock, shadow};
+use crate::{clock, mount, shadow};
 
 const CLOCK_REALTIME: c_int = 0;
 const NANOS: i64 = 1_000_000_000;
@@ -26,6 +26,7 @@ pub struct Timespec {
 }
 
 type Read = unsafe extern "C" fn(c_int, *mut Timespec) -> c_int;
+type Status = unsafe extern "C" fn(c_int, *const c_char, c_int, c_uint, *mut c_void) -> c_int;
 type Sync = unsafe extern "C" fn(c_int) -> c_int;
 
 unsafe extern "C" {
@@ -136,4 +137,30 @@ fn keep(shadow: PathBuf, descriptor: c_int) -> io::Result<()> {
         // The descriptor itself may be for writing only.
         shadow::keep_bytes(&shadow, &File::open(&opened)?, &found)
     }
+}
+
+/// The C library's, once the path's [`mount`] answers. Rust's `metadata` calls it.
+///
+/// # Safety
+/// As there: `path` is null or a C string, and `out` points to a `struct statx`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn statx(
+    dir: c_int,
+    path: *const c_char,
+    flags: c_int,
+    mask: c_uint,
+    out: *mut c_void,
+) -> c_int {
+    static REAL: OnceLock<Option<Status>> = OnceLock::new();
+    let real = REAL.get_or_init(|| {
+        let found = next(c"statx");
+        // SAFETY: whatever has this name in a C library has this type.
+        (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut c_void, Status>(found) })
+    });
+    if !path.is_null() {
+        // SAFETY: the caller's promise.
+        mount::wait_for(unsafe { CStr::from_ptr(path) });
+    }
+    // SAFETY: the caller's arguments, as they came.
+    real.map_or(-1, |real| unsafe { real(dir, path, flags, mask, out) })
 }

@@ -4,6 +4,7 @@
 mod bad_input;
 mod cli;
 mod hooks;
+mod input;
 mod launchers;
 mod manual;
 mod nemesis;

@@ -1,5 +1,6 @@
-//! Connections to running tasks, over the masters: to a program beside one (a step), or to one of its ports.
+//! Connections to running tasks, over the masters: to a program beside one (a step), to its standard [`input`], or to one of its ports.
 
+pub mod input;
 mod pipe;
 mod port;
 mod step;

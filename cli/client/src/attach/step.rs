@@ -317,7 +317,7 @@ impl StepConnection {
     }
 }
 
-async fn send(outbox: &Outbox, kind: to_step::Kind) {
+pub(super) async fn send(outbox: &Outbox, kind: to_step::Kind) {
     let message = encode(&ToStep { kind: Some(kind) });
     // A long one goes in pieces.
     for piece in message.chunks(CHUNK_BYTES) {

@@ -1,15 +1,15 @@
 //! Commands that work in running jobs: `run`, `shell` and `forward`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_client::attach::{Ended, Request, StepConnection, new_step_id, running_attempt, task_of};
 use berth_client::lookup::{find, is_hidden};
-use berth_proto::run as told;
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
-use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI};
+use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, Terminal};
 
 use super::list::exit_code as job_code;
 use super::submit;
@@ -291,8 +291,12 @@ async fn at_terminal(context: &Context, args: Run) -> Outcome {
     let client = context.client()?;
     let (mut spec, after) = submit::of_command(&client, args).await?;
     let (id, size) = (new_step_id(), terminal::size());
-    let at = format!("{id} {} {}", size.rows, size.columns);
-    spec.env.insert(told::TERMINAL.into(), at);
+    let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
+    Arc::make_mut(spec.origin.get_or_insert_default()).terminal = Some(Terminal {
+        step: id.clone(),
+        rows: cells(size.rows),
+        columns: cells(size.columns),
+    });
     for (name, value) in term() {
         spec.env.entry(name).or_insert(value);
     }

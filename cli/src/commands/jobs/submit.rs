@@ -3,18 +3,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_client::attach::input::Source;
 use berth_client::follow::to_the_end;
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::outcome_text;
 use berth_proto::run as told;
+use berth_proto::step::INPUT_ID;
 use berth_types::api::Accepted;
 use berth_types::origin::USUAL_UMASK;
 use berth_types::{After, ErrorKind, JobId, JobSpec, Origin, Workflow, WorkflowJob};
 use serde_json::{Value, json};
 
 use super::advice::{self, VIRTUAL_ENVIRONMENTS, has_image};
-use super::input::{Source, pass_on};
+use super::input;
 use super::list::exit_code;
 use super::logs::Terminal;
 use super::read::{COMMAND_LINE, current_dir, directory_of, read_all_file, read_document};
@@ -194,12 +196,12 @@ pub(crate) async fn of_command(
 pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
     let client = context.client()?;
     let (mut spec, after) = of_command(&client, args).await?;
-    let input = Source::open().unwrap_or_else(|error| {
-        note(&format!("standard input is not passed on: {error}"));
-        None
-    });
+    let input = input::open().map_err(|error| {
+        let hint = "it is kept in a temporary file: set TMPDIR, or run without it by `< /dev/null`";
+        Failure::local(format!("standard input cannot be passed on: {error}"), hint)
+    })?;
     if input.is_some() {
-        spec.env.insert(told::INPUT.into(), "1".into());
+        Arc::make_mut(spec.origin.get_or_insert_default()).input = Some(INPUT_ID.into());
     }
     let id = submit_command(&client, &spec, after).await?;
     match spec.min_workers() {
@@ -280,14 +282,14 @@ async fn wait(
 ) -> Outcome {
     let passing_on = async {
         match input {
-            Some(source) => pass_on(client, id, source).await,
+            Some(source) => input::pass_on(context, client, id, source).await,
             None => std::future::pending().await,
         }
     };
     let mut terminal = Terminal::default();
     let job = tokio::select! {
         job = to_the_end(client, id, logs.then_some(&mut terminal)) => job?,
-        never = passing_on => match never {},
+        failure = passing_on => return Err(failure),
         _ = tokio::signal::ctrl_c() => {
             note(&format!("job {id} goes on; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
             return Ok(exit::INTERRUPTED);

@@ -24,12 +24,15 @@ use std::time::{Duration, Instant};
 use berth_agent_core::{DamagedCheckpoint, Input, PrepareFault};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
-use berth_tls::{Dialler, NodeAcceptor};
-use berth_types::{Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, LaunchTask};
+use berth_tls::{Dialler, NodeAcceptor, Peer, Remote};
+use berth_types::{
+    Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, LaunchTask, Role,
+};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
 use crate::acting::acting;
+use crate::attach::legacy_input;
 use crate::cache::Items;
 use crate::checkpoint::files;
 use crate::config::{CopyKeys, dialled};
@@ -47,7 +50,7 @@ use store::Store;
 pub(crate) struct Copies {
     store: Arc<Store>,
     pub(crate) tls: Dialler,
-    /// Lets other nodes in.
+    /// Lets other nodes in, and people for [`legacy_input`].
     acceptor: NodeAcceptor,
     pub(crate) runtime: Handle,
     /// Copies that tasks of accounts resume from.
@@ -107,7 +110,7 @@ impl Copies {
             Some(listener) => dialled(host, listener.local_addr()?.port()),
             None => String::new(),
         };
-        let acceptor = NodeAcceptor::new(tls.clone());
+        let acceptor = NodeAcceptor::new(tls.clone()).for_people();
         let (own, reader) = (
             acceptor.clone(),
             Reader {
@@ -311,7 +314,9 @@ async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, reader: Reader) {
             let mut server = tonic::transport::Server::builder()
                 .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
                 .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT));
-            let router = server.add_service(CopiesServer::new(reader));
+            let router = server
+                .add_service(legacy_input::service(reader.layout.clone()))
+                .add_service(CopiesServer::with_interceptor(reader, only_nodes));
             let served = router.serve_with_incoming(incoming).await;
             served.map_err(|e| e.to_string())
         }
@@ -319,5 +324,17 @@ async fn serve(listener: TcpListener, acceptor: &NodeAcceptor, reader: Reader) {
     };
     if let Err(error) = served {
         tracing::error!(error, "other nodes cannot fetch checkpoints from this one");
+    }
+}
+
+/// Without certificates only this host gets to the listener.
+fn only_nodes(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    let remote = request.extensions().get::<Remote>();
+    match remote.map(|remote| &remote.peer) {
+        Some(Peer::Local) => Ok(request),
+        Some(Peer::Certified(leaf)) if leaf.identity.role == Role::Node => Ok(request),
+        _ => Err(tonic::Status::permission_denied(
+            "only nodes fetch from a node",
+        )),
     }
 }

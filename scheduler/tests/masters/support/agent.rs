@@ -72,6 +72,7 @@ impl FakeAgent {
             incarnation: 1,
             inventory: Some((&inventory).into()),
             reads_launch_groups,
+            reads_origin: reads_launch_groups,
             ..v1::Register::default()
         };
         said.send(message(Said::Register(register)))

@@ -1,0 +1,275 @@
+//! The plan of a start: command, environment, account, devices, image and standard input of one task.
+//!
+//! Pure: it reads no file, no clock and no variable. What had to be looked up or made is in its arguments.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use berth_agent_core::env::{LocalEnv, seen_gpus, task_env};
+use berth_agent_core::{PrepareFault, Prepared};
+use berth_proto::{run, step};
+use berth_types::{LaunchTask, Origin, Rank, TaskKey, Terminal};
+
+use super::accounts::login_env;
+use super::container::IMAGE_PATH;
+use super::program::{NOT_FOUND, NotRunnable};
+use super::setup::{BERTH_INSIDE, secret_variables};
+use super::{legacy, python};
+use crate::entry::relay;
+use crate::keeper::protocol::SpawnRequest;
+use crate::layout::Layout;
+use crate::task::manifest::{InputStep, TaskManifest};
+
+pub(crate) type Env = BTreeMap<String, String>;
+
+/// What a task inherits of the node inside an image.
+const INHERITED_IN_IMAGE: [&str; 4] = ["HOME", "USER", "LOGNAME", "TZ"];
+
+/// What the event loop knows of the node when a task is accepted.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeFacts {
+    pub(crate) layout: Layout,
+    /// This binary.
+    pub(crate) program: PathBuf,
+    /// What tasks inherit of the agent's environment.
+    pub(crate) base_env: Env,
+    /// As `host:port`.
+    pub(crate) masters: Vec<String>,
+    /// By index in the node's offer; empty where GPUs are declared.
+    pub(crate) gpu_uuids: Vec<String>,
+    /// CUDA's numbers by the same index; empty where they are not certain.
+    pub(crate) cuda_numbers: Vec<String>,
+    /// If the node hides the GPUs of other tasks: the `N` of `/dev/nvidiaN` by the same index, as far as the driver has told it.
+    pub(crate) gpu_minors: Option<Vec<Option<u32>>>,
+    /// A terminal is closed after so long without use.
+    pub(crate) terminal_idle: Duration,
+}
+
+/// What preparation has made and found for one task.
+#[derive(Debug, Default)]
+pub(super) struct Found {
+    pub(super) prepared: Prepared,
+    /// With account, output files, task mounts and image.
+    pub(super) manifest: TaskManifest,
+    /// The `N` of each `/dev/nvidiaN`.
+    pub(super) device_minors: Vec<u32>,
+}
+
+/// What a task's program reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Stdin {
+    Null,
+    /// What the caller sends to this step.
+    Step(String),
+    Terminal(Terminal),
+}
+
+/// How one task starts. Only the file of its program is left to find.
+#[derive(Debug)]
+pub(super) struct Plan {
+    key: TaskKey,
+    /// With the supervisor and the container's runtime in front.
+    pub(super) command: Vec<String>,
+    pub(super) env: Env,
+    /// The environment inside the image, if there is one: no process has it for steps to inherit.
+    pub(super) image_env: Option<Env>,
+    pub(super) stdin: Stdin,
+    pub(super) manifest: TaskManifest,
+    /// False for a plain task, which the keeper starts by its fastest way and of which nothing is written down.
+    pub(super) needs_manifest: bool,
+    /// What to say if the first word of `command` is not found, where that is not the user's.
+    missing: Option<String>,
+}
+
+impl Plan {
+    /// # Errors
+    /// If a secret is missing, or the device files of the task's GPUs are not known.
+    pub(super) fn new(
+        launch: &LaunchTask,
+        node: &NodeFacts,
+        found: Found,
+    ) -> Result<Self, PrepareFault> {
+        let (origin, mut manifest) = (legacy::origin(launch), found.manifest);
+        if let Some(minors) = &node.gpu_minors {
+            manifest.entry.hidden = hidden_devices(launch, minors, &found.device_minors)?;
+            manifest.entry.cover = node.layout.cover().display().to_string();
+        }
+        let stdin = stdin(launch.key, &origin)?;
+        if let Stdin::Step(id) = &stdin {
+            let (id, secret) = (id.clone(), None);
+            manifest.input = Some(InputStep { id, secret });
+        }
+        let mut env = environment(launch, &origin, node, &found.prepared, &manifest)?;
+        let (mut command, mut missing) = supervised(launch, &node.layout);
+        let image_env = manifest.container.as_ref().map(|_| env.clone());
+        if let Some(container) = &manifest.container {
+            let at_terminal = matches!(stdin, Stdin::Terminal(_));
+            let (dir, missing) = (&manifest.entry.work_dir, missing.take());
+            (command, env) = container.wrap(&command, env, dir, at_terminal, missing.as_deref());
+        }
+        Ok(Self {
+            key: launch.key,
+            command,
+            env,
+            image_env,
+            stdin,
+            needs_manifest: manifest.account().is_some()
+                || manifest.input.is_some()
+                || node.gpu_minors.is_some()
+                || launch.setup.is_some(),
+            manifest,
+            missing,
+        })
+    }
+
+    /// Why the task does not start, in the words of its job.
+    pub(super) fn explain(&self, problem: NotRunnable) -> NotRunnable {
+        match self.missing.clone() {
+            Some(reason) if problem.code == NOT_FOUND => NotRunnable { reason, ..problem },
+            _ => problem,
+        }
+    }
+
+    /// The request to the keeper, once the first word of the command is found to be `file`. `fence` and `memo` are the core's to fill.
+    pub(super) fn request(self, node: &NodeFacts, file: &Path) -> SpawnRequest {
+        let (program, args) = match &self.stdin {
+            Stdin::Terminal(terminal) => {
+                let socket = node.layout.step_socket(self.manifest.uid(), &terminal.step);
+                let host = terminal_host(terminal, &socket, node.terminal_idle, file);
+                (&*node.program, [host, self.command].concat())
+            }
+            Stdin::Null | Stdin::Step(_) => (file, self.command),
+        };
+        let request = SpawnRequest {
+            key: self.key,
+            program: program.display().to_string(),
+            args,
+            env: self.env.into_iter().collect(),
+            work_dir: self.manifest.entry.work_dir.clone(),
+            task_dir: node.layout.task_dir(self.key).display().to_string(),
+            fence: false,
+            memo: Vec::new(),
+            entry: self.needs_manifest.then_some(self.manifest.entry),
+        };
+        match self.stdin {
+            Stdin::Step(_) => relay::through(&node.program, &node.layout, request, true),
+            Stdin::Null | Stdin::Terminal(_) => request,
+        }
+    }
+}
+
+/// Only rank 0 has a caller, and a terminal has its input.
+fn stdin(key: TaskKey, origin: &Origin) -> Result<Stdin, PrepareFault> {
+    let (stdin, id) = match (&origin.terminal, &origin.input) {
+        _ if key.rank != Rank(0) => return Ok(Stdin::Null),
+        (None, None) => return Ok(Stdin::Null),
+        (Some(terminal), _) => (Stdin::Terminal(terminal.clone()), &terminal.step),
+        (None, Some(id)) => (Stdin::Step(id.clone()), id),
+    };
+    let wrong = || format!("origin: `{id}` is no step's id, which has nine letters or digits");
+    step::is_id(id)
+        .then_some(stdin)
+        .ok_or_else(|| PrepareFault::of_job(wrong()))
+}
+
+/// The device files of all GPUs that the task does not see.
+fn hidden_devices(
+    launch: &LaunchTask,
+    minors: &[Option<u32>],
+    present: &[u32],
+) -> Result<Vec<String>, PrepareFault> {
+    let minor = |gpu: u16| *minors.get(usize::from(gpu))?;
+    let own: Option<Vec<u32>> = seen_gpus(launch).into_iter().map(minor).collect();
+    let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
+    let own = own.ok_or_else(|| PrepareFault::of_node(unknown))?;
+    let others = present.iter().filter(|minor| !own.contains(minor));
+    Ok(others.map(|minor| format!("/dev/nvidia{minor}")).collect())
+}
+
+/// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
+fn supervised(launch: &LaunchTask, layout: &Layout) -> (Vec<String>, Option<String>) {
+    let Some(watch) = launch.watch.as_ref().filter(|_| !run::only_waits(launch)) else {
+        return (launch.command.to_vec(), None);
+    };
+    let node = launch.node_names.get(launch.node_rank as usize);
+    let node = node.map_or("this node", String::as_str);
+    let missing =
+        format!("checkpoint.watch needs python3 on {node}, or in the image if there is one");
+    let command = python::supervisor(&layout.python(), watch, &launch.command);
+    (command, Some(missing))
+}
+
+fn environment(
+    launch: &LaunchTask,
+    origin: &Origin,
+    node: &NodeFacts,
+    prepared: &Prepared,
+    manifest: &TaskManifest,
+) -> Result<Env, PrepareFault> {
+    let in_image = manifest.container.is_some();
+    let mut base = node.base_env.clone();
+    base.extend(login_env(manifest.account()));
+    if in_image {
+        base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
+        base.insert("PATH".into(), IMAGE_PATH.into());
+    }
+    if !node.masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
+        base.insert("BERTH_ADDR".into(), node.masters.join(","));
+    }
+    base.extend(manifest.env.clone());
+    base.extend(secret_variables(launch)?);
+    // CUDA numbers only the GPUs that it can open.
+    let sees_all = manifest.entry.hidden.is_empty() && !in_image;
+    let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
+    let local = LocalEnv {
+        base,
+        socket: node.layout.task_socket().display().to_string(),
+        checkpoint_dir: prepared.checkpoint_dir.clone(),
+        resume_from: resume_from.unwrap_or_default(),
+        task_dir: node.layout.task_dir(launch.key).display().to_string(),
+        gpu_uuids: node.gpu_uuids.clone(),
+        gpu_numbers: match sees_all {
+            true => node.cuda_numbers.clone(),
+            false => Vec::new(),
+        },
+    };
+    let mut env = task_env(launch, &local);
+    env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);
+    run::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
+    python::offer(&node.layout.python(), &mut env);
+    // Whatever `PATH` a job brings, `berth` works in it where the node has it.
+    let programs = match in_image {
+        true => Some(Path::new(BERTH_INSIDE)),
+        false => node.program.parent(),
+    };
+    if let (Some(path), Some(dir)) = (env.get_mut("PATH"), programs) {
+        path.push(':');
+        path.push_str(&dir.to_string_lossy());
+    }
+    Ok(env)
+}
+
+/// The arguments, up to the task's command, with which this binary runs `file` at a terminal.
+fn terminal_host(terminal: &Terminal, socket: &Path, idle: Duration, file: &Path) -> Vec<String> {
+    [
+        "berth-agent",
+        "step",
+        "--socket",
+        &socket.to_string_lossy(),
+        "--idle",
+        &format!("{}s", idle.as_secs()),
+        "--terminal",
+        &terminal.rows.to_string(),
+        &terminal.columns.to_string(),
+        "--program",
+        &file.to_string_lossy(),
+        "--",
+    ]
+    .map(String::from)
+    .into()
+}
+
+#[cfg(test)]
+#[path = "plan_tests.rs"]
+mod tests;
