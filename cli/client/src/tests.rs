@@ -173,7 +173,9 @@ async fn old_masters_get_no_job_that_they_would_cut_short() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn threads_share_a_client_whose_first_master_is_gone() {
-    let addresses = vec!["unix:/nonexistent/berth.sock".to_owned(), served().await];
+    let dir = tempfile::tempdir().unwrap();
+    let gone = format!("unix:{}/gone.sock", dir.path().display());
+    let addresses = vec![gone, served().await];
     let client = std::sync::Arc::new(Client::new(addresses, Duration::from_secs(30)));
     let call = |_| {
         let client = client.clone();
