@@ -4,6 +4,7 @@
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_planner::{Capacity, Leeway, Placed, ShapeId, Shapes, largest, place};
+use berth_types::NodeId;
 
 /// Most running jobs considered for one start. A start that needs more of them gone waits.
 const MAX_VICTIMS: usize = 4_096;
@@ -55,6 +56,25 @@ impl<'v> Scratch<'v> {
         })
     }
 
+    /// The same at the least size.
+    pub(crate) fn fit_least(&mut self, shape: ShapeId) -> Option<Clearing<'v>> {
+        Some(Clearing {
+            evicted: Vec::new(),
+            placed: self.place(shape)?,
+        })
+    }
+
+    /// Leaves nodes out of searches, or lets them take part again.
+    pub(crate) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
+        self.checks += nodes.len() as u64;
+        self.capacity.set_closed(nodes, closed);
+    }
+
+    /// Nodes looked at so far.
+    pub(crate) fn checks(&self) -> u64 {
+        self.checks
+    }
+
     /// A place at the least size once some of these victims are gone: those in front go first, and only as many as it
     /// takes. Changes nothing.
     pub(crate) fn clear(&mut self, shape: ShapeId, victims: &[&'v Job]) -> Option<Clearing<'v>> {
@@ -86,7 +106,8 @@ impl<'v> Scratch<'v> {
         self.capacity.take(groups, tasks, Leeway::ALL);
     }
 
-    fn give_up(&mut self, victim: &Job) {
+    /// From now on what it holds is free.
+    pub(crate) fn give_up(&mut self, victim: &Job) {
         let tasks = berth_planner::held(victim);
         self.capacity.give(&victim.spec.groups, &tasks);
     }

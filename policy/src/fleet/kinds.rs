@@ -8,15 +8,13 @@ use berth_planner::health;
 use berth_planner::insight::Insight;
 use berth_planner::policy::View;
 use berth_planner::{Job, Node};
-use berth_types::{AttemptPhase, GpuShare, JobId, MILLI, NodeId, TaskPlacement};
+use berth_types::{Admission, AttemptPhase, GpuShare, JobId, MILLI, NodeId, Offer, TaskPlacement};
 
 use super::host::Host;
 
 const GIB: u64 = 1 << 30;
-/// Time in which a job finds a place on a part of a GPU, if there is one for it.
-const NEW_MS: u64 = 120_000;
 
-/// Nodes with GPUs of the same model, memory and count.
+/// Nodes with GPUs of the same model, memory and count, which take the same jobs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kind {
     /// GPU model, as nodes report it.
@@ -27,6 +25,8 @@ pub struct Kind {
     pub gpus_per_node: u32,
     /// Labels that all nodes have.
     pub labels: BTreeMap<String, String>,
+    /// Which jobs they take.
+    pub admission: Admission,
     /// CPUs, in thousandths, and bytes of host memory for each GPU where there are most.
     pub host_per_gpu: (f64, f64),
     /// The nodes.
@@ -64,6 +64,8 @@ pub struct Managed<'a> {
     pub spared: u32,
     /// True if it is of another shape: it gets room, and where it sits in it is the planner's to find.
     pub is_other: bool,
+    /// For one of another shape: indices of the kinds on which it can start.
+    pub fits_on: Vec<usize>,
     /// True if it stays where it is until it ends, or for long.
     pub stays: bool,
 }
@@ -80,6 +82,7 @@ pub struct Held {
 /// What there is.
 #[derive(Clone, Debug)]
 pub struct Fleet<'a> {
+    pub(super) view: &'a View,
     /// In the order in which nodes of them first registered.
     pub kinds: Vec<Kind>,
     /// In the order of submission.
@@ -106,6 +109,7 @@ impl<'a> Fleet<'a> {
     pub fn of(view: &'a View) -> Self {
         let (kinds, kind_of) = kinds(view);
         let mut fleet = Self {
+            view,
             slowed: slowed(view, &kinds),
             kinds,
             jobs: Vec::new(),
@@ -186,22 +190,12 @@ impl<'a> Fleet<'a> {
         self
     }
 
-    /// The same, with pending jobs of other shapes among those that GPUs are shared out to, each with as many as it needs at
-    /// least.
-    pub fn with_others(mut self, view: &'a View) -> Self {
-        let nodes = view.state.nodes.values().filter(|n| n.is_schedulable());
-        let gpus = nodes.flat_map(|node| &node.gpus).filter(|gpu| !gpu.blocked);
-        let parts = gpus.map(|gpu| MILLI.saturating_sub(gpu.milligpu));
-        let largest = parts.filter(|part| *part < MILLI).max().unwrap_or(0);
-        for id in std::mem::take(&mut self.others) {
-            let job = view.state.jobs.get(&id);
-            match job.and_then(|job| other(job, view, largest)) {
-                Some(job) => self.jobs.push(job),
-                None => self.others.push(id),
-            }
+    /// True if a job may get GPUs of the kind with this index.
+    pub fn suits(&self, job: &Managed<'_>, kind: usize) -> bool {
+        match job.is_other {
+            true => job.fits_on.contains(&kind),
+            false => self.kinds[kind].suits(job.job),
         }
-        self.jobs.sort_by_key(|job| job.job.id);
-        self
     }
 
     /// The same without these GPUs. Who is free to change and has some may keep them.
@@ -330,17 +324,28 @@ impl Kind {
         sizes
     }
 
-    /// True if the job accepts these GPUs and all nodes that they are on.
+    /// True if its nodes suit a job that does not [select nodes](berth_types::GroupSpec::selects_nodes).
     pub fn suits(&self, job: &Job) -> bool {
-        job.spec.groups.iter().all(|group| {
-            let types = &group.resources.gpu_types;
-            let is_named = |model: &String| model.eq_ignore_ascii_case(&self.gpu_model);
-            let mut labels = group.node_labels.iter();
-            self.gpu_mem_bytes >= group.resources.gpu_mem_bytes
-                && self.gpus_per_node >= group.resources.devices()
-                && (types.is_empty() || types.iter().any(is_named))
-                && labels.all(|(name, value)| self.labels.get(name) == Some(value))
-        })
+        let mut groups = job.spec.groups.iter();
+        groups.all(|group| group.constraints().allow(self))
+    }
+}
+
+impl Offer for Kind {
+    fn name(&self) -> Option<&str> {
+        None
+    }
+
+    fn admission(&self) -> Option<&Admission> {
+        Some(&self.admission)
+    }
+
+    fn labels(&self) -> &BTreeMap<String, String> {
+        &self.labels
+    }
+
+    fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)> {
+        std::iter::once((&*self.gpu_model, self.gpu_mem_bytes, self.gpus_per_node))
     }
 }
 
@@ -373,19 +378,7 @@ impl Managed<'_> {
 
     /// True if there are nodes that have enough for each of its workers.
     pub fn is_served(&self, kind: &Kind) -> bool {
-        let each = self.gpus_per_worker();
-        let of_node = |node: &KindNode| node.gpus.len() as u32 / each;
-        let has_nodes = !self.is_other
-            || each == 1
-            || kind.nodes.iter().map(of_node).sum::<u32>() >= self.bounds.0.div_ceil(each);
-        has_nodes && self.weight(kind, 1) <= f64::from(kind.gpus_per_node)
-    }
-
-    /// GPUs that have to be on one node.
-    pub fn gpus_per_worker(&self) -> u32 {
-        let groups = self.job.spec.groups.iter();
-        let devices = groups.map(|group| group.resources.devices());
-        devices.max().unwrap_or(1).max(1)
+        self.weight(kind, 1) <= f64::from(kind.gpus_per_node)
     }
 
     /// GPUs held now, and their kind.
@@ -425,6 +418,7 @@ fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
         let same = |kind: &Kind| {
             (&*kind.gpu_model, kind.gpus_per_node) == (gpu_model, gpus_per_node)
                 && kind.gpu_mem_bytes.div_ceil(GIB) == gpu_mem_bytes.div_ceil(GIB)
+                && kind.admission == node.spec.admission
         };
         let index = kinds.iter().position(same).unwrap_or_else(|| {
             kinds.push(Kind {
@@ -432,6 +426,7 @@ fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
                 gpu_mem_bytes,
                 gpus_per_node,
                 labels: node.spec.labels.clone(),
+                admission: node.spec.admission.clone(),
                 host_per_gpu: (0.0, 0.0),
                 nodes: Vec::new(),
             });
@@ -498,7 +493,7 @@ fn alike(node: &Node) -> Option<(&str, u64)> {
     alike.then_some((&*first.model, mem_bytes))
 }
 
-/// A job of one gang of workers with a whole GPU each, on one kind or on none. Who wants nodes with certain labels is none:
+/// A job of one gang of workers with a whole GPU each, on one kind or on none. Who selects nodes is none:
 /// nodes of a kind would not be equal to it.
 fn managed<'a>(
     job: &'a Arc<Job>,
@@ -510,7 +505,7 @@ fn managed<'a>(
     };
     let plain = group.resources.milligpu == MILLI
         && (group.gang || group.max_workers == 1)
-        && group.node_labels.is_empty();
+        && !group.selects_nodes();
     if !plain || job.fencing.is_some() || job.spec.start_now {
         return None;
     }
@@ -545,34 +540,7 @@ fn managed<'a>(
         pinned,
         spared: 0,
         is_other: false,
-        stays: false,
-    })
-}
-
-/// A pending job of another shape than [`managed`] ones, if it has to have GPUs that are free or are made free. Who has just come
-/// and asks for less than the largest part that is left of a GPU may find its place there.
-fn other<'a>(job: &'a Arc<Job>, view: &'a View, largest: u32) -> Option<Managed<'a>> {
-    let is_new = view.now_ms.saturating_sub(job.submitted_ms) < NEW_MS;
-    let mut gpus = 0_u32;
-    for group in &job.spec.groups {
-        let workers = group.min_workers.max(1);
-        let more = match group.resources.milligpu {
-            0 => 0,
-            part if part <= largest && is_new => 0,
-            part if part < MILLI => workers.div_ceil(MILLI / part),
-            _ => workers.saturating_mul(group.resources.devices()),
-        };
-        gpus = more.saturating_add(gpus);
-    }
-    let is_free = gpus > 0 && job.fencing.is_none() && !job.spec.start_now;
-    is_free.then(|| Managed {
-        job,
-        insight: view.insights.get(&job.id),
-        bounds: (gpus, gpus),
-        held: None,
-        pinned: job.not_before_ms > view.now_ms || view.state.reservations.contains_key(&job.id),
-        spared: 0,
-        is_other: true,
+        fits_on: Vec::new(),
         stays: false,
     })
 }
@@ -614,6 +582,7 @@ mod tests {
             gpu_mem_bytes: 80 << 30,
             gpus_per_node: 8,
             labels: BTreeMap::new(),
+            admission: Admission::default(),
             host_per_gpu: (0.0, 0.0),
             // The last one is partly held by somebody who is not moved.
             nodes: vec![node(1, 7, 1), node(2, 8, 0), node(3, 5, 0)],

@@ -10,6 +10,7 @@ mod cadence;
 mod exchange;
 mod host;
 mod kinds;
+mod others;
 mod seating;
 
 pub use assign::{Candidate, Choice, assign, assign_from, undominated};

@@ -9,6 +9,7 @@ use berth_types::{GpuShare, JobId, MILLI, NodeId, Rank, TaskPlacement};
 
 use super::host::Host;
 use super::kinds::{Fleet, Kind, Managed};
+use super::others::Taken;
 
 /// What a job is to have: index of the kind, and GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +57,8 @@ pub fn seat(
     order_of: Order,
 ) -> BTreeMap<JobId, Seated> {
     let mut seated = BTreeMap::new();
+    let others = fleet.place_others(shares);
+    let shares = fleet.beside(&others, shares);
     for (index, kind) in fleet.kinds.iter().enumerate() {
         let mut room = Room::of(kind);
         let here = shares.iter().filter(|(_, share)| share.kind == index);
@@ -68,6 +71,7 @@ pub fn seat(
                 room.claim(job);
             }
         }
+        others.values().for_each(|taken| room.leave_to(taken));
         // Pinned jobs first, as nothing can move them; then the larger, and of equal ones those that can stay.
         order
             .sort_by_key(|(job, gpus)| (!job.pinned, std::cmp::Reverse(*gpus), !keeps(job, *gpus)));
@@ -76,7 +80,6 @@ pub fn seat(
             room.disclaim(job);
             let found = match stays {
                 true => job.held.as_ref().map(|held| held.gpus.clone()),
-                false if job.is_other => room.workers(job.gpus_per_worker(), gpus),
                 false => match order_of {
                     Order::Packed => room.find(kind, gpus, job.needed()),
                     Order::ByNode => room.first(gpus),
@@ -91,6 +94,9 @@ pub fn seat(
             room.take(&found, job.needed());
             seated.insert(job.job.id, Seated(found));
         }
+    }
+    for (job, taken) in others {
+        seated.insert(fleet.jobs[job].job.id, Seated(taken.gpus));
     }
     seated
 }
@@ -199,24 +205,12 @@ impl Room {
         (found.len() == gpus as usize).then_some(found)
     }
 
-    /// Each worker on one node.
-    fn workers(&mut self, each: u32, gpus: u32) -> Option<Vec<(NodeId, u16)>> {
-        let (each, workers) = (each as usize, gpus.div_ceil(each) as usize);
-        let room: usize = self.free.values().map(|free| free.len() / each).sum();
-        if room < workers {
-            return None;
+    /// A job of another shape has its place.
+    fn leave_to(&mut self, other: &Taken) {
+        self.take(&other.gpus, Host::default());
+        for (node, needed) in &other.hosts {
+            self.change(*node, |host| host.without(*needed));
         }
-        // The planner knows what they need besides.
-        let needed = Host::default();
-        let mut found = Vec::with_capacity(gpus as usize);
-        for _ in 0..workers {
-            let (node, free) = self.node_for(each, &BTreeSet::new(), &needed)?;
-            let gpus = self.usable(node, free, &needed).into_iter().take(each);
-            let gpus: Vec<(NodeId, u16)> = gpus.map(|gpu| (node, gpu)).collect();
-            self.take(&gpus, needed);
-            found.extend(gpus);
-        }
-        Some(found)
     }
 
     fn find(&self, kind: &Kind, gpus: u32, needed: Host) -> Option<Vec<(NodeId, u16)>> {

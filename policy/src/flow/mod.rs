@@ -20,13 +20,15 @@ mod hot;
 mod rules;
 mod worth;
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::Job;
 use berth_planner::policy::{Backfill, Policy, Proposal, ProposedBundle, View};
+use berth_types::JobId;
 use rand_chacha::ChaCha8Rng;
 
-use crate::fleet::{Cadence, Fleet, Order, Share, exchange, rest, seat};
+use crate::fleet::{Cadence, Fleet, Order, Seated, Share, exchange, rest, seat};
 use crate::options::{NameError, Options};
 use crate::priors::Priors;
 
@@ -151,12 +153,16 @@ impl Flow {
         }
         self.met = met(view);
         self.cadence.begin(view.now_ms);
-        let mut fleet = Fleet::of(view).with_others(view);
+        let mut fleet = Fleet::of(view);
         for job in &mut fleet.jobs {
             // What has just been moved is given the time to begin.
             job.pinned |= job.insight.is_some_and(|insight| insight.starting);
             job.stays = job.held.is_some() && rules::would_lose(job, view);
             job.pinned |= job.stays || !is_free(job.job);
+        }
+        let mut fleet = fleet.with_others();
+        for job in fleet.jobs.iter_mut().filter(|job| job.is_other) {
+            job.pinned |= !is_free(job.job);
         }
         self.hot.observe(&fleet.slowed, view.now_ms);
         fleet.limits = rules::limits(&fleet, view);
@@ -201,33 +207,78 @@ impl Policy for Flow {
     }
 }
 
-/// The bundles that give each job the chosen configuration.
+/// The bundles that give each job the chosen configuration. If a job of another shape has no place in what was chosen for it, the
+/// GPUs are shared out again without it, so that nobody waits or shrinks for nothing.
 pub fn carry_out(
     fleet: &Fleet<'_>,
     prospects: &[Prospect],
     chosen: &[Option<usize>],
 ) -> Vec<ProposedBundle> {
-    let keeps = prospects
-        .iter()
-        .zip(chosen)
-        .filter(|(prospect, chosen)| chosen.is_some_and(|chosen| prospect.options[chosen].keeps));
-    let all = fleet;
-    let fleet = &*fleet.keeping_spared(keeps.map(|(prospect, _)| prospect.job));
-    let share = |(kind, gpus)| Share { kind, gpus };
-    let kept = pinned(fleet).filter_map(|(index, held)| Some((index, share(held?))));
-    let given = prospects
-        .iter()
-        .zip(chosen)
-        .filter(|(prospect, _)| !fleet.jobs[prospect.job].pinned)
-        .filter_map(|(prospect, chosen)| {
-            let option = &prospect.options[(*chosen)?];
-            Some((prospect.job, share((option.kind, option.gpus))))
+    let first = Seating::of(fleet, prospects, chosen);
+    let is_unseated = |job: usize| fleet.jobs[job].is_other && !first.has_seat(job);
+    if !first.shares.iter().any(|(job, _)| is_unseated(*job)) {
+        return bundles(fleet, prospects, &first);
+    }
+    let mut prospects = prospects.to_vec();
+    for prospect in prospects.iter_mut().filter(|p| is_unseated(p.job)) {
+        prospect.options.clear();
+        prospect.precedence = 0.0;
+    }
+    let second = Seating::of(fleet, &prospects, &choose(fleet, &prospects));
+    bundles(fleet, &prospects, &second)
+}
+
+/// Where a choice puts jobs.
+struct Seating<'f, 'a> {
+    /// Once jobs have decided whether to keep what is spared.
+    fleet: Cow<'f, Fleet<'a>>,
+    shares: Vec<(usize, Share)>,
+    seats: BTreeMap<JobId, Seated>,
+}
+
+impl<'f, 'a> Seating<'f, 'a> {
+    fn of(fleet: &'f Fleet<'a>, prospects: &[Prospect], chosen: &[Option<usize>]) -> Self {
+        let keeps = prospects.iter().zip(chosen).filter(|(prospect, chosen)| {
+            chosen.is_some_and(|chosen| prospect.options[chosen].keeps)
         });
-    let shares: Vec<(usize, Share)> = kept.chain(given).collect();
-    let seats = seat(fleet, &shares, Order::Packed);
-    let mut bundles = exchange(fleet, &seats, |_| String::new());
+        let fleet = fleet.keeping_spared(keeps.map(|(prospect, _)| prospect.job));
+        let share = |(kind, gpus)| Share { kind, gpus };
+        let kept = pinned(&fleet).filter_map(|(index, held)| Some((index, share(held?))));
+        let given = prospects
+            .iter()
+            .zip(chosen)
+            .filter(|(prospect, _)| !fleet.jobs[prospect.job].pinned)
+            .filter_map(|(prospect, chosen)| {
+                let option = &prospect.options[(*chosen)?];
+                Some((prospect.job, share((option.kind, option.gpus))))
+            });
+        let shares: Vec<(usize, Share)> = kept.chain(given).collect();
+        let seats = seat(&fleet, &shares, Order::Packed);
+        Self {
+            fleet,
+            shares,
+            seats,
+        }
+    }
+
+    fn has_seat(&self, job: usize) -> bool {
+        self.seats.contains_key(&self.fleet.jobs[job].job.id)
+    }
+}
+
+fn bundles(
+    all: &Fleet<'_>,
+    prospects: &[Prospect],
+    seating: &Seating<'_, '_>,
+) -> Vec<ProposedBundle> {
+    let Seating {
+        fleet,
+        shares,
+        seats,
+    } = seating;
+    let mut bundles = exchange(fleet, seats, |_| String::new());
     // Where somebody has no place for the GPUs that were chosen for it, they are anybody's whom the planner finds a place for.
-    let all_sit = (shares.iter()).all(|(job, _)| seats.contains_key(&fleet.jobs[*job].job.id));
+    let all_sit = (shares.iter()).all(|(job, _)| seating.has_seat(*job));
     // Who is owed GPUs gets back what others borrow, where they would not be moved.
     let owed = prospects.iter().filter(|prospect| prospect.is_owed);
     let owed: BTreeSet<usize> = owed.map(|prospect| prospect.job).collect();
@@ -245,7 +296,7 @@ pub fn carry_out(
         };
         mine.map_or(true, |mine| prospects[mine].options.iter().any(fits))
     };
-    bundles.extend(rest(fleet, &seats, placeable, WAITS));
+    bundles.extend(rest(fleet, seats, placeable, WAITS));
     bundles
 }
 

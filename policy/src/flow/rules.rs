@@ -143,10 +143,9 @@ pub(super) fn claims(fleet: &Fleet<'_>, view: &View) -> Vec<Claim> {
             continue;
         }
         let held = job.share().map(|(kind, _)| kind);
-        let kinds =
-            fleet.kinds.iter().enumerate().filter(|(_, kind)| {
-                kind.suits(job.job) && (job.is_served(kind) || job.held.is_some())
-            });
+        let kinds = fleet.kinds.iter().enumerate().filter(|(at, kind)| {
+            fleet.suits(job, *at) && (job.is_served(kind) || job.held.is_some())
+        });
         let kinds = kinds.map(|(at, kind)| {
             // What is spared is not there for others.
             let spared = if held == Some(at) { job.spared } else { 0 };
@@ -172,8 +171,8 @@ fn owe(fleet: &Fleet<'_>, queue: &Queue, claims: &mut [Claim]) {
     for &index in &queue.jobs {
         let job = &fleet.jobs[index];
         let least = job.bounds.0;
-        let mut kinds = fleet.kinds.iter();
-        let is_possible = kinds.any(|kind| kind.suits(job.job) && kind.gpus() >= least);
+        let mut kinds = fleet.kinds.iter().enumerate();
+        let is_possible = kinds.any(|(at, kind)| fleet.suits(job, at) && kind.gpus() >= least);
         if is_possible && least <= left {
             left -= least;
             claims[index].is_owed = true;

@@ -108,7 +108,7 @@ fn alike(fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<(usize, u32, f64)> {
         is_free || held == Some((index, gpus))
     };
     let kinds = fleet.kinds.iter().enumerate();
-    let kinds = kinds.filter(|(index, kind)| kind.suits(job.job) && has_room(*index, kind));
+    let kinds = kinds.filter(|(index, kind)| fleet.suits(job, *index) && has_room(*index, kind));
     kinds.map(|(index, _)| (index, gpus, 1.0)).collect()
 }
 
@@ -237,7 +237,7 @@ impl Worth {
         let (least, most) = job.bounds;
         let held = job.share();
         let kinds = fleet.kinds.iter().enumerate();
-        let kinds = kinds.filter(|(_, kind)| kind.suits(job.job));
+        let kinds = kinds.filter(|(index, _)| fleet.suits(job, *index));
         let own = job.insight.and_then(|insight| insight.speed.as_deref());
         let of = (outlook.version, job.bounds);
         let speed: &dyn Speed = match (&outlook.speed, own) {
@@ -256,7 +256,9 @@ impl Worth {
             goodput.map(|goodput| (index, gpus, goodput))
         };
         let known = self.speeds.get(&job.job.id);
-        let known = known.filter(|known| known.of == of && outlook.speed.is_some());
+        // Where a job of another shape fits changes from round to round.
+        let known =
+            known.filter(|known| known.of == of && outlook.speed.is_some() && !job.is_other);
         let mut options = match known {
             Some(known) => known.options.clone(),
             None => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{GroupSpec, MILLI};
+use berth_types::{Constraints, GroupSpec, MILLI, Needs};
 
 /// What kind of worker it is: 0 for a part of a GPU, else the number of its GPUs.
 pub type Kind = u32;
@@ -26,6 +26,12 @@ pub struct Ask {
     pub gpu_mem_bytes: u64,
     /// Labels that the node must have.
     pub node_labels: BTreeMap<String, String>,
+    /// Names of the nodes that will do; any if empty.
+    pub nodes: Vec<String>,
+    /// Names of nodes that will not do.
+    pub exclude_nodes: Vec<String>,
+    /// What the node must admit.
+    pub needs: Needs,
 }
 
 impl Ask {
@@ -41,6 +47,9 @@ impl Ask {
             gpu_types: resources.gpu_types.clone(),
             gpu_mem_bytes: resources.gpu_mem_bytes,
             node_labels: group.node_labels.clone(),
+            nodes: group.nodes.clone(),
+            exclude_nodes: group.exclude_nodes.clone(),
+            needs: group.needs.clone(),
         }
     }
 
@@ -74,13 +83,16 @@ impl Ask {
         }
     }
 
-    /// True if GPUs of this model will do.
-    pub fn accepts_model(&self, model: &str) -> bool {
-        accepts(&self.gpu_types, model)
+    /// What it demands of a node, apart from free room.
+    pub fn constraints(&self) -> Constraints<'_> {
+        Constraints {
+            labels: &self.node_labels,
+            nodes: &self.nodes,
+            exclude_nodes: &self.exclude_nodes,
+            needs: &self.needs,
+            gpus: self.gpus,
+            gpu_types: &self.gpu_types,
+            gpu_mem_bytes: self.gpu_mem_bytes,
+        }
     }
-}
-
-/// True if a list of acceptable models names this one, or names none.
-pub(super) fn accepts(gpu_types: &[String], model: &str) -> bool {
-    gpu_types.is_empty() || gpu_types.iter().any(|t| t.eq_ignore_ascii_case(model))
 }

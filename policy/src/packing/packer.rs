@@ -4,7 +4,8 @@
 //! A job of several workers is seated all or none, an elastic one as large as fits; as many of its workers with whole
 //! GPUs as any node holds go to one node together, so that gangs stay close. A job that finds no place is left to the
 //! planner, which promises it one and lets others pass only where they do not delay it, so that large jobs do not
-//! starve; a job that asked to start now or never is turned away.
+//! starve; a job that asked to start now or never is turned away. A job whose tasks must be near each other stays around the
+//! place of its first worker, and is left to the planner if the best few such places lack room.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +13,9 @@ use std::sync::Arc;
 
 use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, Rest, View};
 use berth_planner::{Job, Turns};
-use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, Resources, TaskPlacement};
+use berth_types::{
+    Epoch, GpuShare, JobId, MILLI, NodeSpec, Rank, Resources, TaskPlacement, Within,
+};
 use rand_chacha::ChaCha8Rng;
 
 use super::ask::Ask;
@@ -21,7 +24,7 @@ use super::seat::Seat;
 
 /// Most jobs seated in one round: as many as a plan starts.
 const MAX_SEATED: usize = 512;
-/// Most jobs of several groups that find no place, per round; each is a search of its own.
+/// Most jobs of several groups or with `within` that find no place, per round; each is a search of its own.
 const MAX_TRIED: usize = 512;
 /// Most different requests remembered, so that memory stays bounded whatever users submit.
 const MAX_ASKS: usize = 512;
@@ -29,6 +32,9 @@ const MAX_ASKS: usize = 512;
 const MAX_ASKS_TRIED: usize = 2_048;
 /// Most workers of a job that are tried on one node together.
 const MAX_TOGETHER: u32 = 16;
+
+/// Most domains in which a job with `within` is tried.
+const MAX_DOMAINS: usize = 8;
 
 /// A score for places, and the choice of GPUs.
 pub trait Rule: Send {
@@ -111,6 +117,31 @@ struct Seated {
     score: i32,
 }
 
+/// Which seats the next workers of a job may have.
+#[derive(Default)]
+struct Reach {
+    /// A gang meets on a port, and any of its nodes may become that of rank 0.
+    needs_port: bool,
+    within: Option<Within>,
+    /// The node of its first worker, if it has to stay near that.
+    first: Option<Arc<NodeSpec>>,
+    /// Nodes around which it has found too little room.
+    failed: Vec<Arc<NodeSpec>>,
+}
+
+impl Reach {
+    fn has(&self, seat: &Seat) -> bool {
+        let is_near = |node: &Arc<NodeSpec>| {
+            (self.within).is_some_and(|within| within.joins(node, &seat.record.spec))
+        };
+        (!self.needs_port || seat.has_port())
+            && self
+                .first
+                .as_ref()
+                .map_or_else(|| !self.failed.iter().any(is_near), is_near)
+    }
+}
+
 impl<R: Rule> Packer<R> {
     /// Packs by this rule.
     pub fn new(rule: R) -> Self {
@@ -143,7 +174,7 @@ impl<R: Rule> Packer<R> {
         self.refresh(view);
         let mut seat = |ask: &Ask| {
             let row = self.row(ask);
-            let Some(seat) = self.pick(row, false, rng) else {
+            let Some(seat) = self.pick(row, &Reach::default(), rng) else {
                 return false;
             };
             let gpus = self.rule.gpus(&self.fleet.seats()[seat], ask, rng);
@@ -177,8 +208,30 @@ impl<R: Rule> Packer<R> {
         if self.has_no_room(job) {
             return None;
         }
+        let mut reach = Reach {
+            needs_port: groups.len() > 1 || groups.iter().any(|group| group.max_workers > 1),
+            within: job.spec.within(),
+            ..Reach::default()
+        };
+        while reach.failed.len() < MAX_DOMAINS {
+            if let Some(seated) = self.seat_groups(job, sizes, &mut reach, rng) {
+                return Some(seated);
+            }
+            let first = reach.first.take()?;
+            reach.failed.push(first);
+        }
+        None
+    }
+
+    fn seat_groups(
+        &mut self,
+        job: &Job,
+        sizes: Option<&[u32]>,
+        reach: &mut Reach,
+        rng: &mut ChaCha8Rng,
+    ) -> Option<Seated> {
+        let groups = &job.spec.groups;
         let asks: Vec<Ask> = groups.iter().map(Ask::of).collect();
-        let is_gang = groups.len() > 1 || groups.iter().any(|group| group.max_workers > 1);
         let mark = self.fleet.mark();
         let mut seated = Seated {
             tasks: Vec::new(),
@@ -188,11 +241,10 @@ impl<R: Rule> Packer<R> {
         for (index, (group, ask)) in groups.iter().zip(&asks).enumerate() {
             let most = sizes.map_or(group.max_workers, |sizes| sizes[index]);
             let least = sizes.map_or(group.min_workers, |sizes| sizes[index]);
-            let size = self.seat_group(index, ask, most, is_gang, &mut seated, rng);
+            let size = self.seat_group(index, ask, most, reach, &mut seated, rng);
             if size < least {
                 self.fleet.roll_back(mark);
-                if groups.len() == 1 && (!is_gang || self.fleet.seats().iter().all(Seat::has_port))
-                {
+                if groups.len() == 1 && self.reaches_all(reach) {
                     let row = self.row(ask);
                     self.rows[row].too_many = Some(size + 1);
                 }
@@ -218,7 +270,7 @@ impl<R: Rule> Packer<R> {
         group: usize,
         ask: &Ask,
         most: u32,
-        is_gang: bool,
+        reach: &mut Reach,
         seated: &mut Seated,
         rng: &mut ChaCha8Rng,
     ) -> u32 {
@@ -235,7 +287,7 @@ impl<R: Rule> Packer<R> {
             together = together.min(most - size);
             let of_all = ask.times(together);
             let row = self.row(&of_all);
-            let Some(seat) = self.pick(row, is_gang, rng) else {
+            let Some(seat) = self.pick(row, reach, rng) else {
                 if together == 1 {
                     break;
                 }
@@ -243,6 +295,9 @@ impl<R: Rule> Packer<R> {
                 continue;
             };
             let here = &self.fleet.seats()[seat];
+            if reach.within.is_some() && reach.first.is_none() {
+                reach.first = Some(Arc::clone(&here.record.spec));
+            }
             let gpus = self.rule.gpus(here, &of_all, rng);
             seated.score = self.rows[row].scores[seat].score;
             let mut shares = gpus.chunks((ask.gpus as usize).max(1));
@@ -292,8 +347,14 @@ impl<R: Rule> Packer<R> {
         }
     }
 
+    fn reaches_all(&self, reach: &Reach) -> bool {
+        let mut seats = self.fleet.seats().iter();
+        reach.within.is_none() && (!reach.needs_port || seats.all(Seat::has_port))
+    }
+
     /// The best seat for workers that go together. Seats that have not changed keep the score that they had.
-    fn pick(&mut self, row: usize, is_gang: bool, rng: &mut ChaCha8Rng) -> Option<usize> {
+    fn pick(&mut self, row: usize, reach: &Reach, rng: &mut ChaCha8Rng) -> Option<usize> {
+        let reaches_all = self.reaches_all(reach);
         let row = &mut self.rows[row];
         let seats = self.fleet.seats();
         let unknown = Scored { stamp: 0, score: 0 };
@@ -313,14 +374,14 @@ impl<R: Rule> Packer<R> {
             };
             *scored = Scored { stamp, score };
         }
-        if !is_gang || seats.iter().all(Seat::has_port) {
+        if reaches_all {
             return self.rule.pick(&row.scores, rng);
         }
-        let mut with_ports = row.scores.clone();
-        for (scored, _) in (with_ports.iter_mut().zip(seats)).filter(|(_, seat)| !seat.has_port()) {
+        let mut in_reach = row.scores.clone();
+        for (scored, _) in (in_reach.iter_mut().zip(seats)).filter(|(_, seat)| !reach.has(seat)) {
             scored.score = NO_ROOM;
         }
-        self.rule.pick(&with_ports, rng)
+        self.rule.pick(&in_reach, rng)
     }
 }
 
@@ -347,9 +408,10 @@ impl<R: Rule> Policy for Packer<R> {
                 admitted.push((job, seated));
                 last = Some(key);
             } else if let Some(job) = job {
-                tried += usize::from(job.spec.groups.len() > 1);
+                let is_near = job.spec.within().is_some();
+                tried += usize::from(job.spec.groups.len() > 1 || is_near);
                 last = last.max(is_for_now(job).then_some(key));
-                if turns.asked(line).is_plain() && self.has_no_room(job) {
+                if turns.asked(line).is_plain() && (is_near || self.has_no_room(job)) {
                     continue;
                 }
             }
@@ -418,7 +480,8 @@ fn is_for_now(job: &Job) -> bool {
 
 /// A job for now or never is turned away; the planner decides about any other.
 fn without_room(job: &Job) -> ProposedBundle {
-    if is_for_now(job) {
+    // Not every domain was tried.
+    if is_for_now(job) && job.spec.within().is_none() {
         return ProposedBundle {
             actions: vec![Action::Wait(job.id)],
             score: 0.0,

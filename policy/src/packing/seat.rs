@@ -92,11 +92,10 @@ impl Seat {
 
     /// True if a worker fits.
     pub fn fits(&self, ask: &Ask) -> bool {
-        let labels = &self.record.spec.labels;
         self.is_open
             && self.millicpu >= ask.millicpu
             && self.mem_bytes >= ask.mem_bytes
-            && (ask.node_labels.iter()).all(|(name, value)| labels.get(name) == Some(value))
+            && ask.constraints().allow_host(&*self.record.spec)
             && (ask.gpus == 0 || self.gpus_for(ask).count() >= ask.gpus as usize)
     }
 
@@ -105,9 +104,7 @@ impl Seat {
         (0u16..)
             .zip(self.gpus.iter().zip(&self.record.spec.gpus))
             .filter(|(_, (free, info))| {
-                **free >= ask.share
-                    && info.mem_bytes >= ask.gpu_mem_bytes
-                    && ask.accepts_model(&info.model)
+                **free >= ask.share && ask.constraints().accepts_gpu(&info.model, info.mem_bytes)
             })
             .map(|(index, _)| index)
     }

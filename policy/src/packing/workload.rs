@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use berth_planner::State;
+use berth_types::suitability::accepts_model;
 use berth_types::{JobSpec, MILLI};
-
-use super::ask::accepts;
 
 /// The most frequent requests that together reach this share of all workers count.
 const POPULAR_PERCENT: u64 = 95;
@@ -35,7 +34,7 @@ pub struct TypicalTask {
 impl TypicalTask {
     /// True if GPUs of this model will do.
     pub fn accepts_model(&self, model: &str) -> bool {
-        accepts(&self.gpu_types, model)
+        accepts_model(&self.gpu_types, model)
     }
 
     /// Thousandths of GPUs in all.

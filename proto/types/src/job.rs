@@ -541,12 +541,6 @@ impl JobSpec {
 }
 
 impl GroupSpec {
-    /// True if its tasks may run on a node of this name.
-    pub fn accepts(&self, node: &str) -> bool {
-        let is = |name: &String| name == node;
-        (self.nodes.is_empty() || self.nodes.iter().any(is)) && !self.exclude_nodes.iter().any(is)
-    }
-
     fn size_faults(&self, at: &str, faults: &mut Vec<Fault>) {
         if self.min_workers == 0 {
             faults.push(Fault::new(

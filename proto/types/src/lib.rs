@@ -38,6 +38,7 @@ pub mod rollout;
 pub mod rules;
 pub mod secret;
 pub mod setup;
+pub mod suitability;
 pub mod supply;
 pub mod telemetry;
 pub mod units;
@@ -89,6 +90,7 @@ pub use rules::{
 };
 pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
 pub use setup::{Setup, Upload};
+pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
 pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};
 pub use watch::Watch;

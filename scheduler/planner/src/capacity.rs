@@ -181,7 +181,7 @@ impl<'a> Capacity<'a> {
     }
 
     /// Leaves nodes out of searches, or lets them take part again.
-    pub(crate) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
+    pub fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
         for node in nodes {
             if let Some(seat) = self.seat_of(*node) {
                 self.seats[seat as usize].closed = closed;

@@ -18,7 +18,7 @@ pub(crate) mod slots;
 pub(crate) mod spare;
 pub(crate) mod trial;
 
-use berth_types::{Layer, Rank, TaskPlacement, Within};
+use berth_types::{Layer, Rank, TaskPlacement};
 
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
@@ -63,7 +63,7 @@ pub fn place(
     let together = (trial.on_one_node(sizes).map(|s| (s, Spread::Node)))
         .or_else(|| {
             let furthest = match within {
-                Some(within) => Some(layer_of(within)?),
+                Some(within) => Some(within.layer()?),
                 None => None,
             };
             let near = trial.below_one_switch(sizes, furthest);
@@ -100,17 +100,6 @@ pub fn place(
         sizes: sizes.to_vec(),
         spread,
     })
-}
-
-/// The layer below one switch of which tasks must be; `None` if they must be on one node.
-fn layer_of(within: Within) -> Option<Layer> {
-    match within {
-        Within::Node => None,
-        Within::Nvlink => Some(Layer::Nvlink),
-        Within::Rack => Some(Layer::Rack),
-        Within::Pod => Some(Layer::Pod),
-        Within::Spine => Some(Layer::Spine),
-    }
 }
 
 fn spread_of(seated: &[Workers]) -> Spread {

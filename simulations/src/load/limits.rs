@@ -181,30 +181,7 @@ impl Limits {
 
 /// How many workers of a group an empty node holds.
 fn workers_on(node: &NodeSpec, group: &GroupSpec) -> u64 {
-    let wants = &group.resources;
-    let labelled = (group.node_labels.iter()).all(|(k, v)| node.labels.get(k) == Some(v));
-    if !labelled {
-        return 0;
-    }
-    let suits = |model: &str, mem_bytes: u64| {
-        let typed = wants
-            .gpu_types
-            .iter()
-            .any(|t| t.eq_ignore_ascii_case(model));
-        mem_bytes >= wants.gpu_mem_bytes && (wants.gpu_types.is_empty() || typed)
-    };
-    let gpus = (node.gpus.iter()).filter(|gpu| suits(&gpu.model, gpu.mem_bytes));
-    let gpus = gpus.count() as u64;
-    let by_gpu = match wants.milligpu {
-        0 => u64::MAX,
-        share if share < MILLI => gpus * u64::from(MILLI / share),
-        whole => gpus / u64::from(whole / MILLI),
-    };
-    let by_cpu = u64::from(node.millicpu).checked_div(wants.millicpu.into());
-    let by_mem = node.mem_bytes.checked_div(wants.mem_bytes);
-    let most = by_gpu
-        .min(by_cpu.unwrap_or(u64::MAX))
-        .min(by_mem.unwrap_or(u64::MAX));
+    let most = group.workers_on(node, node.millicpu, node.mem_bytes);
     most.min(u64::from(u32::MAX))
 }
 

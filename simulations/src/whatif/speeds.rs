@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_state::State;
+use berth_types::suitability::accepts_model;
 use berth_types::{JobSpec, NodeId, NodeSpec};
 use berth_world::twin::scaling::gain;
 use berth_world::twin::{Cluster, GpuModel};
@@ -101,10 +102,10 @@ impl Speeds {
 
     /// Of these models, or of all if none is named.
     fn commonest(&self, accepted: &[String]) -> Option<&str> {
-        let suits = |model: &str| {
-            accepted.is_empty() || accepted.iter().any(|one| one.eq_ignore_ascii_case(model))
-        };
-        let suiting = self.counts.iter().filter(|(model, _)| suits(model));
+        let suiting = self
+            .counts
+            .iter()
+            .filter(|(model, _)| accepts_model(accepted, model));
         let most = suiting.max_by_key(|(_, count)| **count);
         most.map(|(model, _)| model.as_str())
     }

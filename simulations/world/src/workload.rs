@@ -378,15 +378,10 @@ fn groups_fit(groups: &[GroupSpec], nodes: &[NodeSpec]) -> bool {
 
 fn worker_fits(group: &GroupSpec, node: &NodeSpec, free: (u32, u32, u64)) -> bool {
     let r = &group.resources;
-    let model = node.gpus.first().map_or("", |g| g.model.as_str());
     free.0 >= r.milligpu
         && free.1 >= r.millicpu
         && free.2 >= r.mem_bytes
-        && group
-            .node_labels
-            .iter()
-            .all(|(k, v)| node.labels.get(k) == Some(v))
-        && (r.gpu_types.is_empty() || r.gpu_types.iter().any(|t| t.eq_ignore_ascii_case(model)))
+        && group.constraints().allow(node)
 }
 
 #[cfg(test)]

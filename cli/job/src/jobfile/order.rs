@@ -361,7 +361,14 @@ mod tests {
                 .unwrap();
         let group = &spec.groups[0];
         assert_eq!(group.nodes, ["n1", "n2", "n3", "x"]);
-        assert!(group.accepts("n1") && !group.accepts("n2") && !group.accepts("n4"));
+        let suits = |name: &str| {
+            let node = berth_types::NodeSpec {
+                name: name.into(),
+                ..Default::default()
+            };
+            group.constraints().allow_host(&node)
+        };
+        assert!(suits("n1") && !suits("n2") && !suits("n4"));
         assert_eq!(group.within, Some(Within::Rack));
         assert_eq!(group.resources.ports, 2);
     }

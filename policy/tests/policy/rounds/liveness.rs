@@ -1,6 +1,7 @@
 //! Nobody waits for ever for room that there is, and nobody takes turns for ever: each policy lives on from round to round, on
 //! nodes of two GPU models whose CPUs do not suffice for all of their GPUs.
 
+use berth_types::Within;
 use proptest::test_runner::{TestCaseError, TestRunner};
 
 use super::sharing::known;
@@ -24,7 +25,7 @@ const LIVING: [&str; 10] = [
 const CASES: u32 = 12;
 
 /// Jobs of a run that begin with it or come while it lasts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Asked {
     workers: u32,
     more: u32,
@@ -34,6 +35,26 @@ struct Asked {
     wants_a100: bool,
     priority: i32,
     runs_s: u64,
+    place: Place,
+}
+
+/// Where a job may run; nodes by their numbers, which need not exist.
+#[derive(Clone, Debug, Default)]
+struct Place {
+    nodes: Vec<usize>,
+    exclude_nodes: Vec<usize>,
+    within: Option<Within>,
+}
+
+fn place() -> impl Strategy<Value = Place> {
+    let names = || prop_oneof![4 => Just(Vec::new()), 1 => prop::collection::vec(0..4usize, 1..3)];
+    let within =
+        prop_oneof![4 => Just(None), 1 => Just(Some(Within::Node)), 1 => Just(Some(Within::Rack))];
+    (names(), names(), within).prop_map(|(nodes, exclude_nodes, within)| Place {
+        nodes,
+        exclude_nodes,
+        within,
+    })
 }
 
 impl Asked {
@@ -46,6 +67,10 @@ impl Asked {
         if self.wants_a100 && self.milligpu > 0 {
             group.resources.gpu_types = vec!["a100".to_owned()];
         }
+        let names = |nodes: &[usize]| nodes.iter().map(|index| format!("n{index}")).collect();
+        group.nodes = names(&self.place.nodes);
+        group.exclude_nodes = names(&self.place.exclude_nodes);
+        group.within = self.place.within;
         spec.priority = self.priority;
         spec
     }
@@ -57,8 +82,8 @@ fn asked() -> impl Strategy<Value = Asked> {
     let more = prop::sample::select(vec![0u32, 0, 1, 4]);
     let cpus = prop::sample::select(vec![0u32, 1, 1, 4]);
     let flags = (0..8u8, 0..8u8, 0..4i32);
-    (workers, more, size, cpus, flags, 1..6u64).prop_map(
-        |(workers, more, milligpu, cpus, (gang, model, priority), runs_s)| Asked {
+    (workers, more, size, cpus, flags, 1..6u64, place()).prop_map(
+        |(workers, more, milligpu, cpus, (gang, model, priority), runs_s, place)| Asked {
             workers,
             more,
             milligpu,
@@ -67,6 +92,7 @@ fn asked() -> impl Strategy<Value = Asked> {
             wants_a100: model == 0,
             priority: priority / 3,
             runs_s,
+            place,
         },
     )
 }
@@ -74,6 +100,7 @@ fn asked() -> impl Strategy<Value = Asked> {
 fn small_node(index: usize, gpus: u16, model: &str) -> NodeSpec {
     let mut spec = node(index, gpus);
     spec.millicpu = 16_000;
+    spec.rack = format!("r{}", index % 2);
     spec.gpus
         .iter_mut()
         .for_each(|gpu| gpu.model = model.to_owned());
@@ -177,6 +204,27 @@ fn nobody_waits_for_ever() {
     });
     let failures: Vec<String> = failures.collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn nobody_waits_behind_a_job_that_has_the_gpus_and_never_the_cpus() {
+    let workers = |workers, milligpu, cpus, priority| Asked {
+        workers,
+        milligpu,
+        cpus,
+        priority,
+        is_gang: true,
+        runs_s: 1,
+        ..Asked::default()
+    };
+    for name in LIVING {
+        for first in [workers(8, 250, 4, 1), workers(1, 2_000, 17, 1)] {
+            let mut policy = by_name(name).expect("it is listed");
+            let jobs = [first, workers(3, 1_000, 0, 0)];
+            let lived = live(&mut mixed(&[(4, "a100")]), &mut *policy, &jobs);
+            assert_eq!(lived, Ok(()), "{name}");
+        }
+    }
 }
 
 /// Eight workers that need more than the CPUs of any eight GPUs.

@@ -24,6 +24,7 @@ use proptest::prelude::*;
 
 mod liveness;
 mod sharing;
+mod suitability;
 
 const START_MS: u64 = 1_000_000;
 

@@ -88,9 +88,9 @@ impl Layout {
 
     pub(crate) fn classes<'a>(&self, nodes: &[&'a Node]) -> Vec<Class<'a>> {
         let classes = self.classes.iter();
-        let classes = classes.map(|(seat, links)| {
-            let node = nodes[*seat as usize];
-            Class::of(&node.spec, Arc::clone(links), node.named)
+        let classes = classes.map(|(seat, links)| Class {
+            spec: &nodes[*seat as usize].spec,
+            links: Arc::clone(links),
         });
         classes.collect()
     }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{Admission, GpuInfo, NodeSpec};
+use berth_types::NodeSpec;
 
 /// GPU indexes of a node by NVLink group.
 pub(crate) type Links = Vec<Vec<u16>>;
@@ -12,34 +12,17 @@ pub(crate) type Links = Vec<Vec<u16>>;
 /// Equal nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Class<'a> {
-    /// Labels of each of its nodes.
-    pub(crate) labels: &'a BTreeMap<String, String>,
-    /// Which jobs they take.
-    pub(crate) admission: &'a Admission,
-    /// GPUs of each of its nodes.
-    pub(crate) gpus: &'a [GpuInfo],
+    /// One of its nodes, which suits a group if all do: a node that a job names is a class by itself.
+    pub(crate) spec: &'a NodeSpec,
     /// GPU indexes by NVLink group.
     pub(crate) links: Arc<Links>,
-    /// The node's name, if jobs name it: then there is no other of this class.
-    pub(crate) node: Option<&'a str>,
 }
 
-impl<'a> Class<'a> {
-    /// `links` as [`links`] finds them.
-    pub(crate) fn of(spec: &'a NodeSpec, links: Arc<Links>, is_named: bool) -> Self {
-        Self {
-            labels: &spec.labels,
-            admission: &spec.admission,
-            gpus: &spec.gpus,
-            links,
-            node: is_named.then_some(&*spec.name),
-        }
-    }
-
+impl Class<'_> {
     /// Such as `a100x8`, with mixed models joined by `+`.
     pub(crate) fn name(&self) -> String {
         let mut counts: Vec<(&str, usize)> = Vec::new();
-        for gpu in self.gpus {
+        for gpu in &self.spec.gpus {
             match counts.iter_mut().find(|(model, _)| *model == gpu.model) {
                 Some((_, count)) => *count += 1,
                 None => counts.push((&gpu.model, 1)),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{GroupSpec, JobSpec, Resources, Within};
+use berth_types::{GroupSpec, JobSpec, NodeSpec, Within};
 
 use crate::capacity::class::Class;
 pub(crate) use berth_state::Request;
@@ -56,44 +56,27 @@ impl GpuMatch {
 
     /// Of these groups on these classes.
     pub(crate) fn all(groups: &[GroupSpec], classes: &[Class<'_>]) -> Matches {
-        let by_class = |group| classes.iter().map(|class| Self::of(group, class)).collect();
+        let by_class = |group| {
+            classes
+                .iter()
+                .map(|class| Self::of(group, class.spec))
+                .collect()
+        };
         groups.iter().map(by_class).collect()
     }
 
-    pub(crate) fn of(group: &GroupSpec, class: &Class<'_>) -> Self {
-        let labels_hold =
-            (group.node_labels.iter()).all(|(name, value)| class.labels.get(name) == Some(value));
-        let accepted = match class.node {
-            Some(name) => group.accepts(name),
-            None => group.nodes.is_empty(),
-        };
-        if !labels_hold || !accepted || class.admission.refusal(&group.needs).is_some() {
+    pub(crate) fn of(group: &GroupSpec, node: &NodeSpec) -> Self {
+        let constraints = group.constraints();
+        if !constraints.allow(node) {
             return GpuMatch::No;
         }
-        if group.resources.milligpu == 0 {
-            return GpuMatch::All;
-        }
-        let marks: Vec<bool> = class
-            .gpus
-            .iter()
-            .map(|gpu| gpu_suits(&group.resources, &gpu.model, gpu.mem_bytes))
-            .collect();
-        let suiting = marks.iter().filter(|&&suits| suits).count();
-        if suiting < group.resources.devices() as usize {
-            GpuMatch::No
-        } else if suiting == marks.len() {
-            GpuMatch::All
-        } else {
-            GpuMatch::Some(marks)
+        let gpus = node.gpus.iter();
+        let marks = gpus.map(|gpu| constraints.accepts_gpu(&gpu.model, gpu.mem_bytes));
+        match constraints.gpus == 0 || marks.clone().all(|suits| suits) {
+            true => GpuMatch::All,
+            false => GpuMatch::Some(marks.collect()),
         }
     }
-}
-
-/// True if a GPU of this model and memory is one that the request accepts.
-pub(crate) fn gpu_suits(resources: &Resources, model: &str, mem_bytes: u64) -> bool {
-    let types = &resources.gpu_types;
-    mem_bytes >= resources.gpu_mem_bytes
-        && (types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(model)))
 }
 
 impl Shape<'_> {
@@ -112,7 +95,7 @@ impl Shape<'_> {
 
     /// How near its tasks must be.
     pub(crate) fn within(&self) -> Option<Within> {
-        self.groups.iter().filter_map(|group| group.within).min()
+        Within::of(self.groups)
     }
 
     /// Fewest workers by group.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{GpuInfo, GroupSpec, NodeState, Resources};
+use berth_types::{GroupSpec, Mismatch, NodeState, Resources};
 
-use crate::capacity::class::{Class, links};
+use crate::capacity::class::Class;
 use crate::capacity::room::Look;
-use crate::capacity::shape::{GpuMatch, gpu_suits};
+use crate::capacity::shape::GpuMatch;
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, plural};
 use crate::place::gpu_pick::{NodeRoom, slots};
@@ -73,12 +73,12 @@ impl Tally {
         whole: u16,
         node: &Node,
     ) {
-        let suits = GpuMatch::of(group, class);
+        let suits = GpuMatch::of(group, class.spec);
         let r = &group.resources;
         self.nodes += 1;
         let out = node.gpus.iter().filter(|gpu| gpu.blocked).count();
         self.out += u32::try_from(out).unwrap_or(0);
-        self.gpus += u32::try_from(class.gpus.len()).unwrap_or(0);
+        self.gpus += u32::try_from(class.spec.gpus.len()).unwrap_or(0);
         self.free += u32::from(whole);
         self.most_free = self.most_free.max(u32::from(whole));
         let here = room.slots(r, &suits, group.max_workers);
@@ -100,8 +100,9 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
         plural("node", tally.nodes),
         class.name()
     );
-    if !class.labels.is_empty() && !group.node_labels.is_empty() {
+    if !class.spec.labels.is_empty() && !group.node_labels.is_empty() {
         let labels: Vec<String> = class
+            .spec
             .labels
             .iter()
             .map(|(k, v)| format!("{k}={v}"))
@@ -154,48 +155,26 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
 
 /// Why a class does not suit a group at all.
 fn mismatch(class: &Class<'_>, group: &GroupSpec) -> Option<String> {
-    if GpuMatch::of(group, class) != GpuMatch::No {
-        return None;
-    }
-    if let Some(why) = class.admission.refusal(&group.needs) {
-        return Some(why.to_owned());
-    }
-    let label = group
-        .node_labels
-        .iter()
-        .find(|(name, value)| class.labels.get(*name) != Some(value));
-    if let Some((name, value)) = label {
-        return Some(format!("no label {name}={value}"));
-    }
-    if group.resources.devices() == 0 {
-        return Some("`nodes` and `exclude_nodes` leave it out".to_owned());
-    }
-    let suiting = class
-        .gpus
-        .iter()
-        .filter(|gpu| gpu_suits(&group.resources, &gpu.model, gpu.mem_bytes))
-        .count();
-    if suiting == 0 {
-        return Some(format!("no {}", reason::gpus_wanted(group)));
-    }
-    Some(format!(
-        "{suiting} such {} per node, needs {} on one node",
-        plural("GPU", suiting as u64),
-        group.resources.devices()
-    ))
+    Some(match group.constraints().mismatch(class.spec)? {
+        Mismatch::Name => "`nodes` and `exclude_nodes` leave it out".to_owned(),
+        Mismatch::Admission(why) => why.to_owned(),
+        Mismatch::Label(name, value) => format!("no label {name}={value}"),
+        Mismatch::Gpus(0) => format!("no {}", reason::gpus_wanted(group)),
+        Mismatch::Gpus(suiting) => format!(
+            "{suiting} such {} per node, needs {} on one node",
+            plural("GPU", suiting),
+            group.resources.devices()
+        ),
+    })
 }
 
 /// True if a node could run at least one worker of some group if it were empty and in service.
 pub(crate) fn suits_some(node: &Node, groups: &[GroupSpec]) -> bool {
-    let class = Class::of(&node.spec, links(&node.spec), true);
-    groups.iter().any(|group| holds_one(node, &class, group))
+    groups.iter().any(|group| holds_one(node, group))
 }
 
-fn holds_one(node: &Node, class: &Class<'_>, group: &GroupSpec) -> bool {
-    let suits = GpuMatch::of(group, class);
-    suits != GpuMatch::No
-        && node.spec.millicpu >= group.resources.millicpu
-        && node.spec.mem_bytes >= group.resources.mem_bytes
+fn holds_one(node: &Node, group: &GroupSpec) -> bool {
+    group.workers_on(&*node.spec, node.spec.millicpu, node.spec.mem_bytes) > 0
 }
 
 /// What no set of known nodes offers, and what would change that.
@@ -228,23 +207,26 @@ pub(crate) fn unmet(state: &State, groups: &[GroupSpec]) -> (String, String) {
 
 fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> {
     let nodes = || state.nodes.values().map(|node| &**node);
-    if nodes().all(|node| !group.accepts(&node.spec.name)) {
+    if nodes().any(|node| holds_one(node, group)) {
+        return None;
+    }
+    let constraints = group.constraints();
+    let mismatches = || nodes().map(|node| constraints.mismatch(&*node.spec));
+    let named = || mismatches().filter(|mismatch| *mismatch != Some(Mismatch::Name));
+    let Some(first) = named().next() else {
         let what = "`nodes` and `exclude_nodes` leave no node".to_owned();
         return Some((what, "other names in them".to_owned()));
-    }
-    let refusals: Option<Vec<&str>> = nodes()
-        .map(|node| node.spec.admission.refusal(&group.needs))
-        .collect();
-    if let Some(why) = refusals.and_then(|all| all.first().copied()) {
+    };
+    if let Some(Mismatch::Admission(why)) = first
+        && named().all(|mismatch| matches!(mismatch, Some(Mismatch::Admission(_))))
+    {
         return Some((
             format!("no node takes it: {why}"),
             "a node that takes it; ask an admin".to_owned(),
         ));
     }
-    if nodes().any(|node| holds_one(node, &Class::of(&node.spec, links(&node.spec), true), group)) {
-        return None;
-    }
-    let labelled: Vec<&Node> = nodes().filter(|node| has_labels(node, group)).collect();
+    let labelled = nodes().filter(|node| constraints.allow_host(&*node.spec));
+    let labelled: Vec<&Node> = labelled.collect();
     if labelled.is_empty() {
         let labels = (group.node_labels.iter()).map(|(k, v)| format!("{k}={v}"));
         let labels = labels.collect::<Vec<_>>().join(", ");
@@ -258,27 +240,16 @@ fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> 
     }))
 }
 
-fn has_labels(node: &Node, group: &GroupSpec) -> bool {
-    let mut labels = group.node_labels.iter();
-    labels.all(|(name, value)| node.spec.labels.get(name) == Some(value))
-}
-
 /// No node has so many GPUs of the kind.
 fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
-    let r = &group.resources;
-    let suiting = |node: &&Node| {
-        let suits = |gpu: &&GpuInfo| gpu_suits(r, &gpu.model, gpu.mem_bytes);
-        node.spec.gpus.iter().filter(suits).count()
-    };
+    let constraints = group.constraints();
+    let suiting = |node: &&Node| constraints.acceptable_gpus(&*node.spec);
     let most = nodes.iter().map(suiting).max().unwrap_or(0);
-    if most >= r.devices() as usize {
+    if most >= constraints.gpus {
         return None;
     }
     if most > 0 {
-        let what = format!(
-            "no node has more than {most} such {}",
-            plural("GPU", most as u64)
-        );
+        let what = format!("no node has more than {most} such {}", plural("GPU", most));
         return Some((
             what,
             format!("at most {most} GPUs per worker, with more workers"),

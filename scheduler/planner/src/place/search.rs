@@ -348,7 +348,7 @@ fn gpu_kinds(shape: &Shape<'_>, class: usize, known: &Class<'_>) -> Vec<u16> {
         let marks: Vec<bool> = shape.matches.iter().map(uses).collect();
         (marks.iter().filter(|&&suits| suits).count(), marks)
     };
-    let all: Vec<(usize, Vec<bool>)> = (0..known.gpus.len()).map(marks).collect();
+    let all: Vec<(usize, Vec<bool>)> = (0..known.spec.gpus.len()).map(marks).collect();
     let mut distinct: Vec<&(usize, Vec<bool>)> = all.iter().collect();
     distinct.sort_unstable();
     distinct.dedup();

@@ -19,13 +19,16 @@ pub(crate) fn check(
 ) -> Option<Placed> {
     let sizes = sizes(shape, slots)?;
     let mut rooms: BTreeMap<u32, NodeRoom> = BTreeMap::new();
+    let within = shape.within();
+    let first = capacity.seats[capacity.seat_of(slots.first()?.node)? as usize].node;
     for task in slots {
         let index = capacity.seat_of(task.node)?;
         let seat = &capacity.seats[index as usize];
         let group = usize::from(task.group);
         let resources = &shape.groups[group].resources;
         let suits = &shape.matches[group][seat.class as usize];
-        if !seat.is_open(slots.len() > 1) || *suits == GpuMatch::No {
+        let is_near = within.is_none_or(|within| within.joins(&first.spec, &seat.node.spec));
+        if !seat.is_open(slots.len() > 1) || *suits == GpuMatch::No || !is_near {
             return None;
         }
         let room = rooms

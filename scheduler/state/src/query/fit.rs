@@ -3,7 +3,7 @@
 //! Looks at every node ever known, lost and draining ones too, because they may come back. Works on shapes of nodes, of
 //! which there are few, and stops at the first that suffices: asked once per submission.
 
-use berth_types::{Fault, GroupSpec, JobSpec, MILLI, Resources, Within};
+use berth_types::{Fault, GroupSpec, JobSpec, MILLI, Within};
 
 use super::short::{gpus_of, short_of, size, too_large};
 use crate::{NodeShape, State};
@@ -110,41 +110,7 @@ pub(super) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) ->
 
 /// Workers of a group that fit on one empty node.
 pub(super) fn workers_on(shape: &NodeShape, group: &GroupSpec) -> u64 {
-    if !has_labels(shape, group) {
-        return 0;
-    }
-    let needs = &group.resources;
-    let by = |offered: u64, needed: u64| offered.checked_div(needed).unwrap_or(u64::MAX);
-    by(u64::from(shape.millicpu), u64::from(needs.millicpu))
-        .min(by(shape.mem_bytes, needs.mem_bytes))
-        .min(by_gpus(shape, needs))
-}
-
-pub(super) fn has_labels(shape: &NodeShape, group: &GroupSpec) -> bool {
-    let mut labels = group.node_labels.iter();
-    labels.all(|(key, value)| shape.labels.get(key) == Some(value))
-}
-
-fn by_gpus(shape: &NodeShape, needs: &Resources) -> u64 {
-    let suitable = u64::from(suitable_gpus(shape, needs));
-    match needs.milligpu {
-        0 => u64::MAX,
-        share if share < MILLI => suitable.saturating_mul(u64::from(MILLI / share)),
-        _ => suitable / u64::from(needs.devices()),
-    }
-}
-
-/// GPUs of a node that a worker accepts.
-pub(super) fn suitable_gpus(shape: &NodeShape, needs: &Resources) -> u32 {
-    let types = &needs.gpu_types;
-    let suits = |model: &str, mem_bytes: u64| {
-        let model = types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(model));
-        model && mem_bytes >= needs.gpu_mem_bytes
-    };
-    let suitable = shape.gpus.iter();
-    suitable
-        .filter(|((model, mem_bytes), _)| suits(model, *mem_bytes))
-        .fold(0u32, |n, (_, count)| n.saturating_add(*count))
+    group.workers_on(shape, shape.millicpu, shape.mem_bytes)
 }
 
 /// Several groups at their smallest against everything that there is.

@@ -27,7 +27,7 @@ pub fn with_known_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
 fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
     let mut types: Vec<String> = Vec::new();
     let mut add = |model: &str| {
-        if !types.iter().any(|t| t == model) {
+        if !types.iter().any(|t| t.eq_ignore_ascii_case(model)) {
             types.push(model.to_owned());
         }
     };
@@ -36,7 +36,11 @@ fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
         let is_known = known.iter().any(|(m, _)| m.eq_ignore_ascii_case(wanted));
         let alike = known.iter().filter(|(m, _)| gpu_model::is_same(wanted, m));
         let alike: Vec<_> = alike.collect();
-        if is_known || (alike.is_empty() && !gpu_model::is_long(wanted)) {
+        if is_known {
+            add(wanted);
+            let spellings = alike.iter().filter(|(model, _)| also_means(wanted, model));
+            spellings.for_each(|(model, _)| add(model));
+        } else if alike.is_empty() && !gpu_model::is_long(wanted) {
             add(wanted);
         } else if alike.is_empty() {
             add(&gpu_model::short(wanted));
@@ -52,4 +56,13 @@ fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
         wants.gpu_mem_bytes = least;
     }
     wants.gpu_types = types;
+}
+
+/// Whether a name that nodes declare also means another declared name of its model. The short name means all of them, and the
+/// driver's name means the short one. Other names tell variants apart, as `h100-sxm` and `h100-pcie` do, and stay apart.
+fn also_means(wanted: &str, other: &str) -> bool {
+    let is_short = |name: &str| {
+        gpu_model::short(name).eq_ignore_ascii_case(name) && gpu_model::memory_bytes(name).is_none()
+    };
+    is_short(wanted) || (gpu_model::is_long(wanted) && is_short(other))
 }

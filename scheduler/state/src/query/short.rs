@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use berth_types::suitability::accepts_model;
 use berth_types::{Fault, GroupSpec, MILLI};
 
-use super::fit::{has_labels, suitable_gpus, workers_on, workers_that_fit};
+use super::fit::{workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
 /// Most names in one message.
@@ -148,7 +149,7 @@ pub(super) fn short_of(state: &State, index: usize, group: &GroupSpec, most: u64
 pub(super) fn too_large(state: &State, index: usize, group: &GroupSpec) -> Fault {
     let shapes: Vec<&NodeShape> = state.shapes.keys().map(AsRef::as_ref).collect();
     let labelled: Vec<&NodeShape> = (shapes.iter().copied())
-        .filter(|shape| has_labels(shape, group))
+        .filter(|shape| group.constraints().allow_host(*shape))
         .collect();
     let found = if labelled.is_empty() {
         Some(no_labels(&shapes, group))
@@ -189,17 +190,14 @@ fn no_gpus(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
         };
         return Some(("resources.gpus", what, hint.to_owned()));
     }
-    let suitable = |s: &&NodeShape| suitable_gpus(s, needs);
+    let suitable = |s: &&NodeShape| group.constraints().acceptable_gpus(*s);
     let most = shapes.iter().map(suitable).max().unwrap_or(0);
     if devices <= most {
         return None;
     }
     let types = needs.gpu_types.join(" or ").escape_debug().to_string();
     let gpus = || shapes.iter().flat_map(|shape| shape.gpus.keys());
-    let is_named = |model: &str| {
-        let types = &needs.gpu_types;
-        types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(model))
-    };
+    let is_named = |model: &str| accepts_model(&needs.gpu_types, model);
     let memory = gpus().filter(|(model, _)| is_named(model)).map(|gpu| gpu.1);
     let Some(memory) = memory.max() else {
         let what = format!("no node has a GPU of type {types}");

@@ -14,14 +14,7 @@ const MAX_IMPORTERS: usize = 3;
 /// Nodes in service that would take a job. The order is stable, so that the same image goes to the node that has it.
 pub fn importers<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a Node> {
     state.nodes.values().map(|node| &**node).filter(|node| {
-        let takes = |group: &GroupSpec| {
-            node.spec.admission.refusal(&group.needs).is_none()
-                && group.accepts(node.name())
-                && group
-                    .node_labels
-                    .iter()
-                    .all(|(key, value)| node.spec.labels.get(key) == Some(value))
-        };
+        let takes = |group: &GroupSpec| group.constraints().allow_host(&*node.spec);
         node.is_schedulable() && spec.groups.iter().any(takes)
     })
 }

@@ -82,10 +82,6 @@ pub struct Request<'a>(pub &'a [GroupSpec]);
 
 impl Request<'_> {
     fn cmp_group(a: &GroupSpec, b: &GroupSpec) -> Ordering {
-        let rare = |g: &GroupSpec| {
-            let names = (g.nodes.clone(), g.exclude_nodes.clone());
-            (g.within, g.resources.ports, names)
-        };
         let numbers = |g: &GroupSpec| {
             let r = &g.resources;
             let workers = (g.min_workers, g.max_workers);
@@ -102,7 +98,8 @@ impl Request<'_> {
             .then_with(|| a.resources.gpu_types.cmp(&b.resources.gpu_types))
             .then_with(|| a.node_labels.cmp(&b.node_labels))
             .then_with(|| a.needs.cmp(&b.needs))
-            .then_with(|| rare(a).cmp(&rare(b)))
+            .then_with(|| (a.within, a.resources.ports).cmp(&(b.within, b.resources.ports)))
+            .then_with(|| (&a.nodes, &a.exclude_nodes).cmp(&(&b.nodes, &b.exclude_nodes)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::NodeSpec;
+use berth_types::{Admission, NodeSpec, Offer};
 
 /// What a node offers, without its identity. Nodes of one shape can run the same tasks when they are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,5 +37,25 @@ impl NodeShape {
     /// All its GPUs.
     pub fn gpu_count(&self) -> u32 {
         self.gpus.values().sum()
+    }
+}
+
+/// Without names and admission: nodes that take a job may yet come, so neither is a reason to refuse it.
+impl Offer for NodeShape {
+    fn name(&self) -> Option<&str> {
+        None
+    }
+
+    fn admission(&self) -> Option<&Admission> {
+        None
+    }
+
+    fn labels(&self) -> &BTreeMap<String, String> {
+        &self.labels
+    }
+
+    fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)> {
+        let gpus = self.gpus.iter();
+        gpus.map(|((model, mem_bytes), count)| (model.as_str(), *mem_bytes, *count))
     }
 }

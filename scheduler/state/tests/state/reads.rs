@@ -420,6 +420,30 @@ fn a_job_is_kept_with_the_names_that_nodes_use() {
 }
 
 #[test]
+fn nodes_may_spell_one_model_in_several_ways() {
+    let script = script(&[
+        "node n1 gpus=2 model=a100",
+        "node n2 gpus=2 model=NVIDIA_A100-SXM4-40GB",
+        "node n3 gpus=2 model=h100-sxm",
+        "node n4 gpus=2 model=h100-pcie",
+    ]);
+    for (model, most) in [
+        ("A100", 4),
+        ("NVIDIA_A100-SXM4-40GB", 4),
+        ("h100", 4),
+        ("h100-sxm", 2),
+    ] {
+        let fits = |workers| {
+            let mut spec = make::job("j", workers);
+            spec.groups[0].resources.gpu_types = vec![model.into()];
+            let spec = with_known_models(&script.state, &spec).unwrap_or(spec);
+            can_ever_fit(&script.state, &spec).is_ok()
+        };
+        assert!(fits(most) && !fits(most + 1), "{model}");
+    }
+}
+
+#[test]
 fn an_empty_cluster_lets_everything_in() {
     let spec = make::job("j", 1000);
     assert_eq!(can_ever_fit(&State::new(), &spec), Ok(()));

@@ -133,23 +133,16 @@ fn kinds(setting: &Setting) -> Vec<Kind<'_>> {
 fn choices(spec: &JobSpec, kinds: &[Kind<'_>]) -> Vec<Held> {
     let mut choices = Vec::new();
     for kind in kinds {
-        let suits = spec.groups.iter().all(|group| {
-            let resources = &group.resources;
-            let types = &resources.gpu_types;
-            let model = |asked: &String| asked.eq_ignore_ascii_case(&kind.gpu_model);
-            resources.milligpu == 0
-                || (kind.gpus_per_node > 0 && (types.is_empty() || types.iter().any(model)))
-        });
-        if !suits {
+        let suits = |node: &NodeSpec| {
+            spec.groups
+                .iter()
+                .all(|group| group.constraints().allow(node))
+        };
+        let nodes = kind.nodes.iter().filter(|(_, node)| suits(node));
+        let nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
+        if nodes.is_empty() {
             continue;
         }
-        let labels = spec.groups.iter().flat_map(|group| &group.node_labels);
-        let labels: Vec<(&String, &String)> = labels.collect();
-        let has = |node: &NodeSpec| {
-            (labels.iter()).all(|(name, value)| node.labels.get(*name) == Some(*value))
-        };
-        let nodes = kind.nodes.iter().filter(|(_, node)| has(node));
-        let nodes: Vec<NodeId> = nodes.map(|(id, _)| *id).collect();
         choices.extend(sizes(spec, kind).filter_map(|size| packed(spec, kind, &nodes, size)));
     }
     choices

@@ -1,5 +1,7 @@
 //! Free room on nodes as a bundle sees it: what its evictions vacate is free for its starts, and each start takes room
 //! from the next.
+//!
+//! Whether a node suits is checked here without [`berth_types::suitability`], on purpose: this is what the log means.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,7 +101,10 @@ impl<'a> Room<'a> {
                 node: node.id,
             });
         }
-        if !group.accepts(node.name()) || node.spec.admission.refusal(&group.needs).is_some() {
+        let is_it = |name: &String| name == node.name();
+        let is_named = group.nodes.is_empty() || group.nodes.iter().any(is_it);
+        let is_left_out = !is_named || group.exclude_nodes.iter().any(is_it);
+        if is_left_out || node.spec.admission.refusal(&group.needs).is_some() {
             let (job, node) = (job.id, node.id);
             return Err(PlanFault::WrongNode { job, node });
         }
