@@ -105,3 +105,54 @@ fn rules_of_version_8_begin_with_it() {
     };
     assert!(umask(0o777) && !umask(0o1000));
 }
+
+macro_rules! released {
+    ($($limit:path = $value:expr,)*) => {
+        [$((stringify!($limit), $limit as u64, $value),)*]
+    };
+}
+
+#[test]
+fn other_limits_are_those_of_the_releases() {
+    use berth_state::apply::*;
+    use berth_state::{KEY_WINDOW_MS, MAX_KEYS};
+    use berth_types::{admission, identity, node, queue, rollout, supply};
+
+    let limits: &[(&str, u64, u64)] = &released![
+        MAX_ARTIFACTS = 8,
+        MAX_CERTIFICATES = 200_000,
+        MAX_HOLDERS = 16,
+        MAX_LIFETIME_MS = 30 * 24 * 3_600_000,
+        MAX_NODES = 100_000,
+        MAX_NODE_FAULTS = 100,
+        MAX_QUEUES = 1_000,
+        MAX_REQUEUES = 1_000,
+        MAX_RESERVATIONS = 1_024,
+        MAX_REVOCATIONS = 100_000,
+        MAX_SECRETS = 20_000,
+        MAX_STAGES = 8,
+        MAX_START_FAULTS = 20,
+        MAX_TOKENS = 10_000,
+        MAX_UNFINISHED = 1_000_000,
+        EARLIEST_MS = 315_532_800_000,
+        REVOKED_FOR_MS = 31 * 24 * 3_600_000,
+        KEY_WINDOW_MS = 600_000,
+        MAX_KEYS = 1_000_000,
+        admission::MAX_NODE_USERS = 16,
+        identity::MAX_IDENTITY_NAME = 64,
+        node::MAX_GPUS = 256,
+        node::MAX_MEM_BYTES = 1 << 60,
+        node::MAX_MILLICPU = 1_000_000_000,
+        node::MAX_NODE_TEXT_BYTES = 32 * 1024,
+        queue::MAX_WEIGHT = 1_000_000,
+        rollout::MAX_ARTIFACT_BYTES = 256 << 10,
+        supply::MAX_SOURCE_BYTES = 400,
+        supply::MAX_STORED_DATASETS = 64,
+    ];
+    for (name, now, released) in limits {
+        assert_eq!(
+            now, released,
+            "{name}: keep this value for the cluster versions that there are, and open another with a new version"
+        );
+    }
+}
