@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help demo check test test-release test-upgrade soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-upgrade soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: tools release-build licences documentation release-tests released-build upgrade-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -66,6 +66,10 @@ soak: prerequisites ## property tests and chaos with a new seed; SEED=N repeats 
 
 frameworks: prerequisites ## real frameworks over several agents, with a table; installs several gigabytes
 	@$(CARGO) xtask frameworks
+
+bench-against: prerequisites ## speed and memory against COMMIT=..., in turns; ROUNDS=5
+	@test -n "$(COMMIT)" || { echo "error: no commit to compare with. hint: make bench-against COMMIT=HEAD~1" >&2; exit 1; }
+	@$(CARGO) xtask bench-against $(if $(ROUNDS),--rounds "$(ROUNDS)") "$(COMMIT)"
 
 packages: prerequisites ## Debian packages into target/debian and a Python wheel into target/wheels
 	@$(CARGO) xtask packages

@@ -5,6 +5,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
 
 mod arrows;
+mod bench_against;
 mod house;
 mod packages;
 mod steps;
@@ -50,6 +51,14 @@ enum Task {
     },
     /// Debian packages into target/debian, a Python wheel into target/wheels, and how large the programs are
     Packages,
+    /// Speed and memory of the working tree against a commit: builds both for release, and runs `berth bench` with each in turns
+    BenchAgainst {
+        /// A hash, a tag or a branch
+        commit: String,
+        /// How often each is measured
+        #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        rounds: u32,
+    },
     /// The Python wheel alone, of programs that are built already
     Wheel {
         /// The folder that has them
@@ -91,6 +100,7 @@ fn main() -> ExitCode {
         Task::Docs => steps::run(&[steps::DOCS]),
         Task::Tools { name } => tools::install(name.as_deref()),
         Task::Packages => packages::all(),
+        Task::BenchAgainst { commit, rounds } => bench_against::run(&commit, rounds),
         Task::Wheel { programs, out } => packages::wheel(&programs, &out),
         Task::Nemesis { args } => steps::with_daemons(Build::Fast, "nemesis", &args),
         Task::Frameworks { args } => steps::with_daemons(Build::Soon, "frameworks", &args),
