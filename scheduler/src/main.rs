@@ -16,6 +16,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info};
 use tracing_subscriber::EnvFilter;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Threads that decode calls and encode answers. The replica, storage, planning and history have their own.
 const WORKERS: usize = 2;
 

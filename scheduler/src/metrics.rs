@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Router;
-use axum::extract::{Request as Asked, State};
-use axum::http::{StatusCode, Version, header};
-use axum::middleware::{Next, from_fn};
+use axum::extract::State;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as Answer};
 use axum::routing::get;
 use berth_tls::{Page, Readers};
@@ -62,20 +61,11 @@ pub(crate) async fn serve(listener: TcpListener, shared: Shared) {
     }
 }
 
-/// Serves them beside the calls, which stay HTTP/2: a page in a browser can make it say HTTP/1 to this host, and must not submit jobs.
+/// Serves them beside the calls, which their guard keeps to HTTP/2.
 pub(crate) fn beside(calls: Routes, config: &Config, shared: &Shared) -> Routes {
     let tls_dir = config.tls_dir.as_deref();
     let readers = Readers::of_master(shared.acceptor.as_deref(), tls_dir, Role::MAY_SEE);
-    let only_http2 = from_fn(|request: Asked, next: Next| async move {
-        match request.version() {
-            Version::HTTP_2 => next.run(request).await,
-            _ => {
-                let words = "calls need HTTP/2; pages here are /metrics and /targets\n";
-                (StatusCode::HTTP_VERSION_NOT_SUPPORTED, words).into_response()
-            }
-        }
-    });
-    let calls = calls.into_axum_router().layer(only_http2);
+    let calls = calls.into_axum_router();
     Routes::from(calls.merge(readers.guard(pages(shared))))
 }
 

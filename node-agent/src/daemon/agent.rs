@@ -387,8 +387,11 @@ impl Agent {
         self.starts.remove(&key);
         self.stacks.remove(&key);
         self.umasks.remove(&key.job);
-        let layout = self.layout.clone();
-        tokio::task::spawn_blocking(move || output::close(&layout, key));
+        // A look costs less than waking a thread.
+        if TaskManifest::exists(&self.layout, key) {
+            let layout = self.layout.clone();
+            tokio::task::spawn_blocking(move || output::close(&layout, key));
+        }
         for task_mounts in self
             .preparer
             .task_mounts()

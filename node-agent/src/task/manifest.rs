@@ -46,6 +46,11 @@ impl TaskManifest {
         Self::beside(&layout.task_dir(key))
     }
 
+    /// True if one was saved. Most tasks need none.
+    pub(crate) fn exists(layout: &Layout, key: TaskKey) -> bool {
+        layout.task_dir(key).with_extension("json").exists()
+    }
+
     fn beside(task_dir: &Path) -> io::Result<Self> {
         let is_of_user = || {
             task_dir

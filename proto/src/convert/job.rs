@@ -201,7 +201,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             expected_ms: s.expected_ms,
             grace_ms: s.grace_ms.unwrap_or(default.grace_ms),
             start_now: s.start_now,
-            labels: s.labels,
+            labels: s.labels.into(),
             speculation: s.speculation,
             array: optional(s.array, "array")?,
             starts: optional(s.starts, "starts")?.unwrap_or_default(),

@@ -125,10 +125,11 @@ fn texts(spec: &JobSpec) -> Vec<(String, Use, &str)> {
             add(&format!("groups[{index}].node_labels"), Use::Shared, label);
         }
     }
-    for (table, values) in [("env", &spec.env), ("labels", &spec.labels)] {
-        for (name, value) in values {
-            add(&format!("{table}.{name}"), Use::Text, value);
-        }
+    for (name, value) in &spec.env {
+        add(&format!("env.{name}"), Use::Text, value);
+    }
+    for (name, value) in &spec.labels {
+        add(&format!("labels.{name}"), Use::Text, value);
     }
     if let Some(setup) = &spec.setup {
         add("output", Use::Path, &setup.output);

@@ -10,7 +10,7 @@ use crate::rules::AS_WRITTEN_SINCE;
 use crate::units::exact_duration;
 use crate::{
     ArraySpec, Fault, Launcher, MILLI, Needs, Origin, Resources, Setup, StartRules, TaskRules,
-    Watch, Within,
+    TextMap, Watch, Within,
 };
 
 /// Most workers in one job; bounds a log entry and an attempt's record.
@@ -186,7 +186,7 @@ pub struct JobSpec {
     /// Start in the next round or be rejected, instead of waiting.
     pub start_now: bool,
     /// Free-form labels.
-    pub labels: BTreeMap<String, String>,
+    pub labels: TextMap,
     /// True lets tasks that take much longer than the others have a second copy; the first result counts.
     #[serde(default)]
     pub speculation: Option<bool>,
@@ -232,7 +232,7 @@ impl Default for JobSpec {
             expected_ms: 0,
             grace_ms: 10_000,
             start_now: false,
-            labels: BTreeMap::new(),
+            labels: TextMap::default(),
             speculation: None,
             array: None,
             starts: StartRules::default(),
@@ -529,7 +529,11 @@ impl JobSpec {
             .sum();
         groups
             + map(&self.env)
-            + map(&self.labels)
+            + self
+                .labels
+                .iter()
+                .map(|(k, v)| k.len() + v.len())
+                .sum::<usize>()
             + self.work_dir.len()
             + self.checkpoint.dir.len()
             + self.starts.workflow.len()

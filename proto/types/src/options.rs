@@ -221,7 +221,7 @@ mod tests {
         spec.labels = labels.map(|(l, v)| (l.to_owned(), v.to_owned())).into();
         spec.take_settings();
         assert_eq!(fields(&spec), ["checkpoint.every", "labels"]);
-        spec.labels.clear();
+        spec.labels = Default::default();
         spec.restart.hang_timeout_ms = Some(1);
         assert_eq!(fields(&spec), ["restart.hang_timeout"]);
     }

@@ -296,8 +296,10 @@ impl Leader<'_> {
             self.change_members(call, out);
             return;
         }
-        match self.command_of(&call.request) {
-            Some(Ok(command)) if codec::command_bytes(&command) > most_bytes_of_call(&command) => {
+        let command = self.command_of(&call.request);
+        let bytes = command.iter().flatten().map(codec::command_bytes).sum();
+        match command {
+            Some(Ok(command)) if bytes > most_bytes_of_call(&command) => {
                 let error = ApiError::new(
                     ErrorKind::InvalidArgument,
                     "REQUEST_TOO_LARGE",
@@ -319,7 +321,7 @@ impl Leader<'_> {
                     ..call
                 });
             }
-            Some(Ok(command)) => self.proposals.push(command, Some(call)),
+            Some(Ok(command)) => self.proposals.push_call(command, bytes, call),
             Some(Err(error)) => call.origin.respond(Response::Error(error), out),
             None => self.calls.reads.push(call),
         }

@@ -23,11 +23,18 @@ pub(super) struct Waiter {
     pub(super) deadline_ms: u64,
 }
 
+struct Queued {
+    command: Command,
+    /// Its size in an entry, which costs an encoding to find.
+    bytes: usize,
+    waiter: Option<Waiter>,
+}
+
 #[derive(Default)]
 pub(super) struct Proposals {
     /// See [`ReplicaConfig::proposer`](super::ReplicaConfig::proposer).
     proposer: u64,
-    queue: VecDeque<(Command, Option<Waiter>)>,
+    queue: VecDeque<Queued>,
     /// Last sequence number of each batch in flight.
     batches: VecDeque<u64>,
     waiters: BTreeMap<u64, Vec<Option<Waiter>>>,
@@ -64,11 +71,26 @@ impl Proposals {
     /// The same. True if it was queued.
     pub(super) fn offer(&mut self, command: Command, waiter: Option<Waiter>) -> bool {
         let is_open = command.since() <= self.version;
-        let is_queued = is_open && codec::command_bytes(&command) <= most_bytes(&command);
+        let bytes = codec::command_bytes(&command);
+        let is_queued = is_open && bytes <= most_bytes(&command);
         if is_queued {
-            self.queue.push_back((command, waiter));
+            self.queue.push_back(Queued {
+                command,
+                bytes,
+                waiter,
+            });
         }
         is_queued
+    }
+
+    /// Queues a caller's command, of which it is known that every master can apply it and that it takes so many bytes.
+    pub(super) fn push_call(&mut self, command: Command, bytes: usize, call: Waiter) {
+        let waiter = Some(call);
+        self.queue.push_back(Queued {
+            command,
+            bytes,
+            waiter,
+        });
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -129,14 +151,14 @@ impl Proposals {
             .flatten()
             .flatten();
         let mut all: Vec<Waiter> = flown.collect();
-        all.extend(self.queue.drain(..).filter_map(|(_, waiter)| waiter));
+        all.extend(self.queue.drain(..).filter_map(|queued| queued.waiter));
         self.batches.clear();
         all
     }
 
     /// Callers past their deadline; their commands stay on their way.
     pub(super) fn expire(&mut self, now_ms: u64) -> Vec<Waiter> {
-        let queued = self.queue.iter_mut().map(|(_, waiter)| waiter);
+        let queued = self.queue.iter_mut().map(|queued| &mut queued.waiter);
         queued
             .chain(self.waiters.values_mut().flatten())
             .filter_map(|slot| slot.take_if(|waiter| waiter.deadline_ms <= now_ms))
@@ -152,15 +174,12 @@ impl Proposals {
         let mut batch = Vec::new();
         while !self.queue.is_empty() && batch.len() < MAX_ENTRIES_PER_BATCH {
             let (mut commands, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some((command, _)) = self.queue.front() {
-                let size = codec::command_bytes(command);
-                if !commands.is_empty() && bytes + size > max_entry_bytes {
-                    break;
-                }
-                bytes += size;
-                let (command, waiter) = self.queue.pop_front().expect("the front was just seen");
-                commands.push(command);
-                waiters.push(waiter);
+            while let Some(next) = (self.queue)
+                .pop_front_if(|next| commands.is_empty() || bytes + next.bytes <= max_entry_bytes)
+            {
+                bytes += next.bytes;
+                commands.push(next.command);
+                waiters.push(next.waiter);
             }
             let entry = self.entry(stamp_ms, commands);
             batch.push(Drafted { entry, waiters });
@@ -171,14 +190,19 @@ impl Proposals {
     /// Puts a refused batch back where it was.
     fn put_back(&mut self, batch: Vec<Drafted>) {
         for drafted in batch.into_iter().rev() {
-            for pair in drafted
+            for (command, waiter) in drafted
                 .entry
                 .commands
                 .into_iter()
                 .zip(drafted.waiters)
                 .rev()
             {
-                self.queue.push_front(pair);
+                let bytes = codec::command_bytes(&command);
+                self.queue.push_front(Queued {
+                    command,
+                    bytes,
+                    waiter,
+                });
             }
         }
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::http::{StatusCode, Version};
 use axum::middleware::{Next, from_fn};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use berth_proto::to_status;
 use berth_tls::{Acceptor, Leaf, Peer, Remote, now_ms};
 use berth_types::api::{ApiError, ErrorKind};
@@ -40,6 +41,11 @@ pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> 
 
 impl Guard {
     async fn serve(self: Arc<Self>, mut request: Request, next: Next) -> Response {
+        // A page in a browser can make it say HTTP/1 to this host, and must not submit jobs.
+        if request.version() != Version::HTTP_2 {
+            let words = "calls need HTTP/2; pages here are /metrics and /targets\n";
+            return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, words).into_response();
+        }
         let Some(remote) = request.extensions().get::<Remote>().cloned() else {
             return tonic::Status::internal("the connection is not known").into_http();
         };

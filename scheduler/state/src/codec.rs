@@ -35,6 +35,8 @@ pub const MAX_ENTRY_BYTES: usize = 16 << 20;
 pub const MAX_PLAIN_ENTRY_BYTES: usize = 1 << 20;
 /// Most commands in one entry.
 pub const MAX_COMMANDS: usize = 65_536;
+/// Holds most commands, so that their buffer need not grow.
+const USUAL_BYTES: usize = 512;
 /// Commands known to this binary.
 const COMMANDS: u32 = 35;
 
@@ -126,7 +128,7 @@ pub fn encode_entry(entry: &LogEntry, layout: Layout) -> Bytes {
 
 /// Bytes that a command takes in an entry, at most.
 pub fn command_bytes(command: &Command) -> usize {
-    berth_codec::to_vec(Layout::Growing, command).len()
+    berth_codec::extend(Layout::Growing, command, Vec::with_capacity(USUAL_BYTES)).len()
 }
 
 /// Reads a log entry.

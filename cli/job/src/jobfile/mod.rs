@@ -143,7 +143,7 @@ pub(crate) fn read_keys(
         expected_ms: table.duration_ms("expected", faults).unwrap_or(0),
         grace_ms: (table.duration_ms("grace", faults)).unwrap_or(defaults.grace_ms),
         start_now: table.flag("start_now", faults).unwrap_or(false),
-        labels: table.map("labels", faults).unwrap_or_default(),
+        labels: table.map("labels", faults).unwrap_or_default().into(),
         speculation: table.flag("speculation", faults),
         starts: order::read_starts(&table, submitter, faults),
         ends_with: table.text("ends_with", faults),

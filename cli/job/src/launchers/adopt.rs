@@ -70,11 +70,13 @@ fn lay_beneath(spec: &mut JobSpec, set: &JobSpec, unset: &JobSpec) {
         restart.after_time_limit, starts.unmet, starts.one_at_a_time, starts.held,
         tasks.gpu_binding, tasks.without_slurm, tasks.signal, tasks.allocation,
     );
-    for (own, set) in [(&mut spec.env, &set.env), (&mut spec.labels, &set.labels)] {
-        for (name, value) in set {
-            own.entry(name.clone()).or_insert_with(|| value.clone());
-        }
+    for (name, value) in &set.env {
+        spec.env
+            .entry(name.clone())
+            .or_insert_with(|| value.clone());
     }
+    let own = std::mem::take(&mut spec.labels);
+    spec.labels = set.labels.clone().into_iter().chain(own).collect();
     let (set, unset, default) = (&set.groups[0], &unset.groups[0], GroupSpec::default());
     for group in &mut spec.groups {
         beneath!(group, set, unset, default;

@@ -122,7 +122,7 @@ fn spec() -> JobSpec {
         expected_ms: 2,
         grace_ms: 0,
         start_now: true,
-        labels: map(&[("team", "vision")]),
+        labels: map(&[("team", "vision")]).into(),
         speculation: Some(true),
         launcher: Some(start::launcher()),
         origin: Some(start::origin()),

@@ -43,11 +43,16 @@ impl Transition<'_> {
         job.array = self.begin_array(&job);
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
+        let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();
         self.state.derive_order(&job);
         self.state.jobs.insert(id, Arc::new(job));
-        self.state.set_waits_for(id, waits_for);
         let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
         self.job_event("job.submitted", id, &text);
+        // Most jobs are, and each look at the record is a walk through the tree of all jobs.
+        if is_ready {
+            return self.state.join_pending(id);
+        }
+        self.state.set_waits_for(id, waits_for);
         if spec.awaited_image().is_some() {
             self.job_event("job.importing", id, "waits for its image");
         }
