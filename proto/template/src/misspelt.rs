@@ -5,11 +5,17 @@ use crate::placeholder::{Placeholder, is_of_name};
 /// Names of at least this length may have a wrong letter; shorter ones differ by design, as `wd` and `ws` do.
 const LONG: usize = 5;
 /// Variables that tasks have anyway, and that differ from everyday names of parameters only in case.
-const OF_TASKS: [&str; 12] = [
+const OF_TASKS: [&str; 18] = [
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
     "NODE_RANK",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "HOSTNAME",
+    "PWD",
+    "TMPDIR",
+    "UID",
     "HOME",
     "PATH",
     "USER",
