@@ -154,12 +154,9 @@ impl Leader<'_> {
                 user,
             } => self.scaling(*job, group.as_deref(), *min_workers..=*max_workers, user),
             Request::ChangeJob { job, change, user } => {
-                let order = |job| JobOrder {
-                    job,
-                    change: change.clone(),
-                    user: user.clone(),
-                };
-                self.known(*job).map(|job| Command::ChangeJob(order(job)))
+                let (change, user) = (change.clone(), user.clone());
+                let order = |job| Command::ChangeJob(JobOrder { job, change, user });
+                self.known(*job).map(order)
             }
             Request::SetDrain { name, drain } => {
                 let node = self.check_is_staying(name).and(self.node_id(name));

@@ -17,16 +17,7 @@ pub(crate) enum Purpose {
         key: u128,
     },
     /// Submit these planned jobs together.
-    SubmitWorkflow {
-        /// Their numbers in the workload.
-        planned: Vec<usize>,
-        /// Its key.
-        key: u128,
-        /// What its jobs are listed under.
-        id: String,
-        /// The client is killed once it has sent the call, and never repeats it.
-        dies: bool,
-    },
+    SubmitWorkflow(SentWorkflow),
     /// Use a key again for something else: must be refused.
     ReuseKey,
     /// Submit nonsense: must be refused.
@@ -43,6 +34,18 @@ pub(crate) enum Purpose {
     Look,
     /// An operator's change.
     Operate(Operation),
+}
+
+/// A workflow on its way.
+#[derive(Clone, Debug)]
+pub(crate) struct SentWorkflow {
+    /// Numbers of its jobs in the workload.
+    pub(crate) planned: Vec<usize>,
+    pub(crate) key: u128,
+    /// What its jobs are listed under.
+    pub(crate) id: String,
+    /// The client is killed once it has sent the call, and never repeats it.
+    pub(crate) dies: bool,
 }
 
 /// An operator's change.

@@ -1,5 +1,6 @@
 //! Clients: calls to any master, repeated with the same key until the answer is known, and an oracle that compares.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_types::api::{Drain, ErrorKind, JobFilter, Request, Response};
@@ -150,7 +151,7 @@ impl World<'_> {
     }
 
     fn call(&mut self, number: usize, purpose: Purpose, request: Request) {
-        let dies = matches!(purpose, Purpose::SubmitWorkflow { dies: true, .. });
+        let dies = matches!(purpose, Purpose::SubmitWorkflow(ref sent) if sent.dies);
         self.clients[number].call = Some(Call {
             number: 0,
             purpose,
@@ -276,8 +277,8 @@ impl World<'_> {
     fn should_fit(&self, client: usize) -> bool {
         match self.clients[client].call.as_ref().map(|c| &c.purpose) {
             Some(Purpose::Submit { planned, .. }) => self.load.jobs[*planned].fits,
-            Some(Purpose::SubmitWorkflow { planned, .. }) => {
-                planned.iter().all(|job| self.load.jobs[*job].fits)
+            Some(Purpose::SubmitWorkflow(sent)) => {
+                sent.planned.iter().all(|job| self.load.jobs[*job].fits)
             }
             _ => false,
         }
@@ -292,12 +293,7 @@ impl World<'_> {
             (Purpose::Submit { planned, key }, Response::Submitted { job, duplicate }) => {
                 self.on_acknowledged(client, *planned, *key, *job, *duplicate)
             }
-            (
-                Purpose::SubmitWorkflow {
-                    planned, key, id, ..
-                },
-                _,
-            ) => self.on_workflow_answered(client, (planned, *key, id), &answer),
+            (Purpose::SubmitWorkflow(sent), _) => self.on_workflow_answered(client, sent, &answer),
             // Not every master has said yet what it knows: some may be off. The client comes again.
             (Purpose::Submit { planned, .. }, Response::Error(error))
                 if error.reason == "CLUSTER_NOT_UPGRADED" =>
@@ -334,13 +330,10 @@ impl World<'_> {
                 self.checkers.submissions.on_read(*job, *floor, view)
             }
             (Purpose::List, Response::Jobs { jobs, .. }) => {
-                let mut ids: Vec<JobId> = jobs.iter().map(|view| view.id).collect();
-                ids.sort_unstable();
-                ids.dedup();
-                if ids.len() == jobs.len() {
-                    Ok(())
-                } else {
-                    wrong("with a job twice", &answer)
+                let ids: BTreeSet<JobId> = jobs.iter().map(|view| view.id).collect();
+                match ids.len() == jobs.len() {
+                    true => Ok(()),
+                    false => wrong("with a job twice", &answer),
                 }
             }
             (Purpose::Operate(operation), _) => self.on_operated(operation.clone(), &answer),

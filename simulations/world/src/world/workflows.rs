@@ -7,7 +7,7 @@ use berth_types::api::{Request, Response};
 use berth_types::{After, When, Workflow, WorkflowJob};
 
 use super::World;
-use crate::client::Purpose;
+use crate::client::{Purpose, SentWorkflow};
 use crate::report::Violation;
 
 /// Jobs of a workflow.
@@ -50,21 +50,21 @@ impl World<'_> {
             workflow,
             earlier: BTreeMap::new(),
         };
-        Some((
-            Purpose::SubmitWorkflow {
-                planned,
-                key,
-                id,
-                dies,
-            },
-            request,
-        ))
+        let sent = SentWorkflow {
+            planned,
+            key,
+            id,
+            dies,
+        };
+        Some((Purpose::SubmitWorkflow(sent), request))
     }
 
     pub(super) fn on_workflow_answered(
         &mut self,
         client: usize,
-        (planned, key, id): (&[usize], u128, &str),
+        SentWorkflow {
+            planned, key, id, ..
+        }: &SentWorkflow,
         answer: &Response,
     ) -> Result<(), Violation> {
         let may_misfit = planned.iter().any(|job| !self.load.jobs[*job].fits);
