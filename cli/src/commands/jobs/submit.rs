@@ -50,7 +50,9 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     let client = context.client()?;
     upload::send(&client, specs(&mut workflow), args.yes).await?;
     let accepted = client.submit_workflow(args.key, &workflow).await;
-    let accepted = accepted.inspect_err(|error| tell_fate(&workflow, error))?;
+    let mut accepted = accepted.inspect_err(|error| tell_fate(&workflow, error))?;
+    // Without `--key`, the earlier try was this command's own.
+    accepted.duplicate &= args.key.is_some();
     match accepted.jobs.as_slice() {
         [id] => announce(context, &args, *id, accepted.duplicate)?,
         _ => announce_all(context, &args, &workflow, &accepted)?,
