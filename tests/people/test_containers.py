@@ -58,7 +58,8 @@ class Containers(Scenario):
         )
         self.assertEqual((ada.dir / "made").owner(), "ada")
         self.assertEqual(ada(f"cp -a {self.root} root; berth run --image root cat /etc/image -", "typed"), "inside\ntyped")
-        self.assertIn("checkpoint.watch needs python3", ada.refused("true", image=self.image, checkpoint={"watch": "last"}))
+        told = ada.refused("true", image=self.image, checkpoint={"watch": "last"})
+        self.assertIn("checkpoint.watch needs python3", told)
         self.assertEqual(ada.tries(f"berth run --image {self.image} sh -c 'exit 7'").returncode, 7)
         self.assertIn("cannot mount /srv/bob/x", ada.refused("true", image=self.image, mounts=["/srv/bob/x"]))
 

@@ -95,18 +95,10 @@ pub(crate) fn order(
     };
     let mut file = create(&socket.with_extension("gpus")).map_err(failed)?;
     write!(file, "{}{millicpu} {own}", mark(key)).map_err(failed)?;
-    let args = [
-        "berth-agent".to_owned(),
-        "step".to_owned(),
-        "--socket".to_owned(),
-        socket.display().to_string(),
-        "--idle".to_owned(),
-        format!("{}s", idle.as_secs()),
-    ];
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
-        args: args.into(),
+        args: host_args(&socket, idle),
         env,
         entry: manifest.account().map(|_| Entry {
             work_dir: work_dir.clone(),
@@ -118,6 +110,13 @@ pub(crate) fn order(
         fence: false,
         memo: Vec::new(),
     }))
+}
+
+/// The arguments with which this binary hosts a step.
+fn host_args(socket: &Path, idle: Duration) -> Vec<String> {
+    let (socket, idle) = (socket.to_string_lossy(), format!("{}s", idle.as_secs()));
+    let args = ["berth-agent", "step", "--socket", &socket, "--idle", &idle];
+    args.map(String::from).into()
 }
 
 /// The account may have put a link or a pipe there.

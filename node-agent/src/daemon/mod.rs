@@ -1,5 +1,5 @@
 //! The event loop: feeds facts into the core and carries out its effects. One thread; what may block, and whatever touches a
-//! user's files, goes to tokio's blocking pool and comes back as an [`event::Event`].
+//! user's files, goes to tokio's blocking pool and comes back as an event.
 //!
 //! Start reading at [`run`] in `startup.rs`, then `event_loop.rs` and `effects.rs`.
 
