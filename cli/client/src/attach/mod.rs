@@ -5,6 +5,6 @@ mod pipe;
 mod port;
 mod step;
 
-pub use pipe::{Outbox, running_attempt, task_of};
+pub use pipe::{Outbox, once_started, running_attempt, task_of};
 pub use port::forward;
 pub use step::{Ended, Request, StepConnection, StepHandle, new_step_id};

@@ -1,8 +1,10 @@
 //! The stream of bytes between a caller and a running task.
 
+use std::time::Duration;
+
 use berth_proto::v1::attach_request::Kind;
 use berth_proto::v1::{self, AttachTo};
-use berth_types::{Attempt, JobView};
+use berth_types::{Attempt, AttemptPhase, JobView, TaskPhase};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -11,6 +13,8 @@ use crate::error::Error;
 
 /// Messages to a program that may wait here.
 const ATTACH_AHEAD: usize = 16;
+/// First and longest pause before a job whose tasks start is looked at again.
+const START_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Takes what goes to the task. Dropping it ends that direction.
 pub type Outbox = tokio::sync::mpsc::Sender<v1::AttachRequest>;
@@ -34,6 +38,30 @@ impl Client {
         let outbox = outbox.expect("a call was made");
         Ok((outbox, answers))
     }
+}
+
+/// The job once its task of that rank, or each of them, has started or never will.
+///
+/// Tasks of an attempt start at different times: one node still pulls an image while the script on another wants to reach it.
+pub async fn once_started(
+    client: &Client,
+    mut job: JobView,
+    rank: Option<u32>,
+) -> Result<JobView, Error> {
+    let is_starting = |attempt: &Attempt| {
+        let mut tasks = (0u32..).zip(&attempt.tasks);
+        attempt.phase == AttemptPhase::Starting
+            && tasks.any(|(number, task)| {
+                rank.is_none_or(|rank| rank == number) && task.phase == TaskPhase::Assigned
+            })
+    };
+    let mut pause = START_PAUSE.0;
+    while job.attempt.as_ref().is_some_and(is_starting) {
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(START_PAUSE.1);
+        job = client.job(job.id).await?;
+    }
+    Ok(job)
 }
 
 /// The attempt that can be attached to.

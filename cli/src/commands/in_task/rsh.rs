@@ -1,6 +1,6 @@
 //! `berth rsh`: what `mpirun` and others take for `ssh` within a job, where no worker has a server for it.
 
-use berth_client::attach::{running_attempt, task_of};
+use berth_client::attach::{once_started, running_attempt, task_of};
 use berth_client::lookup::find;
 use berth_proto::v1::Begin;
 
@@ -32,7 +32,8 @@ pub(crate) async fn run(context: &Context, args: &[String]) -> Outcome {
         Failure::usage(format!("no worker of job {job} is on `{host}`"), hint)
     })?;
     let client = context.client_in(&job)?;
-    let job = find(&client, &job).await?;
+    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
+    let job = once_started(&client, find(&client, &job).await?, Some(rank)).await?;
     let attempt = running_attempt(&job)?;
     let begin = Begin {
         command: match command.is_empty() {
@@ -45,7 +46,6 @@ pub(crate) async fn run(context: &Context, args: &[String]) -> Outcome {
         },
         ..Begin::default()
     };
-    let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     beside(&client, task_of(&job, attempt, rank), begin, false).await
 }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::Client;
-use berth_client::attach::{Ended, Request, StepConnection, new_step_id, running_attempt, task_of};
+use berth_client::attach::{
+    Ended, Request, StepConnection, new_step_id, once_started, running_attempt, task_of,
+};
 use berth_client::lookup::{find, is_hidden};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
@@ -58,7 +60,7 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
 async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
     check_flags(&args)?;
     let client = context.client_in(id)?;
-    let job = find(&client, id).await?;
+    let job = once_started(&client, find(&client, id).await?, None).await?;
     let attempt = running_attempt(&job)?;
     if args.pty {
         let begin = Begin {
@@ -198,7 +200,7 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
 /// `berth shell`.
 pub(crate) async fn shell(context: &Context, args: Shell) -> Outcome {
     let client = context.client()?;
-    let job = find(&client, &args.id).await?;
+    let job = once_started(&client, find(&client, &args.id).await?, Some(args.rank)).await?;
     let attempt = running_attempt(&job)?;
     let begin = Begin {
         command: args.command,

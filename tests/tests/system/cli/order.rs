@@ -1,6 +1,9 @@
 //! Arrays, jobs that come after others, and programs within a job.
 
+use std::os::unix::fs::PermissionsExt;
+
 use berth_proto::v1::JobState;
+use berth_tests::cluster::{Cluster, Plan};
 use berth_tests::programs::Programs;
 use berth_tests::wait;
 
@@ -146,4 +149,35 @@ max_restarts = 0
         ["0: hello 0/2 0", "1: hello 1/2 1", "code 4"],
         "{ran:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_waits_for_a_worker_whose_node_is_late() {
+    let plan = Plan {
+        masters: 1,
+        agents: 2,
+        ..Plan::default()
+    };
+    let mut cluster = Cluster::lay_out(plan).await.unwrap();
+    // Job 1 finds n1 late and job 2 n2: in one of them it is not the script's own node.
+    let late = "#!/bin/sh\n[ \"n$BERTH_JOB_ID\" != \"$BERTH_NODE_NAME\" ] || sleep 1\n";
+    let prolog = job_file(cluster.dir(), "prolog", late);
+    std::fs::set_permissions(&prolog, PermissionsExt::from_mode(0o755)).unwrap();
+    cluster.start_master(1).unwrap();
+    for number in 0..2 {
+        let config = &cluster.agents[number].config;
+        let text = std::fs::read_to_string(config).unwrap();
+        std::fs::write(config, format!("{text}\n[hooks]\nprolog = {prolog:?}\n")).unwrap();
+        cluster.start_agent(number).unwrap();
+    }
+    cluster.ready().await.unwrap();
+    let text = format!(
+        "allocation = true\nworkers = 2\ngpus = 2\ncommand = '{} run echo here'\nrestart.max_restarts = 0\n",
+        cluster.programs().berth.display()
+    );
+    let file = job_file(cluster.dir(), "allocation.toml", &text);
+    for _ in 0..2 {
+        let ran = cluster.berth(&["submit", "--logs", &file]).await.unwrap();
+        assert_eq!(ran.out, "here\nhere\n", "{ran:?}");
+    }
 }
