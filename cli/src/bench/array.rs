@@ -39,7 +39,7 @@ pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
         ..ArraySpec::default()
     };
     let array = JobSpec {
-        array: Some(of(args.jobs)),
+        array: Some(of(args.jobs).into()),
         ..spec.clone()
     };
     // Half of the single jobs before and half behind it: a cluster with a longer history is slower.
@@ -56,7 +56,7 @@ pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
         parts: Vec::new(),
     };
     let waits = JobSpec {
-        array: Some(of(WAITING as usize)),
+        array: Some(of(WAITING as usize).into()),
         starts: StartRules {
             begin_ms: u64::MAX / 2,
             ..StartRules::default()

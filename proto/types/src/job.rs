@@ -192,7 +192,7 @@ pub struct JobSpec {
     pub speculation: Option<bool>,
     /// Its elements, if it is an array.
     #[serde(default)]
-    pub array: Option<ArraySpec>,
+    pub array: Option<Box<ArraySpec>>,
     /// What must have happened before it starts.
     #[serde(default)]
     pub starts: StartRules,
@@ -538,7 +538,7 @@ impl JobSpec {
             + self.checkpoint.dir.len()
             + self.starts.workflow.len()
             + self.setup.as_deref().map_or(0, Setup::text_bytes)
-            + self.array.as_ref().map_or(0, ArraySpec::text_bytes)
+            + self.array.as_deref().map_or(0, ArraySpec::text_bytes)
             + (self.origin.as_ref()).map_or(0, |origin| origin.directory.len())
             + (self.checkpoint.watch.as_ref()).map_or(0, |w| w.pattern.len() + w.complete.len())
     }

@@ -169,10 +169,12 @@ fn outline(spec: &JobSpec) -> JobSpec {
         expected_ms: spec.expected_ms,
         grace_ms: spec.grace_ms,
         starts: spec.starts.clone(),
-        array: spec.array.as_ref().map(|array| ArraySpec {
-            indices: array.indices.clone(),
-            limit: array.limit,
-            ..ArraySpec::default()
+        array: spec.array.as_ref().map(|array| {
+            Box::new(ArraySpec {
+                indices: array.indices.clone(),
+                limit: array.limit,
+                ..ArraySpec::default()
+            })
         }),
         ..JobSpec::default()
     }

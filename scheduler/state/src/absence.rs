@@ -183,10 +183,12 @@ impl State {
             return Some(at_stake.unwrap_or_else(|| since_ms(attempt.started_ms)));
         }
         // What only lost nodes have on their disks has to be done again, too.
-        let again = saved.zip(job.progress).and_then(|(saved, progress)| {
-            let steps = progress.step.saturating_sub(saved.step);
-            Some(steps.saturating_mul(progress.step_us?) / 1_000)
-        });
+        let again = saved
+            .zip(job.progress.as_deref())
+            .and_then(|(saved, progress)| {
+                let steps = progress.step.saturating_sub(saved.step);
+                Some(steps.saturating_mul(progress.step_us?) / 1_000)
+            });
         let first_ms = job.first_started_ms.unwrap_or(attempt.started_ms);
         Some(again.unwrap_or_else(|| since_ms(first_ms)))
     }

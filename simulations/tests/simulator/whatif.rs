@@ -222,11 +222,11 @@ fn a_policy_that_resizes_jobs_shows_what_it_gains() {
 #[test]
 fn arrays_and_jobs_that_wait_for_others_take_their_turn() {
     let mut sweep = job("sweep", (4, 4));
-    sweep.array = Some(ArraySpec {
+    sweep.array = Some(Box::new(ArraySpec {
         indices: Indices::of_numbers(0..10),
         limit: 2,
         ..ArraySpec::default()
-    });
+    }));
     let mut report = job("report", (1, 1));
     let when = When::Ok;
     let after = &mut report.starts.after;

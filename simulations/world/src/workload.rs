@@ -249,11 +249,11 @@ fn draw_job(number: usize, nodes: &[NodeSpec], dice: &mut Dice) -> PlannedJob {
     vary(number, &mut spec);
     if number % 7 == 3 && !spec.start_now {
         let count = 2 + number as u32 % 4;
-        spec.array = Some(ArraySpec {
+        spec.array = Some(Box::new(ArraySpec {
             indices: Indices::of_numbers(0..count),
             limit: number as u32 % 3,
             ..ArraySpec::default()
-        });
+        }));
     }
     PlannedJob {
         spec: Arc::new(spec),

@@ -150,7 +150,7 @@ pub(crate) fn read_keys(
         tasks: order::read_tasks(&table, faults),
         setup: setup::read(&table, (submitter, &paths), faults),
         dashboard: table.integer("dashboard", faults),
-        array,
+        array: array.map(Box::new),
         launcher: None,
         origin: None,
     };

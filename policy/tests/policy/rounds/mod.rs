@@ -474,11 +474,11 @@ proptest! {
             spec.expected_ms = 1_000 * seconds;
             spec.priority = priority;
             if number % 4 == 3 {
-                spec.array = Some(ArraySpec {
+                spec.array = Some(Box::new(ArraySpec {
                     indices: Indices::of_numbers(0..1 + number as u32 % 5),
                     limit: number as u32 % 3,
                     ..ArraySpec::default()
-                });
+                }));
             }
             if let Some(job) = before.filter(|_| number % 3 == 2) {
                 spec.starts.after.push(Dependency { job, when: When::Any });

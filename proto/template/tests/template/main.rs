@@ -59,10 +59,12 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
             command,
             ..GroupSpec::default()
         }],
-        array: (!parameters.is_empty()).then(|| ArraySpec {
-            indices: Indices::below(count),
-            limit: 0,
-            axes: parameters.iter().map(axis).collect(),
+        array: (!parameters.is_empty()).then(|| {
+            Box::new(ArraySpec {
+                indices: Indices::below(count),
+                limit: 0,
+                axes: parameters.iter().map(axis).collect(),
+            })
         }),
         ..JobSpec::default()
     }

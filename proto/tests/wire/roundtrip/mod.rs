@@ -128,14 +128,14 @@ fn spec() -> JobSpec {
         origin: Some(start::origin()),
         dashboard: Some(6006),
         setup: Some(setup::whole()),
-        array: Some(ArraySpec {
+        array: Some(Box::new(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
             limit: 2,
             axes: vec![Axis {
                 names: vec!["lr".into()],
                 rows: vec![vec!["0.1".into()], vec![String::new()]],
             }],
-        }),
+        })),
         starts: StartRules {
             after: after(),
             unmet: Unmet::Hold,

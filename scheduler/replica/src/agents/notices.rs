@@ -132,7 +132,7 @@ pub(super) fn is_evicted(attempt: &Attempt) -> bool {
 /// True if the log has a word of this attempt on its work. One that says nothing would not hear a request either.
 fn has_spoken(job: &Job, attempt: &Attempt) -> bool {
     let saved = job.checkpoints.first();
-    let progress = job.progress.as_ref();
+    let progress = job.progress.as_deref();
     saved.is_some_and(|saved| saved.epoch == attempt.epoch)
         || progress.is_some_and(|progress| progress.at_ms >= attempt.started_ms)
 }

@@ -82,7 +82,7 @@ impl Paces {
         let new = || Pace {
             epoch: key.epoch,
             gang: Gang::new(ranks, Thresholds::default()),
-            beat: Beat::expecting(job.progress.and_then(|p| p.step_us)),
+            beat: Beat::expecting(job.progress.as_ref().and_then(|p| p.step_us)),
             first_ms: now_ms,
             hang: None,
             balancing: BTreeSet::new(),

@@ -51,7 +51,7 @@ pub struct Job {
     /// Registered checkpoints, newest first; at most `spec.checkpoint.keep` (and 16).
     pub checkpoints: Vec<CheckpointRecord>,
     /// Newest progress.
-    pub progress: Option<Progress>,
+    pub progress: Option<Box<Progress>>,
     /// GPU-milliseconds attained by ended attempts (thousandths of GPUs times milliseconds / 1000).
     pub attained_gpu_ms: u64,
     /// How far it is, if it is an array.

@@ -38,11 +38,11 @@ const LIMITS: [Limit; 10] = [
     ),
     (
         |s, n| {
-            s.array = Some(ArraySpec {
+            s.array = Some(Box::new(ArraySpec {
                 indices: Indices::below(n as u32),
                 limit: 1,
                 axes: Vec::new(),
-            })
+            }))
         },
         1_000_000,
     ),

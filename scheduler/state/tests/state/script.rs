@@ -674,11 +674,11 @@ fn order(words: &Words<'_>, spec: &mut JobSpec) {
     let text = |name: &str| words.options.get(name).copied();
     if let Some(array) = text("array") {
         let (indices, limit) = array.split_once('%').unwrap_or((array, "0"));
-        spec.array = Some(ArraySpec {
+        spec.array = Some(Box::new(ArraySpec {
             indices: indices.parse().expect("indices"),
             limit: limit.parse().expect("a limit"),
             axes: Vec::new(),
-        });
+        }));
     }
     let after = text("after").into_iter().flat_map(|all| all.split(','));
     spec.starts.after = after

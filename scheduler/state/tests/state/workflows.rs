@@ -99,10 +99,10 @@ fn submitted(job: u64, duplicate: bool) -> CommandResult {
 #[test]
 fn jobs_get_their_ids_behind_those_that_they_wait_for() {
     let mut sweep = job("1", &["the prepare", "old"]);
-    Arc::make_mut(&mut sweep.spec).array = Some(ArraySpec {
+    Arc::make_mut(&mut sweep.spec).array = Some(Box::new(ArraySpec {
         indices: Indices::below(2),
         ..ArraySpec::default()
-    });
+    }));
     let jobs = vec![job("last", &["1"]), sweep, job("prepare", &[])];
     let mut state = cluster();
     assert_eq!(
@@ -184,14 +184,14 @@ fn the_largest_workflow_is_one_entry() {
 fn elements_keep_their_values_from_version_8_on() {
     for (version, kept) in [(7, None), (8, Some("0.2"))] {
         let mut spec = make::job("sweep", 1);
-        spec.array = Some(ArraySpec {
+        spec.array = Some(Box::new(ArraySpec {
             indices: Indices::below(2),
             limit: 0,
             axes: vec![Axis {
                 names: vec!["LR".into()],
                 rows: vec![vec!["0.1".into()], vec!["0.2".into()]],
             }],
-        });
+        }));
         let mut state = State::new();
         run(&mut state, Command::SetClusterVersion { version });
         run(&mut state, make::submit(make::key(1_000, 1), spec));

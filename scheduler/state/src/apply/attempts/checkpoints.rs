@@ -53,7 +53,11 @@ impl Transition<'_> {
         self.forget_copies(job);
         let text = format!("saved a checkpoint at step {}", record.step);
         self.job_event("job.checkpoint", job, &text);
-        let progress = self.state.jobs.get(&job).and_then(|job| job.progress);
+        let progress = self
+            .state
+            .jobs
+            .get(&job)
+            .and_then(|job| job.progress.as_deref().copied());
         self.account(job, |account, now| {
             account.on_checkpoint(now, record, progress.as_ref())
         });
@@ -115,7 +119,10 @@ impl Transition<'_> {
             .checkpoints
             .first()
             .is_some_and(|c| c.epoch == past.epoch);
-        let worked = job.progress.is_some_and(|progress| progress.step > step);
+        let worked = job
+            .progress
+            .as_ref()
+            .is_some_and(|progress| progress.step > step);
         let is_new = self.state.cluster_version >= LEFT_SINCE;
         if !is_new || saved || worked || ran_ms >= FAILS_WITHIN_MS {
             return;
@@ -152,11 +159,11 @@ impl Transition<'_> {
                 continue;
             };
             let current = known.attempt.as_ref().is_some_and(|a| a.epoch == *epoch);
-            if !current || known.progress.as_ref() == Some(progress) {
+            if !current || known.progress.as_deref() == Some(progress) {
                 continue;
             }
             if let Some(job) = self.state.job_mut(*job) {
-                job.progress = Some(*progress);
+                job.progress = Some(Box::new(*progress));
             }
             let account = self.state.accounts.get(job);
             if account.is_some_and(|account| account.is_news(progress)) {

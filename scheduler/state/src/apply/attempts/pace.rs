@@ -31,7 +31,11 @@ impl Transition<'_> {
         let reason = short(text);
         self.job_event(kind, job, &format!("{verb}{reason}"));
         if note == PaceNote::Hung {
-            let newest = self.state.jobs.get(&job).and_then(|job| job.progress);
+            let newest = self
+                .state
+                .jobs
+                .get(&job)
+                .and_then(|job| job.progress.as_deref().copied());
             if let Some(progress) = newest.filter(|progress| progress.at_ms >= started_ms) {
                 self.account(job, |account, now| {
                     account.spend(now, progress.at_ms, TimeClass::Hung)
