@@ -125,7 +125,6 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
             job.array.as_ref().map(elements_text).unwrap_or_default(),
         ),
         ("name", spec.name.clone()),
-        ("parameters", parameters_text(job)),
         ("user", spec.user.clone()),
         (
             "queue",
@@ -153,6 +152,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     for group in &spec.groups {
         text.push_str(&facts(&[("group", group_text(group))]));
     }
+    text.push_str(&facts(&[("parameters", parameters_text(job))]));
     text.push_str(&super::setup::start_text(spec));
     text.push_str(&super::setup::text(spec));
     if let Some(attempt) = &job.attempt {

@@ -18,6 +18,7 @@ use tonic_prost::ProstCodec;
 /// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, and `-` for who has no certificate.
 const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Submit", "as"),
+    ("/berth.v1.Jobs/SubmitWorkflow", "as"),
     ("/berth.v1.Jobs/Get", "asv"),
     ("/berth.v1.Jobs/List", "asv"),
     ("/berth.v1.Jobs/Cancel", "as"),
