@@ -76,6 +76,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-config",
             "berth-host",
             "berth-types",
+            "berth-workspace-hack",
         ],
     ),
     (
@@ -89,6 +90,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-config",
             "berth-host",
             "berth-types",
+            "berth-workspace-hack",
         ],
     ),
     (
@@ -115,6 +117,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-tls",
             "berth-host",
             "berth-types",
+            "berth-workspace-hack",
         ],
     ),
     (
@@ -130,8 +133,10 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-config",
             "berth-host",
             "berth-types",
+            "berth-workspace-hack",
         ],
     ),
+    ("berth-workspace-hack", &[]),
     ("berth-fake-host", &[]),
     ("berth-fake-nvml", &[]),
     (
