@@ -174,7 +174,7 @@ impl Policy for Gavel {
         for (index, kind) in self.turns(&rows, &shares) {
             let job = &fleet.jobs[index];
             let gpus = job.bounds.0;
-            let suits = fleet.kinds[kind].suits(job.job);
+            let suits = job.suits(&fleet.kinds[kind]);
             if !placed[index] && suits && gpus <= room[kind] {
                 room[kind] -= gpus;
                 placed[index] = true;
@@ -201,7 +201,7 @@ fn rows<'f, 'a>(fleet: &'f Fleet<'a>) -> Vec<Row<'f, 'a>> {
         let gpus = job.bounds.0;
         let speed = job.insight.and_then(|insight| insight.speed.as_ref());
         let kinds = fleet.kinds.iter().map(|kind| {
-            if gpus > kind.gpus() || !kind.suits(job.job) {
+            if gpus > kind.gpus() || !job.suits(kind) {
                 return HARDLY;
             }
             let configuration = Configuration {

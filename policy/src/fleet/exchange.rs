@@ -63,7 +63,7 @@ pub fn waits_for_others<'f>(
         let job = &fleet.jobs[index];
         let would_do = |(kind, open): (&Kind, &u32)| {
             let gpus = (*open).min(kind.gpus_for(&job.needed()));
-            gpus >= job.bounds.0 && kind.suits(job.job)
+            gpus >= job.bounds.0 && job.suits(kind)
         };
         !unseated.contains(&index) && fleet.kinds.iter().zip(&open).any(would_do)
     }

@@ -8,7 +8,7 @@ use berth_planner::health;
 use berth_planner::insight::Insight;
 use berth_planner::policy::View;
 use berth_planner::{Job, Node};
-use berth_types::{Admission, AttemptPhase, GpuShare, JobId, MILLI, NodeId, Offer, TaskPlacement};
+use berth_types::{Admission, AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeId, Offer, TaskPlacement};
 
 use super::host::Host;
 
@@ -66,6 +66,9 @@ pub struct Managed<'a> {
     pub is_other: bool,
     /// For one of another shape: indices of the kinds on which it can start.
     pub fits_on: Vec<usize>,
+    /// For one that runs and [selects nodes](berth_types::GroupSpec::selects_nodes): those of its kind, and of its domain, that it
+    /// may use.
+    pub only_on: Option<BTreeSet<NodeId>>,
     /// True if it stays where it is until it ends, or for long.
     pub stays: bool,
 }
@@ -194,7 +197,7 @@ impl<'a> Fleet<'a> {
     pub fn suits(&self, job: &Managed<'_>, kind: usize) -> bool {
         match job.is_other {
             true => job.fits_on.contains(&kind),
-            false => self.kinds[kind].suits(job.job),
+            false => job.suits(&self.kinds[kind]),
         }
     }
 
@@ -323,12 +326,6 @@ impl Kind {
         sizes.dedup();
         sizes
     }
-
-    /// True if its nodes suit a job that does not [select nodes](berth_types::GroupSpec::selects_nodes).
-    pub fn suits(&self, job: &Job) -> bool {
-        let mut groups = job.spec.groups.iter();
-        groups.all(|group| group.constraints().allow(self))
-    }
 }
 
 impl Offer for Kind {
@@ -350,6 +347,19 @@ impl Offer for Kind {
 }
 
 impl Managed<'_> {
+    /// True if it may have GPUs of this kind, unless it is of another shape.
+    pub fn suits(&self, kind: &Kind) -> bool {
+        match &self.only_on {
+            Some(nodes) => kind.nodes.iter().any(|own| nodes.contains(&own.node)),
+            None => (self.job.spec.groups.iter()).all(|group| group.constraints().allow(kind)),
+        }
+    }
+
+    /// True if it may have GPUs of this node, given that its kind suits.
+    pub fn may_use(&self, node: NodeId) -> bool {
+        (self.only_on.as_ref()).is_none_or(|nodes| nodes.contains(&node))
+    }
+
     /// CPUs and host memory that each of its workers needs. What those of another shape need is the planner's to find.
     pub fn needed(&self) -> Host {
         match self.job.spec.groups.as_slice() {
@@ -493,8 +503,8 @@ fn alike(node: &Node) -> Option<(&str, u64)> {
     alike.then_some((&*first.model, mem_bytes))
 }
 
-/// A job of one gang of workers with a whole GPU each, on one kind or on none. Who selects nodes is none:
-/// nodes of a kind would not be equal to it.
+/// A job of one gang of workers with a whole GPU each, on one kind or on none. Who selects nodes is one only while it runs: a
+/// count of GPUs does not tell where it can start.
 fn managed<'a>(
     job: &'a Arc<Job>,
     view: &'a View,
@@ -503,9 +513,7 @@ fn managed<'a>(
     let [group] = job.spec.groups.as_slice() else {
         return None;
     };
-    let plain = group.resources.milligpu == MILLI
-        && (group.gang || group.max_workers == 1)
-        && !group.selects_nodes();
+    let plain = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
     if !plain || job.fencing.is_some() || job.spec.start_now {
         return None;
     }
@@ -526,6 +534,13 @@ fn managed<'a>(
             })
         }
     };
+    let (mut only_on, mut most) = (None, group.max_workers);
+    if group.selects_nodes() {
+        let nodes = nodes_for(group, held.as_ref()?, view, kind_of);
+        most = most.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
+        only_on = Some(nodes.iter().map(|node| node.id).collect());
+    }
+    let least = group.min_workers.max(1);
     let insight = view.insights.get(&job.id);
     let pinned = view.state.reservations.contains_key(&job.id)
         || view.state.next_specs.contains_key(&job.id)
@@ -535,14 +550,35 @@ fn managed<'a>(
     Some(Managed {
         job,
         insight,
-        bounds: (group.min_workers.max(1), group.max_workers),
+        bounds: (least, most.max(least)),
         held,
         pinned,
         spared: 0,
         is_other: false,
         fits_on: Vec::new(),
+        only_on,
         stays: false,
     })
+}
+
+/// The nodes to which a running group can spread.
+fn nodes_for<'a>(
+    group: &GroupSpec,
+    held: &Held,
+    view: &'a View,
+    kind_of: &BTreeMap<NodeId, usize>,
+) -> Vec<&'a Node> {
+    let node = |id: &NodeId| view.state.nodes.get(id).map(|node| &**node);
+    let first = held.gpus.first().and_then(|(id, _)| node(id));
+    let is_near = |other: &Node| {
+        let near = group.within.zip(first);
+        near.is_none_or(|(within, first)| within.joins(&first.spec, &other.spec))
+    };
+    let of_kind = kind_of.iter().filter(|(_, kind)| **kind == held.kind);
+    let nodes = of_kind.filter_map(|(id, _)| node(id));
+    nodes
+        .filter(|node| group.constraints().allow(&*node.spec) && is_near(node))
+        .collect()
 }
 
 /// GPUs that a job's tasks hold, or that are reserved for it.

@@ -262,6 +262,7 @@ fn other<'a>(job: &'a Arc<Job>, view: &'a View, largest: u32) -> Option<Managed<
         spared: 0,
         is_other: true,
         fits_on: Vec::new(),
+        only_on: None,
         stays: false,
     })
 }

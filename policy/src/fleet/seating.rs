@@ -3,6 +3,7 @@
 //! Sizes of powers of two up to a node, and whole nodes above, always fit if the sum does: in the order of decreasing
 //! size, what is left of each node is a multiple of the size at hand. Other sizes are split over nodes where they must.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{GpuShare, JobId, MILLI, NodeId, Rank, TaskPlacement};
@@ -72,17 +73,21 @@ pub fn seat(
             }
         }
         others.values().for_each(|taken| room.leave_to(taken));
-        // Pinned jobs first, as nothing can move them; then the larger, and of equal ones those that can stay.
-        order
-            .sort_by_key(|(job, gpus)| (!job.pinned, std::cmp::Reverse(*gpus), !keeps(job, *gpus)));
+        // Pinned jobs first, as nothing can move them, and those that select nodes; then the larger, and of equal ones those that
+        // can stay.
+        order.sort_by_key(|(job, gpus)| {
+            let choice = (!job.pinned, job.only_on.is_none());
+            let may_grow = job.only_on.is_some() && !keeps(job, *gpus);
+            (choice, may_grow, Reverse(*gpus), !keeps(job, *gpus))
+        });
         for (job, gpus) in order {
             let stays = keeps(job, gpus) && room.still_there(job);
             room.disclaim(job);
             let found = match stays {
                 true => job.held.as_ref().map(|held| held.gpus.clone()),
                 false => match order_of {
-                    Order::Packed => room.find(kind, gpus, job.needed()),
-                    Order::ByNode => room.first(gpus),
+                    Order::Packed => room.find(kind, gpus, job),
+                    Order::ByNode => room.first(gpus, job),
                 },
             };
             // Who finds no place of the new size stays.
@@ -196,10 +201,11 @@ impl Room {
         }
     }
 
-    fn first(&self, gpus: u32) -> Option<Vec<(NodeId, u16)>> {
+    fn first(&self, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
         let free = self
             .free
             .iter()
+            .filter(|(node, _)| job.may_use(**node))
             .flat_map(|(node, free)| free.iter().map(|gpu| (*node, *gpu)));
         let found: Vec<(NodeId, u16)> = free.take(gpus as usize).collect();
         (found.len() == gpus as usize).then_some(found)
@@ -213,10 +219,14 @@ impl Room {
         }
     }
 
-    fn find(&self, kind: &Kind, gpus: u32, needed: Host) -> Option<Vec<(NodeId, u16)>> {
-        let each = kind.gpus_per_node.max(1);
+    fn find(&self, kind: &Kind, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
+        let (each, needed) = (kind.gpus_per_node.max(1), job.needed());
         let mut found = Vec::with_capacity(gpus as usize);
+        // Nodes that it has already, or may not have.
         let mut used: BTreeSet<NodeId> = BTreeSet::new();
+        if let Some(nodes) = &job.only_on {
+            used.extend(self.free.keys().filter(|node| !nodes.contains(node)));
+        }
         let mut left = gpus;
         while left > 0 {
             let wanted = left.min(each) as usize;
@@ -258,7 +268,7 @@ impl Room {
     fn emptiest(&self, used: &BTreeSet<NodeId>, needed: &Host) -> Option<(NodeId, &BTreeSet<u16>)> {
         let open = self.free.iter().filter(|(node, _)| !used.contains(node));
         let open = open.map(|(node, free)| (self.room(*node, free, needed), *node, free));
-        let most = open.max_by_key(|(room, node, _)| (*room, std::cmp::Reverse(*node)));
+        let most = open.max_by_key(|(room, node, _)| (*room, Reverse(*node)));
         most.filter(|(room, ..)| *room > 0)
             .map(|(_, node, free)| (node, free))
     }

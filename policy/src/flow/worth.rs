@@ -256,9 +256,9 @@ impl Worth {
             goodput.map(|goodput| (index, gpus, goodput))
         };
         let known = self.speeds.get(&job.job.id);
-        // Where a job of another shape fits changes from round to round.
-        let known =
-            known.filter(|known| known.of == of && outlook.speed.is_some() && !job.is_other);
+        // Where a job of another shape, or one that selects nodes, fits changes from round to round.
+        let is_plain = !job.is_other && job.only_on.is_none();
+        let known = known.filter(|known| known.of == of && outlook.speed.is_some() && is_plain);
         let mut options = match known {
             Some(known) => known.options.clone(),
             None => {

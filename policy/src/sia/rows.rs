@@ -152,7 +152,7 @@ fn options(fleet: &Fleet<'_>, job: &Managed<'_>, speed: &dyn Speed, most: u32) -
         .kinds
         .iter()
         .enumerate()
-        .filter(|(_, k)| k.suits(job.job))
+        .filter(|(_, k)| job.suits(k))
     {
         let most = most.min(kind.gpus_for(&job.needed()));
         for gpus in (kind.sizes().into_iter()).filter(|gpus| (least..=most).contains(gpus)) {
@@ -175,7 +175,7 @@ fn options(fleet: &Fleet<'_>, job: &Managed<'_>, speed: &dyn Speed, most: u32) -
 
 /// True if a job's least size fits on GPUs of this kind, with the CPUs and the memory that it needs.
 fn has_room(kind: &Kind, job: &Managed<'_>) -> bool {
-    kind.suits(job.job) && kind.gpus_for(&job.needed()) >= job.bounds.0
+    job.suits(kind) && kind.gpus_for(&job.needed()) >= job.bounds.0
 }
 
 /// Of a job about which nothing is known: its least size, the same everywhere.

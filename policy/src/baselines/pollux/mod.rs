@@ -144,8 +144,7 @@ impl Policy for Pollux {
             given.retain(|_, row| row.iter().any(|count| *count > 0));
             chosen.extend(given.keys().filter_map(|id| fleet.position(*id)));
             for (index, row) in chosen.iter().zip(given.values_mut()) {
-                let suits = |kind: usize| fleet.kinds[kind].suits(fleet.jobs[*index].job);
-                pieces.keep_commonest(row, suits);
+                pieces.keep_commonest(row, &fleet, &fleet.jobs[*index]);
             }
         }
         let least = |job: &Managed<'_>, row: &Genes| {

@@ -106,17 +106,17 @@ impl Pieces {
 
     /// Gives up all GPUs but those of the kind that there are most of, among those that suit; of equally many, of the scarcer
     /// kind.
-    pub(super) fn keep_commonest(&self, row: &mut [u8], suits: impl Fn(usize) -> bool) {
+    pub(super) fn keep_commonest(&self, row: &mut [u8], fleet: &Fleet<'_>, job: &Managed<'_>) {
         let mut counts = vec![0u32; self.gpus.len()];
         for (piece, count) in self.pieces.iter().zip(row.iter()) {
             counts[piece.kind] += u32::from(*count);
         }
         let rank = |kind: &usize| (counts[*kind], std::cmp::Reverse(self.gpus[*kind]), *kind);
         let kept = (0..counts.len())
-            .filter(|kind| suits(*kind))
+            .filter(|kind| job.suits(&fleet.kinds[*kind]))
             .max_by_key(rank);
         for (piece, count) in self.pieces.iter().zip(row.iter_mut()) {
-            if Some(piece.kind) != kept {
+            if Some(piece.kind) != kept || !job.may_use(piece.node) {
                 *count = 0;
             }
         }

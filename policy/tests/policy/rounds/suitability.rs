@@ -204,3 +204,48 @@ fn nobody_shrinks_for_the_second_of_two_jobs_that_want_one_place() {
         );
     }
 }
+
+#[test]
+fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
+    let ways: [(Select, &[usize]); 3] = [
+        (
+            |job| job.groups[0].exclude_nodes = vec!["n0".into()],
+            &[1, 2],
+        ),
+        (
+            |job| job.groups[0].nodes = vec!["n0".into(), "n2".into()],
+            &[0, 2],
+        ),
+        (|job| job.groups[0].within = Some(Within::Rack), &[0, 2]),
+    ];
+    for name in ["flow", "learned", "sia"] {
+        for (select, expected) in ways {
+            let mut cluster = Cluster::new(&[]);
+            for index in 0..3 {
+                let mut spec = node(index, 4);
+                spec.rack = format!("r{}", index % 2);
+                let (spec, incarnation) = (Arc::new(spec), 1);
+                cluster.commit(Command::RegisterNode { spec, incarnation });
+            }
+            let mut spec = job(2, 1_000);
+            select(&mut spec);
+            spec.groups[0].max_workers = 12;
+            let other = cluster.submit(job(10, 1_000)).expect("it fits");
+            cluster.round(&mut *by_name("fifo").expect("it is listed"));
+            let elastic = cluster.submit(spec).expect("it fits");
+            cluster.round(&mut *by_name("fifo").expect("it is listed"));
+            cluster.begin(elastic);
+            cluster.end(other);
+            cluster.insights.insert(elastic, known(1e6, 0.0));
+            cluster.now_ms += 3_600_000;
+            assert!(!evictions(&mut cluster, name).is_empty(), "{name}");
+            assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
+            cluster.begin(elastic);
+            if name != "sia" {
+                let large = cluster.submit(urgent(12, |_| ())).expect("it fits");
+                evictions(&mut cluster, name);
+                assert_eq!(nodes_of(&cluster, large), [0, 1, 2], "{name}");
+            }
+        }
+    }
+}
