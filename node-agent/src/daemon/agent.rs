@@ -32,7 +32,6 @@ use crate::gpu::inventory::Gpus;
 use crate::gpu::watch::{self as probes, News};
 use crate::health::disk_space;
 use crate::health::hooks;
-use crate::keeper::orphans::marked_task;
 use crate::keeper::protocol::Request;
 use crate::launch::devices;
 use crate::launch::legacy;
@@ -424,14 +423,11 @@ impl Agent {
     }
 
     pub(crate) fn show_stacks(&mut self, key: TaskKey, pid: u32) {
-        // A process that is gone may have left its number to another one.
-        let tasks_dir = self.layout.tasks();
-        let is_there = |by: &&ByItself| marked_task(by.pid, &tasks_dir) == Some(key);
-        let by_itself = self.stacks.get(&key).filter(is_there).copied();
-        match by_itself {
-            Some(ByItself { signal: None, .. }) => self.tell_task(key, &TaskMessage::ShowStacks),
-            _ => stacks::show(by_itself, pid, self.layout.clone(), key),
-        }
+        let line = socket::message_line(&TaskMessage::ShowStacks, self.clock.now_ms());
+        let outboxes = self.tasks.get(&key).cloned().unwrap_or_default();
+        let ask = move || (outboxes.iter()).for_each(|outbox| _ = outbox.try_send(line.clone()));
+        let by_itself = self.stacks.get(&key).copied();
+        tokio::spawn(stacks::show(by_itself, ask, pid, self.layout.clone(), key));
     }
 
     pub(crate) fn tell_task(&mut self, key: TaskKey, message: &TaskMessage) {

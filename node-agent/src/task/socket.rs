@@ -3,7 +3,7 @@
 //! Which task speaks is told by the peer's environment (`BERTH_TASK_DIR`, read from `/proc` by the peer's process id),
 //! else by what it says in its hello. Both only choose among the tasks of the account that the kernel names for the peer.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
 use berth_types::{BatchReport, CheckpointFile, StepTimes, TaskKey, TaskProgress};
@@ -174,12 +174,11 @@ pub(crate) fn message_line(message: &TaskMessage, now_ms: u64) -> String {
 }
 
 /// Accepts connections for ever.
-pub(crate) async fn serve(listener: UnixListener, tasks_dir: std::path::PathBuf, out: EventSender) {
+pub(crate) async fn serve(listener: UnixListener, tasks_dir: PathBuf, out: EventSender) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let (tasks_dir, out) = (tasks_dir.clone(), out.clone());
-                tokio::spawn(async move { connection(stream, &tasks_dir, out).await });
+                tokio::spawn(connection(stream, tasks_dir.clone(), out.clone()));
             }
             Err(error) => {
                 tracing::warn!(%error, "a task cannot be accepted");
@@ -189,10 +188,12 @@ pub(crate) async fn serve(listener: UnixListener, tasks_dir: std::path::PathBuf,
     }
 }
 
-async fn connection(stream: UnixStream, tasks_dir: &Path, out: EventSender) {
+async fn connection(stream: UnixStream, tasks_dir: PathBuf, out: EventSender) {
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     let pid = pid.and_then(Pid::from_raw);
-    let marked = pid.and_then(|pid| marked_task(pid, tasks_dir));
+    // The environment of a process that waits for a file system that hangs can be as long in coming.
+    let marked = tokio::task::spawn_blocking(move || marked_task(pid?, &tasks_dir));
+    let marked = marked.await.ok().flatten();
     let uid = stream.peer_cred().ok().map(|peer| peer.uid());
     let speaker = Speaker { pid, uid, marked };
     let (reader, writer) = stream.into_split();

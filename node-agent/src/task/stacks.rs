@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::entry::Entry;
 use crate::gpu::procfs::{parent_and_start, real_uid};
+use crate::keeper::orphans::marked_task;
 use crate::layout::Layout;
 use crate::task::manifest::{self, TaskManifest};
 
@@ -46,33 +47,42 @@ impl ByItself {
     }
 }
 
-/// Has the stacks of a task written to its log.
-pub(crate) fn show(by_itself: Option<ByItself>, pid: u32, layout: Layout, key: TaskKey) {
-    if let Some(ByItself { pid, signal }) = by_itself
-        && signal.is_some_and(|signal| kill_process(pid, signal).is_ok())
-    {
-        return;
-    }
-    tokio::spawn(async move {
-        let mut any = false;
+/// Has the stacks of a task written to its log. `ask` sends it the message.
+pub(crate) async fn show(
+    by_itself: Option<ByItself>,
+    ask: impl FnOnce() + Send + 'static,
+    pid: u32,
+    layout: Layout,
+    key: TaskKey,
+) {
+    let found = tokio::task::spawn_blocking(move || {
+        // A process that is gone may have left its number to another one.
+        let by_itself = by_itself.filter(|by| marked_task(by.pid, &layout.tasks()) == Some(key));
+        match by_itself.map(|by| (by.pid, by.signal)) {
+            Some((_, None)) => {
+                ask();
+                return None;
+            }
+            Some((pid, Some(signal))) if kill_process(pid, signal).is_ok() => return None,
+            _ => {}
+        }
+        let manifest = TaskManifest::of(&layout, key).ok()?;
         // Behind a shell or a launcher it is a child that hangs.
-        let found = tokio::task::spawn_blocking(move || {
-            let manifest = TaskManifest::of(&layout, key)?;
-            let (uid, mut family) = (manifest.uid(), family(pid));
-            family.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
-            manifest::error_log(&layout, key)
-                .map(|log| (family, log, Entry::of(manifest.account())))
-        });
-        let Ok(Ok((family, log, entry))) = found.await else {
-            return;
-        };
-        for pid in family {
-            any |= dump(pid, &log, &entry).await;
-        }
-        if !any {
-            tracing::info!(pid, "the stacks of a task cannot be seen");
-        }
+        let (uid, mut family) = (manifest.uid(), family(pid));
+        family.retain(|pid| uid.is_none() || real_uid(*pid) == uid);
+        let log = manifest::error_log(&layout, key).ok()?;
+        Some((family, log, Entry::of(manifest.account())))
     });
+    let Ok(Some((family, log, entry))) = found.await else {
+        return;
+    };
+    let mut any = false;
+    for pid in family {
+        any |= dump(pid, &log, &entry).await;
+    }
+    if !any {
+        tracing::info!(pid, "the stacks of a task cannot be seen");
+    }
 }
 
 /// Has `py-spy` write the stacks of one process; false if it cannot, or if that is no Python.
