@@ -153,7 +153,6 @@ pub async fn page(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::BTreeMap;
     use std::sync::Arc;
 
     use berth_types::{JobSpec, JobState};
@@ -161,32 +160,13 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn job(id: u64, name: &str) -> JobView {
+        let spec = JobSpec {
+            name: name.into(),
+            ..JobSpec::default()
+        };
         JobView {
-            id: JobId(id),
-            spec: Arc::new(JobSpec {
-                name: name.into(),
-                ..JobSpec::default()
-            }),
             state: JobState::Completed,
-            reason: String::new(),
-            reason_text: String::new(),
-            submitted_ms: 0,
-            started_ms: None,
-            ended_ms: None,
-            outcome: None,
-            attempt: None,
-            past: Vec::new(),
-            restarts: 0,
-            checkpoints: Vec::new(),
-            places: Vec::new(),
-            progress: None,
-            node_names: BTreeMap::new(),
-            at_stake_ms: None,
-            saves_first: false,
-            array: None,
-            element: None,
-            waits_for: Vec::new(),
-            parameters: [].into(),
+            ..JobView::new(JobId(id), Arc::new(spec))
         }
     }
 

@@ -49,28 +49,10 @@ fn spec(name: &str, workers: u32) -> Arc<JobSpec> {
 
 fn pending(id: u64) -> JobView {
     JobView {
-        id: JobId(id),
-        spec: spec("digits", 4),
-        state: JobState::Pending,
         reason: "Resources".into(),
         reason_text: "needs 2 GPUs, 1 is free".into(),
         submitted_ms: T0,
-        started_ms: None,
-        ended_ms: None,
-        outcome: None,
-        attempt: None,
-        past: Vec::new(),
-        restarts: 0,
-        checkpoints: Vec::new(),
-        places: Vec::new(),
-        progress: None,
-        node_names: BTreeMap::new(),
-        at_stake_ms: None,
-        saves_first: false,
-        array: None,
-        element: None,
-        waits_for: Vec::new(),
-        parameters: [].into(),
+        ..JobView::new(JobId(id), spec("digits", 4))
     }
 }
 

@@ -511,6 +511,36 @@ pub struct JobView {
     pub parameters: BTreeMap<String, String>,
 }
 
+impl JobView {
+    /// A job that waits, and of which nothing else is known.
+    pub fn new(id: JobId, spec: Arc<JobSpec>) -> Self {
+        Self {
+            id,
+            spec,
+            state: JobState::Pending,
+            reason: String::new(),
+            reason_text: String::new(),
+            submitted_ms: 0,
+            started_ms: None,
+            ended_ms: None,
+            outcome: None,
+            attempt: None,
+            past: Vec::new(),
+            restarts: 0,
+            checkpoints: Vec::new(),
+            places: Vec::new(),
+            progress: None,
+            node_names: BTreeMap::new(),
+            at_stake_ms: None,
+            saves_first: false,
+            array: None,
+            element: None,
+            waits_for: Vec::new(),
+            parameters: BTreeMap::new(),
+        }
+    }
+}
+
 /// How far the elements of an array are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrayView {

@@ -321,7 +321,6 @@ pub(crate) fn exit_code(job: &JobView) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::sync::Arc;
 
     use berth_types::{JobSpec, JobState, Outcome as End};
@@ -329,32 +328,14 @@ mod tests {
     use super::*;
 
     fn job(id: u64, name: &str, outcome: Option<End>) -> JobView {
+        let spec = JobSpec {
+            name: name.into(),
+            ..JobSpec::default()
+        };
         JobView {
-            id: JobId(id),
-            spec: Arc::new(JobSpec {
-                name: name.into(),
-                ..JobSpec::default()
-            }),
             state: JobState::Completed,
-            reason: String::new(),
-            reason_text: String::new(),
-            submitted_ms: 0,
-            started_ms: None,
-            ended_ms: None,
             outcome,
-            attempt: None,
-            past: Vec::new(),
-            restarts: 0,
-            checkpoints: Vec::new(),
-            places: Vec::new(),
-            progress: None,
-            node_names: BTreeMap::new(),
-            at_stake_ms: None,
-            saves_first: false,
-            array: None,
-            element: None,
-            waits_for: Vec::new(),
-            parameters: [].into(),
+            ..JobView::new(JobId(id), Arc::new(spec))
         }
     }
 
