@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use berth_types::{
-    AttemptEnd, CheckpointPlaces, CheckpointRecord, JobState, JobView, NodeId, Outcome,
+    AttemptEnd, CheckpointPlaces, CheckpointRecord, JobId, JobState, JobView, NodeId, Outcome, When,
 };
 
 /// The state in one word; also what `--state` takes.
@@ -119,6 +119,7 @@ pub fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Completed => "completed".into(),
         Outcome::Failed { code: -1 } => "could not start".into(),
+        Outcome::Failed { code: 0 } => "failed without an exit code".into(),
         Outcome::Failed { code } if (129..=192).contains(code) => {
             format!("exit code {code}, signal {}", code - 128)
         }
@@ -128,6 +129,14 @@ pub fn outcome_text(outcome: &Outcome) -> String {
         Outcome::NodeLost => "node lost".into(),
         Outcome::Rejected => "could not start now".into(),
     }
+}
+
+/// True for a job that never ran because no other failed, or that came after one of `needless`. Its workflow has not failed by that.
+pub fn was_needless(job: &JobView, needless: &BTreeSet<JobId>) -> bool {
+    let mut after = job.spec.starts.after.iter();
+    job.outcome == Some(Outcome::Cancelled)
+        && job.started_ms.is_none()
+        && after.any(|d| d.when == When::Failed || needless.contains(&d.job))
 }
 
 /// How an attempt ended, in a few words.

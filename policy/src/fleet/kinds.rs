@@ -8,7 +8,9 @@ use berth_planner::health;
 use berth_planner::insight::Insight;
 use berth_planner::policy::View;
 use berth_planner::{Job, Node};
-use berth_types::{Admission, AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeId, Offer, TaskPlacement};
+use berth_types::{
+    Admission, AttemptPhase, GpuShare, GroupSpec, JobId, MILLI, NodeId, Offer, TaskPlacement,
+};
 
 use super::host::Host;
 

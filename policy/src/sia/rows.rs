@@ -148,12 +148,7 @@ fn options(fleet: &Fleet<'_>, job: &Managed<'_>, speed: &dyn Speed, most: u32) -
         most.clamp(least, all)
     };
     let mut found = Vec::new();
-    for (index, kind) in fleet
-        .kinds
-        .iter()
-        .enumerate()
-        .filter(|(_, k)| job.suits(k))
-    {
+    for (index, kind) in fleet.kinds.iter().enumerate().filter(|(_, k)| job.suits(k)) {
         let most = most.min(kind.gpus_for(&job.needed()));
         for gpus in (kind.sizes().into_iter()).filter(|gpus| (least..=most).contains(gpus)) {
             let configuration = Configuration {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::{Element, Fault, JobId, JobSpec};
 
 use crate::job::fill_with;
-use crate::misspelt::{folded, is_assigned, is_near};
+use crate::misspelt::{begins_with, folded, is_assigned, is_near};
 use crate::placeholder::{self, Placeholder};
 use crate::shell::{Script, shell_text};
 use crate::values::{MAX_FILLED_BYTES, Values};
@@ -54,6 +54,7 @@ pub fn faults(spec: &JobSpec) -> Vec<Fault> {
         faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
     }
     faults.extend(shared_checkpoints(spec));
+    faults.extend(shared_input(spec));
     if faults.is_empty() {
         result_faults(spec, &parameters, &mut faults);
     }
@@ -181,15 +182,27 @@ fn misspelt(
     spec: &JobSpec,
 ) -> Option<(String, String)> {
     let written = folded(found.name);
-    let (near, _) = (names.iter()).find(|(_, name)| is_near(found, &written, name))?;
+    let near = (names.iter()).find(|(_, name)| is_near(found, &written, name));
+    let is_longer = |(name, _): &&(&str, String)| begins_with(found, name, text);
+    let (near, _) = near.or_else(|| names.iter().find(is_longer))?;
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
     let is_set = spec.env.contains_key(found.name) || secrets.any(|name| name == found.name);
-    if (found.has_dollar() && is_set) || is_assigned(text, found.name) {
+    let name = found.name.split(':').next().unwrap_or_default();
+    if (found.has_dollar() && is_set) || is_assigned(text, name) {
         return None;
     }
     let what = format!("`{}` is no parameter", found.written.escape_debug());
     let hint = format!("did you mean `{{{near}}}`? If not, give the parameter another name");
     Some((what, hint))
+}
+
+/// Standard input and a terminal are one caller's, and go to one task.
+fn shared_input(spec: &JobSpec) -> Option<Fault> {
+    let origin = spec.origin.as_ref().filter(|_| spec.array.is_some())?;
+    (origin.input.is_some() || origin.terminal.is_some()).then(|| {
+        let what = "the elements of an array cannot share standard input or a terminal";
+        Fault::new("array", what, "let them read a file")
+    })
 }
 
 /// The elements of an array must not find each other's checkpoints.

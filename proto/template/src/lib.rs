@@ -9,11 +9,13 @@ mod check;
 mod job;
 mod launcher;
 mod misspelt;
+mod pairs;
 pub mod placeholder;
 mod shell;
 mod values;
 
 pub use check::{faults, unsplit};
 pub use job::{Filled, Instance, fill, fill_view, pasted};
+pub use pairs::pairing_faults;
 pub use shell::{is_shell_text, shell_text};
 pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};

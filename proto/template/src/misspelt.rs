@@ -59,6 +59,23 @@ pub(crate) fn is_near(found: Placeholder<'_>, written: &str, parameter: &str) ->
         && is_slip()
 }
 
+/// True for a parameter with something behind it that makes it another name: `$LR_run`, or a format as in `{LR:.2f}`.
+pub(crate) fn begins_with(found: Placeholder<'_>, parameter: &str, text: &str) -> bool {
+    let Some(rest) = found.name.strip_prefix(parameter) else {
+        return false;
+    };
+    if let Some(format) = rest.strip_prefix(':').filter(|_| !found.has_dollar()) {
+        let kind = format.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+        return kind.len() < format.len() && ["d", "e", "f", "g"].contains(&kind);
+    }
+    // `$MODEL_DIR` may well be a variable of the node, and so may any that a script reads from a file.
+    let reads_some = || text.split_whitespace().any(|w| w == "source" || w == ".");
+    found.written.strip_prefix('$') == Some(found.name)
+        && rest.starts_with('_')
+        && rest.contains(char::is_lowercase)
+        && !reads_some()
+}
+
 /// True if a script gives this name a value of its own: `lr=0.1`, `for lr in`, `read lr`. `lr={lr}` is an argument, as for Hydra.
 pub(crate) fn is_assigned(text: &str, name: &str) -> bool {
     text.match_indices(name).any(|(at, _)| {

@@ -95,6 +95,9 @@ fn checked(
         let own = prepare(Arc::make_mut(&mut job.spec), caller, file, (key, &job.key));
         faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
     }
+    if faults.is_empty() {
+        faults = berth_template::pairing_faults(&workflow, &graph);
+    }
     let user = &workflow.jobs[0].spec.user;
     if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {
         let fault = Fault::new("user", "differs from the first job's", "give all one user");

@@ -194,7 +194,10 @@ fn kind_below(kind: Kind, part: &str) -> Option<Kind> {
 fn value_of(text: &str, kind: Option<Kind>) -> Value {
     let as_it_stands = || Value::String(text.to_owned());
     let line = format!("v = {text}");
-    let Ok(written) = syntax::toml::parse(&line) else {
+    // `[adam,sgd]` is a list in YAML.
+    let is_list = matches!(kind, Some(Kind::Texts)) && text.starts_with('[') && text.ends_with(']');
+    let as_yaml = || is_list.then(|| syntax::yaml::parse(&format!("v: {text}")).ok())?;
+    let Some(written) = syntax::toml::parse(&line).ok().or_else(as_yaml) else {
         return as_it_stands();
     };
     let mut value = written.to_value()["v"].take();

@@ -127,7 +127,8 @@ pub(super) fn is_set_by_berth(name: &str) -> bool {
 
 /// A table of lists is a grid; a list of tables has one element for each.
 fn read_axes(at: &str, value: &Value, faults: &mut Vec<Fault>) -> Vec<Axis> {
-    let axes = axes_of(at, value, faults);
+    let axes = axes_of(at, value).map_err(|fault| faults.push(fault));
+    let axes = axes.unwrap_or_default();
     let mut names = axes.iter().flat_map(|axis| &axis.names);
     if let Some(name) = names.find(|name| is_set_by_berth(name)) {
         let what = "is a variable that Berth sets itself";
@@ -137,57 +138,75 @@ fn read_axes(at: &str, value: &Value, faults: &mut Vec<Fault>) -> Vec<Axis> {
     axes
 }
 
-fn axes_of(at: &str, value: &Value, faults: &mut Vec<Fault>) -> Vec<Axis> {
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let mut wrong = |at: String, hint: &str| {
-        faults.push(Fault::new(at, "is of the wrong type", hint));
-        Vec::new()
-    };
+fn axes_of(at: &str, value: &Value) -> Result<Vec<Axis>, Fault> {
+    let hint = "a table of lists, or a list of tables";
+    let wrong = || Fault::new(at, "is of the wrong type", hint);
     match value {
         Value::Object(grid) => {
-            let mut axes = Vec::new();
-            for (name, values) in grid {
-                let values = match values {
-                    Value::Array(values) => values.iter().map(text).collect(),
-                    one => text(one).map(|text| vec![text]),
-                };
-                let Some(values) = values else {
-                    return wrong(format!("{at}.{name}"), "a list of texts or numbers");
-                };
-                axes.push(Axis {
-                    names: vec![name.clone()],
-                    rows: values.into_iter().map(|value| vec![value]).collect(),
-                });
-            }
-            axes
+            let axes = grid.iter().map(|(name, values)| axis_of(at, name, values));
+            axes.collect()
         }
         Value::Array(rows) => {
-            let tables: Option<Vec<&Map<String, Value>>> =
-                rows.iter().map(Value::as_object).collect();
-            let Some(tables) = tables else {
-                return wrong(at.to_owned(), "a table of lists, or a list of tables");
-            };
-            let names: Vec<String> = tables
-                .first()
-                .into_iter()
-                .flat_map(|t| t.keys().cloned())
-                .collect();
-            let row = |table: &&Map<String, Value>| {
-                let same = table.len() == names.len();
-                let values = names.iter().map(|name| text(table.get(name)?));
-                same.then(|| values.collect()).flatten()
-            };
-            let rows: Option<Vec<Vec<String>>> = tables.iter().map(row).collect();
-            match rows {
-                Some(rows) => vec![Axis { names, rows }],
-                None => wrong(
-                    at.to_owned(),
-                    "each of the tables has the same keys, with texts or numbers",
-                ),
-            }
+            let tables: Option<Vec<_>> = rows.iter().map(Value::as_object).collect();
+            Ok(vec![axis_of_rows(at, &tables.ok_or_else(wrong)?)?])
         }
-        _ => wrong(at.to_owned(), "a table of lists, or a list of tables"),
+        _ => Err(wrong()),
     }
+}
+
+fn axis_of(at: &str, name: &str, values: &Value) -> Result<Axis, Fault> {
+    let row = |value, at: &dyn Fn() -> String| Ok(vec![parameter(value, at)?]);
+    let rows: Result<_, Fault> = match values {
+        Value::Array(values) => (values.iter().enumerate())
+            .map(|(index, value)| row(value, &|| format!("{at}.{name}[{index}]")))
+            .collect(),
+        one => row(one, &|| format!("{at}.{name}")).map(|row| vec![row]),
+    };
+    let names = vec![name.to_owned()];
+    Ok(Axis { names, rows: rows? })
+}
+
+fn axis_of_rows(at: &str, tables: &[&Map<String, Value>]) -> Result<Axis, Fault> {
+    let names = tables.first().into_iter().flat_map(|table| table.keys());
+    let names: Vec<String> = names.cloned().collect();
+    let mut rows = Vec::with_capacity(tables.len());
+    for (index, table) in tables.iter().enumerate() {
+        let missing = names.iter().find(|name| !table.contains_key(*name));
+        let more = table.keys().find(|name| !tables[0].contains_key(*name));
+        let what = match (missing, more) {
+            (Some(name), _) => format!("has no `{name}`, which the first row has"),
+            (_, Some(name)) => format!("has `{name}`, which the first row has not"),
+            (None, None) => {
+                let value = |name| parameter(&table[name], &|| format!("{at}[{index}].{name}"));
+                rows.push(names.iter().map(value).collect::<Result<_, _>>()?);
+                continue;
+            }
+        };
+        let hint = "give every row the same keys";
+        return Err(Fault::new(format!("{at}[{index}]"), what, hint));
+    }
+    Ok(Axis { names, rows })
+}
+
+/// One value of a parameter. Numbers have become texts by now.
+fn parameter(value: &Value, at: &dyn Fn() -> String) -> Result<String, Fault> {
+    let (what, hint) = match value {
+        Value::String(text) => return Ok(text.clone()),
+        Value::Null => ("is null", "write \"\" for an empty value, or \"null\""),
+        Value::Object(table) if table.contains_key("values") || table.contains_key("value") => (
+            "is a table",
+            "drop `values`, and write the list itself: NAME = [1, 2]",
+        ),
+        Value::Object(_) => (
+            "is a table",
+            "give each parameter a name without dots, and a list of values",
+        ),
+        _ => (
+            "is no text or number",
+            "put it in quotes to pass it as one argument",
+        ),
+    };
+    Err(Fault::new(at(), what, hint))
 }
 
 pub(super) fn read_tasks(table: &Table<'_>, faults: &mut Vec<Fault>) -> TaskRules {
@@ -309,6 +328,19 @@ mod tests {
             "array = \"0-6\"\nparameters = { lr = [1, 2] }",
         ] {
             assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_value_of_a_parameter_is_named() {
+        for (parameters, told) in [
+            ("{ V = [1, [5, 5]] }", "parameters.V[1]: is no text"),
+            ("{ V = { values = [1] } }", "drop `values`"),
+            ("[{ a = 1 }, { b = 1 }]", "parameters[1]: has no `a`"),
+            ("[{ a = 1 }, { a = 1, b = 1 }]", "parameters[1]: has `b`"),
+        ] {
+            let faults = read(&format!("parameters = {parameters}")).unwrap_err();
+            assert!(faults[0].contains(told), "{faults:?}");
         }
     }
 

@@ -553,6 +553,9 @@ fn what_is_set_for_a_text_is_one() {
         "labels.example.org/team=vision",
         "groups.0.node_labels.rack=7",
         "gpu_types=[4090]",
+        "parameters.V=[adam,007, .1]",
+        "after=[five:any,flat]",
+        "nodes=n[1-3]",
         "name=2024",
         "gpus=2",
     ] {
@@ -564,6 +567,9 @@ fn what_is_set_for_a_text_is_one() {
         "env": { "LR": "0.10", "LAYERS": "[64, 64]", "DAY": "2026-01-02", "EMPTY": "", "QUOTED": "7" },
         "labels": { "on": "true", "example.org/team": "vision" },
         "gpu_types": ["4090"],
+        "parameters": { "V": ["adam", "007", ".1"] },
+        "after": ["five:any", "flat"],
+        "nodes": "n[1-3]",
         "name": "2024",
         "gpus": 2,
     });

@@ -35,7 +35,12 @@ pub fn read_all(document: &Document, submitter: &Submitter<'_>) -> Result<Workfl
         _ => submitter.job_name.clone(),
     };
     let mut workflow = Workflow { name, jobs };
-    let order = workflow.graph().map_err(located)?.order;
+    let graph = workflow.graph().map_err(located)?;
+    let faults = berth_template::pairing_faults(&workflow, &graph);
+    if !faults.is_empty() {
+        return Err(located(faults));
+    }
+    let order = graph.order;
     let mut jobs = std::mem::take(&mut workflow.jobs);
     let in_order = order.into_iter().map(|at| std::mem::take(&mut jobs[at]));
     workflow.jobs = in_order.collect();

@@ -96,3 +96,22 @@ fn the_longest_chain_is_read_and_a_longer_one_refused() {
     let large = format!("env.X = '{}'\n{}", "x".repeat(20_000), chain(1_000));
     assert!(read(&large).unwrap_err()[0].contains("bytes"));
 }
+
+#[test]
+fn each_pairs_only_elements_that_are_alike() {
+    let pair = |first: &str, second: &str| {
+        let text = format!("[jobs.a]\n{first}\n[jobs.b]\nafter = 'a:each'\n{second}");
+        read(&text).err().unwrap_or_default().concat()
+    };
+    let grid = "parameters = { S = [0, 3] }";
+    assert_eq!(pair(grid, grid), "");
+    assert_eq!(pair(grid, "parameters = { S = [0, 3], T = ['x'] }"), "");
+    assert_eq!(pair("array = '0-9'", "array = '2-4'"), "");
+    let told = pair(grid, "parameters = { S = [0, 3], T = ['x', 'y'] }");
+    assert!(
+        told.contains("jobs.b.after: element 1 has S = \"0\""),
+        "{told}"
+    );
+    let told = pair("array = '0-4999'", "array = '1-5000'");
+    assert!(told.contains("`a` has no element 5000"), "{told}");
+}

@@ -5,5 +5,5 @@ mod spec;
 mod units;
 
 pub use job::{full, summary};
-pub use spec::spec_value;
+pub use spec::{job_value, spec_value};
 pub use units::seconds;

@@ -1,6 +1,8 @@
 //! What was submitted.
 
-use berth_types::{ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Origin, Unmet, Within};
+use berth_types::{
+    ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Origin, Unmet, Within, WorkflowJob,
+};
 use serde_json::{Value, json};
 
 use super::units::{gpus, seconds};
@@ -72,6 +74,16 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "before_seconds": seconds(signal.before_ms),
         })),
     })
+}
+
+/// The same before a submission: `after` also has the names that masters have yet to look up.
+pub fn job_value(job: &WorkflowJob) -> Value {
+    let mut value = spec_value(&job.spec);
+    if let Some(after) = value["after"].as_array_mut() {
+        let named = job.after.iter();
+        after.extend(named.map(|d| format!("{}:{}", d.name, d.when.name()).into()));
+    }
+    value
 }
 
 fn array_value(array: &ArraySpec) -> Value {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use berth_template::{placeholder, shell_text};
+use berth_tls::now_ms;
 use berth_types::{JobSpec, Workflow};
 
 use super::upload;
@@ -15,7 +16,7 @@ pub(super) const VIRTUAL_ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX
 /// The first note of each kind on the jobs of a file in `directory` that was submitted `here`.
 pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
     if let [job] = workflow.jobs.as_slice()
-        && job.spec.starts.begin_ms > 0
+        && job.spec.starts.begin_ms > now_ms()
     {
         note(&format!(
             "it begins after {}",
@@ -31,6 +32,15 @@ pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
 pub(super) fn on_values(workflow: &Workflow) {
     first(workflow, of_parameters);
     first(workflow, of_variables);
+    first(workflow, of_begin);
+}
+
+fn of_begin(spec: &JobSpec) -> Option<String> {
+    let begin_ms = spec.starts.begin_ms;
+    (begin_ms > 0 && begin_ms + 60_000 < now_ms()).then(|| {
+        let begin = rfc3339(begin_ms);
+        format!("note: `begin` is {begin}, which is past, so the job may start at once")
+    })
 }
 
 fn first(workflow: &Workflow, advice: impl Fn(&JobSpec) -> Option<String>) {

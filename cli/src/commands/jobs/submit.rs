@@ -1,5 +1,6 @@
 //! Submission: from a job file or a command line to a job, and to its end if that is wanted.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,12 +8,12 @@ use berth_client::attach::input::Source;
 use berth_client::follow::to_the_end;
 use berth_client::{Client, Error};
 use berth_job::json::full;
-use berth_job::summary::outcome_text;
+use berth_job::summary::{outcome_text, was_needless};
 use berth_proto::run as told;
 use berth_proto::step::INPUT_ID;
 use berth_types::api::Accepted;
 use berth_types::origin::USUAL_UMASK;
-use berth_types::{After, ErrorKind, JobId, JobSpec, Origin, Workflow, WorkflowJob};
+use berth_types::{After, ErrorKind, JobId, JobSpec, JobView, Origin, Workflow, WorkflowJob};
 use serde_json::{Value, json};
 
 use super::advice::{self, VIRTUAL_ENVIRONMENTS, has_image};
@@ -63,20 +64,40 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     if !(args.wait || args.logs) {
         return Ok(0);
     }
-    let mut code = 0;
-    for (job, id) in workflow.jobs.iter().zip(accepted.jobs) {
-        let is_array = job.spec.array.is_some();
-        if args.logs && is_array {
-            note(&format!(
-                "`berth logs {id}_INDEX` shows what an element prints"
-            ));
-        }
-        code = code.max(wait(context, &client, id, args.logs && !is_array, None).await?);
-        if code == exit::INTERRUPTED {
-            break;
+    wait_for_all(context, &client, &workflow, &accepted, args.logs).await
+}
+
+/// Waits for each job in turn, and returns the highest code.
+async fn wait_for_all(
+    context: &Context,
+    client: &Client,
+    workflow: &Workflow,
+    accepted: &Accepted,
+    logs: bool,
+) -> Outcome {
+    let (mut code, mut needless) = (0, BTreeSet::new());
+    for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
+        let logs = logs && has_logs(&job.spec, *id);
+        let Some(job) = wait(context, client, *id, logs, None).await? else {
+            return Ok(exit::INTERRUPTED);
+        };
+        if accepted.jobs.len() > 1 && was_needless(&job, &needless) {
+            needless.insert(job.id);
+        } else {
+            code = code.max(exit_code(&job));
         }
     }
     Ok(code)
+}
+
+/// An array has none of its own, and says where they are.
+fn has_logs(spec: &JobSpec, id: JobId) -> bool {
+    if spec.array.is_some() {
+        note(&format!(
+            "`berth logs {id}_INDEX` shows what an element prints"
+        ));
+    }
+    spec.array.is_none()
 }
 
 fn specs(workflow: &mut Workflow) -> impl Iterator<Item = &mut JobSpec> {
@@ -198,6 +219,12 @@ pub(crate) async fn of_command(
 pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
     let client = context.client()?;
     let (mut spec, after) = of_command(&client, args).await?;
+    if spec.array.is_some() {
+        let id = submit_command(&client, &spec, after).await?;
+        note(&format!("job {id}; its elements get no standard input"));
+        let job = wait(context, &client, id, has_logs(&spec, id), None).await?;
+        return Ok(job.as_ref().map_or(exit::INTERRUPTED, exit_code));
+    }
     let input = input::open().map_err(|error| {
         let hint = "it is kept in a temporary file: set TMPDIR, or run without it by `< /dev/null`";
         Failure::local(format!("standard input cannot be passed on: {error}"), hint)
@@ -218,7 +245,7 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
             client.cancel(id, &context.user()).await?;
             Err(Failure::OutputClosed)
         }
-        other => other,
+        other => Ok(other?.as_ref().map_or(exit::INTERRUPTED, exit_code)),
     }
 }
 
@@ -274,14 +301,14 @@ fn announce(context: &Context, args: &Submit, id: JobId, duplicate: bool) -> Res
     )
 }
 
-/// Waits for the job's end and returns its code. Ctrl-C ends the waiting, not the job.
+/// Waits for the job's end and tells it. Ctrl-C ends the waiting with `None`, and not the job.
 async fn wait(
     context: &Context,
     client: &Client,
     id: JobId,
     logs: bool,
     input: Option<&Source>,
-) -> Outcome {
+) -> Result<Option<JobView>, Failure> {
     let passing_on = async {
         match input {
             Some(source) => input::pass_on(context, client, id, source).await,
@@ -294,7 +321,7 @@ async fn wait(
         failure = passing_on => return Err(failure),
         _ = tokio::signal::ctrl_c() => {
             note(&format!("job {id} goes on; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
-            return Ok(exit::INTERRUPTED);
+            return Ok(None);
         }
     };
     let code = exit_code(&job);
@@ -307,5 +334,5 @@ async fn wait(
             note(&format!("reason: {}", job.reason_text));
         }
     }
-    Ok(code)
+    Ok(Some(job))
 }

@@ -1,6 +1,6 @@
 //! What a job file would submit.
 
-use berth_job::json::spec_value;
+use berth_job::json::job_value;
 use berth_types::{JobSpec, Workflow};
 use serde_json::{Value, json};
 
@@ -22,10 +22,10 @@ pub(crate) fn validate(context: &Context, args: &Validate) -> Outcome {
     let (sentence, value) = match jobs.as_slice() {
         [job] => (
             format!("{file} is sound: {}", workers(&job.spec)),
-            json!({ "file": file, "sound": true, "spec": spec_value(&job.spec) }),
+            json!({ "file": file, "sound": true, "spec": job_value(job) }),
         ),
         jobs => {
-            let specs: Vec<Value> = jobs.iter().map(|job| spec_value(&job.spec)).collect();
+            let specs: Vec<Value> = jobs.iter().map(job_value).collect();
             (
                 format!("{file} is sound: {} jobs, {}", jobs.len(), names.join(", ")),
                 json!({ "file": file, "sound": true, "jobs": specs }),
@@ -48,7 +48,7 @@ fn workers(spec: &JobSpec) -> String {
 /// `berth submit --dry-run`.
 pub(super) fn show_specs(context: &Context, workflow: &Workflow) -> Outcome {
     let jobs = &workflow.jobs;
-    let mut values: Vec<Value> = jobs.iter().map(|job| spec_value(&job.spec)).collect();
+    let mut values: Vec<Value> = jobs.iter().map(job_value).collect();
     let value = match values.len() {
         1 => values.remove(0),
         _ => json!({ "jobs": values }),

@@ -35,6 +35,8 @@ fn what_nearly_is_a_parameter_is_refused_with_the_name() {
         ("train $BATCH_SIZE", "{batch_size}"),
         ("train $MODLE", "{MODEL}"),
         ("train {MODAL}", "{MODEL}"),
+        ("mkdir ckpt/$LR_run", "{LR}"),
+        ("mkdir ckpt/{LR:.2f}", "{LR}"),
     ] {
         let told = told(&sweep(shell(text), &NAMES));
         assert!(
@@ -141,4 +143,23 @@ fn options_that_somebody_may_expect_to_be_split_are_found() {
     assert!(found("train {V}", &["", "--amp"]));
     assert!(!found("train \"$V\" ${V:-}", &["--a 1"]));
     assert!(!found("train {V}", &["", "a b"]));
+}
+
+#[test]
+fn longer_names_that_may_be_set_elsewhere_stay_allowed() {
+    for text in [
+        "ls $MODEL_DIR",
+        "source env.sh; ls $MODEL_dir",
+        "LR_run=1; echo $LR_run",
+        "echo ${LR:-1} ${LR}_run; jq '{LR:1}'",
+    ] {
+        assert_eq!(told(&sweep(shell(text), &NAMES)), "", "{text}");
+    }
+}
+
+#[test]
+fn an_array_takes_no_input() {
+    let mut spec = sweep(shell("cat"), &NAMES);
+    Arc::make_mut(spec.origin.get_or_insert_default()).input = Some("input0000".into());
+    assert!(told(&spec).contains("cannot share standard input"));
 }

@@ -80,7 +80,9 @@ impl ArrayProgress {
     /// How the array has ended, if all of its elements have.
     pub fn outcome(&self) -> Outcome {
         let [_, failed, cancelled, timed_out] = self.ended;
-        if failed > 0 {
+        if failed > 0 && self.code == 0 && self.has_values {
+            Outcome::NodeLost
+        } else if failed > 0 {
             Outcome::Failed { code: self.code }
         } else if timed_out > 0 {
             Outcome::TimedOut
@@ -110,7 +112,9 @@ impl ArrayProgress {
             *ended = ended.saturating_add(elements);
         }
         if let Outcome::Failed { code } = outcome {
-            self.code = self.code.max(code);
+            // An element that could not start has a code below 0, which arrays from before version 8 pass over.
+            let is_first = self.code == 0 && self.has_values;
+            self.code = if is_first { code } else { self.code.max(code) };
         }
     }
 }

@@ -119,6 +119,21 @@ if_unmet = "hold"
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_code_of_a_file_is_that_of_the_jobs_that_were_needed() {
+    let cluster = small().await;
+    let text = "command = 'true'\ncpus = 0.1\nrestart.max_restarts = 0\n[jobs.train]\narray = '0-1'\n\
+        [jobs.alarm]\nafter = 'train:failed'\n[jobs.page]\nafter = 'alarm'";
+    let file = job_file(cluster.dir(), "handled.toml", text);
+    let shown = json(&cluster, &["submit", &file, "--dry-run"]).await;
+    assert_eq!(shown["jobs"][1]["after"][0], "train:failed");
+    ok(&cluster, &["submit", &file, "--wait"]).await;
+    let nowhere = "jobs.train.work_dir=/no/such/directory";
+    let args = ["submit", &file, "--wait", "--set", nowhere];
+    let output = cluster.berth(&args).await.unwrap();
+    assert_eq!(output.code, Some(126), "{}", output.err);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_starts_programs_on_the_workers_of_its_job() {
     let cluster = small().await;
     let berth = Programs::find().unwrap().berth;
