@@ -100,6 +100,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-client",
         &[
+            "berth-template",
             "berth-proto",
             "berth-tls",
             "berth-config",

@@ -51,7 +51,11 @@ impl Client {
         {
             as_released(spec.to_mut());
         }
-        self.needs_version(spec.since()).await?;
+        let since = match berth_template::needs_filling(&spec) {
+            true => AS_WRITTEN_SINCE,
+            false => spec.since(),
+        };
+        self.needs_version(since).await?;
         let request = v1::SubmitRequest::new(key.as_u128(), &spec);
         let answer = self.call(|c| {
             let request = request.clone();

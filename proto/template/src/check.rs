@@ -6,9 +6,9 @@ use berth_types::{Element, Fault, JobId, JobSpec};
 
 use crate::job::fill_with;
 use crate::misspelt::{begins_with, folded, is_assigned, is_near};
-use crate::placeholder::{self, Placeholder};
-use crate::shell::{Script, shell_text};
-use crate::values::{MAX_FILLED_BYTES, Values};
+use crate::placeholder::{self, Placeholder, is_word};
+use crate::shell::{Script, Uses, is_shell_text};
+use crate::values::{JOB_VARIABLES, MAX_FILLED_BYTES, Values};
 use crate::{Filled, Instance};
 
 /// Most parameters of an array.
@@ -55,6 +55,7 @@ pub fn faults(spec: &JobSpec) -> Vec<Fault> {
     }
     faults.extend(shared_checkpoints(spec));
     faults.extend(shared_input(spec));
+    faults.extend(as_code(spec, &parameters));
     if faults.is_empty() {
         result_faults(spec, &parameters, &mut faults);
     }
@@ -69,6 +70,30 @@ fn is_plain(spec: &JobSpec) -> bool {
         && spec.setup.is_none()
         && !has_some(&spec.work_dir)
         && !has_some(&spec.checkpoint.dir)
+        && !words(spec).any(|text| text.contains('$') && is_word(text))
+}
+
+/// Arguments, and values of `env`.
+fn words(spec: &JobSpec) -> impl Iterator<Item = &String> {
+    let commands = spec.groups.iter().flat_map(|group| &group.command);
+    commands.chain(spec.env.values())
+}
+
+/// True if masters before cluster version 8 would run it wrongly: they know `{NAME}` in commands, and nothing else.
+pub fn needs_filling(spec: &JobSpec) -> bool {
+    let parameters = parameters(spec, &mut Vec::new());
+    let is_new = |field: &str, found: &Placeholder<'_>| {
+        let is_parameter = parameters.contains_key(found.name);
+        match field.ends_with(".command") {
+            true => is_parameter && found.written.starts_with("${"),
+            false => is_parameter || (found.has_dollar() && JOB_VARIABLES.contains(&found.name)),
+        }
+    };
+    let has_new = |(field, _, text): &(String, Use, &str)| {
+        let mut found = placeholder::all(text).into_iter();
+        found.any(|found| is_new(field, &found))
+    };
+    !is_plain(spec) && texts(spec).iter().any(has_new)
 }
 
 fn parameters<'a>(spec: &'a JobSpec, faults: &mut Vec<Fault>) -> Parameters<'a> {
@@ -216,7 +241,13 @@ fn shared_checkpoints(spec: &JobSpec) -> Option<Fault> {
     }
     let of_env = |found: &Placeholder<'_>| spec.env.get(found.name);
     let of_env: Vec<&String> = found.iter().filter_map(of_env).collect();
-    found.extend(of_env.into_iter().flat_map(|text| placeholder::all(text)));
+    for text in of_env {
+        let is_filled = |found: &Placeholder<'_>| {
+            let is_berths = found.name.starts_with("BERTH_") || found.name.starts_with("SLURM_");
+            !is_berths || (is_word(text) && JOB_VARIABLES.contains(&found.name))
+        };
+        found.extend(placeholder::all(text).into_iter().filter(is_filled));
+    }
     let has = |name: &str| found.iter().any(|found| found.name == name);
     let of_element = [
         "BERTH_ARRAY_INDEX",
@@ -335,21 +366,50 @@ fn size(filled: &Filled) -> usize {
         + filled.checkpoint_dir.len()
 }
 
-/// A parameter and one of its values that looks like several options or like none, and that a shell's text gets as one argument.
-pub fn unsplit(spec: &JobSpec) -> Option<(&str, &str)> {
-    let parameters = parameters(spec, &mut Vec::new());
+/// How the texts of shells in a job's commands use its parameters.
+fn uses(spec: &JobSpec, parameters: &Parameters<'_>) -> Uses {
     let empty = parameters
         .keys()
         .map(|name| ((*name).to_owned(), String::new()));
     let empty = empty.collect();
     let values = Values::new(spec, instance(spec, &empty));
     let mut script = Script::new(&values);
-    for group in &spec.groups {
-        script.fill(shell_text(&group.command).unwrap_or_default());
+    for command in spec.groups.iter().map(|group| &group.command) {
+        for (index, text) in command.iter().enumerate() {
+            if is_shell_text(command[..index].iter().rev().map(String::as_str)) {
+                script.fill(text);
+            }
+        }
     }
+    script.uses
+}
+
+/// What one shell has expanded, the next one reads as code, and no quotes help against that.
+fn as_code(spec: &JobSpec, parameters: &Parameters<'_>) -> Option<Fault> {
+    let is_code = |value: &&&str| !value.split(' ').all(is_word) || value.contains(['$', '*', '#']);
+    uses(spec, parameters)
+        .expanded_for_shell
+        .iter()
+        .find_map(|name| {
+            let value = parameters.get(name.as_str())?.iter().find(is_code)?;
+            let what = format!(
+                "{name} stands in a here-document for a shell, which would read {value:?} as code"
+            );
+            Some(Fault::new(
+                "command",
+                what,
+                "quote the document's word, as in <<'END'",
+            ))
+        })
+}
+
+/// A parameter and one of its values that looks like several options or like none, and that a shell's text gets as one argument.
+pub fn unsplit(spec: &JobSpec) -> Option<(&str, &str)> {
+    let parameters = parameters(spec, &mut Vec::new());
+    let uses = uses(spec, &parameters);
     let is_option = |value: &&str| value.starts_with('-') || value.contains('=');
     let mut unquoted =
-        (script.unquoted.iter()).filter_map(|name| parameters.get_key_value(name.as_str()));
+        (uses.unquoted.iter()).filter_map(|name| parameters.get_key_value(name.as_str()));
     unquoted.find_map(|(name, values)| {
         let is_odd = |value: &&&str| match value.is_empty() {
             true => values.iter().any(is_option),

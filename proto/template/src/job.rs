@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::job::MAX_NAME_LEN;
 use berth_types::{Element, JobId, JobSpec, JobView, Setup, Watch};
 
-use crate::placeholder::{self, is_path};
+use crate::placeholder;
 use crate::values::Values;
 use crate::{launcher, shell};
 
@@ -46,16 +45,9 @@ pub fn fill(spec: &JobSpec, instance: Instance<'_>) -> Filled {
 }
 
 pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<'_>) -> Filled {
-    let name = name(spec, values);
-    let variable = |(key, text): (&String, &String)| {
-        let value = match text.contains('$') && is_path(text) {
-            true => values.path(text, (&name, &BTreeMap::new()), str::to_owned),
-            false => values.text(text, str::to_owned),
-        };
-        (key.clone(), value)
-    };
+    let variable = |(key, text): (&String, &String)| (key.clone(), values.variable(text));
     let mut env: BTreeMap<String, String> = spec.env.iter().map(variable).collect();
-    let path = |text: &str, escape: fn(&str) -> String| values.path(text, (&name, &env), escape);
+    let path = |text: &str, escape: fn(&str) -> String| values.path(text, &env, escape);
     let work_dir = path(&spec.work_dir, str::to_owned);
     let checkpoint_dir = path(&spec.checkpoint.dir, str::to_owned);
     let setup = spec.setup.as_deref().map(|setup| {
@@ -79,7 +71,7 @@ pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<
     Filled {
         commands: spec.groups.iter().enumerate().map(command).collect(),
         watch: (spec.checkpoint.watch.as_deref()).map(|own| Arc::new(watch(own, values))),
-        name,
+        name: values.name.clone(),
         env,
         work_dir,
         checkpoint_dir,
@@ -126,22 +118,11 @@ pub fn fill_view(view: &mut JobView) {
     };
     let values = Values::new(spec, instance);
     let mut own = JobSpec::clone(spec);
-    own.name = name(spec, &values);
+    own.name.clone_from(&values.name);
     for label in own.labels.values_mut() {
         *label = values.text(label, str::to_owned);
     }
     view.spec = Arc::new(own);
-}
-
-/// Names become parts of paths, so a value such as `org/model` loses its slash here.
-fn name(spec: &JobSpec, values: &Values<'_>) -> String {
-    let plain = |value: &str| value.replace(|c: char| c == '/' || c.is_control(), "_");
-    let mut name = values.text(&spec.name, plain);
-    name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
-    match name.as_str() {
-        "" | "." | ".." => spec.name.clone(),
-        _ => name,
-    }
 }
 
 /// Its other variables are the task's, and are read on the node.

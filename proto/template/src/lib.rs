@@ -9,13 +9,13 @@ mod check;
 mod job;
 mod launcher;
 mod misspelt;
-mod pairs;
 pub mod placeholder;
 mod shell;
 mod values;
+mod workflow;
 
-pub use check::{faults, unsplit};
+pub use check::{faults, needs_filling, unsplit};
 pub use job::{Filled, Instance, fill, fill_view, pasted};
-pub use pairs::pairing_faults;
 pub use shell::{is_shell_text, shell_text};
 pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};
+pub use workflow::workflow_faults;

@@ -99,5 +99,10 @@ pub fn is_path(text: &str) -> bool {
             text.contains('/') && (first == "~" || (first.chars().all(is_plain) && !is_sed))
         }
     };
-    begins_so && !text.contains(|c: char| c.is_whitespace() || "'\"`;|&<>()\\".contains(c))
+    begins_so && is_word(text)
+}
+
+/// True for a text that can be no sentence and no script.
+pub fn is_word(text: &str) -> bool {
+    !text.contains(|c: char| c.is_whitespace() || "'\"`;|&<>()\\".contains(c))
 }

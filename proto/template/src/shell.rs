@@ -6,27 +6,46 @@
 
 use std::collections::BTreeMap;
 
+use crate::misspelt::is_assigned;
 use crate::placeholder::{self, Placeholder, is_identifier, is_of_name};
 use crate::values::Values;
 
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
 /// Most options between a shell and its text.
-const MAX_OPTIONS: usize = 6;
+const MAX_OPTIONS: usize = 12;
 /// Longest value that is written into the text.
 const MAX_PLAIN_BYTES: usize = 256;
 /// Here-documents and shells within each other that are followed; deeper ones are read as quoted text.
 const MAX_DEPTH: usize = 8;
+/// Ends no words by itself: they are those between `case` and `esac`.
+const IN_CASE: char = '\u{1}';
+/// Holds the assignments for a shell whose text stands in double quotes: it may get no environment, as under `sudo`.
+const FOR_INNER: &str = "berth_values";
+
+/// If these words, which are given last first, end with a shell and its options: whether `-c` is among them.
+fn shell_options<'a>(before: impl Iterator<Item = &'a str>) -> Option<bool> {
+    let is_short = |word: &str, test: fn(&str) -> bool| {
+        let flags = word.strip_prefix(['-', '+']);
+        flags.is_some_and(|flags| flags.chars().all(|c| c.is_ascii_alphabetic()) && test(flags))
+    };
+    let (mut before, mut has_text) = (before.take(MAX_OPTIONS + 1).peekable(), false);
+    while let Some(word) = before.next() {
+        let takes_it = |option: &&str| is_short(option, |flags| flags.ends_with(['o', 'O']));
+        let name = word.rsplit(['/', '(', '`', ';', '|', '&']).next();
+        if word.starts_with(['-', '+']) {
+            has_text |= is_short(word, |flags| flags.contains('c'));
+        } else if name.is_some_and(|name| SHELLS.contains(&name)) {
+            return Some(has_text);
+        } else if !before.peek().is_some_and(takes_it) {
+            break;
+        }
+    }
+    None
+}
 
 /// True if the word behind these, which are given last first, is the text of a shell: as behind `bash -lc`.
-pub fn is_shell_text<'a>(mut before: impl Iterator<Item = &'a str>) -> bool {
-    let flags = before.next().and_then(|word| word.strip_prefix('-'));
-    if !flags.is_some_and(|f| f.contains('c') && f.chars().all(|c| c.is_ascii_alphabetic())) {
-        return false;
-    }
-    let is_option = |word: &&str| word.starts_with(['-', '+']) || *word == "pipefail";
-    let program = before.take(MAX_OPTIONS).find(|word| !is_option(word));
-    let name = program.and_then(|word| word.rsplit(['/', '(', '`', ';', '|', '&']).next());
-    name.is_some_and(|name| SHELLS.contains(&name))
+pub fn is_shell_text<'a>(before: impl Iterator<Item = &'a str>) -> bool {
+    shell_options(before) == Some(true)
 }
 
 /// The text of a command that a job file gave as one.
@@ -59,8 +78,19 @@ struct Document {
     end: String,
     is_quoted: bool,
     strips_tabs: bool,
+    /// A shell reads it as its script.
+    is_script: bool,
     /// Where its word ends in what was written.
     word_end: usize,
+}
+
+/// Names of parameters, by how a script uses them.
+#[derive(Default)]
+pub(crate) struct Uses {
+    /// Outside any quotes.
+    pub(crate) unquoted: Vec<String>,
+    /// In a here-document that is expanded, and then read by a shell.
+    pub(crate) expanded_for_shell: Vec<String>,
 }
 
 /// Fills the pieces of one script.
@@ -68,11 +98,12 @@ pub(crate) struct Script<'a> {
     values: &'a Values<'a>,
     /// Number and value of each variable, by the name of its parameter.
     assigned: BTreeMap<String, (usize, &'a str)>,
-    /// A shell within the text refers to them.
-    exports: bool,
+    /// The text refers to [`FOR_INNER`].
+    has_inner: bool,
+    /// The here-document at hand is a shell's script.
+    writes_script: bool,
     depth: usize,
-    /// Parameters that stood outside any quotes.
-    pub(crate) unquoted: Vec<String>,
+    pub(crate) uses: Uses,
 }
 
 /// One text on its way.
@@ -127,16 +158,27 @@ impl<'t> Scan<'t> {
         near.ends_with(char::is_whitespace) && is_shell_text(words)
     }
 
-    /// True among the words of `for NAME in`, where a value is a list.
-    fn is_in_loop_head(&self) -> bool {
+    /// The words of the command at hand, so far.
+    fn command(&self) -> impl Iterator<Item = &'t str> {
         let command = self.just_before().rsplit([';', '\n', '(', '&', '|']).next();
         let words = command.unwrap_or_default().split_whitespace();
-        let mut words = words.skip_while(|word| ["do", "then", "else", "{"].contains(word));
+        words.skip_while(|word| ["do", "then", "else", "{"].contains(word))
+    }
+
+    fn begins_command(&self) -> bool {
+        self.command().next().is_none()
+    }
+
+    /// True among the words of `for NAME in`, where a value is a list.
+    fn is_in_loop_head(&self) -> bool {
+        let mut words = self.command();
         words.next() == Some("for") && words.nth(1) == Some("in")
     }
 
     /// Reads `<<WORD`.
     fn begin_document(&mut self) {
+        let line = self.just_before().rsplit('\n').next().unwrap_or_default();
+        let is_script = shell_options(line.split_whitespace().rev()) == Some(false);
         let strips_tabs = self.rest().starts_with("<<-");
         self.copy(2 + usize::from(strips_tabs));
         self.copy(self.rest().len() - self.rest().trim_start_matches([' ', '\t']).len());
@@ -156,6 +198,7 @@ impl<'t> Scan<'t> {
             is_quoted: end.len() != word.len(),
             end,
             strips_tabs,
+            is_script,
             word_end: self.out.len(),
         });
     }
@@ -192,9 +235,10 @@ impl<'a> Script<'a> {
         Self {
             values,
             assigned: BTreeMap::new(),
-            exports: false,
+            has_inner: false,
+            writes_script: false,
             depth: 0,
-            unquoted: Vec::new(),
+            uses: Uses::default(),
         }
     }
 
@@ -208,12 +252,24 @@ impl<'a> Script<'a> {
 
     /// The script that these filled pieces make. It has no more lines than they have, so that a shell's errors name the right one.
     pub(crate) fn finish(&self, pieces: &str) -> String {
-        let export = if self.exports { "export " } else { "" };
-        let assignments = self.assigned.values().map(|(number, value)| {
-            let value = value.replace('\'', r"'\''");
-            format!("{export}berth_value_{number}='{value}'; ")
-        });
-        assignments.chain([pieces.to_owned()]).collect()
+        let assignment =
+            |name: &str, value: &str| format!("{name}='{}'; ", value.replace('\'', r"'\''"));
+        let assigned = self.assigned.values();
+        let assigned = assigned.map(|(n, value)| assignment(&format!("berth_value_{n}"), value));
+        let mut script: String = assigned.collect();
+        if self.has_inner {
+            script += &assignment(FOR_INNER, &script);
+        }
+        script + pieces
+    }
+
+    /// The text of another shell, with assignments of its own.
+    fn nested(&mut self, text: &str) -> String {
+        let mut nested = Script::new(self.values);
+        (nested.depth, nested.uses) = (self.depth, std::mem::take(&mut self.uses));
+        let filled = nested.fill(text);
+        self.uses = std::mem::take(&mut nested.uses);
+        nested.finish(&filled)
     }
 
     fn scan(&mut self, text: &str, start: Place) -> String {
@@ -264,17 +320,32 @@ impl<'a> Script<'a> {
             '\'' if may_nest && scan.is_behind_shell() => {
                 scan.enter(Place::Single, 1);
                 let text = scan.rest().split('\'').next().unwrap_or_default();
-                let filled = self.scan(text, Place::Words('\0'));
-                self.exports = true;
+                let filled = self.nested(text);
                 scan.out.push_str(&filled.replace('\'', r"'\''"));
                 scan.at += text.len();
             }
             '\'' => scan.enter(Place::Single, 1),
-            '"' if scan.is_behind_shell() => scan.enter(Place::Inner(None), 1),
+            '"' if scan.is_behind_shell() => {
+                scan.enter(Place::Inner(None), 1);
+                if !self.values.all_are(is_plain) {
+                    self.has_inner = true;
+                    scan.out.push_str(&format!("${{{FOR_INNER}}}"));
+                }
+            }
             '"' => scan.enter(Place::Double, 1),
             '$' if rest.starts_with("$'") => scan.enter(Place::Escaped, 2),
             '(' if rest.starts_with("((") => scan.enter(Place::Arithmetic(2), 2),
             '(' => scan.enter(Place::Words(')'), 1),
+            // The `)` of a pattern closes nothing.
+            'c' if rest.starts_with("case ") && scan.begins_command() => {
+                scan.enter(Place::Words(IN_CASE), "case".len());
+            }
+            'e' if rest.starts_with("esac")
+                && scan.begins_command()
+                && scan.places.last() == Some(&Place::Words(IN_CASE)) =>
+            {
+                scan.leave();
+            }
             '#' if begins_word() => scan.copy(rest.find('\n').unwrap_or(rest.len())),
             '<' if rest.starts_with("<<<") => scan.copy(3),
             '<' if may_nest && rest.starts_with("<<") => scan.begin_document(),
@@ -304,11 +375,17 @@ impl<'a> Script<'a> {
         let length = lines.take_while(|line| !is_line(line, &document.end));
         let (body, behind) = rest.split_at(length.map(str::len).sum());
         let filled = match document.is_quoted {
+            true if document.is_script => self.nested(body),
             true => placeholder::replace(body, |found| {
                 let found = Some(found).filter(|found| !found.has_dollar())?;
                 self.values.parameter(found.name).map(str::to_owned)
             }),
-            false => self.scan(body, Place::Document),
+            false => {
+                let outer = std::mem::replace(&mut self.writes_script, document.is_script);
+                let filled = self.scan(body, Place::Document);
+                self.writes_script = outer;
+                filled
+            }
         };
         let is_taken = filled.split('\n').any(|line| is_line(line, &document.end));
         let longest = filled.split('\n').map(str::len).max().unwrap_or(0);
@@ -339,11 +416,16 @@ impl<'a> Script<'a> {
         let place = if is_list { Place::Document } else { place };
         scan.at += found.written.len();
         if matches!(place, Place::Words(_)) {
-            self.unquoted.push(found.name.to_owned());
+            self.uses.unquoted.push(found.name.to_owned());
+        } else if self.writes_script && place == Place::Document {
+            self.uses.expanded_for_shell.push(found.name.to_owned());
         }
         // Digits before `>` would name a file descriptor.
         let merges = behind_name || scan.rest().starts_with(['<', '>']);
-        let variable = if found.has_dollar() && is_identifier(found.name) {
+        let is_passed_on = matches!(place, Place::Inner(_))
+            && !is_plain(value)
+            && !is_assigned(scan.text, found.name);
+        let variable = if found.has_dollar() && is_identifier(found.name) && !is_passed_on {
             found.name.to_owned()
         } else if is_plain(value) && !merges {
             scan.out.push_str(value);
@@ -353,7 +435,6 @@ impl<'a> Script<'a> {
             let entry = self.assigned.entry(found.name.to_owned());
             format!("berth_value_{}", entry.or_insert((next, value)).0)
         };
-        self.exports |= matches!(place, Place::Inner(_));
         scan.out
             .push_str(&reference(&variable, place, is_plain(value)));
         true
@@ -397,12 +478,9 @@ fn is_plain(value: &str) -> bool {
 
 /// A list of arguments: each stays one, and the text of a shell among them is filled as such.
 pub(crate) fn arguments(command: &[String], values: &Values<'_>) -> Vec<String> {
-    if !values.has_parameters() {
-        return command.to_vec();
-    }
     let argument = |(index, text): (usize, &String)| {
         if !is_shell_text(command[..index].iter().rev().map(String::as_str)) {
-            return values.text(text, str::to_owned);
+            return values.argument(text);
         }
         let mut script = Script::new(values);
         let filled = script.fill(text);

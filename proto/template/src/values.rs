@@ -4,9 +4,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use berth_types::JobSpec;
+use berth_types::job::MAX_NAME_LEN;
 
 use crate::Instance;
-use crate::placeholder::{self, Placeholder};
+use crate::placeholder::{self, Placeholder, is_path, is_word};
 
 /// Most bytes of a job's commands, `env` and paths once they are filled in. Linux takes no argument above 128 KiB.
 pub const MAX_FILLED_BYTES: usize = 120 * 1024;
@@ -30,17 +31,32 @@ pub const JOB_VARIABLES: [&str; 11] = [
 pub(crate) struct Values<'a> {
     spec: &'a JobSpec,
     instance: Instance<'a>,
+    /// The job's, with its parameters.
+    pub(crate) name: String,
     /// Bytes that were put in. Once they are past the limit no more are, so that a job costs little before it is refused.
     used: Cell<usize>,
 }
 
 impl<'a> Values<'a> {
     pub(crate) fn new(spec: &'a JobSpec, instance: Instance<'a>) -> Self {
-        let used = Cell::new(0);
-        Self {
+        let mut values = Self {
             spec,
             instance,
-            used,
+            name: String::new(),
+            used: Cell::new(0),
+        };
+        values.name = values.job_name();
+        values
+    }
+
+    /// Names become parts of paths, so a value such as `org/model` loses its slash here.
+    fn job_name(&self) -> String {
+        let plain = |value: &str| value.replace(|c: char| c == '/' || c.is_control(), "_");
+        let mut name = self.text(&self.spec.name, plain);
+        name.truncate(name.floor_char_boundary(MAX_NAME_LEN));
+        match name.as_str() {
+            "" | "." | ".." => self.spec.name.clone(),
+            _ => name,
         }
     }
 
@@ -66,11 +82,11 @@ impl<'a> Values<'a> {
         !self.instance.parameters.is_empty()
     }
 
-    fn job_variable(&self, name: &str, job_name: &str) -> Option<String> {
+    fn job_variable(&self, name: &str) -> Option<String> {
         let element = self.instance.element;
         Some(match name {
             "BERTH_JOB_ID" | "SLURM_JOB_ID" | "SLURM_JOBID" => self.instance.id.to_string(),
-            "BERTH_JOB_NAME" | "SLURM_JOB_NAME" => job_name.to_owned(),
+            "BERTH_JOB_NAME" | "SLURM_JOB_NAME" => self.name.clone(),
             "BERTH_USER" | "SLURM_JOB_USER" => self.spec.user.clone(),
             "BERTH_ARRAY_ID" | "SLURM_ARRAY_JOB_ID" => element?.array.to_string(),
             "BERTH_ARRAY_INDEX" | "SLURM_ARRAY_TASK_ID" => element?.index.to_string(),
@@ -83,15 +99,36 @@ impl<'a> Values<'a> {
         placeholder::replace(text, |found| self.parameter(found.name).map(escape))
     }
 
+    /// The same for a value of `env`, with the job's variables if it is one word.
+    pub(crate) fn variable(&self, text: &str) -> String {
+        match is_word(text) {
+            true => self.path(text, &BTreeMap::new(), str::to_owned),
+            false => self.text(text, str::to_owned),
+        }
+    }
+
+    /// The same for an argument. Outside arrays only paths count: `grep '$SLURM_JOB_ID'` looks for that text.
+    pub(crate) fn argument(&self, text: &str) -> String {
+        let value = text.split_once('=').map_or(text, |(_, value)| value);
+        match self.instance.element.is_some() || is_path(text) || is_path(value) {
+            true => self.variable(text),
+            false => self.text(text, str::to_owned),
+        }
+    }
+
+    pub(crate) fn all_are(&self, test: impl Fn(&str) -> bool) -> bool {
+        self.instance.parameters.values().all(|value| test(value))
+    }
+
     /// A path with the parameters, the job's variables and those of `env`.
     pub(crate) fn path(
         &self,
         text: &str,
-        (job_name, env): (&str, &BTreeMap<String, String>),
+        env: &BTreeMap<String, String>,
         escape: fn(&str) -> String,
     ) -> String {
         let variable = |found: Placeholder<'_>| {
-            let own = self.job_variable(found.name, job_name);
+            let own = self.job_variable(found.name);
             let value = own.as_deref().or(env.get(found.name).map(String::as_str))?;
             Some(escape(self.counted(value)))
         };

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Fault;
 
+/// So many elements of an array are ready to start at a time: more than a round starts.
+pub const READY_ELEMENTS: u32 = 1_024;
 /// Most elements of an array.
 pub const MAX_ELEMENTS: u64 = 1_000_000;
 /// Most ranges of indices of an array.

@@ -1,51 +1,82 @@
 //! Jobs that a workflow waits for and that were submitted before it: by id, as an element, or by name among its user's jobs.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::api::{MAX_PAGE, Request as Call, Response as Answer};
-use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView, Workflow};
+use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView};
 
 use crate::shared::Shared;
 
 /// Reason of the error for a name that means no job.
 pub(super) const NOT_FOUND: &str = "DEPENDENCY_NOT_FOUND";
 
+/// What a name may mean among the user's jobs.
+#[derive(Default)]
+struct Named {
+    /// Those that are not over, newest first.
+    open: Vec<JobId>,
+    ended_last: Option<JobId>,
+}
+
 /// The job for each name that means one, and what is wrong with the first that does not.
 pub(super) async fn find_all(
     shared: &Shared,
-    workflow: &Workflow,
-    names: BTreeMap<String, usize>,
+    user: &str,
+    names: BTreeSet<String>,
 ) -> (BTreeMap<String, JobId>, Option<ApiError>) {
     let mut found = BTreeMap::new();
-    for (name, asker) in names {
-        match find(shared, &workflow.jobs[asker].spec.user, &name).await {
-            Ok(job) => found.insert(name, job),
-            Err(error) => return (found, Some(error)),
-        };
-    }
-    (found, None)
+    let missed = find_each(shared, user, names, &mut found).await.err();
+    (found, missed)
 }
 
-async fn find(shared: &Shared, user: &str, name: &str) -> Result<JobId, ApiError> {
-    if let Ok(id) = name.parse() {
-        return Ok(JobId(id));
+async fn find_each(
+    shared: &Shared,
+    user: &str,
+    names: BTreeSet<String>,
+    found: &mut BTreeMap<String, JobId>,
+) -> Result<(), ApiError> {
+    let (mut arrays, mut named) = (BTreeMap::new(), BTreeMap::new());
+    for name in names {
+        if let Ok(id) = name.parse() {
+            found.insert(name, JobId(id));
+        } else if let Some((array, index)) = element(&name) {
+            let job = match arrays.entry(array) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(job(shared, array).await?),
+            };
+            found.insert(name, find_element(job, index)?);
+        } else {
+            named.insert(name, Named::default());
+        }
     }
-    let element = name.split_once('_').and_then(|(array, index)| {
-        let index = index.trim_matches(['[', ']']);
-        Some((JobId(array.parse().ok()?), index.parse().ok()?))
-    });
-    match element {
-        Some((array, index)) => find_element(shared, array, index).await,
-        None => find_named(shared, user, name).await,
+    let other = list(shared, user, &mut named).await?;
+    for (name, jobs) in named {
+        let similar = other
+            .as_ref()
+            .filter(|job| job.spec.name.starts_with(&name));
+        let job = only_one(&jobs, user, &name, similar)?;
+        found.insert(name, job);
+    }
+    Ok(())
+}
+
+fn element(name: &str) -> Option<(JobId, u32)> {
+    let (array, index) = name.split_once('_')?;
+    let index = index.trim_matches(['[', ']']);
+    Some((JobId(array.parse().ok()?), index.parse().ok()?))
+}
+
+async fn job(shared: &Shared, job: JobId) -> Result<Box<JobView>, ApiError> {
+    match shared.call(Call::GetJob { job }).await? {
+        Answer::Job(job) => Ok(job),
+        Answer::Error(error) => Err(error),
+        _ => Err(not_found(format!("job {job} does not exist"), "")),
     }
 }
 
-async fn find_element(shared: &Shared, array: JobId, index: u32) -> Result<JobId, ApiError> {
-    let job = match shared.call(Call::GetJob { job: array }).await? {
-        Answer::Job(job) => job,
-        Answer::Error(error) => return Err(error),
-        _ => return Err(not_found(format!("job {array} does not exist"), "")),
-    };
+fn find_element(job: &JobView, index: u32) -> Result<JobId, ApiError> {
+    let array = job.id;
     let Some(elements) = &job.spec.array else {
         let hint = format!("write `{array}`");
         return Err(not_found(format!("job {array} is no array"), hint));
@@ -57,46 +88,61 @@ async fn find_element(shared: &Shared, array: JobId, index: u32) -> Result<JobId
     Ok(JobId(array.0 + 1 + u64::from(position)))
 }
 
-/// The one of that name that is not over, or else the one that ended last. Lists have them in this order.
-async fn find_named(shared: &Shared, user: &str, name: &str) -> Result<JobId, ApiError> {
+/// Finds the jobs of all names in one pass over the user's: those that are not over, then the others, the last to end first.
+/// Returns a job whose name only begins like them.
+async fn list(
+    shared: &Shared,
+    user: &str,
+    named: &mut BTreeMap<String, Named>,
+) -> Result<Option<JobView>, ApiError> {
+    let (Some(first), Some(last)) = (named.keys().next(), named.keys().next_back()) else {
+        return Ok(None);
+    };
+    let common = first.chars().zip(last.chars()).take_while(|(a, b)| a == b);
     let mut filter = JobFilter {
         user: Some(user.to_owned()),
-        name_prefix: Some(name.to_owned()),
+        name_prefix: Some(common.map(|(c, _)| c).collect()),
         finished: true,
         limit: MAX_PAGE,
         ..JobFilter::default()
     };
-    let (mut open, mut similar) = (Vec::new(), None);
+    let mut other = None;
     loop {
         let (jobs, next) = match shared.call(Call::ListJobs(filter.clone())).await? {
             Answer::Jobs { jobs, next } => (jobs, next),
             Answer::Error(error) => return Err(error),
-            _ => break,
+            _ => return Ok(other),
         };
         let reached_history = jobs.iter().any(|job| job.state.is_final());
         for job in jobs {
-            match (job.spec.name == name, job.state.is_final()) {
-                (true, true) if open.is_empty() => return Ok(job.id),
-                (true, false) => open.push(job.id),
-                _ => _ = similar.get_or_insert(job),
+            match named.get_mut(&job.spec.name) {
+                Some(own) if job.state.is_final() => _ = own.ended_last.get_or_insert(job.id),
+                Some(own) => own.open.push(job.id),
+                None => _ = other.get_or_insert(job),
             }
         }
-        filter.page_token = next;
-        if next.is_none() || (reached_history && !open.is_empty()) {
-            break;
+        let is_found = |own: &Named| !own.open.is_empty() || own.ended_last.is_some();
+        if next.is_none() || (reached_history && named.values().all(is_found)) {
+            return Ok(other);
         }
+        filter.page_token = next;
     }
-    only_one(&open, user, name, similar)
 }
 
+/// The one that is not over, or else the one that ended last.
 fn only_one(
-    open: &[JobId],
+    jobs: &Named,
     user: &str,
     name: &str,
-    similar: Option<JobView>,
+    similar: Option<&JobView>,
 ) -> Result<JobId, ApiError> {
     let name = name.escape_debug();
-    match open {
+    let ended = jobs.ended_last.as_slice();
+    match if jobs.open.is_empty() {
+        ended
+    } else {
+        &jobs.open
+    } {
         [only] => Ok(*only),
         [] => Err(not_found(
             format!("`after` names `{name}`, and {user} has no job of that name"),

@@ -1,7 +1,7 @@
 //! Jobs and workflows on their way to the leader. They are checked on the caller's thread, so that the event loop hears of sound
 //! ones only, and get the parts that masters vouch for, whatever the submitter has sent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_accounts::{Refusal, Rules};
@@ -57,7 +57,7 @@ pub(super) async fn workflow(
         let spec = Arc::make_mut(&mut job.spec);
         vouched.complete(shared, spec).await?;
     }
-    let (earlier, missed) = earlier::find_all(shared, &workflow, names).await;
+    let (earlier, missed) = earlier::find_all(shared, &workflow.jobs[0].spec.user, names).await;
     let call = Call::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
@@ -70,11 +70,11 @@ pub(super) async fn workflow(
     }
 }
 
-/// The key, a sound workflow, and the names of jobs outside it, each with a job that waits for it.
+/// The key, a sound workflow, and the names of jobs outside it.
 fn checked(
     mut request: v1::SubmitWorkflowRequest,
     caller: Option<&Leaf>,
-) -> Result<(u128, Workflow, BTreeMap<String, usize>), ApiError> {
+) -> Result<(u128, Workflow, BTreeSet<String>), ApiError> {
     let specs = request.jobs.iter_mut().map(|job| job.spec.as_mut());
     let files: Vec<LauncherFile> = specs.map(|spec| spec?.take_launcher_file()).collect();
     let Call::SubmitWorkflow { key, workflow, .. } = Call::try_from(request)? else {
@@ -86,17 +86,17 @@ fn checked(
         ApiError::faults("INVALID_JOB", faults)
     };
     let graph = workflow.graph().map_err(invalid)?;
-    let (mut faults, mut names) = (Vec::new(), BTreeMap::new());
+    let (mut faults, mut names) = (Vec::new(), BTreeSet::new());
     for (index, file) in files.into_iter().enumerate() {
         let job = &mut workflow.jobs[index];
         let outside = job.after.iter().zip(&graph.meant[index]);
         let outside = outside.filter(|(_, meant)| meant.is_none());
-        names.extend(outside.map(|(after, _)| (after.name.clone(), index)));
+        names.extend(outside.map(|(after, _)| after.name.clone()));
         let own = prepare(Arc::make_mut(&mut job.spec), caller, file, (key, &job.key));
         faults.extend(own.into_iter().map(|fault| workflow.fault_of(index, fault)));
     }
     if faults.is_empty() {
-        faults = berth_template::pairing_faults(&workflow, &graph);
+        faults = berth_template::workflow_faults(&workflow, &graph);
     }
     let user = &workflow.jobs[0].spec.user;
     if let Some(other) = workflow.jobs.iter().position(|job| job.spec.user != *user) {

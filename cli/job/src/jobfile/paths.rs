@@ -165,8 +165,22 @@ impl<'a> Paths<'a> {
             })
         };
         let pieces: Vec<String> = rest.split("$$").map(&mut piece).collect();
+        let wrong = wrong.or_else(|| self.taken_dollar(rest).filter(|_| scope == Scope::Job));
         faults.extend(wrong.map(|(what, hint)| Fault::new(field, what, hint)));
         home + &pieces.join("$")
+    }
+
+    /// The leader gets one dollar sign for two, and would fill in what it knows behind it.
+    fn taken_dollar(&self, path: &str) -> Option<(String, String)> {
+        let signs = path.match_indices("$$");
+        let mut found = signs.filter_map(|(at, _)| Placeholder::leading(&path[at + 1..]));
+        let is_known = |name: &str| {
+            let is_parameter = self.parameters().any(|own| own == name);
+            is_parameter || self.env.contains_key(name) || self.is_job_variable(name)
+        };
+        let written = found.find(|found| is_known(found.name))?.written;
+        let what = format!("`${written}` would be read as `{written}`");
+        Some((what, "choose a path without the dollar sign".to_owned()))
     }
 
     fn is_job_variable(&self, name: &str) -> bool {

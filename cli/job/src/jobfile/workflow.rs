@@ -36,7 +36,7 @@ pub fn read_all(document: &Document, submitter: &Submitter<'_>) -> Result<Workfl
     };
     let mut workflow = Workflow { name, jobs };
     let graph = workflow.graph().map_err(located)?;
-    let faults = berth_template::pairing_faults(&workflow, &graph);
+    let faults = berth_template::workflow_faults(&workflow, &graph);
     if !faults.is_empty() {
         return Err(located(faults));
     }

@@ -115,3 +115,18 @@ fn each_pairs_only_elements_that_are_alike() {
     let told = pair("array = '0-4999'", "array = '1-5000'");
     assert!(told.contains("`a` has no element 5000"), "{told}");
 }
+
+#[test]
+fn arrays_that_would_flood_the_masters_need_a_limit() {
+    let jobs: String = (0..300).map(|job| format!("[jobs.j{job}]\n")).collect();
+    let told = read(&format!("array = '0-1999'\n{jobs}")).unwrap_err();
+    assert!(told[0].contains("307200 elements ready"), "{told:?}");
+    assert!(read(&format!("array = '0-1999%50'\n{jobs}")).is_ok());
+}
+
+#[test]
+fn a_dollar_sign_that_the_leader_would_read_is_refused() {
+    let told = read("parameters.X = ['v']\noutput = 'k-$$X.log'").unwrap_err();
+    assert!(told[0].contains("`$$X` would be read as `$X`"), "{told:?}");
+    assert!(read("parameters.X = ['v']\noutput = 'k-$$Y.log'").is_ok());
+}

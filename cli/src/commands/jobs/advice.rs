@@ -63,7 +63,7 @@ fn of_variables(spec: &JobSpec) -> Option<String> {
     spec.env.iter().find_map(|(name, value)| {
         let is_path = placeholder::is_path(value);
         let stays = |found: &placeholder::Placeholder<'_>| {
-            let is_filled = is_path && berth_template::JOB_VARIABLES.contains(&found.name);
+            let is_filled = placeholder::is_word(value) && berth_template::JOB_VARIABLES.contains(&found.name);
             found.has_dollar()
                 && (is_path || found.written == value)
                 && !is_filled

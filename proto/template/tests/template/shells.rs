@@ -3,7 +3,7 @@
 use super::{ODD, first, list, run, shell, sweep};
 
 /// Each prints the value between brackets.
-const PLACES: [&str; 26] = [
+const PLACES: [&str; 35] = [
     "printf '[%s]' {V}",
     "printf '[%s]' $V",
     "printf '[%s]' ${V}",
@@ -30,6 +30,15 @@ const PLACES: [&str; 26] = [
     "sh -e -c 'printf \"[%s]\" $V'",
     "sh -c \"printf '[%s]' {V}\"",
     "sh -c \"printf %s '[{V}]'\"",
+    "bash -o errexit -c 'printf \"[%s]\" {V}'",
+    "bash -c -e -- 'printf \"[%s]\" {V}'",
+    "bash -euo pipefail -c \"printf '[%s]' {V}\"",
+    "env -i sh -c 'printf \"[%s]\" {V}'",
+    "env -i sh -c \"printf '[%s]' {V}\"",
+    "env -i sh -c \"printf '[%s]' $V\"",
+    "bash -e <<'END'\nprintf '[%s]' {V}\nEND\n",
+    "printf %s \"$(case a in a) printf '[%s]' {V};; esac)\"",
+    "printf %s \"$(case a in a) printf [;; esac){V}$(echo case ) ]\" | sed -z 's/case ]$/]/'",
 ];
 
 #[test]
@@ -120,4 +129,24 @@ fn no_text_makes_the_scanner_panic() {
             assert!(filled.matches('é').eq(text.matches('é')), "{text:?}");
         }
     }
+}
+
+#[test]
+fn a_value_that_a_second_shell_would_run_is_refused() {
+    let job = |value| sweep(shell("bash <<END\necho {V}\nEND"), &[("V", &["1", value])]);
+    let faults = berth_template::faults(&job("a; echo ran"));
+    assert!(faults[0].to_string().contains("<<'END'"), "{faults:?}");
+    assert_eq!(run(&first(&job("--a 1")), &[]), "1\n");
+}
+
+#[test]
+fn words_have_the_variables_of_the_job() {
+    let words = [
+        "--out=/o/$BERTH_JOB_ID",
+        "$SLURM_JOB_ID",
+        "f('$BERTH_JOB_ID')",
+    ];
+    let filled = |parameters| first(&sweep(list(&words), parameters)).commands[0].to_vec();
+    assert_eq!(filled(&[]), ["--out=/o/8", words[1], words[2]]);
+    assert_eq!(filled(&[("V", &["1"])]), ["--out=/o/8", "8", words[2]]);
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::array::READY_ELEMENTS;
 use berth_types::{Dependency, Element, Indices, JobId, Outcome, When};
 
 use crate::apply::attempts::lifecycle::by;
@@ -10,10 +11,8 @@ use crate::command::AS_WRITTEN_SINCE;
 use crate::records::order::element_spec;
 use crate::{ArrayProgress, Job};
 
-/// So many elements of an array are ready to start at a time: more than a round starts.
-const AHEAD: u32 = 1_024;
-/// Others become jobs once so few are left.
-const FEW: u32 = AHEAD / 2;
+/// More elements become jobs once so few are ready.
+const FEW: u32 = READY_ELEMENTS / 2;
 
 impl Transition<'_> {
     /// A new array's progress.
@@ -59,7 +58,7 @@ impl Transition<'_> {
         let mut made = Vec::new();
         let has_room = |progress: &ArrayProgress| {
             let ready = progress.live.saturating_sub(progress.placed);
-            ready < AHEAD && (progress.limit == 0 || progress.live < progress.limit)
+            ready < READY_ELEMENTS && (progress.limit == 0 || progress.live < progress.limit)
         };
         while progress.left > 0 && has_room(&progress) {
             let position = progress.next;
