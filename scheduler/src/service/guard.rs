@@ -1,16 +1,23 @@
 //! Before every call: who it is, whether [`access`](super::access) allows it, and a line in the audit log.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use axum::extract::Request;
 use axum::http::{StatusCode, Version};
-use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
+use axum::routing::Route;
+use axum::routing::future::RouteFuture;
 use berth_proto::to_status;
 use berth_tls::{Acceptor, Leaf, Peer, Remote, now_ms};
 use berth_types::api::{ApiError, ErrorKind};
 use berth_types::{Identity, Role};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Either};
 use tonic::service::Routes;
+use tower::Service;
+use tower::layer::layer_fn;
 
 use super::access::{check, denied};
 use super::job_certificates;
@@ -19,6 +26,9 @@ use crate::shared::Shared;
 
 /// Needs the certificate that it renews.
 const RENEW: &str = "/berth.v1.Security/Renew";
+
+/// Who calls, unless it is an admin of this host, and whether they may.
+type Admission = (Option<Arc<Leaf>>, Result<(), ApiError>);
 
 struct Guard {
     acceptor: Option<Arc<Acceptor>>,
@@ -35,12 +45,50 @@ pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> 
         own_uid: rustix::process::geteuid().as_raw(),
         audit,
     });
-    let serve = move |request, next| Arc::clone(&guard).serve(request, next);
-    Routes::from(routes.into_axum_router().layer(from_fn(serve)))
+    let layer = layer_fn(move |route| Guarded {
+        guard: Arc::clone(&guard),
+        route,
+    });
+    Routes::from(routes.into_axum_router().layer(layer))
+}
+
+/// A route behind the guard.
+#[derive(Clone)]
+struct Guarded {
+    guard: Arc<Guard>,
+    route: Route,
+}
+
+impl Service<Request> for Guarded {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = Either<RouteFuture<Infallible>, BoxFuture<'static, Result<Response, Infallible>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Service::<Request>::poll_ready(&mut self.route, context)
+    }
+
+    /// Most calls need neither the name service nor a line in the log, and so no future of their own.
+    fn call(&mut self, mut request: Request) -> Self::Future {
+        let is_plain = self.guard.audit.is_none() && request.version() == Version::HTTP_2;
+        let remote = request.extensions().get::<Remote>().filter(|_| is_plain);
+        match remote.and_then(|remote| self.guard.admit_known(remote, request.uri().path())) {
+            Some((caller, Ok(()))) => {
+                if let Some(leaf) = caller {
+                    request.extensions_mut().insert(leaf);
+                }
+                Either::Left(self.route.call(request))
+            }
+            _ => {
+                let Self { guard, route } = self.clone();
+                Either::Right(guard.serve(request, route).map(Ok).boxed())
+            }
+        }
+    }
 }
 
 impl Guard {
-    async fn serve(self: Arc<Self>, mut request: Request, next: Next) -> Response {
+    async fn serve(self: Arc<Self>, mut request: Request, mut route: Route) -> Response {
         // A page in a browser can make it say HTTP/1 to this host, and must not submit jobs.
         if request.version() != Version::HTTP_2 {
             let words = "calls need HTTP/2; pages here are /metrics and /targets\n";
@@ -56,7 +104,7 @@ impl Guard {
         }
         let answer = async move {
             match allowed {
-                Ok(()) => next.run(request).await,
+                Ok(()) => route.call(request).await.into_response(),
                 Err(error) => to_status(&error).into_http(),
             }
         };
@@ -70,40 +118,47 @@ impl Guard {
         }
     }
 
-    async fn admit(
-        &self,
-        remote: &Remote,
-        path: &str,
-    ) -> (Option<Arc<Leaf>>, Result<(), ApiError>) {
+    /// `None` for an account of this host, which has to be looked up.
+    fn admit_known(&self, remote: &Remote, path: &str) -> Option<Admission> {
         match &remote.peer {
-            Peer::Anonymous => (None, check(path, None)),
+            Peer::Anonymous => Some((None, check(path, None))),
             Peer::Certified(leaf) => {
                 let allowed = match &self.acceptor {
                     Some(acceptor) if acceptor.is_revoked(leaf) => Err(revoked(leaf)),
                     _ if leaf.until_ms <= now_ms() => Err(ended(leaf)),
                     _ => check(path, Some(leaf)).and(job_certificates::check_call(leaf, path)),
                 };
-                (Some(Arc::clone(leaf)), allowed)
+                Some((Some(Arc::clone(leaf)), allowed))
             }
-            Peer::Local => match self.local(remote.uid).await {
-                Ok(Some(leaf)) => {
-                    let allowed = check(path, Some(&leaf).filter(|_| path != RENEW)).map_err(|mut error| {
-                        error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
-                        error
-                    });
-                    (Some(Arc::new(leaf)), allowed)
-                }
-                other => (None, other.map(drop)),
-            },
+            Peer::Local => {
+                let is_own = remote.uid == Some(0) || remote.uid == Some(self.own_uid);
+                (is_own || self.is_admin("*")).then_some((None, Ok(())))
+            }
         }
+    }
+
+    async fn admit(&self, remote: &Remote, path: &str) -> Admission {
+        if let Some(admission) = self.admit_known(remote, path) {
+            return admission;
+        }
+        match self.local(remote.uid).await {
+            Ok(Some(leaf)) => {
+                let allowed = check(path, Some(&leaf).filter(|_| path != RENEW)).map_err(|mut error| {
+                    error.hint += "; on this host, admins are root, the master's account, and `admins` of its configuration";
+                    error
+                });
+                (Some(Arc::new(leaf)), allowed)
+            }
+            other => (None, other.map(drop)),
+        }
+    }
+
+    fn is_admin(&self, name: &str) -> bool {
+        self.admins.iter().any(|admin| admin == name)
     }
 
     /// An account of this host is a submitter of its name, unless it is an admin.
     async fn local(&self, uid: Option<u32>) -> Result<Option<Leaf>, ApiError> {
-        let is_admin = |name: &str| self.admins.iter().any(|admin| admin == name);
-        if uid == Some(0) || uid == Some(self.own_uid) || is_admin("*") {
-            return Ok(None);
-        }
         let unknown = |what: String| {
             denied(
                 "UNKNOWN_CALLER",
@@ -121,7 +176,7 @@ impl Guard {
             role: Role::Submitter,
             name: account.name,
         };
-        Ok((!is_admin(&identity.name)).then_some(Leaf {
+        Ok((!self.is_admin(&identity.name)).then_some(Leaf {
             identity,
             serial: 0,
             from_ms: 0,

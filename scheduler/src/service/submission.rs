@@ -34,7 +34,10 @@ pub(super) async fn job(
             let faults = faults.into_iter().map(|fault| fault.within("spec"));
             return Err(ApiError::faults("INVALID_JOB", faults.collect()));
         }
-        Vouched::default().complete(shared, spec).await?;
+        if spec.setup.is_some() || shared.people.sends_accounts.is_some() {
+            // Boxed, or every call would carry room for fetching from other masters.
+            Box::pin(Vouched::default().complete(shared, spec)).await?;
+        }
     }
     let answer = v1::SubmitResponse::try_from(shared.call(call).await?)?;
     crate::audit::note(|| Some(format!("job {}", answer.job)));
