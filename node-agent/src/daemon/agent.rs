@@ -24,6 +24,7 @@ use crate::attach::legacy_input::InputAddress;
 use crate::attach::pipes::Pipes;
 use crate::attach::steps;
 use crate::config::{Config, Health, RunAs, Telemetry};
+use crate::daemon::batches::Batches;
 use crate::daemon::event::{Event, EventSender};
 use crate::daemon::event_loop::Clock;
 use crate::daemon::session::Session;
@@ -72,6 +73,8 @@ pub(crate) struct Agent {
     masters: watch::Sender<KnownMasters>,
     pub(crate) verifiers: Arc<Semaphore>,
     pub(crate) preparer: Arc<Preparer>,
+    /// Prepares the tasks that fetch nothing.
+    pub(super) batches: Batches,
     /// Whether tasks see only their own GPUs; if not, why.
     pub(crate) hides_devices: Result<(), &'static str>,
     /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
@@ -135,6 +138,7 @@ impl Agent {
             logs: Logs::new(layout.clone(), writers.clone(), input_address),
             layout,
             clock,
+            batches: Batches::new(out.clone()),
             out,
             keeper_requests: Vec::new(),
             inputs: VecDeque::new(),

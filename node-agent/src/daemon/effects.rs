@@ -163,12 +163,9 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
     let node = agent.node_facts();
-    let (preparer, writers, out) = (
-        Arc::clone(&agent.preparer),
-        agent.writers.clone(),
-        agent.out.clone(),
-    );
-    tokio::task::spawn_blocking(move || {
+    let (preparer, writers) = (Arc::clone(&agent.preparer), agent.writers.clone());
+    let is_short = launch.setup.is_none() && launch.resume_from.is_empty();
+    let prepare = move || {
         let result = preparer.prepare(&launch, &node);
         // It was cancelled meanwhile.
         if !writers.contains(key) {
@@ -177,8 +174,13 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
                 .iter()
                 .for_each(|task_mounts| task_mounts.end(key));
         }
-        out.send(Event::Prepared { key, result });
-    });
+        Event::Prepared { key, result }
+    };
+    if is_short {
+        return agent.batches.push(prepare);
+    }
+    let out = agent.out.clone();
+    tokio::task::spawn_blocking(move || out.send(prepare()));
 }
 
 fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {

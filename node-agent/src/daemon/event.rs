@@ -67,6 +67,8 @@ pub(crate) enum Event {
         key: TaskKey,
         result: Result<(Prepared, Start), PrepareFault>,
     },
+    /// Several, which are taken together.
+    Batch(Vec<Event>),
     /// A caller wants a step that is not there yet.
     StartStep(Box<SpawnRequest>),
     /// The store has other items now.

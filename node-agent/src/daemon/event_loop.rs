@@ -165,6 +165,7 @@ impl EventLoop {
             Event::Said { session, message } => self.on_said(session, *message),
             Event::Gone { session } => self.agent.on_gone(session),
             Event::Prepared { key, result } => self.agent.on_prepared(key, result),
+            Event::Batch(events) => events.into_iter().for_each(|event| self.on_event(event)),
             Event::StartStep(step) => self.agent.keeper_requests.push(Request::SpawnBeside(step)),
             Event::Stored => self.agent.tell_stored(),
             Event::Imported(done) => self.agent.on_imported(done),

@@ -4,6 +4,7 @@
 //! Start reading at [`run`] in `startup.rs`, then `event_loop.rs` and `effects.rs`.
 
 pub(crate) mod agent;
+mod batches;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;
