@@ -238,6 +238,7 @@ fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
             cluster.end(other);
             cluster.insights.insert(elastic, known(1e6, 0.0));
             cluster.now_ms += 3_600_000;
+            cluster.save(elastic);
             assert!(!evictions(&mut cluster, name).is_empty(), "{name}");
             assert_eq!(nodes_of(&cluster, elastic), expected, "{name}");
             cluster.begin(elastic);
