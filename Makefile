@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-upgrade soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-published test-upgrade soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: tools release-build licences documentation release-tests released-build upgrade-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -35,7 +35,7 @@ NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
 
 help: ## this text
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: prerequisites ## train on real data while a leader and an agent are killed; compare to the bit
 	@# The packages come while the programs are built.
@@ -54,6 +54,9 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 
 test-release: release-prerequisites ## packages, installs, accounts, frameworks, the trainer, licences; on Debian, 3 GB
 	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests
+
+test-published: prerequisites nextest ## published experiments come out again; needs the traces in BERTH_TRACES
+	@$(NEXTEST) --tests --profile published
 
 test-upgrade: prerequisites ## the command line of the last release on today's masters; builds that release
 	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests

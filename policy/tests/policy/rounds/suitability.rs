@@ -229,7 +229,7 @@ fn a_running_job_that_selects_nodes_grows_on_them_and_yields() {
             }
             let mut spec = job(2, 1_000);
             select(&mut spec);
-            spec.groups[0].max_workers = 12;
+            (spec.groups[0].max_workers, spec.grace_ms) = (12, 30_000);
             let other = cluster.submit(job(10, 1_000)).expect("it fits");
             cluster.round(&mut *by_name("fifo").expect("it is listed"));
             let elastic = cluster.submit(spec).expect("it fits");
