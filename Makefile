@@ -111,7 +111,7 @@ rust-tests: nextest
 	@$(NEXTEST) --tests
 
 # Downloads come while something is built.
-tools:
+tools: .deps/tools/bin/cargo-deny
 	@$(MAKE) libtorch prometheus & $(XTASK) tools; wait $$!
 
 release-build:
@@ -148,6 +148,12 @@ chaos:
 
 nextest:
 	@$(CARGO) nextest --version > /dev/null 2>&1 || $(XTASK) tools cargo-nextest
+
+# Compiling it takes minutes. `cargo xtask tools` does that if this fails.
+.deps/tools/bin/cargo-deny:
+	@conda=$$(command -v micromamba || command -v mamba || command -v conda || true); mkdir -p $(@D); \
+	"$$conda" create --yes --quiet --prefix "$(CURDIR)/.deps/cargo-deny" --override-channels --channel conda-forge cargo-deny=0.19.0 \
+	    && ln -sf ../../cargo-deny/bin/cargo-deny $@ || true
 
 prometheus: .deps/prometheus/usr/bin/promtool
 

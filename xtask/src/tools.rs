@@ -17,10 +17,10 @@ pub(crate) struct Tool {
     features: &'static [&'static str],
 }
 
-/// Reads licences and bans; its own output format and configuration change with versions.
+/// Reads licences and bans; its own output format and configuration change with versions. The Makefile names the same one.
 pub(crate) const DENY: Tool = Tool {
     name: "cargo-deny",
-    version: "0.20.2",
+    version: "0.19.0",
     any_version: false,
     features: &["--no-default-features"],
 };
