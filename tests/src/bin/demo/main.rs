@@ -26,7 +26,7 @@ struct Args {
     #[arg(long, default_value = "examples/digits/job.toml", value_name = "FILE")]
     job: PathBuf,
     /// Steps to train
-    #[arg(long, default_value_t = 600)]
+    #[arg(long, default_value_t = 400)]
     steps: u64,
     /// `result.json` of an uninterrupted run, to save its half minute
     #[arg(long, value_name = "FILE")]
