@@ -6,6 +6,7 @@ import contextlib
 import glob
 import itertools
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -15,8 +16,11 @@ WATCH = "BERTH_CHECKPOINT_WATCH"
 COMPLETE = "BERTH_CHECKPOINT_COMPLETE"
 #: The supervisor's working directory, which a program may leave.
 ORIGIN = "BERTH_CHECKPOINT_ORIGIN"
-#: Step of the checkpoint that was put back.
+#: Step of the checkpoint that was put back, and where it lies.
 RESUMED_STEP = "BERTH_RESUMED_STEP"
+RESUME_PATH = "BERTH_RESUME_PATH"
+#: The socket of a supervisor that takes steps which are counted from the program's start.
+COUNTING_SOCKET = "BERTH_COUNTING_SOCKET"
 #: This file is in the task's directory while a framework saves whose files do not tell when it is done.
 SAVING = "saving"
 #: What that file is called afterwards. It holds the step.
@@ -95,6 +99,10 @@ class Pattern:
         markers = {self.marker(path) for path in paths if self.complete}
         found = [Found.at(path) for path in paths if glob.escape(str(path)) not in markers]
         return sorted(found, key=lambda one: one.modified_ns, reverse=True)
+
+    def shape(self, path: Path) -> str:
+        """What the checkpoints of one series have in common: their path without its numbers."""
+        return re.sub(r"\d+", "0", str(path.relative_to(self.base)))
 
     def marker(self, checkpoint: Path) -> str:
         """The pattern of the file that makes this checkpoint complete."""

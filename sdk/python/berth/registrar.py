@@ -8,6 +8,7 @@ import os
 import shutil
 import stat
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from .pattern import Found, Pattern
 COMPLAIN_SECONDS = 60.0
 #: Pause after a copy has failed: a full disk is not filled again at once.
 RETRY_SECONDS = 30.0
+#: Most series of which a checkpoint has the newest.
+MAX_SERIES = 4
 
 
 @dataclass
@@ -33,10 +36,14 @@ class _Pending:
 class Registrar:
     """Copies the newest complete checkpoint into `directory`. What is there at its first look is not this attempt's work."""
 
-    def __init__(self, pattern: Pattern, directory: Path, resumed_step: int) -> None:
+    def __init__(self, pattern: Pattern, directory: Path, resumed_step: int, resumed: Iterable[Path] = ()) -> None:
         self._pattern = pattern
         self._directory = directory
         self._step = resumed_step
+        # The step of a checkpoint that the program has not gone on from. Those that are not further must not push it out.
+        self._to_pass = 0
+        # The job's newest checkpoint of each series, such as `last.pt` and `best.pt`, the newest last.
+        self._series = {pattern.shape(path): path for path in reversed(list(resumed)) if pattern.matches(path)}
         self._has_looked = False
         self._done: dict[Path, Found] = {}
         self._pending: dict[Path, _Pending] = {}
@@ -53,15 +60,27 @@ class Registrar:
                 known = before.get(path, _Pending(found, now, now))
                 self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now)
 
+    def begin_anew(self) -> None:
+        """The program counts from 0 again."""
+        self._to_pass, self._step = self._step, 0
+
+    @property
+    def has_new(self) -> bool:
+        """True if something has been written that is not registered yet."""
+        return bool(self._pending)
+
     def take(self, now: float, step: int | None = None, processes: int = 1, ended_well: bool | None = None) -> Saved | None:
         """The checkpoint to report, if there is one. The training is at `step`; `ended_well` is none while it runs."""
         newest_first = list(self._pending.values())
         for index, pending in enumerate(newest_first):
             try:
                 parts = self._ready(pending, now, processes, ended_well)
-                if parts:
-                    saved = self._copy(parts, step, now - pending.first_seen)
+                others = self._of_other_series(pending.found, now, processes, ended_well) if parts else None
+                if others is not None:
+                    saved = self._copy([*parts, *others], step, now - pending.first_seen)
+                    self._series = {self._pattern.shape(part.path): part.path for part in [*reversed(others), parts[0]]}
                     self._done.update((older.found.path, older.found) for older in newest_first[index:])
+                    self._done.update((other.path, other) for other in others)
                     return saved
             except (formats.Incomplete, FileNotFoundError) as lack:
                 if ended_well is not None or now - pending.changed >= COMPLAIN_SECONDS:
@@ -73,7 +92,7 @@ class Registrar:
 
     def complain_if_nothing_matched(self) -> None:
         """A misspelt pattern would otherwise be noticed only when a node is lost."""
-        if not (self._step or self._done or self._pending):
+        if not (self._step or self._to_pass or self._done or self._pending):
             snapshot.say(f"checkpoint.watch: nothing matches {self._pattern.base / self._pattern.rest}")
 
     def _ready(self, pending: _Pending, now: float, processes: int, ended_well: bool | None) -> list[Found]:
@@ -88,10 +107,33 @@ class Registrar:
             raise formats.Incomplete("a program has it open for writing")
         return [pending.found, *beside]
 
-    def _copy(self, parts: list[Found], reported_step: int | None, writing_seconds: float) -> Saved:
+    def _of_other_series(self, own: Found, now: float, processes: int, ended_well: bool | None) -> list[Found] | None:
+        """The newest checkpoint of each other series, since the program may go on from any. None if it is too early."""
+        newest = {shape: self._done[path] for shape, path in reversed(self._series.items()) if path in self._done}
+        seen = {self._pattern.shape(own.path)}
+        for pending in self._pending.values():
+            shape = self._pattern.shape(pending.found.path)
+            if shape in seen:
+                continue
+            seen.add(shape)
+            try:
+                if not self._ready(pending, now, processes, ended_well):
+                    return None
+                newest[shape] = pending.found
+            except formats.Incomplete as lack:
+                # Without it, this checkpoint would be of less use than the one before.
+                if shape in self._series and shape not in newest:
+                    raise formats.Incomplete(f"{pending.found.path}: {lack}") from lack
+        newest.pop(self._pattern.shape(own.path), None)
+        return sorted(newest.values(), key=lambda found: found.modified_ns, reverse=True)[: MAX_SERIES - 1]
+
+    def _copy(self, parts: list[Found], reported_step: int | None, writing_seconds: float) -> Saved | None:
         began = time.monotonic()
         # The agent passes over a step that is not above the last one.
         step = max(formats.step_of(parts[0]) or reported_step or 0, self._step + 1)
+        if step <= self._to_pass:
+            self._step = step
+            return None
         directory = self._directory / f"watched-{step}"
         files = snapshot.take(parts, self._pattern.base, step, directory)
         self._step = step

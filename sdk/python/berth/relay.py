@@ -16,13 +16,16 @@ from pathlib import Path
 
 from .channel import Channel, Message, ReportKey
 from .checkpoint import Saved
+from .resume import Resumption
+from .snapshot import say
 from .task import PROTOCOL_VERSION
 
 
 class Relay:
     """Listens at `path`, and speaks to the agent at `agent`."""
 
-    def __init__(self, path: Path, agent: str, rank: int, epoch: int) -> None:
+    def __init__(self, path: Path, agent: str, rank: int, epoch: int, resumption: Resumption) -> None:
+        self.resumption = resumption
         #: True if the first rank of the training runs in this task.
         self.is_first = rank == 0
         #: The last step that a program has reported.
@@ -44,6 +47,17 @@ class Relay:
     def report(self, saved: Saved) -> None:
         """Reports a checkpoint, which gets the agent's answer."""
         self._report(saved.to_json(), saved)
+
+    def settle(self, told_step: int | None = None) -> None:
+        """The program is at work: tells everybody if it has begun anew."""
+        if self.resumption.settle(told_step) and self.is_first:
+            # Said again to an agent that has restarted.
+            self._channel.report((-1, -1), {"type": "not_resumed"})
+            say(
+                f"the program has not read the checkpoint of step {self.resumption.step}, and starts from the beginning. "
+                f"That checkpoint is kept in {os.environ.get('BERTH_RESUME_FROM')} until the program is further. "
+                "If it needs an option to go on, put {resume} into the command and the option into checkpoint.resume"
+            )
 
     def close(self, seconds: float) -> None:
         """Sends what is left."""
@@ -75,10 +89,23 @@ class Relay:
         if message["type"] == "hello":
             self._welcome(connection, message)
         elif message["type"] == "progress":
-            self.step = int(message["step"])
-            self._channel.progress(message)
+            self._on_progress(message)
         elif message["type"] == "checkpoint":
             self._report(message, None)
+
+    def _on_progress(self, message: Message) -> None:
+        step = int(message["step"])
+        is_counted = message.pop("since_start", False)
+        # A pause before the first step says nothing yet.
+        if step:
+            self.settle(None if is_counted else step)
+        if is_counted:
+            # Another worker may have read the checkpoint for this one, which then does not know its step.
+            if self.resumption.is_fresh and not self.is_first:
+                return
+            step += self.resumption.first_step if step else 0
+        self.step = step
+        self._channel.progress({**message, "step": step})
 
     def _welcome(self, connection: socket.socket, hello: Message) -> None:
         with contextlib.suppress(OSError, ValueError):

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from . import task as tasks
-from .pattern import RESUMED_STEP
+from .pattern import COUNTING_SOCKET, RESUMED_STEP
 
 #: Processes with one of these set to another number than 0 leave reporting to the first of their worker.
 LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "HOROVOD_LOCAL_RANK")
@@ -25,10 +25,14 @@ class Reporter:
     """Counts steps and reports them, until somebody who knows better does."""
 
     def __init__(self) -> None:
+        #: True if steps are counted from this program's start. Its supervisor knows whether it has read its checkpoint.
+        self.since_start = os.environ.get(COUNTING_SOCKET) == os.environ.get("BERTH_SOCKET", "")
         #: Steps of the optimizer; not counted if a framework tells its own.
-        self.steps = int(os.environ.get(RESUMED_STEP, "0"))
+        self.steps = 0 if self.since_start else int(os.environ.get(RESUMED_STEP, "0"))
         self._said: dict[str, object] | None = None
         self._optimizer: int | None = None
+        # Optimizers that have stepped since that one did, and how often.
+        self._others: dict[int, int] = {}
         self._step = 0
         self._loss: Any = None
         self._stepped = 0.0
@@ -47,13 +51,14 @@ class Reporter:
         return task
 
     def stepped(self, optimizer: object, _args: object, _kwargs: object) -> None:
-        """An optimizer has done a step. Of several the first counts: one of each makes a step of the training."""
+        """An optimizer has done a step. One of each makes a step of the training, so one counts until another goes on without it."""
         if self._framework:
             return
-        if self._optimizer is None:
-            self._optimizer = id(optimizer)
-        if self._optimizer == id(optimizer):
-            self.steps += 1
+        own = id(optimizer)
+        steps = self._others[own] = self._others.get(own, 0) + 1
+        if self._optimizer in (None, own) or steps > 1:
+            self.steps += steps
+            self._optimizer, self._others = own, {}
             self._note(self.steps, None)
 
     def told(self, step: int, loss: object) -> None:
@@ -93,5 +98,7 @@ class Reporter:
             return
         # Reading it from a GPU would make the step wait.
         is_near = isinstance(self._loss, (int, float)) or (getattr(self._loss, "is_cpu", False) and self._loss.numel() == 1)
+        task._since_start = self.since_start and not self._framework
         task.progress(self._step, loss=float(self._loss) if is_near else None, step_ms=step_ms)
+        task._since_start = False
         self._said = task._progress

@@ -77,6 +77,17 @@ class Snapshot:
         self._files = directory / FILES
         self._pattern = pattern
 
+    @property
+    def parts(self) -> list[Path]:
+        """Where its files and directories belong."""
+        return self._parts
+
+    @property
+    def path(self) -> Path:
+        """The one to go on from: of `last.pt` and `best.pt`, the first."""
+        matches = [part for part in self._parts if self._pattern.matches(part)] or self._parts
+        return min(matches, key=lambda part: "best" in part.name.lower())
+
     def put_back(self, attempt: str) -> None:
         """Makes the program find it, or a newer complete one. Deletes and overwrites nothing.
 
@@ -165,7 +176,7 @@ def _aside(pattern: Pattern) -> Path:
     above = base.parent.stat()
     is_own = above.st_uid == os.getuid() and os.access(base.parent, os.W_OK) and above.st_dev == base.stat().st_dev
     aside = (base.parent if is_own and base != pattern.origin else base) / ASIDE
-    aside.mkdir(exist_ok=True)
+    aside.mkdir(stat.S_IRWXU, exist_ok=True)
     return aside
 
 

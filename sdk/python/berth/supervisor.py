@@ -23,9 +23,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .checkpoint import Saved
-from .pattern import COMPLETE, ORIGIN, RESUMED_STEP, SAVED_STEP, SAVING, WATCH, Pattern
+from .pattern import COMPLETE, COUNTING_SOCKET, ORIGIN, RESUME_PATH, RESUMED_STEP, SAVED_STEP, SAVING, WATCH, Pattern
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
+from .resume import Resumption
 from .snapshot import INDEX, Snapshot, say
 from .task import ACK_SECONDS, CLOSE_SECONDS
 
@@ -60,8 +61,8 @@ def main(arguments: list[str]) -> int:
     os.environ[ORIGIN] = os.getcwd()
     pattern = Pattern.of_job()
     try:
-        step = _put_back(pattern)
-        if step and command and "BERTH_ALLOCATION" in os.environ:
+        snapshot = _put_back(pattern)
+        if snapshot and command and "BERTH_ALLOCATION" in os.environ:
             _put_back_elsewhere()
     except (OSError, subprocess.CalledProcessError) as error:
         # Starting from the beginning would push the good checkpoints out.
@@ -69,9 +70,14 @@ def main(arguments: list[str]) -> int:
         return 1
     if not command:
         return 0
+    step, parts = (snapshot.step, snapshot.parts) if snapshot else (0, [])
     os.environ[RESUMED_STEP] = str(step)
+    os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
     try:
-        code = _supervise(command, Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step))
+        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts)
+        # A program may choose another of those that are there.
+        places = pattern.find() if snapshot else []
+        code = _supervise(command, registrar, Resumption(step, [file for found in places for file in found.files]))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
         return 127 if isinstance(error, FileNotFoundError) else 126
@@ -94,14 +100,14 @@ def _take_options(arguments: list[str]) -> list[str]:
     return arguments[end + 1 :]
 
 
-def _put_back(pattern: Pattern) -> int:
+def _put_back(pattern: Pattern) -> Snapshot | None:
     directory = os.environ.get("BERTH_RESUME_FROM")
     # A checkpoint that the program has reported by itself is the program's to read.
     if not directory or not Path(directory, INDEX).exists():
-        return 0
+        return None
     snapshot = Snapshot(Path(directory), pattern)
     snapshot.put_back(os.environ["BERTH_ATTEMPT"])
-    return snapshot.step
+    return snapshot
 
 
 def _put_back_elsewhere() -> None:
@@ -116,16 +122,17 @@ def _put_back_elsewhere() -> None:
         list(pool.map(on, hosts))
 
 
-def _supervise(command: list[str], registrar: Registrar) -> int:
+def _supervise(command: list[str], registrar: Registrar, resumption: Resumption) -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
     task_dir = Path(os.environ["BERTH_TASK_DIR"])
     fits = len(os.fsencode(task_dir / "12345678/s")) <= MAX_SOCKET_BYTES
     with tempfile.TemporaryDirectory(prefix="" if fits else "berth-", dir=task_dir if fits else "/tmp") as private:
         path = Path(private, "s")
-        relay = Relay(path, os.environ["BERTH_SOCKET"], int(os.environ.get("RANK", "0")), int(os.environ["BERTH_ATTEMPT"]))
+        rank, attempt = int(os.environ.get("RANK", "0")), int(os.environ["BERTH_ATTEMPT"])
+        relay = Relay(path, os.environ["BERTH_SOCKET"], rank, attempt, resumption)
         if relay.is_first:
             registrar.look(time.monotonic())
-        environ = {**os.environ, "BERTH_SOCKET": str(path)}
+        environ = {**os.environ, "BERTH_SOCKET": str(path), COUNTING_SOCKET: str(path)}
         if signal.SIGTERM in signal.sigpending():
             return -signal.SIGTERM
         _adopt_orphans()
@@ -189,7 +196,9 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     ended = threading.Event()
     end.add_done_callback(lambda _: ended.set())
     reported: Saved | None = None
-    pause, ended_well = LOOK_SECONDS[0], None
+    pause, ended_well, is_anew = LOOK_SECONDS[0], None, False
+    # With several workers and no step seen here, the training may run on the others alone.
+    is_alone = os.environ.get("BERTH_TASKS", "1") == "1"
     while ended_well is None:
         if ended.wait(pause):
             ended_well = end.result().is_well
@@ -203,11 +212,16 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
             pause = LOOK_SECONDS[1]
             continue
         pause = min(max((time.monotonic() - now) * PAUSE_PER_LOOK, LOOK_SECONDS[0]), LOOK_SECONDS[1])
+        if is_alone and (registrar.has_new or ended_well and end.result().code == 0):
+            relay.settle()
+        if relay.resumption.is_fresh and not is_anew:
+            is_anew = True
+            registrar.begin_anew()
         if reported is not None and reported.accepted is not None:
             drop_if_refused(reported)
             reported = None
         if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
-            saved = registrar.take(now, _saved_step(task_dir) or relay.step, relay.processes, ended_well)
+            saved = registrar.take(now, _saved_step(task_dir, relay.resumption) or relay.step, relay.processes, ended_well)
             if saved is not None:
                 relay.report(saved)
                 reported = saved
@@ -218,9 +232,10 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
         drop_if_refused(reported)
 
 
-def _saved_step(task_dir: Path) -> int | None:
+def _saved_step(task_dir: Path, resumption: Resumption) -> int | None:
     try:
-        return int((task_dir / SAVED_STEP).read_text())
+        text = (task_dir / SAVED_STEP).read_text()
+        return int(text) + (resumption.first_step if text.startswith("+") else 0)
     except (OSError, ValueError):
         return None
 

@@ -60,6 +60,7 @@ class Task:
         self._working_since = time.monotonic()
         self._pace = Pace()
         self._progress: Message | None = None
+        self._since_start = False
         self._shares: list[tuple[int, list[int]]] = []
         self._balances = False
         self._batch: Message | None = None
@@ -136,6 +137,8 @@ class Task:
             message["loss"] = float(loss)
         if step_ms is not None and math.isfinite(step_ms):
             message["step_ms"] = float(step_ms)
+        if self._since_start:
+            message["since_start"] = True
         if self._balances:
             message["balances"] = True
         if self._batch is not None:

@@ -31,7 +31,14 @@ def hook_torch(optimizer: ModuleType) -> None:
     # PyTorch has it since 2.0.
     register = getattr(optimizer, "register_optimizer_step_post_hook", None)
     if register is not None:
-        register(_reporter.stepped)
+        # `torch.compile` would trace the count, and compile the step anew for each value. Unlike `torch.compiler.disable`, this
+        # imports nothing until it is called.
+        untraced = getattr(sys.modules["torch"], "_disable_dynamo", lambda function: function)
+        register(untraced(_stepped))
+
+
+def _stepped(optimizer: object, args: object, kwargs: object) -> None:
+    _reporter.stepped(optimizer, args, kwargs)
 
 
 def hook_transformers(trainer: ModuleType) -> None:
@@ -143,7 +150,7 @@ def hook_accelerate(accelerator: ModuleType) -> None:
         note = Path(os.environ["BERTH_TASK_DIR"], SAVING)
         if self.is_main_process:
             with contextlib.suppress(OSError):
-                note.write_text(str(_reporter.steps))
+                note.write_text(f"{_reporter.steps:+}" if _reporter.since_start else str(_reporter.steps))
         _reporter.pause()
         result = save_state(self, *args, **kwargs)
         if self.is_main_process:

@@ -19,3 +19,12 @@ class ReporterTest(unittest.TestCase):
                 if step == 10:
                     own.pause()
         self.assertEqual(task.progress.call_args_list[1:], [mock.call(at, loss=0.5, step_ms=125) for at in (5, 9, 10, 11)])
+
+    def test_steps_go_on_with_the_optimizer_that_takes_over(self) -> None:
+        warm, main, other = object(), object(), object()
+        for order, steps in (([warm] * 5 + [main] * 100, 105), ([main, other] * 10, 10), ([warm] + [main, other] * 10, 11)):
+            own = reporter.Reporter()
+            own._task = None
+            for optimizer in order:
+                own.stepped(optimizer, (), {})
+            self.assertEqual(own.steps, steps)

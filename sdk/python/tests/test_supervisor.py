@@ -11,6 +11,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from berth import snapshot
+from berth.pattern import Found
 from test_task import DEADLINE, Agent
 
 PACKAGE = Path(__file__).absolute().parents[1]
@@ -30,6 +32,7 @@ class SupervisorTest(unittest.TestCase):
         self.addCleanup(scratch.cleanup)
         self.agent = Agent(Path(scratch.name, "agent"))
         self.addCleanup(self.agent.close)
+        self.checkpoints = Path(scratch.name, "berth")
         environ = {
             "PATH": os.environ["PATH"],
             "PYTHONPATH": str(PACKAGE),
@@ -53,6 +56,47 @@ class SupervisorTest(unittest.TestCase):
 
         self.addCleanup(end)
         return process
+
+    def resume(self, program: str, names: tuple[str, ...] = ("state",)) -> subprocess.Popen[str]:
+        """Starts a program in a new directory, with a checkpoint of step 3."""
+        scratch = tempfile.TemporaryDirectory()
+        self.addCleanup(scratch.cleanup)
+        for name in names:
+            Path(scratch.name, name).write_text("3")
+        parts = [Found.at(Path(scratch.name, name)) for name in names]
+        snapshot.take(parts, Path(scratch.name), 3, Path(scratch.name, "saved"))
+        program = f"import os, pathlib, time\nfrom berth.reporter import Reporter\nown = Reporter()\n{program}"
+        more = {"BERTH_RESUME_FROM": f"{scratch.name}/saved", "BERTH_CHECKPOINT_WATCH": "*state", "BERTH_ATTEMPT": "2"}
+        process = self.start(sys.executable, "-Bc", program, **more)
+        self.agent.accept()
+        return process
+
+    def test_steps_count_on_from_a_checkpoint_that_was_read(self) -> None:
+        for reads in ("open('state').read()", "import mmap; kept = mmap.mmap(os.open('state', 0), 0, prot=1)"):
+            process = self.resume(f"{reads}\nown.stepped(own, (), ())")
+            self.assertEqual(self.agent.receive("progress")["step"], 4)
+            self.assertNotIn("has not read", process.communicate(timeout=DEADLINE)[0])
+
+    def test_a_program_that_begins_anew_is_counted_truly_and_pushes_nothing_out(self) -> None:
+        process = self.resume("own.stepped(own, (), ())\npathlib.Path('state').write_text('1')")
+        self.agent.receive("not_resumed")
+        self.assertEqual(self.agent.receive("progress")["step"], 1)
+        self.assertIn("has not read the checkpoint of step 3", process.communicate(timeout=DEADLINE)[0])
+        self.assertFalse(self.checkpoints.exists())
+
+    def test_it_is_registered_again_once_it_is_further(self) -> None:
+        process = self.resume("for _ in range(5): own.stepped(own, (), ()); own.pause()\ntime.sleep(1); open('state', 'w').write('5')")
+        self.assertEqual(self.agent.receive("checkpoint")["step"], 5)
+        self.agent.acknowledge(5)
+        self.assertEqual(process.wait(DEADLINE), 0)
+
+    def test_the_last_one_is_gone_on_from_and_the_best_one_stays_with_it(self) -> None:
+        program = "path = pathlib.Path(os.environ['BERTH_RESUME_PATH'])\npath.write_text(path.read_text() + '4'); print(path.name)"
+        process = self.resume(program, ("best-state", "last-state"))
+        files = [file["path"] for file in self.agent.receive("checkpoint")["files"]]
+        self.assertEqual(sorted(files), ["files/best-state", "files/last-state", "watched.json"])
+        self.agent.acknowledge(4)
+        self.assertTrue(process.communicate(timeout=DEADLINE)[0].endswith("last-state\n"))
 
     def test_it_ends_as_its_command_does(self) -> None:
         for line, code in (("exit 7", 7), ("kill -TERM $$", -15), ("kill -PIPE $$", -13)):

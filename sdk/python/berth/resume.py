@@ -1,0 +1,102 @@
+"""Whether a program goes on from the checkpoint that was put back for it, or has begun anew beside it."""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+
+# From sys/inotify.h.
+ACCESSED, MODIFIED, CLOSED_WRITTEN, CLOSED_UNWRITTEN, OPENED, OVERFLOW = 0x1, 0x2, 0x8, 0x10, 0x20, 0x4000
+EVENT = struct.Struct("iIII")
+#: Most files that are watched. A user's watches are limited, and with more than this nothing is concluded.
+MAX_FILES = 4096
+
+
+class Reads:
+    """Has the kernel tell whether a process of this node reads one of these files."""
+
+    def __init__(self, files: Iterable[Path]) -> None:
+        self._descriptor = _watch(list(files))
+        self._is_read = False
+        self._opened: set[int] = set()
+        self._written: set[int] = set()
+
+    def has_read(self) -> bool | None:
+        """So far; `None` if that cannot be known."""
+        if self._descriptor is None:
+            return None
+        while events := self._next_events(self._descriptor):
+            # Events of files have no names, so all are of one length.
+            for watch, kind, _, _ in EVENT.iter_unpack(events):
+                if kind & (MODIFIED | CLOSED_WRITTEN):
+                    self._written.add(watch)
+                if kind & OPENED:
+                    self._opened.add(watch)
+                is_reading = kind & (ACCESSED | CLOSED_UNWRITTEN) and watch not in self._written
+                self._is_read |= bool(is_reading or kind & OVERFLOW)
+        # A file that is mapped into memory is opened, and nothing more.
+        return self._is_read or bool(self._opened - self._written)
+
+    def close(self) -> None:
+        """Stops watching."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+    @staticmethod
+    def _next_events(descriptor: int) -> bytes:
+        try:
+            return os.read(descriptor, EVENT.size << 12)
+        except BlockingIOError:
+            return b""
+
+
+def _watch(files: list[Path]) -> int | None:
+    if not 0 < len(files) <= MAX_FILES:
+        return None
+    try:
+        import ctypes
+
+        libc = ctypes.CDLL(None)
+        descriptor: int = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+    except (ImportError, OSError, AttributeError):
+        return None
+    if descriptor < 0:
+        return None
+    kinds = ACCESSED | MODIFIED | CLOSED_WRITTEN | CLOSED_UNWRITTEN | OPENED
+    if all(libc.inotify_add_watch(descriptor, os.fsencode(file), kinds) >= 0 for file in files):
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
+class Resumption:
+    """The step at which this worker's program has begun. It is settled once, when the program is seen to work."""
+
+    def __init__(self, step: int, files: Iterable[Path]) -> None:
+        #: Of the checkpoint that was put back; 0 without one.
+        self.step = step
+        #: True once it is settled that nothing of it was read.
+        self.is_fresh = False
+        self._reads = Reads(files) if step else None
+        self._lock = threading.Lock()
+
+    @property
+    def first_step(self) -> int:
+        """What steps that are counted from the program's start have to be added to."""
+        return 0 if self.is_fresh else self.step
+
+    def settle(self, told_step: int | None = None) -> bool:
+        """True if it turns out now that the program has begun anew. `told_step` is where its framework says that it is."""
+        with self._lock:
+            reads, self._reads = self._reads, None
+            if reads is None:
+                return False
+            # It may have its state from another worker.
+            is_beyond = told_step is not None and told_step > self.step
+            self.is_fresh = reads.has_read() is False and not is_beyond
+            reads.close()
+            return self.is_fresh
