@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft::eraftpb as pb;
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use crate::backoff::Backoff;
 use crate::election::Election;
 use crate::intake::{Admission, Situation, judge};
 use crate::pipeline::{Draft, InFlight};
@@ -45,6 +46,7 @@ pub struct Raft {
     /// Ticks so far, and the one at which each peer was heard last.
     ticks: u64,
     heard: BTreeMap<PeerId, u64>,
+    backoff: Backoff,
     /// Index of a snapshot that was shown to raft-rs as if this member were in it; see `welcome_snapshot`.
     pub(crate) welcomed: Option<u64>,
 }
@@ -84,6 +86,7 @@ impl Raft {
         let mut raft = Raft {
             handed_hard_state: eraft::hard_state_from(&node.raft.hard_state()),
             reported_role: (Role::Follower, node.raft.term, None),
+            backoff: Backoff::new(config.election_ticks, node.raft.term),
             node,
             config,
             draft: Draft {
@@ -109,7 +112,9 @@ impl Raft {
     /// True if a peer has shown itself within an election timeout. raft-rs forgets that once in each.
     pub(crate) fn has_heard(&self, peer: PeerId) -> bool {
         let since = self.heard.get(&peer).map(|at| self.ticks - at);
-        since.is_some_and(|ticks| ticks <= self.config.election_ticks.into())
+        since.is_some_and(|ticks| {
+            ticks <= u64::from(self.config.election_ticks) * self.backoff.factor()
+        })
     }
 
     /// One unit of time has passed.
@@ -122,7 +127,12 @@ impl Raft {
         let wait = self.node.raft.state != StateRole::Leader && self.is_unpersisted();
         let timeout = self.config.snapshot_timeout_ticks;
         let stalled = self.stalled_snapshots(timeout);
+        let counts = self.backoff.counts(self.ticks, self.node.raft.term);
         let _ = self.guarded(|node| {
+            // Heartbeats keep their pace. Followers wait longer for them, and a leader for its majority.
+            if !counts {
+                node.raft.election_elapsed = node.raft.election_elapsed.saturating_sub(1);
+            }
             if wait && node.raft.election_elapsed + 1 >= node.raft.randomized_election_timeout() {
                 return;
             }

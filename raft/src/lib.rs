@@ -13,6 +13,7 @@
 //! Start reading at [`Raft`], then [`Ready`] and [`Persist`]; [`Recovered::apply`] is the reference of what a log store
 //! has to do.
 
+mod backoff;
 mod config;
 mod election;
 mod eraft;
