@@ -2,6 +2,7 @@
 
 mod bench;
 mod forward;
+mod local;
 mod look;
 mod pmix;
 mod policy;
@@ -16,6 +17,7 @@ use clap::{Args, Parser, Subcommand};
 
 pub(crate) use bench::{Bench, BenchRun, BenchSubmit, BenchWhat};
 pub(crate) use forward::Forward;
+pub(crate) use local::{Dev, Doctor, Down, Up};
 pub(crate) use look::{Events, Jobs, Logs, Since};
 pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
@@ -134,7 +136,7 @@ pub(crate) enum Command {
     Hold(Several),
     /// Let held jobs start
     Release(Several),
-    /// Stop running jobs and put them back into the queue
+    /// Stop running jobs and put them back into the queue; submit failed ones again
     Requeue {
         /// Which.
         #[command(flatten)]
@@ -149,6 +151,15 @@ pub(crate) enum Command {
         id: String,
         /// How many; 0 for no limit
         limit: u32,
+    },
+    /// Change the time limit of a job that waits or runs
+    #[command(name = "time-limit")]
+    TimeLimit {
+        /// Id of the job, or its name
+        id: String,
+        /// The whole time of an attempt, such as 12h, or `none`
+        #[arg(value_parser = values::time_limit)]
+        limit: u64,
     },
     /// Show the jobs that were submitted in one file, and what decides when they are done
     Workflow {
@@ -171,21 +182,7 @@ pub(crate) enum Command {
     /// Show one node, or take it or some of its GPUs out of service
     Node(Node),
     /// Take nodes out of service: running jobs finish there, and no new ones start
-    Drain {
-        /// Names of nodes, also as `n[1-3]`
-        #[arg(required = true)]
-        nodes: Vec<String>,
-        /// A note for others, shown with the node
-        #[arg(long, default_value = "", hide_default_value = true)]
-        reason: String,
-        /// Stop running jobs, too, and start them again on other nodes: from their last checkpoint, or from the
-        /// beginning if they have none. At a terminal it asks first
-        #[arg(long)]
-        evict: bool,
-        /// Do not ask before jobs are stopped
-        #[arg(long, short = 'y')]
-        yes: bool,
-    },
+    Drain(Drain),
     /// Put nodes back into service
     Undrain {
         /// Names of nodes, also as `n[1-3]`
@@ -195,7 +192,7 @@ pub(crate) enum Command {
     /// List queues: how many GPUs each is guaranteed, may have at most, and uses now
     #[command(visible_alias = "sshare")]
     Queues,
-    /// Change how many GPUs a queue is guaranteed and may have at most
+    /// Change what a queue is guaranteed and may have, and who may use it
     Queue {
         /// What to do.
         #[command(subcommand)]
@@ -211,6 +208,8 @@ pub(crate) enum Command {
     Events(Events),
     /// Show the cluster at a glance: jobs, nodes, GPUs in use, masters
     Status,
+    /// Check whether the cluster and its nodes are fit for jobs, and say what to do if not
+    Doctor(Doctor),
     /// Show what GPU time went into, by queue and user
     Report {
         /// How far back, at most 31 days: 24h, a date, or a time such as "08:00 Europe/Berlin"; whole hours count
@@ -245,7 +244,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         action: Option<CertAction>,
     },
-    /// Start a cluster on this machine, with several masters and nodes as separate processes
+    /// Start a cluster on this machine that runs until `berth down`
     Up(Up),
     /// Stop a cluster that `berth up` started
     Down(Down),
@@ -343,7 +342,7 @@ pub(crate) struct Run {
     /// GPUs per worker, such as 1, or 0.5 to share one [default: 0; in an allocation all that its workers have]
     #[arg(short, long)]
     pub(crate) gpus: Option<String>,
-    /// CPUs per worker [default: 1; in an allocation all that its workers have]
+    /// CPUs per worker [default: 1, or its GPUs' share; in an allocation without --gpus all that its workers have]
     #[arg(short, long)]
     pub(crate) cpus: Option<String>,
     /// Memory per worker, such as 16GiB [default: not limited]
@@ -495,6 +494,24 @@ pub(crate) enum NodeAction {
         #[arg(short, long, value_name = "GPU", value_delimiter = ',')]
         gpu: Vec<String>,
     },
+}
+
+/// `berth drain`.
+#[derive(Debug, Args)]
+pub(crate) struct Drain {
+    /// Names of nodes, also as `n[1-3]`
+    #[arg(required = true)]
+    pub(crate) nodes: Vec<String>,
+    /// A note for others, shown with the node
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(crate) reason: String,
+    /// Stop running jobs, too, and start them again on other nodes: from their last checkpoint, or from the
+    /// beginning if they have none. At a terminal it asks first
+    #[arg(long)]
+    pub(crate) evict: bool,
+    /// Do not ask before jobs are stopped
+    #[arg(long, short = 'y')]
+    pub(crate) yes: bool,
 }
 
 /// `berth masters`.
@@ -656,66 +673,6 @@ pub(crate) enum CertAction {
         #[arg(long)]
         name: String,
     },
-}
-
-/// `berth up`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Up {
-    /// Number of masters: 1, 3 or 5
-    #[arg(long, default_value_t = 3)]
-    pub(crate) masters: u32,
-    /// Number of nodes, each with an agent that runs the tasks there
-    #[arg(long, default_value_t = 3)]
-    pub(crate) agents: u32,
-    /// GPUs that each node pretends to have; programs do not find any
-    #[arg(long, default_value_t = 2, value_name = "N")]
-    pub(crate) gpus_per_agent: u32,
-    /// Model of these GPUs, for jobs that ask for one
-    #[arg(long, default_value = "sim", value_name = "NAME")]
-    pub(crate) gpu_model: String,
-    /// Memory of each of these GPUs
-    #[arg(long, default_value = "16GiB", value_name = "MEMORY")]
-    pub(crate) gpu_memory: String,
-    /// CPUs that each node offers [default: what the machine has]
-    #[arg(long, value_name = "N")]
-    pub(crate) cpus_per_agent: Option<String>,
-    /// Memory that each node offers [default: what the machine has]
-    #[arg(long, value_name = "MEMORY")]
-    pub(crate) memory_per_agent: Option<String>,
-    /// Scheduling policy: which jobs start first, and where
-    #[arg(long, value_name = "NAME")]
-    pub(crate) policy: Option<String>,
-    /// How masters store the cluster's state: redb or sled [default: redb]
-    #[arg(long, value_name = "NAME")]
-    pub(crate) storage: Option<String>,
-    /// How long to wait until the cluster is ready
-    #[arg(long, value_parser = duration, default_value = "30s")]
-    pub(crate) ready_within: std::time::Duration,
-}
-
-/// `berth down`.
-#[derive(Debug, Args)]
-pub(crate) struct Down {
-    /// Let running jobs go on; `berth up` with the same directory finds them again
-    #[arg(long)]
-    pub(crate) keep_tasks: bool,
-    /// Delete its files, too: state, logs and checkpoints
-    #[arg(long)]
-    pub(crate) purge: bool,
-}
-
-/// `berth dev`.
-#[derive(Debug, Args)]
-pub(crate) struct Dev {
-    /// GPUs that the node pretends to have; programs do not find any
-    #[arg(long, default_value_t = 2)]
-    pub(crate) gpus: u32,
-    /// Port of the master
-    #[arg(long, default_value_t = 7600)]
-    pub(crate) port: u16,
-    /// Scheduling policy: which jobs start first, and where
-    #[arg(long, value_name = "NAME")]
-    pub(crate) policy: Option<String>,
 }
 
 /// The master takes none for one, as where nothing is said.

@@ -18,11 +18,24 @@ pub(crate) fn agrees(question: &str) -> std::io::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Text from others must not move the cursor or change colours.
+/// Text from others must not move the cursor, change colours, break a line, or turn its direction.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { '\u{fffd}' } else { c })
-        .collect()
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\u{61c}'
+            | '\u{200b}'
+            | '\u{200e}'
+            | '\u{200f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}' => {
+                shown.extend(c.escape_unicode());
+            }
+            c if c.is_control() => shown.push('\u{fffd}'),
+            c => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// The same for text of several lines.
@@ -46,4 +59,13 @@ pub(crate) fn write_output(data: &[u8], error: bool) {
             out.write_all(data).and_then(|()| out.flush())
         }
     };
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn what_reorders_or_breaks_a_line_is_written_out() {
+        let shown = super::printable("a\u{202e}b\u{2028}c\x1b[2J שלום");
+        assert_eq!(shown, "a\\u{202e}b\\u{2028}c\u{fffd}[2J שלום");
+    }
 }

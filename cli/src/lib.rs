@@ -13,6 +13,7 @@ mod commands;
 mod complete;
 mod console;
 mod context;
+mod doctor;
 mod failure;
 mod local;
 mod show;

@@ -79,6 +79,8 @@ pub struct Config {
     pub disk: Disk,
     /// Under which account tasks run.
     pub accounts: RunAs,
+    /// Without certificates: masters and other nodes must run under the agent's own account.
+    pub private: bool,
     /// From a job's user to an account.
     pub account_rules: Rules,
     /// Images, uploads and datasets.
@@ -180,6 +182,7 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         file: None,
         masters,
         accounts: RunAs::read(root, "accounts"),
+        private: root.flag("private").unwrap_or(false),
         account_rules: Rules::read(root),
         store: store::read(root, &data_dir),
         copies: copies::read(root, &data_dir, tls_dir.is_some()),

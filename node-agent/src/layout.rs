@@ -12,7 +12,7 @@
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
 //! D/tasks/JOB/EPOCH/RANK.json          what was set up for the task
 //! D/tasks/JOB/work-HASH/               the upload
-//! D/cover                              mounted over the device files that a task must not open
+//! D/cover                              is there once tasks have run under accounts
 //! D/checkpoints/JOB/epoch-EPOCH/       where the job file names no directory
 //! ```
 

@@ -14,7 +14,7 @@
 //! | `task` | directories, logs and socket of tasks |
 //! | `attach`, `step` | callers' connections to tasks; the processes that host steps, terminals and standard input |
 //! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
-//! | `gpu`, `health`, `metrics` | what the node knows of itself |
+//! | `gpu`, `health`, `doctor`, `metrics` | what the node knows of itself |
 
 mod acting;
 mod attach;
@@ -24,6 +24,7 @@ mod checkpoint;
 pub mod clock;
 pub mod config;
 pub mod daemon;
+pub mod doctor;
 pub mod entry;
 pub mod gpu;
 mod health;

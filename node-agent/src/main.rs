@@ -63,6 +63,12 @@ enum Command {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
         grace: Duration,
     },
+    /// Look at whether this machine is fit to be a node, and print lines of JSON; started by `berth doctor`.
+    Doctor {
+        /// Only tell which GPUs this process finds.
+        #[arg(long)]
+        gpus: bool,
+    },
     /// Become a task's program under its account; started by the keeper.
     Enter {
         /// The name that it is called by, and its arguments.
@@ -141,6 +147,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::StartCost { account }) => {
             serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
         }
+        Some(Command::Doctor { gpus }) => berth_agent::doctor::run(gpus)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),

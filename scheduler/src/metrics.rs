@@ -65,6 +65,12 @@ pub(crate) async fn serve(listener: TcpListener, shared: Shared) {
 pub(crate) fn beside(calls: Routes, config: &Config, shared: &Shared) -> Routes {
     let tls_dir = config.tls_dir.as_deref();
     let readers = Readers::of_master(shared.acceptor.as_deref(), tls_dir, Role::MAY_SEE);
+    let owner = shared
+        .people
+        .users
+        .as_ref()
+        .map(|_| rustix::process::geteuid().as_raw());
+    let readers = readers.only(owner);
     let calls = calls.into_axum_router();
     Routes::from(calls.merge(readers.guard(pages(shared))))
 }

@@ -1,15 +1,18 @@
 //! Following one job until it is over.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use berth_proto::v1::Event;
 use berth_types::{AttemptEnd, Epoch, ErrorKind, JobId, JobView};
 use futures_util::FutureExt;
+use futures_util::future::try_join_all;
 use tonic::Streaming;
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::logs::{Notice, Sink, copy, never_started, of_attempt};
+use crate::workers::{self, Labelled, MAX_FOLLOWED};
 
 /// Without news for this long the job is looked at anyway: the stream may have lost its master.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -23,14 +26,25 @@ const FIRST: Epoch = Epoch(1);
 /// How long output may stay away after its attempt has ended.
 const MAX_LATE_TRIES: u32 = 100;
 
-/// Waits until the job is over; a sink gets the output of rank 0 of each attempt meanwhile.
+/// Whose output is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Whose {
+    /// That of rank 0, as it is.
+    First,
+    /// That of every worker, with its rank before each line.
+    All,
+}
+
+/// Waits until the job is over; a sink gets the output of each attempt meanwhile.
 pub async fn to_the_end(
     client: &Client,
     id: JobId,
     mut sink: Option<&mut impl Sink>,
+    whose: Whose,
 ) -> Result<JobView, Error> {
     let mut shown = Epoch(0);
     if let Some(sink) = sink.as_deref_mut()
+        && whose == Whose::First
         && copy_at_once(client, id, sink).await?
     {
         shown = FIRST;
@@ -47,7 +61,7 @@ pub async fn to_the_end(
             }
             // What a lost node has of it is not waited for.
             tokio::select! {
-                copied = copy_attempt(client, id, epoch, sink) => copied?,
+                copied = copy_workers(client, &job, epoch, sink, whose) => copied?,
                 lost = is_lost(client, id, epoch) => lost.map(|()| sink.notice(Notice::NodeLost(id, epoch)))?,
             }
             shown = epoch;
@@ -65,7 +79,7 @@ pub async fn to_the_end(
 async fn copy_at_once(client: &Client, id: JobId, sink: &mut impl Sink) -> Result<bool, Error> {
     for _ in 0..EARLY_TRIES {
         let copied = tokio::select! {
-            copied = copy(client, of_attempt(id, FIRST), sink) => copied,
+            copied = copy(client, of_attempt(id, FIRST, 0), sink) => copied,
             lost = is_lost(client, id, FIRST) => lost.map(|()| sink.notice(Notice::NodeLost(id, FIRST))),
         };
         match copied {
@@ -97,16 +111,45 @@ async fn is_lost(client: &Client, id: JobId, epoch: Epoch) -> Result<(), Error> 
     }
 }
 
-/// Copies the output of an attempt to its end, waiting for its start if need be.
+async fn copy_workers(
+    client: &Client,
+    job: &JobView,
+    epoch: Epoch,
+    sink: &mut impl Sink,
+    whose: Whose,
+) -> Result<(), Error> {
+    let workers = workers::with_output(job, epoch);
+    if whose == Whose::First || workers == 1 {
+        return copy_attempt(client, job.id, (epoch, 0), sink).await;
+    }
+    if workers > MAX_FOLLOWED {
+        sink.notice(Notice::TooMany(job.id, workers));
+    }
+    let sink = &Mutex::new(sink);
+    let copy = |rank| async move {
+        copy_attempt(
+            client,
+            job.id,
+            (epoch, rank),
+            &mut Labelled::new(sink, rank),
+        )
+        .await
+    };
+    try_join_all((0..workers.min(MAX_FOLLOWED)).map(copy))
+        .await
+        .map(drop)
+}
+
+/// Copies the output of one rank of an attempt to its end, waiting for its start if need be.
 async fn copy_attempt(
     client: &Client,
     id: JobId,
-    epoch: Epoch,
+    (epoch, rank): (Epoch, u32),
     sink: &mut impl Sink,
 ) -> Result<(), Error> {
     let mut late = 0;
     loop {
-        match copy(client, of_attempt(id, epoch), sink).await {
+        match copy(client, of_attempt(id, epoch, rank), sink).await {
             Ok(()) => return Ok(()),
             Err(Error::Api(error)) if is_transient(error.kind) => {
                 let job = client.job(id).await?;

@@ -11,6 +11,7 @@
 pub mod address;
 pub mod attach;
 mod calls;
+pub mod cause;
 mod client;
 mod error;
 pub mod events;
@@ -19,10 +20,12 @@ pub mod follow;
 pub mod local_cluster;
 pub mod logs;
 pub mod lookup;
+pub mod rerun;
 mod submit;
 #[cfg(test)]
 mod tests;
 pub mod upload;
+pub mod workers;
 
 pub use client::Client;
 pub use error::Error;

@@ -26,6 +26,24 @@ pub trait Sink {
     fn notice(&mut self, _notice: Notice) {}
 }
 
+impl<S: Sink> Sink for &mut S {
+    fn write(&mut self, stderr: bool, data: &[u8]) -> std::io::Result<()> {
+        (**self).write(stderr, data)
+    }
+
+    fn notice(&mut self, notice: Notice) {
+        (**self).notice(notice);
+    }
+}
+
+/// Keeps both streams as they come.
+impl Sink for Vec<u8> {
+    fn write(&mut self, _stderr: bool, data: &[u8]) -> std::io::Result<()> {
+        self.extend(data);
+        Ok(())
+    }
+}
+
 /// What a reader of output should know, and is no part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
@@ -39,6 +57,8 @@ pub enum Notice {
     NeverStarted(String),
     /// An attempt is over, and its output cannot be read for this reason.
     NoOutput(JobId, Epoch, ApiError),
+    /// Of so many workers, only [`MAX_FOLLOWED`](crate::workers::MAX_FOLLOWED) are followed.
+    TooMany(JobId, u32),
 }
 
 /// That an attempt has no output because its program never started, and why that was.
@@ -67,12 +87,12 @@ pub fn never_started(job: &JobView, epoch: Epoch) -> Option<String> {
     ))
 }
 
-/// A request for the output of rank 0 of an attempt, from its start to its end.
-pub(crate) fn of_attempt(job: JobId, attempt: Epoch) -> LogsRequest {
+/// A request for the output of one rank of an attempt, from its start to its end.
+pub(crate) fn of_attempt(job: JobId, attempt: Epoch, rank: u32) -> LogsRequest {
     LogsRequest {
         job: job.0,
         attempt: Some(attempt.0),
-        rank: 0,
+        rank,
         stream: LogStream::Unspecified.into(),
         follow: true,
         tail_bytes: None,

@@ -184,7 +184,7 @@ async fn threads_share_a_client_whose_first_master_is_gone() {
             assert!(crate::lookup::find(&client, "train").await.is_err());
             let (id, mut sink) = (berth_types::JobId(1), Discard);
             assert!(
-                crate::follow::to_the_end(&client, id, Some(&mut sink))
+                crate::follow::to_the_end(&client, id, Some(&mut sink), crate::follow::Whose::All)
                     .await
                     .is_err()
             );

@@ -2,8 +2,10 @@
 //!
 //! The archive is cut where its content says so. A changed file then changes the chunks around it and no others.
 
-use std::collections::BTreeMap;
-use std::fs::File;
+mod exceptions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Metadata};
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -122,28 +124,52 @@ impl Listing {
             }
             entry.error().map_or(Ok(()), |e| Err(unread(e)))?;
             let found = entry.metadata().map_err(|e| unread(&e))?;
-            let name = entry
-                .path()
-                .strip_prefix(&listing.root)
-                .unwrap_or(entry.path());
-            if found.is_symlink()
-                && !entry
-                    .path()
-                    .canonicalize()
-                    .is_ok_and(|to| to.starts_with(&listing.root))
-            {
-                listing.outward_links.push(name.to_owned());
-            }
-            if entry.depth() > 0 && (found.is_file() || found.is_dir() || found.is_symlink()) {
-                let size = found.is_file().then_some(found.len());
-                listing.bytes += size.unwrap_or(0);
-                listing.entries.push((name.to_owned(), size));
+            if entry.depth() > 0 {
+                listing.add(entry.path(), &found);
             }
             if listing.check_size().is_err() {
-                break;
+                return Ok(listing);
             }
         }
+        listing.add_exceptions()?;
         Ok(listing)
+    }
+
+    fn add(&mut self, path: &Path, found: &Metadata) {
+        let name = path.strip_prefix(&self.root).unwrap_or(path);
+        if found.is_symlink()
+            && !path
+                .canonicalize()
+                .is_ok_and(|to| to.starts_with(&self.root))
+        {
+            self.outward_links.push(name.to_owned());
+        }
+        if found.is_file() || found.is_dir() || found.is_symlink() {
+            let size = found.is_file().then_some(found.len());
+            self.bytes += size.unwrap_or(0);
+            self.entries.push((name.to_owned(), size));
+        }
+    }
+
+    /// With the directories that lead to them.
+    fn add_exceptions(&mut self) -> Result<(), Error> {
+        let listed: BTreeSet<&Path> = self
+            .entries
+            .iter()
+            .map(|(name, _)| name.as_path())
+            .collect();
+        let files = exceptions::of(&self.root, &listed, MAX_FILES + 1);
+        let names = files.iter().flat_map(|file| file.ancestors());
+        let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
+        let paths: BTreeSet<PathBuf> = names.map(|name| self.root.join(name)).collect();
+        for path in paths {
+            let found = path
+                .symlink_metadata()
+                .map_err(|e| Error::file(path.clone(), e))?;
+            self.add(&path, &found);
+        }
+        self.entries.sort_unstable();
+        Ok(())
     }
 
     /// Regular files below the root, with their bytes.

@@ -57,6 +57,9 @@ pub(crate) struct Logs {
     /// Which of its workers, counted from 0
     #[arg(short, long, default_value_t = 0)]
     pub(crate) rank: u32,
+    /// All of its workers, with the number of each before its lines
+    #[arg(long, conflicts_with = "rank")]
+    pub(crate) all: bool,
     /// Which attempt, if the job was started several times, counted from 1 [default: the newest]
     #[arg(short, long)]
     pub(crate) attempt: Option<u32>,
@@ -111,6 +114,7 @@ fn since_at(text: &str, now: Duration) -> Result<Since, String> {
     if let Ok(number) = text.parse() {
         return Ok(Since::Number(number));
     }
+    super::values::refuse_months(text)?;
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(Since::Ago(ago));
     }
@@ -125,6 +129,7 @@ pub(super) fn ago(text: &str) -> Result<Duration, String> {
 }
 
 fn ago_at(text: &str, now: Duration) -> Result<Duration, String> {
+    super::values::refuse_months(text)?;
     humantime::parse_duration(text).or_else(|_| {
         let ago = now.checked_sub(past(text, now)?);
         ago.ok_or_else(|| "it is still to come; give an earlier time".to_owned())

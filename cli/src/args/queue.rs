@@ -4,6 +4,8 @@ use berth_job::jobfile::thousandths;
 use berth_types::{NO_LIMIT, QueueChange};
 use clap::{Args, Subcommand};
 
+use super::values::time_limit;
+
 /// Most GPUs that a flag may name.
 const MAX_GPUS: u32 = 4_000_000;
 
@@ -36,6 +38,15 @@ pub(crate) struct QueueSet {
     /// Most GPUs that its jobs may use at a time, or `none`
     #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
     pub(crate) limit: Option<u64>,
+    /// Longest time limit of new jobs, and that of those which name none; or `none`
+    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    pub(crate) time_limit: Option<u64>,
+    /// Highest priority of new jobs, or `none`
+    #[arg(long, value_name = "NUMBER", value_parser = priority, allow_negative_numbers = true, group = "rules")]
+    pub(crate) max_priority: Option<i32>,
+    /// Who may submit to it, with commas between; `*` is everybody
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
+    pub(crate) users: Option<Vec<String>>,
 }
 
 impl QueueSet {
@@ -45,6 +56,15 @@ impl QueueSet {
             quota_milligpu: self.quota,
             weight: self.weight,
             limit_milligpu: self.limit,
+            time_limit_ms: self.time_limit,
+            max_priority: self.max_priority,
+            users: self
+                .users
+                .as_ref()
+                .map(|users| match users.iter().any(|user| user == "*") {
+                    true => Vec::new(),
+                    false => users.iter().map(|user| user.trim().to_owned()).collect(),
+                }),
         }
     }
 }
@@ -54,6 +74,15 @@ fn gpus(text: &str) -> Result<u64, String> {
     let number: f64 = text.parse().map_err(|_| "a number of GPUs".to_owned())?;
     let milligpu = thousandths(number, MAX_GPUS).map_err(|(what, hint)| format!("{what}; {hint}"));
     milligpu.map(u64::from)
+}
+
+fn priority(text: &str) -> Result<i32, String> {
+    match text {
+        "none" => Ok(i32::MAX),
+        number => number
+            .parse()
+            .map_err(|_| "a whole number, or `none`".to_owned()),
+    }
 }
 
 fn limit(text: &str) -> Result<u64, String> {

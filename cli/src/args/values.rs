@@ -1,5 +1,24 @@
 //! Values that flags of several commands take.
 
+use berth_job::jobfile::{duration_ms, is_minutes_or_months};
+
 pub(super) fn duration(text: &str) -> Result<std::time::Duration, String> {
+    refuse_months(text)?;
     humantime::parse_duration(text).map_err(|e| format!("{e}; give a unit, such as 2s"))
+}
+
+/// The parser of durations takes `5M` for five months.
+pub(super) fn refuse_months(text: &str) -> Result<(), String> {
+    match is_minutes_or_months(text.trim()) {
+        true => Err("`M` may mean minutes or months: write `m`, or give days".to_owned()),
+        false => Ok(()),
+    }
+}
+
+/// Milliseconds of a time limit as job files have it; 0 for `none`.
+pub(super) fn time_limit(text: &str) -> Result<u64, String> {
+    match text {
+        "none" => Ok(0),
+        _ => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
+    }
 }

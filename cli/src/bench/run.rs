@@ -38,12 +38,13 @@ pub(super) fn own_cluster(args: &BenchRun) -> Plan {
         agents: 1,
         master: MasterSettings::default(),
         agent: AgentSettings {
-            gpus: 0,
+            gpus: Some(0),
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
             cpus: Some(SLOTS.to_string()),
             memory: None,
         },
+        invited: None,
     }
 }
 

@@ -32,12 +32,13 @@ pub(super) fn own_cluster(args: &BenchSubmit) -> Plan {
             storage: args.storage.clone(),
         },
         agent: AgentSettings {
-            gpus: 0,
+            gpus: Some(0),
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
             cpus: None,
             memory: None,
         },
+        invited: None,
     }
 }
 

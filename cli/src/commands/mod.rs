@@ -18,6 +18,8 @@ use crate::bench;
 use crate::context::Context;
 use crate::failure::Outcome;
 
+pub(crate) use jobs::submit::spec_of;
+
 /// Runs a command.
 pub(crate) async fn run(cli: Cli) -> Outcome {
     let context = Context::new(cli.global);
@@ -49,25 +51,14 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Requeue { jobs, hold } => {
             change::change(context, &jobs.ids, change::requeue(hold)).await
         }
+        Command::TimeLimit { id, limit } => change::time_limit(context, id, limit).await,
+        Command::Doctor(args) => crate::doctor::run(context, &args).await,
         Command::Limit { id, limit } => change::change(context, &[id], Change::Limit(limit)).await,
         Command::Workflow { id } => list::workflow(context, &id).await,
         Command::Why { id, placed } => list::why(context, &id, placed).await,
         Command::Nodes => node::list(context).await,
         Command::Node(args) => node::one(context, args).await,
-        Command::Drain {
-            nodes,
-            reason,
-            evict,
-            yes,
-        } => {
-            let order = drain::Drain {
-                nodes: &nodes,
-                reason: &reason,
-                evict,
-                yes,
-            };
-            drain::run(context, &order).await
-        }
+        Command::Drain(args) => drain::run(context, &args).await,
         Command::Undrain { nodes } => node::undrain(context, &nodes).await,
         Command::Queues => queues::list(context).await,
         Command::Queue { action } => queues::run(context, action).await,

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use berth_client::Client;
 use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
 
+use berth_types::NodeState;
+use berth_types::api::NodeView;
+
 use super::daemons::{self, AgentSettings, Birth, MasterSettings, Programs};
 use super::layout::{self, Place};
 use super::process::{ProcessId, spawn};
@@ -34,6 +37,8 @@ pub(crate) struct Plan {
     pub(crate) master: MasterSettings,
     /// What each agent offers.
     pub(crate) agent: AgentSettings,
+    /// Other accounts that may call; those that a cluster has already if `None`.
+    pub(crate) invited: Option<Vec<String>>,
 }
 
 /// Daemons that this process started.
@@ -48,7 +53,7 @@ pub(crate) struct Started {
 /// Makes the directory, writes all configurations and starts all daemons.
 pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     let programs = Programs::find()?;
-    std::fs::create_dir_all(dir).map_err(|e| Failure::file(dir, e))?;
+    layout::make_private(dir)?;
     let dir = dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
     let cluster = if Cluster::exists(&dir) {
         refuse_running(&dir)?;
@@ -57,7 +62,7 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     } else {
         write_new(&dir, plan)?
     };
-    daemons::upgrade(&dir, &cluster)?;
+    daemons::upgrade(&dir, &cluster, plan.invited.as_deref())?;
     let mut started = Started {
         dir: dir.clone(),
         cluster: cluster.clone(),
@@ -181,20 +186,20 @@ impl Started {
         Ok(())
     }
 
-    /// Waits until a leader answers and every agent has registered.
-    pub(crate) async fn ready(&mut self, within: Duration) -> Result<(), Failure> {
+    /// Waits until a leader answers and every agent has registered, and returns the nodes.
+    pub(crate) async fn ready(&mut self, within: Duration) -> Result<Vec<NodeView>, Failure> {
         let addresses = self.cluster.masters.iter().map(|m| m.address.clone());
         let client = Client::new(addresses.collect(), Duration::from_secs(2));
         let deadline = Instant::now() + within;
         let wanted = self.cluster.agents.len();
         loop {
             self.check_children()?;
-            let seen = match client.status().await {
-                Ok(status) => {
-                    let there =
-                        status.nodes.ready + status.nodes.quarantined + status.nodes.draining;
-                    if there as usize >= wanted {
-                        return Ok(());
+            // Masters that start again still know the nodes as they were.
+            let seen = match client.nodes().await {
+                Ok(nodes) => {
+                    let there = nodes.iter().filter(|node| is_there(node)).count();
+                    if there >= wanted {
+                        return Ok(nodes);
                     }
                     format!("{there} of {wanted} agents have registered")
                 }
@@ -232,6 +237,11 @@ impl Started {
         }
         Ok(())
     }
+}
+
+/// True if its agent has registered with the leader of today.
+pub(crate) fn is_there(node: &NodeView) -> bool {
+    node.connected && node.state != NodeState::Lost
 }
 
 /// Starts one daemon and writes its pid file.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use berth_client::local_cluster::{Cluster, MasterEntry};
 use serde_json::{Value, json};
 
-use super::layout::{self, Place, SECRET_KEYS};
+use super::layout::{self, PRIVATE, Place, SECRET_KEYS};
 use super::process::find_program;
 use crate::failure::Failure;
 
@@ -72,6 +72,7 @@ pub(crate) fn write_master(
         "data_dir": text(&place.data())?,
         "listen": own.address,
         "secret_keys": text(&secret_keys(place)?)?,
+        "users": users_of(place, masters),
         "join": birth == Birth::Joins,
         "masters": masters
             .iter()
@@ -87,6 +88,21 @@ pub(crate) fn write_master(
     write(place, &config)
 }
 
+/// Whom the other masters let in; only the owner in a new cluster.
+fn users_of(own: &Place, masters: &[MasterEntry]) -> Vec<String> {
+    let of = |master: &MasterEntry| {
+        let config = std::fs::read_to_string(layout::master(own.dir.parent()?, master.id).config());
+        config
+            .ok()?
+            .parse::<toml::Table>()
+            .ok()?
+            .remove("users")?
+            .try_into()
+            .ok()
+    };
+    masters.iter().find_map(of).unwrap_or_default()
+}
+
 /// The keys that all masters of the cluster share, made once.
 fn secret_keys(master: &Place) -> Result<PathBuf, Failure> {
     let file = master.dir.with_file_name(SECRET_KEYS);
@@ -96,39 +112,54 @@ fn secret_keys(master: &Place) -> Result<PathBuf, Failure> {
     Ok(file)
 }
 
-/// Gives the configurations of a cluster that an older version has made what this one would write: tasks go on running as whoever
-/// starts it, and secrets have a key.
-pub(crate) fn upgrade(dir: &Path, cluster: &Cluster) -> Result<(), Failure> {
-    let add = |place: &Place, key: &str, value: &str| {
-        let old = std::fs::read_to_string(place.config()).unwrap_or_default();
-        let lacks = !old.is_empty()
-            && old
-                .parse::<toml::Table>()
-                .is_ok_and(|keys| !keys.contains_key(key));
-        let new = format!("{key} = {}\n{old}", toml::Value::from(value));
-        lacks
-            .then(|| berth_host::replace(&place.config(), new.as_bytes()))
-            .transpose()
-            .map_err(|e| Failure::file(place.config(), e))
-    };
-    for place in cluster
-        .masters
-        .iter()
-        .map(|master| layout::master(dir, master.id))
-    {
-        add(&place, "secret_keys", &text(&secret_keys(&place)?)?)?;
+/// Gives a cluster that an older version has made what this one would: tasks go on running as whoever starts it, secrets have a
+/// key, and other accounts stay out, but for the `invited` ones. Without those it keeps the guests that it has.
+pub(crate) fn upgrade(
+    dir: &Path,
+    cluster: &Cluster,
+    invited: Option<&[String]>,
+) -> Result<(), Failure> {
+    for master in &cluster.masters {
+        let place = layout::master(dir, master.id);
+        let keys = text(&secret_keys(&place)?)?;
+        amend(&place, |config| {
+            config.entry("secret_keys").or_insert(keys.into());
+            config
+                .entry("users")
+                .or_insert(toml::Value::Array(Vec::new()));
+            config.extend(invited.map(|users| ("users".to_owned(), users.to_vec().into())));
+        })?;
     }
-    cluster
-        .agents
-        .iter()
-        .try_for_each(|agent| add(&layout::agent(dir, &agent.name), "accounts", "agent").map(drop))
+    cluster.agents.iter().try_for_each(|agent| {
+        amend(&layout::agent(dir, &agent.name), |config| {
+            config.entry("accounts").or_insert("agent".into());
+            config.entry("private").or_insert(true.into());
+        })
+    })
+}
+
+/// Closes a daemon's directory to others, and changes its configuration. One that cannot be read is for the daemon to explain.
+fn amend(place: &Place, change: impl FnOnce(&mut toml::Table)) -> Result<(), Failure> {
+    let old = std::fs::read_to_string(place.config()).ok();
+    let Some(old) = old.and_then(|text| text.parse::<toml::Table>().ok()) else {
+        return Ok(());
+    };
+    std::fs::set_permissions(&place.dir, Permissions::from_mode(PRIVATE))
+        .map_err(|e| Failure::file(&place.dir, e))?;
+    let mut new = old.clone();
+    change(&mut new);
+    match new == old {
+        true => Ok(()),
+        false => berth_host::replace(&place.config(), new.to_string().as_bytes())
+            .map_err(|e| Failure::file(place.config(), e)),
+    }
 }
 
 /// What an agent of a local cluster offers.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentSettings {
-    /// GPUs to declare.
-    pub(crate) gpus: u32,
+    /// GPUs to pretend; those of the driver if `None`.
+    pub(crate) gpus: Option<u32>,
     /// Their model.
     pub(crate) gpu_model: String,
     /// Their memory, with its unit.
@@ -164,13 +195,14 @@ pub(crate) fn write_agent(
         // They would all want the same port of this host.
         "metrics": "off",
         "accounts": "agent",
+        "private": true,
     });
-    if settings.gpus > 0 {
-        config["gpus"] = json!([{
-            "model": settings.gpu_model,
-            "memory": settings.gpu_memory,
-            "count": settings.gpus,
-        }]);
+    match settings.gpus {
+        None => config["gpus"] = "auto".into(),
+        Some(0) => {}
+        Some(count) => {
+            config["gpus"] = json!([{ "model": settings.gpu_model, "memory": settings.gpu_memory, "count": count }]);
+        }
     }
     if let Some(cpus) = &settings.cpus {
         let number = cpus.parse::<f64>().map_err(|_| {
@@ -212,7 +244,7 @@ pub(crate) fn keeper_stop_args(place: &Place) -> Result<Vec<String>, Failure> {
 }
 
 fn write(place: &Place, config: &Value) -> Result<(), Failure> {
-    std::fs::create_dir_all(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
+    layout::make_private(&place.dir)?;
     let text = toml::to_string(config).map_err(|e| Failure::local(e.to_string(), ""))?;
     std::fs::write(place.config(), text).map_err(|e| Failure::file(place.config(), e))
 }

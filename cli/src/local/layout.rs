@@ -1,5 +1,7 @@
 //! Which file of a local cluster lies where.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use berth_client::local_cluster::cluster_file;
@@ -8,6 +10,15 @@ use crate::failure::Failure;
 
 /// In a cluster's directory: the keys of its secrets.
 pub(crate) const SECRET_KEYS: &str = "secret-keys";
+
+/// The mode of a directory that is its owner's alone.
+pub(crate) const PRIVATE: u32 = 0o700;
+
+/// Makes a directory that other accounts cannot enter, unless it is there.
+pub(crate) fn make_private(dir: &Path) -> Result<(), Failure> {
+    let made = DirBuilder::new().recursive(true).mode(PRIVATE).create(dir);
+    made.map_err(|e| Failure::file(dir, e))
+}
 
 /// The files of one daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]

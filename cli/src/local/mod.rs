@@ -6,5 +6,6 @@
 
 pub(crate) mod cluster;
 pub(crate) mod daemons;
+pub(crate) mod gpus;
 pub(crate) mod layout;
 pub(crate) mod process;

@@ -100,6 +100,9 @@ fn where_or_why(job: &JobView) -> String {
         return node_list(job, nodes);
     }
     match &job.outcome {
+        None if let Some(array) = job.array.as_ref().filter(|array| array.pending > 0) => {
+            format!("({}: {})", job.reason, elements_text(array))
+        }
         _ if let Some(array) = &job.array => format!("({})", elements_text(array)),
         Some(outcome) => format!("({})", outcome_text(outcome)),
         None if job.reason.is_empty() => String::new(),
@@ -140,6 +143,10 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ("started", job.started_ms.map(rfc3339).unwrap_or_default()),
         ("ended", job.ended_ms.map(rfc3339).unwrap_or_default()),
         ("time", span(run_time_ms(job, now_ms))),
+        (
+            "limit",
+            (Some(spec.time_limit_ms).filter(|ms| *ms > 0).map(span)).unwrap_or_default(),
+        ),
         (
             "restarts",
             format!("{} of {}", job.restarts, spec.restart.max_restarts),
@@ -230,7 +237,10 @@ fn group_text(group: &GroupSpec) -> String {
     };
     let mut needs = vec![
         count(r.milligpu.into(), "GPU"),
-        count(r.millicpu.into(), "CPU"),
+        match r.cpus_by_gpus {
+            true => "their share of the CPUs".to_owned(),
+            false => count(r.millicpu.into(), "CPU"),
+        },
     ];
     if r.mem_bytes > 0 {
         needs.push(bytes(r.mem_bytes));

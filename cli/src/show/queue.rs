@@ -1,14 +1,15 @@
 //! Queues: a line each, and the stable keys for scripts.
 
-use berth_types::{NO_LIMIT, QueueView};
+use berth_types::units::exact_duration;
+use berth_types::{NO_LIMIT, QueueTerms, QueueView};
 use serde_json::{Value, json};
 
 use super::screen::{Screen, View};
-use super::time::milli;
+use super::time::{milli, seconds};
 
 /// All queues.
 pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
-    let headings = [
+    let mut headings = vec![
         "QUEUE",
         "QUOTA",
         "WEIGHT",
@@ -18,8 +19,15 @@ pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
         "PENDING",
         "FAIR SHARE",
     ];
+    let right = headings[1..].to_vec();
+    let has_terms = queues.iter().any(|q| q.terms != QueueTerms::default());
+    headings.extend(
+        ["TIME LIMIT", "PRIORITY", "USERS"]
+            .into_iter()
+            .filter(|_| has_terms),
+    );
     let rows = queues.iter().map(|q| {
-        vec![
+        let mut row = vec![
             q.name.clone(),
             milli(q.rules.quota_milligpu),
             q.rules.weight.to_string(),
@@ -31,13 +39,25 @@ pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
             milli(q.borrowed_milligpu()),
             q.pending.to_string(),
             format!("{}%", q.served_per_mille / 10),
-        ]
+        ];
+        row.extend(terms(&q.terms).into_iter().filter(|_| has_terms));
+        row
     });
     View {
-        text: screen.table(&headings, rows, &headings[1..]),
+        text: screen.table(&headings, rows, &right),
         value: json!({ "queues": queues.iter().map(value).collect::<Vec<_>>() }),
         names: queues.iter().map(|q| q.name.clone()).collect(),
     }
+}
+
+fn terms(terms: &QueueTerms) -> [String; 3] {
+    let time = Some(terms.time_limit_ms).filter(|ms| *ms > 0);
+    let users = Some(&terms.users).filter(|users| !users.is_empty());
+    [
+        time.map_or("none".to_owned(), exact_duration),
+        (terms.max_priority).map_or("any".to_owned(), |most| format!("up to {most}")),
+        users.map_or("all".to_owned(), |users| users.join(",")),
+    ]
 }
 
 fn value(q: &QueueView) -> Value {
@@ -51,6 +71,9 @@ fn value(q: &QueueView) -> Value {
         "gpus_used": gpus(q.used_milligpu),
         "gpus_borrowed": gpus(q.borrowed_milligpu()),
         "pending": q.pending,
+        "time_limit_seconds": (q.terms.time_limit_ms > 0).then(|| seconds(q.terms.time_limit_ms)),
+        "max_priority": q.terms.max_priority,
+        "users": q.terms.users,
         "fair_share": q.served_per_mille as f64 / 1000.0,
     })
 }

@@ -357,6 +357,7 @@ fn queues_are_listed() {
         used_milligpu: used,
         pending: 3,
         served_per_mille: 1_255,
+        terms: Default::default(),
     };
     let queues = [
         view("default", 0, NO_LIMIT, 500),

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use berth_client::{Client, attach};
 use berth_proto::v1::AttachTo;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::console::note;
 use crate::failure::Failure;
@@ -24,13 +24,28 @@ pub(crate) async fn listen(port: u16, is_asked: bool) -> Result<TcpListener, Fai
     }
 }
 
-/// Carries every connection until somebody ends it.
-pub(crate) async fn serve(client: &Client, listener: TcpListener, to: AttachTo) -> Failure {
+/// Carries every connection of this account to where `target` says at that time, until somebody ends it.
+pub(crate) async fn serve(
+    client: &Client,
+    listener: TcpListener,
+    target: &impl AsyncFn() -> Result<AttachTo, Failure>,
+) -> Failure {
+    let carry = async |stream: TcpStream| {
+        // It leads into the job with this account's rights, and everybody on the machine can reach it.
+        let caller = berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?);
+        if caller != Some(rustix::process::geteuid().as_raw()) {
+            return Err(Failure::local(
+                "it is not known to come from your account",
+                "",
+            ));
+        }
+        Ok(attach::forward(client, stream, &target().await?).await?)
+    };
     let mut open = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => open.push(attach::forward(client, stream, &to)),
+                Ok((stream, _)) => open.push(carry(stream)),
                 Err(error) => return error.into(),
             },
             Some(end) = open.next() => {

@@ -115,7 +115,7 @@ impl Step {
                 }
                 if !std::mem::replace(&mut told, true) {
                     note(
-                        "other programs have the job's CPUs or GPUs: this one waits (--overlap shares them)",
+                        "other programs have the job's CPUs or GPUs: this one waits. With --cpus and --gpus each takes a part, and --overlap shares all",
                     );
                 }
                 tokio::time::sleep(pause).await;

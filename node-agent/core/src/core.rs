@@ -159,6 +159,7 @@ impl AgentCore {
             Input::Spawned { key, pid, at_ms } => self.on_spawned(now_ms, key, pid, at_ms, effects),
             Input::TaskExited { key, exit } => self.on_task_exited(key, exit, effects),
             Input::Greeted { key } => self.on_greeted(key, effects),
+            Input::NotResumed { key } => self.events.push(TaskEvent::NotResumed(key)),
             Input::Progress { key, progress } => self.on_progress(key, progress),
             Input::CheckpointReported { key, checkpoint } => {
                 self.on_checkpoint_reported(key, checkpoint, effects)
@@ -174,6 +175,7 @@ impl AgentCore {
             Input::Isolation(isolation) => self.on_isolation(isolation),
             Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),
             Input::Room(result) => self.on_fitness(Judge::Room, result),
+            Input::Fabric(result) => self.on_fitness(Judge::Fabric, result),
             Input::Gpus { count } => self.on_gpus(count),
             Input::Gpu { gpu, fact } => self.on_gpu(gpu, fact, effects),
             Input::Xid { gpu, xid, at_ms } => self.on_xid(gpu, xid, at_ms),
@@ -217,6 +219,17 @@ impl AgentCore {
     pub fn first_process(&self, key: TaskKey) -> Option<u32> {
         let task = self.tasks.get(&key).filter(|task| task.stop.is_none());
         task.and_then(Task::pid)
+    }
+
+    /// True while a task is on its way to its first process, which may run already.
+    pub fn is_starting(&self, key: TaskKey) -> bool {
+        let task = self.tasks.get(&key).filter(|task| task.stop.is_none());
+        task.is_some_and(|task| {
+            matches!(
+                task.phase,
+                Phase::Waiting(_) | Phase::Preparing(_) | Phase::Spawning(..)
+            )
+        })
     }
 
     /// Most tasks and records that it holds.

@@ -65,6 +65,9 @@ impl AgentCore {
         for interval in directive.intervals {
             self.on_interval(interval, effects);
         }
+        for time in directive.signals {
+            self.on_signal_time(time);
+        }
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }

@@ -54,6 +54,8 @@ pub(crate) enum Judge {
     Room,
     /// The operator's program.
     HealthCheck,
+    /// The driver, of the switches between the GPUs.
+    Fabric,
 }
 
 /// Where an attempt is.

@@ -67,6 +67,11 @@ pub enum Input {
         /// Which task.
         key: TaskKey,
     },
+    /// A task said that its program has not read the checkpoint that it was given.
+    NotResumed {
+        /// Which task.
+        key: TaskKey,
+    },
     /// A task reported progress.
     Progress {
         /// Which task.
@@ -107,6 +112,8 @@ pub enum Input {
     Fitness(Result<(), String>),
     /// Whether there is room on the disks that tasks need, and if not, where it is missing.
     Room(Result<(), String>),
+    /// Whether the NVLink fabric between the node's GPUs is up, if they have one.
+    Fabric(Result<(), String>),
     /// The node's GPUs are read from a driver: so many. Until then, and on nodes without, GPUs are as the offer says.
     Gpus {
         /// Length of the node's offer.

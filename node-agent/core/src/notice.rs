@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{CheckpointInterval, Epoch, JobId, Notice, TaskKey};
+use berth_types::{CheckpointInterval, Epoch, JobId, Notice, SignalTime, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};
@@ -40,6 +40,21 @@ impl AgentCore {
             if key.epoch == interval.epoch {
                 task.save_every_ms = Some(interval.interval_ms);
                 effects.push(tell_interval(*key, interval.interval_ms));
+            }
+        }
+    }
+
+    /// A task that has had its signal and gets more time has it again.
+    pub(crate) fn on_signal_time(&mut self, time: SignalTime) {
+        for (key, task) in self.tasks.range_mut(job_range(time.job)) {
+            if let Some((_, after_ms)) = task
+                .memo
+                .warning
+                .as_mut()
+                .filter(|_| key.epoch == time.epoch)
+            {
+                task.warned &= time.after_ms <= *after_ms;
+                *after_ms = time.after_ms;
             }
         }
     }

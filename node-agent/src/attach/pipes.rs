@@ -11,7 +11,7 @@ use berth_types::TaskKey;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::sockets;
@@ -54,7 +54,13 @@ pub(crate) struct Pipes {
 type Outbox = mpsc::Sender<v1::AgentMessage>;
 
 impl Pipes {
-    pub(crate) fn open(&mut self, lookup: Lookup, outbox: Outbox) {
+    /// `started` tells the first process of a task that has none yet.
+    pub(crate) fn open(
+        &mut self,
+        mut lookup: Lookup,
+        started: Option<oneshot::Receiver<Option<u32>>>,
+        outbox: Outbox,
+    ) {
         self.open.retain(|_, pipe| !pipe.task.is_finished());
         let id = lookup.request.pipe_id;
         let is_step = matches!(lookup.request.target, Some(v1::open_pipe::Target::Step(_)));
@@ -63,6 +69,9 @@ impl Pipes {
             let of_node = |text: &str| Refusal::new(v1::PipeError::Node, text);
             if is_full {
                 return Err(of_node("the node has too many connections to its tasks"));
+            }
+            if let Some(started) = started {
+                lookup.pid = started.await.ok().flatten();
             }
             let turn = turn.lock_owned().await;
             let found = tokio::task::spawn_blocking(move || (lookup.target(), turn).0).await;

@@ -24,6 +24,8 @@ use crate::task::manifest::TaskManifest;
 const YOUNG: Duration = Duration::from_secs(5);
 /// The GPUs that a task sees.
 const GPUS: &str = "CUDA_VISIBLE_DEVICES";
+/// Those of them that are its own.
+const OWN_GPUS: &str = "BERTH_GPUS";
 
 /// Why something cannot be had.
 #[derive(Debug)]
@@ -88,6 +90,8 @@ pub(crate) fn order(
     if let (Some(count), Some((_, visible))) = (wanted.gpus, visible) {
         own = free_gpus(visible, &taken, count)?;
         visible.clone_from(&own);
+        env.retain(|(name, _)| name != OWN_GPUS);
+        env.push((OWN_GPUS.to_owned(), own.clone()));
     }
     let failed = |error: std::io::Error| {
         let text = format!("cannot write to {}: {error}", dir.display());

@@ -128,7 +128,11 @@ impl Lookup {
         let tasks = self.preparer.layout.tasks();
         let found = match &manifest.container {
             Some(container) => of_image(container),
-            None => environment_of(pid, key, manifest.uid().or(root), &tasks),
+            // A process that is in the middle of an exec has none.
+            None => [0, 2, 10, 50, 200].into_iter().find_map(|pause_ms| {
+                std::thread::sleep(Duration::from_millis(pause_ms));
+                environment_of(pid, key, manifest.uid().or(root), &tasks)
+            }),
         };
         let unread = "the environment of its first process cannot be read";
         found.ok_or_else(|| Refusal::new(PipeError::Node, unread))

@@ -3,23 +3,56 @@
 use std::fs::File;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use berth_agent_core::PrepareFault;
 
 use super::NodeCache;
 use super::items::{Turn, of_disk};
+use super::version::{MAX_COMPARED, Version};
+use crate::acting::acting;
 use crate::task::directories::{self, set_mode};
 
 /// Begins the name of a dataset in the store.
 pub(super) const PREFIX: &str = "dataset:";
 
+/// Stands between its source and its version there, if it has one.
+const VERSION: char = '\0';
+
+/// The source of the dataset with this name in the store.
+pub(super) fn source_of(name: &str) -> Option<&str> {
+    name.strip_prefix(PREFIX)?.split(VERSION).next()
+}
+
 impl NodeCache {
-    /// Where a dataset lies, for as long as the task mount lasts.
-    pub(crate) fn dataset(&self, source: &str, task_mount: &Path) -> Result<PathBuf, PrepareFault> {
-        let turn = self
-            .items
-            .turn_while(format!("{PREFIX}{source}"), || is_wanted(task_mount))?;
-        if !turn.is_here() {
+    /// Where a dataset lies, for as long as the task mount lasts; and what to say if the source may have changed since it came.
+    pub(crate) fn dataset(
+        &self,
+        source: &str,
+        task_mount: &Path,
+    ) -> Result<(PathBuf, Option<String>), PrepareFault> {
+        let look = || {
+            acting(self.account.as_ref(), || {
+                Version::of(source.as_ref(), MAX_COMPARED)
+            })
+        };
+        let version = source
+            .starts_with('/')
+            .then(look)
+            .and_then(|found| found.flatten().ok());
+        let name = match &version {
+            Some(version) => format!("{PREFIX}{source}{VERSION}{}", version.stamp),
+            None => {
+                let mut names = self.items.list().into_iter().map(|item| item.name);
+                let last = names.find(|name| source_of(name) == Some(source));
+                last.unwrap_or_else(|| format!("{PREFIX}{source}"))
+            }
+        };
+        let turn = self.items.turn_while(name, || is_wanted(task_mount))?;
+        let mut doubt = None;
+        if turn.is_here() {
+            doubt = doubt_of(&turn.path(), version.as_ref());
+        } else {
             self.fetch(source, &turn, task_mount)?;
             // A URL may have a token.
             tracing::info!(id = turn.id, "a dataset was fetched");
@@ -28,7 +61,7 @@ impl NodeCache {
         if !link.exists() {
             symlink(turn.path(), link).map_err(of_disk)?;
         }
-        Ok(turn.path())
+        Ok((turn.path(), doubt))
     }
 
     fn fetch(&self, source: &str, turn: &Turn<'_>, task_mount: &Path) -> Result<(), PrepareFault> {
@@ -65,6 +98,20 @@ impl NodeCache {
         let _ = directories::remove(scratch.path());
         kept
     }
+}
+
+/// What to say of a copy that was not compared with all of its source.
+fn doubt_of(copy: &Path, source: Option<&Version>) -> Option<String> {
+    let compared = match source {
+        Some(version) if version.is_whole => return None,
+        Some(_) => format!("of which only {MAX_COMPARED} files were compared with the source"),
+        None => "which cannot be compared with the source".to_owned(),
+    };
+    let made = UNIX_EPOCH + Duration::from_secs(copy.metadata().ok()?.ctime().try_into().ok()?);
+    let made = humantime::format_rfc3339_seconds(made);
+    Some(format!(
+        "is this node's copy of {made}, {compared}; give a new version a new name"
+    ))
 }
 
 /// A task mount ends with its task.

@@ -188,6 +188,10 @@ impl NodeCache {
         let (runtime, scratch) = (self.runtime()?, self.items.scratch()?);
         let (dir, is_plain) = (scratch.path(), is_loopback(&image.registry));
         let logins = match registry::login(&image.registry, account) {
+            // Apptainer looks for Docker Hub under its old name.
+            Some(login) if image.registry == "docker.io" => {
+                json!({ "docker.io": { "auth": login }, "https://index.docker.io/v1/": { "auth": login } })
+            }
             Some(login) => json!({ &image.registry: { "auth": login } }),
             None => json!({}),
         };

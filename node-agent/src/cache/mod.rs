@@ -13,6 +13,7 @@ mod peers;
 mod programs;
 mod registry;
 mod upload;
+mod version;
 
 use std::sync::{Arc, Mutex};
 
@@ -87,10 +88,12 @@ impl NodeCache {
             .list()
             .into_iter()
             .partition(|item| item.name.starts_with(dataset::PREFIX));
-        let datasets = datasets
-            .iter()
-            .map(|item| item.name[dataset::PREFIX.len()..].to_owned())
+        let mut datasets: Vec<String> = (datasets.iter())
+            .filter_map(|item| Some(dataset::source_of(&item.name)?.to_owned()))
             .collect();
+        // Of several versions, the one that was used last.
+        let mut seen = std::collections::BTreeSet::new();
+        datasets.retain(|source| seen.insert(source.clone()));
         v1::Stored {
             address: self.copies.address.clone(),
             items,

@@ -3,6 +3,7 @@
 //! Owns the files below one control group that was given to this node. Must not know: processes' lives, the keeper's
 //! protocol. [`place`] finds where the kernel shows them; [`tree`] makes, limits and ends the tasks' groups.
 
+mod devices;
 pub mod enter;
 pub mod place;
 pub mod tree;

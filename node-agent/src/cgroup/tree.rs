@@ -10,15 +10,20 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use berth_types::{Epoch, Isolation, IsolationKind, JobId, Rank, TaskKey};
+use berth_types::{Epoch, Isolation, IsolationKind, JobId, MILLI, Rank, TaskKey};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
+use super::devices;
 use super::place::{Mount, Place, SUPERVISOR};
 
 /// What can be limited, in the kernel's words.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+/// Among what a keeper says that it enforces: it can hide devices. The agent decides whether it does.
+pub const DEVICE_FILTER: &str = "device filter";
+/// `cpu.weight` for a whole CPU, and the most that the kernel takes.
+const WEIGHT: (u32, u32) = (20, 10_000);
 /// Length of the period in which CPU time is counted, in microseconds: the kernel's default.
 const PERIOD_US: u64 = 100_000;
 /// The kernel takes no smaller share of a period.
@@ -37,6 +42,9 @@ pub struct Limits {
     pub mem_bytes: u64,
     /// Processes and threads together.
     pub pids: u64,
+    /// The part of `millicpu` that is kept for it, and that it gets when the node is busy; all of it if 0.
+    #[serde(default)]
+    pub kept_millicpu: u32,
 }
 
 /// A group that is ours.
@@ -44,6 +52,8 @@ pub struct Limits {
 pub struct Tree {
     place: Place,
     enforced: Vec<&'static str>,
+    /// The kernel takes device filters from us.
+    filters_devices: bool,
     /// Held while we use it.
     _lock: Option<File>,
 }
@@ -74,8 +84,9 @@ impl Tree {
                 && std::fs::write(&control, format!("+{name}")).is_ok()
         };
         let enforced: Vec<&'static str> = CONTROLLERS.into_iter().filter(turned_on).collect();
-        let tree = Self {
+        let mut tree = Self {
             enforced,
+            filters_devices: false,
             place,
             _lock: Some(lock),
         };
@@ -100,7 +111,7 @@ impl Tree {
     }
 
     /// Nothing is promised that the first task would find missing.
-    fn try_out(&self) -> Result<(), String> {
+    fn try_out(&mut self) -> Result<(), String> {
         let dir = self.place.dir.join("probe");
         let made = std::fs::create_dir(&dir);
         // Left over from a start that was cut short.
@@ -111,6 +122,7 @@ impl Tree {
             return made
                 .map_err(|e| format!("cannot make groups in {}: {e}", self.place.dir.display()));
         }
+        self.filters_devices = devices::hide(&dir, &["/dev/null".to_owned()]).is_ok();
         std::fs::remove_dir(&dir).map_err(|e| format!("cannot remove {}: {e}", dir.display()))
     }
 
@@ -135,6 +147,7 @@ impl Tree {
             enforced: self
                 .enforced
                 .iter()
+                .chain(self.filters_devices.then_some(&DEVICE_FILTER))
                 .map(|name| (*name).to_owned())
                 .collect(),
             note,
@@ -164,6 +177,15 @@ impl Tree {
         made
     }
 
+    /// Keeps a task from these device files.
+    ///
+    /// # Errors
+    /// What the node could not do.
+    pub fn hide(&self, key: TaskKey, files: &[String]) -> Result<(), String> {
+        devices::hide(&self.dir(key), files)
+            .map_err(|e| format!("the node cannot hide the other GPUs from it: {e}"))
+    }
+
     /// The way into a task's group.
     ///
     /// # Errors
@@ -183,6 +205,10 @@ impl Tree {
             let millicpu = u64::from(limits.millicpu);
             let quota_us = (millicpu * PERIOD_US / 1_000).max(LEAST_QUOTA_US);
             values.push(("cpu.max", format!("{quota_us} {PERIOD_US}")));
+            // Quotas may add up to more than the node has.
+            let kept = Some(limits.kept_millicpu).filter(|kept| *kept > 0);
+            let weight = kept.unwrap_or(limits.millicpu) / (MILLI / WEIGHT.0);
+            values.push(("cpu.weight", weight.clamp(1, WEIGHT.1).to_string()));
         }
         if enforced("memory") && limits.mem_bytes > 0 {
             values.push(("memory.max", limits.mem_bytes.to_string()));

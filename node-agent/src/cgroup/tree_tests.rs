@@ -36,6 +36,7 @@ fn limits_are_the_jobs_resources() {
         millicpu: 2_500,
         mem_bytes: 3 << 30,
         pids: 512,
+        kept_millicpu: 0,
     };
     tree.make(KEY, &limits).unwrap();
     for (file, value) in [
@@ -76,6 +77,7 @@ fn what_the_host_does_not_offer_is_not_written_and_said() {
         millicpu: 1_000,
         mem_bytes: 1 << 20,
         pids: 5,
+        kept_millicpu: 0,
     };
     tree.make(KEY, &limits).unwrap();
     assert_eq!(read(&tree, "cpu.max"), None);

@@ -17,7 +17,7 @@ use berth_types::{
     Abilities, Account, Admission, AgentReport, Directive, Isolation, JobId, NodeSpec, TaskExit,
     TaskKey,
 };
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::attach::legacy_input::InputAddress;
@@ -75,8 +75,12 @@ pub(crate) struct Agent {
     pub(crate) preparer: Arc<Preparer>,
     /// Prepares the tasks that fetch nothing.
     pub(super) batches: Batches,
-    /// Whether tasks see only their own GPUs; if not, why.
-    pub(crate) hides_devices: Result<(), &'static str>,
+    /// Whether jobs are to see only their own GPUs; if not, why.
+    is_to_hide: Result<(), &'static str>,
+    /// How they are, if they are.
+    hiding: Option<devices::Hiding>,
+    /// Callers that want a step beside a task which is still starting, and wait for its first process.
+    pub(super) early: Vec<(TaskKey, oneshot::Sender<Option<u32>>)>,
     /// Accounts that masters have sent, by user: a prolog runs before its tasks are prepared.
     sent: BTreeMap<String, Account>,
     /// For the same reason, unusual umasks of jobs until one of their tasks has ended.
@@ -122,7 +126,7 @@ impl Agent {
         out: EventSender,
     ) -> std::io::Result<Self> {
         let layout = preparer.layout.clone();
-        let hides_devices = devices::can_hide(&config, &preparer.accounts, &layout);
+        let is_to_hide = devices::is_to_hide(&config, &preparer.accounts);
         let (copies, host) = (Arc::clone(&preparer.copies), config.node.address.clone());
         let input_address = InputAddress::new(layout.clone(), copies, host);
         let fence_file = FenceFile::open(&layout.fence())?;
@@ -146,7 +150,9 @@ impl Agent {
             masters_file,
             verifiers: Arc::new(Semaphore::new(VERIFIERS)),
             preparer: Arc::new(preparer),
-            hides_devices,
+            is_to_hide,
+            hiding: None,
+            early: Vec::new(),
             sent: BTreeMap::new(),
             umasks: BTreeMap::new(),
             program,
@@ -205,6 +211,14 @@ impl Agent {
                 self.carry_out(effect);
             }
         }
+        let core = &self.core;
+        for (key, caller) in self
+            .early
+            .extract_if(.., |(key, _)| !core.is_starting(*key))
+        {
+            // It may have given up.
+            let _ = caller.send(core.first_process(key));
+        }
     }
 
     pub(crate) fn take_keeper_requests(&mut self) -> Vec<Request> {
@@ -245,8 +259,14 @@ impl Agent {
         group: String,
         starts_steps: bool,
     ) {
+        let has_filter = devices::has_filter(&mut isolation);
+        let hides = self.is_to_hide.and_then(|()| match has_filter {
+            true => Ok(devices::Hiding::Filter),
+            false => devices::try_own_dev(),
+        });
+        self.hiding = hides.ok();
         if self.preparer.accounts.are_separate() {
-            devices::tell(&mut isolation, self.hides_devices);
+            devices::tell(&mut isolation, hides);
         }
         self.starts_steps = starts_steps;
         let layout = self.layout.clone();
@@ -363,7 +383,8 @@ impl Agent {
             masters: self.core.masters().addresses.clone(),
             gpu_uuids: self.gpu_uuids(),
             cuda_numbers: gpus.and_then(Gpus::cuda_numbers).unwrap_or_default(),
-            gpu_minors: gpus.filter(|_| self.hides_devices.is_ok()).map(minors),
+            gpu_minors: self.hiding.and(gpus).map(minors),
+            gives_own_dev: self.hiding == Some(devices::Hiding::OwnDev),
             terminal_idle: self.idle,
         }
     }

@@ -190,7 +190,8 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
             spawn.fence = memo.fence;
             spawn.memo = serde_json::to_vec(memo).expect("plain data is JSON");
             let limits = Limits {
-                millicpu: launch.millicpu,
+                millicpu: launch.millicpu.max(launch.usable_millicpu),
+                kept_millicpu: launch.millicpu,
                 mem_bytes: launch.mem_bytes,
                 pids: agent.task_pids,
             };

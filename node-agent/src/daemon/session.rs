@@ -192,7 +192,12 @@ impl Agent {
             keeper_starts_steps: self.starts_steps,
             out: self.out.clone(),
         };
-        self.pipes.open(lookup, session.outbox.clone());
+        let started = key.filter(|key| self.core.is_starting(*key)).map(|key| {
+            let (tell, started) = tokio::sync::oneshot::channel();
+            self.early.push((key, tell));
+            started
+        });
+        self.pipes.open(lookup, started, session.outbox.clone());
     }
 
     pub(crate) fn pipes(&mut self) -> &mut Pipes {

@@ -178,6 +178,9 @@ fn preparer(
 fn certificate(config: &Config, accounts: &Accounts) -> Result<berth_tls::Dialler, DaemonError> {
     let Some(dir) = &config.tls_dir else {
         return Ok(match accounts.are_separate() {
+            _ if config.private => {
+                berth_tls::Dialler::plain_to_own(rustix::process::geteuid().as_raw())
+            }
             true => berth_tls::Dialler::plain_to_system(config.account_rules.min_uid),
             false => berth_tls::Dialler::plain(),
         });

@@ -9,8 +9,6 @@ use serde_json::{Value, json};
 use super::Entry;
 
 const RUNS: usize = 501;
-/// What a task with one GPU of eight has hidden.
-const HIDDEN: usize = 7;
 
 /// Medians in microseconds until `/bin/true` runs, measured in turns.
 ///
@@ -19,18 +17,10 @@ const HIDDEN: usize = 7;
 pub fn measure(account: &str) -> io::Result<Value> {
     let found = berth_accounts::by_name(account)?
         .ok_or_else(|| Error::other(format!("there is no account `{account}`")))?;
-    let files: Vec<_> = (0..=HIDDEN)
-        .map(|_| tempfile::NamedTempFile::new())
-        .collect::<Result<_, _>>()?;
-    let mut hidden: Vec<String> = files
-        .iter()
-        .map(|file| file.path().display().to_string())
-        .collect();
     let dropped = Entry::of(Some(&found));
     let confined = Entry {
-        cover: hidden.remove(0),
-        hidden,
-        ..dropped.clone()
+        account: Some(found.clone()),
+        ..Entry::with_own_dev()
     };
     let mut ways = [None, Some(dropped), Some(confined)].map(|entry| (entry, Vec::new()));
     for _ in 0..RUNS {

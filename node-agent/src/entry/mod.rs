@@ -4,6 +4,7 @@
 //! or a file, is touched only after the privileges are gone.
 
 pub mod cost;
+mod own_dev;
 pub mod relay;
 
 use std::ffi::{CStr, CString};
@@ -14,10 +15,11 @@ use std::process::Command;
 use berth_types::Account;
 use rustix::fs::{Mode, OFlags, fcntl_setfl, open};
 use rustix::io::{Errno, Result};
-use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use rustix::process::{self, Gid, Uid};
-use rustix::thread::{self, CapabilitySet, CapabilitySets, UnshareFlags};
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use serde::{Deserialize, Serialize};
+
+use self::own_dev::OwnDev;
 
 /// What a start fails with at each stage; no exec fails with these.
 const NOT_HIDDEN: Errno = Errno::BADSLT;
@@ -35,7 +37,8 @@ pub struct Entry {
     pub umask: u32,
     /// Device files that it must not open.
     pub hidden: Vec<String>,
-    /// A file that nobody may open, which is mounted over them.
+    /// Empty where the filter of its task's control group hides them. Else it gets a `/dev` without them; a keeper of an earlier
+    /// release mounts this file over them instead.
     pub cover: String,
     /// Where it starts; `/` if empty.
     pub work_dir: String,
@@ -53,6 +56,15 @@ impl Entry {
         }
     }
 
+    /// Nothing but a `/dev` of its own, for trials.
+    pub(crate) fn with_own_dev() -> Self {
+        Self {
+            hidden: vec!["/dev/nvidia0".to_owned()],
+            cover: "/dev/null".to_owned(),
+            ..Self::default()
+        }
+    }
+
     /// Has the command's process do all of it, or not start. Comes after all else that needs privileges.
     ///
     /// # Errors
@@ -60,11 +72,6 @@ impl Entry {
     #[allow(unsafe_code)]
     pub fn apply(&self, command: &mut Command) -> io::Result<()> {
         let path = |text: &String| CString::new(text.as_str());
-        let hidden: Vec<CString> = self
-            .hidden
-            .iter()
-            .map(path)
-            .collect::<std::result::Result<_, _>>()?;
         let output: Vec<CString> = self
             .output
             .iter()
@@ -76,10 +83,17 @@ impl Entry {
         } else {
             path(&self.work_dir)?
         };
-        let (cover, umask) = (path(&self.cover)?, Mode::from_raw_mode(self.umask & 0o777));
+        let umask = Mode::from_raw_mode(self.umask & 0o777);
         let ids = self.account.as_ref().map(Ids::of).transpose()?;
+        let needs_own_dev = !self.hidden.is_empty() && !self.cover.is_empty();
+        let own_dev = needs_own_dev
+            .then(|| OwnDev::without(&self.hidden))
+            .transpose()?;
         let enter = move || {
-            hide(&hidden, &cover).map_err(|_| NOT_HIDDEN)?;
+            own_dev
+                .iter()
+                .try_for_each(OwnDev::enter)
+                .map_err(|_| NOT_HIDDEN)?;
             if let Some(ids) = &ids {
                 bound_time_to_exec();
                 drop_privileges(ids).map_err(|_| NOT_DROPPED)?;
@@ -143,23 +157,6 @@ impl Ids {
             groups: account.groups.iter().copied().map(Gid::from_raw).collect(),
         })
     }
-}
-
-#[allow(unsafe_code)]
-fn hide(devices: &[CString], cover: &CStr) -> Result<()> {
-    if devices.is_empty() {
-        return Ok(());
-    }
-    // SAFETY: only unsharing the table of open files is unsafe.
-    unsafe { thread::unshare_unsafe(UnshareFlags::NEWNS) }?;
-    // What the host mounts later, such as a home, still arrives.
-    mount_change(
-        c"/",
-        MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
-    )?;
-    devices
-        .iter()
-        .try_for_each(|device| mount_bind(cover, &**device))
 }
 
 /// The keeper waits for the exec, and the account can stop the process before it, or name a mount that hangs. Exec deletes the timer.

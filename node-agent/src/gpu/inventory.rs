@@ -21,6 +21,10 @@ const MAX_XIDS: usize = 256;
 /// Killed processes that are remembered, so that each is counted once.
 const LEFTOVERS: usize = 1_024;
 
+/// Why a node takes no tasks whose GPUs answer.
+pub(crate) const FABRIC_DOWN: &str =
+    "the NVLink fabric is not set up, so CUDA cannot start; see nvidia-fabricmanager.service";
+
 /// One GPU.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gpu {
@@ -76,6 +80,7 @@ pub(crate) struct Gpus {
     /// The control group that has the tasks' groups; empty if there is none.
     group: String,
     looks: Option<Looks>,
+    fabric_is_down: bool,
 }
 
 /// What follows from news.
@@ -111,6 +116,7 @@ impl Gpus {
             tasks_dir: layout.tasks(),
             group: String::new(),
             looks: None,
+            fabric_is_down: false,
         }
     }
 
@@ -403,6 +409,16 @@ impl Gpus {
         }
         let gpu = u16::try_from(at).unwrap_or(u16::MAX);
         outcome.inputs.push(Input::Gpu { gpu, fact });
+        let mut readings = self.gpus.iter().filter_map(|gpu| gpu.reading.as_ref());
+        let is_down = readings.any(|reading| reading.fabric_up == Some(false));
+        if std::mem::replace(&mut self.fabric_is_down, is_down) != is_down {
+            let fitness = if is_down {
+                Err(FABRIC_DOWN.to_owned())
+            } else {
+                Ok(())
+            };
+            outcome.inputs.push(Input::Fabric(fitness));
+        }
     }
 
     /// How many NVLinks of a GPU should be up: as many as were, or as a GPU of its model on this node has. Links that lead

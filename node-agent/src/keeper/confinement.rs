@@ -15,7 +15,7 @@ use berth_types::{Isolation, IsolationKind, TaskKey};
 
 use crate::cgroup::{Limits, Tree, place, tree};
 use crate::keeper::orphans;
-use crate::keeper::protocol::{ExitRecord, Reply};
+use crate::keeper::protocol::{ExitRecord, Reply, SpawnRequest};
 use crate::layout::Layout;
 
 /// Pause between attempts to remove groups whose processes are on their way out, and between looks for processes that have left
@@ -178,10 +178,26 @@ impl Confinement {
     ///
     /// # Errors
     /// What the node could not do.
-    pub(crate) fn make(&mut self, key: TaskKey, limits: &Limits) -> Result<Option<File>, String> {
-        match &self.tree {
-            Ok(tree) => tree.make(key, limits).map(Some),
-            Err(_) => Ok(None),
+    pub(crate) fn make(
+        &mut self,
+        request: &SpawnRequest,
+        limits: &Limits,
+    ) -> Result<Option<File>, String> {
+        let hidden = request
+            .entry
+            .as_ref()
+            .filter(|entry| entry.cover.is_empty())
+            .map(|entry| &entry.hidden);
+        match (&self.tree, hidden.filter(|files| !files.is_empty())) {
+            (Ok(tree), None) => tree.make(request.key, limits).map(Some),
+            (Ok(tree), Some(files)) => {
+                let procs = tree.make(request.key, limits)?;
+                tree.hide(request.key, files).map(|()| Some(procs))
+            }
+            (Err(_), None) => Ok(None),
+            (Err(why), Some(_)) => Err(format!(
+                "the node cannot hide the other GPUs from it: {why}"
+            )),
         }
     }
 

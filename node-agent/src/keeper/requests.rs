@@ -156,7 +156,7 @@ impl Keeper {
             return;
         }
         let at_ms = wall_ms();
-        let started = match self.confinement.make(key, &limits) {
+        let started = match self.confinement.make(&request, &limits) {
             Ok(procs) => spawn::spawn(&request, &self.null, procs, at_ms),
             Err(reason) => Err(node_fault(&reason)),
         };

@@ -21,6 +21,8 @@ pub(crate) const SHELL: [&str; 3] = [
     "-c",
     "command -v bash > /dev/null && exec bash; exec sh",
 ];
+/// What enroot brings of the driver. It replaces the image's own list, so it has what NVIDIA's images name.
+const CAPABILITIES: &str = "compute,utility,video";
 const INFINIBAND: &str = "/dev/infiniband";
 
 type Env = BTreeMap<String, String>;
@@ -91,6 +93,9 @@ pub(crate) struct Container {
     /// The node has such devices. Manifests of older agents do not say.
     #[serde(default = "has_infiniband")]
     pub(crate) has_infiniband: bool,
+    /// UUIDs of the job's GPUs on the node. Where manifests of older agents do not say, the task's variable has its own.
+    #[serde(default)]
+    pub(crate) gpus: Vec<String>,
 }
 
 pub(super) fn has_infiniband() -> bool {
@@ -138,7 +143,12 @@ impl Container {
         (args, outer)
     }
 
-    /// The host's `/dev` is inside, with InfiniBand and without hidden GPUs.
+    /// True if the host's `/dev` is inside, and not only the job's GPUs.
+    pub(crate) fn has_all_devices(&self) -> bool {
+        self.runtime.kind == Kind::Apptainer
+    }
+
+    /// The host's `/dev` is inside, with InfiniBand.
     fn apptainer(&self, args: &mut Vec<String>, env: Env) -> Env {
         // It finds its files by the path of its program, which is lost when it is the last to leave the task's mount namespace.
         args.splice(
@@ -208,8 +218,13 @@ impl Container {
     }
 
     fn enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
-        let gpus = self.gpus(&env).map_or("void", String::as_str).to_owned();
+        let gpus = self.gpus(&env).unwrap_or_else(|| "void".to_owned());
         env.insert("NVIDIA_VISIBLE_DEVICES".into(), gpus);
+        // Without it, an image that is not NVIDIA's gets `nvidia-smi` and no CUDA.
+        if self.has_gpus {
+            env.entry("NVIDIA_DRIVER_CAPABILITIES".into())
+                .or_insert_with(|| CAPABILITIES.into());
+        }
         args.extend(["start".into(), format!("--rc={}/rc", self.scratch)]);
         for Mount {
             source,
@@ -243,8 +258,11 @@ impl Container {
         env
     }
 
-    fn gpus<'a>(&self, env: &'a Env) -> Option<&'a String> {
-        env.get("CUDA_VISIBLE_DEVICES")
-            .filter(|gpus| self.has_gpus && !gpus.is_empty())
+    fn gpus(&self, env: &Env) -> Option<String> {
+        let gpus = match self.gpus.is_empty() {
+            true => env.get("CUDA_VISIBLE_DEVICES")?.clone(),
+            false => self.gpus.join(","),
+        };
+        Some(gpus).filter(|gpus| self.has_gpus && !gpus.is_empty())
     }
 }

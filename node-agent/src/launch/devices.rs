@@ -1,65 +1,84 @@
-//! The device files of GPUs that are not a task's own.
+//! The device files of GPUs that are not a job's own.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_types::Isolation;
 
+use crate::cgroup::tree::DEVICE_FILTER;
 use crate::config::Config;
 use crate::entry::Entry;
 use crate::launch::accounts::Accounts;
-use crate::layout::Layout;
 use crate::task::directories::entries;
 
-/// What a keeper says of devices, of which it knows nothing.
+/// What a keeper says of devices, of which it does not know whether they are hidden.
 const NOT_ENFORCED: &str = "devices not enforced";
 
-/// Whether this node hides them; if not, why.
-pub(crate) fn can_hide(
-    config: &Config,
-    accounts: &Accounts,
-    layout: &Layout,
-) -> Result<(), &'static str> {
+/// Whether this node is to hide them; if not, why.
+pub(crate) fn is_to_hide(config: &Config, accounts: &Accounts) -> Result<(), &'static str> {
     if !accounts.are_separate() {
-        return Err("tasks run as the agent");
+        Err("tasks run as the agent")
     } else if config.telemetry.is_none() {
-        return Err("no GPUs of a driver");
+        Err("no GPUs of a driver")
     } else if !config.isolation.devices {
-        return Err("switched off");
+        Err("switched off")
+    } else {
+        Ok(())
     }
-    let cover = layout.cover().display().to_string();
-    let entry = Entry {
-        hidden: vec![cover.clone()],
-        cover,
-        ..Entry::default()
-    };
+}
+
+/// How a node keeps a job from the GPUs of others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hiding {
+    /// They cannot be opened, as under Slurm.
+    Filter,
+    /// They are not there, as in a container.
+    OwnDev,
+}
+
+/// Whether a keeper that says this of itself filters devices. Takes its word for that out.
+pub(crate) fn has_filter(isolation: &mut Isolation) -> bool {
+    let all = isolation.enforced.len();
+    isolation.enforced.retain(|name| name != DEVICE_FILTER);
+    isolation.enforced.len() < all
+}
+
+/// Whether tasks can get a `/dev` of their own.
+pub(crate) fn try_own_dev() -> Result<Hiding, &'static str> {
+    // CUDA makes this file at its first use, which it cannot do in such a `/dev`. Without the program there is nothing to make.
+    if !Path::new("/dev/nvidia-uvm").exists() {
+        let _ = Command::new("nvidia-modprobe")
+            .args(["-u", "-c=0"])
+            .status();
+    }
     let mut trial = Command::new("/bin/true");
-    entry
+    let tried = Entry::with_own_dev()
         .apply(&mut trial)
-        .and_then(|()| trial.status())
-        .map(drop)
-        .map_err(|_| "the agent may not make mount namespaces")
+        .and_then(|()| trial.status());
+    tried
+        .map(|_| Hiding::OwnDev)
+        .map_err(|_| "that takes control groups or mount namespaces")
 }
 
 /// Adds to what the node says of itself.
-pub(crate) fn tell(isolation: &mut Isolation, hides: Result<(), &str>) {
+pub(crate) fn tell(isolation: &mut Isolation, hides: Result<Hiding, &str>) {
+    isolation
+        .enforced
+        .extend(hides.map(|_| "devices".to_owned()));
     let told = match hides {
-        Ok(()) => {
-            isolation.enforced.push("devices".to_owned());
-            "devices by mount namespace".to_owned()
-        }
+        Ok(Hiding::Filter) => String::new(),
+        Ok(Hiding::OwnDev) => "devices by mount namespace".to_owned(),
         Err(why) => format!("{NOT_ENFORCED}: {why}"),
     };
     let others = isolation.note.replace(NOT_ENFORCED, "");
-    isolation.note = match others.trim_matches([' ', ';']) {
-        "" => told,
-        others => format!("{others}; {told}"),
-    };
+    let both = format!("{}; {told}", others.trim_matches([' ', ';']));
+    both.trim_matches([' ', ';'])
+        .clone_into(&mut isolation.note);
     berth_types::host::shorten(&mut isolation.note, berth_types::host::MAX_HOST_TEXT_BYTES);
 }
 
 /// The `N` of each `/dev/nvidiaN`.
-pub(super) fn minors() -> Vec<u32> {
+pub(crate) fn minors() -> Vec<u32> {
     let minor = |file: PathBuf| file.to_str()?.strip_prefix("/dev/nvidia")?.parse().ok();
     entries(Path::new("/dev")).filter_map(minor).collect()
 }

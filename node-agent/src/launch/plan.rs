@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_agent_core::env::{LocalEnv, seen_gpus, task_env};
+use berth_agent_core::env::{LocalEnv, open_gpus, task_env};
 use berth_agent_core::{PrepareFault, Prepared};
 use berth_proto::{run, step};
 use berth_types::{LaunchTask, Origin, Rank, TaskKey, Terminal};
 
 use super::accounts::login_env;
-use super::container::IMAGE_PATH;
+use super::container::{Container, IMAGE_PATH};
 use super::program::{NOT_FOUND, NotRunnable};
 use super::setup::{BERTH_INSIDE, secret_variables};
 use super::{legacy, python};
@@ -42,6 +42,8 @@ pub(crate) struct NodeFacts {
     pub(crate) cuda_numbers: Vec<String>,
     /// If the node hides the GPUs of other tasks: the `N` of `/dev/nvidiaN` by the same index, as far as the driver has told it.
     pub(crate) gpu_minors: Option<Vec<Option<u32>>>,
+    /// It hides them by a `/dev` without them, for lack of a filter.
+    pub(crate) gives_own_dev: bool,
     /// A terminal is closed after so long without use.
     pub(crate) terminal_idle: Duration,
 }
@@ -54,6 +56,8 @@ pub(super) struct Found {
     pub(super) manifest: TaskManifest,
     /// The `N` of each `/dev/nvidiaN`.
     pub(super) device_minors: Vec<u32>,
+    /// The node's clock, in seconds since 1970.
+    pub(super) now_s: u64,
 }
 
 /// What a task's program reads.
@@ -93,14 +97,26 @@ impl Plan {
         let (origin, mut manifest) = (legacy::origin(launch), found.manifest);
         if let Some(minors) = &node.gpu_minors {
             manifest.entry.hidden = hidden_devices(launch, minors, &found.device_minors)?;
-            manifest.entry.cover = node.layout.cover().display().to_string();
+            if node.gives_own_dev {
+                manifest.entry.cover = node.layout.cover().display().to_string();
+            }
+        }
+        if let Some(container) = &mut manifest.container {
+            let uuid = |gpu: u16| node.gpu_uuids.get(usize::from(gpu)).cloned();
+            container.gpus = open_gpus(launch).into_iter().filter_map(uuid).collect();
         }
         let stdin = stdin(launch.key, &origin)?;
         if let Stdin::Step(id) = &stdin {
             let (id, secret) = (id.clone(), None);
             manifest.input = Some(InputStep { id, secret });
         }
-        let mut env = environment(launch, &origin, node, &found.prepared, &manifest)?;
+        let mut env = environment(
+            launch,
+            &origin,
+            node,
+            (&found.prepared, found.now_s),
+            &manifest,
+        )?;
         let (mut command, mut missing) = supervised(launch, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
         if let Some(container) = &manifest.container {
@@ -173,18 +189,35 @@ fn stdin(key: TaskKey, origin: &Origin) -> Result<Stdin, PrepareFault> {
         .ok_or_else(|| PrepareFault::of_job(wrong()))
 }
 
-/// The device files of all GPUs that the task does not see.
+/// The device files of all GPUs that are not its job's.
 fn hidden_devices(
     launch: &LaunchTask,
     minors: &[Option<u32>],
     present: &[u32],
 ) -> Result<Vec<String>, PrepareFault> {
     let minor = |gpu: u16| *minors.get(usize::from(gpu))?;
-    let own: Option<Vec<u32>> = seen_gpus(launch).into_iter().map(minor).collect();
+    let own: Option<Vec<u32>> = open_gpus(launch).into_iter().map(minor).collect();
     let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
     let own = own.ok_or_else(|| PrepareFault::of_node(unknown))?;
     let others = present.iter().filter(|minor| !own.contains(minor));
     Ok(others.map(|minor| format!("/dev/nvidia{minor}")).collect())
+}
+
+/// CUDA's numbers of the node's GPUs for this task. It counts those that it can open, in the order of the PCI bus.
+fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) -> Vec<String> {
+    let container = manifest.container.as_ref();
+    if manifest.entry.hidden.is_empty() && container.is_none_or(Container::has_all_devices) {
+        return node.cuda_numbers.clone();
+    }
+    let on_bus = |gpu: u16| node.cuda_numbers.get(usize::from(gpu))?.parse::<u32>().ok();
+    let open: Vec<Option<u32>> = open_gpus(launch).into_iter().map(on_bus).collect();
+    let number = |gpu| {
+        open.iter()
+            .filter(|other| **other < on_bus(gpu))
+            .count()
+            .to_string()
+    };
+    (0u16..).take(node.cuda_numbers.len()).map(number).collect()
 }
 
 /// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
@@ -204,7 +237,7 @@ fn environment(
     launch: &LaunchTask,
     origin: &Origin,
     node: &NodeFacts,
-    prepared: &Prepared,
+    (prepared, now_s): (&Prepared, u64),
     manifest: &TaskManifest,
 ) -> Result<Env, PrepareFault> {
     let in_image = manifest.container.is_some();
@@ -219,8 +252,6 @@ fn environment(
     }
     base.extend(manifest.env.clone());
     base.extend(secret_variables(launch)?);
-    // CUDA numbers only the GPUs that it can open.
-    let sees_all = manifest.entry.hidden.is_empty() && !in_image;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
     let local = LocalEnv {
         base,
@@ -229,10 +260,9 @@ fn environment(
         resume_from: resume_from.unwrap_or_default(),
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
-        gpu_numbers: match sees_all {
-            true => node.cuda_numbers.clone(),
-            false => Vec::new(),
-        },
+        gpu_numbers: cuda_numbers(launch, node, manifest),
+        work_dir: manifest.entry.work_dir.clone(),
+        now_s,
     };
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);

@@ -40,6 +40,7 @@ fn case(changes: &[Change]) -> Case {
             gpu_uuids: vec!["GPU-a".into(), "GPU-b".into()],
             cuda_numbers: vec!["1".into(), "0".into()],
             gpu_minors: None,
+            gives_own_dev: false,
             terminal_idle: Duration::from_secs(60),
         },
         found: Found::default(),
@@ -86,6 +87,7 @@ fn image(case: &mut Case) {
         has_fuse: false,
         has_gpus: true,
         has_infiniband: false,
+        gpus: Vec::new(),
     });
 }
 
@@ -272,4 +274,74 @@ fn what_cannot_be_planned_is_blamed_on_job_or_node() {
         assert!(fault.to_string().contains(words), "{fault}");
         assert_eq!(fault.node_fault(), *node_fault, "{fault}");
     }
+}
+
+/// Ranks 0 and 1 have the node's second and first GPU.
+fn siblings(case: &mut Case) {
+    second_gpu(case);
+    case.launch.node_gpus = [1, 0].into();
+}
+
+#[test]
+fn a_task_opens_the_gpus_of_its_job_and_numbers_its_own_among_them() {
+    let first_gpu: Change = |case| {
+        case.launch.gpus = vec![GpuShare {
+            gpu: 0,
+            milligpu: MILLI,
+        }]
+    };
+    // The first GPU is the second on the bus.
+    let rows: &[(&[Change], &[&str], &str)] = &[
+        (&[first_gpu], &[], "1"),
+        (&[hiding, first_gpu], &["/dev/nvidia5", "/dev/nvidia6"], "0"),
+        (&[hiding, siblings], &["/dev/nvidia6"], "0"),
+        (&[hiding, siblings, first_gpu], &["/dev/nvidia6"], "1"),
+    ];
+    for (changes, hidden, visible) in rows {
+        let plan = plan(changes).unwrap();
+        assert_eq!(plan.manifest.entry.hidden, *hidden);
+        assert_eq!(plan.env["CUDA_VISIBLE_DEVICES"], *visible);
+    }
+}
+
+#[test]
+fn an_image_gets_the_gpus_of_the_whole_job() {
+    let enroot: Change = |case| {
+        let container = case.found.manifest.container.as_mut().unwrap();
+        container.runtime.kind = Kind::Enroot;
+    };
+    let podman = plan(&[image, siblings]).unwrap().command.join(" ");
+    assert!(
+        podman.contains("GPU-a") && podman.contains("GPU-b"),
+        "{podman}"
+    );
+    let plan = plan(&[image, enroot, siblings]).unwrap();
+    let all = format!("{:?} {:?}", plan.command, plan.env);
+    assert!(
+        all.contains("GPU-a,GPU-b") && all.contains("compute,utility"),
+        "{all}"
+    );
+}
+
+#[test]
+fn scripts_for_slurm_find_their_directory_gpus_and_end() {
+    let limited: Change = |case| (case.launch.time_limit_ms, case.found.now_s) = (60_000, 1_000);
+    let env = plan(&[limited, siblings]).unwrap().env;
+    let told = ["SLURM_SUBMIT_DIR", "SLURM_JOB_GPUS", "SLURM_JOB_END_TIME"].map(|name| &env[name]);
+    assert_eq!(told, ["/work", "0,1", "1060"]);
+}
+
+#[test]
+fn cpus_that_come_with_gpus_are_divided_among_them() {
+    let whole: Change = |case| {
+        case.launch.gpus = [0, 1]
+            .map(|gpu| GpuShare {
+                gpu,
+                milligpu: MILLI,
+            })
+            .into();
+        (case.launch.millicpu, case.launch.usable_millicpu) = (MILLI, 24 * MILLI);
+    };
+    let env = plan(&[whole]).unwrap().env;
+    assert_eq!([&env["BERTH_CPUS"], &env["OMP_NUM_THREADS"]], ["24", "12"]);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
 use berth_agent_core::{PrepareFault, Prepared};
-use berth_types::{Account, LaunchTask, TaskKey};
+use berth_types::{Account, JobId, LaunchTask, TaskKey};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
@@ -150,7 +150,12 @@ impl Preparer {
             } else {
                 0o777
             };
-            make_checkpoint_dir(&checkpoint_dir, mode, launch.checkpoint_dir.is_empty())?;
+            make_checkpoint_dir(
+                &checkpoint_dir,
+                key.job,
+                mode,
+                launch.checkpoint_dir.is_empty(),
+            )?;
             Ok(work_dir)
         });
         manifest.entry.work_dir = work_dir
@@ -165,7 +170,7 @@ impl Preparer {
             work_dir: String::new(),
         };
         if let Some(setup) = setup {
-            self.set_up(launch, setup, &prepared, &mut manifest)?;
+            self.set_up(launch, setup, &prepared, (&mut manifest, &mut remarks))?;
             manifest
                 .save(&self.layout, key)
                 .map_err(of_directory(&own))?;
@@ -178,6 +183,7 @@ impl Preparer {
             prepared,
             manifest,
             device_minors: Vec::new(),
+            now_s: berth_tls::now_ms() / 1_000,
         })
     }
 
@@ -275,11 +281,22 @@ fn work_dir(
     Ok(called)
 }
 
-fn make_checkpoint_dir(dir: &Path, mode: u32, own: bool) -> Result<(), PrepareFault> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(mode)
-        .create(dir)
+fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(), PrepareFault> {
+    let make = |dir: &Path, mode| {
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(mode)
+            .create(dir)
+    };
+    // The job's own directory, and all below it, is private. Those above are the user's, and follow the umask.
+    let of_job = dir
+        .ancestors()
+        .skip(1)
+        .find(|dir| own || dir.ends_with(format!("job-{job}")));
+    of_job
+        .and_then(Path::parent)
+        .map_or(Ok(()), |above| make(above, mode))
+        .and_then(|()| make(dir, directories::PRIVATE))
         .map_err(|error| {
             let nodes = own
                 || matches!(

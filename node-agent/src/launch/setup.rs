@@ -27,7 +27,7 @@ impl Preparer {
         launch: &LaunchTask,
         setup: &Setup,
         prepared: &Prepared,
-        manifest: &mut TaskManifest,
+        (manifest, remarks): (&mut TaskManifest, &mut Vec<String>),
     ) -> Result<(), PrepareFault> {
         self.write_secrets(launch, setup, manifest)?;
         let mut base = Some(legacy::origin(launch).directory)
@@ -56,7 +56,7 @@ impl Preparer {
         if setup.datasets.is_empty() && setup.image.is_none() {
             return Ok(());
         }
-        self.mount_inputs(launch, setup, prepared, manifest)
+        self.mount_inputs(launch, setup, prepared, (manifest, remarks))
             .map_err(|fault| self.cache.items.blame(launch.key.job, fault))
     }
 
@@ -65,17 +65,18 @@ impl Preparer {
         launch: &LaunchTask,
         setup: &Setup,
         prepared: &Prepared,
-        manifest: &mut TaskManifest,
+        (manifest, remarks): (&mut TaskManifest, &mut Vec<String>),
     ) -> Result<(), PrepareFault> {
         let task_mounts = &self.cache.items.task_mounts;
         let task_mount = task_mounts
             .begin(launch.key)
             .map_err(of_directory(&task_mounts.of(launch.key)))?;
         for (name, source) in &setup.datasets {
-            let dir = self
+            let (dir, doubt) = self
                 .cache
                 .dataset(source, &task_mount)
                 .map_err(|fault| fault.about(&format!("dataset {name}")))?;
+            remarks.extend(doubt.map(|doubt| format!("dataset {name} {doubt}")));
             manifest.env.insert(
                 format!("BERTH_DATASET_{}", name.to_uppercase()),
                 dir.display().to_string(),
@@ -158,6 +159,7 @@ impl Preparer {
                 .is_ok(),
             has_gpus: self.has_driver && !launch.gpus.is_empty(),
             has_infiniband: container::has_infiniband(),
+            gpus: Vec::new(),
         })
     }
 

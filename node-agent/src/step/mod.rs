@@ -138,7 +138,9 @@ fn launch_of(cast: &v1::Cast, base: &BTreeMap<String, String>) -> LaunchTask {
                 milligpu: MILLI,
             })
             .collect(),
-        millicpu: number("OMP_NUM_THREADS").saturating_mul(MILLI),
+        millicpu: number("BERTH_CPUS")
+            .max(number("OMP_NUM_THREADS"))
+            .saturating_mul(MILLI),
         world_size: size,
         local_rank: local_rank.map_or(0, count),
         local_world_size: count(ranks.len()),

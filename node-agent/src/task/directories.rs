@@ -85,9 +85,9 @@ pub(crate) fn is_number(path: &Path) -> bool {
 
 /// Where all tasks run as the agent, nobody else has anything to do there.
 pub(crate) fn close_to_accounts(layout: &Layout) -> io::Result<()> {
-    match layout.root().metadata()?.mode() & 0o777 {
-        PASSABLE => set_mode(layout.root(), PRIVATE),
-        _ => Ok(()),
+    match layout.root().metadata()?.uid() == rustix::process::geteuid().as_raw() {
+        true => set_mode(layout.root(), PRIVATE),
+        false => Ok(()),
     }
 }
 

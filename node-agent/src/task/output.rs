@@ -1,8 +1,8 @@
 //! The files that a job names for its output, made ready with its account's rights. Everything here blocks.
 
-use std::fs::{File, Permissions};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use berth_agent_core::PrepareFault;
@@ -51,12 +51,10 @@ pub(crate) fn open(
                 });
         let replaces = !setup.append && !launch.env.contains_key("BERTH_COPY");
         let ready = acting(manifest.account(), || {
-            // Directories for logs are often left out of an upload.
-            if let Some(dir) = path
-                .parent()
-                .filter(|dir| setup.upload.is_some() && dir.starts_with(base))
-            {
-                std::fs::create_dir_all(dir)?;
+            // Nobody can make a directory beforehand whose name has the job's number.
+            if let Some(dir) = path.parent() {
+                let mode = 0o777 & !manifest.entry.umask;
+                DirBuilder::new().recursive(true).mode(mode).create(dir)?;
             }
             let file = create(&path, manifest.account().map(|_| manifest.entry.umask))?;
             if !file.metadata()?.is_file() {
@@ -73,13 +71,8 @@ pub(crate) fn open(
         });
         (manifest.output_from[stream], manifest.emptied_by[stream]) =
             ready.flatten().map_err(|error| {
-                let hint = if error.kind() == ErrorKind::NotFound {
-                    "; make its directory first"
-                } else {
-                    ""
-                };
                 PrepareFault::of_job(format!(
-                    "cannot write output to {}: {error}{hint}",
+                    "cannot write output to {}: {error}",
                     path.display()
                 ))
             })?;

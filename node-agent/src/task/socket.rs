@@ -76,6 +76,7 @@ enum FromTask {
         #[serde(default = "one")]
         shards: u32,
     },
+    NotResumed,
     #[serde(other)]
     Unknown,
 }
@@ -293,6 +294,7 @@ async fn welcome(claim: Claim, outbox: &Outbox, out: &EventSender) -> Result<Tas
 fn fact(key: TaskKey, said: FromTask) -> Option<Input> {
     match said {
         FromTask::Hello { .. } | FromTask::Unknown => None,
+        FromTask::NotResumed => Some(Input::NotResumed { key }),
         FromTask::Progress {
             step,
             samples,

@@ -538,7 +538,9 @@ fn managed<'a>(
     };
     let (mut only_on, mut most) = (None, group.max_workers);
     if group.selects_nodes() {
-        let nodes = nodes_for(group, held.as_ref()?, view, kind_of);
+        // Sizes are chosen for workers that are packed, so one that is spread keeps its own.
+        let held = held.as_ref().filter(|_| group.resources.per_node == 0)?;
+        let nodes = nodes_for(group, held, view, kind_of);
         most = most.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
         only_on = Some(nodes.iter().map(|node| node.id).collect());
     }

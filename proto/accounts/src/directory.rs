@@ -83,3 +83,31 @@ fn shadow(name: &str) -> Option<(String, Option<u64>)> {
         Some((password, u64::try_from(entry.sp_expire).ok()))
     }
 }
+
+/// Says where accounts are looked up.
+pub const NSSWITCH: &str = "/etc/nsswitch.conf";
+
+/// The first source of accounts in that file's text that needs a daemon or the network.
+pub fn remote_source(nsswitch: &str) -> Option<&str> {
+    let mut lines = nsswitch.lines().filter_map(|line| line.split('#').next());
+    let sources = lines.find_map(|line| line.trim_start().strip_prefix("passwd:"))?;
+    let mut sources = sources.split_whitespace();
+    sources.find(|source| ["sss", "ldap", "winbind", "nis", "oslogin"].contains(source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_that_may_be_down_is_found() {
+        assert_eq!(
+            remote_source("# passwd: ldap\npasswd:  sss files systemd\n"),
+            Some("sss")
+        );
+        assert_eq!(
+            remote_source("passwd: files systemd # sss\ngroup: files sss\n"),
+            None
+        );
+    }
+}

@@ -6,5 +6,6 @@
 mod directory;
 mod rules;
 
+pub use directory::{NSSWITCH, remote_source};
 pub use directory::{by_name, by_uid};
 pub use rules::{Refusal, Rules};

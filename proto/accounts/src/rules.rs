@@ -76,7 +76,21 @@ impl Rules {
         let found = directory::by_name(&name).map_err(|error| {
             Refusal::Unanswered(format!("the account `{name}` cannot be looked up: {error}"))
         })?;
-        let account = found.ok_or_else(|| Refusal::Denied(format!("there is no account `{name}`: an admin makes it, or names another one for {user} in `account_rules.map`")))?;
+        let account = found.ok_or_else(|| {
+            let what = format!("there is no account `{name}`");
+            let hint = format!(
+                "an admin makes it, or names another one for {user} in `account_rules.map`"
+            );
+            // A name service that is not up says the same.
+            match directory::remote_source(
+                &std::fs::read_to_string(directory::NSSWITCH).unwrap_or_default(),
+            ) {
+                Some(source) => {
+                    Refusal::Unanswered(format!("{what}, or {source} does not answer: {hint}"))
+                }
+                None => Refusal::Denied(format!("{what}: {hint}")),
+            }
+        })?;
         self.check(&account)?;
         Ok(account)
     }

@@ -2,7 +2,7 @@
 
 use berth_types::{
     AgentReport, CheckpointInterval, Directive, Epoch, Identity, JobId, Notice, Rank, Shares,
-    TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
+    SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
 };
 use v1::task_event::Kind;
 use v1::task_state::{Inventory, Preparing, Running};
@@ -125,6 +125,7 @@ impl From<&Directive> for v1::Directive {
             shares: wire(&d.shares),
             notices: wire(&d.notices),
             intervals: wire(&d.intervals),
+            signals: wire(&d.signals),
             copy: wire(&d.copy),
             drop_copies: wire(&d.drop_copies),
             stop_tasks: wire(&d.stop_tasks),
@@ -157,6 +158,7 @@ impl TryFrom<v1::Directive> for Directive {
             shares: d.shares.into_iter().map(Shares::from).collect(),
             notices: d.notices.into_iter().map(Notice::from).collect(),
             intervals: d.intervals.into_iter().map(Into::into).collect(),
+            signals: d.signals.into_iter().map(Into::into).collect(),
             copy: list(d.copy, "copy")?,
             drop_copies: list(d.drop_copies, "drop_copies")?,
             stop_tasks: list(d.stop_tasks, "stop_tasks")?,
@@ -240,6 +242,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 reason: reason.clone(),
             }),
             TaskEvent::Host(report) => Kind::Host(report.into()),
+            TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
                 hook: hook_to(*hook),
@@ -284,6 +287,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                     reason: c.reason,
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
+                Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::HookFailed(h) => TaskEvent::HookFailed {
                     key: required(h.key, "hook_failed.key")?,
                     hook: hook_from(h.hook)?,
@@ -319,5 +323,25 @@ impl TryFrom<v1::AgentReport> for AgentReport {
             full_inventory: r.full_inventory,
             events: list(r.events, "events")?,
         })
+    }
+}
+
+impl From<&SignalTime> for v1::SignalTime {
+    fn from(s: &SignalTime) -> Self {
+        Self {
+            job: s.job.0,
+            epoch: s.epoch.0,
+            after_ms: s.after_ms,
+        }
+    }
+}
+
+impl From<v1::SignalTime> for SignalTime {
+    fn from(s: v1::SignalTime) -> Self {
+        Self {
+            job: JobId(s.job),
+            epoch: Epoch(s.epoch),
+            after_ms: s.after_ms,
+        }
     }
 }

@@ -38,6 +38,8 @@ impl From<&Resources> for v1::Resources {
             gpu_types: r.gpu_types.clone(),
             gpu_mem_bytes: r.gpu_mem_bytes,
             ports: r.ports,
+            cpus_by_gpus: r.cpus_by_gpus,
+            per_node: r.per_node,
         }
     }
 }
@@ -51,6 +53,8 @@ impl From<v1::Resources> for Resources {
             gpu_types: r.gpu_types,
             gpu_mem_bytes: r.gpu_mem_bytes,
             ports: r.ports,
+            cpus_by_gpus: r.cpus_by_gpus,
+            per_node: r.per_node,
         }
     }
 }
@@ -101,6 +105,7 @@ impl From<&CheckpointSpec> for v1::CheckpointSpec {
             grace_ms: c.grace_ms,
             copies: c.copies,
             watch: c.watch.as_deref().map(Into::into),
+            resume: c.resume.clone(),
         }
     }
 }
@@ -114,6 +119,7 @@ impl From<v1::CheckpointSpec> for CheckpointSpec {
             grace_ms: c.grace_ms,
             copies: c.copies,
             watch: c.watch.map(|watch| Arc::new(watch.into())),
+            resume: c.resume,
         }
     }
 }

@@ -258,6 +258,8 @@ impl From<&LaunchTask> for v1::LaunchTask {
             submitted_ms: t.submitted_ms,
             origin: t.origin.as_deref().map(Into::into),
             watch: t.watch.as_deref().map(Into::into),
+            usable_millicpu: t.usable_millicpu,
+            queue: t.queue.clone(),
         }
     }
 }
@@ -358,6 +360,8 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             submitted_ms: t.submitted_ms,
             origin: optional(t.origin, "origin")?.map(Arc::new),
             watch: t.watch.map(|watch| Arc::new(watch.into())),
+            usable_millicpu: t.usable_millicpu,
+            queue: t.queue,
             peers: (t.peers.into_iter())
                 .map(peers_from)
                 .collect::<Result<_, _>>()?,

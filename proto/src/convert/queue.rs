@@ -1,7 +1,7 @@
 //! Queues.
 
 use berth_types::api::{Request, Response};
-use berth_types::{ApiError, NO_LIMIT, QueueChange, QueueRules, QueueView};
+use berth_types::{ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView};
 
 use super::response::unexpected;
 use super::{DecodeError, list, wire};
@@ -23,6 +23,9 @@ impl v1::SetQueueRequest {
             weight: change.weight,
             limit_milligpu: change.limit_milligpu.filter(|limit| *limit != NO_LIMIT),
             unlimited: change.limit_milligpu == Some(NO_LIMIT),
+            time_limit_ms: change.time_limit_ms,
+            max_priority: change.max_priority,
+            users: (change.users.clone()).map(|names| v1::set_queue_request::Users { names }),
         }
     }
 }
@@ -41,6 +44,9 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 quota_milligpu: r.quota_milligpu,
                 weight: r.weight,
                 limit_milligpu: r.unlimited.then_some(NO_LIMIT).or(r.limit_milligpu),
+                time_limit_ms: r.time_limit_ms,
+                max_priority: r.max_priority,
+                users: r.users.map(|users| users.names),
             },
         })
     }
@@ -74,6 +80,9 @@ impl From<&QueueView> for v1::Queue {
             used_milligpu: q.used_milligpu,
             pending: q.pending,
             served_per_mille: q.served_per_mille,
+            time_limit_ms: q.terms.time_limit_ms,
+            max_priority: q.terms.max_priority,
+            users: q.terms.users.clone(),
         }
     }
 }
@@ -92,6 +101,11 @@ impl TryFrom<v1::Queue> for QueueView {
             used_milligpu: q.used_milligpu,
             pending: q.pending,
             served_per_mille: q.served_per_mille,
+            terms: QueueTerms {
+                time_limit_ms: q.time_limit_ms,
+                max_priority: q.max_priority,
+                users: q.users,
+            },
         })
     }
 }

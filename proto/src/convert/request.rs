@@ -81,6 +81,7 @@ impl From<&JobFilter> for v1::ListJobsRequest {
             page_size: f.limit,
             array: f.array.map(|array| array.0),
             workflow: f.workflow.clone(),
+            in_turn: f.in_turn,
         }
     }
 }
@@ -106,6 +107,7 @@ impl TryFrom<v1::ListJobsRequest> for Request {
             limit: r.page_size,
             array: r.array.map(JobId),
             workflow: r.workflow,
+            in_turn: r.in_turn,
         }))
     }
 }
@@ -146,6 +148,10 @@ impl TryFrom<v1::ChangeJobRequest> for Request {
             Change::Requeue(requeue) => JobChange::Requeue { hold: requeue.hold },
             Change::Limit(limit) => JobChange::Limit(limit),
             Change::Step(text) => JobChange::Step(text),
+            Change::TimeLimitMs(limit_ms) => JobChange::TimeLimit {
+                limit_ms,
+                by_admin: false,
+            },
             Change::Cancel(elements) => JobChange::CancelElements(indices_from(elements.indices)),
         };
         Ok(Request::ChangeJob {

@@ -40,6 +40,7 @@ impl From<&ArraySpec> for v1::ArraySpec {
         Self {
             indices: wire(a.indices.ranges()),
             limit: a.limit,
+            max_failures: a.max_failures,
             axes: a.axes.iter().map(axis).collect(),
         }
     }
@@ -56,6 +57,7 @@ impl TryFrom<v1::ArraySpec> for ArraySpec {
         Ok(Self {
             indices: indices_from(a.indices),
             limit: a.limit,
+            max_failures: a.max_failures,
             axes: a.axes.into_iter().map(axis).collect(),
         })
     }

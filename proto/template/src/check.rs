@@ -31,6 +31,7 @@ enum Use {
 /// Every fault of a job: [its own](JobSpec::faults), and those of its placeholders.
 pub fn faults(spec: &JobSpec) -> Vec<Fault> {
     let mut faults = spec.faults();
+    faults.extend(crate::resume::fault(spec));
     if !faults.is_empty() || is_plain(spec) {
         return faults;
     }

@@ -2,9 +2,9 @@
 
 use berth_types::{GroupSpec, Launcher, MILLI};
 
-use crate::placeholder;
-use crate::shell::{self, Script, shell_text};
+use crate::shell::{Script, shell_text};
 use crate::values::Values;
+use crate::{placeholder, resume};
 
 /// True if something listens on a port.
 const LISTENS: &str = r#"listens() { (exec 3<> "/dev/tcp/$1/$2") 2> /dev/null; }"#;
@@ -20,6 +20,8 @@ PATH=$berth_bin:$PATH; export TMPDIR=$BERTH_TASK_DIR"#;
 /// Memory that a worker is told where the job names none.
 const MEMORY_MIB: u64 = 1024;
 const COMMAND: &str = "{command}";
+/// A job that sets it has chosen its threads.
+const THREADS: &str = "OMP_NUM_THREADS";
 
 /// The script of one group, while it is written.
 struct Worker<'a> {
@@ -104,13 +106,23 @@ impl Worker<'_> {
     fn fill_sizes(&mut self, text: &str) -> String {
         let (group, resources) = (self.group, &self.group.resources);
         let gpus = resources.milligpu.div_ceil(MILLI);
+        let cpus = resources.millicpu.div_ceil(MILLI).max(1);
+        let spec = self.values.spec;
         let sized = placeholder::replace(text, |found| {
             let number: u64 = match found.written {
                 "{gpus}" => gpus.into(),
                 "{processes}" => gpus.max(1).into(),
-                "{cpus}" => resources.millicpu.div_ceil(MILLI).max(1).into(),
+                "{cpus}" => cpus.into(),
+                "{threads}"
+                    if spec.env.contains_key(THREADS)
+                        || self.values.parameter(THREADS).is_some() =>
+                {
+                    return Some(format!("${THREADS}"));
+                }
+                "{threads}" => (cpus / gpus.max(1)).max(1).into(),
+                "{grace}" => spec.grace_ms.div_ceil(1_000),
                 "{memory_mib}" if resources.mem_bytes >> 20 == 0 => MEMORY_MIB,
-                "{memory_mib}" => resources.mem_bytes >> 20,
+                "{memory_mib}" | "{memory_limit_mib}" => resources.mem_bytes >> 20,
                 "{min_workers}" => group.min_workers.into(),
                 "{max_workers}" => group.max_workers.into(),
                 _ => return None,
@@ -135,7 +147,7 @@ fn own_command(
             let rest = rest.filter(|rest| rest.starts_with(char::is_whitespace));
             text = rest.map_or(text, str::trim_start);
         }
-        return script.fill(text);
+        return script.fill(&resume::in_text(text, values));
     }
     let mut words = group.command.as_slice();
     for dropped in &launcher.drops {
@@ -144,7 +156,5 @@ fn own_command(
             words = &words[count..];
         }
     }
-    let words = shell::arguments(words, values);
-    // A NUL is a fault of the job, which is found before.
-    shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default()
+    resume::joined(words, values)
 }

@@ -5,11 +5,13 @@
 //!
 //! PURE. Must not know: any framework, job files, the log. `apply` never calls it, so its rules need no cluster version.
 
+mod bash;
 mod check;
 mod job;
 mod launcher;
 mod misspelt;
 pub mod placeholder;
+mod resume;
 mod shell;
 mod values;
 mod workflow;

@@ -29,7 +29,7 @@ pub const JOB_VARIABLES: [&str; 11] = [
 
 /// The values of one job.
 pub(crate) struct Values<'a> {
-    spec: &'a JobSpec,
+    pub(crate) spec: &'a JobSpec,
     instance: Instance<'a>,
     /// The job's, with its parameters.
     pub(crate) name: String,

@@ -313,6 +313,8 @@ pub(crate) enum Door {
     Open,
     /// The same, known by their user ids.
     Local,
+    /// Root and this user id, on this host.
+    Own(u32),
     /// Whom the authority knows, and who wants to join.
     Master(Arc<Acceptor>),
     /// Other nodes.
@@ -325,6 +327,14 @@ impl Door {
     async fn shake_hands(&self, stream: TcpStream) -> io::Result<Connection> {
         match self {
             Door::Open => Ok(Connection::plain(stream)),
+            Door::Own(own) => match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?)
+            {
+                Some(uid) if uid == 0 || uid == *own => Ok(Connection::plain(stream)),
+                _ => Err(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    "another account",
+                )),
+            },
             Door::Local => {
                 let theirs = stream.peer_addr()?;
                 let uid = berth_host::peer_uid(stream.local_addr()?, theirs);

@@ -24,8 +24,17 @@ use crate::{Authority, Leaf, Signed, TlsError, files};
 #[derive(Clone, Debug, Default)]
 pub struct Dialler {
     pub(crate) trust: Option<Arc<Trust>>,
-    /// Without TLS: a master must run under a smaller user id than this.
-    master_uid_below: Option<u32>,
+    /// Without TLS: under which account a master must run.
+    pub(crate) believes: Option<Believed>,
+}
+
+/// Whom an agent without certificates takes for a master.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Believed {
+    /// Whoever has a smaller user id than this.
+    System(u32),
+    /// Root and this user id. The same goes for other nodes.
+    Own(u32),
 }
 
 #[derive(Debug)]
@@ -56,7 +65,15 @@ impl Dialler {
     pub fn plain_to_system(min_uid: u32) -> Self {
         Self {
             trust: None,
-            master_uid_below: Some(min_uid),
+            believes: Some(Believed::System(min_uid)),
+        }
+    }
+
+    /// Without TLS, for an agent of a cluster that belongs to one account: masters and nodes of others are not believed.
+    pub fn plain_to_own(uid: u32) -> Self {
+        Self {
+            trust: None,
+            believes: Some(Believed::Own(uid)),
         }
     }
 
@@ -117,8 +134,11 @@ impl Dialler {
     pub fn lazy(&self, address: &str) -> Result<Channel, Error> {
         let endpoint = channel::endpoint(address)?;
         Ok(match &self.trust {
-            None if let Some(below) = self.master_uid_below => endpoint
-                .connect_with_connector_lazy(tower::service_fn(move |uri| to_system(uri, below))),
+            None if let Some(believed) = self.believes => {
+                endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
+                    to_believed(uri, believed)
+                }))
+            }
             None => endpoint.connect_lazy(),
             Some(trust) => endpoint.connect_with_connector_lazy(connector(trust)),
         })
@@ -131,9 +151,11 @@ impl Dialler {
     pub async fn connect(&self, address: &str, within: Duration) -> Result<Channel, Error> {
         let endpoint = channel::endpoint(address)?.connect_timeout(within);
         match &self.trust {
-            None if let Some(below) = self.master_uid_below => {
+            None if let Some(believed) = self.believes => {
                 endpoint
-                    .connect_with_connector(tower::service_fn(move |uri| to_system(uri, below)))
+                    .connect_with_connector(tower::service_fn(move |uri| {
+                        to_believed(uri, believed)
+                    }))
                     .await
             }
             None => endpoint.connect().await,
@@ -269,15 +291,19 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn to_system(uri: Uri, below: u32) -> io::Result<TokioIo<TcpStream>> {
+async fn to_believed(uri: Uri, believed: Believed) -> io::Result<TokioIo<TcpStream>> {
     let stream = dial(&uri).await?;
     // The other end has an owner once it is accepted, and a server of HTTP/2 that also speaks HTTP/1 says nothing before the client.
     for pause_ms in [1, 2, 5, 20, 100, 400, 1_000] {
         match berth_host::peer_uid(stream.local_addr()?, stream.peer_addr()?) {
-            Some(uid) if uid < below => return Ok(TokioIo::new(stream)),
             Some(uid) => {
+                let whom = match believed {
+                    Believed::System(below) if uid >= below => "a system account",
+                    Believed::Own(own) if uid != own && uid != 0 => "the account of this agent",
+                    Believed::System(_) | Believed::Own(_) => return Ok(TokioIo::new(stream)),
+                };
                 let why = format!(
-                    "what listens there runs as uid {uid}: without certificates, a master must run as root or a system account"
+                    "what listens there runs as uid {uid}: without certificates, a master must run as root or {whom}"
                 );
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
             }

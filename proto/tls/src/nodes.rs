@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Error};
 
 use crate::accept::{Bounds, Connection, Door, Registry, begins_with_tls, through, tls_only};
 use crate::authority::NODE_NAME;
-use crate::dial::{encrypted, provider};
+use crate::dial::{Believed, encrypted, provider};
 use crate::{Dialler, Incoming, Leaf, TlsError};
 
 /// A node's side of connections that other nodes open.
@@ -54,6 +54,7 @@ impl NodeAcceptor {
     pub fn incoming(&self, listener: TcpListener) -> Incoming {
         let door = match self.own.is_tls() {
             true => Door::Node(self.clone()),
+            false if let Some(Believed::Own(uid)) = self.own.believes => Door::Own(uid),
             false => Door::Open,
         };
         through(listener, door, None)

@@ -40,6 +40,8 @@ pub struct Readers {
     /// Absent without TLS.
     registry: Option<Arc<Registry>>,
     tokens: MetricsTokens,
+    /// Of this host, only root and this user id read.
+    owner: Option<u32>,
 }
 
 type Refusal = (StatusCode, String);
@@ -55,6 +57,7 @@ impl Readers {
             roles,
             registry: acceptor.map(|acceptor| Arc::clone(acceptor.registry())),
             tokens: MetricsTokens::of(tls_dir),
+            owner: None,
         }
     }
 
@@ -68,16 +71,26 @@ impl Readers {
             roles,
             registry: Some(Arc::clone(acceptor.registry())),
             tokens: MetricsTokens::of(tls_dir),
+            owner: None,
         }
+    }
+
+    /// Of the accounts of this host, leaves only root and this one.
+    pub fn only(self, owner: Option<u32>) -> Self {
+        Self { owner, ..self }
     }
 
     /// Lets them read these pages, and tells everybody else why not.
     pub fn guard(self, pages: Router) -> Router {
         let readers = Arc::new(self);
         pages.layer(from_fn(move |request: Request, next: Next| {
-            let peer = request
-                .extensions()
-                .get::<crate::Remote>()
+            let remote = request.extensions().get::<crate::Remote>();
+            let is_stranger = |remote: &&crate::Remote| {
+                let is_other = |owner| ![Some(0), Some(owner)].contains(&remote.uid);
+                matches!(remote.peer, Peer::Local) && readers.owner.is_some_and(is_other)
+            };
+            let peer = remote
+                .filter(|remote| !is_stranger(remote))
                 .map(|remote| &remote.peer);
             let checked = readers.check(peer, token(request.headers()));
             async move {

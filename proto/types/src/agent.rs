@@ -127,6 +127,12 @@ pub struct LaunchTask {
     /// Checkpoints that its program writes by itself.
     #[serde(default)]
     pub watch: Option<Arc<Watch>>,
+    /// Thousandths of CPUs that it may use, if that is more than `millicpu`.
+    #[serde(default)]
+    pub usable_millicpu: u32,
+    /// Its job's queue; empty from masters that do not tell.
+    #[serde(default)]
+    pub queue: String,
 }
 
 impl LaunchTask {
@@ -221,6 +227,17 @@ pub struct CheckpointInterval {
     pub interval_ms: u64,
 }
 
+/// When the tasks of an attempt get their signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignalTime {
+    /// The job.
+    pub job: JobId,
+    /// The attempt.
+    pub epoch: Epoch,
+    /// So long after their start.
+    pub after_ms: u64,
+}
+
 /// What a leader tells one agent. The agent refuses a directive whose (`term`, `applied`) is older than the newest seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directive {
@@ -266,6 +283,9 @@ pub struct Directive {
     /// The same for people, who may read the node's metrics.
     #[serde(default)]
     pub revoked_people: BTreeMap<Identity, u64>,
+    /// For attempts that get a signal before their time limit, which may have changed since they were launched.
+    #[serde(default)]
+    pub signals: Vec<SignalTime>,
 }
 
 /// How a task ended.
@@ -350,6 +370,8 @@ pub enum TaskEvent {
         /// Why.
         reason: String,
     },
+    /// The program of this task has begun its work without reading the checkpoint that it was given.
+    NotResumed(TaskKey),
 }
 
 /// What an agent tells the leader.

@@ -240,6 +240,9 @@ pub struct JobFilter {
     /// Only jobs that were submitted together under this name.
     #[serde(default)]
     pub workflow: Option<String>,
+    /// Jobs that wait come in the order of their turn, instead of the newest first.
+    #[serde(default)]
+    pub in_turn: bool,
 }
 
 /// A node is to be taken out of service.

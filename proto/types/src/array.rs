@@ -24,6 +24,9 @@ pub struct ArraySpec {
     pub limit: u32,
     /// What elements are given beside their index.
     pub axes: Vec<Axis>,
+    /// Once so many elements have failed, no more start; 0 if that does not matter.
+    #[serde(default)]
+    pub max_failures: u32,
 }
 
 /// Parameters that change together. With several axes there is an element for each combination, the last axis changing fastest.
@@ -360,6 +363,7 @@ mod tests {
             indices: Indices::below(6),
             limit: 0,
             axes: vec![axis("a", &["1", "2"]), axis("b", &["x", "y", "z"])],
+            max_failures: 0,
         };
         assert_eq!(array.combinations(), Some(6));
         assert_eq!(array.parameters(0), [("b", "x"), ("a", "1")]);

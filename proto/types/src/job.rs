@@ -26,6 +26,11 @@ pub const MAX_ITEMS: usize = 1024;
 /// Longest time that a task may take to stop: an eviction, a drain or a cancel waits for it.
 pub const MAX_GRACE_MS: u64 = 3_600_000;
 
+/// In a command: [`CheckpointSpec::resume`] if there is a checkpoint, and nothing otherwise.
+pub const RESUME: &str = "{resume}";
+/// In [`CheckpointSpec::resume`]: the checkpoint.
+pub const RESUME_PATH: &str = "{path}";
+
 /// What happens to an attempt when a node that holds part of it is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -141,6 +146,9 @@ pub struct CheckpointSpec {
     /// Checkpoints that the program writes by itself.
     #[serde(default)]
     pub watch: Option<Arc<Watch>>,
+    /// Arguments that [`RESUME`] in a command stands for if there is a checkpoint. In them, [`RESUME_PATH`] is where it lies.
+    #[serde(default)]
+    pub resume: Vec<String>,
 }
 
 impl Default for CheckpointSpec {
@@ -152,6 +160,7 @@ impl Default for CheckpointSpec {
             grace_ms: None,
             copies: None,
             watch: None,
+            resume: Vec::new(),
         }
     }
 }
@@ -536,6 +545,7 @@ impl JobSpec {
                 .sum::<usize>()
             + self.work_dir.len()
             + self.checkpoint.dir.len()
+            + (self.checkpoint.resume.iter().map(|word| word.len() + 1)).sum::<usize>()
             + self.starts.workflow.len()
             + self.setup.as_deref().map_or(0, Setup::text_bytes)
             + self.array.as_deref().map_or(0, ArraySpec::text_bytes)

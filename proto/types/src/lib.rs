@@ -15,6 +15,7 @@ pub mod array;
 pub mod attempt;
 pub mod batch;
 pub mod checkpoint;
+pub mod diagnosis;
 pub mod fault;
 pub mod gpu_model;
 pub mod health;
@@ -50,7 +51,7 @@ pub use account::Account;
 pub use admission::{Abilities, Admission, Needs};
 pub use agent::{
     AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, Notice,
-    PeersOfGroup, Seats, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
+    PeersOfGroup, Seats, SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
 };
 pub use api::{
     ApiError, Drain, ErrorKind, Event, JobFilter, JobView, MasterInfo, MasterView, NodeView,
@@ -80,7 +81,7 @@ pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
 pub use node::{GpuInfo, Layer, NodeSpec, NodeState};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
-pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueView};
+pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView};
 pub use resources::{GpuShare, MILLI, Resources};
 pub use rollout::{
     Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,

@@ -8,7 +8,7 @@ pub const NO_INDEX: u32 = 4_294_967_294;
 /// What the placeholders stand for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Placeholders<'a> {
-    /// `%j` and `%J`.
+    /// `%j`, and `%J`, which Slurm follows with the number of a step only in steps.
     pub job: u64,
     /// `%x`.
     pub name: &'a str,
@@ -34,6 +34,10 @@ impl Placeholders<'_> {
     /// # Errors
     /// The placeholder that is not known.
     pub fn fill(&self, pattern: &str) -> Result<String, String> {
+        // As in Slurm, a backslash anywhere turns all placeholders off, and is dropped.
+        if pattern.contains('\\') {
+            return Ok(pattern.replace("%%", "%").replace('\\', ""));
+        }
         let (mut path, mut rest) = (String::new(), pattern);
         while let Some((before, after)) = rest.split_once('%') {
             path.push_str(before);
@@ -53,6 +57,7 @@ impl Placeholders<'_> {
                 Some('n') => padded(self.node_rank.into()),
                 Some('r') => padded(self.restarts.into()),
                 Some('s') => padded(0),
+                Some('S') => format!("{}.0", self.job),
                 Some('x') => self.name.to_owned(),
                 Some('u') => self.user.to_owned(),
                 Some('N') => self.node.to_owned(),

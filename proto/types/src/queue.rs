@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
 use crate::job::name_faults;
+use crate::units::exact_duration;
+use crate::{Fault, JobSpec};
 
 /// The queue of jobs that name none, and of those that name one for which there are no rules.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -11,6 +12,8 @@ pub const DEFAULT_QUEUE: &str = "default";
 pub const NO_LIMIT: u64 = u64::MAX;
 /// Largest weight.
 pub const MAX_WEIGHT: u32 = 1_000_000;
+/// Most users that a queue names.
+pub const MAX_QUEUE_USERS: usize = 1_000;
 
 /// What a queue may have. Amounts are thousandths of GPUs, whatever their model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +37,7 @@ impl Default for QueueRules {
 }
 
 /// Some of a queue's rules are to be others. What is `None` stays as it is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChange {
     /// See [`QueueRules::quota_milligpu`].
     pub quota_milligpu: Option<u64>,
@@ -42,6 +45,15 @@ pub struct QueueChange {
     pub weight: Option<u32>,
     /// See [`QueueRules::limit_milligpu`].
     pub limit_milligpu: Option<u64>,
+    /// See [`QueueTerms::time_limit_ms`].
+    #[serde(default)]
+    pub time_limit_ms: Option<u64>,
+    /// See [`QueueTerms::max_priority`]; the largest number lifts it.
+    #[serde(default)]
+    pub max_priority: Option<i32>,
+    /// See [`QueueTerms::users`].
+    #[serde(default)]
+    pub users: Option<Vec<String>>,
 }
 
 impl From<QueueRules> for QueueChange {
@@ -50,7 +62,81 @@ impl From<QueueRules> for QueueChange {
             quota_milligpu: Some(rules.quota_milligpu),
             weight: Some(rules.weight),
             limit_milligpu: Some(rules.limit_milligpu),
+            ..Self::default()
         }
+    }
+}
+
+impl QueueChange {
+    /// True if it is about [`QueueTerms`].
+    pub fn has_terms(&self) -> bool {
+        self.time_limit_ms.is_some() || self.max_priority.is_some() || self.users.is_some()
+    }
+}
+
+/// Who may submit to a queue, and what their jobs may ask for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueTerms {
+    /// Longest time limit, and that of jobs which name none; 0 if there is none.
+    pub time_limit_ms: u64,
+    /// Highest priority.
+    pub max_priority: Option<i32>,
+    /// Everybody if empty.
+    pub users: Vec<String>,
+}
+
+impl QueueTerms {
+    /// These terms with a change.
+    pub fn with(self, change: &QueueChange) -> Self {
+        let max_priority = change.max_priority.or(self.max_priority);
+        Self {
+            time_limit_ms: change.time_limit_ms.unwrap_or(self.time_limit_ms),
+            max_priority: max_priority.filter(|most| *most < i32::MAX),
+            users: change.users.clone().unwrap_or(self.users),
+        }
+    }
+
+    /// What is wrong with them.
+    pub fn faults(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        if self.users.len() > MAX_QUEUE_USERS {
+            let what = format!("{} names", self.users.len());
+            let hint = format!("at most {MAX_QUEUE_USERS}");
+            return vec![Fault::new("users", what, hint)];
+        }
+        for user in &self.users {
+            name_faults("users", user, &mut faults);
+        }
+        faults
+    }
+
+    /// Why the queue of this name does not take a job.
+    pub fn refusals(&self, name: &str, spec: &JobSpec) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        if !self.users.is_empty() && !self.users.contains(&spec.user) {
+            let what = format!("`{name}` is not open to {}", spec.user);
+            let hint = "`berth queues` lists the queues and their users";
+            faults.push(Fault::new("queue", what, hint));
+        }
+        if let Some(most) = self.max_priority.filter(|most| spec.priority > *most) {
+            let what = format!("{} is more than queue `{name}` allows", spec.priority);
+            faults.push(Fault::new("priority", what, format!("at most {most}")));
+        }
+        faults.extend(self.too_long(name, spec.time_limit_ms));
+        faults
+    }
+
+    /// Why the queue of this name does not allow a time limit, where 0 is none.
+    pub fn too_long(&self, name: &str, limit_ms: u64) -> Option<Fault> {
+        let most_ms = self.time_limit_ms;
+        (most_ms > 0 && !(1..=most_ms).contains(&limit_ms)).then(|| {
+            let what = format!("longer than queue `{name}` allows");
+            let most = exact_duration(most_ms);
+            let hint = format!(
+                "at most {most}; `restart.after_time_limit` lets a job go on from its checkpoint"
+            );
+            Fault::new("time_limit", what, hint)
+        })
     }
 }
 
@@ -94,6 +180,9 @@ pub struct QueueView {
     pub pending: u64,
     /// What it has had up to now against what its weight entitles it to, in thousandths: who has less goes first.
     pub served_per_mille: u64,
+    /// Who may submit what.
+    #[serde(default)]
+    pub terms: QueueTerms,
 }
 
 impl QueueView {

@@ -21,6 +21,12 @@ pub struct Resources {
     /// Ports of its own.
     #[serde(default)]
     pub ports: u32,
+    /// The job names no CPUs: beyond the `millicpu` that are kept for it, it may use its GPUs' share of the node's.
+    #[serde(default)]
+    pub cpus_by_gpus: bool,
+    /// Most workers of the group on one node; any number if 0.
+    #[serde(default)]
+    pub per_node: u32,
 }
 
 /// Most ports that one worker may ask for.
@@ -30,6 +36,24 @@ impl Resources {
     /// Number of distinct GPU devices that one worker touches.
     pub fn devices(&self) -> u32 {
         self.milligpu.div_ceil(MILLI)
+    }
+
+    /// Thousandths of CPUs that one worker may use on a node with so many of them, and so many GPUs.
+    pub fn usable_millicpu(&self, of_millicpu: u32, of_gpus: usize) -> u32 {
+        let all = (of_gpus as u64).saturating_mul(MILLI.into());
+        let share = (u64::from(of_millicpu) * u64::from(self.milligpu)).checked_div(all);
+        let share = share.filter(|_| self.cpus_by_gpus).unwrap_or(0);
+        let share = u32::try_from(share).unwrap_or(of_millicpu);
+        // Programs count threads in whole CPUs.
+        self.millicpu.max(share - share % MILLI)
+    }
+
+    /// [`Self::per_node`] as a bound.
+    pub fn most_per_node(&self) -> u32 {
+        match self.per_node {
+            0 => u32::MAX,
+            most => most,
+        }
     }
 }
 

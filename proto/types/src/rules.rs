@@ -12,10 +12,20 @@ const RULES_SINCE: u32 = 6;
 /// The cluster version from which on masters keep a job as it was written: with its launcher, watched checkpoints, origin and
 /// dashboard, and with parameters that are values. Workflows are one command since then.
 pub const AS_WRITTEN_SINCE: u32 = 8;
+/// The cluster version that brought terms of queues, changes of a time limit, `max_failures`, `workers_per_node` and
+/// `checkpoint.resume`. From then on, recorded times stay when the cluster's time is set forward.
+pub const TERMS_SINCE: u32 = 9;
 
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        let mut groups = self.groups.iter();
+        if !self.checkpoint.resume.is_empty()
+            || groups.any(|group| group.resources.per_node > 0)
+            || (self.array.as_ref()).is_some_and(|array| array.max_failures > 0)
+        {
+            return TERMS_SINCE;
+        }
         let is_open = |path: &str| !path.is_empty() && !path.starts_with('/');
         if self.launcher.is_some()
             || self.origin.is_some()
@@ -136,6 +146,23 @@ pub enum JobChange {
     CancelElements(Indices),
     /// Something to be remembered of a step.
     Step(String),
+    /// Its attempts, the current one included, may run for so long; without a limit if 0.
+    TimeLimit {
+        /// The new limit.
+        limit_ms: u64,
+        /// Masters vouch that an admin asks, who may give a running job more time and go beyond its queue's limit.
+        by_admin: bool,
+    },
+}
+
+impl JobChange {
+    /// The first cluster version whose masters know it.
+    pub fn since(&self) -> u32 {
+        match self {
+            JobChange::TimeLimit { .. } => TERMS_SINCE,
+            _ => RULES_SINCE,
+        }
+    }
 }
 
 /// Which GPUs the tasks of a node see.

@@ -5,6 +5,7 @@
 //! change what the log means.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use crate::{Admission, GroupSpec, JobSpec, Layer, MILLI, Needs, NodeSpec, Within};
 
@@ -122,7 +123,8 @@ impl GroupSpec {
     /// True if it tells apart nodes that have the same GPUs and take the same jobs.
     pub fn selects_nodes(&self) -> bool {
         let names = !self.nodes.is_empty() || !self.exclude_nodes.is_empty();
-        names || !self.node_labels.is_empty() || (self.within.is_some() && self.max_workers > 1)
+        let is_bound = self.within.is_some() || self.resources.per_node > 0;
+        names || !self.node_labels.is_empty() || (is_bound && self.max_workers > 1)
     }
 
     /// How many of its workers fit on an empty node with so many thousandths of CPUs and bytes of memory; `u64::MAX` if they
@@ -142,6 +144,7 @@ impl GroupSpec {
         by_gpus
             .min(by(millicpu.into(), each.millicpu.into()))
             .min(by(mem_bytes, each.mem_bytes))
+            .min(NonZeroU32::new(each.per_node).map_or(u64::MAX, |most| most.get().into()))
     }
 }
 

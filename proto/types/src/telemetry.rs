@@ -208,6 +208,9 @@ pub struct GpuReading {
     /// Partitioning; absent if the model has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mig: Option<GpuMig>,
+    /// Whether the NVLink fabric is set up, if the GPU hangs on one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fabric_up: Option<bool>,
 }
 
 /// Device memory.

@@ -86,6 +86,12 @@ pub struct Graph {
 }
 
 impl Workflow {
+    /// The first cluster version whose masters know all that it says.
+    pub fn since(&self) -> u32 {
+        let each = self.jobs.iter().map(|job| job.spec.since());
+        each.fold(crate::rules::AS_WRITTEN_SINCE, u32::max)
+    }
+
     /// What its jobs have as [`StartRules::workflow`](crate::StartRules::workflow) when it is submitted under this key.
     pub fn id(&self, key: u128) -> String {
         match self.name.is_empty() {

@@ -45,6 +45,8 @@ pub(crate) fn open_store(
 ) -> Result<(Recovered, Store, EngineHistory), StoreError> {
     options.validate()?;
     fs::create_dir_all(dir).map_err(StoreError::io("create", dir))?;
+    // It has everybody's commands and variables. A directory of another owner, such as a mounted volume, stays as it is.
+    let _ = fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     remove_unfinished(dir)?;
     let identity = Identity::of(options, backend);
     match identity.check(dir)? {

@@ -13,7 +13,7 @@ pub(crate) mod seat;
 pub(crate) mod shape;
 pub(crate) mod what_if;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
@@ -76,7 +76,7 @@ pub struct Capacity<'a> {
     pub(crate) domains: Arc<Domains>,
     pub(crate) now: Room,
     kept: Option<Kept>,
-    leased: BTreeSet<(u32, u16)>,
+    leased: BTreeMap<(u32, u16), JobId>,
 }
 
 impl<'a> Capacity<'a> {
@@ -128,7 +128,7 @@ impl<'a> Capacity<'a> {
             domains,
             now,
             kept: None,
-            leased: BTreeSet::new(),
+            leased: BTreeMap::new(),
         }
     }
 
@@ -170,7 +170,7 @@ impl<'a> Capacity<'a> {
             classes: self.classes.clone(),
             domains: Arc::clone(&self.domains),
             kept: None,
-            leased: BTreeSet::new(),
+            leased: BTreeMap::new(),
         }
     }
 
@@ -303,15 +303,28 @@ impl<'a> Capacity<'a> {
     }
 
     /// Leases a port for these tasks' rendezvous on rank 0's node: 0 for a single task where none is left, `None` for
-    /// a gang there.
+    /// a gang there. The ports that the state will give the tasks themselves are kept from later starts of this round.
     pub(crate) fn lease_for(
         &mut self,
-        tasks: &[TaskPlacement],
+        (groups, tasks): (&[GroupSpec], &[TaskPlacement]),
         job: JobId,
         epoch: Epoch,
     ) -> Option<u16> {
-        let port = self.lease_port(tasks.first()?.node, job, epoch);
-        port.or((tasks.len() == 1).then_some(0))
+        // Another port each time, since the one used last may linger in the kernel.
+        let from = job.0.wrapping_add(u64::from(epoch.0).wrapping_mul(97));
+        let port = self.lease_port(tasks.first()?.node, job, |_| from);
+        let port = port.or((tasks.len() == 1).then_some(0))?;
+        let behind = |range: &PortRange| {
+            let offset = u32::from(port.saturating_sub(range.first));
+            u64::from(offset.min(range.count))
+        };
+        for task in tasks {
+            let group = groups.get(usize::from(task.group));
+            for _ in 0..group.map_or(0, |group| group.resources.ports) {
+                self.lease_port(task.node, job, behind);
+            }
+        }
+        Some(port)
     }
 
     /// True if each node has the ports that these tasks ask for themselves.
@@ -330,27 +343,30 @@ impl<'a> Capacity<'a> {
         })
     }
 
-    /// Takes back a lease of this round.
-    pub(crate) fn end_lease(&mut self, node: NodeId, port: u16) {
-        if let Some(index) = self.seat_of(node)
-            && self.leased.remove(&(index, port))
-        {
+    /// Takes back a job's leases of this round.
+    pub(crate) fn end_leases(&mut self, job: JobId) {
+        for ((index, _), _) in self.leased.extract_if(.., |_, holder| *holder == job) {
             self.seats[index as usize].ports_left += 1;
         }
     }
 
-    /// Starts at another port each time, since the one used last may linger in the kernel.
-    fn lease_port(&mut self, node: NodeId, job: JobId, epoch: Epoch) -> Option<u16> {
+    /// The first free port from a place in the node's range on.
+    fn lease_port(
+        &mut self,
+        node: NodeId,
+        job: JobId,
+        from: impl Fn(&PortRange) -> u64,
+    ) -> Option<u16> {
         let index = self.seat_of(node)?;
         let seat = &mut self.seats[index as usize];
         let range = PortRange::of(seat.node);
-        let from = job.0.wrapping_add(u64::from(epoch.0).wrapping_mul(97));
+        let from = from(&range);
         let port = (0..u64::from(range.count))
             .map(|step| range.port(from.wrapping_add(step)))
             .find(|port| {
-                !seat.node.ports.contains_key(port) && !self.leased.contains(&(index, *port))
+                !seat.node.ports.contains_key(port) && !self.leased.contains_key(&(index, *port))
             })?;
-        self.leased.insert((index, port));
+        self.leased.insert((index, port), job);
         seat.ports_left = seat.ports_left.saturating_sub(1);
         Some(port)
     }

@@ -37,7 +37,8 @@ impl<'a> Round<'a> {
                 .all(|task| self.capacity.seat_of(task.node).is_some());
             let next = self.view.state.next_epoch(job).filter(|_| nodes_serve);
             let leased = next.and_then(|epoch| {
-                let port = self.capacity.lease_for(places, *id, epoch)?;
+                let groups = &self.view.state.next_spec(job).groups;
+                let port = self.capacity.lease_for((groups, places), *id, epoch)?;
                 Some((epoch, port))
             });
             let Some((epoch, master_port)) = leased else {
@@ -252,9 +253,7 @@ impl<'a> Round<'a> {
         if !evicted.is_empty() {
             // A reservation keeps no port: one is leased when it is redeemed.
             for start in &starts {
-                if let Some(first) = start.placements.first() {
-                    self.capacity.end_lease(first.node, start.master_port);
-                }
+                self.capacity.end_leases(start.job);
             }
         }
         for ((job, _), (placed, leeway)) in requests.iter().zip(&found) {

@@ -84,7 +84,7 @@ pub fn place(
             (seated, spread)
         }
     };
-    let tasks = (0u16..)
+    let tasks: Vec<TaskPlacement> = (0u16..)
         .zip(seated)
         .flat_map(|(group, workers)| workers.into_iter().map(move |worker| (group, worker)))
         .zip(0u32..)
@@ -95,7 +95,7 @@ pub fn place(
             gpus,
         })
         .collect();
-    Some(Placed {
+    slots::are_apart(shape.groups, &tasks).then(|| Placed {
         tasks,
         sizes: sizes.to_vec(),
         spread,

@@ -404,7 +404,9 @@ impl<'a> Round<'a> {
         if !self.capacity.has_ports(groups, &placed.tasks) {
             return None;
         }
-        let master_port = self.capacity.lease_for(&placed.tasks, job.id, epoch)?;
+        let master_port = self
+            .capacity
+            .lease_for((groups, &placed.tasks), job.id, epoch)?;
         Some(Start {
             job: job.id,
             epoch,

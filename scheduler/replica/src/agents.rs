@@ -152,6 +152,7 @@ impl Agents {
                 if !has_others(key) {
                     let attempt = (key.job, key.epoch);
                     session.intervals.remove(&attempt);
+                    session.signals.remove(&attempt);
                     session.on_notice.remove(&attempt);
                     session.launched.remove(&attempt);
                 }

@@ -4,6 +4,7 @@ use berth_types::api::{
     ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, MasterView, NodeCounts, Request, Response,
     StatusView, WhyView,
 };
+use berth_types::units::exact_duration;
 use berth_types::{
     AttemptPhase, Epoch, JobChange, JobId, JobState, MasterId, NodeId, NodeState, Outcome, Rank,
 };
@@ -22,6 +23,8 @@ use berth_state::{FinishedJob, Job, State};
 const DEFAULT_PAGE: u32 = 100;
 /// Set in page tokens that point into the history; the rest is a sequence number there.
 const HISTORY_PAGE: u64 = 1 << 63;
+/// Set in page tokens of a list in the order of turns; the rest is how many jobs came before.
+const TURN_PAGE: u64 = 1 << 62;
 
 pub(super) fn not_found(reason: &str, message: String, hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::NotFound, reason, message, hint)
@@ -41,7 +44,7 @@ pub(super) fn response_to(request: &Request, result: &CommandResult) -> Response
         CommandResult::Submitted { job, duplicate } => {
             super::submission::answer(request, *job, *duplicate)
         }
-        CommandResult::Rejected(Rejection::AlreadyFinished(job)) => {
+        CommandResult::Rejected(Rejection::AlreadyFinished(job)) if !needs_live_job(request) => {
             Response::Done(format!("job {job} had ended already"))
         }
         CommandResult::Rejected(rejection) => {
@@ -65,25 +68,48 @@ pub(super) fn response_to(request: &Request, result: &CommandResult) -> Response
     }
 }
 
+/// True for what has not come about if the job is over.
+fn needs_live_job(request: &Request) -> bool {
+    use JobChange::{Requeue, TimeLimit};
+    matches!(
+        request,
+        Request::ChangeJob {
+            change: Requeue { .. } | TimeLimit { .. },
+            ..
+        }
+    )
+}
+
+fn change_text(job: JobId, change: &JobChange) -> String {
+    match change {
+        JobChange::TimeLimit { limit_ms: 0, .. } => format!("job {job} has no time limit any more"),
+        JobChange::TimeLimit { limit_ms, .. } => {
+            format!(
+                "job {job} has a time limit of {}",
+                exact_duration(*limit_ms)
+            )
+        }
+        JobChange::Hold => format!("job {job} is held"),
+        JobChange::Release => format!("job {job} is released"),
+        JobChange::Requeue { hold: true } => {
+            format!("job {job} goes back to the queue and is held there")
+        }
+        JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
+        JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
+        JobChange::Limit(limit) => {
+            format!("at most {limit} elements of array {job} have places at a time")
+        }
+        JobChange::Step(_) => format!("noted for job {job}"),
+        JobChange::CancelElements(indices) => {
+            format!("elements {indices} of array {job} are cancelled")
+        }
+    }
+}
+
 fn done_text(request: &Request) -> String {
     match request {
         Request::Cancel { job, .. } => format!("job {job} is cancelled"),
-        Request::ChangeJob { job, change, .. } => match change {
-            JobChange::Hold => format!("job {job} is held"),
-            JobChange::Release => format!("job {job} is released"),
-            JobChange::Requeue { hold: true } => {
-                format!("job {job} goes back to the queue and is held there")
-            }
-            JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
-            JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
-            JobChange::Limit(limit) => {
-                format!("at most {limit} elements of array {job} have places at a time")
-            }
-            JobChange::Step(_) => format!("noted for job {job}"),
-            JobChange::CancelElements(indices) => {
-                format!("elements {indices} of array {job} are cancelled")
-            }
-        },
+        Request::ChangeJob { job, change, .. } => change_text(*job, change),
         Request::Scale {
             job,
             min_workers,
@@ -186,7 +212,7 @@ impl Leader<'_> {
             }
             Request::SetQueue { name, change } => Ok(Command::SetQueue {
                 name: name.clone(),
-                change: *change,
+                change: change.clone(),
             }),
             Request::DeleteQueue { name } => Ok(Command::DeleteQueue { name: name.clone() }),
             Request::ChangePolicy {
@@ -236,15 +262,7 @@ impl Leader<'_> {
             Request::Why { job } => match self.state.job(*job) {
                 Some(record) => Response::Why(self.why(record)),
                 None if let Some(view) = query::element_to_come(self.state, *job) => {
-                    Response::Why(WhyView {
-                        job: *job,
-                        state: view.state,
-                        reason: view.reason,
-                        text: view.reason_text,
-                        unblock: "the start of those elements".to_owned(),
-                        ahead: None,
-                        evidence: Vec::new(),
-                    })
+                    Response::Why(self.why_to_come(view))
                 }
                 None => return self.look_up_job(*job, origin, request, out),
             },
@@ -359,6 +377,10 @@ impl Leader<'_> {
         let reason = self.rounds.waiting.get(&job.id);
         let reason = reason.map(|r| (r.code.as_str(), &*r.text));
         let mut view = query::job_view(self.state, job, reason);
+        if let Some(next) = query::next_element(self.state, job) {
+            let next = self.view_of(next);
+            (view.reason, view.reason_text) = (next.reason, next.reason_text);
+        }
         if let Some(progress) = self.agents.progress(job.id, job.epoch) {
             view.progress = Some(progress);
         }
@@ -393,10 +415,22 @@ impl Leader<'_> {
             self.look_up_list(filter, token & !HISTORY_PAGE, limit, origin, request, out);
             return None;
         }
-        let before = filter.page_token.map(JobId);
-        let (page, more) = query::list_jobs(self.state, filter, before, limit as usize);
+        let skip = match filter.page_token {
+            Some(token) => (token & TURN_PAGE != 0).then_some(token & !TURN_PAGE),
+            None => filter.in_turn.then_some(0),
+        };
+        let (page, more) = match skip {
+            Some(skip) => query::list_in_turn(self.state, filter, skip as usize, limit as usize),
+            None => query::list_jobs(
+                self.state,
+                filter,
+                filter.page_token.map(JobId),
+                limit as usize,
+            ),
+        };
         let jobs: Vec<JobView> = page.iter().map(|job| self.view_of(job)).collect();
         let next = match (more, jobs.last()) {
+            (true, _) if let Some(skip) = skip => Some(TURN_PAGE | (skip + u64::from(limit))),
             (true, Some(last)) => Some(last.id.0),
             _ if finished_wanted && self.state.finished > 0 => {
                 if jobs.is_empty() {
@@ -588,7 +622,37 @@ fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Respons
 }
 
 impl Leader<'_> {
+    /// An element that is no job yet waits for whatever its array waits for.
+    fn why_to_come(&self, view: JobView) -> WhyView {
+        let array = view.element.and_then(|of| self.state.job(of.array));
+        let own = WhyView {
+            job: view.id,
+            state: view.state,
+            reason: view.reason,
+            text: view.reason_text,
+            unblock: "the start of those elements".to_owned(),
+            ahead: None,
+            evidence: Vec::new(),
+        };
+        match array.filter(|array| query::next_element(self.state, array).is_none()) {
+            Some(array) => WhyView {
+                unblock: self.why(array).unblock,
+                ..own
+            },
+            None => own,
+        }
+    }
+
     fn why(&self, job: &Job) -> WhyView {
+        if let Some(next) = query::next_element(self.state, job) {
+            let why = self.why(next);
+            return WhyView {
+                job: job.id,
+                state: job.state(),
+                text: format!("its next element, {}: {}", next.label(), why.text),
+                ..why
+            };
+        }
         let policy_reason = self.rounds.waiting.get(&job.id);
         let parts = berth_planner::why(
             self.state,

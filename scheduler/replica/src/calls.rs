@@ -17,7 +17,7 @@ use super::leader::Leader;
 use super::proposals::{Waiter, most_bytes_of_call};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, Layout};
-use berth_state::command::{AS_WRITTEN_SINCE, SETUP_SINCE};
+use berth_state::command::{SETUP_SINCE, TERMS_SINCE};
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -264,7 +264,9 @@ impl Replica {
 fn since(request: &Request) -> u32 {
     match request {
         Request::Submit { spec, .. } if spec.since() >= SETUP_SINCE => spec.since(),
-        Request::SubmitWorkflow { .. } => AS_WRITTEN_SINCE,
+        Request::SubmitWorkflow { workflow, .. } => workflow.since(),
+        Request::ChangeJob { change, .. } if change.since() >= TERMS_SINCE => change.since(),
+        Request::SetQueue { change, .. } if change.has_terms() => TERMS_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)

@@ -6,7 +6,7 @@
 //!                                            `--this one is off--> hand over to a master that is not
 //! ```
 //! A wall clock that is set, and a leader that has another one than the leader before, therefore move no time limit and no
-//! back-off: [`Command::SetTime`] takes along everything that is measured in state time. While the masters are of versions
+//! back-off: [`Command::SetTime`] takes along every timer. While the masters are of versions
 //! that do not all know it, state time just goes on as it was.
 
 use std::collections::BTreeMap;

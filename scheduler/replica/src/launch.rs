@@ -116,7 +116,7 @@ impl Gang {
         let master = first.and_then(|node| state.nodes.get(&node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
         let older = within_reach(state, job).filter(|c| c.epoch < attempt.epoch);
-        let (mut filled, element) = filled(state, job);
+        let (mut filled, element) = filled(state, job, attempt);
         let epoch = attempt.epoch;
         let ports = ports_of(spec, attempt).map(|(_, ports)| ports.to_vec());
         let ports: Vec<Vec<u16>> = ports.collect();
@@ -155,7 +155,8 @@ fn below_checkpoints(dir: &str, job: JobId, rest: std::fmt::Arguments<'_>) -> St
 }
 
 /// The job's texts with its values, and which element of which array it is.
-fn filled(state: &State, job: &Job) -> (Filled, Option<ElementOfTask>) {
+fn filled(state: &State, job: &Job, attempt: &Attempt) -> (Filled, Option<ElementOfTask>) {
+    let spec = &with_usable_cpus(state, &job.spec, attempt);
     let array = job.element.and_then(|element| {
         let array = state.jobs.get(&element.array)?;
         Some((element, array.spec.array.as_ref()?, array.array.as_ref()?))
@@ -167,7 +168,7 @@ fn filled(state: &State, job: &Job) -> (Filled, Option<ElementOfTask>) {
         parameters: job.parameters.as_deref().unwrap_or(&none),
     };
     let Some((element, array, progress)) = array else {
-        return (berth_template::fill(&job.spec, instance), None);
+        return (berth_template::fill(spec, instance), None);
     };
     let ranges = array.indices.ranges();
     let told = ElementOfTask {
@@ -177,10 +178,38 @@ fn filled(state: &State, job: &Job) -> (Filled, Option<ElementOfTask>) {
         most: ranges.last().map_or(0, |range| range.last),
     };
     let filled = match progress.has_values {
-        true => berth_template::fill(&job.spec, instance),
+        true => berth_template::fill(spec, instance),
         false => berth_template::pasted(&job.spec, &array.parameters(element.index)),
     };
     (filled, Some(told))
+}
+
+/// Thousandths of CPUs that a task may use on its node.
+fn usable_millicpu(state: &State, spec: &JobSpec, task: &TaskRecord) -> u32 {
+    let resources = &spec.groups[usize::from(task.placement.group)].resources;
+    let node = resources
+        .cpus_by_gpus
+        .then(|| state.nodes.get(&task.placement.node));
+    node.flatten().map_or(resources.millicpu, |node| {
+        resources.usable_millicpu(node.spec.millicpu, node.spec.gpus.len())
+    })
+}
+
+/// A launcher has one script for a group, so it is told the CPUs that each of its workers may use.
+fn with_usable_cpus(state: &State, spec: &Arc<JobSpec>, attempt: &Attempt) -> Arc<JobSpec> {
+    let mut usable = Arc::clone(spec);
+    for (index, group) in (0u16..).zip(&spec.groups) {
+        if spec.launcher.is_some() && group.resources.cpus_by_gpus {
+            let tasks = attempt
+                .tasks
+                .iter()
+                .filter(|task| task.placement.group == index);
+            let least = tasks.map(|task| usable_millicpu(state, spec, task)).min();
+            let group = &mut Arc::make_mut(&mut usable).groups[usize::from(index)];
+            group.resources.millicpu = least.unwrap_or(group.resources.millicpu);
+        }
+    }
+    usable
 }
 
 /// Nothing where no task has a port.
@@ -252,8 +281,12 @@ fn together(spec: &JobSpec, attempt: &Attempt) -> Attempt {
     }
 }
 
-/// Tasks before a group that work alone. Groups come one after the other.
-fn outsiders(spec: &JobSpec, attempt: &Attempt, group: usize) -> usize {
+/// For a task of a gang: tasks before its group that work alone. Groups come one after the other.
+fn outsiders(spec: &JobSpec, attempt: &Attempt, task: &TaskRecord) -> usize {
+    if !(has_both(spec) && is_of_gang(spec, task)) {
+        return 0;
+    }
+    let group = usize::from(task.placement.group);
     let before = |end: usize| {
         let is_before = |task: &TaskRecord| usize::from(task.placement.group) < end;
         attempt.tasks.partition_point(is_before)
@@ -304,7 +337,7 @@ impl<'a> Launcher<'a> {
             let holders = holders(state, job.id, &gang.resume_from, reader);
             (job.id, reader, holders.into())
         }));
-        order(gang, job, attempt, task, Arc::clone(holders))
+        order(state, gang, (job, attempt), task, Arc::clone(holders))
     }
 
     /// The order to run a second copy of a task. It has the rank of the original, and nothing that both could write to but
@@ -324,7 +357,7 @@ impl<'a> Launcher<'a> {
         let gang = Gang::of(self.state, job, &seen);
         let reader = copy.placement.node;
         let holders = holders(self.state, job.id, &gang.resume_from, reader);
-        let mut launch = order(&gang, job, &seen, copy, holders.into());
+        let mut launch = order(self.state, &gang, (job, &seen), copy, holders.into());
         // The port is leased on the first task's node.
         if !has_both(&job.spec) {
             launch.master_port = 0;
@@ -340,9 +373,9 @@ impl<'a> Launcher<'a> {
 }
 
 fn order(
+    state: &State,
     gang: &Gang,
-    job: &Job,
-    attempt: &Attempt,
+    (job, attempt): (&Job, &Attempt),
     task: &TaskRecord,
     holders: Arc<[CheckpointHolder]>,
 ) -> LaunchTask {
@@ -351,10 +384,7 @@ fn order(
     let group = usize::from(placement.group);
     let resources = &spec.groups[group].resources;
     let count = |tasks: usize| u32::try_from(tasks).unwrap_or(u32::MAX);
-    let outsiders = match has_both(spec) && is_of_gang(spec, task) {
-        true => outsiders(spec, attempt, group),
-        false => 0,
-    };
+    let outsiders = outsiders(spec, attempt, task);
     let rank = placement.rank.0 as usize - outsiders;
     let here = gang.nodes.get(&placement.node);
     LaunchTask {
@@ -406,5 +436,7 @@ fn order(
         submitted_ms: job.submitted_ms,
         origin: spec.origin.clone(),
         watch: gang.filled.watch.clone(),
+        usable_millicpu: usable_millicpu(state, spec, task),
+        queue: spec.queue.clone(),
     }
 }

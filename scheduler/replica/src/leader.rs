@@ -147,11 +147,11 @@ impl Leader<'_> {
             let Some(job) = self.state.jobs.get(id) else {
                 continue;
             };
-            let (limit, Some(attempt)) = (job.spec.time_limit_ms, &job.attempt) else {
+            let (Some(deadline_ms), Some(attempt)) = (job.deadline_ms(), &job.attempt) else {
                 continue;
             };
             let stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-            if limit > 0 && !stopping && attempt.started_ms + limit <= self.now_ms {
+            if !stopping && deadline_ms <= self.now_ms {
                 self.proposals.push(
                     Command::ExpireAttempt {
                         job: *id,

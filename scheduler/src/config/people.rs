@@ -15,6 +15,8 @@ pub struct People {
     pub socket: Option<PathBuf>,
     /// Accounts of this host that may do everything, beside root and the master's own. `*` is everybody.
     pub admins: Vec<String>,
+    /// The other accounts of this host that may call without a certificate; all of them if `None`.
+    pub users: Option<Vec<String>>,
     /// With `accounts = "send"`: how masters find the account that they send along.
     pub sends_accounts: Option<Rules>,
     /// The keys of secrets.
@@ -38,6 +40,9 @@ pub(super) fn read(top: &mut Section<'_>) -> People {
     People {
         socket: top.absolute("socket").map(PathBuf::from),
         admins: top.texts("admins").unwrap_or_default(),
+        users: top
+            .texts("users")
+            .filter(|users| !users.iter().any(|user| user == "*")),
         sends_accounts: sends.then_some(rules),
         secret_keys: top.absolute("secret_keys").map(PathBuf::from),
         audit_log: top.absolute("audit_log").map(PathBuf::from),

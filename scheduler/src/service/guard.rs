@@ -33,6 +33,7 @@ type Admission = (Option<Arc<Leaf>>, Result<(), ApiError>);
 struct Guard {
     acceptor: Option<Arc<Acceptor>>,
     admins: Vec<String>,
+    users: Option<Vec<String>>,
     own_uid: u32,
     audit: Option<Audit>,
 }
@@ -42,6 +43,7 @@ pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> 
     let guard = Arc::new(Guard {
         acceptor: shared.acceptor.clone(),
         admins: shared.people.admins.clone(),
+        users: shared.people.users.clone(),
         own_uid: rustix::process::geteuid().as_raw(),
         audit,
     });
@@ -172,6 +174,21 @@ impl Guard {
         else {
             return Err(unknown(format!("uid {uid} has no account here")));
         };
+        let is_invited = self
+            .users
+            .as_ref()
+            .is_none_or(|users| users.contains(&account.name));
+        if !is_invited && !self.is_admin(&account.name) {
+            let name = account.name;
+            let hint = format!(
+                "its owner lets you in with `berth up --invite {name}`, or `users` of the master's configuration"
+            );
+            return Err(denied(
+                "NOT_INVITED",
+                format!("this cluster is not open to {name}"),
+                hint,
+            ));
+        }
         let identity = Identity {
             role: Role::Submitter,
             name: account.name,

@@ -2,7 +2,7 @@
 
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
-use berth_types::JobId;
+use berth_types::{JobChange, JobId, Role, api};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
@@ -90,10 +90,17 @@ impl v1::jobs_server::Jobs for Jobs {
             .await?;
         let is_step = matches!(request.change, Some(Change::Step(_)));
         job_certificates::check(caller.as_deref(), |_| is_step).map_err(|e| to_status(&e))?;
-        if let Some(leaf) = caller {
+        if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
-        self.0.serve(request).await
+        let mut call = api::Request::try_from(request)?;
+        if let api::Request::ChangeJob { change, .. } = &mut call
+            && let JobChange::TimeLimit { by_admin, .. } = change
+        {
+            *by_admin = caller.is_none_or(|leaf| leaf.identity.role == Role::Admin);
+        }
+        let answer = self.0.call(call).await.and_then(v1::Done::try_from);
+        answer.map(Response::new).map_err(|e| to_status(&e))
     }
 
     async fn why(
@@ -149,6 +156,7 @@ fn action_of(change: Option<&Change>) -> &'static str {
         Some(Change::Release(_)) => "release",
         Some(Change::Requeue(_)) => "requeue",
         Some(Change::Limit(_)) => "limit",
+        Some(Change::TimeLimitMs(_)) => "limit time",
         Some(Change::Cancel(_)) => "cancel elements",
         Some(Change::Step(_)) => "note a step",
         None => "nothing",

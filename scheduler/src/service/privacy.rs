@@ -18,7 +18,9 @@ use crate::shared::Shared;
 
 const HIDDEN: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC: [&str; 12] = [
+const PUBLIC: [&str; 14] = [
+    "job.resized",
+    "job.not_resumed",
     "job.submitted",
     "job.started",
     "job.running",

@@ -156,9 +156,9 @@ impl Transition<'_> {
             Command::FenceNode { node, by_operator } => self.fence_node(*node, *by_operator).into(),
             Command::SetDrain { node, drain } => self.set_drain(*node, drain.as_ref()).into(),
             Command::RecordTasks { node, tasks } => self.record_tasks(*node, tasks).into(),
-            Command::RecordCheckpoint { .. } | Command::RejectCheckpoint { .. } => {
-                self.about_checkpoint(command)
-            }
+            Command::RecordCheckpoint { .. }
+            | Command::RejectCheckpoint { .. }
+            | Command::RecordFreshStart { .. } => self.about_checkpoint(command),
             Command::RecordProgress { progress } => self.record_progress(progress),
             Command::ExpireAttempt { job, epoch } => self.expire_attempt(*job, *epoch).into(),
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
@@ -219,6 +219,9 @@ impl Transition<'_> {
                 step,
                 reason,
             } => self.reject_checkpoint(*job, *epoch, *step, reason).into(),
+            Command::RecordFreshStart { job, epoch } => {
+                self.record_fresh_start(*job, *epoch).into()
+            }
             _ => CommandResult::Done,
         }
     }

@@ -233,11 +233,51 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
     let c = &s.checkpoint;
     let all = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
     let checkpoint = Fields { all };
+    let groups = s.groups.iter().map(|g| {
+        let r = &g.resources;
+        let all = (
+            r.milligpu,
+            r.millicpu,
+            r.mem_bytes,
+            &r.gpu_types,
+            r.gpu_mem_bytes,
+            r.ports,
+        );
+        let first = (
+            &g.name,
+            &g.command,
+            g.min_workers,
+            g.max_workers,
+            g.gang,
+            Fields { all },
+        );
+        let all = (
+            first,
+            (
+                &g.node_labels,
+                &g.nodes,
+                &g.exclude_nodes,
+                g.within,
+                &g.needs,
+            ),
+        );
+        Fields { all }
+    });
+    let array = s.array.as_deref().map(|a| Fields {
+        all: (&a.indices, a.limit, &a.axes),
+    });
     let all = (
-        (&s.name, &s.user, &s.queue, s.priority, &s.groups, &s.env),
+        (
+            &s.name,
+            &s.user,
+            &s.queue,
+            s.priority,
+            Vec::from_iter(groups),
+            &s.env,
+        ),
         (&s.work_dir, checkpoint, &s.restart, s.time_limit_ms),
         (s.expected_ms, s.grace_ms, s.start_now, &s.labels),
-        (s.speculation, &s.array, &s.starts, &s.ends_with),
+        (s.speculation, array, &s.starts, &s.ends_with),
         (s.tasks, &s.setup),
     );
     berth_codec::extend(Layout::Growing, &Fields { all }, bytes)

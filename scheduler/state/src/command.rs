@@ -39,9 +39,9 @@ pub struct LogEntry {
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
-/// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 8;
-pub use berth_types::rules::AS_WRITTEN_SINCE;
+/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. Release `1d2f392` is 4, and `539a154` is 7.
+pub const CLUSTER_VERSION: u32 = 9;
+pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
 pub use berth_types::setup::SETUP_SINCE;
 
 /// A change to the replicated state.
@@ -273,6 +273,13 @@ pub enum Command {
     RecordSupply(SupplyNote),
     /// Accept several jobs, all or none.
     SubmitWorkflow(WorkflowOrder),
+    /// An attempt's program has begun its work without reading the checkpoint that it was given.
+    RecordFreshStart {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        epoch: Epoch,
+    },
 }
 
 /// Jobs that are accepted together.
@@ -378,8 +385,10 @@ impl Command {
             Command::Bootstrap { .. } => 0,
             Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
-            Command::ChangeJob(_) => 6,
-            Command::SubmitWorkflow(_) => AS_WRITTEN_SINCE,
+            Command::ChangeJob(order) => order.change.since(),
+            Command::SubmitWorkflow(order) => order.workflow.since(),
+            Command::RecordFreshStart { .. } => TERMS_SINCE,
+            Command::SetQueue { change, .. } if change.has_terms() => TERMS_SINCE,
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
             | Command::ApplyPlan { .. }

@@ -8,7 +8,7 @@ mod reason;
 mod short;
 mod supplies;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::api::{ArrayView, JobFilter, JobView, NodeView};
@@ -80,16 +80,30 @@ fn array_view(job: &Job) -> Option<ArrayView> {
     })
 }
 
+/// The element that an array waits with, unless something keeps the array as a whole.
+pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
+    array.array.as_ref().filter(|_| array.hold.is_none())?;
+    let elements = state.jobs.range(array.element_at(0)..=array.last_element());
+    let mut elements = elements.map(|(_, job)| job);
+    elements.find(|job| job.attempt.is_none())
+}
+
 /// An element that has yet to become a job.
 pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
     let (array, position) = state.array_of(id).filter(|_| state.is_to_come(id))?;
     let elements = array.spec.array.as_ref()?;
     let index = elements.indices.at(position)?;
-    let reason = "elements of its array before it go first".to_owned();
+    let before = (
+        "Priority",
+        "elements of its array before it go first".to_owned(),
+    );
+    let (code, reason) = of_order(state, array)
+        .filter(|_| next_element(state, array).is_none())
+        .unwrap_or(before);
     Some(JobView {
         id,
         spec: element_spec(&array.spec),
-        reason: "Priority".to_owned(),
+        reason: code.to_owned(),
         reason_text: reason,
         state: JobState::Pending,
         array: None,
@@ -177,6 +191,40 @@ pub fn list_jobs(
     }
     let more = matching.next().is_some();
     (found, more)
+}
+
+/// Unfinished jobs that match, after the first `skip`: those that wait for room in the order of their turn, then the others from
+/// the oldest on. At most `limit`, and whether there are more.
+pub fn list_in_turn(
+    state: &State,
+    filter: &JobFilter,
+    skip: usize,
+    limit: usize,
+) -> (Vec<Arc<Job>>, bool) {
+    // An array takes the turn of its next element.
+    let (mut arrays, mut seen) = (BTreeSet::new(), BTreeSet::new());
+    let pending = state.pending.iter().filter_map(|key| {
+        let job = state.jobs.get(&key.job)?;
+        match job.element.filter(|_| filter.array.is_none()) {
+            Some(of) => state.jobs.get(&of.array).filter(|_| seen.insert(of.array)),
+            None => Some(job),
+        }
+    });
+    let mut found: Vec<&Arc<Job>> = Vec::new();
+    let wanted = skip.saturating_add(limit).saturating_add(1);
+    for job in pending.filter(|job| matches(filter, job)).take(wanted) {
+        arrays.extend(job.array.is_some().then_some(job.id));
+        found.push(job);
+    }
+    let others = state.jobs.values();
+    let others = others.filter(|job| !job.is_pending() && !arrays.contains(&job.id));
+    let left = wanted - found.len();
+    found.extend(others.filter(|job| matches(filter, job)).take(left));
+    let more = found.len() == wanted;
+    (
+        found.into_iter().skip(skip).take(limit).cloned().collect(),
+        more,
+    )
 }
 
 /// True if an unfinished job passes the filter.

@@ -55,7 +55,10 @@ fn of(head: &[u8]) -> Option<Format> {
         return text.contains("\"attempts\"").then_some(Format::Philly);
     }
     let first = text.lines().next()?;
-    let names: Vec<&str> = first.split([',', '|']).map(str::trim).collect();
+    let names = first
+        .split([',', '|'])
+        .map(|name| name.trim().trim_matches('"'));
+    let names: Vec<&str> = names.collect();
     let named = |(_, columns): &&(Format, &[&str])| columns.iter().all(|c| names.contains(c));
     if let Some((format, _)) = COLUMNS.iter().find(named) {
         return Some(*format);

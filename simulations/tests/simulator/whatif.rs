@@ -265,3 +265,12 @@ fn arrays_and_jobs_that_wait_for_others_take_their_turn() {
     );
     assert_eq!(of(&asked, "held").wait_s, None, "nobody releases it");
 }
+
+#[test]
+fn jobs_with_ports_of_their_own_start_together_and_are_simulated() {
+    let mut spec = job("serves", (1, 1));
+    spec.groups[0].resources.ports = 3;
+    let snapshot = snapshot(CLUSTER, &vec![spec; 6]);
+    assert!(snapshot.state.pending.is_empty());
+    assert_eq!(answer(&snapshot, "").jobs.len(), 6);
+}

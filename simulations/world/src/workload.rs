@@ -120,6 +120,9 @@ pub(crate) fn draw_rules(name: &str, jobs: &[PlannedJob], dice: &mut Dice) -> Qu
         quota_milligpu: Some((1_000 * dice.between(0, 8)).min(limit_milligpu)),
         weight: dice.pick(&[1, 1, 2, 10]),
         limit_milligpu: Some(limit_milligpu),
+        time_limit_ms: None,
+        max_priority: None,
+        users: None,
     }
 }
 
@@ -262,7 +265,8 @@ fn draw_job(number: usize, nodes: &[NodeSpec], dice: &mut Dice) -> PlannedJob {
     }
 }
 
-/// Copied checkpoints, groups that only serve another one, and tasks with ports of their own.
+/// Copied checkpoints, groups that only serve another one, tasks with ports of their own or on nodes of their own, and CPUs that
+/// come with GPUs.
 fn vary(number: usize, spec: &mut JobSpec) {
     if number % 3 == 1 {
         spec.checkpoint.copies = Some(1 + number as u32 % 2);
@@ -271,7 +275,11 @@ fn vary(number: usize, spec: &mut JobSpec) {
         [first, _] if number.is_multiple_of(2) => spec.ends_with = Some(first.name.clone()),
         // The smallest machines have four ports, and one of them is the gang's.
         [group] if group.max_workers <= 2 && number % 4 == 2 => group.resources.ports = 1,
+        [group] if group.min_workers == 1 && group.max_workers > 2 => group.resources.per_node = 1,
         _ => {}
+    }
+    for group in spec.groups.iter_mut().filter(|_| number % 2 == 1) {
+        group.resources.cpus_by_gpus = group.resources.milligpu > 0;
     }
 }
 

@@ -80,6 +80,7 @@ pub const VALUES: &[&str] = &[
     "nvlink_replay",
     "nvlink_recovery",
     "mig_mode",
+    "fabric_state",
 ];
 
 /// What a GPU at work shows, one value for each of [`VALUES`].

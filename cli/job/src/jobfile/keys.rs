@@ -95,7 +95,7 @@ const GPU_MEMORY: Key = key(
 const CPUS: Key = key(
     "cpus",
     Kind::Amount { max: MAX_CPUS },
-    "1",
+    "1, and with GPUs it may use their share of the node's CPUs",
     "CPUs per worker; fractions with up to three decimals",
 );
 const MEMORY: Key = key(
@@ -108,7 +108,7 @@ const COMMAND: Key = key(
     "command",
     Kind::Command,
     "",
-    "Program and arguments; one text instead of a list is run by `/bin/sh -c`",
+    "Program and arguments; one text instead of a list is run by `/bin/sh -c`, or by bash if it needs that",
 );
 const WORKERS_KEY: Key = key(
     "workers",
@@ -127,6 +127,12 @@ const MAX_WORKERS: Key = key(
     WORKERS,
     "min_workers",
     "Most workers that help",
+);
+const WORKERS_PER_NODE: Key = key(
+    "workers_per_node",
+    WORKERS,
+    "as many as fit",
+    "Most workers of the group on one node",
 );
 const GANG: Key = key(
     "gang",
@@ -186,6 +192,7 @@ pub static GROUP: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    WORKERS_PER_NODE,
     GANG,
     key(
         "resources",
@@ -231,7 +238,7 @@ pub static CHECKPOINT: &[Key] = &[
     key(
         "copies",
         Kind::Integer { min: 0, max: 3 },
-        "0",
+        "1, or 0 with `dir`",
         "On how many other nodes each checkpoint is copied, so that `dir` may be on a node's own disk",
     ),
     key(
@@ -245,6 +252,12 @@ pub static CHECKPOINT: &[Key] = &[
         Kind::Text,
         "what the framework writes last",
         "File that is written last and makes a watched checkpoint complete",
+    ),
+    key(
+        "resume",
+        Kind::Command,
+        "none",
+        "Arguments that {resume} in the command stands for if there is a checkpoint, such as \"--resume {path}\"",
     ),
 ];
 
@@ -305,6 +318,7 @@ pub static SHORT: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    WORKERS_PER_NODE,
     GANG,
     GPUS,
     GPU_TYPES,
@@ -353,6 +367,7 @@ pub static JOB: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    WORKERS_PER_NODE,
     GANG,
     GPUS,
     GPU_TYPES,
@@ -369,6 +384,15 @@ pub static JOB: &[Key] = &[
         Kind::Text,
         "one job",
         "Makes a job with many elements: their indices, such as 0-99, and how many may run at a time: 0-99%10",
+    ),
+    key(
+        "max_failures",
+        Kind::Integer {
+            min: 1,
+            max: u32::MAX as i64,
+        },
+        "any number",
+        "Once so many elements of an array have failed, those that have not started are cancelled",
     ),
     key(
         "parameters",

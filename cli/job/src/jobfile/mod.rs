@@ -44,7 +44,7 @@ use paths::{Paths, Scope};
 use reader::Table;
 use serde_json::Value;
 pub use syntax::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
-pub use units::thousandths;
+pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
 
 /// What the reader takes from the one who submits.
@@ -199,7 +199,10 @@ fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         min_workers,
         max_workers,
         gang: table.flag("gang", faults).unwrap_or(true),
-        resources: read_resources(table, faults),
+        resources: Resources {
+            per_node: table.integer("workers_per_node", faults).unwrap_or(0),
+            ..read_resources(table, faults)
+        },
         node_labels: table.map("node_labels", faults).unwrap_or_default(),
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
@@ -218,7 +221,10 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         min_workers,
         max_workers,
         gang: table.flag("gang", faults).unwrap_or(true),
-        resources: read_resources(&table.table("resources", faults), faults),
+        resources: Resources {
+            per_node: table.integer("workers_per_node", faults).unwrap_or(0),
+            ..read_resources(&table.table("resources", faults), faults)
+        },
         node_labels: table.map("node_labels", faults).unwrap_or_default(),
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
@@ -246,8 +252,11 @@ fn read_workers(table: &Table<'_>, faults: &mut Vec<Fault>) -> (u32, u32) {
 }
 
 fn read_resources(table: &Table<'_>, faults: &mut Vec<Fault>) -> Resources {
+    let milligpu = table.thousandths("gpus", faults).unwrap_or(0);
     Resources {
-        milligpu: table.thousandths("gpus", faults).unwrap_or(0),
+        milligpu,
+        cpus_by_gpus: milligpu > 0 && !table.has("cpus"),
+        per_node: 0,
         millicpu: table.thousandths("cpus", faults).unwrap_or(MILLI),
         mem_bytes: table.memory_bytes("memory", faults).unwrap_or(0),
         gpu_types: table.texts("gpu_types", faults).unwrap_or_default(),
@@ -270,7 +279,21 @@ fn read_checkpoint(
         grace_ms: table.duration_ms("grace", faults),
         copies: table.integer("copies", faults),
         watch: read_watch(table, faults).map(Arc::new),
+        resume: read_resume(table, faults),
     }
+}
+
+/// A text is split into arguments as a shell would.
+fn read_resume(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<String> {
+    let command = table.command("resume", faults).unwrap_or_default();
+    let Some(text) = berth_template::shell_text(&command) else {
+        return command;
+    };
+    shlex::split(text).unwrap_or_else(|| {
+        let hint = "close it, or give a list";
+        faults.push(Fault::new(table.path("resume"), "has an open quote", hint));
+        Vec::new()
+    })
 }
 
 /// Its `~` and variables are read on the node.

@@ -76,7 +76,13 @@ pub(super) fn read_array(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<A
         None => Vec::new(),
     };
     let text = table.text("array", faults);
+    let max_failures = table.integer("max_failures", faults).unwrap_or(0);
     if text.is_none() && axes.is_empty() {
+        if max_failures > 0 {
+            let what = "counts the elements of an array, and this job is none";
+            let hint = "`restart.max_restarts` is for one job";
+            faults.push(Fault::new(table.path("max_failures"), what, hint));
+        }
         return None;
     }
     let text = text.unwrap_or_default();
@@ -90,6 +96,7 @@ pub(super) fn read_array(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<A
     let mut array = ArraySpec {
         limit,
         axes,
+        max_failures,
         ..ArraySpec::default()
     };
     array.indices = match (indices.trim(), array.combinations()) {

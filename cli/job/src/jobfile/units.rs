@@ -39,7 +39,10 @@ fn unit(units: &[(&[&str], u64)], name: &str) -> Option<u64> {
 pub(super) type Wrong = (String, String);
 
 /// Milliseconds of a text such as `1h 30m`, `90min`, or `1-12:00:00` as in Slurm.
-pub(super) fn duration_ms(text: &str) -> Result<u64, Wrong> {
+///
+/// # Errors
+/// What is wrong with it, and what would be right.
+pub fn duration_ms(text: &str) -> Result<u64, Wrong> {
     let trimmed = text.trim();
     let hint = || "a number with a unit, such as \"90s\", \"15m\" or \"1h 30m\"".to_owned();
     if trimmed == "0" {
@@ -52,6 +55,13 @@ pub(super) fn duration_ms(text: &str) -> Result<u64, Wrong> {
     if let Some((a, b)) = two_parts(trimmed) {
         let what = format!("`{text}` may mean hours or minutes");
         return Err((what, format!("\"{a}h {b}m\" or \"{a}m {b}s\"")));
+    }
+    if is_minutes_or_months(trimmed) {
+        let hint = format!(
+            "\"{}\" for minutes, or give days",
+            trimmed.replace('M', "m")
+        );
+        return Err((format!("`{text}` may mean minutes or months"), hint));
     }
     let told = humantime::parse_duration(trimmed).map(|d| (d.as_millis(), d.is_zero()));
     let (ms, is_zero) = told.or_else(|error| {
@@ -73,6 +83,12 @@ pub(super) fn duration_ms(text: &str) -> Result<u64, Wrong> {
         ));
     }
     Ok(ms)
+}
+
+/// True for a duration with the unit `M`.
+pub fn is_minutes_or_months(text: &str) -> bool {
+    let mut units = text.split(|c: char| !c.is_ascii_alphabetic());
+    text.starts_with(|c: char| c.is_ascii_digit()) && units.any(|unit| unit == "M")
 }
 
 /// `2:30`, which is minutes in Slurm and hours on a clock.
@@ -107,9 +123,6 @@ fn spoken_ms(text: &str) -> Option<u128> {
     while !rest.is_empty() {
         let (number, after) = split_at(rest, |c| c.is_ascii_digit() || c == '.');
         let (name, after) = split_at(after.trim_start(), |c| c.is_ascii_alphabetic());
-        if name == "M" {
-            return None;
-        }
         sum += decimal(number, unit(TIME_UNITS, name)?)?;
         rest = after.trim_start_matches([',', ' ', '\t']);
     }
@@ -275,6 +288,8 @@ mod tests {
             "1s x",
             "30:00",
             "1H 30M",
+            "5M",
+            "1h 30 M",
             "1-",
             "-",
             "1-2:3:4:5",

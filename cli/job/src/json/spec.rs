@@ -29,6 +29,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "copies": spec.checkpoint.copies,
             "watch": watch.map(|watch| &watch.pattern),
             "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
+            "resume": spec.checkpoint.resume,
         },
         "restart": {
             "max_restarts": spec.restart.max_restarts,
@@ -91,6 +92,7 @@ fn array_value(array: &ArraySpec) -> Value {
         "indices": array.indices.to_string(),
         "count": array.len(),
         "limit": array.limit,
+        "max_failures": (array.max_failures > 0).then_some(array.max_failures),
         "parameters": array.axes.iter().flat_map(|axis| &axis.names).collect::<Vec<_>>(),
         "axes": array.axes,
     })
@@ -118,10 +120,12 @@ fn group_value(g: &GroupSpec) -> Value {
         "command": g.command,
         "min_workers": g.min_workers,
         "max_workers": g.max_workers,
+        "workers_per_node": (r.per_node > 0).then_some(r.per_node),
         "gang": g.gang,
         "resources": {
             "gpus": gpus(r.milligpu.into()),
             "cpus": gpus(r.millicpu.into()),
+            "cpus_by_gpus": r.cpus_by_gpus,
             "memory_bytes": r.mem_bytes,
             "gpu_types": r.gpu_types,
             "gpu_memory_bytes": r.gpu_mem_bytes,

@@ -23,6 +23,8 @@ struct World {
     size: usize,
     table: Mutex<HashMap<String, String>>,
     barrier: Barrier,
+    /// This server ends with the first rank, which must not leave while others wait for an answer.
+    leaving: Barrier,
 }
 
 impl World {
@@ -31,6 +33,7 @@ impl World {
             size,
             table: Mutex::default(),
             barrier: Barrier::new(size),
+            leaving: Barrier::new(size),
         }
     }
 
@@ -68,7 +71,10 @@ impl World {
                 self.barrier.wait().await;
                 "cmd=barrier_out rc=0".to_owned()
             }
-            "finalize" => "cmd=finalize_ack rc=0".to_owned(),
+            "finalize" => {
+                self.leaving.wait().await;
+                "cmd=finalize_ack rc=0".to_owned()
+            }
             // The program ends by itself, and with it the job.
             "abort" => return None,
             other => format!("cmd={other}_result rc=-1 msg=not_supported"),
@@ -144,5 +150,15 @@ mod tests {
         );
         assert_eq!(world.answer("cmd=abort exitcode=3").await, None);
         assert_eq!(world.answer("nonsense").await, None);
+    }
+
+    #[tokio::test]
+    async fn no_program_leaves_before_the_others() {
+        let world = World::new(2);
+        let mut first = std::pin::pin!(world.answer("cmd=finalize"));
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(first.as_mut().poll(&mut context).is_pending());
+        let second = world.answer("cmd=finalize").await;
+        assert_eq!(first.await, second);
     }
 }

@@ -1,17 +1,19 @@
 //! Notes on a sound job that may not do what its author expects.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
-use berth_template::{placeholder, shell_text};
+use berth_template::placeholder;
 use berth_tls::now_ms;
-use berth_types::{JobSpec, Workflow};
+use berth_types::{GroupSpec, JobSpec, Workflow};
 
 use super::upload;
 use crate::console::note;
 use crate::show::time::rfc3339;
 
-/// Variables that name the virtual environment which is active here.
-pub(super) const VIRTUAL_ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+/// So much of a script is read.
+const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
 /// The first note of each kind on the jobs of a file in `directory` that was submitted `here`.
 pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
@@ -24,7 +26,7 @@ pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
         ));
     }
     first(workflow, |spec| of_directory(spec, here, directory));
-    first(workflow, of_environment);
+    first(workflow, of_scripts);
     on_values(workflow);
 }
 
@@ -77,49 +79,42 @@ fn of_variables(spec: &JobSpec) -> Option<String> {
     })
 }
 
-pub(super) fn has_image(spec: &JobSpec) -> bool {
-    spec.setup
-        .as_ref()
-        .is_some_and(|setup| setup.image.is_some())
+/// Notes on what the commands of a job and the scripts that they name will do.
+pub(super) fn on_commands(spec: &JobSpec) {
+    of_scripts(spec).iter().for_each(|text| note(text));
 }
 
-/// A job file is the same whoever submits it, so it has to name a virtual environment itself. Says so if the job would run
-/// another program than the one that is found here.
-fn of_environment(spec: &JobSpec) -> Option<String> {
-    let names = ["PATH", VIRTUAL_ENVIRONMENTS[0], VIRTUAL_ENVIRONMENTS[1]];
-    // Conda's base is active for everybody who has Conda.
-    let is_base = std::env::var("CONDA_DEFAULT_ENV").is_ok_and(|name| name == "base");
-    if has_image(spec) || names.iter().any(|name| spec.env.contains_key(*name)) {
+fn of_scripts(spec: &JobSpec) -> Option<String> {
+    let has_gpus = |group: &GroupSpec| group.resources.devices() > 1;
+    let has_several = spec.launcher.is_none() && spec.groups.iter().any(has_gpus);
+    let commands = || spec.groups.iter().flat_map(|group| &group.command);
+    let words = commands().flat_map(|argument| argument.split_whitespace());
+    let scripts = words.filter(|word| word.ends_with(".sh") || word.ends_with(".py"));
+    let scripts = scripts.filter_map(|name| {
+        let mut text = String::new();
+        let path = Path::new(&spec.work_dir).join(name);
+        let file = File::open(Some(path).filter(|path| path.is_file())?).ok()?;
+        file.take(MAX_SCRIPT_BYTES)
+            .read_to_string(&mut text)
+            .ok()
+            .map(|_| text)
+    });
+    let texts: Vec<String> = commands().cloned().chain(scripts).collect();
+    let has = |part: &str| texts.iter().any(|text| text.contains(part));
+    let is_lightning = ["import lightning", "from lightning", "pytorch_lightning"]
+        .into_iter()
+        .any(has);
+    let text = if has("scontrol requeue")
+        || is_lightning && spec.tasks.signal.is_some() && !spec.tasks.without_slurm
+    {
+        "note: `scontrol requeue` does not reach this job, and where Slurm is installed it would requeue Slurm's job of that number. \
+         Exit with 75 instead, or set restart.after_time_limit"
+    } else if is_lightning && has_several && !has("torchrun") {
+        "note: without launcher = \"lightning\", Lightning starts one process for each worker and leaves its other GPUs idle"
+    } else {
         return None;
-    }
-    for name in VIRTUAL_ENVIRONMENTS {
-        let Ok(dir) = std::env::var(name) else {
-            continue;
-        };
-        let has = |program: &str| {
-            !program.contains('/') && Path::new(&dir).join("bin").join(program).is_file()
-        };
-        // A launcher is mostly named after its program.
-        let launcher = spec.launcher.iter().map(|launcher| launcher.name.as_str());
-        let mut programs = launcher.chain(spec.groups.iter().filter_map(|g| program(&g.command)));
-        if let Some(program) = programs.find(|program| has(program))
-            && !(is_base && name == "CONDA_PREFIX")
-        {
-            return Some(format!(
-                "note: `{program}` is the node's own, not that of {dir}, which is active here: for that one add --set \
-                 env.{name}={dir}, or put {name} into `env` of the job file"
-            ));
-        }
-    }
-    None
-}
-
-/// The program that a command runs first, also if it is a line for a shell.
-fn program(command: &[String]) -> Option<&str> {
-    match shell_text(command) {
-        Some(line) => line.split_whitespace().next(),
-        None => command.first().map(String::as_str),
-    }
+    };
+    Some(text.to_owned())
 }
 
 /// A job starts where it was submitted, and its files may lie beside its job file.
@@ -147,6 +142,29 @@ fn missed_file<'a>(spec: &'a JobSpec, directory: &Path) -> Option<&'a str> {
 mod tests {
     use super::super::read::{directory_of, read_file};
     use super::*;
+
+    #[test]
+    fn scripts_that_lean_on_slurm_get_a_note() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("job.toml");
+        for (script, keys, said) in [
+            ("os.system('scontrol requeue 1')", "", Some("scontrol")),
+            ("import lightning as L", "gpus = 2", Some("other GPUs")),
+            (
+                "import lightning as L",
+                "gpus = 2\nlauncher = 'lightning'",
+                None,
+            ),
+            ("import torch", "gpus = 2", None),
+        ] {
+            std::fs::write(dir.path().join("fit.py"), script).unwrap();
+            let file = format!("command = 'python fit.py'\nwork_dir = '.'\n{keys}");
+            std::fs::write(&path, file).unwrap();
+            let note = of_scripts(&read_file(&path, &[]).unwrap());
+            assert_eq!(note.is_some(), said.is_some(), "{script} {keys}");
+            assert!(note.unwrap_or_default().contains(said.unwrap_or_default()));
+        }
+    }
 
     #[test]
     fn a_script_beside_the_job_file_is_missed() {

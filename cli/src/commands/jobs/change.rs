@@ -1,9 +1,11 @@
-//! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue` and `limit`.
+//! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue`, `limit` and `time-limit`.
 
 use std::io::Write;
 
-use berth_client::Client;
 use berth_client::lookup::{elements, find, id_of};
+use berth_client::rerun::submit_again;
+use berth_client::{Client, Error};
+use berth_job::summary::label;
 use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
 use berth_types::{ErrorKind, JobId, JobView};
 use serde_json::{Value, json};
@@ -23,7 +25,14 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
         let changed = async {
             refuse_waiting_element(&client, text).await?;
             let id = id_of(&client, text).await?;
-            Ok::<_, Failure>((id, client.change(id, change.clone(), &user).await?))
+            match (client.change(id, change.clone(), &user).await, &change) {
+                (Err(Error::Api(error)), Change::Requeue(how))
+                    if error.reason == "JOB_FINISHED" =>
+                {
+                    run_again(&client, id, how.hold).await
+                }
+                (told, _) => Ok((id, told?)),
+            }
         };
         match changed.await {
             Ok((id, text)) => {
@@ -47,6 +56,26 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
         })?;
     }
     Ok(code)
+}
+
+async fn run_again(client: &Client, id: JobId, hold: bool) -> Result<(JobId, String), Failure> {
+    let job = client.job(id).await?;
+    let (new, indices) = submit_again(client, &job, hold).await?;
+    let what = match indices {
+        Some(indices) if indices.at(1).is_none() => format!("job {new}_{indices}"),
+        Some(indices) => format!("array {new}, with the elements {indices}"),
+        None => format!("job {new}"),
+    };
+    let text = format!(
+        "job {} had ended, and starts from its beginning as {what}",
+        label(&job)
+    );
+    Ok((new, text))
+}
+
+/// `berth time-limit`.
+pub(crate) async fn time_limit(context: &Context, id: String, limit_ms: u64) -> Outcome {
+    change(context, &[id], Change::TimeLimitMs(limit_ms)).await
 }
 
 /// An element that has no job yet waits with its array.

@@ -3,21 +3,24 @@
 use std::io::{IsTerminal, Write};
 
 use berth_client::Client;
-use berth_client::lookup::{find, page};
+use berth_client::lookup::{find, is_hidden, page};
 use berth_job::summary::{state_from, state_word};
 use berth_types::api::MAX_PAGE;
 use berth_types::{JobFilter, JobId, JobState, JobView};
 
+use super::cause;
 use crate::args::Jobs;
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::job::detail;
 use crate::show::time::now_ms;
-use crate::show::{Format, job, ledger, other, workflow};
+use crate::show::{Format, View, job, ledger, other, workflow};
 
 /// Most jobs in a list, unless something is said.
 const DEFAULT_LIMIT: u32 = 100;
+/// Where running jobs would fill a table, this part of it is kept for those that start next.
+const NEXT_PART: u32 = 10;
 /// How many pages are looked through to say how many jobs a list leaves out.
 const COUNTED_PAGES: u32 = 5;
 /// Clears the terminal and goes to its upper left corner.
@@ -176,6 +179,7 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
         limit: args.limit.unwrap_or(DEFAULT_LIMIT),
         array: args.array.map(JobId),
         workflow: None,
+        in_turn: context.screen.for_people(),
     })
 }
 
@@ -194,8 +198,8 @@ const OVER: [JobState; 4] = [
     JobState::TimedOut,
 ];
 
-/// Jobs that are placed, then those that wait, then finished ones if they are wanted; each newest first. A page after the first
-/// has none that are placed.
+/// Jobs that are placed, then those that wait in the order of their turn, then finished ones if they are wanted. A page after the
+/// first has none that are placed.
 async fn page_for_people(
     client: &Client,
     filter: &JobFilter,
@@ -203,6 +207,7 @@ async fn page_for_people(
     let placed = JobFilter {
         states: PLACED.into(),
         finished: false,
+        in_turn: false,
         ..filter.clone()
     };
     let is_first = filter.page_token.is_none();
@@ -213,6 +218,17 @@ async fn page_for_people(
     let seen = u32::try_from(all.len()).unwrap_or(u32::MAX);
     let Some(left @ 1..) = filter.limit.checked_sub(seen) else {
         // A token would say where to go on among those that are placed, and nobody could tell.
+        let next = JobFilter {
+            states: vec![JobState::Pending],
+            finished: false,
+            limit: (filter.limit / NEXT_PART).max(1),
+            ..filter.clone()
+        };
+        let (mut next, _) = page(client, &next).await?;
+        next.retain(|job| all.iter().all(|known| known.id != job.id));
+        all.truncate(all.len().saturating_sub(next.len()).max(1));
+        all.extend(next);
+        all.truncate(filter.limit as usize);
         return Ok((all, None));
     };
     let mut states = vec![JobState::Pending];
@@ -243,6 +259,20 @@ pub(crate) async fn show(context: &Context, id: &str, with_ledger: bool) -> Outc
         true => ledger::of_job(&context.screen, &client.ledger(job.id).await?),
         false => detail(&context.screen, &job, now_ms()),
     };
+    print_with_cause(context, &client, view, Some(&job).filter(|_| !with_ledger)).await
+}
+
+async fn print_with_cause(
+    context: &Context,
+    client: &Client,
+    mut view: View,
+    job: Option<&JobView>,
+) -> Outcome {
+    if let Some(job) = job.filter(|job| {
+        context.screen.for_people() && !is_hidden(job) && job.state != JobState::Completed
+    }) {
+        view.text += &cause::text(client, job).await;
+    }
     context.screen.print(&view)?;
     Ok(0)
 }
@@ -265,8 +295,7 @@ pub(crate) async fn why(context: &Context, id: &str, placed: bool) -> Outcome {
     } else {
         other::why(&client.why(job.id).await?)
     };
-    context.screen.print(&view)?;
-    Ok(0)
+    print_with_cause(context, &client, view, Some(&job).filter(|_| !placed)).await
 }
 
 /// `berth workflow ID`.

@@ -1,13 +1,17 @@
 //! `berth logs`, and output of tasks at this terminal.
 
 use std::io::Write;
+use std::sync::Mutex;
 
-use berth_client::Error;
 use berth_client::logs::{Notice, Sink, copy, copy_last_lines, never_started};
 use berth_client::lookup::find;
+use berth_client::workers::{Labelled, MAX_FOLLOWED, with_output};
+use berth_client::{Client, Error};
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{Epoch, ErrorKind, JobView};
+use futures_util::stream::{self, StreamExt};
 
+use super::cause;
 use crate::args::Logs;
 use crate::console::note;
 use crate::context::Context;
@@ -35,10 +39,19 @@ pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
         // Asked for by itself it is the answer, and answers go to standard output.
         merged: args.stderr,
     };
-    let shown = match args.tail {
-        Some(lines) => copy_last_lines(&client, request, lines, sink).await,
-        None => copy(&client, request, sink).await,
+    let epoch = args.attempt.map(Epoch).or_else(|| newest_attempt(&job));
+    let shown = match epoch.filter(|_| args.all) {
+        Some(epoch) => of_all(&client, (&job, epoch), request, args.tail, *sink).await,
+        None => of_one(&client, request, args.tail, sink).await,
     };
+    if shown.is_ok() && context.screen.for_people() {
+        let job = if args.follow {
+            client.job(job.id).await?
+        } else {
+            job.clone()
+        };
+        cause::tell(&client, &job, epoch, Some(args.rank).filter(|_| !args.all)).await;
+    }
     match shown {
         Err(Error::Api(error)) if error.kind == ErrorKind::NotFound => {
             // It may have ended since it was found.
@@ -54,6 +67,57 @@ pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
         }
         shown => Ok(shown.map(|()| 0)?),
     }
+}
+
+async fn of_one(
+    client: &Client,
+    request: LogsRequest,
+    tail: Option<u64>,
+    sink: &mut (impl Sink + Clone),
+) -> Result<(), Error> {
+    match tail {
+        Some(lines) => copy_last_lines(client, request, lines, sink).await,
+        None => copy(client, request, sink).await,
+    }
+}
+
+/// One worker after the other, or all at once while they are followed. One that cannot be read does not hide the others.
+async fn of_all(
+    client: &Client,
+    (job, epoch): (&JobView, Epoch),
+    request: LogsRequest,
+    tail: Option<u64>,
+    mut terminal: Terminal,
+) -> Result<(), Error> {
+    let mut workers = with_output(job, epoch);
+    if request.follow && workers > MAX_FOLLOWED {
+        terminal.notice(Notice::TooMany(job.id, workers));
+        workers = MAX_FOLLOWED;
+    }
+    let (sink, attempt) = (&Mutex::new(terminal), Some(epoch.0));
+    let copies = (0..workers).map(|rank| async move {
+        let request = LogsRequest {
+            rank,
+            attempt,
+            ..request
+        };
+        (
+            rank,
+            of_one(client, request, tail, &mut Labelled::new(sink, rank)).await,
+        )
+    });
+    let at_once = if request.follow { workers as usize } else { 1 };
+    let (mut copies, mut result) = (stream::iter(copies).buffer_unordered(at_once), Ok(()));
+    while let Some((rank, copied)) = copies.next().await {
+        match copied {
+            Err(Error::Api(error)) => {
+                note(&format!("worker {rank}: {error}"));
+                result = Err(Error::Api(error));
+            }
+            other => other?,
+        }
+    }
+    result
 }
 
 fn newest_attempt(job: &JobView) -> Option<Epoch> {
@@ -86,6 +150,9 @@ impl Sink for Terminal {
                 "the rest of what attempt {epoch} printed is on a lost node; once that is back: berth logs {id} --attempt {epoch}"
             ),
             Notice::NeverStarted(why) => why,
+            Notice::TooMany(id, workers) => format!(
+                "the first {MAX_FOLLOWED} of {workers} workers are followed; `berth logs {id} --all` shows what all have printed"
+            ),
             Notice::NoOutput(id, epoch, error) => {
                 format!("attempt {epoch} of job {id} has no output that could be shown: {error}")
             }

@@ -1,6 +1,7 @@
 //! Commands of those who run jobs.
 
 mod advice;
+mod cause;
 pub(super) mod change;
 pub(super) mod fetch;
 mod input;

@@ -160,7 +160,9 @@ fn shortened(text: &str) -> String {
 fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
     let resources = spec.groups.first().map(|group| &group.resources);
     let of_gpus = resources.map_or(0, |r| if r.milligpu == 0 { 0 } else { r.devices() });
-    let of_millicpu = resources.map_or(0, |r| r.millicpu);
+    // How many CPUs come with its GPUs depends on the node, so those are not counted.
+    let counted = resources.filter(|r| !r.cpus_by_gpus);
+    let of_millicpu = counted.map_or(0, |r| r.millicpu);
     let each = each.max(1);
     let wrong = |option: &str, text: &str, most: String| {
         let what = format!("--{option} {text}: its workers have {most}");
@@ -174,6 +176,11 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
         }
     };
     let millicpu = match &args.cpus {
+        _ if counted.is_none() => 0,
+        // CPUs go with the GPUs, so that programs on different GPUs run side by side.
+        None if args.gpus.is_some() && of_gpus > 0 => {
+            (of_millicpu / of_gpus * gpus).min(of_millicpu / each)
+        }
         None => of_millicpu / each,
         Some(text) => {
             let milli = text.parse::<f64>().ok().map(|cpus| cpus * f64::from(MILLI));
@@ -372,9 +379,17 @@ pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
         None => dashboard(&job, attempt)?,
     };
     let here = args.port.and_then(|port| port.here);
-    let target = AttachTo {
-        target: Some(Target::Port(there.into())),
-        ..task_of(&job, attempt, args.rank)
+    // After a restart the job is elsewhere, and its dashboard may have another port.
+    let target = async || {
+        let job = client.job(job.id).await?;
+        let attempt = running_attempt(&job)?;
+        let there = args
+            .port
+            .map_or_else(|| dashboard(&job, attempt), |port| Ok(port.there))?;
+        Ok(AttachTo {
+            target: Some(Target::Port(there.into())),
+            ..task_of(&job, attempt, args.rank)
+        })
     };
     let listener = ports::listen(here.unwrap_or(there), here.is_some()).await?;
     let here = listener.local_addr()?;
@@ -383,7 +398,7 @@ pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
         job.id
     ));
     tokio::select! {
-        failure = ports::serve(&client, listener, target) => Err(failure),
+        failure = ports::serve(&client, listener, &target) => Err(failure),
         _ = tokio::signal::ctrl_c() => Ok(0),
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_client::attach::input::Source;
-use berth_client::follow::to_the_end;
+use berth_client::follow::{Whose, to_the_end};
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_needless};
@@ -16,7 +16,7 @@ use berth_types::origin::USUAL_UMASK;
 use berth_types::{After, ErrorKind, JobId, JobSpec, JobView, Origin, Workflow, WorkflowJob};
 use serde_json::{Value, json};
 
-use super::advice::{self, VIRTUAL_ENVIRONMENTS, has_image};
+use super::advice;
 use super::input;
 use super::list::exit_code;
 use super::logs::Terminal;
@@ -29,6 +29,8 @@ use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::View;
 
+/// Variables that name the virtual environment which is active here.
+const VIRTUAL_ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 const SAME_KEY: &str = " before, under the same key";
 
 /// `berth submit FILE`.
@@ -36,7 +38,7 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     let mut workflow = read_all_file(&args.file, &args.set, args.key)?;
     let here = current_dir()?;
     for spec in specs(&mut workflow) {
-        set_origin(spec, &here);
+        tell_where_called(spec, &here);
     }
     if args.dry_run {
         upload::show(workflow.jobs.iter().map(|job| &*job.spec))?;
@@ -78,7 +80,8 @@ async fn wait_for_all(
     let (mut code, mut needless) = (0, BTreeSet::new());
     for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
         let logs = logs && has_logs(&job.spec, *id);
-        let Some(job) = wait(context, client, *id, logs, None).await? else {
+        let Some(job) = wait(context, client, *id, logs.then_some(Whose::First), None).await?
+        else {
             return Ok(exit::INTERRUPTED);
         };
         if accepted.jobs.len() > 1 && was_needless(&job, &needless) {
@@ -179,9 +182,11 @@ pub(crate) async fn of_command(
         "command": args.command,
         "workers": args.workers.unwrap_or(1),
         "gpus": number(args.gpus.as_deref().unwrap_or("0")),
-        "cpus": number(args.cpus.as_deref().unwrap_or("1")),
         "restart": { "max_restarts": 0 },
     });
+    if let Some(cpus) = &args.cpus {
+        document["cpus"] = number(cpus);
+    }
     if let Some(name) = args.name {
         document["name"] = name.into();
     }
@@ -215,6 +220,21 @@ pub(crate) async fn of_command(
     Ok((spec, after))
 }
 
+/// The job with these keys, as `berth run` would submit it here.
+pub(crate) fn spec_of(keys: Value) -> Result<JobSpec, Failure> {
+    let directory = current_dir()?;
+    let mut workflow = read_document(
+        keys.into(),
+        &[],
+        COMMAND_LINE,
+        ("run".to_owned(), None),
+        directory.clone(),
+    )?;
+    let mut spec = Arc::unwrap_or_clone(workflow.jobs.remove(0).spec);
+    tell_where_called(&mut spec, &directory);
+    Ok(spec)
+}
+
 /// `berth run COMMAND` as a job of its own.
 pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
     let client = context.client()?;
@@ -222,7 +242,8 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
     if spec.array.is_some() {
         let id = submit_command(&client, &spec, after).await?;
         note(&format!("job {id}; its elements get no standard input"));
-        let job = wait(context, &client, id, has_logs(&spec, id), None).await?;
+        let logs = has_logs(&spec, id).then_some(Whose::First);
+        let job = wait(context, &client, id, logs, None).await?;
         return Ok(job.as_ref().map_or(exit::INTERRUPTED, exit_code));
     }
     let input = input::open().map_err(|error| {
@@ -233,13 +254,14 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
         Arc::make_mut(spec.origin.get_or_insert_default()).input = Some(INPUT_ID.into());
     }
     let id = submit_command(&client, &spec, after).await?;
-    match spec.min_workers() {
-        0 | 1 => note(&format!("job {id}")),
-        workers => note(&format!(
-            "job {id}: this is worker 0 of {workers}; `berth logs -f {id} --rank 1` shows the next"
-        )),
-    }
-    match wait(context, &client, id, true, input.as_ref()).await {
+    note(&format!("job {id}"));
+    advice::on_commands(&spec);
+    // Beside a head, or in an allocation, the others only serve.
+    let whose = match spec.min_workers() > 1 && !spec.has_head() && !spec.tasks.allocation {
+        true => Whose::All,
+        false => Whose::First,
+    };
+    match wait(context, &client, id, Some(whose), input.as_ref()).await {
         // As a program ends whose output nobody reads, such as in `berth run … | head -1`.
         Err(Failure::OutputClosed) => {
             client.cancel(id, &context.user()).await?;
@@ -250,15 +272,17 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
 }
 
 /// A command is to run as it would here, as far as its node can do that: in this directory, with the programs of the virtual
-/// environment.
+/// environment, unless the job names one.
 fn tell_where_called(spec: &mut JobSpec, directory: &Path) {
     set_origin(spec, directory);
-    if has_image(spec) {
+    let mut names = VIRTUAL_ENVIRONMENTS.iter();
+    let has_image = (spec.setup.as_ref()).is_some_and(|setup| setup.image.is_some());
+    if has_image || names.any(|name| spec.env.contains_key(*name)) {
         return;
     }
     for name in VIRTUAL_ENVIRONMENTS {
         if let Ok(value) = std::env::var(name) {
-            spec.env.entry(name.into()).or_insert(value);
+            spec.env.insert(name.into(), value);
         }
     }
 }
@@ -306,9 +330,10 @@ async fn wait(
     context: &Context,
     client: &Client,
     id: JobId,
-    logs: bool,
+    whose: Option<Whose>,
     input: Option<&Source>,
 ) -> Result<Option<JobView>, Failure> {
+    let logs = whose.is_some();
     let passing_on = async {
         match input {
             Some(source) => input::pass_on(context, client, id, source).await,
@@ -317,7 +342,7 @@ async fn wait(
     };
     let mut terminal = Terminal::default();
     let job = tokio::select! {
-        job = to_the_end(client, id, logs.then_some(&mut terminal)) => job?,
+        job = to_the_end(client, id, logs.then_some(&mut terminal), whose.unwrap_or(Whose::First)) => job?,
         failure = passing_on => return Err(failure),
         _ = tokio::signal::ctrl_c() => {
             note(&format!("job {id} goes on; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
@@ -333,6 +358,9 @@ async fn wait(
         if !job.reason_text.is_empty() && code != 0 {
             note(&format!("reason: {}", job.reason_text));
         }
+        let is_alone = job.spec.min_workers() == 1;
+        let shown = whose.filter(|whose| *whose == Whose::First || is_alone);
+        super::cause::tell(client, &job, None, shown.map(|_| 0)).await;
     }
     Ok(Some(job))
 }

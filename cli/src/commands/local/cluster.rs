@@ -1,6 +1,5 @@
 //! `berth up`, `berth down`, `berth dev`: a local cluster of real processes.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,54 +12,71 @@ use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{self, Plan};
 use crate::local::daemons::{AgentSettings, MasterSettings};
-use crate::local::layout;
 use crate::local::process::asked_to_end;
+use crate::local::{gpus, layout};
 
 /// How often `berth dev` looks whether its processes still run.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How long `berth dev` waits until its processes are ready.
 const DEV_READY_WITHIN: Duration = Duration::from_secs(30);
 
-/// `berth up`.
-pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
-    if !matches!(args.masters, 1 | 3 | 5) {
-        return Err(Failure::usage(
-            format!("{} masters", args.masters),
-            "1, 3 or 5: an even number tolerates no more failures",
-        ));
+/// GPUs that a node pretends to have unless something is said.
+const PRETENDED: u32 = 2;
+
+fn plan_of(args: &Up, dir: &Path) -> Result<Plan, Failure> {
+    let pretends = args.agents.is_some_and(|agents| agents != 1)
+        || args.gpus_per_agent.is_some()
+        || args.gpu_model.is_some()
+        || args.gpu_memory.is_some();
+    let is_real = !pretends && !Cluster::exists(dir) && gpus::has_real()?;
+    let usual = if is_real { 1 } else { 3 };
+    let masters = args.masters.unwrap_or(usual);
+    if !matches!(masters, 1 | 3 | 5) {
+        let hint = "1, 3 or 5: an even number tolerates no more failures";
+        return Err(Failure::usage(format!("{masters} masters"), hint));
     }
-    let dir = directory(context)?;
-    let plan = Plan {
-        masters: args.masters,
+    Ok(Plan {
+        masters,
         first_port: 0,
-        agents: args.agents,
+        agents: args.agents.unwrap_or(usual),
         master: MasterSettings {
             policy: args.policy.clone(),
             storage: args.storage.clone(),
         },
         agent: AgentSettings {
-            gpus: args.gpus_per_agent,
-            gpu_model: args.gpu_model.clone(),
-            gpu_memory: args.gpu_memory.clone(),
+            gpus: (!is_real).then(|| args.gpus_per_agent.unwrap_or(PRETENDED)),
+            gpu_model: args.gpu_model.as_deref().unwrap_or("sim").into(),
+            gpu_memory: args.gpu_memory.as_deref().unwrap_or("16GiB").into(),
             cpus: args.cpus_per_agent.clone(),
             memory: args.memory_per_agent.clone(),
         },
-    };
+        invited: args.invite.clone(),
+    })
+}
+
+/// `berth up`.
+pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
+    if args.team {
+        return super::team::up(context, args.ready_within).await;
+    }
+    let dir = directory(context)?;
+    let plan = plan_of(args, &dir)?;
     if Cluster::exists(&dir) {
         note("the directory holds a cluster, which is started again as it is");
     }
     let asked = asked_to_end()?;
     let mut started = cluster::start(&dir, &plan)?;
     let ready = tokio::select! {
-        ready = started.ready(args.ready_within) => ready.map(|()| None),
-        code = asked => Ok(Some(code)),
+        ready = started.ready(args.ready_within) => ready.map(Ok),
+        code = asked => Ok(Err(code)),
     };
-    if !matches!(ready, Ok(None)) {
+    if !matches!(ready, Ok(Ok(_))) {
         cluster::end(&started.dir, false)?;
     }
-    if let Some(code) = ready? {
-        return Ok(code);
-    }
+    let nodes = match ready? {
+        Ok(nodes) => nodes,
+        Err(code) => return Ok(code),
+    };
     let dir = started.dir.display().to_string();
     let addresses: Vec<String> = started
         .cluster
@@ -75,14 +91,24 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
     );
     let value =
         json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len() });
-    warn_of_others();
     context.screen.say(&sentence, value, &dir)?;
+    if context.screen.for_people() {
+        note(&format!("the cluster has {}", gpus::told(&nodes)));
+    }
+    tell_guests(&plan, &addresses.join(","));
     Ok(0)
 }
 
-fn warn_of_others() {
-    if std::io::stderr().is_terminal() {
-        note("note: every account of this machine can submit jobs here, and they run as you");
+fn tell_guests(plan: &Plan, addresses: &str) {
+    if let Some(guests) = plan
+        .invited
+        .as_ref()
+        .map(|names| names.join(", "))
+        .filter(|names| !names.is_empty())
+    {
+        note(&format!(
+            "note: {guests} may submit jobs with BERTH_ADDR={addresses}. These run as you, and can read all your files"
+        ));
     }
 }
 
@@ -132,24 +158,27 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
             storage: None,
         },
         agent: AgentSettings {
-            gpus: args.gpus,
+            gpus: match args.gpus {
+                None if gpus::has_real()? => None,
+                asked => asked.or(Some(PRETENDED)),
+            },
             gpu_model: "sim".into(),
             gpu_memory: "16GiB".into(),
             cpus: None,
             memory: None,
         },
+        invited: args.invite.clone(),
     };
     let mut started = cluster::start(dir, &plan)?;
     let running = async {
-        started.ready(DEV_READY_WITHIN).await?;
-        warn_of_others();
+        let nodes = started.ready(DEV_READY_WITHIN).await?;
         let address = started.cluster.masters.first().map(|m| m.address.clone());
+        let (address, gpus) = (address.unwrap_or_default(), gpus::told(&nodes));
         note(&format!(
-            "one master at {} and one agent with {} simulated GPUs run in {}; Ctrl-C ends them",
-            address.unwrap_or_default(),
-            args.gpus,
+            "one master at {address} and one agent run in {}, with {gpus}; Ctrl-C ends them",
             dir.display()
         ));
+        tell_guests(&plan, &address);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             started.check_children()?;

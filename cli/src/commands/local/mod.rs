@@ -2,3 +2,4 @@
 
 pub(super) mod cluster;
 pub(super) mod help;
+mod team;

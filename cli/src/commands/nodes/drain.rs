@@ -7,6 +7,7 @@ use berth_client::Client;
 use berth_types::{AttemptPhase, JobId, JobView, MILLI};
 
 use super::node::{self, names_in};
+use crate::args::Drain;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::Screen;
@@ -14,20 +15,12 @@ use crate::show::Screen;
 const MINUTE_MS: f64 = 60_000.0;
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// What was asked for.
-pub(crate) struct Drain<'a> {
-    pub(crate) nodes: &'a [String],
-    pub(crate) reason: &'a str,
-    pub(crate) evict: bool,
-    pub(crate) yes: bool,
-}
-
 /// Takes nodes out of service. At a terminal it asks before jobs are moved; elsewhere it only tells, so that scripts go on.
-pub(crate) async fn run(context: &Context, drain: &Drain<'_>) -> Outcome {
+pub(crate) async fn run(context: &Context, drain: &Drain) -> Outcome {
     let client = context.client()?;
     if drain.evict && context.screen.for_people() {
         let asks = !drain.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        match moved(&client, drain.nodes).await {
+        match moved(&client, &drain.nodes).await {
             Ok(jobs) if jobs.is_empty() => {}
             Ok(jobs) => {
                 let mut err = std::io::stderr().lock();
@@ -42,7 +35,7 @@ pub(crate) async fn run(context: &Context, drain: &Drain<'_>) -> Outcome {
             Err(_) => {}
         }
     }
-    node::drain(context, &client, drain.nodes, drain.reason, drain.evict).await
+    node::drain(context, &client, &drain.nodes, &drain.reason, drain.evict).await
 }
 
 /// Jobs with tasks on these nodes that have work to lose.

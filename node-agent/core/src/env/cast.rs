@@ -67,6 +67,24 @@ impl<'a> Cast<'a> {
         self.nodes.len()
     }
 
+    /// The ranks on the task's node.
+    pub(super) fn ranks_here(&self) -> impl Iterator<Item = u32> + '_ {
+        let launch = self.launch;
+        let own = if launch.group.independent {
+            0
+        } else {
+            launch.rank()
+        };
+        let mut next = 0;
+        let seats = launch.seats.iter().filter(|_| self.local_size > 1);
+        let here = seats.flat_map(move |seats| {
+            let first = next;
+            next += seats.tasks;
+            (first..next).filter(move |_| seats.node_rank == launch.node_rank)
+        });
+        here.chain((self.local_size <= 1).then_some(own))
+    }
+
     /// What each of the nodes is called by others. Their names, but on a single host, where those are made up, their addresses.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + '_ {
         let launch = self.launch;

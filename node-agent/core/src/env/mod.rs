@@ -6,7 +6,7 @@
 mod cast;
 mod slurm;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::{GpuBinding, LaunchTask};
 
@@ -34,13 +34,17 @@ pub struct LocalEnv {
     pub gpu_uuids: Vec<String>,
     /// CUDA's numbers of them in the order of the PCI bus, which more programs read than names; empty where they are not certain.
     pub gpu_numbers: Vec<String>,
+    /// Where the task starts.
+    pub work_dir: String,
+    /// The node's clock, in seconds since 1970.
+    pub now_s: u64,
 }
 
 /// All variables of a task. What Berth says of identity and rendezvous wins over the job file; `OMP_NUM_THREADS` and
 /// the inherited names are only defaults.
 pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, String> {
     let mut env = local.base.clone();
-    env.insert("OMP_NUM_THREADS".into(), cpus(launch).to_string());
+    env.insert("OMP_NUM_THREADS".into(), threads(launch).to_string());
     let asked = launch.env.iter();
     env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
     if !launch.env.contains_key("PATH") {
@@ -52,16 +56,24 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     let cast = Cast::of(launch);
     rendezvous(launch, &cast, &mut set);
     slurm::variables(launch, &cast, &mut set);
+    slurm::of_job(launch, local, &mut set);
     peers(launch, local, &mut set);
-    let gpus = seen_gpus(launch);
     if !local.gpu_numbers.is_empty() {
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
     }
     let names = match local.gpu_numbers.is_empty() {
-        true => visible_gpus(gpus.into_iter(), &local.gpu_uuids),
-        false => visible_gpus(gpus.into_iter(), &local.gpu_numbers),
+        true => &local.gpu_uuids,
+        false => &local.gpu_numbers,
     };
-    set("CUDA_VISIBLE_DEVICES", names);
+    set(
+        "CUDA_VISIBLE_DEVICES",
+        visible_gpus(seen_gpus(launch).into_iter(), names),
+    );
+    set(
+        "BERTH_GPUS",
+        visible_gpus(launch.gpus.iter().map(|share| share.gpu), names),
+    );
+    set("BERTH_CPUS", cpus(launch).to_string());
     if launch.rules.allocation {
         set("BERTH_ALLOCATION", launch.world_size.to_string());
     }
@@ -258,13 +270,33 @@ pub fn seen_gpus(launch: &LaunchTask) -> Vec<u16> {
     }
 }
 
+/// GPUs that the task can open, ascending: those of its whole attempt on the node. NCCL needs its neighbours' GPUs, whatever
+/// `CUDA_VISIBLE_DEVICES` says.
+pub fn open_gpus(launch: &LaunchTask) -> Vec<u16> {
+    let own = launch.gpus.iter().map(|share| share.gpu);
+    let others = launch.node_gpus.iter().filter(|_| !launch.gpus.is_empty());
+    BTreeSet::from_iter(own.chain(others.copied()))
+        .into_iter()
+        .collect()
+}
+
 fn own_name(launch: &LaunchTask) -> String {
     let own = launch.node_names.get(launch.node_rank as usize);
     own.cloned().unwrap_or_default()
 }
 
 fn cpus(launch: &LaunchTask) -> u32 {
-    launch.millicpu.div_ceil(berth_types::MILLI).max(1)
+    let millicpu = launch.millicpu.max(launch.usable_millicpu);
+    millicpu.div_ceil(berth_types::MILLI).max(1)
+}
+
+/// CPUs that come with GPUs are meant for a process on each of them.
+fn threads(launch: &LaunchTask) -> u32 {
+    let gpus = u32::try_from(launch.gpus.len()).unwrap_or(u32::MAX);
+    match launch.usable_millicpu > launch.millicpu {
+        true => (cpus(launch) / gpus.max(1)).max(1),
+        false => cpus(launch),
+    }
 }
 
 #[cfg(test)]

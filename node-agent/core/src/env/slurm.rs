@@ -5,7 +5,7 @@ use std::fmt::Write;
 use berth_types::LaunchTask;
 
 use super::cast::Cast;
-use super::{MAX_VARIABLE_BYTES, cpus};
+use super::{LocalEnv, MAX_VARIABLE_BYTES, cpus, open_gpus, seen_gpus};
 
 /// What a task under `srun` finds.
 pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnMut(&str, String)) {
@@ -62,7 +62,9 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         .nodes
         .iter()
         .all(|(_, tasks)| *tasks == cast.local_size);
-    if even {
+    // Lightning would hold it against the number of GPUs. Slurm sets it only on request.
+    let has_several_gpus = size == 1 && launch.gpus.len() > 1;
+    if even && !has_several_gpus {
         all(&["SLURM_NTASKS_PER_NODE"], cast.local_size.to_string());
     }
     let on_nodes = cast.nodes.iter().map(|(_, tasks)| tasks * cpus);
@@ -81,16 +83,12 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
 
 /// Where the task is, and what it is of its job.
 fn of_task(launch: &LaunchTask, cast: &Cast<'_>, all: &mut impl FnMut(&[&str], String)) {
-    if !launch.work_dir.is_empty() {
-        all(&["SLURM_SUBMIT_DIR"], launch.work_dir.clone());
-    }
+    all(&["SLURM_GTIDS"], listed(cast.ranks_here()));
+    all(&["SLURM_LAUNCH_NODE_IPADDR"], launch.master_addr.clone());
     all(&["SLURM_LOCALID"], cast.local_rank.to_string());
     all(&["SLURM_NODEID"], cast.node_rank.to_string());
     all(&["SLURM_RESTART_COUNT"], launch.restart_count.to_string());
-    all(
-        &["SLURM_GPUS_ON_NODE"],
-        super::seen_gpus(launch).len().to_string(),
-    );
+    all(&["SLURM_GPUS_ON_NODE"], seen_gpus(launch).len().to_string());
     if let Some(of) = launch.element {
         all(&["SLURM_ARRAY_JOB_ID"], of.element.array.to_string());
         all(&["SLURM_ARRAY_TASK_ID"], of.element.index.to_string());
@@ -98,6 +96,39 @@ fn of_task(launch: &LaunchTask, cast: &Cast<'_>, all: &mut impl FnMut(&[&str], S
         all(&["SLURM_ARRAY_TASK_MIN"], of.least.to_string());
         all(&["SLURM_ARRAY_TASK_MAX"], of.most.to_string());
     }
+}
+
+/// What is the same in the job's steps. No framework finds its place by these, so an allocation has them too.
+pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+    if launch.rules.without_slurm {
+        return;
+    }
+    set("SLURM_SUBMIT_DIR", local.work_dir.clone());
+    set("SLURM_CLUSTER_NAME", "berth".to_owned());
+    set("SLURM_JOB_START_TIME", local.now_s.to_string());
+    if launch.time_limit_ms > 0 {
+        let end_s = local.now_s.saturating_add(launch.time_limit_ms / 1_000);
+        set("SLURM_JOB_END_TIME", end_s.to_string());
+    }
+    if !launch.queue.is_empty() {
+        set("SLURM_JOB_PARTITION", launch.queue.clone());
+    }
+    if launch.mem_bytes > 0 {
+        let on_node = launch
+            .mem_bytes
+            .saturating_mul(launch.local_world_size.into());
+        set("SLURM_MEM_PER_NODE", (on_node >> 20).to_string());
+    }
+    if !launch.gpus.is_empty() {
+        // By the node's numbers, not CUDA's.
+        let gpus = listed(open_gpus(launch).into_iter());
+        set("SLURM_JOB_GPUS", gpus.clone());
+        set("SLURM_STEP_GPUS", gpus);
+    }
+}
+
+fn listed(numbers: impl Iterator<Item = impl ToString>) -> String {
+    Vec::from_iter(numbers.map(|number| number.to_string())).join(",")
 }
 
 /// Slurm's notation for numbers by node: `2(x3),1`.

@@ -13,6 +13,7 @@
 
 mod asker;
 mod events;
+mod fabric;
 mod identity;
 mod memory;
 mod paths;

@@ -71,6 +71,7 @@ pub(super) fn read(
     };
     reading.nvlink = nvlink(asker, device, totals)?;
     reading.mig = mig(asker, device)?;
+    reading.fabric_up = super::fabric::is_up(asker, device)?;
     reading.recovery_action = recovery_action;
     if wants_reset(&reading) {
         reading.condition = GpuCondition::ResetRequired;

@@ -64,6 +64,7 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
                 indices: Indices::below(count),
                 limit: 0,
                 axes: parameters.iter().map(axis).collect(),
+                max_failures: 0,
             })
         }),
         ..JobSpec::default()

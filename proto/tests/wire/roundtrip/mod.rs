@@ -84,6 +84,8 @@ fn group() -> GroupSpec {
             gpu_types: vec!["a100".into()],
             gpu_mem_bytes: 1 << 40,
             ports: 2,
+            cpus_by_gpus: false,
+            per_node: 0,
         },
         node_labels: map(&[("zone", "a")]),
         nodes: vec!["n1".into()],
@@ -109,6 +111,7 @@ fn spec() -> JobSpec {
             grace_ms: Some(0),
             copies: Some(2),
             watch: Some(start::watch()),
+            resume: Vec::new(),
         },
         restart: RestartSpec {
             max_restarts: 0,
@@ -135,6 +138,7 @@ fn spec() -> JobSpec {
                 names: vec!["lr".into()],
                 rows: vec![vec!["0.1".into()], vec![String::new()]],
             }],
+            max_failures: 0,
         })),
         starts: StartRules {
             after: after(),
@@ -550,6 +554,8 @@ fn launch(key: TaskKey) -> LaunchTask {
             least: 0,
             most: 20,
         }),
+        usable_millicpu: 0,
+        queue: String::new(),
     }
 }
 
@@ -618,6 +624,7 @@ fn directives() {
         stop_tasks: vec![key],
         revoked: [("gpu-07".to_owned(), 12)].into(),
         revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
+        signals: Vec::new(),
     });
     survives::<v1::Directive, _>(&Directive::default());
 }
@@ -756,6 +763,7 @@ fn filters_and_submissions() {
         limit: 7,
         array: Some(JobId(3)),
         workflow: Some("night".into()),
+        in_turn: false,
     };
     let wire = v1::ListJobsRequest::from(&filter);
     assert_eq!(Request::try_from(wire), Ok(Request::ListJobs(filter)));

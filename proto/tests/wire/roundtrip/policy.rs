@@ -17,6 +17,7 @@ fn queues_and_what_changes_them() {
             used_milligpu: 4_000,
             pending: 7,
             served_per_mille: 1_250,
+            terms: Default::default(),
         });
     }
     for limit_milligpu in [None, Some(0), Some(NO_LIMIT)] {
@@ -24,6 +25,9 @@ fn queues_and_what_changes_them() {
             quota_milligpu: Some(0),
             weight: None,
             limit_milligpu,
+            time_limit_ms: None,
+            max_priority: None,
+            users: None,
         };
         let name = "night".to_owned();
         let wire = v1::SetQueueRequest::new(&name, &change);

@@ -149,7 +149,7 @@ fn enforced_duration(spec: &JobSpec) -> Option<u64> {
 /// When an attempt is expected to end.
 fn expected_end(job: &Job, attempt: &Attempt, now_ms: u64, trust: Trust) -> When {
     let spec = &job.spec;
-    let started = attempt.started_ms;
+    let started = attempt.started_ms.saturating_add(job.uncounted_ms);
     if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
         return When::At(now_ms.saturating_add(spec.grace_ms));
     }

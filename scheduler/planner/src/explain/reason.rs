@@ -148,7 +148,13 @@ pub(crate) fn does_not_fit(capacity: &Capacity<'_>, shape: &Shape<'_>) -> String
         let fit = workers_that_fit(capacity, shape, 0, Leeway::ALL);
         if fit > 0 {
             let _ = write!(text, "; {fit} of {} workers would fit", group.min_workers);
-            if let Some(short) = short_of(capacity, shape) {
+            if group.resources.per_node > 0 {
+                let _ = write!(
+                    text,
+                    ", with at most {} on a node",
+                    group.resources.per_node
+                );
+            } else if let Some(short) = short_of(capacity, shape) {
                 let _ = write!(text, ", the others lack {short}");
             }
             return text;

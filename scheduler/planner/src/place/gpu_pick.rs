@@ -133,6 +133,7 @@ pub(crate) fn slots(
     suits: &GpuMatch,
     most: u32,
 ) -> u32 {
+    let most = most.min(resources.most_per_node());
     // Less than nothing is free while a reservation overlaps what it waits for.
     let by = |free: i64, need: i64| match need {
         _ if free < 0 => 0,

@@ -272,7 +272,14 @@ impl<'s, 'a> Search<'s, 'a> {
         for (group, slots) in spot.slots.iter_mut().enumerate() {
             let resources = &self.shape.groups[group].resources;
             let suits = &self.shape.matches[group][spot.class];
-            let fit = spot.room.slots(resources, suits, self.sizes[group]);
+            let mut most = self.sizes[group];
+            if resources.per_node > 0 {
+                let here = self.seated[group]
+                    .iter()
+                    .filter(|(seat, _)| *seat == spot.seat);
+                most = most.min(resources.per_node.saturating_sub(here.count() as u32));
+            }
+            let fit = spot.room.slots(resources, suits, most);
             self.room[group] = self.room[group] + u64::from(fit) - u64::from(*slots);
             *slots = fit;
         }

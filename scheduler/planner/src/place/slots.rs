@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{MILLI, Resources, TaskPlacement};
+use berth_types::{GroupSpec, MILLI, Resources, TaskPlacement};
 
 use crate::capacity::room::{WHOLE, bytes, signed};
 use crate::capacity::shape::{GpuMatch, Shape};
@@ -17,7 +17,7 @@ pub(crate) fn check(
     slots: &[TaskPlacement],
     leeway: Leeway,
 ) -> Option<Placed> {
-    let sizes = sizes(shape, slots)?;
+    let sizes = sizes(shape, slots).filter(|_| are_apart(shape.groups, slots))?;
     let mut rooms: BTreeMap<u32, NodeRoom> = BTreeMap::new();
     let within = shape.within();
     let first = capacity.seats[capacity.seat_of(slots.first()?.node)? as usize].node;
@@ -47,6 +47,20 @@ pub(crate) fn check(
         tasks: slots.to_vec(),
         sizes,
         spread,
+    })
+}
+
+/// True if no node has more workers of a group than that allows.
+pub(crate) fn are_apart(groups: &[GroupSpec], tasks: &[TaskPlacement]) -> bool {
+    let mut counts = BTreeMap::new();
+    tasks.iter().all(|task| {
+        let group = groups.get(usize::from(task.group));
+        let most = group.map_or(0, |group| group.resources.per_node);
+        most == 0 || {
+            let count = counts.entry((task.group, task.node)).or_insert(0);
+            *count += 1;
+            *count <= most
+        }
     })
 }
 

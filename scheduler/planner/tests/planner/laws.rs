@@ -199,6 +199,9 @@ fn happen(lab: &mut Lab, what: &Happening) {
                 quota_milligpu: Some(1_000 * u64::from(*quota)),
                 weight: Some(u32::from(*weight)),
                 limit_milligpu: (*limit > 0).then(|| 1_000 * u64::from(*limit)),
+                time_limit_ms: None,
+                max_priority: None,
+                users: None,
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
             // Some are refused: a weight of 0, a quota above the limit.

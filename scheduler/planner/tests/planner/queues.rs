@@ -19,6 +19,9 @@ fn set(lab: &mut Lab, name: &str, quota: u64, weight: u32) {
         quota_milligpu: Some(1_000 * quota),
         weight: Some(weight),
         limit_milligpu: None,
+        time_limit_ms: None,
+        max_priority: None,
+        users: None,
     };
     let name = name.to_owned();
     let result = lab.commit(Command::SetQueue { name, change });

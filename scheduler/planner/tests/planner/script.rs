@@ -174,6 +174,9 @@ impl Script {
             quota_milligpu: Some(milligpu("quota", 0)),
             weight: Some(u32::try_from(options.number("weight", 1)).expect("small")),
             limit_milligpu: Some(milligpu("limit", NO_LIMIT)),
+            time_limit_ms: None,
+            max_priority: None,
+            users: None,
         };
         let name = words[0].to_owned();
         match self.lab.commit(Command::SetQueue { name, change }) {

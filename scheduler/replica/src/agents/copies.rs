@@ -196,9 +196,9 @@ fn saves_on_node(job: &Job) -> bool {
     job.spec.checkpoint.dir.is_empty() || wanted(job) > 0
 }
 
-/// How many copies a job wants of each checkpoint.
+/// How many copies a job wants of each checkpoint. What lies on a node's own disk is lost with it, unless it has one.
 fn wanted(job: &Job) -> usize {
-    let copies = job.spec.checkpoint.copies.unwrap_or(0);
+    let copies = (job.spec.checkpoint.copies).unwrap_or(job.spec.checkpoint.dir.is_empty().into());
     usize::try_from(copies).unwrap_or(0)
 }
 

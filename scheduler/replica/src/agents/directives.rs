@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_types::{
     Attempt, AttemptPhase, CheckpointInterval, Directive, Epoch, JobId, NodeId, Notice, Progress,
-    TaskExit, TaskInventory, TaskKey, TaskPhase, Tombstone,
+    SignalTime, TaskExit, TaskInventory, TaskKey, TaskPhase, Tombstone,
 };
 
 use super::health::ask_for_tests;
@@ -99,6 +99,7 @@ fn says_nothing(directive: &Directive) -> bool {
         && directive.checkpoints_recorded.is_empty()
         && directive.notices.is_empty()
         && directive.intervals.is_empty()
+        && directive.signals.is_empty()
         && directive.copy.is_empty()
         && directive.drop_copies.is_empty()
         && directive.stop_tasks.is_empty()
@@ -203,7 +204,8 @@ fn refresh(
             AttemptPhase::Stopping(_) => stop(job, attempt, session, advice),
             AttemptPhase::Starting | AttemptPhase::Running => {
                 let launched = may_launch && start(launcher, record, (job, attempt), session);
-                advise(state, (job, attempt), session, advice) || launched
+                let timed = time_signal(job, attempt, session);
+                advise(state, (job, attempt), session, advice) || launched || timed
             }
         };
     }
@@ -264,6 +266,22 @@ fn start(
         session.out.launch.push(launch);
     }
     session.out.launch.len() > before
+}
+
+/// Says when the signal before the time limit is due, if that is new.
+fn time_signal(job: &Job, attempt: &Attempt, session: &mut Session) -> bool {
+    let Some(after_ms) = job.signal_after_ms() else {
+        return false;
+    };
+    let (job, epoch) = (job.id, attempt.epoch);
+    let is_news = session.signals.insert((job, epoch), after_ms) != Some(after_ms);
+    let time = SignalTime {
+        job,
+        epoch,
+        after_ms,
+    };
+    session.out.signals.extend(is_news.then_some(time));
+    is_news
 }
 
 /// Says how often to save, if that is new.

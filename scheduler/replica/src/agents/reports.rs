@@ -132,6 +132,12 @@ impl Leader<'_> {
                         None,
                     );
                 }
+                TaskEvent::NotResumed(TaskKey { job, epoch, .. }) => {
+                    let command = Command::RecordFreshStart { job, epoch };
+                    if command.since() <= self.state.cluster_version {
+                        self.proposals.push(command, None);
+                    }
+                }
                 TaskEvent::CopyStore(store) => self.on_copy_store(id, store),
                 TaskEvent::CopyFailed {
                     checkpoint,

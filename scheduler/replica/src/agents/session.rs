@@ -42,6 +42,8 @@ pub(super) struct Session {
     pub(super) on_notice: BTreeSet<(JobId, Epoch)>,
     /// Checkpoint intervals that it was told.
     pub(super) intervals: BTreeMap<(JobId, Epoch), u64>,
+    /// When signals are due, as it was told.
+    pub(super) signals: BTreeMap<(JobId, Epoch), u64>,
     pub(super) told_checks: BTreeSet<HealthCheck>,
     /// The agent has not been told where the masters are and which nodes are revoked, or that has changed since.
     pub(super) peers_due: bool,
@@ -144,6 +146,7 @@ impl Leader<'_> {
             told_to_stop_alone: BTreeSet::new(),
             on_notice: BTreeSet::new(),
             intervals: BTreeMap::new(),
+            signals: BTreeMap::new(),
             told_checks: BTreeSet::new(),
             peers_due: true,
             out: Directive::default(),

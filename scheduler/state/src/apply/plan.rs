@@ -68,6 +68,7 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         let kept = is_kept(state, job, start, reserves)?;
         room.take_queue(job, milligpu_of(&start.placements), kept)?;
         room.check_nearness(state.next_spec(job), start)?;
+        room::check_spread(state.next_spec(job), start)?;
         for placement in &start.placements {
             room.check_node(job, placement)?;
             room.take(job, placement, kept)?;

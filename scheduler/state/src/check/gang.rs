@@ -1,5 +1,7 @@
 //! An attempt has all its ranks, in order and in the sizes that its groups allow, and at least one that is not gone.
 
+use std::collections::BTreeMap;
+
 use berth_types::{AttemptPhase, TaskPhase};
 
 use super::Report;
@@ -19,6 +21,17 @@ pub(super) fn check(state: &State, report: &mut Report) {
             let sizes = u64::from(group.min_workers)..=u64::from(group.max_workers);
             report.expect(sizes.contains(&workers), "GROUP_SIZE", || {
                 format!("group {} of job {id} has {workers} workers", group.name)
+            });
+            let most = group.resources.per_node;
+            let mut on_node = BTreeMap::<_, u32>::new();
+            for task in attempt.tasks.iter().filter(|_| most > 0).filter(in_group) {
+                *on_node.entry(task.placement.node).or_default() += 1;
+            }
+            report.expect(on_node.values().all(|n| *n <= most), "PER_NODE", || {
+                format!(
+                    "group {} of job {id} has more than {most} workers on a node",
+                    group.name
+                )
             });
         }
         let ended = |phase| matches!(phase, TaskPhase::Ended { .. });

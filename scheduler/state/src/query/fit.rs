@@ -28,6 +28,8 @@ pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
         let most = workers_that_fit(state, group, u64::from(group.min_workers));
         if most == 0 {
             faults.push(too_large(state, i, group));
+        } else if let Some(fault) = too_spread(state, (i, group), most) {
+            faults.push(fault);
         } else if most < u64::from(group.min_workers) {
             faults.push(short_of(state, i, group, most));
         } else if let Some(fault) = scattered(state, i, group) {
@@ -70,6 +72,26 @@ fn unknown_node(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
         let what = format!("no node is called `{name}`");
         let field = format!("groups[{i}].{field}");
         Some(Fault::new(field, what, "`berth nodes` lists them"))
+    })
+}
+
+/// Only `most` workers fit, and without `workers_per_node` all would.
+fn too_spread(state: &State, (i, group): (usize, &GroupSpec), most: u64) -> Option<Fault> {
+    let (per_node, wanted) = (group.resources.per_node, u64::from(group.min_workers));
+    let mut packed = Some(group)
+        .filter(|_| per_node > 0 && most < wanted)?
+        .clone();
+    packed.resources.per_node = 0;
+    (workers_that_fit(state, &packed, wanted) >= wanted).then(|| {
+        let what = format!(
+            "with {per_node} on each node, the cluster has room for {most} of {wanted} workers"
+        );
+        let field = format!("groups[{i}].workers_per_node");
+        Fault::new(
+            field,
+            what,
+            "allow more on a node, or ask for fewer workers",
+        )
     })
 }
 

@@ -1,6 +1,6 @@
 //! Queues as callers see them.
 
-use berth_types::{DEFAULT_QUEUE, QueueRules, QueueView};
+use berth_types::{DEFAULT_QUEUE, QueueRules, QueueTerms, QueueView};
 
 use crate::{Queue, State};
 
@@ -14,6 +14,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             used_milligpu: gpus.map(|gpu| u64::from(gpu.milligpu)).sum(),
             pending: state.pending.len() as u64,
             served_per_mille: 1_000,
+            terms: QueueTerms::default(),
         }];
     }
     let pending = |name: &str| -> u64 {
@@ -39,6 +40,8 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             pending: pending(name),
             served_per_mille: u64::try_from(had.checked_div(due).unwrap_or(1_000))
                 .unwrap_or(u64::MAX),
+            terms: (state.terms.get(name))
+                .map_or_else(QueueTerms::default, |t| QueueTerms::clone(t)),
         }
     });
     views.collect()

@@ -78,6 +78,9 @@ pub struct Job {
     /// Tasks of the current attempt by phase, so that nobody has to look at thousands after each word of one. Derived.
     #[serde(skip)]
     pub tally: Tally,
+    /// Time of the current attempt that its limit does not count: the cluster's time was set forward by so much.
+    #[serde(default)]
+    pub uncounted_ms: u64,
 }
 
 /// How many tasks of an attempt are how far.
@@ -197,7 +200,21 @@ impl Job {
             lost: BTreeSet::new(),
             parameters: None,
             tally: Tally::default(),
+            uncounted_ms: 0,
         }
+    }
+
+    /// When the current attempt reaches its time limit.
+    pub fn deadline_ms(&self) -> Option<u64> {
+        let limit_ms = Some(self.spec.time_limit_ms).filter(|ms| *ms > 0)?;
+        let from_ms = (self.attempt.as_ref()?.started_ms).saturating_add(self.uncounted_ms);
+        Some(from_ms.saturating_add(limit_ms))
+    }
+
+    /// How long after their start its tasks get the signal before the time limit, if they get one.
+    pub fn signal_after_ms(&self) -> Option<u64> {
+        let limit_ms = self.spec.time_limit_ms.saturating_add(self.uncounted_ms);
+        Some(limit_ms.saturating_sub(self.spec.tasks.signal?.before_ms))
     }
 
     /// What has failed while others went on.

@@ -28,8 +28,8 @@ use std::sync::Arc;
 
 use berth_types::api::{Event, MasterInfo};
 use berth_types::{
-    CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, Rank, SealedSecret, TaskPhase,
-    TaskRecord,
+    CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, QueueTerms, Rank,
+    SealedSecret, TaskPhase, TaskRecord,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
@@ -204,6 +204,9 @@ pub struct State {
     /// Names of nodes that jobs ask for or will not have, and how often. Derived from `jobs`.
     #[serde(skip)]
     pub named: OrdMap<String, u32>,
+    /// Who may submit what, for those of `queues` that say so.
+    #[serde(default, with = "persistent::map")]
+    pub terms: OrdMap<Arc<str>, Arc<QueueTerms>>,
 }
 
 /// Index into [`State::finished_by_class`].
@@ -231,6 +234,12 @@ impl State {
         let from = self.secrets.range((user.to_owned(), String::new())..);
         from.map(|(_, secret)| &**secret)
             .take_while(move |secret| secret.user == user)
+    }
+
+    /// The queue by which a job goes, and its terms, if it has any.
+    pub fn terms_of(&self, spec: &JobSpec) -> Option<(&str, &QueueTerms)> {
+        let (name, terms) = self.terms.get_key_value(self.queue_of(spec)?)?;
+        Some((name, terms))
     }
 
     /// An unfinished job.

@@ -11,6 +11,9 @@ use super::{Job, State, outcome_class};
 /// Most ends that are remembered for jobs that will come after them.
 pub const MAX_MISSES: usize = 100_000;
 
+/// Most failed elements that the end of an array names.
+const MAX_NAMED_FAILURES: usize = 20;
+
 /// The cluster version from which on jobs come after others.
 pub(crate) const ORDER_SINCE: u32 = 6;
 
@@ -60,6 +63,9 @@ pub struct ArrayProgress {
     /// Its parameters are values. In an array from before cluster version 8 they are text that is pasted into commands.
     #[serde(default)]
     pub has_values: bool,
+    /// Indices of the first elements that failed or ran out of time, ascending.
+    #[serde(default)]
+    pub failed: Vec<u32>,
 }
 
 /// A job that did not end well, or several in a row.
@@ -101,9 +107,28 @@ impl ArrayProgress {
         let told: Vec<String> = told
             .map(|(count, name)| format!("{count} {name}"))
             .collect();
-        match told.is_empty() {
-            true => "no element has ended".to_owned(),
-            false => told.join(", "),
+        let failed = Indices::of_numbers(self.failed.iter().copied());
+        match (told.is_empty(), self.failed.len()) {
+            (true, _) => "no element has ended".to_owned(),
+            (false, 0) => told.join(", "),
+            (false, named) if named < self.failures() as usize => {
+                format!("{}; failed: {failed} and more", told.join(", "))
+            }
+            (false, _) => format!("{}; failed: {failed}", told.join(", ")),
+        }
+    }
+
+    /// Elements that have failed or run out of time.
+    pub fn failures(&self) -> u32 {
+        let [_, failed, _, timed_out] = self.ended;
+        failed.saturating_add(timed_out)
+    }
+
+    pub(crate) fn note_failure(&mut self, index: u32, outcome: Outcome) {
+        let has_failed = !matches!(outcome, Outcome::Completed | Outcome::Cancelled);
+        if has_failed && self.failed.len() < MAX_NAMED_FAILURES {
+            let at = self.failed.partition_point(|other| *other < index);
+            self.failed.insert(at, index);
         }
     }
 

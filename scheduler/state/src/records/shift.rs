@@ -1,8 +1,10 @@
 //! Moving everything that is measured in state time, when state time itself is corrected.
 //!
-//! All moments move by the same difference, so whatever lies between two of them stays as long as it was: time limits,
-//! back-offs, rests, and what the ledger counts. Only the start of an attempt may stay where it is: if state time had run
-//! ahead since then, the job is not charged for that.
+//! Timers move along, so that time limits, back-offs and rests last as long as they would have.
+//!
+//! A step forward is mostly time in which no master ran, so what was recorded of jobs stays, and their waiting and running times
+//! include it. After a step back it would lie in the future, and moves too. Only the start of an attempt may then stay where it is:
+//! if state time had run ahead since then, the job is not charged for that.
 
 use std::sync::Arc;
 
@@ -10,6 +12,7 @@ use berth_types::TaskPhase;
 use imbl::OrdMap;
 
 use super::State;
+use crate::command::TERMS_SINCE;
 
 /// A correction of state time.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +59,11 @@ impl State {
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         let shift = Shift::new(self.time_ms, now_ms);
         self.time_ms = now_ms;
-        self.shift_jobs(shift);
+        match u64::try_from(shift.by_ms) {
+            Ok(gap_ms) if self.cluster_version >= TERMS_SINCE => self.pass_gap(shift, gap_ms),
+            _ => self.shift_records(shift),
+        }
+        self.shift_timers(shift);
         self.shift_nodes(shift);
         self.each_queue(|queue| shift.apply(&mut queue.had_until_ms));
         if self.rollout.since_ms != 0 {
@@ -67,7 +74,19 @@ impl State {
         self.keys_from_ms = self.keys_from_ms.min(now_ms);
     }
 
-    fn shift_jobs(&mut self, shift: Shift) {
+    /// The gap may as well be clocks that were set, so it ends no job.
+    fn pass_gap(&mut self, shift: Shift, gap_ms: u64) {
+        each(&mut self.jobs, |job| {
+            if job.attempt.is_some() {
+                let job = Arc::make_mut(job);
+                job.uncounted_ms = job.uncounted_ms.saturating_add(gap_ms);
+            } else if job.epoch.0 > 0 {
+                shift.apply(&mut Arc::make_mut(job).not_before_ms);
+            }
+        });
+    }
+
+    fn shift_records(&mut self, shift: Shift) {
         each(&mut self.jobs, |job| {
             let job = Arc::make_mut(job);
             shift.apply(&mut job.submitted_ms);
@@ -88,6 +107,9 @@ impl State {
                 tasks.for_each(|task| shift.apply_to_phase(&mut task.phase));
             }
         });
+    }
+
+    fn shift_timers(&mut self, shift: Shift) {
         each(&mut self.reservations, |reservation| {
             shift.apply(&mut Arc::make_mut(reservation).since_ms);
         });

@@ -119,13 +119,26 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
         quota_milligpu: Some(64_000),
         weight: None,
         limit_milligpu: Some(NO_LIMIT),
+        time_limit_ms: None,
+        max_priority: None,
+        users: None,
     };
     let set = Command::SetQueue {
         name: name.clone(),
         change,
     };
+    let terms = Command::SetQueue {
+        name: name.clone(),
+        change: QueueChange {
+            time_limit_ms: Some(3_600_000),
+            max_priority: Some(-3),
+            users: Some(vec!["ann".into()]),
+            ..QueueChange::default()
+        },
+    };
     vec![
         ("SetQueue", set),
+        ("SetQueue terms", terms),
         ("DeleteQueue", Command::DeleteQueue { name }),
     ]
 }
@@ -178,6 +191,20 @@ fn orders() -> Vec<(&'static str, Command)> {
             order(JobChange::Requeue { hold: true }),
         ),
         ("ChangeJob limit", order(JobChange::Limit(300))),
+        (
+            "ChangeJob time limit",
+            order(JobChange::TimeLimit {
+                limit_ms: 60_000,
+                by_admin: true,
+            }),
+        ),
+        (
+            "RecordFreshStart",
+            Command::RecordFreshStart {
+                job: JobId(300),
+                epoch: Epoch(2),
+            },
+        ),
         ("ChangeJob step", order(JobChange::Step("ends".into()))),
         (
             "ChangeJob cancel",

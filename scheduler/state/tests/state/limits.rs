@@ -42,6 +42,7 @@ const LIMITS: [Limit; 10] = [
                 indices: Indices::below(n as u32),
                 limit: 1,
                 axes: Vec::new(),
+                max_failures: 0,
             }))
         },
         1_000_000,

@@ -215,6 +215,9 @@ fn queue_command(dice: Dice) -> Command {
         quota_milligpu: (b % 2 == 0).then(|| 500 * u64::from(c % 9)),
         weight: (b % 3 == 0).then(|| u32::from(c % 4)),
         limit_milligpu: (b % 7 < 4).then(|| 500 * u64::from(c % 16)),
+        time_limit_ms: (b % 11 == 1).then(|| 100_000 * u64::from(c % 3)),
+        max_priority: (b % 13 == 1).then(|| i32::from(c % 5)),
+        users: None,
     };
     Command::SetQueue { name, change }
 }

@@ -5,7 +5,7 @@
 //! node NAME gpus=4 model=a100 gpu_mem=40 cpu=16 mem=64 ports=100 inc=1 label=k:v rack=NAME
 //! submit NAME workers=2 | workers=1..4 gpus=1 (or 0.5) cpu=1 mem=1 types=a100,h100 gpu_mem=40 label=k:v prio=0
 //!        array=0-9%2 after=JOB:ok,JOB:any unmet=hold single=yes begin=MS hold=yes ends_with=GROUP ports=N nodes=n1,n2
-//!        within=rack again=yes (after its time limit)
+//!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes
 //!        queue=NAME gang=no restarts=3 backoff=1000 rule=fence limit=0 keep=3 now=yes key=NUMBER key_at=MS also=GROUP:WORKERS
 //! start JOB[@EPOCH] NODE:GPU,GPU … port=20000   several with `then`; `evict JOB[@EPOCH] WHY` before makes a reservation
 //! running JOB[@EPOCH] [RANK …]                  all ranks if none is named
@@ -16,7 +16,9 @@
 //! occupied NODE GPU why=TEXT                    by something that is no task, until `back`
 //! quarantine NODE [GPU] why=TEXT | return NODE [GPU] | review NODE [GPU] | tested NODE [GPU] pass=yes
 //! queue NAME quota=0 weight=1 limit=N           what is named; `queue NAME deleted` drops its rules
-//! order JOB hold|release|requeue|requeue-held|limit N|cancel INDICES
+//!        time_limit=MS max_priority=N users=ann,bob
+//! order JOB hold|release|requeue|requeue-held|limit N|cancel INDICES|time MS [admin=yes]
+//! fresh JOB[@EPOCH]                             its program has not read its checkpoint
 //! cancel JOB | expire JOB[@EPOCH] | reject JOB
 //! checkpoint JOB[@EPOCH] STEP save=MS bytes=N | damaged JOB@EPOCH STEP | progress JOB[@EPOCH] STEP step_us=N
 //! store NODE ADDRESS                            where others fetch checkpoints from it
@@ -39,8 +41,9 @@ use berth_state::{
 use berth_types::api::{Drain, Progress};
 use berth_types::{
     ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Epoch, Evidence, Finding, GpuShare,
-    HealthOrder, JobChange, JobId, JobSpec, Ledger, LostNodeRule, NodeId, Outage, QueueChange,
-    Rank, Sign, TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement, Unmet, When, Within,
+    HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule, NodeId, Outage,
+    QueueChange, Rank, Sign, TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement, Unmet,
+    Watch, When, Within,
 };
 
 use crate::make::{self, GIB};
@@ -482,6 +485,7 @@ impl Script {
                 job,
                 user: "bob".into(),
             },
+            "fresh" => Command::RecordFreshStart { job, epoch },
             "expire" => Command::ExpireAttempt { job, epoch },
             "pace" => Command::RecordPace {
                 job,
@@ -648,13 +652,17 @@ impl Script {
 }
 
 fn job_change(words: &Words<'_>) -> JobChange {
-    let number = || words.words[3].parse().expect("a number");
+    let number = || words.words[3].parse::<u32>().expect("a number");
     match words.words[2] {
         "hold" => JobChange::Hold,
         "release" => JobChange::Release,
         "requeue" => JobChange::Requeue { hold: false },
         "requeue-held" => JobChange::Requeue { hold: true },
         "limit" => JobChange::Limit(number()),
+        "time" => JobChange::TimeLimit {
+            limit_ms: number().into(),
+            by_admin: words.yes("admin"),
+        },
         _ => JobChange::CancelElements(words.words[3].parse().expect("indices")),
     }
 }
@@ -678,6 +686,7 @@ fn order(words: &Words<'_>, spec: &mut JobSpec) {
             indices: indices.parse().expect("indices"),
             limit: limit.parse().expect("a limit"),
             axes: Vec::new(),
+            max_failures: words.number("max_failures", 0),
         }));
     }
     let after = text("after").into_iter().flat_map(|all| all.split(','));
@@ -699,7 +708,18 @@ fn order(words: &Words<'_>, spec: &mut JobSpec) {
     spec.starts.held = words.yes("hold");
     spec.ends_with = text("ends_with").map(str::to_owned);
     spec.restart.after_time_limit = words.yes("again").then_some(true);
+    spec.tasks.signal = text("signal").map(|_| LimitSignal {
+        signal: 10,
+        before_ms: words.number("signal", 0),
+    });
+    spec.checkpoint.watch = words.yes("watch").then(|| {
+        Arc::new(Watch {
+            pattern: "out/*.pt".into(),
+            complete: String::new(),
+        })
+    });
     let group = &mut spec.groups[0];
+    group.resources.per_node = words.number("per_node", 0);
     group.resources.ports = words.number("ports", 0);
     let nodes = text("nodes").into_iter().flat_map(|all| all.split(','));
     group.nodes = nodes.map(str::to_owned).collect();
@@ -721,6 +741,7 @@ fn queue(words: &Words<'_>) -> Command {
             .get(key)
             .map(|_| u64::from(words.milli(key, 0.0)))
     };
+    let text = |key| words.options.get(key);
     let change = QueueChange {
         quota_milligpu: milligpu("quota"),
         weight: words
@@ -728,6 +749,9 @@ fn queue(words: &Words<'_>) -> Command {
             .get("weight")
             .map(|_| words.number("weight", 1)),
         limit_milligpu: milligpu("limit"),
+        time_limit_ms: text("time_limit").map(|ms| ms.parse().expect("milliseconds")),
+        max_priority: text("max_priority").map(|most| most.parse().expect("a priority")),
+        users: text("users").map(|all| all.split_terminator(',').map(str::to_owned).collect()),
     };
     Command::SetQueue { name, change }
 }

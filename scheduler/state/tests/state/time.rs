@@ -1,6 +1,7 @@
 //! State time that is far from the clocks of those who submit, and how it is corrected.
 
 use berth_state::apply::{CommandResult, EARLIEST_MS, Rejection, apply};
+use berth_state::command::TERMS_SINCE;
 use berth_state::{Command, LogEntry};
 use berth_state::{KEY_WINDOW_MS, State};
 use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
@@ -200,4 +201,20 @@ fn a_back_off_lasts_as_long_as_it_would_have() {
         nonsense,
         CommandResult::Rejected(Rejection::BadTime(EARLIEST_MS - 1))
     );
+}
+
+#[test]
+fn what_was_recorded_stays_when_the_masters_were_down_for_a_day() {
+    let mut state = with_a_node(TERMS_SINCE);
+    let mut spec = make::job("limited", 1);
+    spec.time_limit_ms = HOUR;
+    run(&mut state, NOW, make::submit(make::key(NOW, 99), spec));
+    run(&mut state, NOW, make::start(1, &[0]));
+    assert!(is_new(&submit(&mut state, NOW + 1, NOW + 1)));
+    let now_ms = NOW + 1 + DAY;
+    run(&mut state, 0, Command::SetTime { now_ms });
+    let (running, waiting) = (&state.jobs[&JobId(1)], &state.jobs[&JobId(2)]);
+    assert_eq!((running.submitted_ms, waiting.submitted_ms), (NOW, NOW + 1));
+    assert_eq!(running.attempt.as_ref().unwrap().started_ms, NOW);
+    assert_eq!(running.deadline_ms(), Some(NOW + DAY + HOUR));
 }

@@ -191,6 +191,7 @@ fn elements_keep_their_values_from_version_8_on() {
                 names: vec!["LR".into()],
                 rows: vec![vec!["0.1".into()], vec!["0.2".into()]],
             }],
+            max_failures: 0,
         }));
         let mut state = State::new();
         run(&mut state, Command::SetClusterVersion { version });

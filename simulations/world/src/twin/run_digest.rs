@@ -58,6 +58,7 @@ impl RunDigest {
             | Command::SetDrain { .. }
             | Command::RecordCheckpoint { .. }
             | Command::RejectCheckpoint { .. }
+            | Command::RecordFreshStart { .. }
             | Command::RecordProgress { .. }
             | Command::SetMaster { .. }
             | Command::SetClusterVersion { .. }

@@ -189,6 +189,23 @@ pub unsafe extern "C" fn nvmlDeviceGetMigMode(
 }
 
 #[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
+    device: c::nvmlDevice_t,
+    info: *mut c::nvmlGpuFabricInfo_t,
+) -> c::nvmlReturn_t {
+    let answer = ask("nvmlDeviceGetGpuFabricInfo", device, |scene, _, gpu| {
+        Ok(c::nvmlGpuFabricInfo_t {
+            clusterUuid: [0; 16],
+            status: OK,
+            cliqueId: 0,
+            state: super::value(scene, gpu, "fabric_state")? as u8,
+        })
+    });
+    // SAFETY: passes on the caller's pointer.
+    unsafe { put(info, answer) }
+}
+
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
     device: c::nvmlDevice_t,
     count: *mut c_uint,

@@ -152,6 +152,17 @@ unsafe extern "C" fn fenced(
     SUCCESS
 }
 
+/// From now on this process outlives SIGTERM. Programs that it starts later would too.
+pub(super) fn ignore_sigterm() {
+    const SIGTERM: c_int = 15;
+    const IGNORE: usize = 1;
+    unsafe extern "C" {
+        fn signal(number: c_int, handler: usize) -> usize;
+    }
+    // SAFETY: the C library's signature, and no handler is run.
+    unsafe { signal(SIGTERM, IGNORE) };
+}
+
 /// A running server for one job.
 pub(super) struct Server {
     /// Never unloaded: its threads run until the process ends.

@@ -62,6 +62,8 @@ pub(crate) fn run(args: &Pmix) -> Outcome {
             return Ok(exit::NOT_STARTED + u8::from(error.kind() == ErrorKind::NotFound));
         }
     }
+    // The agent asks the ranks itself, and they need their server while they save.
+    library::ignore_sigterm();
     serve(&happened, &workers, own.len())
 }
 

@@ -104,6 +104,32 @@ impl Transition<'_> {
         Ok(())
     }
 
+    pub(in crate::apply) fn record_fresh_start(
+        &mut self,
+        id: JobId,
+        epoch: Epoch,
+    ) -> Result<(), Rejection> {
+        if self.known_job(id)?.epoch != epoch {
+            return Err(Rejection::StaleEpoch { job: id, epoch });
+        }
+        let given = self
+            .state
+            .job_mut(id)
+            .and_then(|job| match &mut job.attempt {
+                Some(attempt) => attempt.resumed_step.take(),
+                None => job.past.last_mut()?.resumed_step.take(),
+            });
+        if let Some(step) = given {
+            self.account(id, |account, _| account.on_fallback(0));
+            let text = format!(
+                "has started from the beginning in attempt {epoch}: its program did not read the checkpoint of step {step}, \
+                 which is kept; `checkpoint.resume` gives a program the option that it needs for that"
+            );
+            self.job_event("job.not_resumed", id, &text);
+        }
+        Ok(())
+    }
+
     /// An attempt has failed at once from a checkpoint whose files were whole. What is in them may be useless: one that is much smaller
     /// than the one before is left behind at once, others when they have failed a second start.
     pub(in crate::apply) fn leave_bad_checkpoint(&mut self, id: JobId, end: &AttemptEnd) {

@@ -7,9 +7,10 @@ use berth_types::{
 };
 
 use super::settle::may_run_again;
+use crate::apply::scale::resized_text;
 use crate::apply::{Rejection, transition::Transition};
 use crate::checkpoint::copies::within_reach;
-use crate::command::{Eviction, Start};
+use crate::command::{Eviction, Start, TERMS_SINCE};
 use crate::{Claim, Job, Tally, milligpu_of};
 
 impl Transition<'_> {
@@ -28,6 +29,10 @@ impl Transition<'_> {
         job.epoch = start.epoch;
         job.first_started_ms.get_or_insert(now);
         job.failure = None;
+        job.uncounted_ms = 0;
+        let before = job.past.last().map(|past| past.nodes.len());
+        let is_one_gang = matches!(job.spec.groups.as_slice(), [group] if group.gang);
+        let before = before.filter(|before| is_one_gang && *before != start.placements.len());
         for placement in &start.placements {
             let claim = Claim::of(job, placement);
             if let Some(node) = state.nodes.get_mut(&claim.node).map(Arc::make_mut) {
@@ -61,12 +66,32 @@ impl Transition<'_> {
             "starts as attempt {} on {}{}",
             start.epoch,
             self.placement_text(start),
-            resumed_step.map_or(String::new(), |step| format!(" from step {step}")),
+            resumed_step.map_or(String::new(), |step| format!(
+                " {}",
+                self.origin_text(start.job, step)
+            )),
         );
         self.job_event("job.started", start.job, &text);
+        if let Some(before) = before.filter(|_| self.state.cluster_version >= TERMS_SINCE) {
+            let text = format!(
+                "is resized: {}",
+                resized_text(before, start.placements.len())
+            );
+            self.job_event("job.resized", start.job, &text);
+        }
         self.open_account(start.job);
         self.ended.push(start.job);
         self.array_starts(start.job);
+    }
+
+    /// A program that knows nothing of Berth may or may not read what is put back for it.
+    pub(super) fn origin_text(&self, job: JobId, step: u64) -> String {
+        let is_watched =
+            (self.state.job(job)).is_some_and(|job| job.spec.checkpoint.watch.is_some());
+        match is_watched && self.state.cluster_version >= TERMS_SINCE {
+            true => format!("with the checkpoint of step {step}"),
+            false => format!("from step {step}"),
+        }
     }
 
     /// Such as `node n1` or `8 tasks on 2 nodes`.
@@ -166,8 +191,7 @@ impl Transition<'_> {
         if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
             return Ok(());
         }
-        let limit_ms = known.spec.time_limit_ms;
-        let is_over = limit_ms > 0 && self.now() >= attempt.started_ms.saturating_add(limit_ms);
+        let is_over = known.deadline_ms().is_some_and(|ms| self.now() >= ms);
         // The limit is for work. A job that waits for a node has not had its time.
         if self.stop_waiting(job, is_over) {
             return Ok(());

@@ -20,6 +20,7 @@ use berth_types::{
 
 use super::tasks::end_of_group;
 use crate::apply::transition::Transition;
+use crate::command::TERMS_SINCE;
 use crate::{FinishedJob, HoldCause, Job, MAX_PAST, State, Tally, outcome_class, ports_of};
 
 /// Exit code by which a task asks for its job to be queued again (`EX_TEMPFAIL`).
@@ -48,6 +49,9 @@ const HELD_SINCE: u32 = 6;
 const SHORT_RUN_MS: u64 = 10_000;
 /// So many such attempts in a row that asked to be queued again are enough.
 const MAX_SHORT_RUNS: u32 = 10;
+
+/// Said of a job that may have taken its signal for the order to stop.
+const AFTER_SIGNAL: &str = "after the signal before its time limit; a program that is not done by then exits with 75 to go on";
 
 /// How a job goes on.
 enum Next {
@@ -113,6 +117,7 @@ impl Transition<'_> {
             state.speculations.remove(&(id, rank));
         }
         let counts = state.cluster_version >= LEDGER_COUNTS_SINCE;
+        let heeds_signals = state.cluster_version >= TERMS_SINCE;
         let account = state.accounts.get(&id).filter(|_| counts);
         let least_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
         let Some(job) = state.job_mut(id) else {
@@ -123,6 +128,13 @@ impl Transition<'_> {
         let end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
             AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
+        };
+        // Most handlers of the signal save and exit with 0. A program that was done all the same ends at once in its next attempt.
+        let is_warned =
+            heeds_signals && end == AttemptEnd::Completed && ended_after_signal(job, &attempt);
+        let end = match is_warned && goes_on(job) {
+            true => AttemptEnd::TimedOut,
+            false => end,
         };
         job.attained_gpu_ms = job
             .attained_gpu_ms
@@ -141,10 +153,17 @@ impl Transition<'_> {
             self.clear_failures(&nodes);
             self.vouch(id, &nodes, false);
         }
-        match self.next(id, &end) {
+        self.go_on(id, &end, is_warned);
+    }
+
+    fn go_on(&mut self, id: JobId, end: &AttemptEnd, is_warned: bool) {
+        match self.next(id, end) {
+            Some(Next::Finish(outcome, reason)) if is_warned => {
+                self.finish(id, outcome, format!("{reason}, {AFTER_SIGNAL}"));
+            }
             Some(Next::Finish(outcome, reason)) => self.finish(id, outcome, reason),
             Some(Next::Queue { not_before_ms, why }) => {
-                self.leave_bad_checkpoint(id, &end);
+                self.leave_bad_checkpoint(id, end);
                 self.queue_again(id, not_before_ms, &why);
             }
             Some(Next::Hold(why)) => self.hold(id, HoldCause::Loop, &why),
@@ -231,8 +250,8 @@ impl Transition<'_> {
             job.spec = spec;
         }
         let number = job.epoch.0.max(floor).saturating_add(1);
-        let from = match job.checkpoints.first() {
-            Some(checkpoint) => format!("from step {}", checkpoint.step),
+        let from = match job.checkpoints.first().map(|checkpoint| checkpoint.step) {
+            Some(step) => self.origin_text(id, step),
             None => "from the beginning".to_owned(),
         };
         self.consider(id);
@@ -248,9 +267,14 @@ impl Transition<'_> {
         self.state.leave_pending(id);
         let ledger = self.close_account(id);
         self.state.next_specs.remove(&id);
+        let element = self.state.job(id).and_then(|job| job.element);
+        let element = element.filter(|_| self.state.cluster_version >= TERMS_SINCE);
         self.of_array(id, |progress| {
             progress.live = progress.live.saturating_sub(1);
             progress.count(outcome, 1);
+            if let Some(element) = element {
+                progress.note_failure(element.index, outcome);
+            }
         });
         self.state.leave_order(id);
         let Some(job) = self.state.jobs.remove(&id) else {
@@ -350,6 +374,15 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
         | AttemptEnd::GpuFault { .. }
         | AttemptEnd::Evicted { .. } => true,
     }
+}
+
+/// True if a task ran until the signal before the time limit was due.
+fn ended_after_signal(job: &Job, attempt: &Attempt) -> bool {
+    job.signal_after_ms().is_some_and(|after_ms| {
+        let due_ms = attempt.started_ms.saturating_add(after_ms);
+        let mut phases = attempt.tasks.iter().map(|task| task.phase);
+        phases.any(|phase| matches!(phase, TaskPhase::Ended { at_ms, .. } if at_ms >= due_ms))
+    })
 }
 
 /// True if a job is to go on after its time limit. One that has saved nothing since would only begin again.

@@ -16,8 +16,10 @@ use berth_types::{
 
 use super::fencing::lost_nodes;
 use super::lifecycle::is_to_run_again;
+use super::settle::may_run_again;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
+use crate::command::TERMS_SINCE;
 use crate::ledger::Account;
 use crate::{Claim, Job, Speculation, State};
 
@@ -151,7 +153,33 @@ impl Transition<'_> {
             None if exit.node_fault => AttemptEnd::NotStarted { reason },
             None => AttemptEnd::Failed { rank, code, reason },
         };
+        self.put_cause_first(job, &end, exit.at_ms);
         self.attempt_failed(job, rank, end);
+    }
+
+    /// Ranks fail within moments of the one that took them along, and their nodes may tell it sooner. The earliest failure counts.
+    fn put_cause_first(&mut self, id: JobId, end: &AttemptEnd, at_ms: u64) {
+        let is_new = self.state.cluster_version >= TERMS_SINCE;
+        let is_failure = is_new && matches!(end, AttemptEnd::Failed { .. });
+        let Some(job) = self.state.job(id).filter(|_| is_failure) else {
+            return;
+        };
+        let Some(attempt) = &job.attempt else {
+            return;
+        };
+        let AttemptPhase::Stopping(told @ AttemptEnd::Failed { rank, .. }) = &attempt.phase else {
+            return;
+        };
+        let task = attempt.tasks.get(rank.0 as usize).map(|task| task.phase);
+        let is_earlier =
+            matches!(task, Some(TaskPhase::Ended { at_ms: told_ms, .. }) if at_ms < told_ms);
+        // An end for good has not waited for lost nodes, so it must stay one; and the other way round.
+        if is_earlier
+            && may_run_again(job, told) == may_run_again(job, end)
+            && let Some(attempt) = self.state.job_mut(id).and_then(|job| job.attempt.as_mut())
+        {
+            attempt.phase = AttemptPhase::Stopping(end.clone());
+        }
     }
 
     /// The attempt stops, or, if the task's group is no gang, remembers its first failure. An attempt that is being

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::{DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules};
+use berth_types::units::exact_duration;
+use berth_types::{DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules, QueueTerms};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
@@ -19,18 +20,29 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         let known = rules_of(self.state, name);
         let rules = known.unwrap_or_default().with(change);
-        let faults = rules.faults(name);
+        let before = self
+            .state
+            .terms
+            .get(name)
+            .map(|terms| QueueTerms::clone(terms));
+        let before = before.unwrap_or_default();
+        let terms = before.clone().with(change);
+        let faults = [rules.faults(name), terms.faults()].concat();
         if !faults.is_empty() {
             return Err(Rejection::BadQueue(faults));
         }
-        if known == Some(rules) {
+        if known == Some(rules) && terms == before {
             return Ok(());
         }
         if known.is_none() && self.state.queues.len() >= MAX_QUEUES {
             return Err(Rejection::TooManyQueues(MAX_QUEUES));
         }
         self.put_rules(name, rules);
-        let text = format!("queue {name} {}", rules_text(&rules));
+        let text = format!("queue {name} {}{}", rules_text(&rules), terms_text(&terms));
+        match terms == QueueTerms::default() {
+            true => self.state.terms.remove(name),
+            false => self.state.terms.insert(name.into(), Arc::new(terms)),
+        };
         self.event("queue.set", None, None, text);
         Ok(())
     }
@@ -39,11 +51,12 @@ impl Transition<'_> {
     pub(in crate::apply) fn delete_queue(&mut self, name: &str) -> Result<(), Rejection> {
         let known = rules_of(self.state, name);
         let known = known.ok_or_else(|| Rejection::NoSuchQueue(name.to_owned()))?;
+        let had_terms = self.state.terms.remove(name).is_some();
         if name != DEFAULT_QUEUE {
             self.state.queues.remove(name);
             self.state.regroup_jobs();
             self.keep_within_limits();
-        } else if known == QueueRules::default() {
+        } else if known == QueueRules::default() && !had_terms {
             return Ok(());
         } else {
             self.put_rules(name, QueueRules::default());
@@ -110,4 +123,15 @@ fn rules_text(rules: &QueueRules) -> String {
         "has a quota of {quota} GPUs, {limit}, and weight {}",
         rules.weight
     )
+}
+
+fn terms_text(terms: &QueueTerms) -> String {
+    let time = Some(terms.time_limit_ms).filter(|ms| *ms > 0);
+    let users = Some(terms.users.len()).filter(|users| *users > 0);
+    let parts = [
+        time.map(|ms| format!("; jobs run for at most {}", exact_duration(ms))),
+        (terms.max_priority).map(|most| format!("; priorities go up to {most}")),
+        users.map(|users| format!("; it is open to {users} of the users")),
+    ];
+    parts.into_iter().flatten().collect()
 }

@@ -10,7 +10,7 @@ use crate::apply::{Rejection, transition::Transition};
 pub const EARLIEST_MS: u64 = 315_532_800_000;
 
 impl Transition<'_> {
-    /// How long anything has lasted, and how long it still may, stays as it was.
+    /// How long anything may still last stays as it was.
     pub(in crate::apply) fn set_time(&mut self, now_ms: u64) -> Result<(), Rejection> {
         if now_ms < EARLIEST_MS {
             return Err(Rejection::BadTime(now_ms));

@@ -131,6 +131,7 @@ impl Transition<'_> {
 
     /// Elements of an array have ended or started: others may follow, or it is over.
     pub(in crate::apply) fn review_array(&mut self, id: JobId) {
+        self.stop_after_failures(id);
         self.unfold(id);
         let progress = self.state.jobs.get(&id).and_then(|job| job.array.as_ref());
         let Some(progress) = progress.filter(|progress| progress.is_over()) else {
@@ -138,6 +139,37 @@ impl Transition<'_> {
         };
         let (outcome, told) = (progress.outcome(), progress.told());
         self.finish(id, outcome, told);
+    }
+
+    /// With `max_failures`, elements that have never started do not. Those that have may finish.
+    fn stop_after_failures(&mut self, id: JobId) {
+        let Some(array) = self.state.jobs.get(&id).cloned() else {
+            return;
+        };
+        let (Some(spec), Some(progress)) = (&array.spec.array, &array.array) else {
+            return;
+        };
+        let waits = progress.left > 0 || progress.live > progress.placed;
+        if spec.max_failures == 0 || progress.failures() < spec.max_failures || !waits {
+            return;
+        }
+        let first = array.element_at(0);
+        let elements = self.state.jobs.range(first..=array.last_element());
+        let new = elements.filter(|(_, job)| job.epoch.0 == 0);
+        let new = new.map(|(id, _)| u32::try_from(id.0 - first.0).unwrap_or(u32::MAX));
+        let new: Vec<u32> = new.collect();
+        if new.is_empty() && progress.left == 0 {
+            return;
+        }
+        let text = format!(
+            "starts no more elements: {} have failed, and `max_failures` is {}",
+            progress.failures(),
+            spec.max_failures
+        );
+        self.job_event("job.cancelling", id, &text);
+        let mut positions = self.cancel_live(&array, "", |at| new.binary_search(&at).is_ok());
+        positions.extend(progress.next..spec.len());
+        self.skip(id, positions);
     }
 
     /// Cancels all elements.

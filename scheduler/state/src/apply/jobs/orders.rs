@@ -1,12 +1,13 @@
 //! What people want of a job that they have submitted.
 
-use berth_types::{AttemptEnd, AttemptPhase, JobChange, JobId};
+use berth_types::units::exact_duration;
+use berth_types::{AttemptEnd, AttemptPhase, Fault, JobChange, JobId, JobSpec};
 
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
 use crate::command::JobOrder;
-use crate::{Hold, HoldCause};
+use crate::{Hold, HoldCause, Job};
 
 impl Transition<'_> {
     pub(in crate::apply) fn change_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
@@ -16,6 +17,9 @@ impl Transition<'_> {
             JobChange::Release => self.release_job(job, user),
             JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
             JobChange::Limit(limit) => self.limit_array(job, *limit, user),
+            JobChange::TimeLimit { limit_ms, by_admin } => {
+                self.limit_time(job, *limit_ms, (user, *by_admin))
+            }
             JobChange::Step(text) => {
                 self.known_job(job)?;
                 self.job_event("job.step", job, &short(text));
@@ -47,6 +51,53 @@ impl Transition<'_> {
             self.stop(id, AttemptEnd::Evicted { reason });
             self.review(id);
         }
+        Ok(())
+    }
+
+    /// Another time limit for a job, or for an array and its elements.
+    fn limit_time(
+        &mut self,
+        id: JobId,
+        limit_ms: u64,
+        (user, by_admin): (&str, bool),
+    ) -> Result<(), Rejection> {
+        let known = self.known_job(id)?;
+        let all = self.state.jobs.range(id..=known.last_element());
+        let all: Vec<&Job> = all.map(|(_, job)| &**job).collect();
+        let spec = JobSpec {
+            time_limit_ms: limit_ms,
+            ..JobSpec::clone(&known.spec)
+        };
+        let mut faults = spec.faults_at(self.state.cluster_version);
+        if !by_admin {
+            let terms = self.state.terms_of(&spec);
+            faults.extend(terms.and_then(|(name, terms)| terms.too_long(name, limit_ms)));
+            // 0 is the longest.
+            let grows =
+                |job: &&Job| limit_ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1);
+            if all.iter().any(|job| job.attempt.is_some() && grows(job)) {
+                let what = "the job runs, and others have been planned around its end";
+                faults.push(Fault::new("time_limit", what, "ask an admin for more time"));
+            }
+        }
+        if !faults.is_empty() {
+            return Err(Rejection::BadSpec(faults));
+        }
+        for job in Vec::from_iter(all.iter().map(|job| job.id)) {
+            self.amend_spec(job, |spec| spec.time_limit_ms = limit_ms);
+            let attempt = self
+                .state
+                .jobs
+                .get(&job)
+                .and_then(|job| job.attempt.as_ref());
+            let tasks = attempt.into_iter().flat_map(|attempt| &attempt.tasks);
+            self.touched.extend(tasks.map(|task| task.placement.node));
+        }
+        let told = match limit_ms {
+            0 => "has no time limit any more".to_owned(),
+            ms => format!("has a time limit of {}", exact_duration(ms)),
+        };
+        self.job_event("job.limited", id, &format!("{told}{}", by(user)));
         Ok(())
     }
 

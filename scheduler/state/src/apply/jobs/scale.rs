@@ -87,6 +87,14 @@ pub fn workers_text(workers: &RangeInclusive<u32>) -> String {
     }
 }
 
+/// What follows for a training from another number of workers.
+pub fn resized_text(before: usize, now: usize) -> String {
+    format!(
+        "{now} instead of {before} workers; if the program sets its batch for each worker, the global batch becomes {now}/{before} \
+         of what it was, and its learning rate and steps per epoch may no longer fit"
+    )
+}
+
 /// True if each group has a size that the spec allows.
 fn has_size_of(attempt: &Attempt, spec: &JobSpec) -> bool {
     let mut groups = (0u16..).zip(&spec.groups);

@@ -284,3 +284,21 @@ fn suits(resources: &Resources, gpu: &GpuInfo) -> bool {
     let model = types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(&gpu.model));
     model && gpu.mem_bytes >= resources.gpu_mem_bytes
 }
+
+/// No node has more workers of a group than that allows.
+pub(super) fn check_spread(spec: &JobSpec, start: &Start) -> Result<(), PlanFault> {
+    let mut counts: BTreeMap<(u16, NodeId), u32> = BTreeMap::new();
+    for placement in &start.placements {
+        let group = spec.groups.get(usize::from(placement.group));
+        let Some(most @ 1..) = group.map(|group| group.resources.per_node) else {
+            continue;
+        };
+        let (job, node) = (start.job, placement.node);
+        let count = counts.entry((placement.group, node)).or_default();
+        *count += 1;
+        if *count > most {
+            return Err(PlanFault::WrongNode { job, node });
+        }
+    }
+    Ok(())
+}

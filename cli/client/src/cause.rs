@@ -1,0 +1,160 @@
+//! What made an attempt fail, in the words of the worker that began it.
+//!
+//! When one rank of a training dies, all others fail within moments on their connections to it, and what they print says nothing.
+
+use std::time::Duration;
+
+use berth_proto::v1::{LogStream, LogsRequest};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobView};
+use futures_util::future::join_all;
+
+use crate::client::Client;
+use crate::logs::{copy, of_attempt};
+use crate::workers::{self, MAX_FOLLOWED};
+
+/// So much of the end of a log is read. The traces of a launcher follow those of its processes.
+const TAIL_BYTES: u64 = 64 << 10;
+/// Lines that are shown, and characters of each.
+const SHOWN: (usize, usize) = (10, 400);
+/// A node that does not answer by then is left out.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// What follows from the failure of somebody else, in small letters.
+const SYMPTOMS: [&str; 12] = [
+    "reset by peer",
+    "closed by peer",
+    "connection closed",
+    "broken pipe",
+    "remote process exited",
+    "ncclremoteerror",
+    "distnetworkerror",
+    "collective operation timeout",
+    "childfailederror",
+    "calledprocesserror",
+    "signalexception",
+    "rendezvous",
+];
+
+/// The worker whose failure came first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cause {
+    /// The attempt.
+    pub epoch: Epoch,
+    /// The worker.
+    pub rank: u32,
+    /// Its last lines. If they do not have the error itself, that stands before them.
+    pub lines: Vec<String>,
+}
+
+/// The newest attempt, if a task has failed in it; with that task.
+pub fn failed_attempt(job: &JobView, epoch: Option<Epoch>) -> Option<(Epoch, u32)> {
+    let past = job.past.iter().map(|past| (past.epoch, Some(&past.end)));
+    let current = job.attempt.iter().map(|attempt| match &attempt.phase {
+        AttemptPhase::Stopping(end) => (attempt.epoch, Some(end)),
+        AttemptPhase::Starting | AttemptPhase::Running => (attempt.epoch, None),
+    });
+    let mut all = past.chain(current);
+    match all.rfind(|(own, _)| epoch.is_none_or(|epoch| epoch == *own))? {
+        // 75 asks for another attempt.
+        (epoch, Some(AttemptEnd::Failed { rank, code, .. })) if ![-1, 75].contains(code) => {
+            Some((epoch, rank.0))
+        }
+        _ => None,
+    }
+}
+
+/// The cause of the failure of an attempt, or of the newest one. `None` if it has not failed, or its output cannot be read.
+pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<Cause> {
+    let (epoch, first) = failed_attempt(job, epoch)?;
+    let read = |rank| async move { (rank, tail(client, job, epoch, rank).await) };
+    let mut found = read(first).await;
+    // A process closes its connections before it ends, so a peer can be seen to end first.
+    if error_in(&found.1).is_none() && found.1.iter().any(|line| is_symptom(line)) {
+        let others =
+            (0..workers::with_output(job, epoch).min(MAX_FOLLOWED)).filter(|rank| *rank != first);
+        let mut others = join_all(others.map(read)).await.into_iter();
+        found = others
+            .find(|(_, lines)| error_in(lines).is_some())
+            .unwrap_or(found);
+    }
+    let (rank, lines) = (found.0, shown(&found.1));
+    (!lines.is_empty()).then_some(Cause { epoch, rank, lines })
+}
+
+/// The last lines of standard error; those of standard output if there are none.
+async fn tail(client: &Client, job: &JobView, epoch: Epoch, rank: u32) -> Vec<String> {
+    for stream in [LogStream::Stderr, LogStream::Stdout] {
+        let request = LogsRequest {
+            stream: stream.into(),
+            follow: false,
+            tail_bytes: Some(TAIL_BYTES),
+            ..of_attempt(job.id, epoch, rank)
+        };
+        let mut bytes = Vec::new();
+        let is_read = matches!(
+            tokio::time::timeout(PATIENCE, copy(client, request, &mut bytes)).await,
+            Ok(Ok(()))
+        );
+        let text = String::from_utf8_lossy(&bytes);
+        // Of a progress bar, what was drawn last.
+        let lines = text
+            .lines()
+            .filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
+        let lines: Vec<String> = lines
+            .map(|line| line.chars().take(SHOWN.1).collect())
+            .collect();
+        if !lines.is_empty() || !is_read {
+            return lines;
+        }
+    }
+    Vec::new()
+}
+
+fn is_symptom(line: &str) -> bool {
+    let line = line.to_lowercase();
+    SYMPTOMS.iter().any(|symptom| line.contains(symptom))
+}
+
+/// The last line that names an error of the worker's own, such as `torch.OutOfMemoryError: CUDA out of memory`.
+fn error_in(lines: &[String]) -> Option<usize> {
+    let is_name = |word: &str| {
+        word.len() > "Error:".len() && (word.ends_with("Error:") || word.ends_with("Exception:"))
+    };
+    // PyTorch puts `[rank3]:` before each line.
+    let is_error = |line: &String| {
+        line.split_whitespace().take(2).any(is_name) || line.contains("out of memory")
+    };
+    lines
+        .iter()
+        .rposition(|line| is_error(line) && !is_symptom(line))
+}
+
+fn shown(lines: &[String]) -> Vec<String> {
+    let from = lines.len().saturating_sub(SHOWN.0);
+    let earlier = error_in(lines).filter(|at| *at < from);
+    let earlier = earlier
+        .into_iter()
+        .flat_map(|at| [lines[at].clone(), "…".to_owned()]);
+    earlier.chain(lines[from..].iter().cloned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_is_shown_although_its_peers_and_its_launcher_have_said_more() {
+        let own = "[rank3]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB";
+        let peer = "[rank2]: RuntimeError: [../gloo/transport/tcp/pair.cc:534] Connection closed by peer [10.0.0.2]:4711";
+        let mut lines = vec![
+            "step 7",
+            own,
+            peer,
+            "torch.distributed.elastic.multiprocessing.errors.ChildFailedError: ",
+        ];
+        lines.extend(["  time : today"; 12]);
+        let lines: Vec<String> = lines.into_iter().map(String::from).collect();
+        assert_eq!(shown(&lines)[..3], [own, "…", "  time : today"]);
+        assert_eq!(error_in(&lines[2..]), None);
+        assert_eq!(shown(&lines[..3]), lines[..3]);
+    }
+}

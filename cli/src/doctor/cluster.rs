@@ -1,0 +1,130 @@
+//! What the masters know of themselves and of the nodes, judged.
+
+use berth_types::api::{MasterView, NodeView};
+use berth_types::diagnosis::Diagnosis;
+use berth_types::diagnosis::Verdict::{Fault, Warning};
+use berth_types::{HealthStage, IsolationKind, NodeState};
+
+use crate::local::gpus::are_declared;
+
+/// NTP keeps clocks far closer than this.
+pub(super) const MAX_CLOCK_MS: u64 = 2_000;
+
+pub(super) fn of_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosis> {
+    let mut all = Vec::new();
+    for master in masters {
+        let (id, address) = (master.id, &master.info.address);
+        if !master.reachable {
+            let cure = format!("start berth-scheduler there, or `berth masters replace {id}`");
+            all.push(Diagnosis::new(
+                "masters",
+                Fault,
+                format!("master {id} at {address} does not answer"),
+                cure,
+            ));
+        }
+        if let Some(ms) = master
+            .clock_ahead_ms
+            .map(i64::unsigned_abs)
+            .filter(|ms| *ms > MAX_CLOCK_MS)
+        {
+            let finding = format!("that of master {id} is {} s off the others'", ms / 1_000);
+            all.push(Diagnosis::new(
+                "clock",
+                Fault,
+                finding,
+                "run chrony or systemd-timesyncd there",
+            ));
+        }
+    }
+    if !alarm.is_empty() {
+        all.push(Diagnosis::new(
+            "masters",
+            Fault,
+            alarm,
+            "see docs/operate/troubleshooting.md",
+        ));
+    }
+    if all.is_empty() {
+        all.push(Diagnosis::ok(
+            "masters",
+            format!("{0} of {0} answer", masters.len()),
+        ));
+    }
+    all
+}
+
+pub(super) fn takes_jobs(node: &NodeView) -> bool {
+    node.connected && node.state == NodeState::Ready && node.reason.is_empty()
+}
+
+pub(super) fn hides_gpus(node: &NodeView) -> bool {
+    node.isolation.enforced.iter().any(|name| name == "devices")
+}
+
+pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
+    let (name, reason) = (&node.spec.name, &node.reason);
+    if !node.connected || node.state == NodeState::Lost {
+        let cure =
+            "`systemctl status berth-agent` there; its log says why it does not reach the masters";
+        return vec![Diagnosis::new("agent", Fault, "it is not in contact", cure)];
+    }
+    let mut all = Vec::new();
+    if !takes_jobs(node) {
+        let cure = format!(
+            "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"
+        );
+        all.push(Diagnosis::new(
+            "agent",
+            Fault,
+            format!("the node takes no jobs: {reason}"),
+            cure,
+        ));
+    }
+    for health in node
+        .health
+        .iter()
+        .filter(|health| !matches!(health.stage, HealthStage::Healthy | HealthStage::Suspect))
+    {
+        let seen = health
+            .evidence
+            .last()
+            .or(health.history.last())
+            .map_or("", |note| &note.text);
+        all.extend(health.gpu.map(|gpu| {
+            let cure = format!("reset or replace it, then `berth node return {name} --gpu {gpu}`");
+            Diagnosis::new(
+                "driver",
+                Fault,
+                format!("GPU {gpu} is out of service: {seen}"),
+                cure,
+            )
+        }));
+    }
+    if node.isolation.kind != IsolationKind::Cgroup {
+        let cure = "run the agent by its systemd unit, or set `isolation.cgroup`";
+        all.push(Diagnosis::new(
+            "control groups",
+            Warning,
+            format!("tasks have none ({})", node.isolation.note),
+            cure,
+        ));
+    }
+    if are_declared(node) {
+        let cure = "set gpus = \"auto\" where there is a driver of NVIDIA";
+        all.push(Diagnosis::new(
+            "driver",
+            Warning,
+            "its GPUs are declared or pretended, and nobody reads them",
+            cure,
+        ));
+    } else if node.spec.gpus.len() > 1 && !hides_gpus(node) {
+        let finding =
+            "a job can open the GPUs of others; only CUDA_VISIBLE_DEVICES keeps it to its own";
+        let cure = format!(
+            "run the agent as root, with control groups; `berth node {name}` says what is missing"
+        );
+        all.push(Diagnosis::new("GPUs of a job", Warning, finding, cure));
+    }
+    all
+}

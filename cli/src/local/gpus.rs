@@ -1,0 +1,53 @@
+//! The GPUs of a cluster on this machine: the real ones, or pretended ones.
+
+use std::process::{Command, Stdio};
+
+use berth_types::api::NodeView;
+use berth_types::diagnosis::GpusSeen;
+
+use super::daemons::AGENT;
+use super::process::find_program;
+use crate::console::note;
+use crate::failure::Failure;
+
+/// True if NVIDIA's driver lists a GPU.
+pub(crate) fn has_real() -> Result<bool, Failure> {
+    let program = find_program(AGENT)?;
+    let asked = Command::new(&program)
+        .args(["doctor", "--gpus"])
+        .stderr(Stdio::null())
+        .output();
+    let told = asked.map_err(|e| Failure::file(&program, e))?.stdout;
+    let seen: GpusSeen = serde_json::from_slice(&told).unwrap_or_default();
+    if let Some(why) = seen
+        .failure
+        .filter(|_| std::path::Path::new("/dev/nvidiactl").exists())
+    {
+        note(&format!(
+            "note: NVIDIA's driver cannot be used ({why}); `berth doctor --local` says more"
+        ));
+    }
+    Ok(seen.listed > 0)
+}
+
+/// True if its GPUs stand in its configuration, and no driver has told of them.
+pub(crate) fn are_declared(node: &NodeView) -> bool {
+    node.spec
+        .gpus
+        .iter()
+        .any(|gpu| gpu.uuid.starts_with("SIM-"))
+}
+
+/// Such as `8 GPUs (h100)`.
+pub(crate) fn told(nodes: &[NodeView]) -> String {
+    let gpus = Vec::from_iter(nodes.iter().flat_map(|node| &node.spec.gpus));
+    let noun = if gpus.len() == 1 { "GPU" } else { "GPUs" };
+    match gpus.first() {
+        None => "no GPUs".to_owned(),
+        Some(_) if nodes.iter().any(are_declared) => format!(
+            "{} pretended {noun}, which programs do not find",
+            gpus.len()
+        ),
+        Some(first) => format!("this machine's {} {noun} ({})", gpus.len(), first.model),
+    }
+}

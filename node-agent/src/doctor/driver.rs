@@ -1,0 +1,226 @@
+//! One look at the driver, through the probe: a driver that hangs holds up only that.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use berth_types::diagnosis::{Diagnosis, GpusSeen, Verdict};
+use berth_types::{GpuCondition, GpuReading};
+
+use crate::gpu::inventory::FABRIC_DOWN;
+use crate::gpu::line::{Driver, Line};
+use crate::launch::devices;
+
+/// Without persistence mode, the first call takes seconds for each GPU.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// What the probe has said.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    driver: Option<Driver>,
+    failure: Option<String>,
+    /// The first of each GPU.
+    readings: Vec<GpuReading>,
+}
+
+/// Listens to a probe until it has read each GPU once.
+pub(super) fn survey() -> io::Result<Survey> {
+    let mut probe = Command::new(std::env::current_exe()?);
+    let probe = probe
+        .arg("nvml-probe")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut probe = probe.stderr(Stdio::null()).spawn()?;
+    let (tell, lines) = mpsc::channel();
+    if let Some(output) = probe.stdout.take() {
+        let mut said = BufReader::new(output).lines().map_while(Result::ok);
+        std::thread::spawn(move || said.try_for_each(|line| tell.send(line)));
+    }
+    let (mut survey, deadline) = (Survey::default(), Instant::now() + PATIENCE);
+    while !survey.is_whole()
+        && let Ok(line) = lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        survey.hear(Line::decode(&line).ok());
+    }
+    // Not waited for: a process that hangs in the driver does not end.
+    let _ = probe.kill();
+    Ok(survey)
+}
+
+impl Survey {
+    fn hear(&mut self, line: Option<Line>) {
+        match line {
+            Some(Line::Driver(driver)) => self.driver = Some(driver),
+            Some(Line::Failed { why }) => self.failure = Some(why),
+            Some(Line::Reading { reading, .. })
+                if self.readings.iter().all(|r| r.index != reading.index) =>
+            {
+                self.readings.push(*reading);
+            }
+            _ => {}
+        }
+    }
+
+    fn listed(&self) -> usize {
+        self.driver.as_ref().map_or(0, |driver| driver.gpus.into())
+    }
+
+    fn is_whole(&self) -> bool {
+        self.failure.is_some() || self.driver.is_some() && self.readings.len() >= self.listed()
+    }
+
+    fn silent(&self) -> usize {
+        let answering = self
+            .readings
+            .iter()
+            .filter(|r| r.condition == GpuCondition::Answering);
+        self.listed().saturating_sub(answering.count())
+    }
+
+    pub(super) fn seen(self) -> GpusSeen {
+        let opens = |minor: &u32| File::open(format!("/dev/nvidia{minor}")).is_ok();
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        GpusSeen {
+            listed: count(self.listed()),
+            silent: count(self.silent()),
+            open: count(devices::minors().into_iter().filter(opens).count()),
+            failure: self.failure.or_else(|| {
+                self.driver
+                    .is_none()
+                    .then(|| "it does not answer".to_owned())
+            }),
+        }
+    }
+
+    /// For a machine with so many of NVIDIA's GPUs on its PCI bus.
+    pub(super) fn diagnose(&self, on_bus: usize) -> Vec<Diagnosis> {
+        let mut all = vec![self.of_driver(on_bus)];
+        let fabric = self
+            .readings
+            .iter()
+            .filter_map(|reading| reading.fabric_up)
+            .min();
+        all.extend(fabric.map(|is_up| match is_up {
+            true => Diagnosis::ok("fabric", "set up"),
+            false => Diagnosis::new(
+                "fabric",
+                Verdict::Fault,
+                FABRIC_DOWN,
+                "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`",
+            ),
+        }));
+        let is_divided =
+            |reading: &&GpuReading| reading.mig.as_ref().is_some_and(|mig| mig.enabled);
+        all.extend(self.readings.iter().filter(is_divided).map(|reading| {
+            let finding = format!("MIG divides GPU {}, so it takes no tasks", reading.index);
+            Diagnosis::new(
+                "driver",
+                Verdict::Warning,
+                finding,
+                format!("`nvidia-smi -i {} -mig 0`", reading.index),
+            )
+        }));
+        all
+    }
+
+    fn of_driver(&self, on_bus: usize) -> Diagnosis {
+        let fault = |finding: String, cure| Diagnosis::new("driver", Verdict::Fault, finding, cure);
+        let (listed, reset) = (
+            self.listed(),
+            "look for Xid in `dmesg`; reset the GPU, or restart the machine",
+        );
+        match (&self.failure, &self.driver) {
+            (Some(why), _) if on_bus == 0 && !why.to_lowercase().contains("mismatch") => {
+                Diagnosis::ok("driver", "this machine has no GPU of NVIDIA")
+            }
+            (Some(why), _) => fault(
+                format!("the driver cannot be used: {why}"),
+                "install NVIDIA's driver, or restart the machine after an update of it; `nvidia-smi` must work",
+            ),
+            (None, None) => fault("the driver does not answer".to_owned(), reset),
+            _ if listed < on_bus => fault(
+                format!("the driver lists {listed} of the {on_bus} GPUs on the bus"),
+                reset,
+            ),
+            _ if self.silent() > 0 => fault(
+                format!("{} of {listed} GPUs do not answer", self.silent()),
+                reset,
+            ),
+            (None, Some(driver)) => {
+                let version = driver.version.as_deref().unwrap_or("of unknown version");
+                Diagnosis::ok("driver", format!("{version}, with {listed} GPUs"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::telemetry::GpuMig;
+
+    use super::*;
+
+    fn survey(listed: u16, change: impl Fn(&mut GpuReading)) -> Survey {
+        let mut survey = Survey::default();
+        let driver = Driver {
+            gpus: listed,
+            ..Driver::default()
+        };
+        survey.hear(Some(Line::Driver(driver)));
+        for index in 0..listed {
+            let mut reading = Box::new(GpuReading {
+                index,
+                condition: GpuCondition::Answering,
+                ..GpuReading::default()
+            });
+            change(&mut reading);
+            survey.hear(Some(Line::Reading { look: 0, reading }));
+        }
+        assert!(survey.is_whole());
+        survey
+    }
+
+    #[test]
+    fn each_fault_of_the_driver_is_named() {
+        let failed = |why: &str| Survey {
+            failure: Some(why.to_owned()),
+            ..Survey::default()
+        };
+        let mig = GpuMig {
+            enabled: true,
+            ..GpuMig::default()
+        };
+        for (survey, on_bus, named) in [
+            (survey(2, |_| {}), 2, None),
+            (survey(2, |r| r.fabric_up = Some(true)), 2, None),
+            (failed("no such library"), 0, None),
+            (failed("no such library"), 8, Some("cannot be used")),
+            (failed("version mismatch"), 0, Some("mismatch")),
+            (Survey::default(), 8, Some("does not answer")),
+            (survey(7, |_| {}), 8, Some("7 of the 8")),
+            (
+                survey(1, |r| r.condition = GpuCondition::Lost),
+                1,
+                Some("1 of 1 GPUs do not answer"),
+            ),
+            (
+                survey(2, |r| r.fabric_up = Some(r.index == 0)),
+                2,
+                Some("fabric"),
+            ),
+            (survey(1, |r| r.mig = Some(mig.clone())), 1, Some("MIG")),
+        ] {
+            let mut found = survey.diagnose(on_bus);
+            found.retain(|one| one.verdict != Verdict::Ok);
+            assert_eq!(found.len(), usize::from(named.is_some()), "{found:?}");
+            for (one, named) in found.iter().zip(named) {
+                assert!(
+                    one.finding.contains(named) && !one.cure.is_empty(),
+                    "{one:?}"
+                );
+            }
+        }
+    }
+}
