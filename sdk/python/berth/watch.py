@@ -52,6 +52,10 @@ def install(environ: os._Environ[str] = os.environ) -> None:
     """Waits for a framework to be imported."""
     if not environ.get("BERTH_SOCKET"):
         return
+    if "BERTH_LAUNCHER_GRACE" in environ:
+        from . import launching
+
+        launching.install(environ)
     sys.meta_path[:0] = [
         After("torch.optim.optimizer", trainers.hook_torch),
         After("transformers.trainer", trainers.hook_transformers),

@@ -93,8 +93,8 @@ fn those_that_come_with_berth_can_be_read() {
 #[test]
 fn a_command_is_what_follows_the_program() {
     let place = [
-        ("GROUP_WORLD_SIZE", "2"),
-        ("NODE_RANK", "1"),
+        ("WORLD_SIZE", "2"),
+        ("RANK", "1"),
         ("MASTER_ADDR", "h"),
         ("MASTER_PORT", "9"),
         ("BERTH_ADDRESS", "i"),
@@ -121,16 +121,18 @@ fn a_command_is_what_follows_the_program() {
 #[test]
 fn deepspeed_is_told_the_gpus_of_its_worker() {
     let job = json!({ "launcher": "deepspeed", "command": "train.py", "workers": 2, "gpus": 2 });
-    let place = [
-        ("GROUP_WORLD_SIZE", "2"),
-        ("NODE_RANK", "1"),
-        ("CUDA_VISIBLE_DEVICES", "4,5"),
-    ];
-    let told = run(&shipped(job), &place);
+    let spec = shipped(job);
+    let mut place = [("WORLD_SIZE", "2"), ("RANK", "1"), ("BERTH_GPUS", "4,5")];
+    let told = run(&spec, &place);
     assert!(
         told.contains("--include worker-0:0,1@worker-1:4,5 --no_ssh"),
         "{told}"
     );
+    place[2].1 = "MIG-a,MIG-b";
+    let told = run(&spec, &place);
+    // {"worker-0":["0","1"],"worker-1":["MIG-a","MIG-b"]}
+    let world = "eyJ3b3JrZXItMCI6WyIwIiwiMSJdLCJ3b3JrZXItMSI6WyJNSUctYSIsIk1JRy1iIl19";
+    assert!(told.contains(&format!("--world_info {world} ")), "{told}");
 }
 
 #[test]
@@ -212,7 +214,7 @@ fn torchrun_is_told_the_size_of_each_attempt() {
     let mut spec = shipped(json!({ "launcher": "torchrun", "command": "train.py", "workers": 4 }));
     assert_eq!(spec.groups[0].command, ["/bin/sh", "-c", "train.py"]);
     (spec.groups[0].min_workers, spec.groups[0].max_workers) = (2, 2);
-    let told = run(&spec, &[("GROUP_WORLD_SIZE", "2")]);
+    let told = run(&spec, &[("WORLD_SIZE", "2"), ("RANK", "0")]);
     assert!(told.starts_with("torchrun --nnodes=2 "), "{told}");
 }
 
@@ -223,10 +225,7 @@ fn parameters_with_everyday_names_pass_a_launcher() {
         "command": "train.py $hosts {worker} $use",
         "parameters": { "hosts": ["it's"], "worker": ["$(id)"], "use": ["x"] },
     });
-    let told = run(
-        &shipped(job),
-        &[("GROUP_WORLD_SIZE", "1"), ("NODE_RANK", "0")],
-    );
+    let told = run(&shipped(job), &[("WORLD_SIZE", "1"), ("RANK", "0")]);
     assert!(told.ends_with(" train.py it's $(id) x\n"), "{told}");
 }
 
