@@ -133,18 +133,18 @@ def _check_end(file: Path, size: int) -> bool:
     return True
 
 
-def step_of(found: Found) -> int | None:
-    """The step of a complete checkpoint, if its content or its name has it."""
+def step_of(found: Found, counted: int | None = None) -> int | None:
+    """The step of a complete checkpoint, if its content or its name has it, or else the step that was counted."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, zipfile.BadZipFile):
         if not found.is_file:
             return int(json.loads((found.path / "trainer_state.json").read_bytes())["global_step"])
         return _pickled_step(found.path)
     name = found.path.name
     number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", name)
-    # Accelerate numbers its checkpoints, not their steps.
-    if number is None and "epoch" not in name and not found.named("random_states_0.pkl"):
+    # A bare number may be an epoch, as in `model_3.pth`. Accelerate numbers its checkpoints, not their steps.
+    if number is None and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):
         number = re.fullmatch(r"\D*[-_](\d{1,9})(\.\w+)?", name)
-    return int(number[1]) if number else None
+    return int(number[1]) if number else counted
 
 
 def _pickled_step(file: Path) -> int:

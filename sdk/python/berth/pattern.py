@@ -25,6 +25,8 @@ COUNTING_SOCKET = "BERTH_COUNTING_SOCKET"
 SAVING = "saving"
 #: What that file is called afterwards. It holds the step.
 SAVED_STEP = "saved-step"
+#: This file in the task's directory tells when the last steps were done.
+STEP_TIMES = "step-times"
 
 
 class Stamp(NamedTuple):

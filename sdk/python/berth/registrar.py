@@ -8,13 +8,14 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 from . import formats, snapshot
 from .checkpoint import Saved
 from .pattern import Found, Pattern
+from .resume import file_time_ns
 
 #: After so long without a change, the log says why a checkpoint is not registered.
 COMPLAIN_SECONDS = 60.0
@@ -29,6 +30,8 @@ class _Pending:
     found: Found
     first_seen: float
     changed: float
+    #: When it was last written, by this node's clock.
+    written_ns: int
     retry_at: float = 0.0
     complained: bool = False
 
@@ -36,10 +39,17 @@ class _Pending:
 class Registrar:
     """Copies the newest complete checkpoint into `directory`. What is there at its first look is not this attempt's work."""
 
-    def __init__(self, pattern: Pattern, directory: Path, resumed_step: int, resumed: Iterable[Path] = ()) -> None:
+    def __init__(
+        self, pattern: Pattern, directory: Path, resumed_step: int, resumed: Iterable[Path] = (), trained: int = 0
+    ) -> None:
         self._pattern = pattern
         self._directory = directory
         self._step = resumed_step
+        # The steps that went into the newest checkpoint.
+        self._trained = trained
+        #: The step of the training at a time, if it is known.
+        self.step_at: Callable[[int], int | None] = lambda _: None
+        self._looked_ns = 0
         # The step of a checkpoint that the program has not gone on from. Those that are not further must not push it out.
         self._to_pass = 0
         # The job's newest checkpoint of each series, such as `last.pt` and `best.pt`, the newest last.
@@ -50,6 +60,7 @@ class Registrar:
 
     def look(self, now: float) -> None:
         """Notes what has changed."""
+        since_ns, self._looked_ns = self._looked_ns, file_time_ns()
         there = {found.path: found for found in self._pattern.find()}
         if not self._has_looked:
             self._has_looked, self._done = True, there
@@ -57,12 +68,14 @@ class Registrar:
         before, self._pending = self._pending, {}
         for path, found in there.items():
             if path not in self._done:
-                known = before.get(path, _Pending(found, now, now))
-                self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now)
+                # The clock of a file server may be wrong.
+                written_ns = min(max(found.modified_ns, since_ns), file_time_ns())
+                known = before.get(path, _Pending(found, now, now, written_ns))
+                self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now, written_ns)
 
     def begin_anew(self) -> None:
         """The program counts from 0 again."""
-        self._to_pass, self._step = self._step, 0
+        self._to_pass, self._step, self._trained = self._step, 0, 0
 
     @property
     def has_new(self) -> bool:
@@ -77,7 +90,8 @@ class Registrar:
                 parts = self._ready(pending, now, processes, ended_well)
                 others = self._of_other_series(pending.found, now, processes, ended_well) if parts else None
                 if others is not None:
-                    saved = self._copy([*parts, *others], step, now - pending.first_seen)
+                    own = formats.step_of(pending.found, self.step_at(pending.written_ns))
+                    saved = self._copy([*parts, *others], step if own is None else own, now - pending.first_seen)
                     self._series = {self._pattern.shape(part.path): part.path for part in [*reversed(others), parts[0]]}
                     self._done.update((older.found.path, older.found) for older in newest_first[index:])
                     self._done.update((other.path, other) for other in others)
@@ -127,15 +141,16 @@ class Registrar:
         newest.pop(self._pattern.shape(own.path), None)
         return sorted(newest.values(), key=lambda found: found.modified_ns, reverse=True)[: MAX_SERIES - 1]
 
-    def _copy(self, parts: list[Found], reported_step: int | None, writing_seconds: float) -> Saved | None:
+    def _copy(self, parts: list[Found], trained: int | None, writing_seconds: float) -> Saved | None:
         began = time.monotonic()
+        self._trained = max(trained or 0, self._trained)
         # The agent passes over a step that is not above the last one.
-        step = max(formats.step_of(parts[0]) or reported_step or 0, self._step + 1)
+        step = max(self._trained, self._step + 1)
         if step <= self._to_pass:
             self._step = step
             return None
         directory = self._directory / f"watched-{step}"
-        files = snapshot.take(parts, self._pattern.base, step, directory)
+        files = snapshot.take(parts, self._pattern.base, step, directory, self._trained)
         self._step = step
         return Saved(step, directory, writing_seconds + time.monotonic() - began, files)
 

@@ -30,6 +30,8 @@ class Relay:
         self.is_first = rank == 0
         #: The last step that a program has reported.
         self.step: int | None = None
+        #: False once the program or its framework tells its own steps.
+        self.is_counted = True
         #: How many processes train together, as far as is known.
         self.processes = 1
         self._lock = threading.Lock()
@@ -95,7 +97,7 @@ class Relay:
 
     def _on_progress(self, message: Message) -> None:
         step = int(message["step"])
-        is_counted = message.pop("since_start", False)
+        self.is_counted = is_counted = message.pop("since_start", False)
         # A pause before the first step says nothing yet.
         if step:
             self.settle(None if is_counted else step)

@@ -7,10 +7,12 @@ import functools
 import math
 import os
 import time
+from pathlib import Path
 from typing import Any
 
 from . import task as tasks
-from .pattern import COUNTING_SOCKET, RESUMED_STEP
+from .pattern import COUNTING_SOCKET, RESUMED_STEP, STEP_TIMES
+from .resume import StepTimes
 
 #: Processes with one of these set to another number than 0 leave reporting to the first of their worker.
 LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "HOROVOD_LOCAL_RANK")
@@ -50,6 +52,13 @@ class Reporter:
         atexit.register(self.pause, END_SECONDS)
         return task
 
+    @functools.cached_property
+    def _times(self) -> StepTimes | None:
+        try:
+            return StepTimes(Path(os.environ["BERTH_TASK_DIR"], STEP_TIMES)) if self.since_start and self._task else None
+        except (OSError, KeyError):
+            return None
+
     def stepped(self, optimizer: object, _args: object, _kwargs: object) -> None:
         """An optimizer has done a step. One of each makes a step of the training, so one counts until another goes on without it."""
         if self._framework:
@@ -59,6 +68,8 @@ class Reporter:
         if self._optimizer in (None, own) or steps > 1:
             self.steps += steps
             self._optimizer, self._others = own, {}
+            if self._times is not None:
+                self._times.note(self.steps)
             self._note(self.steps, None)
 
     def told(self, step: int, loss: object) -> None:

@@ -1,10 +1,12 @@
-"""Whether a program goes on from the checkpoint that was put back for it, or has begun anew beside it."""
+"""Whether a program goes on from the checkpoint that was put back for it, or has begun anew beside it, and at which step it saves."""
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 import threading
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -13,6 +15,12 @@ ACCESSED, MODIFIED, CLOSED_WRITTEN, CLOSED_UNWRITTEN, OPENED, OVERFLOW = 0x1, 0x
 EVENT = struct.Struct("iIII")
 #: Most files that are watched. A user's watches are limited, and with more than this nothing is concluded.
 MAX_FILES = 4096
+#: From linux/time.h. Files get their times from this clock, which is some milliseconds behind the usual one.
+CLOCK_REALTIME_COARSE = 5
+#: When a step was done, and its number.
+STEP_TIME = struct.Struct("qq")
+#: Of so many steps the time is kept.
+TIMED_STEPS = 4096
 
 
 class Reads:
@@ -73,12 +81,44 @@ def _watch(files: list[Path]) -> int | None:
     return None
 
 
+def file_time_ns() -> int:
+    """The time that a file would get now."""
+    return time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
+
+
+class StepTimes:
+    """Notes each step for the supervisor. Reports are too rare to tell after which one a checkpoint was written."""
+
+    def __init__(self, path: Path) -> None:
+        with path.open("a+b") as file:
+            # On a full disk, writing into a hole of the file would kill the program.
+            os.posix_fallocate(file.fileno(), 0, STEP_TIME.size * TIMED_STEPS)
+            self._memory = mmap.mmap(file.fileno(), 0)
+
+    def note(self, step: int) -> None:
+        """It is done now. This makes no call to the kernel."""
+        STEP_TIME.pack_into(self._memory, step % TIMED_STEPS * STEP_TIME.size, file_time_ns(), step)
+
+
+def steps_until(path: Path, time_ns: int) -> int | None:
+    """How many steps the program had done since its start; `None` if that is not known."""
+    try:
+        times = sorted(one for one in STEP_TIME.iter_unpack(path.read_bytes()) if one[1])
+    except (OSError, struct.error):
+        return None
+    before = [step for done_ns, step in times if done_ns <= time_ns]
+    if before:
+        return int(before[-1])
+    return 0 if times and times[0][1] == 1 else None
+
+
 class Resumption:
     """The step at which this worker's program has begun. It is settled once, when the program is seen to work."""
 
-    def __init__(self, step: int, files: Iterable[Path]) -> None:
+    def __init__(self, step: int, files: Iterable[Path], trained: int) -> None:
         #: Of the checkpoint that was put back; 0 without one.
         self.step = step
+        self._trained = trained
         #: True once it is settled that nothing of it was read.
         self.is_fresh = False
         self._reads = Reads(files) if step else None
@@ -87,7 +127,7 @@ class Resumption:
     @property
     def first_step(self) -> int:
         """What steps that are counted from the program's start have to be added to."""
-        return 0 if self.is_fresh else self.step
+        return 0 if self.is_fresh else self._trained
 
     def settle(self, told_step: int | None = None) -> bool:
         """True if it turns out now that the program has begun anew. `told_step` is where its framework says that it is."""

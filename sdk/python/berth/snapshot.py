@@ -25,6 +25,7 @@ INDEX = "watched.json"
 FILES = "files"
 #: Holds what was in the way of a checkpoint.
 ASIDE = ".berth-aside"
+NOT_COMMON = "is not what the other nodes go on from"
 
 
 def say(text: str) -> None:
@@ -33,7 +34,7 @@ def say(text: str) -> None:
         os.write(2, f"berth: {text}\n".encode("utf-8", "backslashreplace"))
 
 
-def take(parts: list[Found], base: Path, step: int, directory: Path) -> list[CheckpointFile]:
+def take(parts: list[Found], base: Path, step: int, directory: Path, trained: int | None = None) -> list[CheckpointFile]:
     """Copies a checkpoint and the files beside it. Raises `Incomplete` if they change meanwhile."""
     times = {str(file.relative_to(base)): stamp.modified_ns for part in parts for file, stamp in part.files.items()}
     names = [str(part.path.relative_to(base)) for part in parts]
@@ -42,6 +43,8 @@ def take(parts: list[Found], base: Path, step: int, directory: Path) -> list[Che
     links = {name: os.readlink(path) for name, path in directories.items() if path.is_symlink() and name not in names}
     modes = {name: stat.S_IMODE(path.stat().st_mode) for name, path in directories.items() if name not in links}
     index = {"step": step, "parts": names, "modified_ns": times, "links": links, "modes": modes}
+    if trained is not None:
+        index["trained"] = trained
 
     def copy(into: Path) -> None:
         for name in times:
@@ -70,7 +73,9 @@ class Snapshot:
         index = json.loads(self._index)
         #: The step that it was registered with.
         self.step: int = index["step"]
-        self._parts = [pattern.base / name for name in index["parts"]]
+        #: The steps that went into it. Fewer if a program has saved twice at one step, since each needs a number of its own.
+        self.trained: int = index.get("trained", self.step)
+        self._parts: list[Path] = [pattern.base / name for name in index["parts"]]
         self._times: dict[Path, int] = {pattern.base / name: ns for name, ns in index["modified_ns"].items()}
         self._links: dict[Path, str] = {pattern.base / name: to for name, to in index.get("links", {}).items()}
         self._modes: dict[Path, int] = {pattern.base / name: mode for name, mode in index.get("modes", {}).items()}
@@ -88,7 +93,7 @@ class Snapshot:
         matches = [part for part in self._parts if self._pattern.matches(part)] or self._parts
         return min(matches, key=lambda part: "best" in part.name.lower())
 
-    def put_back(self, attempt: str) -> None:
+    def put_back(self, attempt: str, newer_stays: bool = True) -> None:
         """Makes the program find it, or a newer complete one. Deletes and overwrites nothing.
 
         Of the tasks that share a directory only the first does it: a late one would take away what the others are writing.
@@ -102,31 +107,31 @@ class Snapshot:
                 fcntl.flock(lock, fcntl.LOCK_EX)
             lock.seek(0)
             if lock.read() != stamp:
-                self._put_parts(aside)
-                self._clear_half_written(aside)
+                self._put_parts(aside, newer_stays)
+                self._clear_successors(aside, newer_stays)
                 lock.truncate(0)
                 lock.write(stamp)
 
     def _times_of(self, part: Path) -> dict[Path, int]:
         return {file: ns for file, ns in self._times.items() if file.is_relative_to(part)}
 
-    def _put_parts(self, aside: Path) -> None:
+    def _put_parts(self, aside: Path, newer_stays: bool) -> None:
         for part in self._parts:
             there, times = Found.at(part), self._times_of(part)
             if all(there.files.get(file) == (ns, self._source(file).stat().st_size) for file, ns in times.items()):
                 continue
-            if there.modified_ns > max(times.values()):
+            if newer_stays and there.modified_ns > max(times.values()):
                 if part == self._parts[0] and self._is_complete(there):
                     say(f"{part} stays: it is newer than the checkpoint of step {self.step}")
                     return
                 if part != self._parts[0] and part.stat().st_size > 0:
                     continue
-            self._put(part, aside)
+            self._put(part, aside, "is older or may be half written" if newer_stays else NOT_COMMON)
 
     def _source(self, file: Path) -> Path:
         return self._files / file.relative_to(self._pattern.base)
 
-    def _put(self, part: Path, aside: Path) -> None:
+    def _put(self, part: Path, aside: Path, why: str) -> None:
         with tempfile.TemporaryDirectory(prefix="coming-", dir=aside) as scratch:
             for directory, mode in self._modes.items():
                 if directory.is_relative_to(part):
@@ -139,19 +144,19 @@ class Snapshot:
                 _copy(self._source(file), copy)
                 os.utime(copy, ns=(ns, ns))
             if os.path.lexists(part):
-                _set_aside(part, aside, "is older or may be half written")
+                _set_aside(part, aside, why)
             part.parent.mkdir(parents=True, exist_ok=True)
             Path(scratch, part.name).rename(part)
         say(f"{part} is put back from the checkpoint of step {self.step}")
 
-    def _clear_half_written(self, aside: Path) -> None:
+    def _clear_successors(self, aside: Path, newer_stays: bool) -> None:
         """Programs take the checkpoint with the highest number, and would fail on it in every attempt."""
         own = self._parts[0]
         kin = [found for found in self._pattern.find() if _shape(found.path) == _shape(own)]
         for found in sorted(kin, key=lambda found: _numbers(found.path), reverse=True):
-            if _numbers(found.path) <= _numbers(own) or self._is_complete(found):
+            if _numbers(found.path) <= _numbers(own) or (newer_stays and self._is_complete(found)):
                 return
-            _set_aside(found.path, aside, "may be half written")
+            _set_aside(found.path, aside, "may be half written" if newer_stays else NOT_COMMON)
 
     def _is_complete(self, found: Found) -> bool:
         """False, too, if half of it would look the same: it was not registered, so its writer may have died."""

@@ -23,10 +23,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .checkpoint import Saved
-from .pattern import COMPLETE, COUNTING_SOCKET, ORIGIN, RESUME_PATH, RESUMED_STEP, SAVED_STEP, SAVING, WATCH, Pattern
+from .pattern import (
+    COMPLETE,
+    COUNTING_SOCKET,
+    ORIGIN,
+    RESUME_PATH,
+    RESUMED_STEP,
+    SAVED_STEP,
+    SAVING,
+    STEP_TIMES,
+    WATCH,
+    Pattern,
+)
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
-from .resume import Resumption
+from .resume import Resumption, steps_until
 from .snapshot import INDEX, Snapshot, say
 from .task import ACK_SECONDS, CLOSE_SECONDS
 
@@ -70,14 +81,14 @@ def main(arguments: list[str]) -> int:
         return 1
     if not command:
         return 0
-    step, parts = (snapshot.step, snapshot.parts) if snapshot else (0, [])
+    step, trained, parts = (snapshot.step, snapshot.trained, snapshot.parts) if snapshot else (0, 0, [])
     os.environ[RESUMED_STEP] = str(step)
     os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
     try:
-        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts)
+        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained)
         # A program may choose another of those that are there.
         places = pattern.find() if snapshot else []
-        code = _supervise(command, registrar, Resumption(step, [file for found in places for file in found.files]))
+        code = _supervise(command, registrar, Resumption(step, [file for found in places for file in found.files], trained))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
         return 127 if isinstance(error, FileNotFoundError) else 126
@@ -106,8 +117,16 @@ def _put_back(pattern: Pattern) -> Snapshot | None:
     if not directory or not Path(directory, INDEX).exists():
         return None
     snapshot = Snapshot(Path(directory), pattern)
-    snapshot.put_back(os.environ["BERTH_ATTEMPT"])
+    # Ranks that go on from different checkpoints make different numbers of steps, and wait for each other in vain.
+    snapshot.put_back(os.environ["BERTH_ATTEMPT"], newer_stays=not _is_one_of_several(pattern.base))
     return snapshot
+
+
+def _is_one_of_several(directory: Path) -> bool:
+    """True if each of several nodes has its own: the upload lies in the job's directory, which holds ATTEMPT/RANK, too."""
+    if len(set(os.environ.get("BERTH_HOSTS", "").split(","))) < 2:
+        return False
+    return directory.is_relative_to(Path(os.environ["BERTH_TASK_DIR"]).resolve().parent.parent)
 
 
 def _put_back_elsewhere() -> None:
@@ -195,6 +214,7 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     """Until the command has ended, and once more. One report is open at a time, so copies do not pile up without masters."""
     ended = threading.Event()
     end.add_done_callback(lambda _: ended.set())
+    registrar.step_at = lambda time_ns: _counted_step(task_dir, relay, time_ns)
     reported: Saved | None = None
     pause, ended_well, is_anew = LOOK_SECONDS[0], None, False
     # With several workers and no step seen here, the training may run on the others alone.
@@ -230,6 +250,11 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)
+
+
+def _counted_step(task_dir: Path, relay: Relay, time_ns: int) -> int | None:
+    steps = steps_until(task_dir / STEP_TIMES, time_ns) if relay.is_counted else None
+    return None if steps is None else relay.resumption.first_step + steps
 
 
 def _saved_step(task_dir: Path, resumption: Resumption) -> int | None:

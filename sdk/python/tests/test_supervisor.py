@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -57,16 +58,16 @@ class SupervisorTest(unittest.TestCase):
         self.addCleanup(end)
         return process
 
-    def resume(self, program: str, names: tuple[str, ...] = ("state",)) -> subprocess.Popen[str]:
+    def resume(self, program: str, names: tuple[str, ...] = ("state",), trained: int = 3) -> subprocess.Popen[str]:
         """Starts a program in a new directory, with a checkpoint of step 3."""
         scratch = tempfile.TemporaryDirectory()
         self.addCleanup(scratch.cleanup)
         for name in names:
             Path(scratch.name, name).write_text("3")
         parts = [Found.at(Path(scratch.name, name)) for name in names]
-        snapshot.take(parts, Path(scratch.name), 3, Path(scratch.name, "saved"))
+        snapshot.take(parts, Path(scratch.name), 3, Path(scratch.name, "saved"), trained)
         program = f"import os, pathlib, time\nfrom berth.reporter import Reporter\nown = Reporter()\n{program}"
-        more = {"BERTH_RESUME_FROM": f"{scratch.name}/saved", "BERTH_CHECKPOINT_WATCH": "*state", "BERTH_ATTEMPT": "2"}
+        more = {"BERTH_RESUME_FROM": f"{scratch.name}/saved", "BERTH_CHECKPOINT_WATCH": "*state*", "BERTH_ATTEMPT": "2"}
         process = self.start(sys.executable, "-Bc", program, **more)
         self.agent.accept()
         return process
@@ -89,6 +90,20 @@ class SupervisorTest(unittest.TestCase):
         self.assertEqual(self.agent.receive("checkpoint")["step"], 5)
         self.agent.acknowledge(5)
         self.assertEqual(process.wait(DEADLINE), 0)
+
+    def test_a_checkpoint_has_the_step_after_which_it_was_written(self) -> None:
+        steps = "for _ in range(7): own.stepped(own, (), ())\n"
+        for name, before, step, trained in (("state", steps, 10, 10), ("state_1", steps, 10, 10), ("state", "", 4, 3)):
+            process = self.resume(f"open('state').read()\n{before}pathlib.Path('{name}').write_text('1'); time.sleep(0.05)\n{steps}own.pause()")
+            report = self.agent.receive("checkpoint")
+            index = json.loads(Path(report["path"], snapshot.INDEX).read_text())
+            self.assertEqual((report["step"], index["trained"]), (step, trained))
+            self.agent.acknowledge(step)
+            process.wait(DEADLINE)
+
+    def test_saving_twice_at_one_step_adds_none(self) -> None:
+        self.resume("open('state').read()\nown.stepped(own, (), ())", trained=2)
+        self.assertEqual(self.agent.receive("progress")["step"], 3)
 
     def test_the_last_one_is_gone_on_from_and_the_best_one_stays_with_it(self) -> None:
         program = "path = pathlib.Path(os.environ['BERTH_RESUME_PATH'])\npath.write_text(path.read_text() + '4'); print(path.name)"

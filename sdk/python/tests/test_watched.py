@@ -152,6 +152,15 @@ class WatchedTest(unittest.TestCase):
             saved.put_back("3")
             self.assertEqual((self.there(), self.aside()), ({"c.pt": there}, aside))
 
+    def test_a_newer_one_gives_way_if_other_nodes_do_not_have_it(self) -> None:
+        other = torch_file(step=9)
+        for name in ("c-1.pt", "c-2.pt"):
+            self.start("c-*.pt")
+            saved = self.save({"c-1.pt": ZIP})
+            self.write({name: other})
+            saved.put_back("2", newer_stays=False)
+            self.assertEqual((self.there(), self.aside()), ({"c-1.pt": ZIP}, [other]))
+
     def test_a_half_written_successor_is_set_aside_once_in_an_attempt(self) -> None:
         self.start("*", "done")
         saved = self.save({"c-9/w": b"9", "c-9/done": b""})
