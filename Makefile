@@ -163,7 +163,7 @@ prometheus: .deps/prometheus/usr/bin/promtool
 
 # A test installs one that is missing here, and its time runs meanwhile.
 environments:
-	@for name in training apptainer dask mpi edge flower jax; do \
+	@for name in training apptainer dask mpi mpich edge flower jax; do \
 	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
 	done
 

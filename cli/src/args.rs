@@ -23,6 +23,7 @@ pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
 pub(crate) use setup::{Fetch, Secret, SecretAction};
+pub(crate) use values::NewLimit;
 
 use self::values::duration;
 use crate::show::Format;
@@ -157,9 +158,12 @@ pub(crate) enum Command {
     TimeLimit {
         /// Id of the job, or its name
         id: String,
-        /// The whole time of an attempt, such as 12h, or `none`
-        #[arg(value_parser = values::time_limit)]
-        limit: u64,
+        /// The whole time of an attempt, such as 12h, or `none`; +2h adds to it
+        #[arg(value_parser = values::new_limit)]
+        limit: NewLimit,
+        /// Do not ask if the job has run for longer, and ends at once
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Show the jobs that were submitted in one file, and what decides when they are done
     Workflow {

@@ -14,7 +14,8 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 SOURCES = HERE.parent.parent
-APPTAINER = SOURCES / ".deps/frameworks/apptainer"
+ENVIRONMENTS = [SOURCES / ".deps/frameworks" / name for name in ("apptainer", "training", "mpi", "mpich", "dask")]
+APPTAINER = ENVIRONMENTS[0]
 NAMESPACES = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
 
 NEW_ROOT = """
@@ -26,7 +27,7 @@ mount -t proc none proc && mount --rbind /sys sys && mount -t tmpfs -o mode=755 
 if umount sys/fs/cgroup/unified 2> /dev/null; then mkdir run/groups && mount -t cgroup2 none run/groups; fi
 mkdir dev/pts dev/mqueue dev/infiniband && mkdir -m 1777 dev/shm && mount -t devpts -o newinstance,ptmxmode=666,gid=5,mode=620 none dev/pts
 for device in "null c 1 3" "zero c 1 5" "full c 1 7" "random c 1 8" "urandom c 1 9" "tty c 5 0" "ptmx c 5 2" "fuse c 10 229" \\
-    "nvidia0 c 1 8" "nvidia1 c 1 7" "infiniband/uverbs0 c 1 5"; do mknod -m 666 dev/$device; done
+    "nvidia0 c 1 8" "nvidia1 c 1 7" "nvidia2 c 1 5" "nvidia3 c 1 5" "infiniband/uverbs0 c 1 5"; do mknod -m 666 dev/$device; done
 ln -s /proc/self/fd dev/fd && ln -s fd/0 dev/stdin && ln -s fd/1 dev/stdout && ln -s fd/2 dev/stderr
 for dir; do mkdir -p ".$dir" && up=$dir && while [ -n "$up" ]; do chmod o+x ".$up"; up=${up%/*}; done; done
 for dir; do mount --bind -o ro "$dir" ".$dir"; done
@@ -40,10 +41,8 @@ useradd -p '$6$salt$hash' locked && usermod --lock locked && useradd --expiredat
 
 
 def outside(programs, tests):
-    if not (APPTAINER / "installed").exists():
-        subprocess.run(
-            [sys.executable, SOURCES / "tests/frameworks/environment.py", "apptainer", APPTAINER], check=True
-        )
+    for directory in ENVIRONMENTS:
+        subprocess.run([sys.executable, SOURCES / "tests/frameworks/environment.py", directory.name, directory], check=True)
     with tempfile.TemporaryDirectory(prefix="berth-people-") as scratch:
         # The shell is process 1, and collects the processes that daemons leave.
         inner = ["sh", "-c", '"$@"; exit $?', "init", sys.executable, HERE / "run.py", programs, *tests]
@@ -66,7 +65,8 @@ def inside(programs, tests):
     os.umask(0o022)
     os.environ["PATH"] = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     os.environ["APPTAINER"] = str(APPTAINER.resolve() / "bin/apptainer")
-    kept = {SOURCES, APPTAINER.resolve(), programs, Path(sys.base_prefix)} - {Path("/usr"), Path("/usr/local")}
+    kept = {SOURCES, *(directory.resolve() for directory in ENVIRONMENTS), programs, Path(sys.base_prefix)}
+    kept -= {Path("/usr"), Path("/usr/local")}
     subprocess.run(["sh", "-ec", NEW_ROOT, "sh", os.environ["PEOPLE_SCRATCH"], *sorted(kept)], check=True)
     # What follows changes the host.
     assert os.path.exists("/dev/infiniband/uverbs0") and os.path.isdir("/old") and not os.listdir("/srv")

@@ -101,6 +101,7 @@ class OneNode(Scenario):
         self.assertEqual(self.ada(f"berth logs {job}"), f"{hers}\nready")
         self.assertEqual({hers, self.bob.run(OPENS_GPUS, gpus=1)}, {"gpu0", "gpu1"})
         self.assertEqual(self.bob.run(OPENS_GPUS), "")
+        self.assertEqual(self.ada(f"berth run --job {job} sh -c 'ls /dev | grep -c nvidia'"), "1")
 
     def hers(self):
         """A job of ada's with `private` in everything, and its variables."""
@@ -139,6 +140,19 @@ class OneNode(Scenario):
             read = f"until cat < /dev/tcp/127.0.0.1/{port} || ! kill -0 $!; do sleep 0.1; done"
             done = person.tries(f"timeout 10 berth forward {job} {port}:7001 >&2 & {read}; kill $!")
             self.assertEqual(done.stdout, told, done)
+
+    def test_a_forward_answers_its_caller_alone_and_follows_a_restart(self):
+        serve = "$s = IO::Socket::INET->new(LocalPort => 7003, Listen => 5, Reuse => 1);"
+        serve += "print { $s->accept } $ENV{BERTH_ATTEMPT} while 1"
+        job, port = self.ada.submit(["perl", "-MIO::Socket::INET", "-e", serve]), next(PORTS)
+        until(lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7003").stdout, "her server")
+        pid = self.ada(f"berth forward {job} {port}:7003 > /dev/null 2>&1 & echo $!")
+        self.addCleanup(self.ada.tries, f"kill {pid}")
+        read = f"cat < /dev/tcp/127.0.0.1/{port}"
+        until(lambda: self.ada.tries(read).stdout == "1", "the first attempt")
+        self.assertEqual(self.bob.tries(read).stdout, "")
+        self.ada(f"berth requeue {job}")
+        until(lambda: self.ada.tries(read).stdout == "2", "the second attempt")
 
     def test_a_task_reaches_nothing_of_another(self):
         job, hers = self.hers()

@@ -94,7 +94,7 @@ class Files(Scenario):
     def test_output_that_cannot_be_written_fails_before_the_program(self):
         self.admin("mkdir /srv/full; mount -t tmpfs -o size=64k none /srv/full; cat /dev/zero > /srv/full/all; true")
         self.assertIn("/srv/full/out: No space left", self.ada.refused("touch ran", output="/srv/full/out"))
-        self.assertIn(f"{self.ada.dir}/logs/out: No such file", self.ada.refused("touch ran", output="logs/out"))
+        self.assertIn("Permission denied", self.ada.refused("touch ran", output="/usr/logs/out"))
         self.assertIn("`%q` is no placeholder", self.ada.refused("touch ran", output="%q"))
         self.assertIn("cannot write output", self.ada.refused("touch ran", output="/proc/self/fd/0"))
         self.assertFalse((self.ada.dir / "ran").exists())

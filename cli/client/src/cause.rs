@@ -19,19 +19,31 @@ const SHOWN: (usize, usize) = (10, 400);
 /// A node that does not answer by then is left out.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// What follows from the failure of somebody else, in small letters.
-const SYMPTOMS: [&str; 12] = [
+const SYMPTOMS: [&str; 16] = [
     "reset by peer",
     "closed by peer",
     "connection closed",
     "broken pipe",
     "remote process exited",
     "ncclremoteerror",
+    "ncclinternalerror",
+    "ncclsystemerror",
+    "distbackenderror",
+    "connection refused",
     "distnetworkerror",
     "collective operation timeout",
     "childfailederror",
     "calledprocesserror",
     "signalexception",
     "rendezvous",
+];
+
+/// Errors that are no exceptions.
+const CRASHES: [&str; 4] = [
+    "out of memory",
+    "Segmentation fault",
+    "Bus error",
+    "Floating point exception",
 ];
 
 /// The worker whose failure came first.
@@ -76,37 +88,45 @@ pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<
             .find(|(_, lines)| error_in(lines).is_some())
             .unwrap_or(found);
     }
-    let (rank, lines) = (found.0, shown(&found.1));
+    let (rank, mut lines) = (found.0, shown(&found.1));
+    // Many programs log their errors to standard output, and have only old warnings on the other.
+    if error_in(&found.1).is_none() {
+        let out = tail_of(client, of_attempt(job.id, epoch, rank), LogStream::Stdout).await;
+        let out = out.filter(|out| !out.is_empty() && *out != found.1);
+        if let Some(out) = out {
+            let half = |lines: &[String]| lines[lines.len().saturating_sub(SHOWN.0 / 2)..].to_vec();
+            lines = [half(&out), half(&lines)].concat();
+        }
+    }
     (!lines.is_empty()).then_some(Cause { epoch, rank, lines })
 }
 
 /// The last lines of standard error; those of standard output if there are none.
 async fn tail(client: &Client, job: &JobView, epoch: Epoch, rank: u32) -> Vec<String> {
-    for stream in [LogStream::Stderr, LogStream::Stdout] {
-        let request = LogsRequest {
-            stream: stream.into(),
-            follow: false,
-            tail_bytes: Some(TAIL_BYTES),
-            ..of_attempt(job.id, epoch, rank)
-        };
-        let mut bytes = Vec::new();
-        let is_read = matches!(
-            tokio::time::timeout(PATIENCE, copy(client, request, &mut bytes)).await,
-            Ok(Ok(()))
-        );
-        let text = String::from_utf8_lossy(&bytes);
-        // Of a progress bar, what was drawn last.
-        let lines = text
-            .lines()
-            .filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
-        let lines: Vec<String> = lines
-            .map(|line| line.chars().take(SHOWN.1).collect())
-            .collect();
-        if !lines.is_empty() || !is_read {
-            return lines;
-        }
+    let read = |stream| tail_of(client, of_attempt(job.id, epoch, rank), stream);
+    match read(LogStream::Stderr).await {
+        Some(lines) if lines.is_empty() => read(LogStream::Stdout).await,
+        other => other,
     }
-    Vec::new()
+    .unwrap_or_default()
+}
+
+/// `None` if its node does not answer.
+async fn tail_of(client: &Client, task: LogsRequest, stream: LogStream) -> Option<Vec<String>> {
+    let request = LogsRequest {
+        stream: stream.into(),
+        follow: false,
+        tail_bytes: Some(TAIL_BYTES),
+        ..task
+    };
+    let mut bytes = Vec::new();
+    let read = tokio::time::timeout(PATIENCE, copy(client, request, &mut bytes)).await;
+    let text = String::from_utf8_lossy(&bytes);
+    // Of a progress bar, what was drawn last.
+    let lines =
+        (text.lines()).filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
+    let lines = Vec::from_iter(lines.map(|line| line.chars().take(SHOWN.1).collect()));
+    (matches!(read, Ok(Ok(()))) || !lines.is_empty()).then_some(lines)
 }
 
 fn is_symptom(line: &str) -> bool {
@@ -117,11 +137,14 @@ fn is_symptom(line: &str) -> bool {
 /// The last line that names an error of the worker's own, such as `torch.OutOfMemoryError: CUDA out of memory`.
 fn error_in(lines: &[String]) -> Option<usize> {
     let is_name = |word: &str| {
-        word.len() > "Error:".len() && (word.ends_with("Error:") || word.ends_with("Exception:"))
+        let name = word.trim_end_matches(':');
+        name.len() > "Error".len() && (name.ends_with("Error") || name.ends_with("Exception"))
     };
     // PyTorch puts `[rank3]:` before each line.
     let is_error = |line: &String| {
-        line.split_whitespace().take(2).any(is_name) || line.contains("out of memory")
+        let is_traced = line.contains("raise ") || line.contains("except ");
+        !is_traced && line.split_whitespace().take(2).any(is_name)
+            || CRASHES.iter().any(|words| line.contains(words))
     };
     lines
         .iter()
@@ -156,5 +179,21 @@ mod tests {
         assert_eq!(shown(&lines)[..3], [own, "…", "  time : today"]);
         assert_eq!(error_in(&lines[2..]), None);
         assert_eq!(shown(&lines[..3]), lines[..3]);
+    }
+
+    #[test]
+    fn errors_of_a_worker_are_told_from_those_of_its_peers() {
+        for (line, is_own) in [
+            ("[rank1]: AssertionError", true),
+            ("Fatal Python error: Segmentation fault", true),
+            ("    raise ValueError", false),
+            (
+                "[rank0]: torch.distributed.DistBackendError: NCCL error in: NCCLUtils.hpp:268",
+                false,
+            ),
+            ("[rank0]: ncclInternalError: Internal check failed.", false),
+        ] {
+            assert_eq!(error_in(&[line.to_owned()]).is_some(), is_own, "{line}");
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Component, Path, PathBuf};
 
 use berth_proto::{from_status, v1};
-use berth_types::{JobId, JobView, NodeId};
+use berth_types::{Epoch, JobId, JobView, NodeId};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -43,6 +43,8 @@ pub struct Fetched {
     pub bytes: u64,
     /// How often something was [`Missed`].
     pub missed: usize,
+    /// What there is to say of earlier attempts.
+    pub notes: Vec<String>,
 }
 
 /// What was not fetched, while the rest was.
@@ -114,7 +116,10 @@ pub async fn fetch(
     if fetched.files.is_empty() && fetched.missed == 0 {
         return Err(Error::failed(
             format!("no file of job {} matches {patterns}", job.id),
-            "patterns start at its working directory",
+            fetched
+                .notes
+                .first()
+                .map_or("patterns start at its working directory", String::as_str),
         ));
     }
     Ok(fetched)
@@ -141,20 +146,13 @@ async fn of_job(
         }
     };
     let mut seen = BTreeSet::new();
-    let firsts = (0..)
-        .zip(nodes)
-        .filter(|(_, node)| seen.insert(*node))
-        .map(|(rank, _)| rank);
-    let ranks = fetch
-        .options
-        .rank
-        .map_or_else(|| firsts.collect(), |rank| vec![rank]);
+    let ranks = ranks_to_ask(&nodes, fetch.options.rank, &mut seen);
     for &rank in &ranks {
         let Received {
             staged,
             names,
             fault,
-        } = match receive(client, job.id, rank, to).await {
+        } = match receive(client, (job.id, None, rank), to).await {
             Err(error) if ranks.len() > 1 => {
                 fetch.miss(Missed::Worker(rank, error));
                 continue;
@@ -176,6 +174,73 @@ async fn of_job(
             fetch
                 .place(&new, &path, rank)
                 .map_err(|e| Error::file(path, e))?;
+        }
+    }
+    of_earlier_attempts(client, job, (to, seen), fetch).await
+}
+
+/// One for each node that is not `seen` yet.
+fn ranks_to_ask(nodes: &[NodeId], only: Option<u32>, seen: &mut BTreeSet<NodeId>) -> Vec<u32> {
+    let ranks = (0..)
+        .zip(nodes)
+        .filter(|(rank, _)| only.is_none_or(|only| only == *rank));
+    let ranks = Vec::from_iter(
+        ranks
+            .filter(|(_, node)| seen.insert(**node))
+            .map(|(rank, _)| rank),
+    );
+    match only {
+        // The master says that there is no such worker.
+        Some(rank) if seen.is_empty() => vec![rank],
+        _ => ranks,
+    }
+}
+
+/// An upload is a directory of each node, so what a job wrote before it moved has stayed behind.
+async fn of_earlier_attempts(
+    client: &Client,
+    job: &JobView,
+    (to, mut seen): (&Path, BTreeSet<NodeId>),
+    fetch: &mut Fetch<'_, impl FnMut(Missed)>,
+) -> Result<(), Error> {
+    let has_upload = job
+        .spec
+        .setup
+        .as_ref()
+        .is_some_and(|setup| setup.upload.is_some());
+    for past in job.past.iter().rev().filter(|_| has_upload) {
+        let of = format!("attempt {} of job {}", past.epoch, job.id);
+        for rank in ranks_to_ask(&past.nodes, fetch.options.rank, &mut seen) {
+            let (fault, received) =
+                match receive(client, (job.id, Some(past.epoch), rank), to).await {
+                    Ok(mut received) => (received.fault.take(), Some(received)),
+                    Err(error) => (Some(error), None),
+                };
+            let notes = &mut fetch.fetched.notes;
+            notes.extend(
+                fault.map(|error| format!("what worker {rank} wrote in {of} is missing: {error}")),
+            );
+            let Some(Received { staged, names, .. }) = received else {
+                continue;
+            };
+            let aside = to.join(format!("attempt-{}", past.epoch));
+            let mut has_older = false;
+            for name in names {
+                let (new, mut path) = (staged.path().join(&name), to.join(&name));
+                if fetch.fetched.files.contains(&path) && !are_equal(&new, &path)? {
+                    (path, has_older) = (aside.join(name), true);
+                }
+                fetch
+                    .place(&new, &path, rank)
+                    .map_err(|e| Error::file(path, e))?;
+            }
+            let note = format!(
+                "{} has the files of {of} that a later one wrote anew",
+                aside.display()
+            );
+            if has_older && !fetch.fetched.notes.contains(&note) {
+                fetch.fetched.notes.push(note);
+            }
         }
     }
     Ok(())
@@ -235,10 +300,15 @@ fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
     }
 }
 
-async fn receive(client: &Client, job: JobId, rank: u32, to: &Path) -> Result<Received, Error> {
+async fn receive(
+    client: &Client,
+    (job, epoch, rank): (JobId, Option<Epoch>, u32),
+    to: &Path,
+) -> Result<Received, Error> {
     let request = v1::LogsRequest {
         job: job.0,
         rank,
+        attempt: epoch.map(|epoch| epoch.0),
         stream: v1::LogStream::Results.into(),
         ..v1::LogsRequest::default()
     };

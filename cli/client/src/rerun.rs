@@ -1,19 +1,21 @@
 //! A job that has not ended well, submitted once more as the masters have kept it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{Indices, JobFilter, JobId, JobSpec, JobState, JobView, StartRules};
+use berth_types::{Indices, JobFilter, JobId, JobSpec, JobState, JobView, When};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::page;
 
 /// Submits a finished job again, an element as an array of that one, and of an array the elements that did not complete. Returns
-/// the new job, and the indices if it is an array.
+/// the new job, and the indices if it is an array. `again` has the successors of jobs that it may come after.
 pub async fn submit_again(
     client: &Client,
     job: &JobView,
     held: bool,
+    again: &BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, Option<Indices>), Error> {
     if job.state == JobState::Completed {
         let what = format!("job {} has completed", job.id);
@@ -27,17 +29,25 @@ pub async fn submit_again(
         None => JobSpec::clone(&job.spec),
     };
     if let Some(array) = &mut spec.array {
+        array.part_of = Some(array.whole(job.element.map_or(job.id, |element| element.array)));
         array.indices = match job.element {
             Some(element) => Indices::of_numbers([element.index]),
             None => unfinished(client, job.id, &array.indices).await?,
         };
     }
-    // What it came after is over, and whoever gave it input has gone.
-    spec.starts = StartRules {
-        held,
-        one_at_a_time: spec.starts.one_at_a_time,
-        ..StartRules::default()
-    };
+    let starts = &mut spec.starts;
+    (starts.held, starts.begin_ms, starts.workflow) = (held, 0, String::new());
+    // If it has run, what it came after was met. Unless that runs again, too, it is not waited for once more.
+    starts
+        .after
+        .retain(|before| job.started_ms.is_none() || again.contains_key(&before.job));
+    for before in &mut starts.after {
+        before.job = again.get(&before.job).copied().unwrap_or(before.job);
+        if before.when == When::Each {
+            before.when = When::Ok;
+        }
+    }
+    // Whoever gave it input has gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
         (origin.input, origin.terminal) = (None, None);
     }

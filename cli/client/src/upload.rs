@@ -37,8 +37,8 @@ pub struct Listing {
     entries: Vec<(PathBuf, Option<u64>)>,
     /// Of all files together.
     pub bytes: u64,
-    /// Links that lead out of the directory: they travel without what they lead to.
-    pub outward_links: Vec<PathBuf>,
+    /// Where the copy will differ from what its owner may expect.
+    pub notes: Vec<String>,
 }
 
 fn too_large() -> Error {
@@ -104,7 +104,8 @@ impl Listing {
         let mut walk = WalkBuilder::new(&root);
         walk.hidden(false)
             .ignore(false)
-            .git_global(false)
+            .git_global(in_git)
+            .current_dir(&root)
             .parents(in_git)
             .require_git(in_git);
         walk.add_custom_ignore_filename(".berthignore")
@@ -114,7 +115,7 @@ impl Listing {
             root,
             entries: Vec::new(),
             bytes: 0,
-            outward_links: Vec::new(),
+            notes: Vec::new(),
         };
         rule_dirs(&listing.root).try_for_each(check_rules)?;
         for entry in walk.build() {
@@ -132,23 +133,43 @@ impl Listing {
             }
         }
         listing.add_exceptions()?;
+        listing.note_links();
         Ok(listing)
     }
 
     fn add(&mut self, path: &Path, found: &Metadata) {
         let name = path.strip_prefix(&self.root).unwrap_or(path);
-        if found.is_symlink()
-            && !path
-                .canonicalize()
-                .is_ok_and(|to| to.starts_with(&self.root))
-        {
-            self.outward_links.push(name.to_owned());
-        }
         if found.is_file() || found.is_dir() || found.is_symlink() {
             let size = found.is_file().then_some(found.len());
             self.bytes += size.unwrap_or(0);
             self.entries.push((name.to_owned(), size));
         }
+    }
+
+    fn note_links(&mut self) {
+        let is_listed = |to: PathBuf| {
+            let name = to.strip_prefix(&self.root).ok();
+            name.is_some_and(|name| {
+                name == Path::new("")
+                    || self
+                        .entries
+                        .binary_search_by_key(&name, |(name, _)| name)
+                        .is_ok()
+            })
+        };
+        let links = self.entries.iter().filter(|(_, size)| size.is_none());
+        let links = links.map(|(name, _)| (name, self.root.join(name)));
+        let lost = links
+            .filter(|(_, path)| path.is_symlink() && !path.canonicalize().is_ok_and(is_listed));
+        let notes: Vec<String> = lost
+            .map(|(name, _)| {
+                format!(
+                    "{} travels as a link, without what it leads to",
+                    name.display()
+                )
+            })
+            .collect();
+        self.notes.extend(notes);
     }
 
     /// With the directories that lead to them.
@@ -158,7 +179,7 @@ impl Listing {
             .iter()
             .map(|(name, _)| name.as_path())
             .collect();
-        let files = exceptions::of(&self.root, &listed, MAX_FILES + 1);
+        let files = exceptions::of(&self.root, &listed, MAX_FILES + 1, &mut self.notes);
         let names = files.iter().flat_map(|file| file.ancestors());
         let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
         let paths: BTreeSet<PathBuf> = names.map(|name| self.root.join(name)).collect();
@@ -190,7 +211,7 @@ impl Listing {
         let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
         for (name, _) in &self.entries {
             let path = self.root.join(name);
-            add(&mut archive, &path, name).map_err(|e| Error::file(path, e))?;
+            add(&mut archive, &self.root, name).map_err(|e| Error::file(path, e))?;
         }
         let mut file = archive
             .into_inner()?
@@ -201,11 +222,30 @@ impl Listing {
     }
 }
 
-fn add(archive: &mut tar::Builder<impl io::Write>, path: &Path, name: &Path) -> io::Result<()> {
+/// What a link says in the copy. One that names the directory itself would lead back to the original.
+fn link_target(root: &Path, name: &Path) -> io::Result<PathBuf> {
+    let target = root.join(name).read_link()?;
+    let real = root
+        .join(name)
+        .canonicalize()
+        .ok()
+        .filter(|_| target.is_absolute());
+    Ok(
+        match real.as_ref().and_then(|real| real.strip_prefix(root).ok()) {
+            Some(below) => PathBuf::from_iter(name.components().skip(1).map(|_| ".."))
+                .join(".")
+                .join(below),
+            None => target,
+        },
+    )
+}
+
+fn add(archive: &mut tar::Builder<impl io::Write>, root: &Path, name: &Path) -> io::Result<()> {
+    let path = &root.join(name);
     let (found, mut header) = (path.symlink_metadata()?, tar::Header::new_gnu());
     header.set_metadata_in_mode(&found, tar::HeaderMode::Deterministic);
     if found.is_symlink() {
-        return archive.append_link(&mut header, name, path.read_link()?);
+        return archive.append_link(&mut header, name, link_target(root, name)?);
     } else if found.is_dir() {
         return archive.append_data(&mut header, name, io::empty());
     }

@@ -144,8 +144,14 @@ pub fn end_text(job: &JobView, end: &AttemptEnd) -> String {
     match end {
         AttemptEnd::Completed => "completed".into(),
         AttemptEnd::Failed { rank, code, reason } => {
+            // A launcher's processes have ranks of their own.
+            let noun = if job.spec.launcher.is_some() {
+                "worker"
+            } else {
+                "rank"
+            };
             let text = format!(
-                "rank {rank}: {}",
+                "{noun} {rank}: {}",
                 outcome_text(&Outcome::Failed { code: *code })
             );
             if reason.is_empty() {

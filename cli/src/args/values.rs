@@ -17,8 +17,22 @@ pub(super) fn refuse_months(text: &str) -> Result<(), String> {
 
 /// Milliseconds of a time limit as job files have it; 0 for `none`.
 pub(super) fn time_limit(text: &str) -> Result<u64, String> {
-    match text {
-        "none" => Ok(0),
+    match text.to_lowercase().as_str() {
+        "none" | "unlimited" | "infinite" => Ok(0),
         _ => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
+    }
+}
+
+/// A job's next time limit, in milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NewLimit {
+    Whole(u64),
+    More(u64),
+}
+
+pub(super) fn new_limit(text: &str) -> Result<NewLimit, String> {
+    match text.strip_prefix('+') {
+        Some(more) => time_limit(more).map(NewLimit::More),
+        None => time_limit(text).map(NewLimit::Whole),
     }
 }

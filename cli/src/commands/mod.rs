@@ -51,7 +51,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Requeue { jobs, hold } => {
             change::change(context, &jobs.ids, change::requeue(hold)).await
         }
-        Command::TimeLimit { id, limit } => change::time_limit(context, id, limit).await,
+        Command::TimeLimit { id, limit, yes } => change::time_limit(context, id, limit, yes).await,
         Command::Doctor(args) => crate::doctor::run(context, &args).await,
         Command::Limit { id, limit } => change::change(context, &[id], Change::Limit(limit)).await,
         Command::Workflow { id } => list::workflow(context, &id).await,

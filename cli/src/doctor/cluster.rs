@@ -77,7 +77,14 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         all.push(Diagnosis::new(
             "agent",
             Fault,
-            format!("the node takes no jobs: {reason}"),
+            format!(
+                "the node takes no jobs: {}",
+                if reason.is_empty() {
+                    "it is drained"
+                } else {
+                    reason
+                }
+            ),
             cure,
         ));
     }

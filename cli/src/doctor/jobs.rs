@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Exit codes of the all-reduce without Python, and without a PyTorch that suits.
 const NO_TORCH: [i32; 2] = [127, 77];
 const NCCL_CURE: &str =
-    "run it again with env.NCCL_DEBUG=INFO: see docs/operate/troubleshooting.md";
+    "submit such a job with env.NCCL_DEBUG=INFO: see docs/operate/troubleshooting.md";
 
 pub(super) struct Trials<'a> {
     pub(super) client: &'a Client,
@@ -87,7 +87,7 @@ impl Trials<'_> {
         let refused = |error: Error| {
             untested(
                 format!("the job was refused: {error}"),
-                "ask as somebody who may submit, or name a --queue",
+                "name a --queue that takes your jobs, with a time limit of 45s",
             )
         };
         let (id, _) = self.client.submit_new(&spec).await.map_err(refused)?;

@@ -142,7 +142,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ("submitted", rfc3339(job.submitted_ms)),
         ("started", job.started_ms.map(rfc3339).unwrap_or_default()),
         ("ended", job.ended_ms.map(rfc3339).unwrap_or_default()),
-        ("time", span(run_time_ms(job, now_ms))),
+        ("time", time_text(job, now_ms)),
         (
             "limit",
             (Some(spec.time_limit_ms).filter(|ms| *ms > 0).map(span)).unwrap_or_default(),
@@ -327,4 +327,22 @@ fn checkpoint_row(job: &JobView, c: &CheckpointRecord) -> Vec<String> {
         row.push(node_list(job, places.copied_to));
     }
     row
+}
+
+/// That of the newest attempt, which its limit is for.
+fn time_text(job: &JobView, now_ms: u64) -> String {
+    let own_ms = run_time_ms(job, now_ms);
+    let past = job
+        .past
+        .iter()
+        .map(|past| past.ended_ms.saturating_sub(past.started_ms));
+    let all_ms = past.sum::<u64>() + job.attempt.as_ref().map_or(0, |_| own_ms);
+    match job.past.len() + usize::from(job.attempt.is_some()) {
+        0 | 1 => span(own_ms),
+        attempts => format!(
+            "{}, and {} in the last {attempts} attempts",
+            span(own_ms),
+            span(all_ms)
+        ),
+    }
 }

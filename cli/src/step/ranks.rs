@@ -56,6 +56,13 @@ impl Share {
         let fits = by(self.of_gpus, self.gpus).min(by(self.of_millicpu, self.millicpu));
         fits.max(1)
     }
+
+    /// Its part of the worker's CPUs, in thousandths. Those that are not counted go with the GPUs.
+    fn of_cpus(self) -> u32 {
+        let part = |own: u32, all: u32| (u64::from(own) * 1_000).checked_div(all.into());
+        let part = part(self.millicpu, self.of_millicpu).or(part(self.gpus, self.of_gpus));
+        part.map_or(0, |part| u32::try_from(part).unwrap_or(0))
+    }
 }
 
 impl Step {
@@ -192,6 +199,7 @@ impl Step {
                 places: places.clone(),
                 master_port,
                 step: self.number,
+                cpu_share: self.share.map_or(0, Share::of_cpus),
             };
             handle.send(Request::Begin(Box::new(Begin {
                 cast: Some(cast),

@@ -187,16 +187,8 @@ impl NodeCache {
     ) -> Result<(), PrepareFault> {
         let (runtime, scratch) = (self.runtime()?, self.items.scratch()?);
         let (dir, is_plain) = (scratch.path(), is_loopback(&image.registry));
-        let logins = match registry::login(&image.registry, account) {
-            // Apptainer looks for Docker Hub under its old name.
-            Some(login) if image.registry == "docker.io" => {
-                json!({ "docker.io": { "auth": login }, "https://index.docker.io/v1/": { "auth": login } })
-            }
-            Some(login) => json!({ &image.registry: { "auth": login } }),
-            None => json!({}),
-        };
-        std::fs::write(dir.join("logins"), json!({ "auths": logins }).to_string())
-            .map_err(of_disk)?;
+        let logins = logins(&image.registry, registry::login(&image.registry, account));
+        std::fs::write(dir.join("logins"), logins.to_string()).map_err(of_disk)?;
         let mut pull = Self::command(&runtime.program, dir);
         match runtime.kind {
             Kind::Apptainer => {
@@ -237,5 +229,32 @@ impl NodeCache {
             )),
             false => Ok(()),
         }
+    }
+}
+
+/// A file of logins as Docker writes it.
+fn logins(registry: &str, login: Option<String>) -> serde_json::Value {
+    // Apptainer looks for Docker Hub under its old name.
+    let old = (registry == "docker.io").then_some("https://index.docker.io/v1/");
+    let names = [registry].into_iter().chain(old);
+    let auths =
+        names.filter_map(|name| Some((name.to_owned(), json!({ "auth": login.as_ref()? }))));
+    json!({ "auths": serde_json::Map::from_iter(auths) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_hub_has_its_login_under_both_names() {
+        let auths = |registry, login: Option<&str>| {
+            logins(registry, login.map(String::from))["auths"].clone()
+        };
+        let login = json!({ "auth": "x" });
+        let both = json!({ "docker.io": login, "https://index.docker.io/v1/": login });
+        assert_eq!(auths("docker.io", Some("x")), both);
+        assert_eq!(auths("nvcr.io", Some("x")), json!({ "nvcr.io": login }));
+        assert_eq!(auths("docker.io", None), json!({}));
     }
 }

@@ -30,23 +30,29 @@ pub(super) fn login(registry: &str, account: Option<&Account>) -> Option<String>
     let home = account
         .map(|account| account.home.clone())
         .or_else(|| std::env::var("HOME").ok())?;
-    LOGINS.iter().find_map(|file| {
-        let text = acting(account, || {
-            read_plain(&Path::new(&home).join(file), MAX_BYTES)
+    // Where `podman login` writes during a session.
+    let of_session =
+        account.map(|account| format!("/run/user/{}/containers/auth.json", account.uid));
+    LOGINS
+        .into_iter()
+        .chain(of_session.as_deref())
+        .find_map(|file| {
+            let text = acting(account, || {
+                read_plain(&Path::new(&home).join(file), MAX_BYTES)
+            })
+            .flatten()
+            .ok()?;
+            let logins: Value = serde_json::from_str(&text).ok()?;
+            let (_, login) = logins["auths"].as_object()?.iter().find(|(url, _)| {
+                let host = url
+                    .trim_start_matches("https://")
+                    .split('/')
+                    .next()
+                    .unwrap_or_default();
+                host == registry || registry == DOCKER_HUB && host == "index.docker.io"
+            })?;
+            Some(login["auth"].as_str()?.to_owned())
         })
-        .flatten()
-        .ok()?;
-        let logins: Value = serde_json::from_str(&text).ok()?;
-        let (_, login) = logins["auths"].as_object()?.iter().find(|(url, _)| {
-            let host = url
-                .trim_start_matches("https://")
-                .split('/')
-                .next()
-                .unwrap_or_default();
-            host == registry || registry == DOCKER_HUB && host == "index.docker.io"
-        })?;
-        Some(login["auth"].as_str()?.to_owned())
-    })
 }
 
 /// Where a registry answers.
@@ -154,19 +160,24 @@ impl NodeCache {
         else {
             return Ok(basic);
         };
-        let service = format!("service={}", told("service").unwrap_or_default());
+        let service = told("service").map(|service| format!("service={service}"));
         let scope = format!("scope=repository:{}:pull", image.repository);
+        let fields = service
+            .iter()
+            .chain([&scope])
+            .flat_map(|field| ["--data-urlencode", field]);
         let answer = self.curl(
             realm,
-            &[
-                "--get",
-                "--data-urlencode",
-                &service,
-                "--data-urlencode",
-                &scope,
-            ],
+            &Vec::from_iter(["--get"].into_iter().chain(fields)),
             basic.as_deref(),
         )?;
+        if answer.status() == "429" || answer.status().starts_with('5') {
+            let what = format!(
+                "the registry answers a login with status {}",
+                answer.status()
+            );
+            return Err(PrepareFault::of_node(what));
+        }
         let granted: Value = serde_json::from_str(&answer.body).unwrap_or_default();
         Ok(granted["token"]
             .as_str()

@@ -165,7 +165,7 @@ impl Agent {
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
-            base_env: base_env(),
+            base_env: base_env(&config.node.address),
             health: config.health,
             node,
             session: None,
@@ -584,14 +584,25 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
     }
 }
 
-fn base_env() -> BTreeMap<String, String> {
+fn base_env(address: &str) -> BTreeMap<String, String> {
     let inherited = INHERITED
         .iter()
         .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
     let mut base: BTreeMap<String, String> = inherited.collect();
     base.entry("PATH".into())
         .or_insert_with(|| DEFAULT_PATH.into());
+    // Gloo would listen where the host's name leads, which is 127.0.1.1 on Debian and Ubuntu.
+    base.extend(interface_of(address).map(|name| ("GLOO_SOCKET_IFNAME".to_owned(), name)));
     base
+}
+
+fn interface_of(address: &str) -> Option<String> {
+    let own: Vec<_> = std::net::ToSocketAddrs::to_socket_addrs(&(address, 0))
+        .ok()?
+        .collect();
+    let mut all = if_addrs::get_if_addrs().ok()?.into_iter();
+    let found = all.find(|one| !one.is_loopback() && own.iter().any(|own| own.ip() == one.ip()));
+    found.map(|one| one.name)
 }
 
 fn millis(duration: Duration) -> u64 {

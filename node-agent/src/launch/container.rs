@@ -96,6 +96,9 @@ pub(crate) struct Container {
     /// UUIDs of the job's GPUs on the node. Where manifests of older agents do not say, the task's variable has its own.
     #[serde(default)]
     pub(crate) gpus: Vec<String>,
+    /// The job's, if it is not the usual one.
+    #[serde(default)]
+    pub(crate) umask: Option<u32>,
 }
 
 pub(super) fn has_infiniband() -> bool {
@@ -196,6 +199,7 @@ impl Container {
             ),
         }
         args.extend(at_terminal.then(|| "--tty".into()));
+        args.extend(self.umask.map(|umask| format!("--umask={umask:04o}")));
         args.extend(
             self.gpus(&env)
                 .iter()

@@ -24,7 +24,7 @@ use crate::task::manifest::{InputStep, TaskManifest};
 pub(crate) type Env = BTreeMap<String, String>;
 
 /// What a task inherits of the node inside an image.
-const INHERITED_IN_IMAGE: [&str; 4] = ["HOME", "USER", "LOGNAME", "TZ"];
+const INHERITED_IN_IMAGE: [&str; 5] = ["HOME", "USER", "LOGNAME", "TZ", "GLOO_SOCKET_IFNAME"];
 
 /// What the event loop knows of the node when a task is accepted.
 #[derive(Clone, Debug)]
@@ -104,6 +104,7 @@ impl Plan {
         if let Some(container) = &mut manifest.container {
             let uuid = |gpu: u16| node.gpu_uuids.get(usize::from(gpu)).cloned();
             container.gpus = open_gpus(launch).into_iter().filter_map(uuid).collect();
+            container.umask = origin.umask;
         }
         let stdin = stdin(launch.key, &origin)?;
         if let Stdin::Step(id) = &stdin {

@@ -88,6 +88,7 @@ fn image(case: &mut Case) {
         has_gpus: true,
         has_infiniband: false,
         gpus: Vec::new(),
+        umask: None,
     });
 }
 
@@ -310,7 +311,11 @@ fn an_image_gets_the_gpus_of_the_whole_job() {
         let container = case.found.manifest.container.as_mut().unwrap();
         container.runtime.kind = Kind::Enroot;
     };
-    let podman = plan(&[image, siblings]).unwrap().command.join(" ");
+    let podman = plan(&[image, siblings, submitted])
+        .unwrap()
+        .command
+        .join(" ");
+    assert!(podman.contains("--umask=0077"), "{podman}");
     assert!(
         podman.contains("GPU-a") && podman.contains("GPU-b"),
         "{podman}"

@@ -160,6 +160,7 @@ impl Preparer {
             has_gpus: self.has_driver && !launch.gpus.is_empty(),
             has_infiniband: container::has_infiniband(),
             gpus: Vec::new(),
+            umask: None,
         })
     }
 

@@ -71,7 +71,16 @@ fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
     let base: BTreeMap<String, String> = own.collect();
     let mut env = match &begin.cast {
         Some(cast) => {
-            let mut env = step_env(&base, &launch_of(cast, &base));
+            let launch = launch_of(cast, &base);
+            let mut env = step_env(&base, &launch);
+            let cpus = launch.millicpu / MILLI;
+            for name in ["BERTH_CPUS", "OMP_NUM_THREADS"]
+                .into_iter()
+                .filter(|_| cast.cpu_share > 0)
+            {
+                let own = base.get(name).and_then(|text| text.parse::<u32>().ok());
+                env.extend(own.map(|own| (name.to_owned(), own.min(cpus).to_string())));
+            }
             for name in ["SLURM_STEP_ID", "SLURM_STEPID"] {
                 env.entry(name.to_owned())
                     .and_modify(|step| *step = cast.step.to_string());
@@ -121,6 +130,13 @@ fn launch_of(cast: &v1::Cast, base: &BTreeMap<String, String>) -> LaunchTask {
     let local_rank = ranks.iter().position(|rank| *rank == cast.rank as usize);
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let size = count(cast.places.len());
+    let cpus = match (
+        number("BERTH_CPUS").max(number("OMP_NUM_THREADS")),
+        cast.cpu_share,
+    ) {
+        (all, 0) => all,
+        (all, share) => (all.saturating_mul(share).saturating_add(MILLI / 2) / MILLI).max(1),
+    };
     let visible = text("CUDA_VISIBLE_DEVICES");
     let gpus = visible.split(',').filter(|name| !name.is_empty());
     LaunchTask {
@@ -138,9 +154,7 @@ fn launch_of(cast: &v1::Cast, base: &BTreeMap<String, String>) -> LaunchTask {
                 milligpu: MILLI,
             })
             .collect(),
-        millicpu: number("BERTH_CPUS")
-            .max(number("OMP_NUM_THREADS"))
-            .saturating_mul(MILLI),
+        millicpu: cpus.saturating_mul(MILLI),
         world_size: size,
         local_rank: local_rank.map_or(0, count),
         local_world_size: count(ranks.len()),

@@ -121,7 +121,8 @@ pub(super) async fn serve(options: &Options) -> io::Result<i32> {
             message = next(&mut host.caller) => host.on_message(message),
             news = news_of(&mut host.news), if has_room => host.on_news(news),
             end = end_of(&mut host.end) => host.on_end(end, options).await,
-            _ = terminate.recv() => host.stop(),
+            // The task is being stopped, and its keeper knows the job's grace.
+            _ = terminate.recv() => host.stop(None),
             () = sleep_until(due) => host.on_time(options.idle),
         }
     }
@@ -224,13 +225,13 @@ impl Host {
             self.over = true;
             return;
         }
-        self.stop();
+        self.stop(Some(GRACE));
     }
 
-    fn stop(&mut self) {
+    fn stop(&mut self, grace: Option<Duration>) {
         if let Some(program) = &mut self.program {
             program.stop();
-            self.kill_at.get_or_insert_with(|| Instant::now() + GRACE);
+            self.kill_at = self.kill_at.or(grace.map(|grace| Instant::now() + grace));
         } else if self.ended.is_some() {
             // The task does not wait for long for a caller to take the last words.
             self.kill_at = Some(Instant::now() + FAREWELL);

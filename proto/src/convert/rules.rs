@@ -42,6 +42,12 @@ impl From<&ArraySpec> for v1::ArraySpec {
             limit: a.limit,
             max_failures: a.max_failures,
             axes: a.axes.iter().map(axis).collect(),
+            part_of: a.part_of.map(|whole| v1::WholeArray {
+                id: whole.id.0,
+                count: whole.count,
+                least: whole.least,
+                most: whole.most,
+            }),
         }
     }
 }
@@ -59,6 +65,12 @@ impl TryFrom<v1::ArraySpec> for ArraySpec {
             limit: a.limit,
             max_failures: a.max_failures,
             axes: a.axes.into_iter().map(axis).collect(),
+            part_of: a.part_of.map(|whole| berth_types::array::WholeArray {
+                id: JobId(whole.id),
+                count: whole.count,
+                least: whole.least,
+                most: whole.most,
+            }),
         })
     }
 }

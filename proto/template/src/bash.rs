@@ -1,106 +1,79 @@
-//! Texts that were written for bash. `/bin/sh` is dash on Debian and Ubuntu, which passes over much of them and goes on.
+//! Texts for a shell are written for bash. `/bin/sh` is dash on Debian and Ubuntu, which passes over much of them and goes on.
 
 use crate::shell::shell_text;
 
-/// Commands that dash lacks.
-const COMMANDS: [&str; 13] = [
-    "source",
-    "[[",
-    "function",
-    "declare",
-    "typeset",
-    "pushd",
-    "popd",
-    "shopt",
-    "mapfile",
-    "readarray",
-    "let",
-    "disown",
-    "time",
+/// First words that bash has alone or takes differently.
+const OF_THE_SHELL: [&str; 14] = [
+    ".", "source", "time", "ulimit", "printf", "test", "read", "let", "declare", "shopt", "pushd",
+    "exec", "command", "eval",
 ];
-/// What dash refuses, or reads as something else.
-const SYNTAX: [&str; 16] = [
-    "pipefail",
-    "<(",
-    ">(",
-    "<<<",
-    "&>",
-    "|&",
-    "$'",
-    "=(",
-    "+=",
-    " == ",
-    "for ((",
-    "echo -e",
-    "RANDOM",
-    "BASH_",
-    "PIPESTATUS",
-    "SECONDS",
-];
-/// Runs its argument by bash where there is one. Its `echo` reads backslashes as that of dash does.
-const BY_BASH: &str =
-    r#"command -v bash > /dev/null && exec bash -O xpg_echo -c "$1"; exec /bin/sh -c "$1""#;
 
-/// The command, by bash if it is a text that needs it.
+/// The command, by bash if it is a text for a shell and the node or image has bash.
 pub(crate) fn where_needed(mut command: Vec<String>) -> Vec<String> {
-    if shell_text(&command).is_some_and(needs_bash) {
-        command.splice(2..2, [BY_BASH, "sh"].map(String::from));
+    if let Some(text) = shell_text(&command).filter(|text| !is_plain(text)) {
+        // Its `echo` reads backslashes as that of dash does. Without `--norc` it takes a socket at its input for a login.
+        let bash = format!("bash --norc -O xpg_echo{} -c \"$1\" /bin/sh", flags(text));
+        let either = format!("command -v bash > /dev/null && exec {bash}; exec /bin/sh -c \"$1\"");
+        command.splice(2..2, [either, "sh".to_owned()]);
     }
     command
 }
 
-/// Bash runs whatever dash does, so it does no harm if this is true too often.
-fn needs_bash(text: &str) -> bool {
-    let mut words = text.split(|c: char| c.is_whitespace() || ";&|(`".contains(c));
-    words.any(|word| COMMANDS.contains(&word))
-        || SYNTAX.iter().any(|sign| text.contains(sign))
-        || text
-            .match_indices('{')
-            .any(|(at, _)| has_bash_braces(&text[..at], &text[at + 1..]))
+/// A program and its arguments, which every shell starts alike, and dash sooner.
+fn is_plain(text: &str) -> bool {
+    let is_letter = |c: char| c.is_alphanumeric() || " -_=./:,@%".contains(c);
+    let program = text
+        .split(' ')
+        .find(|word| !word.is_empty() && !word.contains('='));
+    // A script without `#!` is read by the shell that starts it.
+    let is_shells = |program: &str| OF_THE_SHELL.contains(&program) || program.contains('/');
+    text.trim_end().chars().all(is_letter)
+        && !program.is_some_and(is_shells)
+        && !text.starts_with("echo -")
 }
 
-/// `{1..4}` and `{a,b}`; `${NAME/a/b}`, `${NAME:0:3}` and their like.
-fn has_bash_braces(before: &str, after: &str) -> bool {
-    let end = after.find(|c: char| matches!(c, '{' | '}') || c.is_whitespace());
-    let Some(inner) = end
-        .filter(|end| after[*end..].starts_with('}'))
-        .map(|end| &after[..end])
-    else {
-        return false;
-    };
-    if !before.ends_with('$') {
-        return inner.contains("..") || inner.contains(',');
-    }
-    let rest = inner.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
-    let is_part = |rest: &str| !rest.starts_with(['-', '=', '+', '?']);
-    rest.starts_with(['/', '^', ',', '[', '!']) || rest.strip_prefix(':').is_some_and(is_part)
+/// Those of a first line such as `#!/bin/bash -eu`, with a space in front.
+fn flags(text: &str) -> String {
+    let first = text.strip_prefix("#!").and_then(|rest| rest.lines().next());
+    let letters = first.and_then(|line| line.split_whitespace().last()?.strip_prefix('-'));
+    let letters = letters
+        .filter(|letters| !letters.is_empty() && letters.chars().all(|c| "euxlE".contains(c)));
+    letters.map_or(String::new(), |letters| format!(" -{letters}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn command(text: &str) -> Vec<String> {
+        where_needed(["/bin/sh", "-c", text].map(String::from).into())
+    }
+
     #[test]
-    fn what_dash_would_get_wrong_is_found() {
-        for text in [
-            "cd x && source venv/bin/activate",
-            "set -euo pipefail",
-            "if [[ -f a ]]; then b; fi",
-            "train &> log",
-            "for i in {1..3}; do a; done",
-            "mkdir -p out/{a,b}",
-            "echo ${NAME//a/b}",
-            "echo ${NAME:0:3}",
-            "a=(1 2); echo ${a[1]}",
+    fn what_dash_would_get_wrong_is_run_by_bash() {
+        for (text, printed) in [
+            ("source /dev/null && [[ a == a ]] && echo {1..3}", "1 2 3\n"),
+            ("(( 3 > 2 )) && echo $((2**10))", "1024\n"),
+            ("trap 'echo saved' SIGUSR1; kill -USR1 $$", "saved\n"),
+            ("echo -ne a", "a"),
+            ("echo 'a\\tb'", "a\tb\n"),
+            ("#!/bin/bash -e\necho first; false; echo second", "first\n"),
         ] {
-            assert!(needs_bash(text), "{text}");
+            let words = command(text);
+            let done = std::process::Command::new(&words[0])
+                .args(&words[1..])
+                .output();
+            assert_eq!(
+                String::from_utf8(done.unwrap().stdout).unwrap(),
+                printed,
+                "{text}"
+            );
         }
-        for text in [
-            "python train.py --source=a > log 2>&1",
-            ". ./env.sh; echo ${A:-b} ${A%.*} ${#A} $((1 + 2))",
-            "awk '{ print $1, $2 }'",
-        ] {
-            assert!(!needs_bash(text), "{text}");
-        }
+    }
+
+    #[test]
+    fn a_program_and_its_arguments_need_no_bash() {
+        assert_eq!(command("LR=0.1 python train.py --source=a/b\n").len(), 3);
+        assert_eq!(command("./train.sh").len(), 5);
     }
 }

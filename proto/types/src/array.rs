@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::{Fault, JobId};
 
 /// So many elements of an array are ready to start at a time: more than a round starts.
 pub const READY_ELEMENTS: u32 = 1_024;
@@ -27,6 +27,35 @@ pub struct ArraySpec {
     /// Once so many elements have failed, no more start; 0 if that does not matter.
     #[serde(default)]
     pub max_failures: u32,
+    /// The array of which it runs some elements again. Its tasks are told that one, so they take the same shares of the work.
+    #[serde(default)]
+    pub part_of: Option<WholeArray>,
+}
+
+/// An array as its tasks are told it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WholeArray {
+    /// Its id.
+    pub id: JobId,
+    /// How many elements it has.
+    pub count: u32,
+    /// Its smallest index.
+    pub least: u32,
+    /// Its largest index.
+    pub most: u32,
+}
+
+impl ArraySpec {
+    /// What the tasks of the array with this id are told.
+    pub fn whole(&self, id: JobId) -> WholeArray {
+        let ranges = self.indices.ranges();
+        self.part_of.unwrap_or_else(|| WholeArray {
+            id,
+            count: self.len(),
+            least: ranges.first().map_or(0, |range| range.first),
+            most: ranges.last().map_or(0, |range| range.last),
+        })
+    }
 }
 
 /// Parameters that change together. With several axes there is an element for each combination, the last axis changing fastest.
@@ -364,6 +393,7 @@ mod tests {
             limit: 0,
             axes: vec![axis("a", &["1", "2"]), axis("b", &["x", "y", "z"])],
             max_failures: 0,
+            part_of: None,
         };
         assert_eq!(array.combinations(), Some(6));
         assert_eq!(array.parameters(0), [("b", "x"), ("a", "1")]);

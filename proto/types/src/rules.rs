@@ -22,7 +22,8 @@ impl JobSpec {
         let mut groups = self.groups.iter();
         if !self.checkpoint.resume.is_empty()
             || groups.any(|group| group.resources.per_node > 0)
-            || (self.array.as_ref()).is_some_and(|array| array.max_failures > 0)
+            || (self.array.as_ref())
+                .is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
         {
             return TERMS_SINCE;
         }

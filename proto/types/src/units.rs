@@ -57,6 +57,7 @@ pub fn exact_duration(ms: u64) -> String {
         .iter()
         .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
     match whole {
+        Some((unit, "days")) if ms == *unit => "1day".to_owned(),
         Some((unit, name)) => format!("{}{name}", ms / unit),
         None => format!("{ms}ms"),
     }

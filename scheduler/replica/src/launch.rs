@@ -162,20 +162,22 @@ fn filled(state: &State, job: &Job, attempt: &Attempt) -> (Filled, Option<Elemen
         Some((element, array.spec.array.as_ref()?, array.array.as_ref()?))
     });
     let none = BTreeMap::new();
-    let instance = Instance {
+    let mut instance = Instance {
         id: job.id,
         element: job.element,
         parameters: job.parameters.as_deref().unwrap_or(&none),
     };
-    let Some((element, array, progress)) = array else {
+    let Some((mut element, array, progress)) = array else {
         return (berth_template::fill(spec, instance), None);
     };
-    let ranges = array.indices.ranges();
+    let whole = array.whole(element.array);
+    element.array = whole.id;
+    instance.element = Some(element);
     let told = ElementOfTask {
         element,
-        count: array.len(),
-        least: ranges.first().map_or(0, |range| range.first),
-        most: ranges.last().map_or(0, |range| range.last),
+        count: whole.count,
+        least: whole.least,
+        most: whole.most,
     };
     let filled = match progress.has_values {
         true => berth_template::fill(spec, instance),

@@ -181,7 +181,7 @@ impl Guard {
         if !is_invited && !self.is_admin(&account.name) {
             let name = account.name;
             let hint = format!(
-                "its owner lets you in with `berth up --invite {name}`, or `users` of the master's configuration"
+                "its owner lets you in with `berth down --keep-tasks; berth up --invite {name}`, or `users` of the master's configuration"
             );
             return Err(denied(
                 "NOT_INVITED",

@@ -192,11 +192,7 @@ impl Answer {
         row("jobs that never start", &|side| side.never.to_string());
         row("mean time to start", &|side| side.mean(side.mean_wait_s));
         row("mean time to end", &|side| side.mean(side.mean_end_s));
-        let is_empty = self.jobs.is_empty();
-        row("all done in", &|side| match is_empty {
-            true => "-".to_owned(),
-            false => shown(side.all_done_s),
-        });
+        row("all done in", &|side| side.mean(side.all_done_s));
         let mut jobs = Table::new();
         jobs.load_style(UTF8_BORDERS_ONLY);
         jobs.set_header([

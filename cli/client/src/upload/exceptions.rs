@@ -7,17 +7,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use ignore::WalkBuilder;
-use ignore::gitignore::Gitignore;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 /// Those below `root` that are not `listed` yet, by their paths from there, and at most `most`.
-pub(super) fn of(root: &Path, listed: &BTreeSet<&Path>, most: usize) -> BTreeSet<PathBuf> {
+pub(super) fn of(
+    root: &Path,
+    listed: &BTreeSet<&Path>,
+    most: usize,
+    notes: &mut Vec<String>,
+) -> BTreeSet<PathBuf> {
     let mut rules = Rules {
         root,
         by_directory: BTreeMap::new(),
     };
-    let mut found = tracked(root);
+    let mut found = tracked(root, notes);
     found.retain(|name| !listed.contains(name.as_path()) && rules.wants(name) != Some(false));
-    for start in asked_for(root) {
+    for start in asked_for(root, listed, notes) {
         let walk = WalkBuilder::new(root.join(start))
             .standard_filters(false)
             .build();
@@ -40,12 +45,24 @@ pub(super) fn of(root: &Path, listed: &BTreeSet<&Path>, most: usize) -> BTreeSet
     found
 }
 
-/// Nothing outside a repository, or without git.
-fn tracked(root: &Path) -> BTreeSet<PathBuf> {
+/// Nothing outside a repository.
+fn tracked(root: &Path, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
     let mut git = Command::new("git");
     git.current_dir(root)
         .args(["ls-files", "-z", "--cached", "--recurse-submodules"]);
-    let listed = git.output().map(|output| output.stdout).unwrap_or_default();
+    let output = git.output().map_err(|error| error.to_string());
+    let listed = output.and_then(|output| match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    });
+    let listed = listed.unwrap_or_else(|why| {
+        let why = why.lines().next().unwrap_or_default();
+        let told = format!(
+            "files that git tracks and ignores stay behind, since git does not list them: {why}"
+        );
+        notes.extend(super::repository_of(root).map(|_| told));
+        Vec::new()
+    });
     let names = listed
         .split(|byte| *byte == 0)
         .map(|name| PathBuf::from(OsStr::from_bytes(name)));
@@ -59,7 +76,7 @@ fn tracked(root: &Path) -> BTreeSet<PathBuf> {
 }
 
 /// Where the rules with `!` of the uppermost `.berthignore` lead, up to their first wildcard.
-fn asked_for(root: &Path) -> BTreeSet<PathBuf> {
+fn asked_for(root: &Path, listed: &BTreeSet<&Path>, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
     let text = std::fs::read_to_string(root.join(".berthignore")).unwrap_or_default();
     let rules = text
         .trim_start_matches('\u{feff}')
@@ -67,9 +84,20 @@ fn asked_for(root: &Path) -> BTreeSet<PathBuf> {
         .filter_map(|line| line.trim_end().strip_prefix('!'));
     let is_fixed = |part: &&str| !part.contains(['*', '?', '[', '\\']) && *part != "..";
     let starts = rules.map(|rule| {
-        PathBuf::from_iter(rule.trim_start_matches('/').split('/').take_while(is_fixed))
+        let start = PathBuf::from_iter(rule.trim_start_matches('/').split('/').take_while(is_fixed));
+        let leads_nowhere = start == Path::new("") || !root.join(&start).exists();
+        if leads_nowhere && !matches_any(root, rule, listed) {
+            notes.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
+        }
+        start
     });
     starts.filter(|start| start != Path::new("")).collect()
+}
+
+fn matches_any(root: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
+    let mut one = GitignoreBuilder::new(root);
+    let one = one.add_line(None, rule).and_then(|one| one.build());
+    one.is_ok_and(|one| names.iter().any(|name| one.matched(name, true).is_ignore()))
 }
 
 /// The `.berthignore` files, each read once.
@@ -106,7 +134,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [
             (".gitignore", "*.json\nraw/\nlib/\n"),
-            (".berthignore", "!raw/small/*.tsv\nlib/large.bin\n"),
+            (".berthignore", "!raw/small/*.tsv\nlib/large.bin\n!*.csv\n"),
             ("config.json", ""),
             ("result.json", ""),
             ("lib/core.py", ""),
@@ -126,7 +154,17 @@ mod tests {
                 .status();
             assert!(git.unwrap().success());
         }
+        let root = dir.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink("raw/b.tsv", root.join("ignored")).unwrap();
+        std::os::unix::fs::symlink(root.join("config.json"), root.join("absolute")).unwrap();
+        let inside = super::super::link_target(&root, Path::new("absolute"));
+        assert_eq!(inside.unwrap(), Path::new("./config.json"));
         let listing = Listing::of(dir.path()).unwrap();
+        let noted = listing
+            .notes
+            .iter()
+            .map(|note| note.split(' ').next().unwrap());
+        assert_eq!(Vec::from_iter(noted), ["`!*.csv`", "ignored"]);
         let files: Vec<&Path> = listing.files().map(|(name, _)| name).collect();
         let expected = [
             ".berthignore",

@@ -108,7 +108,7 @@ const COMMAND: Key = key(
     "command",
     Kind::Command,
     "",
-    "Program and arguments; one text instead of a list is run by `/bin/sh -c`, or by bash if it needs that",
+    "Program and arguments; one text instead of a list is run by bash, or by `/bin/sh` where there is none",
 );
 const WORKERS_KEY: Key = key(
     "workers",

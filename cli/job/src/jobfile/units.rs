@@ -178,7 +178,11 @@ fn decimal(number: &str, scale: u64) -> Option<u128> {
     // Long enough for every sensible amount, short enough not to overflow below.
     const MAX_DIGITS: usize = 18;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() || whole.len() > MAX_DIGITS || fraction.len() > MAX_DIGITS {
+    if whole.is_empty()
+        || number.contains('+')
+        || whole.len() > MAX_DIGITS
+        || fraction.len() > MAX_DIGITS
+    {
         return None;
     }
     let whole: u128 = whole.parse().ok()?;

@@ -27,6 +27,15 @@ pub(super) fn give(workflow: &Workflow, here: &Path, directory: &Path) {
     }
     first(workflow, |spec| of_directory(spec, here, directory));
     first(workflow, of_scripts);
+    if workflow
+        .jobs
+        .iter()
+        .any(|job| !job.after.is_empty() && upload::of(&job.spec).is_some())
+    {
+        note(
+            "note: each job gets its own copy of the upload, and does not see what those before it wrote there; pass results through a shared directory",
+        );
+    }
     on_values(workflow);
 }
 

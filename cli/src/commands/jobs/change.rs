@@ -1,5 +1,6 @@
 //! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue`, `limit` and `time-limit`.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use berth_client::lookup::{elements, find, id_of};
@@ -7,10 +8,11 @@ use berth_client::rerun::submit_again;
 use berth_client::{Client, Error};
 use berth_job::summary::label;
 use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
+use berth_tls::now_ms;
 use berth_types::{ErrorKind, JobId, JobView};
 use serde_json::{Value, json};
 
-use crate::args::{Cancel, Scale};
+use crate::args::{Cancel, NewLimit, Scale};
 use crate::console::agrees;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
@@ -20,7 +22,7 @@ use crate::show::View;
 pub(crate) async fn change(context: &Context, ids: &[String], change: Change) -> Outcome {
     let client = context.client()?;
     let user = context.user();
-    let (mut done, mut code) = (Vec::new(), 0);
+    let (mut done, mut code, mut again) = (Vec::new(), 0, BTreeMap::new());
     for text in ids {
         let changed = async {
             refuse_waiting_element(&client, text).await?;
@@ -29,7 +31,7 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
                 (Err(Error::Api(error)), Change::Requeue(how))
                     if error.reason == "JOB_FINISHED" =>
                 {
-                    run_again(&client, id, how.hold).await
+                    run_again(&client, id, how.hold, &mut again).await
                 }
                 (told, _) => Ok((id, told?)),
             }
@@ -58,23 +60,63 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
     Ok(code)
 }
 
-async fn run_again(client: &Client, id: JobId, hold: bool) -> Result<(JobId, String), Failure> {
+async fn run_again(
+    client: &Client,
+    id: JobId,
+    hold: bool,
+    again: &mut BTreeMap<JobId, JobId>,
+) -> Result<(JobId, String), Failure> {
     let job = client.job(id).await?;
-    let (new, indices) = submit_again(client, &job, hold).await?;
+    let (new, indices) = submit_again(client, &job, hold, again).await?;
+    again.insert(id, new);
     let what = match indices {
         Some(indices) if indices.at(1).is_none() => format!("job {new}_{indices}"),
         Some(indices) => format!("array {new}, with the elements {indices}"),
         None => format!("job {new}"),
     };
+    let files = match super::upload::of(&job.spec) {
+        Some(_) => "; it has the files that were uploaded then, and `berth submit` takes today's",
+        None => "",
+    };
     let text = format!(
-        "job {} had ended, and starts from its beginning as {what}",
+        "job {} had ended, and starts from its beginning as {what}{files}",
         label(&job)
     );
     Ok((new, text))
 }
 
 /// `berth time-limit`.
-pub(crate) async fn time_limit(context: &Context, id: String, limit_ms: u64) -> Outcome {
+pub(crate) async fn time_limit(
+    context: &Context,
+    id: String,
+    limit: NewLimit,
+    yes: bool,
+) -> Outcome {
+    let client = context.client()?;
+    refuse_waiting_element(&client, &id).await?;
+    let job = client.job(id_of(&client, &id).await?).await?;
+    let limit_ms = match (limit, job.spec.time_limit_ms) {
+        (NewLimit::Whole(ms), _) => ms,
+        (NewLimit::More(_), 0) => {
+            let what = format!("job {} has no time limit to add to", label(&job));
+            return Err(Failure::usage(what, "give the whole time, without +"));
+        }
+        (NewLimit::More(ms), before_ms) => before_ms.saturating_add(ms),
+    };
+    let run_ms = job
+        .attempt
+        .as_ref()
+        .map_or(0, |attempt| now_ms().saturating_sub(attempt.started_ms));
+    let what = format!(
+        "job {} has run for longer, and would end at once",
+        label(&job)
+    );
+    if (1..=run_ms).contains(&limit_ms) && !yes && !agrees(&format!("{what}. Go on?"))? {
+        return Err(Failure::usage(
+            what,
+            "+ before the time adds it to the limit; --yes ends the job",
+        ));
+    }
     change(context, &[id], Change::TimeLimitMs(limit_ms)).await
 }
 
@@ -90,7 +132,7 @@ async fn refuse_waiting_element(client: &Client, text: &str) -> Result<(), Failu
     match position {
         Some(position) if position >= jobs && !job.state.is_final() => Err(Failure::Named {
             what: format!("{text} waits with its array"),
-            hint: format!("`berth hold {array}` and `berth release {array}` are for all that wait"),
+            hint: format!("name the array, {array}, for all that wait"),
         }),
         _ => Ok(()),
     }

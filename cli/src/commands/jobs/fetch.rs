@@ -19,6 +19,9 @@ pub(crate) async fn run(context: &Context, args: &Fetch) -> Outcome {
         force: args.force,
     };
     let fetched = fetch(&client, &job, &options, tell_missed).await?;
+    for text in &fetched.notes {
+        note(&format!("note: {text}"));
+    }
     report(context, args, &fetched)
 }
 

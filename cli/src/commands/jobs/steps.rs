@@ -8,6 +8,7 @@ use berth_client::Client;
 use berth_client::attach::{
     Ended, Request, StepConnection, new_step_id, once_started, running_attempt, task_of,
 };
+use berth_client::follow::{Whose, to_the_end};
 use berth_client::lookup::{find, is_hidden};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
@@ -170,6 +171,10 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
     };
     let gpus = match &args.gpus {
         None => of_gpus / each,
+        Some(text) if text.contains('.') => {
+            let what = format!("--gpus {text}: programs in a job take whole GPUs");
+            return Err(Failure::usage(what, "add --overlap to share them"));
+        }
         Some(text) => {
             let number = text.parse::<u32>().ok().filter(|gpus| *gpus <= of_gpus);
             number.ok_or_else(|| wrong("gpus", text, format!("{of_gpus} whole GPUs each")))?
@@ -400,5 +405,9 @@ pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
     tokio::select! {
         failure = ports::serve(&client, listener, &target) => Err(failure),
         _ = tokio::signal::ctrl_c() => Ok(0),
+        Ok(_) = to_the_end(&client, job.id, None::<&mut Vec<u8>>, Whose::First) => {
+            note(&format!("job {} has ended", job.id));
+            Ok(0)
+        }
     }
 }

@@ -285,6 +285,15 @@ fn tell_where_called(spec: &mut JobSpec, directory: &Path) {
             spec.env.insert(name.into(), value);
         }
     }
+    // On the node the first comes before the second, unless that was activated later.
+    let path = std::env::var("PATH").unwrap_or_default();
+    let place = |name| {
+        let programs = Path::new(spec.env.get(name)?).join("bin");
+        std::env::split_paths(&path).position(|dir| dir == programs)
+    };
+    if matches!(VIRTUAL_ENVIRONMENTS.map(place), [Some(venv), Some(conda)] if conda < venv) {
+        spec.env.remove(VIRTUAL_ENVIRONMENTS[0]);
+    }
 }
 
 /// Where a job starts that says nothing of it, if its node has that directory, and who may read the files that it makes.

@@ -79,11 +79,8 @@ pub(super) async fn send<'a>(
 /// Lists a directory and says what is in it, also if that is too much.
 fn list(directory: &str) -> Result<Listing, Failure> {
     let listing = Listing::of(directory.as_ref())?;
-    for link in &listing.outward_links {
-        note(&format!(
-            "note: {} travels as a link, without what it leads to",
-            link.display()
-        ));
+    for text in &listing.notes {
+        note(&format!("note: {text}"));
     }
     let mut files = Vec::from_iter(listing.files().map(|(name, size)| (Reverse(size), name)));
     files.sort_unstable();

@@ -95,7 +95,7 @@ fn told(screen: &Screen, jobs: &[JobView]) -> String {
     );
     let sum = |saves: bool| -> f64 {
         let those = jobs.iter().filter(|job| job.saves_first == saves);
-        those.map(gpu_hours).sum()
+        those.map(gpu_hours).fold(0.0, |sum, hours| sum + hours)
     };
     let (lost, at_risk) = (sum(false), sum(true));
     let many = match jobs.len() {

@@ -65,6 +65,7 @@ fn sweep(command: Vec<String>, parameters: &[(&str, &[&str])]) -> JobSpec {
                 limit: 0,
                 axes: parameters.iter().map(axis).collect(),
                 max_failures: 0,
+                part_of: None,
             })
         }),
         ..JobSpec::default()

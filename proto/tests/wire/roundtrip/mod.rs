@@ -139,6 +139,7 @@ fn spec() -> JobSpec {
                 rows: vec![vec!["0.1".into()], vec![String::new()]],
             }],
             max_failures: 0,
+            part_of: None,
         })),
         starts: StartRules {
             after: after(),

@@ -235,6 +235,13 @@ impl Leader<'_> {
 
     /// Proposes what agents reported, as one command per node.
     pub(crate) fn propose_reports(&mut self) {
+        // The last step of an attempt counts only before its end.
+        let agents = &mut *self.agents;
+        let tasks = agents.reports.values().flatten();
+        let ended = tasks.filter(|(_, task)| matches!(task, TaskInventory::Ended(_)));
+        let changed = ended.filter_map(|(key, _)| agents.progress_changed.take(&key.job));
+        let changed: Vec<JobId> = changed.collect();
+        self.propose_progress_of(changed);
         for (node, tasks) in std::mem::take(&mut self.agents.reports) {
             for part in tasks.chunks(MAX_TASKS_PER_COMMAND) {
                 self.proposals.push(
@@ -255,13 +262,12 @@ impl Leader<'_> {
             .progress
             .retain(|job, _| self.state.jobs.contains_key(job));
         let changed = std::mem::take(&mut agents.progress_changed);
-        let entry = |job: &JobId| {
-            agents
-                .progress
-                .get(job)
-                .map(|(epoch, p)| (*job, *epoch, *p))
-        };
-        let progress: Vec<_> = changed.iter().filter_map(entry).collect();
+        self.propose_progress_of(changed);
+    }
+
+    fn propose_progress_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
+        let entry = |job| (self.agents.progress.get(&job)).map(|(epoch, p)| (job, *epoch, *p));
+        let progress: Vec<_> = jobs.into_iter().filter_map(entry).collect();
         for part in progress.chunks(MAX_TASKS_PER_COMMAND) {
             self.proposals.push(
                 Command::RecordProgress {

@@ -598,7 +598,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     numbers.dedup();
     assert_eq!(
         numbers,
-        (0..35).collect::<Vec<u8>>(),
+        (0..36).collect::<Vec<u8>>(),
         "a command without golden bytes"
     );
     if update {
@@ -612,10 +612,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 fn what_a_newer_binary_wrote_is_named() {
     for (layout, _, number_at) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 35;
+        bytes[number_at] = 36;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(35))
+            Err(CodecError::UnknownCommand(36))
         ));
         bytes[0] = 3;
         assert!(matches!(

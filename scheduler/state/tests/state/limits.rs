@@ -43,6 +43,7 @@ const LIMITS: [Limit; 10] = [
                 limit: 1,
                 axes: Vec::new(),
                 max_failures: 0,
+                part_of: None,
             }))
         },
         1_000_000,

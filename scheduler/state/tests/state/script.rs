@@ -687,6 +687,7 @@ fn order(words: &Words<'_>, spec: &mut JobSpec) {
             limit: limit.parse().expect("a limit"),
             axes: Vec::new(),
             max_failures: words.number("max_failures", 0),
+            part_of: None,
         }));
     }
     let after = text("after").into_iter().flat_map(|all| all.split(','));

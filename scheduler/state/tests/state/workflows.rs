@@ -192,6 +192,7 @@ fn elements_keep_their_values_from_version_8_on() {
                 rows: vec![vec!["0.1".into()], vec!["0.2".into()]],
             }],
             max_failures: 0,
+            part_of: None,
         }));
         let mut state = State::new();
         run(&mut state, Command::SetClusterVersion { version });

@@ -1,5 +1,6 @@
 //! The command line on a live cluster, as a user and as a script see it.
 
+mod habits;
 mod order;
 mod written;
 

@@ -163,6 +163,27 @@ fn the_agents_unit_hides_no_gpu() {
 }
 
 #[test]
+fn the_agents_unit_waits_for_what_tasks_need_and_leaves_them_alone() {
+    let read = |name| std::fs::read_to_string(repository().join("deploy/systemd").join(name));
+    let unit = read("berth-agent.service").unwrap();
+    let after = unit.lines().filter_map(|line| line.strip_prefix("After="));
+    let after: Vec<&str> = after.flat_map(str::split_whitespace).collect();
+    for needed in [
+        "nss-user-lookup.target",
+        "remote-fs.target",
+        "nvidia-fabricmanager.service",
+    ] {
+        assert!(after.contains(&needed), "{needed}");
+    }
+    assert!(unit.contains("\nLimitCORE=0:") && !unit.contains("\nProtectKernelLogs"));
+    assert!(
+        read("logind.conf")
+            .unwrap()
+            .contains("[Login]\nRemoveIPC=no")
+    );
+}
+
+#[test]
 fn the_masters_package_installs_and_its_master_starts() {
     let dir = tempfile::tempdir().unwrap();
     let (root, data) = (dir.path().join("root"), dir.path().join("data"));

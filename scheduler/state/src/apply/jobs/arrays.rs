@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use berth_types::array::READY_ELEMENTS;
-use berth_types::{Dependency, Element, Indices, JobId, Outcome, When};
+use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, Outcome, When};
 
 use crate::apply::attempts::lifecycle::by;
+use crate::apply::attempts::settle::EXIT_REQUEUE;
 use crate::apply::{Rejection, transition::Transition};
 use crate::command::AS_WRITTEN_SINCE;
 use crate::records::order::element_spec;
@@ -133,12 +134,67 @@ impl Transition<'_> {
     pub(in crate::apply) fn review_array(&mut self, id: JobId) {
         self.stop_after_failures(id);
         self.unfold(id);
+        self.wait_for_restarts(id);
+        let most = self
+            .state
+            .jobs
+            .get(&id)
+            .and_then(|job| job.spec.array.as_ref());
+        let most = most.map_or(0, |spec| spec.max_failures);
         let progress = self.state.jobs.get(&id).and_then(|job| job.array.as_ref());
         let Some(progress) = progress.filter(|progress| progress.is_over()) else {
             return;
         };
-        let (outcome, told) = (progress.outcome(), progress.told());
+        let (outcome, mut told) = (progress.outcome(), progress.told());
+        if (1..=progress.failures()).contains(&most) {
+            told += &format!("; `max_failures` is {most}");
+        }
         self.finish(id, outcome, told);
+    }
+
+    /// While the elements that are being tried again may still reach `max_failures`, new ones wait for the first of them.
+    fn wait_for_restarts(&mut self, id: JobId) {
+        let Some(array) = self.state.jobs.get(&id).cloned() else {
+            return;
+        };
+        let spec = array
+            .spec
+            .array
+            .as_ref()
+            .filter(|spec| spec.max_failures > 0);
+        let (Some(spec), Some(progress)) = (spec, &array.array) else {
+            return;
+        };
+        let elements = || {
+            self.state
+                .jobs
+                .range(array.element_at(0)..=array.last_element())
+        };
+        let has_failed = |job: &Job| {
+            (job.past.last()).is_some_and(
+                |past| matches!(past.end, AttemptEnd::Failed { code, .. } if code != EXIT_REQUEUE),
+            )
+        };
+        let again: Vec<JobId> = elements()
+            .filter(|(_, job)| has_failed(job))
+            .map(|(id, _)| *id)
+            .collect();
+        let may_reach = again.len() + progress.failures() as usize >= spec.max_failures as usize;
+        let Some(first) = again.first().filter(|_| may_reach) else {
+            return;
+        };
+        let is_new = |job: &Job| job.epoch.0 == 0 && job.is_pending();
+        let new: Vec<JobId> = elements()
+            .filter(|(_, job)| is_new(job))
+            .map(|(id, _)| *id)
+            .collect();
+        for element in new {
+            self.drop_reservation(element);
+            self.state.leave_pending(element);
+            let (job, when) = (*first, When::Any);
+            self.state
+                .set_waits_for(element, vec![Dependency { job, when }]);
+        }
     }
 
     /// With `max_failures`, elements that have never started do not. Those that have may finish.

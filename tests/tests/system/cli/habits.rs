@@ -1,0 +1,183 @@
+//! What people do with other schedulers, typed into a shell.
+
+use std::process::Stdio;
+
+use berth_tests::Cluster;
+use tokio::process::Command;
+
+use super::{SOON, small};
+
+/// `job FILE LINE…` writes a small job that is not started again; `till TEST` waits; `is ID STATE` looks.
+const PRELUDE: &str = r#"set -e; exec 2>&1
+job() { file=$1; shift; printf '%s\n' 'cpus = 0.1' 'restart.max_restarts = 0' "$@" > $file; }
+till() { until eval "$1"; do sleep 0.05; done; }
+is() { berth job $1 -o json | grep -q "^  \"state\": \"$2\""; }
+"#;
+
+/// Runs a script of bash to its end, which must print these parts in this order. Returns all that it printed.
+async fn prints(cluster: &Cluster, script: &str, parts: &[&str]) -> String {
+    let berth = cluster.berth_command(&cluster.addresses().join(","), &[]);
+    let programs = cluster.programs().berth.parent().unwrap().display();
+    let mut bash = Command::new("bash");
+    bash.args(["-c", &format!("{PRELUDE}{script}")]);
+    for (name, value) in berth.get_envs() {
+        match value {
+            Some(value) => bash.env(name, value),
+            None => bash.env_remove(name),
+        };
+    }
+    bash.env("PATH", format!("{programs}:/usr/bin:/bin"));
+    bash.current_dir(cluster.dir()).stdin(Stdio::null());
+    let done = tokio::time::timeout(2 * SOON, bash.kill_on_drop(true).output()).await;
+    let done = done.expect(script).unwrap();
+    let text = String::from_utf8_lossy(&done.stdout).into_owned();
+    assert!(done.status.success(), "{script}\n{text}");
+    parts.iter().fold(text.as_str(), |rest, part| {
+        let found = rest.split_once(part);
+        found.unwrap_or_else(|| panic!("no `{part}` in\n{text}")).1
+    });
+    text
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_and_their_files_are_as_at_the_prompt() {
+    let cluster = small().await;
+    let script = r#"echo 'SIZE=large' > settings
+        job bash.toml 'command = "source ./settings; [[ $SIZE == l* ]] && echo size=$SIZE"'; berth submit bash.toml --logs
+        job out.toml 'command = "echo deep"' 'array = "3-4"' 'output = "runs/%a/out"'; berth submit out.toml --wait; cat runs/4/out
+        mkdir -p env/bin; printf '#!/bin/sh\necho of the environment' > env/bin/tool; chmod +x env/bin/tool
+        job tool.toml 'command = "tool"'; VIRTUAL_ENV=$PWD/env berth submit tool.toml --logs
+        berth run -t 2M true || echo "exit $?""#;
+    let parts = ["size=large", "deep", "of the environment", "2M", "exit 2"];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_are_what_git_has_and_datasets_what_is_there_now() {
+    let cluster = small().await;
+    let script = r#"mkdir -p code/cache set; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
+        echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
+        job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs; cd ..
+        job set.toml 'command = "cat $BERTH_DATASET_D/rows"' 'datasets.d = "set"' 'nodes = ["n1"]'
+        for rows in first corrected; do echo $rows > set/rows; berth submit set.toml --logs; done"#;
+    let parts = ["has cache/vocab job.toml kept.cfg\n", "first", "corrected"];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_from_before_a_move_are_fetched_too() {
+    let cluster = small().await;
+    let script = r#"mkdir code; cd code
+        echo 'mkdir out; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
+            [ $BERTH_ATTEMPT = 2 ] || exec sleep 600' > work
+        job job.toml 'command = "sh work"' 'upload = "."' 'download = ["out/**"]'; berth submit job.toml
+        till 'berth logs 1 2> /dev/null | grep -q ^n'; berth drain $(berth logs 1) --evict --yes; berth wait 1
+        berth fetch 1 --to ../got; cd ../got; grep -r . | sort"#;
+    let parts = [
+        "attempt-1 has",
+        "attempt-1/out/log:1\nout/log:2\nout/part-1:1\nout/part-2:2\n",
+    ];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_worker_that_failed_first_is_shown() {
+    let cluster = small().await;
+    let script = r#"echo 'echo here is $RANK; touch $RANK; until [ -f 0 -a -f 1 -a -f 2 ]; do sleep 0.05; done
+        [ $RANK != 2 ] || { echo no memory left >&2; exit 9; }; exec sleep 600' > work
+        berth run -n 3 -c 0.1 sh work || echo "exit $?"
+        for view in logs why job; do echo $view; berth $view 1; done; echo all; berth logs 1 --all"#;
+    let cause = "no memory left";
+    let views = ["logs\n", cause, "why\n", cause, "job\n", cause, "all\n"];
+    let all = ["0: here is 0", "1: here is 1", "2: here is 2"];
+    let parts = [&["2: no memory left", "exit 9"], &views[..], &all].concat();
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn elements_are_limited_stopped_and_run_again() {
+    let cluster = small().await;
+    let script = r#"job a.toml 'command = "echo of $BERTH_ARRAY_COUNT in $BERTH_ARRAY_ID; cat in-$BERTH_ARRAY_INDEX"' 'array = "0-8%1"' 'max_failures = 2'
+        touch in-0; berth submit a.toml --wait || true; berth job 1
+        echo mended > in-1; berth requeue 1_1; till 'berth logs $(berth jobs --all -o name | sort -n | tail -1) 2>&1 | grep -B1 mended'
+        job b.toml 'command = "sleep 600"' 'array = "0-3%1"'; id=$(berth submit b.toml --parsable)
+        till "is ${id}_0 running"; berth why ${id}_2"#;
+    prints(
+        &cluster,
+        script,
+        &["failed: 1-2", "of 9 in 1\nmended", "at a time"],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_queue_shows_what_starts_next() {
+    let cluster = small().await;
+    let script = r#"job all.toml 'command = "sleep 600"' 'workers = 2' 'workers_per_node = 1' 'gpus = 2'
+        for n in $(seq 105); do berth submit all.toml --name j$n > /dev/null; done; berth jobs"#;
+    let table = prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
+    assert!(!table.contains(" j105 "), "{table}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn time_limits_are_changed_and_a_signal_is_no_end() {
+    let cluster = small().await;
+    let script = r#"berth queue set brief --time-limit 1h --max-priority 3
+        job q.toml 'command = "sleep 600"' 'queue = "brief"'
+        berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
+        berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; berth wait 1 || berth job 1
+        echo '[ ! -f saved ] || exec echo second part; trap "echo 1 > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
+        job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
+            'checkpoint.watch = "saved"'
+        berth submit s.toml --logs"#;
+    let parts = [
+        "at most 1h",
+        "at most 3",
+        "61m",
+        "would end at once",
+        "time limit was reached",
+        "second part",
+    ];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steps_start_at_once_and_side_by_side() {
+    let cluster = small().await;
+    let script = r#"job a.toml 'allocation = true' 'array = "1-30"' 'command = "berth run true"'; berth submit a.toml --wait
+        echo 'echo $BERTH_CPUS CPU; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
+        job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
+        berth submit b.toml --set cpus=2 --logs"#;
+    prints(&cluster, script, &["30 completed", "1 CPU\n1 CPU\nmet"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_resumes_only_from_what_there_is_and_berth_tells_if_it_does_not() {
+    let cluster = small().await;
+    let script = r#"echo 'echo "got <$*>"; [ $BERTH_ATTEMPT = 2 ] && exec cat "$2"; mkdir -p out; echo weights > out/$NAME; exec sleep 600' > train
+        job r.toml 'command = "sh train {resume}"' 'checkpoint = { watch = "out/a b", resume = "--from {path}" }' 'env.NAME = "a b"'
+        sed -i 's/out\/\$NAME/"&"/' train; berth submit r.toml; till 'berth job 1 | grep -q ^checkpoints'
+        berth requeue 1; berth wait 1; berth logs 1 --attempt 1; berth logs 1
+        job f.toml 'command = "echo $BERTH_ATTEMPT > state; exec sleep 600"' 'checkpoint.watch = "state"'
+        berth submit f.toml; till 'berth job 2 | grep -q ^checkpoints'; berth requeue 2
+        till 'berth events --since 1h | grep "did not read"'"#;
+    let parts = ["got <>", "got <--from ", "out/a b>", "weights", "job 2"];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_has_ended_shows_its_last_step() {
+    let cluster = small().await;
+    let script = r#"printf 'import berth\ntask = berth.init()\nfor step in range(1, 102): task.progress(step)\n' > count.py
+        berth run python3 count.py; berth job 1"#;
+    prints(&cluster, script, &["step 101"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_doctor_names_a_node_that_is_gone() {
+    let mut cluster = small().await;
+    cluster.kill_agent(1);
+    let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
+    let parts = ["n1: driver", "pretended", "fault", "n2", "cure:", "exit 1"];
+    prints(&cluster, script, &parts).await;
+}
