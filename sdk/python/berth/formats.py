@@ -8,7 +8,7 @@ import json
 import pickletools
 import re
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from .pattern import Found, Pattern
@@ -17,7 +17,10 @@ from .pattern import Found, Pattern
 QUIET_SECONDS = 2.0
 #: Longest header of a safetensors file, as its own reader has it.
 MAX_HEADER_BYTES = 100_000_000
+#: Longest file that names a checkpoint.
+MAX_POINTER_BYTES = 4096
 
+_POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", "checkpoint")
 _TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
 #: What Transformers and Accelerate write before their last file.
 _STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
@@ -53,9 +56,30 @@ def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
         return Complete(beside=tuple(path for path in markers if path not in found.files))
     proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
     if found.is_file:
-        return Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS)
+        return _with_pointer(found, Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS))
     _check_shards(found, processes)
-    return _check_directory(found, processes)
+    complete = _check_directory(found, processes)
+    return complete if complete.beside else _with_pointer(found, replace(complete, beside=_best_beside(found)))
+
+
+def _with_pointer(found: Found, complete: Complete) -> Complete:
+    """Adds the file in which a program notes its newest checkpoint. That is written a moment later."""
+    for pointer in (found.path.parent / name for name in _POINTERS):
+        if pointer != found.path and pointer.is_file() and not pointer.is_symlink() and pointer.stat().st_size < MAX_POINTER_BYTES:
+            if found.path.name in pointer.read_text(errors="replace"):
+                return replace(complete, beside=(*complete.beside, pointer))
+            return replace(complete, quiet_seconds=QUIET_SECONDS)
+    return complete
+
+
+def _best_beside(found: Found) -> tuple[Path, ...]:
+    """The earlier checkpoint that Transformers loads at the end of a training."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        state = json.loads((found.path / "trainer_state.json").read_bytes())
+        best = found.path.with_name(Path(state["best_model_checkpoint"]).name)
+        if best != found.path and best.is_dir():
+            return (best,)
+    return ()
 
 
 def _check_directory(found: Found, processes: int) -> Complete:

@@ -28,6 +28,11 @@ SAVED_STEP = "saved-step"
 #: This file in the task's directory tells when the last steps were done.
 STEP_TIMES = "step-times"
 
+#: Those that tell files of one save, or trainings of one job, from each other are kept.
+_NUMBER = re.compile(
+    r"(?P<kept>(?<![a-z])(rank|shard|part|fold|seed|worker|node|gpu|trial|stage|[tpmd]p)[-_=]?\d+|\d+-of-\d+)|\d+", re.IGNORECASE
+)
+
 
 class Stamp(NamedTuple):
     """Changes when a file is written."""
@@ -103,8 +108,8 @@ class Pattern:
         return sorted(found, key=lambda one: one.modified_ns, reverse=True)
 
     def shape(self, path: Path) -> str:
-        """What the checkpoints of one series have in common: their path without its numbers."""
-        return re.sub(r"\d+", "0", str(path.relative_to(self.base)))
+        """What the checkpoints of one series have in common: their path without the numbers that count up."""
+        return _NUMBER.sub(lambda number: number["kept"] or "0", str(path.relative_to(self.base)))
 
     def marker(self, checkpoint: Path) -> str:
         """The pattern of the file that makes this checkpoint complete."""

@@ -22,7 +22,7 @@ COMPLAIN_SECONDS = 60.0
 #: Pause after a copy has failed: a full disk is not filled again at once.
 RETRY_SECONDS = 30.0
 #: Most series of which a checkpoint has the newest.
-MAX_SERIES = 4
+MAX_SERIES = 16
 
 
 @dataclass
@@ -54,6 +54,7 @@ class Registrar:
         self._to_pass = 0
         # The job's newest checkpoint of each series, such as `last.pt` and `best.pt`, the newest last.
         self._series = {pattern.shape(path): path for path in reversed(list(resumed)) if pattern.matches(path)}
+        self._left_out: set[str] = set()
         self._has_looked = False
         self._done: dict[Path, Found] = {}
         self._pending: dict[Path, _Pending] = {}
@@ -139,7 +140,12 @@ class Registrar:
                 if shape in self._series and shape not in newest:
                     raise formats.Incomplete(f"{pending.found.path}: {lack}") from lack
         newest.pop(self._pattern.shape(own.path), None)
-        return sorted(newest.values(), key=lambda found: found.modified_ns, reverse=True)[: MAX_SERIES - 1]
+        others = sorted(newest.values(), key=lambda found: found.modified_ns, reverse=True)
+        for found in others[MAX_SERIES - 1 :]:
+            if self._pattern.shape(found.path) not in self._left_out:
+                self._left_out.add(self._pattern.shape(found.path))
+                snapshot.say(f"{found.path} is not kept: a checkpoint has at most {MAX_SERIES} names; watch their directory instead")
+        return others[: MAX_SERIES - 1]
 
     def _copy(self, parts: list[Found], trained: int | None, writing_seconds: float) -> Saved | None:
         began = time.monotonic()

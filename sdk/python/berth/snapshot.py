@@ -25,6 +25,8 @@ INDEX = "watched.json"
 FILES = "files"
 #: Holds what was in the way of a checkpoint.
 ASIDE = ".berth-aside"
+#: Files that a program finds by itself, beside the model that it is told.
+_NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
 NOT_COMMON = "is not what the other nodes go on from"
 
 
@@ -89,9 +91,9 @@ class Snapshot:
 
     @property
     def path(self) -> Path:
-        """The one to go on from: of `last.pt` and `best.pt`, the first."""
+        """The one to go on from: of `last.pt`, `best.pt` and `optimizer.pt`, the first."""
         matches = [part for part in self._parts if self._pattern.matches(part)] or self._parts
-        return min(matches, key=lambda part: "best" in part.name.lower())
+        return min(matches, key=lambda part: (bool(_NO_MODEL.search(part.name)), "best" in part.name.lower()))
 
     def put_back(self, attempt: str, newer_stays: bool = True) -> None:
         """Makes the program find it, or a newer complete one. Deletes and overwrites nothing.
@@ -152,7 +154,8 @@ class Snapshot:
     def _clear_successors(self, aside: Path, newer_stays: bool) -> None:
         """Programs take the checkpoint with the highest number, and would fail on it in every attempt."""
         own = self._parts[0]
-        kin = [found for found in self._pattern.find() if _shape(found.path) == _shape(own)]
+        kin = [found for found in self._pattern.find() if found.path.parent == own.parent]
+        kin = [found for found in kin if self._pattern.shape(found.path) == self._pattern.shape(own)]
         for found in sorted(kin, key=lambda found: _numbers(found.path), reverse=True):
             if _numbers(found.path) <= _numbers(own) or (newer_stays and self._is_complete(found)):
                 return
@@ -164,10 +167,6 @@ class Snapshot:
             return formats.check(found, self._pattern).proven
         except formats.Incomplete:
             return False
-
-
-def _shape(path: Path) -> Path:
-    return path.with_name(re.sub(r"\d+", "0", path.name))
 
 
 def _numbers(path: Path) -> list[int]:

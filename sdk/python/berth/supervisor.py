@@ -86,8 +86,9 @@ def main(arguments: list[str]) -> int:
     os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
     try:
         registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained)
-        # A program may choose another of those that are there.
-        places = pattern.find() if snapshot else []
+        # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
+        series = {pattern.shape(part) for part in parts}
+        places = [found for found in pattern.find() if pattern.shape(found.path) in series] if snapshot else []
         code = _supervise(command, registrar, Resumption(step, [file for found in places for file in found.files], trained))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")

@@ -113,6 +113,38 @@ class SupervisorTest(unittest.TestCase):
         self.agent.acknowledge(4)
         self.assertTrue(process.communicate(timeout=DEADLINE)[0].endswith("last-state\n"))
 
+    def test_all_files_of_one_save_are_kept(self) -> None:
+        state = '{"global_step": 4, "best_model_checkpoint": "out/state-2"}'
+        for line, kept in (
+            ("echo 1 | tee state_rank0 state_rank1 {a,b,c}state", ["astate", "bstate", "cstate", "state_rank0", "state_rank1"]),
+            ("echo 1 > state_4; echo $PWD/state_4 > last_checkpoint", ["last_checkpoint", "state_4"]),
+            (
+                f"mkdir state-2 state-4; echo 1 > state-2/w; touch -d @1 state-2/w; echo '{state}' > state-4/trainer_state.json",
+                ["state-2/w", "state-4/trainer_state.json"],
+            ),
+        ):
+            process = self.start("bash", "-c", line, BERTH_CHECKPOINT_WATCH="*state*")
+            self.agent.accept()
+            report = self.agent.receive("checkpoint")
+            self.assertEqual(sorted(file["path"] for file in report["files"]), [*(f"files/{name}" for name in kept), "watched.json"])
+            self.agent.acknowledge(report["step"])
+            process.wait(DEADLINE)
+
+    def test_the_model_is_gone_on_from_and_not_its_optimizer(self) -> None:
+        process = self.resume("print(open(os.environ['BERTH_RESUME_PATH']).name)", ("opt-state3", "ema_state3", "state3"))
+        self.assertTrue(process.communicate(timeout=DEADLINE)[0].endswith("/state3\n"))
+
+    def test_weights_that_were_there_before_are_no_checkpoint(self) -> None:
+        with tempfile.TemporaryDirectory() as shared:
+            for name in ("pretrained", "last"):
+                Path(shared, name).write_text("3")
+            snapshot.take([Found.at(Path(shared, "last"))], Path(shared), 3, Path(shared, ".saved"))
+            more = {"BERTH_RESUME_FROM": f"{shared}/.saved", "BERTH_CHECKPOINT_WATCH": f"{shared}/*", "BERTH_ATTEMPT": "2"}
+            process = self.start("cat", f"{shared}/pretrained", **more)
+            self.agent.accept()
+            self.agent.receive("not_resumed")
+            process.wait(DEADLINE)
+
     def test_it_ends_as_its_command_does(self) -> None:
         for line, code in (("exit 7", 7), ("kill -TERM $$", -15), ("kill -PIPE $$", -13)):
             self.assertEqual(self.start("sh", "-c", line).wait(DEADLINE), code, line)
