@@ -90,6 +90,8 @@ class Files(Scenario):
         ada("trap '' HUP INT; berth up --masters 1 --agents 1; echo data > f")
         self.assertRegex(ada("berth run grep SigIgn /proc/self/status"), "0$")
         self.assertEqual(ada.run("id -un; cat $BERTH_DATASET_D/f", datasets={"d": "f"}), "ada\ndata")
+        ada("echo corrected > f")
+        self.assertEqual(ada.run("cat $BERTH_DATASET_D/f", datasets={"d": "f"}), "corrected")
 
     def test_output_that_cannot_be_written_fails_before_the_program(self):
         self.admin("mkdir /srv/full; mount -t tmpfs -o size=64k none /srv/full; cat /dev/zero > /srv/full/all; true")

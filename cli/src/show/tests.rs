@@ -175,7 +175,7 @@ queue:     default (priority 0)
 state:     running
 submitted: 2023-11-14T22:13:20.000Z
 started:   2023-11-14T22:13:20.000Z
-time:      1:05
+time:      1:05, and 1:10 in the last 2 attempts
 restarts:  1 of 3
 progress:  step 150, 9600 samples, loss 0.250000, 0.020 s a step
 group: worker: 4 x (0.5 GPUs, 1 CPU, 1 GiB), all or none: python3 train.py

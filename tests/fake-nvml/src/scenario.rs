@@ -127,6 +127,7 @@ const HEALTHY: &[(&str, f64)] = &[
     ("nvlink_replay", 3.0),
     ("nvlink_recovery", 1.0),
     ("mig_mode", 0.0),
+    ("fabric_state", 3.0),
 ];
 
 const MIB: f64 = 1_048_576.0;

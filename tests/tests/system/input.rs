@@ -82,7 +82,7 @@ async fn input_of_every_kind_arrives_whole() {
         // The others read an end at once, and outlast rank 0.
         (
             "yes | berth run -n 4 sh -c 'head -1; sleep $((RANK * 2))'",
-            "y\n",
+            "0: y\n",
         ),
         (
             "seq 3 > list; while read n; do berth run echo $n; done < list",

@@ -414,7 +414,7 @@ fn sample(key: &Key) -> Value {
 fn sample_table(keys: &[Key]) -> Value {
     let chosen = keys
         .iter()
-        .filter(|k| !["workers", "upload"].contains(&k.name));
+        .filter(|k| !["workers", "upload", "resume"].contains(&k.name));
     chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
 }
 
@@ -471,10 +471,14 @@ fn every_key_has_an_effect() {
             changed["max_workers"] = json!(9);
         }
         let mut before = before.clone();
-        if key.name == "mounts" {
-            let mut with_image = base.clone();
-            (with_image["image"], changed["image"]) = (json!("python"), json!("python"));
-            before = read(&with_image.into(), &submitter()).unwrap();
+        let needs = [
+            ("mounts", "image", "python"),
+            ("max_failures", "array", "1-9"),
+        ];
+        if let Some((_, other, value)) = needs.into_iter().find(|(name, ..)| *name == key.name) {
+            let mut with_other = base.clone();
+            (with_other[other], changed[other]) = (json!(value), json!(value));
+            before = read(&with_other.into(), &submitter()).unwrap();
         }
         let after = read(&changed.into(), &submitter()).unwrap();
         assert_ne!(before, after, "{}", key.name);

@@ -38,7 +38,7 @@ fn everything_that_is_supported_is_read() {
 fn healthy(reading: &GpuReading) -> GpuReading {
     GpuReading {
         index: 1,
-        fabric_up: None,
+        fabric_up: Some(true),
         at_ms: reading.at_ms,
         took_us: reading.took_us,
         condition: GpuCondition::Answering,

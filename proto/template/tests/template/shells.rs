@@ -106,7 +106,8 @@ fn the_shell_keeps_what_is_its_own() {
 #[test]
 fn a_job_without_parameters_runs_as_it_was_written() {
     let command = shell("echo {LR} $LR ${x:-{}} <<E\n'");
-    assert_eq!(*first(&sweep(command.clone(), &[])).commands[0], *command);
+    let filled = first(&sweep(command.clone(), &[]));
+    assert_eq!(filled.commands[0].last(), command.last());
 }
 
 #[test]
@@ -125,7 +126,7 @@ fn no_text_makes_the_scanner_panic() {
             .collect();
         let spec = sweep(shell(&text), &[("V", &["it's"])]);
         if berth_template::faults(&spec).is_empty() {
-            let filled = &first(&spec).commands[0][2];
+            let filled = first(&spec).commands[0].last().unwrap().clone();
             assert!(filled.matches('é').eq(text.matches('é')), "{text:?}");
         }
     }

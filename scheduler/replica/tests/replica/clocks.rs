@@ -82,7 +82,7 @@ fn when_every_clock_is_wrong_time_is_too_and_nothing_else() {
     for masters in [1, 3] {
         let (mut cluster, job) = with_limited_job(masters, BTreeSet::new());
         let started_ms = cluster.job(job).started_ms.unwrap();
-        for (session, ahead_ms) in (2..).zip([DAY, HOUR, -DAY, 0]) {
+        for (session, ahead_ms) in (2..).zip([DAY, HOUR, 0, -DAY, 0]) {
             for master in (1..=masters).map(MasterId) {
                 cluster.set_clock(master, ahead_ms);
             }
@@ -92,13 +92,10 @@ fn when_every_clock_is_wrong_time_is_too_and_nothing_else() {
             let master = cluster.leader();
             cluster.submit(master, gang(1));
             assert_eq!(cluster.job(job).state, JobState::Running);
+            // Its start stays, until it would lie in the future.
+            assert_eq!(cluster.job(job).started_ms == Some(started_ms), session < 5);
         }
-        let now_ms = cluster.job(job).started_ms.unwrap();
-        assert!(
-            now_ms.abs_diff(started_ms) < 1_000,
-            "it ran for as long as it did"
-        );
-        cluster.report(5, key(job, 1, 0), exit(0));
+        cluster.report(6, key(job, 1, 0), exit(0));
         assert_eq!(cluster.replicas[&cluster.leader()].state().finished, 1);
     }
 }

@@ -2,16 +2,15 @@
 //!
 //! Timers move along, so that time limits, back-offs and rests last as long as they would have.
 //!
-//! A step forward is mostly time in which no master ran, so what was recorded of jobs stays, and their waiting and running times
-//! include it. After a step back it would lie in the future, and moves too. Only the start of an attempt may then stay where it is:
-//! if state time had run ahead since then, the job is not charged for that.
+//! What was recorded of jobs stays, so their waiting and running times include the time in which no master ran. Only what would lie in
+//! the future after a step back moves. Before cluster version 9, all of it moved.
 
 use std::sync::Arc;
 
 use berth_types::TaskPhase;
 use imbl::OrdMap;
 
-use super::State;
+use super::{Job, State};
 use crate::command::TERMS_SINCE;
 
 /// A correction of state time.
@@ -53,15 +52,69 @@ impl Shift {
     }
 }
 
+/// Every moment that is recorded of a job.
+fn moments(job: &mut Job) -> Vec<&mut u64> {
+    let mut all = vec![&mut job.submitted_ms];
+    all.extend(&mut job.first_started_ms);
+    all.extend(
+        job.past
+            .iter_mut()
+            .flat_map(|past| [&mut past.started_ms, &mut past.ended_ms]),
+    );
+    all.extend(job.progress.iter_mut().map(|progress| &mut progress.at_ms));
+    if let Some(attempt) = job.attempt.as_deref_mut() {
+        all.push(&mut attempt.started_ms);
+        all.extend(
+            attempt
+                .tasks
+                .iter_mut()
+                .filter_map(|task| match &mut task.phase {
+                    TaskPhase::Assigned => None,
+                    TaskPhase::Running { since_ms: ms } | TaskPhase::Ended { at_ms: ms, .. } => {
+                        Some(ms)
+                    }
+                }),
+        );
+    }
+    all
+}
+
+fn keep_records(job: &mut Job, shift: Shift) {
+    let age_ms = |job: &Job, now_ms: u64| {
+        job.attempt
+            .as_ref()
+            .map_or(0, |attempt| now_ms.saturating_sub(attempt.started_ms))
+    };
+    let before_ms = shift.now_ms.saturating_sub_signed(shift.by_ms);
+    let counted_ms = age_ms(job, before_ms).saturating_sub(job.uncounted_ms);
+    let (future, past): (Vec<_>, Vec<_>) = moments(job)
+        .into_iter()
+        .partition(|ms| shift.by_ms < 0 && **ms > shift.now_ms);
+    // They stay in their order.
+    let latest_ms = past.into_iter().map(|ms| *ms).max().unwrap_or(0);
+    for ms in future {
+        shift.apply(ms);
+        *ms = (*ms).max(latest_ms);
+    }
+    // A gap may as well be clocks that were set, so it brings no time limit nearer.
+    job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
+    // Before the first attempt, that is the time which its owner has named.
+    if job.epoch.0 > 0 {
+        shift.apply(&mut job.not_before_ms);
+    }
+}
+
 impl State {
     /// Sets state time, and moves along what is measured in it. Events, the hours of the ledger and certificates stay: they
     /// tell what the clocks said.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         let shift = Shift::new(self.time_ms, now_ms);
         self.time_ms = now_ms;
-        match u64::try_from(shift.by_ms) {
-            Ok(gap_ms) if self.cluster_version >= TERMS_SINCE => self.pass_gap(shift, gap_ms),
-            _ => self.shift_records(shift),
+        match self.cluster_version >= TERMS_SINCE {
+            true => each(&mut self.jobs, |job| {
+                keep_records(Arc::make_mut(job), shift)
+            }),
+            false => self.shift_records(shift),
         }
         self.shift_timers(shift);
         self.shift_nodes(shift);
@@ -72,18 +125,6 @@ impl State {
         self.key_marks.shift(shift);
         // Clients draw keys by their own clocks: none of a moment that is still to come has been forgotten.
         self.keys_from_ms = self.keys_from_ms.min(now_ms);
-    }
-
-    /// The gap may as well be clocks that were set, so it ends no job.
-    fn pass_gap(&mut self, shift: Shift, gap_ms: u64) {
-        each(&mut self.jobs, |job| {
-            if job.attempt.is_some() {
-                let job = Arc::make_mut(job);
-                job.uncounted_ms = job.uncounted_ms.saturating_add(gap_ms);
-            } else if job.epoch.0 > 0 {
-                shift.apply(&mut Arc::make_mut(job).not_before_ms);
-            }
-        });
     }
 
     fn shift_records(&mut self, shift: Shift) {

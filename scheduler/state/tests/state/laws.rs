@@ -220,8 +220,9 @@ proptest! {
             run.roll(dice);
             if number == one {
                 let mut before = run.state.clone();
-                run.set_time(hours * 3_600_000);
-                run.set_time(-hours * 3_600_000);
+                // A step back that comes first moves what would lie in the future.
+                run.set_time(hours.abs() * 3_600_000);
+                run.set_time(-hours.abs() * 3_600_000);
                 before.events.clone_from(&run.state.events);
                 before.next_event = run.state.next_event;
                 prop_assert_eq!(&before, &run.state);

@@ -217,4 +217,10 @@ fn what_was_recorded_stays_when_the_masters_were_down_for_a_day() {
     assert_eq!((running.submitted_ms, waiting.submitted_ms), (NOW, NOW + 1));
     assert_eq!(running.attempt.as_ref().unwrap().started_ms, NOW);
     assert_eq!(running.deadline_ms(), Some(NOW + DAY + HOUR));
+    // It was the clocks after all.
+    assert!(is_new(&submit(&mut state, now_ms + 5, now_ms + 5)));
+    run(&mut state, 0, Command::SetTime { now_ms: NOW + 6 });
+    let submitted = state.jobs.values().map(|job| job.submitted_ms);
+    assert_eq!(Vec::from_iter(submitted), [NOW, NOW + 1, NOW + 6]);
+    assert_eq!(state.jobs[&JobId(1)].deadline_ms(), Some(NOW + HOUR));
 }

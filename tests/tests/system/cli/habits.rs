@@ -53,14 +53,12 @@ async fn commands_and_their_files_are_as_at_the_prompt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_are_what_git_has_and_datasets_what_is_there_now() {
+async fn uploads_are_what_git_has() {
     let cluster = small().await;
-    let script = r#"mkdir -p code/cache set; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
+    let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
         echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
-        job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs; cd ..
-        job set.toml 'command = "cat $BERTH_DATASET_D/rows"' 'datasets.d = "set"' 'nodes = ["n1"]'
-        for rows in first corrected; do echo $rows > set/rows; berth submit set.toml --logs; done"#;
-    let parts = ["has cache/vocab job.toml kept.cfg\n", "first", "corrected"];
+        job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs"#;
+    let parts = ["has cache/vocab job.toml kept.cfg\n"];
     prints(&cluster, script, &parts).await;
 }
 
@@ -71,7 +69,7 @@ async fn results_from_before_a_move_are_fetched_too() {
         echo 'mkdir out; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
             [ $BERTH_ATTEMPT = 2 ] || exec sleep 600' > work
         job job.toml 'command = "sh work"' 'upload = "."' 'download = ["out/**"]'; berth submit job.toml
-        till 'berth logs 1 2> /dev/null | grep -q ^n'; berth drain $(berth logs 1) --evict --yes; berth wait 1
+        till 'berth logs 1 2> /dev/null | grep -q ^n'; berth drain $(berth logs 1) --evict --yes; till 'is 1 completed'
         berth fetch 1 --to ../got; cd ../got; grep -r . | sort"#;
     let parts = [
         "attempt-1 has",
@@ -99,7 +97,7 @@ async fn elements_are_limited_stopped_and_run_again() {
     let cluster = small().await;
     let script = r#"job a.toml 'command = "echo of $BERTH_ARRAY_COUNT in $BERTH_ARRAY_ID; cat in-$BERTH_ARRAY_INDEX"' 'array = "0-8%1"' 'max_failures = 2'
         touch in-0; berth submit a.toml --wait || true; berth job 1
-        echo mended > in-1; berth requeue 1_1; till 'berth logs $(berth jobs --all -o name | sort -n | tail -1) 2>&1 | grep -B1 mended'
+        echo mended > in-1; berth requeue 1_1; till 'berth logs 11_1 2>&1 | grep -B1 mended'
         job b.toml 'command = "sleep 600"' 'array = "0-3%1"'; id=$(berth submit b.toml --parsable)
         till "is ${id}_0 running"; berth why ${id}_2"#;
     prints(
@@ -114,7 +112,7 @@ async fn elements_are_limited_stopped_and_run_again() {
 async fn a_long_queue_shows_what_starts_next() {
     let cluster = small().await;
     let script = r#"job all.toml 'command = "sleep 600"' 'workers = 2' 'workers_per_node = 1' 'gpus = 2'
-        for n in $(seq 105); do berth submit all.toml --name j$n > /dev/null; done; berth jobs"#;
+        for n in $(seq 105); do berth submit all.toml --set name=j$n > /dev/null; done; berth jobs"#;
     let table = prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
     assert!(!table.contains(" j105 "), "{table}");
 }
@@ -125,8 +123,8 @@ async fn time_limits_are_changed_and_a_signal_is_no_end() {
     let script = r#"berth queue set brief --time-limit 1h --max-priority 3
         job q.toml 'command = "sleep 600"' 'queue = "brief"'
         berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
-        berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; berth wait 1 || berth job 1
-        echo '[ ! -f saved ] || exec echo second part; trap "echo 1 > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
+        berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; till 'is 1 timed_out'; berth job 1
+        echo '[ ! -f saved ] || exec cat saved; trap "echo second part > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
         job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
             'checkpoint.watch = "saved"'
         berth submit s.toml --logs"#;
@@ -148,7 +146,7 @@ async fn steps_start_at_once_and_side_by_side() {
         echo 'echo $BERTH_CPUS CPU; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
         job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
         berth submit b.toml --set cpus=2 --logs"#;
-    prints(&cluster, script, &["30 completed", "1 CPU\n1 CPU\nmet"]).await;
+    prints(&cluster, script, &["Job 1: completed", "1 CPU\n1 CPU\nmet"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +155,7 @@ async fn a_command_resumes_only_from_what_there_is_and_berth_tells_if_it_does_no
     let script = r#"echo 'echo "got <$*>"; [ $BERTH_ATTEMPT = 2 ] && exec cat "$2"; mkdir -p out; echo weights > out/$NAME; exec sleep 600' > train
         job r.toml 'command = "sh train {resume}"' 'checkpoint = { watch = "out/a b", resume = "--from {path}" }' 'env.NAME = "a b"'
         sed -i 's/out\/\$NAME/"&"/' train; berth submit r.toml; till 'berth job 1 | grep -q ^checkpoints'
-        berth requeue 1; berth wait 1; berth logs 1 --attempt 1; berth logs 1
+        berth requeue 1; till 'is 1 completed'; berth logs 1 --attempt 1; berth logs 1
         job f.toml 'command = "echo $BERTH_ATTEMPT > state; exec sleep 600"' 'checkpoint.watch = "state"'
         berth submit f.toml; till 'berth job 2 | grep -q ^checkpoints'; berth requeue 2
         till 'berth events --since 1h | grep "did not read"'"#;
@@ -169,8 +167,12 @@ async fn a_command_resumes_only_from_what_there_is_and_berth_tells_if_it_does_no
 async fn a_job_that_has_ended_shows_its_last_step() {
     let cluster = small().await;
     let script = r#"printf 'import berth\ntask = berth.init()\nfor step in range(1, 102): task.progress(step)\n' > count.py
-        berth run python3 count.py; berth job 1"#;
-    prints(&cluster, script, &["step 101"]).await;
+        berth run --set env.PYTHONPATH=$SDK python3 -B count.py; berth job 1"#;
+    let script = format!(
+        "SDK='{}/../sdk/python'\n{script}",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    prints(&cluster, &script, &["step 101"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -521,7 +521,7 @@ async fn what_runs_comes_first() {
         .lines()
         .filter_map(|line| line.split_whitespace().next());
     let ids: Vec<u64> = ids.map(|id| id.parse().unwrap()).collect();
-    assert_eq!(ids, [1, 5, 4, 3, 2]);
+    assert_eq!(ids, [1, 2, 3, 4, 5]);
 }
 
 /// `berth` with this text as its standard input, through a pipe.
@@ -569,7 +569,7 @@ async fn a_run_is_where_it_was_called() {
     let counted = piped(run(&["-n2", "-c0.1", "cat"]), text.as_bytes()).await;
     assert_eq!(
         (counted.0, counted.1.as_str()),
-        (Some(0), text),
+        (Some(0), "0: first\n0: second\n"),
         "{}",
         counted.2
     );
