@@ -143,7 +143,8 @@ class Cluster:
         return (self.dir / f"{name}.log").read_text()
 
     def join(self, person, role, name, directory):
-        token = json.loads(self.admin(f"berth token create --role {role} --name {name} -o json"))["token"]
+        # A call that is repeated on a starved machine uses it once more.
+        token = json.loads(self.admin(f"berth token create --role {role} --name {name} --uses 3 -o json"))["token"]
         person(f"berth join --token {token} --tls-dir {directory}")
 
     def agent(self, name, keys="", account="root", **env):

@@ -74,19 +74,12 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         let cure = format!(
             "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"
         );
-        all.push(Diagnosis::new(
-            "agent",
-            Fault,
-            format!(
-                "the node takes no jobs: {}",
-                if reason.is_empty() {
-                    "it is drained"
-                } else {
-                    reason
-                }
-            ),
-            cure,
-        ));
+        let reason = Some(&**reason).filter(|reason| !reason.is_empty());
+        let finding = format!(
+            "the node takes no jobs: {}",
+            reason.unwrap_or("it is drained")
+        );
+        all.push(Diagnosis::new("agent", Fault, finding, cure));
     }
     for health in node
         .health

@@ -58,10 +58,7 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         &["SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"],
         tasks,
     );
-    let even = cast
-        .nodes
-        .iter()
-        .all(|(_, tasks)| *tasks == cast.local_size);
+    let even = cast.nodes.iter().all(|node| node.1 == cast.local_size);
     // Lightning would hold it against the number of GPUs. Slurm sets it only on request.
     let has_several_gpus = size == 1 && launch.gpus.len() > 1;
     if even && !has_several_gpus {
@@ -74,7 +71,6 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         (cast.local_size * cpus).to_string(),
     );
     all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
-    all(&["SLURM_STEP_ID", "SLURM_STEPID"], "0".to_owned());
     all(&["SLURM_PROCID"], rank.to_string());
     let own = hosts.get(cast.node_rank as usize).copied();
     all(&["SLURMD_NODENAME"], own.unwrap_or_default().to_owned());
@@ -83,6 +79,7 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
 
 /// Where the task is, and what it is of its job.
 fn of_task(launch: &LaunchTask, cast: &Cast<'_>, all: &mut impl FnMut(&[&str], String)) {
+    all(&["SLURM_STEP_ID", "SLURM_STEPID"], "0".to_owned());
     all(&["SLURM_GTIDS"], listed(cast.ranks_here()));
     all(&["SLURM_LAUNCH_NODE_IPADDR"], launch.master_addr.clone());
     all(&["SLURM_LOCALID"], cast.local_rank.to_string());

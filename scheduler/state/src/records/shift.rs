@@ -97,7 +97,9 @@ fn keep_records(job: &mut Job, shift: Shift) {
         *ms = (*ms).max(latest_ms);
     }
     // A gap may as well be clocks that were set, so it brings no time limit nearer.
-    job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
+    if job.attempt.is_some() {
+        job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
+    }
     // Before the first attempt, that is the time which its owner has named.
     if job.epoch.0 > 0 {
         shift.apply(&mut job.not_before_ms);

@@ -12,6 +12,7 @@ mod limits;
 mod make;
 mod random;
 mod reads;
+mod samples;
 mod script;
 mod scripts;
 mod service;
