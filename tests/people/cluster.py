@@ -143,9 +143,13 @@ class Cluster:
         return (self.dir / f"{name}.log").read_text()
 
     def join(self, person, role, name, directory):
-        # A call that is repeated on a starved machine uses it once more.
-        token = json.loads(self.admin(f"berth token create --role {role} --name {name} --uses 3 -o json"))["token"]
-        person(f"berth join --token {token} --tls-dir {directory}")
+        # On a starved machine an answer may be lost, and the token is used up by then.
+        for _ in range(3):
+            token = json.loads(self.admin(f"berth token create --role {role} --name {name} -o json"))["token"]
+            done = person.tries(f"berth join --token {token} --tls-dir {directory}")
+            if "used up" not in done.stderr:
+                break
+        assert done.returncode == 0, done
 
     def agent(self, name, keys="", account="root", **env):
         """Starts it, or starts it again with these keys."""

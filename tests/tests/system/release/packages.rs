@@ -235,8 +235,11 @@ fn the_command_lines_package_has_both_programs() {
 }
 
 /// The scenarios of `tests/people`: all packages are installed into a root of their own, where people with real accounts use them.
-#[test]
-fn people_share_an_installed_cluster_in_namespaces() {
+fn people(is_wanted: impl Fn(&str) -> bool) {
+    let files = std::fs::read_dir(repository().join("tests/people")).unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let modules = names.filter_map(|name| Some(name.strip_suffix(".py")?.to_owned()));
+    let modules = modules.filter(|name| name.starts_with("test_") && is_wanted(name));
     run(Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]));
     let dir = tempfile::tempdir().unwrap();
     for krate in ["berth-cli", "berth-scheduler", "berth-agent"] {
@@ -249,5 +252,16 @@ fn people_share_an_installed_cluster_in_namespaces() {
     .unwrap();
     run(Command::new("python3")
         .arg(repository().join("tests/people/run.py"))
-        .arg(dir.path()));
+        .arg(dir.path())
+        .args(modules));
+}
+
+#[test]
+fn people_share_an_installed_cluster_in_namespaces() {
+    people(|module| module != "test_launchers");
+}
+
+#[test]
+fn people_launch_on_hosts_of_their_own_in_namespaces() {
+    people(|module| module == "test_launchers");
 }

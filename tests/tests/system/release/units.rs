@@ -42,7 +42,7 @@ fn systemd_finds_no_fault_in_the_units() {
 #[test]
 fn the_units_are_as_hardened_as_they_can_be() {
     // In tenths of systemd's measure. What the agent's unit forbids, every job would be forbidden.
-    for (file, most) in [("berth-scheduler.service", 15), ("berth-agent.service", 92)] {
+    for (file, most) in [("berth-scheduler.service", 15), ("berth-agent.service", 94)] {
         let checked = Command::new("systemd-analyze")
             .args(["security", "--offline=yes", "--no-pager"])
             .arg(format!("--threshold={most}"))
