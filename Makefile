@@ -18,7 +18,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-published test-upgrade soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-install test-published test-upgrade soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: tools release-build licences documentation release-tests released-build upgrade-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -54,6 +54,9 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 
 test-release: release-prerequisites ## packages, installs, accounts, frameworks, the trainer, licences; on Debian, 3 GB
 	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests
+
+test-install: prerequisites nextest ## cargo install from git gives a working cluster; builds everything once more
+	@$(NEXTEST) --tests --profile install
 
 test-published: prerequisites nextest ## published experiments come out again; needs the traces in BERTH_TRACES
 	@$(NEXTEST) --tests --profile published
@@ -185,6 +188,7 @@ release-prerequisites: prerequisites
 	need dpkg-deb 'these tests make and install Debian packages: run them on Debian or Ubuntu'; \
 	need c++ 'apt-get install g++'; \
 	need systemd-analyze 'apt-get install systemd'; \
+	need pgrep 'apt-get install procps'; \
 	need ip 'apt-get install iproute2'; \
 	command -v mamba conda > /dev/null || need micromamba 'install micromamba, mamba or conda'
 

@@ -1,6 +1,7 @@
 //! What tests of packages share: making them of what was built, and unpacking them.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -26,8 +27,24 @@ pub(crate) fn run(command: &mut Command) -> Output {
     output
 }
 
-/// Makes a crate's package from what lies beside this test's directory.
+/// Puts a crate's package into `out`. It is made once for a run, and by one test at a time: cargo-deb strips in one fixed folder.
 pub(crate) fn package(krate: &str, out: &Path) -> PathBuf {
+    let made = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{krate}.deb"));
+    let stamp = made.with_extension("run");
+    let lock = File::create(made.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    let this_run = std::env::var("NEXTEST_RUN_ID").unwrap_or(std::process::id().to_string());
+    if !std::fs::read_to_string(&stamp).is_ok_and(|run| run == this_run) {
+        make(krate, &made);
+        std::fs::write(stamp, this_run).unwrap();
+    }
+    let file = out.join(made.file_name().unwrap());
+    std::fs::copy(made, &file).unwrap();
+    file
+}
+
+/// Of the programs that lie beside this test's directory.
+fn make(krate: &str, file: &Path) {
     let profile_dir = built();
     let profile = match profile_dir.file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
@@ -46,7 +63,6 @@ pub(crate) fn package(krate: &str, out: &Path) -> PathBuf {
         there,
         "cargo-deb is missing. hint: `cargo xtask tools` installs it"
     );
-    let file = out.join(format!("{krate}.deb"));
     run(Command::new("cargo")
         .current_dir(repository())
         .env("PATH", &path)
@@ -63,8 +79,7 @@ pub(crate) fn package(krate: &str, out: &Path) -> PathBuf {
             krate,
         ])
         .arg("--output")
-        .arg(&file));
-    file
+        .arg(file));
 }
 
 /// Unpacks a package as an installation would.
