@@ -11,7 +11,7 @@ import zipfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from .pattern import Found, Pattern
+from .pattern import Found, Pattern, numbers
 
 #: For so long a checkpoint must stay the same if its files do not prove that nothing more will come.
 QUIET_SECONDS = 2.0
@@ -20,7 +20,9 @@ MAX_HEADER_BYTES = 100_000_000
 #: Longest file that names a checkpoint.
 MAX_POINTER_BYTES = 4096
 
-_POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", "checkpoint")
+#: Megatron writes the number of a checkpoint into this file once all ranks have saved.
+_TRACKER = "latest_checkpointed_iteration.txt"
+_POINTERS = ("last_checkpoint", "latest", "latest.txt", "latest_checkpoint.txt", "checkpoint", _TRACKER)
 _TEMPORARY = re.compile(r"^te?mp[-_.]|[-_.](te?mp|part|partial|incomplete)([-_.]?\d+)?$|\.new$")
 #: What Transformers and Accelerate write before their last file.
 _STATE = ("model*.safetensors", "pytorch_model*.bin", "optimizer*", "scheduler*")
@@ -53,7 +55,7 @@ def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
         if not markers:
             raise Incomplete(f"{pattern.complete} is missing")
         _check_last(max(markers, key=lambda path: path.stat().st_mtime_ns), list(found.files), found)
-        return Complete(beside=tuple(path for path in markers if path not in found.files))
+        return _with_pointer(found, Complete(beside=tuple(path for path in markers if path not in found.files)))
     proven = [_check_end(file, stamp.size) for file, stamp in found.files.items() if file.suffix != ".distcp"]
     if found.is_file:
         return _with_pointer(found, Complete() if any(proven) else Complete(proven=False, quiet_seconds=QUIET_SECONDS))
@@ -65,11 +67,20 @@ def check(found: Found, pattern: Pattern, processes: int = 1) -> Complete:
 def _with_pointer(found: Found, complete: Complete) -> Complete:
     """Adds the file in which a program notes its newest checkpoint. That is written a moment later."""
     for pointer in (found.path.parent / name for name in _POINTERS):
-        if pointer != found.path and pointer.is_file() and not pointer.is_symlink() and pointer.stat().st_size < MAX_POINTER_BYTES:
-            if found.path.name in pointer.read_text(errors="replace"):
+        is_known = pointer == found.path or pointer in complete.beside
+        if not is_known and pointer.is_file() and not pointer.is_symlink() and pointer.stat().st_size < MAX_POINTER_BYTES:
+            if _points_at(pointer, found.path):
                 return replace(complete, beside=(*complete.beside, pointer))
             return replace(complete, quiet_seconds=QUIET_SECONDS)
     return complete
+
+
+def _points_at(pointer: Path, path: Path) -> bool:
+    """By its name, by that without an ending as TensorFlow has it, or by its number."""
+    text = pointer.read_text(errors="replace").strip()
+    if text.isdecimal():
+        return [int(text)] == numbers(path)[-1:]
+    return any(re.search(rf"{re.escape(name)}(?!\d)", text) for name in (path.name, path.stem))
 
 
 def _best_beside(found: Found) -> tuple[Path, ...]:
@@ -104,6 +115,10 @@ def _check_directory(found: Found, processes: int) -> Complete:
     if found.path.suffix == ".ckpt" and "latest" in top:
         _check_last(found.path / "latest", found.named("*_states.pt"), found)
         return Complete()
+    if (tracker := found.path.parent / _TRACKER).is_file():
+        if not _points_at(tracker, found.path):
+            raise Incomplete(f"{_TRACKER} names another checkpoint")
+        return Complete(beside=(tracker,))
     raise Incomplete("no file shows that it is complete; name the file that is written last in checkpoint.complete")
 
 
@@ -157,7 +172,7 @@ def _check_end(file: Path, size: int) -> bool:
     return True
 
 
-def step_of(found: Found, counted: int | None = None) -> int | None:
+def step_of(found: Found, counted: int | None = None, counts_up: bool = True) -> int | None:
     """The step of a complete checkpoint, if its content or its name has it, or else the step that was counted."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, zipfile.BadZipFile):
         if not found.is_file:
@@ -166,7 +181,7 @@ def step_of(found: Found, counted: int | None = None) -> int | None:
     name = found.path.name
     number = re.search(r"step[-_=]?(\d{1,15})(?!\d)", name)
     # A bare number may be an epoch, as in `model_3.pth`. Accelerate numbers its checkpoints, not their steps.
-    if number is None and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):
+    if number is None and counts_up and counted is None and "epoch" not in name and not found.named("random_states_0.pkl"):
         number = re.fullmatch(r"\D*[-_](\d{1,9})(\.\w+)?", name)
     return int(number[1]) if number else counted
 

@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -22,7 +21,6 @@ from typing import Any
 GRACE = "BERTH_LAUNCHER_GRACE"
 #: The process that starts the others is a rank itself.
 IS_RANK = "BERTH_LAUNCHER_IS_RANK"
-SIOCGIFADDR = 0x8915
 
 
 class Ranks:
@@ -132,35 +130,10 @@ def _send(pid: int, number: int) -> None:
         (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
 
 
-def _interface_of(address: str) -> str | None:
-    import fcntl
-
-    if ":" in address:
-        wanted = socket.inet_pton(socket.AF_INET6, address).hex()
-        lines = map(str.split, Path("/proc/net/if_inet6").read_text().splitlines())
-        return next((words[-1] for words in lines if words[0] == wanted), None)
-    with socket.socket() as any_socket:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):
-                if socket.inet_ntoa(fcntl.ioctl(any_socket, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24]) == address:
-                    return name
-    return None
-
-
-def _tell_gloo(environ: os._Environ[str]) -> None:
-    """Gloo listens at the address of the host's name, which on Debian and Ubuntu is one of the loopback."""
-    address = environ.get("BERTH_ADDRESS", "")
-    if address and "GLOO_SOCKET_IFNAME" not in environ:
-        with contextlib.suppress(OSError):
-            if name := _interface_of(address):
-                environ["GLOO_SOCKET_IFNAME"] = name
-
-
 def install(environ: os._Environ[str]) -> None:
     """Hooks into the process of a launcher."""
     is_rank = bool(environ.pop(IS_RANK, ""))
     ranks = Ranks(float(environ.pop(GRACE) if is_rank else environ[GRACE]), is_rank)
-    _tell_gloo(environ)
     start, poll = subprocess.Popen.__init__, subprocess.Popen.poll
 
     def started(process: subprocess.Popen[Any], *args: Any, **keys: Any) -> None:

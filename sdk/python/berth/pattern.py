@@ -34,6 +34,11 @@ _NUMBER = re.compile(
 )
 
 
+def numbers(path: Path) -> list[int]:
+    """Those in its name."""
+    return [int(number) for number in re.findall(r"\d+", path.name)]
+
+
 class Stamp(NamedTuple):
     """Changes when a file is written."""
 

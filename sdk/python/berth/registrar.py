@@ -8,13 +8,14 @@ import os
 import shutil
 import stat
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 from . import formats, snapshot
 from .checkpoint import Saved
-from .pattern import Found, Pattern
+from .pattern import Found, Pattern, numbers
 from .resume import file_time_ns
 
 #: After so long without a change, the log says why a checkpoint is not registered.
@@ -23,6 +24,8 @@ COMPLAIN_SECONDS = 60.0
 RETRY_SECONDS = 30.0
 #: Most series of which a checkpoint has the newest.
 MAX_SERIES = 16
+#: Where no steps are counted, files that follow each other within this time are of one save.
+ONE_SAVE_NS = 900_000_000
 
 
 @dataclass
@@ -52,8 +55,14 @@ class Registrar:
         self._looked_ns = 0
         # The step of a checkpoint that the program has not gone on from. Those that are not further must not push it out.
         self._to_pass = 0
+        resumed = [path for path in resumed if pattern.matches(path)]
+        shapes = Counter(pattern.shape(path) for path in resumed if path.is_file())
+        # Paths whose numbers do not count up, such as `agent_0.pt` and `agent_1.pt`. Each is a series of its own.
+        self._apart = {path for path in resumed if shapes[pattern.shape(path)] > 1}
+        # What this attempt has written whole.
+        self._written: set[Path] = set()
         # The job's newest checkpoint of each series, such as `last.pt` and `best.pt`, the newest last.
-        self._series = {pattern.shape(path): path for path in reversed(list(resumed)) if pattern.matches(path)}
+        self._series = {self._shape(path): path for path in reversed(resumed)}
         self._left_out: set[str] = set()
         self._has_looked = False
         self._done: dict[Path, Found] = {}
@@ -73,6 +82,34 @@ class Registrar:
                 written_ns = min(max(found.modified_ns, since_ns), file_time_ns())
                 known = before.get(path, _Pending(found, now, now, written_ns))
                 self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now, written_ns)
+        self._written.intersection_update(there)
+        self._set_apart(list(there.values()))
+
+    def _shape(self, path: Path) -> str:
+        return str(path) if path in self._apart else self._pattern.shape(path)
+
+    def _set_apart(self, there: list[Found]) -> None:
+        """Finds numbered files that are written again and again, or that one save has written from 0 or 1 on."""
+        kin: dict[str, list[Found]] = {}
+        for found in sorted(there, key=lambda found: numbers(found.path)):
+            kin.setdefault(self._pattern.shape(found.path), []).append(found)
+        before = set(self._apart)
+        for files in kin.values():
+            paths = {found.path for found in files}
+            if len(files) > MAX_SERIES:
+                self._apart -= paths
+            elif len(files) > 1 and all(found.is_file for found in files):
+                self._apart |= paths & self._written & self._pending.keys()
+                if all(self._are_of_one_save(one, other) for one, other in zip(files, files[1:])):
+                    self._apart |= paths if min(numbers(files[0].path)) <= 1 else set()
+        if self._apart != before:
+            self._series = {self._shape(path): path for path in [*(self._apart & self._written), *self._series.values()]}
+
+    def _are_of_one_save(self, one: Found, other: Found) -> bool:
+        if sum(numbers(other.path)) != sum(numbers(one.path)) + 1 or not {one.path, other.path} <= {*self._written, *self._pending}:
+            return False
+        steps = self.step_at(one.modified_ns), self.step_at(other.modified_ns)
+        return abs(other.modified_ns - one.modified_ns) < ONE_SAVE_NS if None in steps else steps[0] == steps[1]
 
     def begin_anew(self) -> None:
         """The program counts from 0 again."""
@@ -91,11 +128,12 @@ class Registrar:
                 parts = self._ready(pending, now, processes, ended_well)
                 others = self._of_other_series(pending.found, now, processes, ended_well) if parts else None
                 if others is not None:
-                    own = formats.step_of(pending.found, self.step_at(pending.written_ns))
+                    own = formats.step_of(pending.found, self.step_at(pending.written_ns), pending.found.path not in self._apart)
                     saved = self._copy([*parts, *others], step if own is None else own, now - pending.first_seen)
-                    self._series = {self._pattern.shape(part.path): part.path for part in [*reversed(others), parts[0]]}
+                    self._series = {self._shape(part.path): part.path for part in [*reversed(others), parts[0]]}
                     self._done.update((older.found.path, older.found) for older in newest_first[index:])
                     self._done.update((other.path, other) for other in others)
+                    self._written.update(self._pending.keys() & self._done.keys())
                     return saved
             except (formats.Incomplete, FileNotFoundError) as lack:
                 if ended_well is not None or now - pending.changed >= COMPLAIN_SECONDS:
@@ -125,9 +163,9 @@ class Registrar:
     def _of_other_series(self, own: Found, now: float, processes: int, ended_well: bool | None) -> list[Found] | None:
         """The newest checkpoint of each other series, since the program may go on from any. None if it is too early."""
         newest = {shape: self._done[path] for shape, path in reversed(self._series.items()) if path in self._done}
-        seen = {self._pattern.shape(own.path)}
+        seen = {self._shape(own.path)}
         for pending in self._pending.values():
-            shape = self._pattern.shape(pending.found.path)
+            shape = self._shape(pending.found.path)
             if shape in seen:
                 continue
             seen.add(shape)
@@ -139,11 +177,11 @@ class Registrar:
                 # Without it, this checkpoint would be of less use than the one before.
                 if shape in self._series and shape not in newest:
                     raise formats.Incomplete(f"{pending.found.path}: {lack}") from lack
-        newest.pop(self._pattern.shape(own.path), None)
+        newest.pop(self._shape(own.path), None)
         others = sorted(newest.values(), key=lambda found: found.modified_ns, reverse=True)
         for found in others[MAX_SERIES - 1 :]:
-            if self._pattern.shape(found.path) not in self._left_out:
-                self._left_out.add(self._pattern.shape(found.path))
+            if self._shape(found.path) not in self._left_out:
+                self._left_out.add(self._shape(found.path))
                 snapshot.say(f"{found.path} is not kept: a checkpoint has at most {MAX_SERIES} names; watch their directory instead")
         return others[: MAX_SERIES - 1]
 

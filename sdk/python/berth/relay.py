@@ -56,7 +56,7 @@ class Relay:
             # Said again to an agent that has restarted.
             self._channel.report((-1, -1), {"type": "not_resumed"})
             say(
-                f"the program has not read the checkpoint of step {self.resumption.step}, and starts from the beginning. "
+                f"the program has not read the checkpoint of step {self.resumption.step}, so its steps are counted from 0. "
                 f"That checkpoint is kept in {os.environ.get('BERTH_RESUME_FROM')} until the program is further. "
                 "If it needs an option to go on, put {resume} into the command and the option into checkpoint.resume"
             )

@@ -15,11 +15,12 @@ import re
 import shutil
 import stat
 import tempfile
+import time
 from pathlib import Path
 
 from . import formats
 from .checkpoint import CheckpointFile, write
-from .pattern import Found, Pattern
+from .pattern import Found, Pattern, numbers
 
 INDEX = "watched.json"
 FILES = "files"
@@ -27,6 +28,9 @@ FILES = "files"
 ASIDE = ".berth-aside"
 #: Files that a program finds by itself, beside the model that it is told.
 _NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
+_LAST = re.compile(r"last|latest", re.IGNORECASE)
+#: Longer than a tick of the clock that files get their times from.
+TICK_SECONDS = 0.02
 NOT_COMMON = "is not what the other nodes go on from"
 
 
@@ -93,7 +97,7 @@ class Snapshot:
     def path(self) -> Path:
         """The one to go on from: of `last.pt`, `best.pt` and `optimizer.pt`, the first."""
         matches = [part for part in self._parts if self._pattern.matches(part)] or self._parts
-        return min(matches, key=lambda part: (bool(_NO_MODEL.search(part.name)), "best" in part.name.lower()))
+        return min(matches, key=lambda part: (bool(_NO_MODEL.search(part.name)), "best" in part.name.lower(), not _LAST.search(part.name)))
 
     def put_back(self, attempt: str, newer_stays: bool = True) -> None:
         """Makes the program find it, or a newer complete one. Deletes and overwrites nothing.
@@ -118,6 +122,7 @@ class Snapshot:
         return {file: ns for file, ns in self._times.items() if file.is_relative_to(part)}
 
     def _put_parts(self, aside: Path, newer_stays: bool) -> None:
+        missing = []
         for part in self._parts:
             there, times = Found.at(part), self._times_of(part)
             if all(there.files.get(file) == (ns, self._source(file).stat().st_size) for file, ns in times.items()):
@@ -128,6 +133,10 @@ class Snapshot:
                     return
                 if part != self._parts[0] and part.stat().st_size > 0:
                     continue
+            missing.append(part)
+        # Programs take the newest by any of its times, and one of those cannot be set.
+        for index, part in enumerate(sorted(missing, key=lambda part: max(self._times_of(part).values(), default=0))):
+            time.sleep(TICK_SECONDS if index else 0)
             self._put(part, aside, "is older or may be half written" if newer_stays else NOT_COMMON)
 
     def _source(self, file: Path) -> Path:
@@ -149,15 +158,17 @@ class Snapshot:
                 _set_aside(part, aside, why)
             part.parent.mkdir(parents=True, exist_ok=True)
             Path(scratch, part.name).rename(part)
+            if part.is_dir() and (times := self._times_of(part).values()):
+                os.utime(part, ns=(max(times), max(times)))
         say(f"{part} is put back from the checkpoint of step {self.step}")
 
     def _clear_successors(self, aside: Path, newer_stays: bool) -> None:
         """Programs take the checkpoint with the highest number, and would fail on it in every attempt."""
         own = self._parts[0]
-        kin = [found for found in self._pattern.find() if found.path.parent == own.parent]
+        kin = [found for found in self._pattern.find() if found.path.parent == own.parent and found.path not in self._parts]
         kin = [found for found in kin if self._pattern.shape(found.path) == self._pattern.shape(own)]
-        for found in sorted(kin, key=lambda found: _numbers(found.path), reverse=True):
-            if _numbers(found.path) <= _numbers(own) or (newer_stays and self._is_complete(found)):
+        for found in sorted(kin, key=lambda found: numbers(found.path), reverse=True):
+            if numbers(found.path) <= numbers(own) or (newer_stays and self._is_complete(found)):
                 return
             _set_aside(found.path, aside, "may be half written" if newer_stays else NOT_COMMON)
 
@@ -167,10 +178,6 @@ class Snapshot:
             return formats.check(found, self._pattern).proven
         except formats.Incomplete:
             return False
-
-
-def _numbers(path: Path) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", path.name)]
 
 
 def _aside(pattern: Pattern) -> Path:

@@ -198,3 +198,45 @@ class WatchedTest(unittest.TestCase):
         saved.put_back("2")
         self.assertEqual(sorted(os.listdir(self.out / "c-1")), ["assets", "base", "done", "w"])
         self.assertEqual((os.readlink(self.out / "c-1/base"), (self.out / "c-1").stat().st_mode & 0o777), ("../../base", 0o700))
+
+    def test_numbered_files_of_one_save_are_kept_together(self) -> None:
+        self.start("*.pt")
+        self.registrar.step_at = lambda time_ns: 4 if time_ns < 1004e9 else 8
+        for content in (ZIP, torch_file(more=1)):
+            files = {f"agent_{number}.pt": content for number in range(3)}
+            saved = self.save(files)
+            self.assertEqual(sorted(part.name for part in saved.parts), list(files))
+        shutil.rmtree(self.out)
+        saved.put_back("2", newer_stays=False)
+        self.assertEqual(self.there(), files)
+
+    def test_numbered_files_that_are_written_again_are_kept_together(self) -> None:
+        self.start("*.pt")
+        files = {"net_3.pt": ZIP, "net_7.pt": ZIP}
+        self.assertEqual(len(self.save(files).parts), 1)
+        self.assertEqual(len(self.save(files).parts), 2)
+
+    def test_of_epochs_only_the_newest_is_kept(self) -> None:
+        self.start("*.pt")
+        self.registrar.step_at = lambda time_ns: time_ns // 10**9
+        self.assertEqual(len(self.save({f"epoch_{number}.pt": ZIP for number in range(3)}).parts), 1)
+
+    def test_the_pointers_of_megatron_and_tensorflow_come_along(self) -> None:
+        for watch, files in [
+            ("iter_*", {"iter_0000040/mp_rank_00/model_optim_rng.pt": ZIP, "latest_checkpointed_iteration.txt": b"40"}),
+            ("ckpt-*", {"ckpt-4.data-00000-of-00001": b"d", "ckpt-4.index": b"i", "checkpoint": b'model_checkpoint_path: "ckpt-4"'}),
+        ]:
+            self.start(watch)
+            saved = self.save(files)
+            shutil.rmtree(self.out)
+            saved.put_back("2")
+            self.assertEqual(self.there(), files)
+
+    def test_the_newest_is_the_newest_by_all_its_times_once_it_is_put_back(self) -> None:
+        self.start("c-*")
+        self.save({"c-2/trainer_state.json": b'{"global_step":2}'})
+        saved = self.save({"c-4/trainer_state.json": b'{"global_step":4,"best_model_checkpoint":"out/c-2"}'})
+        shutil.rmtree(self.out)
+        saved.put_back("2")
+        for time_of in (os.path.getmtime, os.path.getctime):
+            self.assertLess(time_of(self.out / "c-2"), time_of(self.out / "c-4"))
