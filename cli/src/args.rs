@@ -23,7 +23,7 @@ pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
 pub(crate) use setup::{Fetch, Secret, SecretAction};
-pub(crate) use values::NewLimit;
+pub(crate) use values::{NewLimit, is_unlimited};
 
 use self::values::duration;
 use crate::show::Format;

@@ -68,6 +68,9 @@ enum Command {
         /// Only tell which GPUs this process finds.
         #[arg(long)]
         gpus: bool,
+        /// How many GPUs the masters know of this node.
+        #[arg(long)]
+        offered: Option<usize>,
     },
     /// Become a task's program under its account; started by the keeper.
     Enter {
@@ -147,7 +150,7 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::StartCost { account }) => {
             serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
         }
-        Some(Command::Doctor { gpus }) => berth_agent::doctor::run(gpus)?,
+        Some(Command::Doctor { gpus, offered }) => berth_agent::doctor::run(gpus, offered)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),

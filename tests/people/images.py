@@ -44,6 +44,8 @@ class Registry(http.server.ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Answer)
         self.root, self.host = root, f"127.0.0.1:{self.server_port}"
         self.content, self.pulls = {}, collections.Counter()
+        #: So many logins are still turned away as too many.
+        self.throttled = 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def push(self, repository, version, ballast=0):
@@ -81,7 +83,10 @@ class Answer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         shown, name = self.headers.get("Authorization"), self.path.rsplit("/", 1)[-1]
         data = self.server.content.get(self.path) or self.server.content.get(name)
-        if self.path.startswith("/token"):
+        if self.path.startswith("/token") and self.server.throttled:
+            self.server.throttled -= 1
+            self.answer(429, b"")
+        elif self.path.startswith("/token"):
             self.answer(200, json.dumps({"token": "ada" if shown == f"Basic {LOGIN}" else "anybody"}).encode())
         elif shown != "Bearer ada" and (shown is None or "/private/" in self.path):
             self.answer(

@@ -75,6 +75,18 @@ class OneNode(Scenario):
         self.assertFalse(os.path.exists("/dev/shm/started"))
         self.assertEqual(json.loads(self.admin("berth node n1 -o json"))["state"], "ready")
 
+    def test_an_account_that_a_name_service_may_know_is_waited_for(self):
+        sources = Path("/etc/nsswitch.conf")
+        self.addCleanup(sources.write_text, sources.read_text())
+        sources.write_text("passwd: files sss\ngroup: files sss\n")
+        late = self.cluster.person("bob", "late")
+        job = late.submit("id -un", work_dir="/tmp")
+        self.addCleanup(lambda: print(late(f"berth job {job}; berth why {job}; berth node n1")))
+        until(lambda: "does not answer" in late(f"berth job {job}; berth why {job}"), "the reason")
+        self.admin("useradd --create-home late")
+        self.assertEqual(late.ended(job), "completed")
+        self.assertEqual(late(f"berth logs {job}"), "late")
+
     def test_an_account_that_is_shut_out_opens_no_shell(self):
         job = self.bob.start("echo ready; sleep 600")
         self.addCleanup(self.admin, "usermod --expiredate '' bob")

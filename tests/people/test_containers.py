@@ -111,6 +111,13 @@ class Containers(Scenario):
         for named in (image, self.ada.job(job)["spec"]["setup"]["pinned"]):
             self.assertIn("it is private", self.bob.refused("cat /version", image=named))
 
+    def test_a_registry_that_throttles_logins_is_asked_again(self):
+        image, _ = self.registry.push("team/busy", "at last")
+        # One more than curl tries by itself.
+        self.registry.throttled = 4
+        self.ada.reads(self.ada.submit("cat /version", image=image), "at last")
+        self.assertEqual(self.registry.throttled, 0)
+
     def test_nothing_is_evicted_for_an_image_that_cannot_be_had(self):
         low = self.bob.start("echo ready; sleep 600", gpus=2)
         for image, reason in {

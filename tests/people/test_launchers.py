@@ -163,6 +163,14 @@ class Launchers(Scenario):
             line = self.told("accelerate", [0])[0]["line"]
             self.assertEqual(("--multi_gpu" in line, line.endswith(command)), (is_told, True), line)
 
+    def test_options_for_one_machine_do_not_split_a_job(self):
+        self.submit("torchrun", "python -m torch.distributed.run --standalone --nnodes 1 --nproc_per_node=1 rank.py alone")
+        self.completes(2)
+        self.assertRegex(self.logs(), r"--nnodes 1 is left out.*\n.*leaves some of 2 GPUs idle")
+        options = "--num_machines 1 --num-processes=2 --debug --gpu_ids 0,1"
+        self.submit("accelerate", f"accelerate launch {options} train.py --gpu_ids 7", self.stand_ins("accelerate"))
+        self.assertTrue(self.told("accelerate", [0])[0]["line"].endswith("standard --debug train.py --gpu_ids 7"))
+
     def test_deepspeed_gets_numbers_of_gpus_and_counts_workers(self):
         self.submit("deepspeed", "train.py", self.stand_ins("deepspeed"), gpus=1, gpu_binding="node", nodes=["n1"])
         first, second = self.told("deepspeed", [0, 1])
@@ -214,6 +222,18 @@ class Launchers(Scenario):
                 self.ada("sleep 3; touch may-end")
                 for rank in self.told("saved", [0, 2, 3]):
                     self.assertEqual(rank["heard"], ["SIGUSR1", "SIGTERM"])
+
+    def test_the_doctor_runs_an_all_reduce_across_hosts(self):
+        cluster = Hosts(["n3", "n4"])
+        self.addCleanup(cluster.close)
+        for name in cluster.hosts:
+            cluster.agent(name)
+        ada = cluster.person("ada")
+        ada.env["VIRTUAL_ENV"] = str((SOURCES / ".deps/frameworks/training").resolve())
+        findings = json.loads(ada.tries("berth doctor -o json").stdout)["findings"]
+        reduced = [(one["verdict"], one["finding"]) for one in findings if "all-reduce" in one["check"]]
+        self.assertIn(("ok", "2 workers, by gloo"), reduced, findings)
+        self.assertEqual({verdict for verdict, _ in reduced}, {"ok"}, findings)
 
     def test_dask_knows_the_jobs_memory(self):
         asks = "c = Client(); c.wait_for_workers(2); w = c.scheduler_info()['workers'].values()"

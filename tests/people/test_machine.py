@@ -57,8 +57,12 @@ class Own(unittest.TestCase):
         self.assertEqual(ada("stat -c %a saved/*"), "700")
 
     def test_who_is_invited_gets_in(self):
-        _, bob, _ = self.up("--invite bob")
+        ada, bob, _ = self.up("--invite bob")
         self.assertEqual(bob("cd /tmp; berth run id -un"), "ada")
+        said = ada("berth down; CUDA_VISIBLE_DEVICES=1 berth up 2>&1")
+        self.assertRegex(said, "CUDA_VISIBLE_DEVICES does not count.*\n.*bob may submit")
+        ada("berth down; berth up --invite ''")
+        bob.fails("berth --timeout 2s jobs")
 
     def test_the_doctor_names_a_fabric_that_is_not_up(self):
         scenario = Path("/srv/fabric.toml")

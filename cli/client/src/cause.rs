@@ -2,6 +2,7 @@
 //!
 //! When one rank of a training dies, all others fail within moments on their connections to it, and what they print says nothing.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_proto::v1::{LogStream, LogsRequest};
@@ -39,12 +40,17 @@ const SYMPTOMS: [&str; 16] = [
 ];
 
 /// Errors that are no exceptions.
-const CRASHES: [&str; 4] = [
+const CRASHES: [&str; 6] = [
     "out of memory",
+    "CUDA error",
+    "what():",
     "Segmentation fault",
     "Bus error",
     "Floating point exception",
 ];
+
+/// Words with which programs give up.
+const ALARMS: [&str; 6] = ["nan", "error", "fatal", "abort", "aborting", "stopping"];
 
 /// The worker whose failure came first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +61,8 @@ pub struct Cause {
     pub rank: u32,
     /// Its last lines. If they do not have the error itself, that stands before them.
     pub lines: Vec<String>,
+    /// They only tell that a peer had gone, and no worker's tell why.
+    pub is_effect: bool,
 }
 
 /// The newest attempt, if a task has failed in it; with that task.
@@ -80,13 +88,23 @@ pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<
     let read = |rank| async move { (rank, tail(client, job, epoch, rank).await) };
     let mut found = read(first).await;
     // A process closes its connections before it ends, so a peer can be seen to end first.
-    if error_in(&found.1).is_none() && found.1.iter().any(|line| is_symptom(line)) {
-        let others =
-            (0..workers::with_output(job, epoch).min(MAX_FOLLOWED)).filter(|rank| *rank != first);
-        let mut others = join_all(others.map(read)).await.into_iter();
-        found = others
-            .find(|(_, lines)| error_in(lines).is_some())
-            .unwrap_or(found);
+    let mut is_effect = false;
+    if found.1.iter().any(|line| is_symptom(line)) {
+        let ranks = 0..workers::with_output(job, epoch).min(MAX_FOLLOWED);
+        let others = ranks.filter(|rank| *rank != first);
+        let mut all = vec![found];
+        all.extend(join_all(others.map(read)).await);
+        let mut blamed = origin(&all);
+        if blamed.is_none() && error_in(&all[0].1).is_none() {
+            let of_output = all.iter().map(async |(rank, _)| {
+                let task = of_attempt(job.id, epoch, *rank);
+                let lines = tail_of(client, task, LogStream::Stdout).await;
+                (*rank, lines.unwrap_or_default())
+            });
+            blamed = origin(&join_all(of_output).await);
+            is_effect = blamed.is_none() && all.len() > 1;
+        }
+        found = all.swap_remove(blamed.unwrap_or(0));
     }
     let (rank, mut lines) = (found.0, shown(&found.1));
     // Many programs log their errors to standard output, and have only old warnings on the other.
@@ -98,7 +116,36 @@ pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<
             lines = [half(&out), half(&lines)].concat();
         }
     }
-    (!lines.is_empty()).then_some(Cause { epoch, rank, lines })
+    (!lines.is_empty()).then_some(Cause {
+        epoch,
+        rank,
+        lines,
+        is_effect,
+    })
+}
+
+/// Of the last lines of each worker, the first that has an error; or else words of one. What all have printed was survived.
+fn origin(all: &[(u32, Vec<String>)]) -> Option<usize> {
+    let bare = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
+    let sets = all
+        .iter()
+        .map(|(_, lines)| BTreeSet::from_iter(lines.iter().map(bare)));
+    let common = sets
+        .reduce(|common, own| &common & &own)
+        .unwrap_or_default();
+    let own = all.iter().map(|(_, lines)| {
+        let own = lines.iter().filter(|line| !common.contains(&bare(line)));
+        Vec::from_iter(own.cloned())
+    });
+    let own = Vec::from_iter(own);
+    let has_alarm = |lines: &Vec<String>| {
+        let is_alarm = |word: &str| ALARMS.iter().any(|alarm| word.eq_ignore_ascii_case(alarm));
+        let mut last = lines.iter().rev().take(SHOWN.0);
+        !lines.iter().any(|line| is_symptom(line))
+            && last.any(|line| line.split(|c: char| !c.is_alphabetic()).any(is_alarm))
+    };
+    let with_error = own.iter().position(|lines| error_in(lines).is_some());
+    with_error.or_else(|| own.iter().position(has_alarm))
 }
 
 /// The last lines of standard error; those of standard output if there are none.
@@ -179,6 +226,25 @@ mod tests {
         assert_eq!(shown(&lines)[..3], [own, "…", "  time : today"]);
         assert_eq!(error_in(&lines[2..]), None);
         assert_eq!(shown(&lines[..3]), lines[..3]);
+    }
+
+    #[test]
+    fn a_worker_is_blamed_for_what_only_it_has_said() {
+        let old = "ModuleNotFoundError: No module named 'apex'";
+        let peer = "RuntimeError: Connection closed by peer";
+        for (last, blamed) in [
+            (
+                "[rank2]: torch.OutOfMemoryError: CUDA out of memory",
+                Some(2),
+            ),
+            ("  what():  CUDA error: an illegal memory access", Some(2)),
+            ("Loss is nan, stopping training", Some(2)),
+            ("epoch 3 done", None),
+        ] {
+            let lines = |last: &str| vec![old.to_owned(), last.to_owned()];
+            let all = [(0, lines(peer)), (1, lines("step 7")), (2, lines(last))];
+            assert_eq!(origin(&all), blamed, "{last}");
+        }
     }
 
     #[test]

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use berth_proto::{from_status, v1};
-use berth_types::{Epoch, JobId, JobView, NodeId};
+use berth_types::{Epoch, ErrorKind, JobId, JobState, JobView, NodeId};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::is_hidden;
+use crate::rerun::later_runs;
 
 /// Begins the name of a directory with files that are on their way.
 const STAGED: &str = ".berth-fetch-";
@@ -21,6 +23,17 @@ struct Received {
     names: Vec<PathBuf>,
     /// Why these are not all.
     fault: Option<Error>,
+}
+
+impl Received {
+    /// Takes out the files that are older than their job. They are as they were uploaded, and give way to what an attempt wrote.
+    fn take_uploaded(&mut self, job: &JobView) -> Vec<PathBuf> {
+        let is_uploaded = |name: &mut PathBuf| {
+            let found = self.staged.path().join(name).metadata();
+            found.is_ok_and(|found| found.mtime().unsigned_abs() <= job.submitted_ms / 1_000)
+        };
+        self.names.extract_if(.., is_uploaded).collect()
+    }
 }
 
 /// What is fetched, and where to.
@@ -65,6 +78,12 @@ struct Fetch<'a, F> {
     options: &'a Options,
     fetched: Fetched,
     on_missed: F,
+    /// The array whose number the directories of elements have.
+    array: Option<JobId>,
+    /// Files of the job at hand that come last, by rank.
+    uploaded: Vec<(u32, tempfile::TempDir, Vec<PathBuf>)>,
+    /// Where files belong that have arrived, whether they could be put there or not.
+    met: BTreeSet<PathBuf>,
 }
 
 /// Brings the files here that a job names in `download`.
@@ -91,20 +110,22 @@ pub async fn fetch(
         options,
         fetched: Fetched::default(),
         on_missed,
+        array: (job.spec.array.as_ref().map(|_| job.id)).or(job.element.map(|of| of.array)),
+        uploaded: Vec::new(),
+        met: BTreeSet::new(),
     };
     match &job.spec.array {
         None => of_job(client, job, &options.to, &mut fetch).await?,
         Some(array) => {
-            for (id, index) in (job.id.0 + 1..).zip(array.indices.iter()) {
+            let later = match job.state {
+                JobState::Completed => Vec::new(),
+                _ => later_runs(client, job).await?,
+            };
+            for index in array.indices.iter() {
                 let name = format!("{}_{index}", job.id);
                 let element = async {
-                    of_job(
-                        client,
-                        &client.job(JobId(id)).await?,
-                        &options.to.join(&name),
-                        &mut fetch,
-                    )
-                    .await
+                    let element = newest_run(client, job, &later, index).await?;
+                    of_job(client, &element, &options.to.join(&name), &mut fetch).await
                 };
                 if let Err(error) = element.await {
                     fetch.miss(Missed::Element(name, error));
@@ -123,6 +144,32 @@ pub async fn fetch(
         ));
     }
     Ok(fetched)
+}
+
+/// The element of the newest run that has completed it, or else of the newest that has started it.
+async fn newest_run(
+    client: &Client,
+    array: &JobView,
+    later: &[JobView],
+    index: u32,
+) -> Result<JobView, Error> {
+    let id_in = |run: &JobView| {
+        let position = run.spec.array.as_ref()?.indices.position(index)?;
+        Some(JobId(run.id.0 + 1 + u64::from(position)))
+    };
+    let mut started = None;
+    for id in later.iter().filter_map(id_in) {
+        match client.job(id).await {
+            Ok(job) if job.state == JobState::Completed => return Ok(job),
+            Ok(job) if job.started_ms.is_some() => _ = started.get_or_insert(job),
+            Err(error) if !error.is_refusal(ErrorKind::NotFound) => return Err(error),
+            _ => {}
+        }
+    }
+    match started {
+        Some(job) => Ok(job),
+        None => client.job(id_in(array).unwrap_or(array.id)).await,
+    }
 }
 
 async fn of_job(
@@ -145,38 +192,36 @@ async fn of_job(
             ));
         }
     };
+    fetch.uploaded.clear();
     let mut seen = BTreeSet::new();
     let ranks = ranks_to_ask(&nodes, fetch.options.rank, &mut seen);
     for &rank in &ranks {
-        let Received {
-            staged,
-            names,
-            fault,
-        } = match receive(client, (job.id, None, rank), to).await {
+        let mut received = match receive(client, (job.id, None, rank), to).await {
             Err(error) if ranks.len() > 1 => {
                 fetch.miss(Missed::Worker(rank, error));
                 continue;
             }
             received => received?,
         };
-        match fault {
-            Some(error) if names.is_empty() && ranks.len() == 1 => return Err(error),
+        match received.fault.take() {
+            Some(error) if received.names.is_empty() && ranks.len() == 1 => return Err(error),
             Some(error) => {
                 fetch.miss(Missed::Worker(rank, error));
             }
             None => {}
         }
-        for name in names
-            .into_iter()
-            .filter(|name| !is_fetched_before(name, job))
-        {
-            let (new, path) = (staged.path().join(&name), to.join(name));
+        (received.names).retain(|name| !is_fetched_before(name, fetch.array));
+        let uploaded = received.take_uploaded(job);
+        for name in received.names {
+            let (new, path) = (received.staged.path().join(&name), to.join(name));
             fetch
                 .place(&new, &path, rank)
                 .map_err(|e| Error::file(path, e))?;
         }
+        fetch.uploaded.push((rank, received.staged, uploaded));
     }
-    of_earlier_attempts(client, job, (to, seen), fetch).await
+    let earlier = of_earlier_attempts(client, job, (to, seen), fetch).await;
+    fetch.place_uploaded(to).and(earlier)
 }
 
 /// One for each node that is not `seen` yet.
@@ -220,9 +265,11 @@ async fn of_earlier_attempts(
             notes.extend(
                 fault.map(|error| format!("what worker {rank} wrote in {of} is missing: {error}")),
             );
-            let Some(Received { staged, names, .. }) = received else {
+            let Some(mut received) = received else {
                 continue;
             };
+            let uploaded = received.take_uploaded(job);
+            let Received { staged, names, .. } = received;
             let aside = to.join(format!("attempt-{}", past.epoch));
             let mut has_older = false;
             for name in names {
@@ -234,6 +281,7 @@ async fn of_earlier_attempts(
                     .place(&new, &path, rank)
                     .map_err(|e| Error::file(path, e))?;
             }
+            fetch.uploaded.push((rank, staged, uploaded));
             let note = format!(
                 "{} has the files of {of} that a later one wrote anew",
                 aside.display()
@@ -247,8 +295,8 @@ async fn of_earlier_attempts(
 }
 
 /// True for a copy that a fetch has made in a working directory which the nodes share.
-fn is_fetched_before(name: &Path, job: &JobView) -> bool {
-    let element = job.element.as_ref().map(|of| format!("{}_", of.array));
+fn is_fetched_before(name: &Path, array: Option<JobId>) -> bool {
+    let element = array.map(|array| format!("{array}_"));
     let dirs = name.parent().into_iter().flatten();
     dirs.filter_map(|dir| dir.to_str()).any(|dir| {
         let index = element.as_ref().and_then(|start| dir.strip_prefix(start));
@@ -262,7 +310,21 @@ impl<F: FnMut(Missed)> Fetch<'_, F> {
         (self.on_missed)(missed);
     }
 
+    fn place_uploaded(&mut self, to: &Path) -> Result<(), Error> {
+        let written = std::mem::take(&mut self.met);
+        for (rank, staged, names) in std::mem::take(&mut self.uploaded) {
+            for name in names {
+                let (new, path) = (staged.path().join(&name), to.join(name));
+                if !written.contains(&path) {
+                    (self.place(&new, &path, rank)).map_err(|e| Error::file(path, e))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn place(&mut self, new: &Path, path: &Path, rank: u32) -> io::Result<()> {
+        self.met.insert(path.to_owned());
         let (bytes, is_fetched) = (new.metadata()?.len(), self.fetched.files.contains(path));
         if !path.exists() || self.options.force && !is_fetched {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;

@@ -38,13 +38,19 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
         .array
         .as_ref()
         .is_some_and(|array| position < array.jobs);
+    let never_started = || Error::NotFound {
+        what: format!("element {index} of array {array} was cancelled before it started"),
+        hint: format!(
+            "`berth job {array}` shows the array; after its end, `berth requeue {array}` runs what did not complete"
+        ),
+    };
     if job.state.is_final() && !was_a_job {
-        return Err(Error::NotFound {
-            what: format!("element {index} of array {array} was cancelled before it started"),
-            hint: format!("`berth job {array}` shows the array"),
-        });
+        return Err(never_started());
     }
-    client.job(JobId(array.0 + 1 + u64::from(position))).await
+    match client.job(JobId(array.0 + 1 + u64::from(position))).await {
+        Err(Error::Api(error)) if error.reason == "NEVER_STARTED" => Err(never_started()),
+        found => found,
+    }
 }
 
 /// The id that a text means; what is a number is not looked up.

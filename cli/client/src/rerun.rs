@@ -1,9 +1,10 @@
 //! A job that has not ended well, submitted once more as the masters have kept it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{Indices, JobFilter, JobId, JobSpec, JobState, JobView, When};
+use berth_types::api::MAX_PAGE;
+use berth_types::{Dependency, Indices, JobFilter, JobId, JobSpec, JobState, JobView, When};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -32,7 +33,7 @@ pub async fn submit_again(
         array.part_of = Some(array.whole(job.element.map_or(job.id, |element| element.array)));
         array.indices = match job.element {
             Some(element) => Indices::of_numbers([element.index]),
-            None => unfinished(client, job.id, &array.indices).await?,
+            None => unfinished(client, job, &array.indices).await?,
         };
     }
     let starts = &mut spec.starts;
@@ -47,6 +48,15 @@ pub async fn submit_again(
             before.when = When::Ok;
         }
     }
+    let mut after = Vec::new();
+    for before in &starts.after {
+        let jobs = match before.when {
+            When::Ok => successors(client, before.job).await?,
+            _ => vec![before.job],
+        };
+        after.extend(jobs.into_iter().map(|job| Dependency { job, ..*before }));
+    }
+    starts.after = after;
     // Whoever gave it input has gone.
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
         (origin.input, origin.terminal) = (None, None);
@@ -55,7 +65,54 @@ pub async fn submit_again(
     Ok((id, spec.array.map(|array| array.indices)))
 }
 
-async fn unfinished(client: &Client, array: JobId, all: &Indices) -> Result<Indices, Error> {
+/// What has to complete in place of this job: the runs that are under way, if it is an array and they have all that is left of it.
+async fn successors(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
+    let job = client.job(id).await.ok();
+    let job = job.filter(|job| job.state.is_final() && job.state != JobState::Completed);
+    let Some((job, array)) = (job.as_ref()).and_then(|job| Some((job, job.spec.array.as_ref()?)))
+    else {
+        return Ok(vec![id]);
+    };
+    let (mut covered, mut open) = (completed(client, id).await?, Vec::new());
+    for run in later_runs(client, job).await? {
+        if run.state.is_final() {
+            covered.extend(completed(client, run.id).await?);
+        } else {
+            covered.extend(run.spec.array.iter().flat_map(|part| part.indices.iter()));
+            open.push(run.id);
+        }
+    }
+    let is_whole = array.indices.iter().all(|index| covered.contains(&index));
+    Ok(if is_whole { open } else { vec![id] })
+}
+
+/// The elements that neither the array nor a later run of it has completed.
+async fn unfinished(client: &Client, array: &JobView, all: &Indices) -> Result<Indices, Error> {
+    let mut done = completed(client, array.id).await?;
+    let later = later_runs(client, array).await?;
+    for run in &later {
+        if !run.state.is_final() {
+            let what = format!("array {} runs elements of it again already", run.id);
+            return Err(Error::invalid(what, "wait for its end, or cancel it"));
+        }
+        done.extend(completed(client, run.id).await?);
+    }
+    let left = Indices::of_numbers(all.iter().filter(|index| !done.contains(index)));
+    match later.first() {
+        Some(last) if left.at(0).is_none() => {
+            let (id, last) = (array.id, last.id);
+            let what =
+                format!("all elements of array {id} have completed, the last in array {last}");
+            Err(Error::invalid(
+                what,
+                "`berth submit` runs its file once more",
+            ))
+        }
+        _ => Ok(left),
+    }
+}
+
+async fn completed(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error> {
     let filter = JobFilter {
         array: Some(array),
         states: vec![JobState::Completed],
@@ -63,14 +120,29 @@ async fn unfinished(client: &Client, array: JobId, all: &Indices) -> Result<Indi
         limit: u32::MAX,
         ..JobFilter::default()
     };
-    let (completed, _) = page(client, &filter).await?;
-    let mut done: Vec<u32> = completed
-        .iter()
-        .filter_map(|job| Some(job.element?.index))
-        .collect();
-    done.sort_unstable();
-    Ok(Indices::of_numbers(
-        all.iter()
-            .filter(|index| done.binary_search(index).is_err()),
-    ))
+    let (jobs, _) = page(client, &filter).await?;
+    let index = |job: &JobView| Some(job.element?.index);
+    Ok(jobs.iter().filter_map(index).collect())
+}
+
+/// Arrays that were submitted after this one as parts of the same whole, the newest first.
+pub(crate) async fn later_runs(client: &Client, array: &JobView) -> Result<Vec<JobView>, Error> {
+    let whole = |job: &JobView| Some(job.spec.array.as_ref()?.whole(job.id).id);
+    let mut filter = JobFilter {
+        name_prefix: Some(array.spec.name.clone()),
+        finished: true,
+        limit: MAX_PAGE,
+        ..JobFilter::default()
+    };
+    let mut runs = Vec::new();
+    loop {
+        let (jobs, next) = client.list(&filter).await?;
+        let is_passed = jobs.iter().any(|job| job.id <= array.id);
+        let is_later_run = |job: &JobView| job.id > array.id && whole(job) == whole(array);
+        runs.extend(jobs.into_iter().filter(is_later_run));
+        if is_passed || next.is_none() {
+            return Ok(runs);
+        }
+        filter.page_token = next;
+    }
 }

@@ -134,6 +134,7 @@ impl Listing {
         }
         listing.add_exceptions()?;
         listing.note_links();
+        exceptions::note_submodules(&listing.root, &mut listing.notes);
         Ok(listing)
     }
 

@@ -15,11 +15,16 @@ pub(super) fn refuse_months(text: &str) -> Result<(), String> {
     }
 }
 
+/// True for the words that stand for no time limit, here or in Slurm.
+pub(crate) fn is_unlimited(text: &str) -> bool {
+    ["none", "unlimited", "infinite"].contains(&text.to_lowercase().as_str())
+}
+
 /// Milliseconds of a time limit as job files have it; 0 for `none`.
 pub(super) fn time_limit(text: &str) -> Result<u64, String> {
-    match text.to_lowercase().as_str() {
-        "none" | "unlimited" | "infinite" => Ok(0),
-        _ => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
+    match is_unlimited(text) {
+        true => Ok(0),
+        false => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
     }
 }
 

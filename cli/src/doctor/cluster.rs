@@ -92,7 +92,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
             .or(health.history.last())
             .map_or("", |note| &note.text);
         all.extend(health.gpu.map(|gpu| {
-            let cure = format!("reset or replace it, then `berth node return {name} --gpu {gpu}`");
+            let cure = cure_of_gpu(seen, name, gpu);
             Diagnosis::new(
                 "driver",
                 Fault,
@@ -127,4 +127,18 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         all.push(Diagnosis::new("GPUs of a job", Warning, finding, cure));
     }
     all
+}
+
+/// For a GPU of which this was seen.
+fn cure_of_gpu(seen: &str, name: &str, gpu: u16) -> String {
+    match seen {
+        _ if seen.contains("MIG") => "turn partitioning off: `nvidia-smi -i N -mig 0`".to_owned(),
+        _ if seen.contains("its memory") || seen.contains("occupied") => {
+            "end the program that holds its memory; the GPU returns by itself".to_owned()
+        }
+        _ if seen.contains("does not answer") => {
+            "`berth doctor --local` there looks at the driver".to_owned()
+        }
+        _ => format!("reset or replace it, then `berth node return {name} --gpu {gpu}`"),
+    }
 }

@@ -143,11 +143,21 @@ impl Trials<'_> {
 
     /// What the node's doctor finds as a task, and the node's clock.
     async fn inside(&self, node: &NodeView) -> Vec<Diagnosis> {
-        let keys =
-            json!({ "command": "berth-agent doctor && date +%s", "nodes": [node.spec.name] });
-        let cure = "your account must exist there and may not be root (docs/operate/accounts.md), and its agent must be of this version";
+        let offered = match are_declared(node) {
+            true => String::new(),
+            false => format!(" --offered {}", node.spec.gpus.len()),
+        };
+        let command = format!("berth-agent doctor{offered} && date +%s");
+        let keys = json!({ "command": command, "nodes": [node.spec.name] });
+        let cure = "your account must exist there (docs/operate/accounts.md), and its agent must be of this version";
         let job = match self.job("a job", keys, cure).await {
             Ok(job) => job,
+            // That is no fault of the node.
+            Err(refused) if refused.finding.contains("is root, which runs no tasks") => {
+                let (finding, cure) =
+                    ("root runs no jobs there", "run `berth doctor` without sudo");
+                return vec![Diagnosis::new("a job", Untested, finding, cure)];
+            }
             Err(finding) => return vec![finding],
         };
         let output = self.output(&job).await;
@@ -287,6 +297,7 @@ mod tests {
             ((0, 0, 0), false, Fault),
         ] {
             let seen = GpusSeen {
+                on_bus: 8,
                 listed,
                 silent,
                 open,

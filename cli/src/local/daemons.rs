@@ -72,7 +72,7 @@ pub(crate) fn write_master(
         "data_dir": text(&place.data())?,
         "listen": own.address,
         "secret_keys": text(&secret_keys(place)?)?,
-        "users": users_of(place, masters),
+        "users": guests(place.dir.parent().unwrap_or(&place.dir), masters),
         "join": birth == Birth::Joins,
         "masters": masters
             .iter()
@@ -88,10 +88,10 @@ pub(crate) fn write_master(
     write(place, &config)
 }
 
-/// Whom the other masters let in; only the owner in a new cluster.
-fn users_of(own: &Place, masters: &[MasterEntry]) -> Vec<String> {
+/// Whom the masters in a cluster's directory let in beside its owner.
+pub(crate) fn guests(dir: &Path, masters: &[MasterEntry]) -> Vec<String> {
     let of = |master: &MasterEntry| {
-        let config = std::fs::read_to_string(layout::master(own.dir.parent()?, master.id).config());
+        let config = std::fs::read_to_string(layout::master(dir, master.id).config());
         config
             .ok()?
             .parse::<toml::Table>()
@@ -127,7 +127,12 @@ pub(crate) fn upgrade(
             config
                 .entry("users")
                 .or_insert(toml::Value::Array(Vec::new()));
-            config.extend(invited.map(|users| ("users".to_owned(), users.to_vec().into())));
+            config.extend(invited.map(|users| {
+                (
+                    "users".to_owned(),
+                    Vec::from_iter(users.iter().filter(|name| !name.is_empty()).cloned()).into(),
+                )
+            }));
         })?;
     }
     cluster.agents.iter().try_for_each(|agent| {

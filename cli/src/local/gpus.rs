@@ -1,5 +1,6 @@
 //! The GPUs of a cluster on this machine: the real ones, or pretended ones.
 
+use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use berth_types::api::NodeView;
@@ -21,7 +22,7 @@ pub(crate) fn has_real() -> Result<bool, Failure> {
     let seen: GpusSeen = serde_json::from_slice(&told).unwrap_or_default();
     if let Some(why) = seen
         .failure
-        .filter(|_| std::path::Path::new("/dev/nvidiactl").exists())
+        .filter(|_| seen.on_bus > 0 || std::path::Path::new("/dev/nvidiactl").exists())
     {
         note(&format!(
             "note: NVIDIA's driver cannot be used ({why}); `berth doctor --local` says more"
@@ -48,6 +49,24 @@ pub(crate) fn told(nodes: &[NodeView]) -> String {
             "{} pretended {noun}, which programs do not find",
             gpus.len()
         ),
-        Some(first) => format!("this machine's {} {noun} ({})", gpus.len(), first.model),
+        Some(_) => {
+            let models = BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()));
+            let models = Vec::from_iter(models).join(", ");
+            format!("this machine's {} {noun} ({models})", gpus.len())
+        }
+    }
+}
+
+/// Says so if this process may use only some GPUs, since the cluster hands out all.
+pub(crate) fn tell_if_narrowed(nodes: &[NodeView]) {
+    let (Ok(named), [node]) = (std::env::var("CUDA_VISIBLE_DEVICES"), nodes) else {
+        return;
+    };
+    let count = named.split(',').filter(|name| !name.is_empty()).count();
+    if !are_declared(node) && count < node.spec.gpus.len() {
+        note(&format!(
+            "note: CUDA_VISIBLE_DEVICES does not count, and jobs may get any GPU; `berth node quarantine {} --gpu N` keeps one from them",
+            node.spec.name
+        ));
     }
 }

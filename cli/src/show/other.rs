@@ -177,7 +177,7 @@ pub(crate) fn event(e: &Event, nodes: &BTreeMap<NodeId, String>) -> View {
         (None, None) => String::new(),
     };
     let line = format!(
-        "{}  {:<20}  {subject:<16}  {}",
+        "{}  {:<23}  {subject:<16}  {}",
         rfc3339(e.at_ms),
         e.kind,
         printable(&e.text)

@@ -450,6 +450,6 @@ MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
     let names = BTreeMap::from([(NodeId(1), "n1".to_owned())]);
     assert_eq!(
         other::event(&event, &names).text,
-        "2023-11-14T22:13:20.000Z  task.ended            job 7 on n1       exit code 0\n"
+        "2023-11-14T22:13:20.000Z  task.ended               job 7 on n1       exit code 0\n"
     );
 }

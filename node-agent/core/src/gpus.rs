@@ -18,6 +18,8 @@ use crate::task::{Phase, Task, TaskMemo};
 /// Memory in use that does not keep a GPU from being handed out: contexts of monitoring daemons and of a display, and
 /// what a driver keeps for itself without calling it reserved. A context of CUDA alone takes 300 to 500 MiB.
 pub const FREE_TOLERANCE_BYTES: u64 = 512 << 20;
+/// So much more may be held by programs that only draw: the desktop of a workstation, with its browser.
+const DESKTOP_BYTES: u64 = 4 << 30;
 /// A task waits so long for its GPUs; then its node is to blame.
 pub const PATIENCE_MS: u64 = 30_000;
 /// What is not free for so long although no task is there is occupied: a driver needs a moment to free a task's memory.
@@ -54,6 +56,8 @@ pub struct GpuProcessFact {
     pub name: Option<String>,
     /// Its memory on this GPU, if the driver says.
     pub mem_bytes: Option<u64>,
+    /// It computes nothing there, like a desktop.
+    pub only_draws: bool,
     /// The task of this node that it says it belongs to.
     pub claim: Option<TaskKey>,
     /// Its parents.
@@ -81,7 +85,9 @@ pub fn judge(fact: &GpuFact, needed: u64, tenants: &Tenants) -> Availability {
         GpuCondition::ResetRequired => return Availability::Broken("needs a reset".into()),
         GpuCondition::Unknown => return Availability::NotYet("was not heard of yet".into()),
         GpuCondition::Unresponsive => {
-            return Availability::NotYet("does not answer: a call to its driver hangs".into());
+            return Availability::NotYet(
+                "does not answer: its driver hangs or is not loaded".into(),
+            );
         }
         GpuCondition::Answering => {}
     }
@@ -96,11 +102,16 @@ pub fn judge(fact: &GpuFact, needed: u64, tenants: &Tenants) -> Availability {
 
 fn memory_is_free(fact: &GpuFact, tenants: &Tenants) -> Availability {
     let mut theirs = Some(0u64);
-    let mut foreign = 0u64;
+    let (mut foreign, mut drawn) = (0u64, 0u64);
     // Somebody else's, of which nobody knows how much memory it holds.
     let mut unclear = None;
     for process in fact.processes.iter().flatten() {
-        if tenants.owner(process).is_some_and(|key| tenants.holds(key)) {
+        let draws = process
+            .mem_bytes
+            .filter(|_| process.only_draws && process.claim.is_none());
+        drawn = drawn.saturating_add(draws.unwrap_or(0));
+        let is_desktop = draws.is_some() && drawn <= DESKTOP_BYTES;
+        if is_desktop || tenants.owner(process).is_some_and(|key| tenants.holds(key)) {
             theirs = theirs
                 .zip(process.mem_bytes)
                 .map(|(sum, bytes)| sum.saturating_add(bytes));

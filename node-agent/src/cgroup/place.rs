@@ -24,9 +24,9 @@ pub struct Place {
     pub name: String,
 }
 
-/// The hierarchy of version 2 in a `mountinfo`, on hosts of either layout.
+/// The hierarchy of version 2 in a `mountinfo`, on hosts of either layout. In a container the host's may be listed first.
 pub fn mount(mountinfo: &str) -> Option<Mount> {
-    mountinfo.lines().find_map(|line| {
+    let mut mounts = mountinfo.lines().filter_map(|line| {
         let (mount, filesystem) = line.split_once(" - ")?;
         if filesystem.split(' ').next() != Some("cgroup2") {
             return None;
@@ -37,7 +37,10 @@ pub fn mount(mountinfo: &str) -> Option<Mount> {
             point: PathBuf::from(point),
             root: root.to_owned(),
         })
-    })
+    });
+    // Of those at one place, the last covers the others.
+    let is_usual = |mount: &Mount| mount.point == Path::new("/sys/fs/cgroup");
+    mounts.clone().rfind(is_usual).or_else(|| mounts.next())
 }
 
 /// The group in a `/proc/PID/cgroup`.
@@ -113,6 +116,9 @@ mod tests {
         assert_eq!(point(HYBRID).as_deref(), Some("/sys/fs/cgroup/unified"));
         assert_eq!(point("1 2 0:3 / /proc rw - proc proc rw"), None);
         assert_eq!(point(""), None);
+        let covered =
+            format!("{HYBRID}7 1 0:30 /.. /sys/fs/cgroup rw - cgroup2 none rw\n{UNIFIED}");
+        assert_eq!(mount(&covered), mount(UNIFIED));
     }
 
     #[test]

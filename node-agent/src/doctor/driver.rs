@@ -49,6 +49,13 @@ pub(super) fn survey() -> io::Result<Survey> {
     Ok(survey)
 }
 
+/// A finding if the node offers fewer GPUs than its PCI bus has.
+pub(super) fn missing(offered: usize, on_bus: usize) -> Option<Diagnosis> {
+    let finding = format!("the node offers {offered} of the {on_bus} GPUs on its bus");
+    let cure = "`berth doctor --local` there looks at the driver; the agent needs gpus = \"auto\"";
+    (offered < on_bus).then(|| Diagnosis::new("driver", Verdict::Fault, finding, cure))
+}
+
 impl Survey {
     fn hear(&mut self, line: Option<Line>) {
         match line {
@@ -79,10 +86,11 @@ impl Survey {
         self.listed().saturating_sub(answering.count())
     }
 
-    pub(super) fn seen(self) -> GpusSeen {
+    pub(super) fn seen(self, on_bus: usize) -> GpusSeen {
         let opens = |minor: &u32| File::open(format!("/dev/nvidia{minor}")).is_ok();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         GpusSeen {
+            on_bus: count(on_bus),
             listed: count(self.listed()),
             silent: count(self.silent()),
             open: count(devices::minors().into_iter().filter(opens).count()),

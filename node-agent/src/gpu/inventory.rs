@@ -256,7 +256,8 @@ impl Gpus {
             && self.silent.is_empty()
             && self.let_go.is_empty()
             && self.found.values().all(|gpu| gpu.mig != Some(true))
-            && (self.gpus.iter()).all(|gpu| gpu.condition == GpuCondition::Answering);
+            // One that has just told its name answers, also before its first reading.
+            && (self.gpus.iter()).all(|gpu| gpu.condition <= GpuCondition::Answering);
         let number = |known: &GpuInfo| {
             let found = self.found.values().find(|gpu| gpu.uuid == known.uuid)?;
             Some(found.index.to_string())
@@ -556,6 +557,7 @@ fn process_fact(process: &GpuProcess) -> GpuProcessFact {
         start_ticks: process.start_ticks,
         name: process.name.clone(),
         mem_bytes: process.mem_bytes,
+        only_draws: process.only_draws,
         claim: process.task,
         ancestors: process.ancestors.clone(),
     }

@@ -8,6 +8,7 @@
 //! Start reading at [`plan`], then [`prepare`].
 
 pub(crate) mod accounts;
+mod bash;
 pub(crate) mod container;
 pub(crate) mod devices;
 mod job_certificate;

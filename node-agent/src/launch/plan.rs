@@ -12,6 +12,7 @@ use berth_proto::{run, step};
 use berth_types::{LaunchTask, Origin, Rank, TaskKey, Terminal};
 
 use super::accounts::login_env;
+use super::bash::{self, Bash};
 use super::container::{Container, IMAGE_PATH};
 use super::program::{NOT_FOUND, NotRunnable};
 use super::setup::{BERTH_INSIDE, secret_variables};
@@ -54,6 +55,7 @@ pub(super) struct Found {
     pub(super) prepared: Prepared,
     /// With account, output files, task mounts and image.
     pub(super) manifest: TaskManifest,
+    pub(super) bash: Bash,
     /// The `N` of each `/dev/nvidiaN`.
     pub(super) device_minors: Vec<u32>,
     /// The node's clock, in seconds since 1970.
@@ -118,7 +120,7 @@ impl Plan {
             (&found.prepared, found.now_s),
             &manifest,
         )?;
-        let (mut command, mut missing) = supervised(launch, &node.layout);
+        let (mut command, mut missing) = supervised(launch, &found.bash, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
         if let Some(container) = &manifest.container {
             let at_terminal = matches!(stdin, Stdin::Terminal(_));
@@ -222,15 +224,16 @@ fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) 
 }
 
 /// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
-fn supervised(launch: &LaunchTask, layout: &Layout) -> (Vec<String>, Option<String>) {
+fn supervised(launch: &LaunchTask, bash: &Bash, layout: &Layout) -> (Vec<String>, Option<String>) {
+    let command = bash::command(&launch.command, bash);
     let Some(watch) = launch.watch.as_ref().filter(|_| !run::only_waits(launch)) else {
-        return (launch.command.to_vec(), None);
+        return (command, None);
     };
     let node = launch.node_names.get(launch.node_rank as usize);
     let node = node.map_or("this node", String::as_str);
     let missing =
         format!("checkpoint.watch needs python3 on {node}, or in the image if there is one");
-    let command = python::supervisor(&layout.python(), watch, &launch.command);
+    let command = python::supervisor(&layout.python(), watch, &command);
     (command, Some(missing))
 }
 

@@ -3,7 +3,7 @@
 
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,6 +20,7 @@ use crate::checkpoint::copies::Copies;
 use crate::entry::Entry;
 use crate::keeper::protocol::SpawnRequest;
 use crate::launch::accounts::Accounts;
+use crate::launch::bash::{self, Bash};
 use crate::launch::job_certificate;
 use crate::launch::plan::{Env, Found, NodeFacts, Plan, Stdin};
 use crate::launch::program::{self, NotRunnable};
@@ -181,6 +182,7 @@ impl Preparer {
         prepared.work_dir.clone_from(&manifest.entry.work_dir);
         Ok(Found {
             prepared,
+            bash: find_bash(launch, &manifest),
             manifest,
             device_minors: Vec::new(),
             now_s: berth_tls::now_ms() / 1_000,
@@ -215,6 +217,20 @@ impl Preparer {
         directories::give(&own, account)?;
         Ok(manifest)
     }
+}
+
+/// The node's own, whatever `PATH` the job has.
+fn find_bash(launch: &LaunchTask, manifest: &TaskManifest) -> Bash {
+    if manifest.container.is_some() {
+        return Bash::OfImage;
+    }
+    let find = |_| {
+        let own = std::env::var("PATH").unwrap_or_default();
+        let mut paths = [program::DEFAULT_PATH, &own].into_iter();
+        paths.find_map(|path| program::find("bash", path, Path::new("/")).ok())
+    };
+    let found = bash::text_of(&launch.command).and_then(find);
+    found.map_or(Bash::None, Bash::At)
 }
 
 fn save_env(path: &Path, env: &Env) -> std::io::Result<()> {
@@ -295,7 +311,21 @@ fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(
         .find(|dir| own || dir.ends_with(format!("job-{job}")));
     of_job
         .and_then(Path::parent)
-        .map_or(Ok(()), |above| make(above, mode))
+        .map_or(Ok(()), |above| {
+            let is_new = |dir: &&Path| !dir.exists();
+            let new = Vec::from_iter(above.ancestors().take_while(is_new));
+            make(above, mode)?;
+            // The agent's own umask may have taken the group's right to write.
+            for dir in new
+                .into_iter()
+                .filter(|_| mode & 0o022 != 0 && mode != 0o777)
+            {
+                let mode = dir.metadata()?.permissions().mode() | mode;
+                // Another task may have made it.
+                let _ = std::fs::set_permissions(dir, PermissionsExt::from_mode(mode));
+            }
+            Ok(())
+        })
         .and_then(|()| make(dir, directories::PRIVATE))
         .map_err(|error| {
             let nodes = own
@@ -319,5 +349,26 @@ fn test_bind(address: &str, port: u16) -> Result<(), PrepareFault> {
         Err(e) if e.kind() == ErrorKind::AddrInUse => Err(PrepareFault::PortInUse { port }),
         // Any other trouble is for the task to meet and to tell.
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_teams_directory_follows_the_umask_and_the_jobs_own_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        make_checkpoint_dir(&dir.path().join("team/job-7/1"), JobId(7), 0o775, false).unwrap();
+        let mode = |name| {
+            dir.path()
+                .join(name)
+                .metadata()
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777
+        };
+        assert_eq!(["team", "team/job-7"].map(mode), [0o775, 0o700]);
     }
 }

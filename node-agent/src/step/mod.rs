@@ -89,7 +89,12 @@ fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
         }
         None => base,
     };
-    env.extend(begin.env.clone());
+    // A caller in the job has the threads of its whole worker, unless it has set others.
+    let threads = std::env::var("OMP_NUM_THREADS").ok();
+    let is_inherited =
+        |name: &str, value| name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
+    let asked = (begin.env.iter()).filter(|(name, value)| !is_inherited(name, value));
+    env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
     env
 }
 

@@ -7,7 +7,7 @@ use berth_types::{Element, JobId, JobSpec, JobView, Setup, Watch};
 
 use crate::placeholder;
 use crate::values::Values;
-use crate::{bash, launcher, resume};
+use crate::{launcher, resume};
 
 /// Which job of those that a spec describes.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +65,7 @@ pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<
     });
     let command = |(index, group)| match &spec.launcher {
         Some(template) => launcher::command(template, (index, group), values).into(),
-        None => bash::where_needed(resume::arguments(&group.command, values)).into(),
+        None => resume::arguments(&group.command, values).into(),
     };
     env.extend(instance.parameters.clone());
     Filled {

@@ -5,7 +5,6 @@
 //!
 //! PURE. Must not know: any framework, job files, the log. `apply` never calls it, so its rules need no cluster version.
 
-mod bash;
 mod check;
 mod job;
 mod launcher;

@@ -66,6 +66,9 @@ impl Diagnosis {
 /// The GPUs that a process finds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpusSeen {
+    /// How many the machine's PCI bus has.
+    #[serde(default)]
+    pub on_bus: u32,
     /// How many NVIDIA's library lists.
     pub listed: u32,
     /// How many of those it gives no handle for.

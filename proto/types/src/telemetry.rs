@@ -332,6 +332,9 @@ pub struct GpuProcess {
     /// The task that it belongs to, as the agent found.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskKey>,
+    /// It computes nothing there, like a desktop.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub only_draws: bool,
 }
 
 /// Partitioning of one GPU.

@@ -17,6 +17,8 @@ struct Named {
     /// Those that are not over, newest first.
     open: Vec<JobId>,
     ended_last: Option<JobId>,
+    /// Those that run a part of an array again, with that array.
+    parts: BTreeMap<JobId, JobId>,
 }
 
 /// The job for each name that means one, and what is wrong with the first that does not.
@@ -115,6 +117,10 @@ async fn list(
         };
         let reached_history = jobs.iter().any(|job| job.state.is_final());
         for job in jobs {
+            if let (Some(own), Some(array)) = (named.get_mut(&job.spec.name), &job.spec.array) {
+                let whole = array.whole(job.id);
+                (own.parts).extend((array.len() < whole.count).then_some((job.id, whole.id)));
+            }
             match named.get_mut(&job.spec.name) {
                 Some(own) if job.state.is_final() => _ = own.ended_last.get_or_insert(job.id),
                 Some(own) => own.open.push(job.id),
@@ -143,7 +149,15 @@ fn only_one(
     } else {
         &jobs.open
     } {
-        [only] => Ok(*only),
+        [only] => match jobs.parts.get(only) {
+            None => Ok(*only),
+            Some(whole) => Err(not_found(
+                format!(
+                    "`after` names `{name}`, whose newest run {only} has only a part of array {whole}"
+                ),
+                format!("if all other elements have completed, write `{only}`"),
+            )),
+        },
         [] => Err(not_found(
             format!("`after` names `{name}`, and {user} has no job of that name"),
             match similar {

@@ -22,7 +22,13 @@ pub(super) fn of(
     };
     let mut found = tracked(root, notes);
     found.retain(|name| !listed.contains(name.as_path()) && rules.wants(name) != Some(false));
-    for start in asked_for(root, listed, notes) {
+    let files = listed.iter().filter(|name| name.ends_with(".berthignore"));
+    let mut dirs: BTreeSet<&Path> = files.filter_map(|name| name.parent()).collect();
+    dirs.insert(Path::new(""));
+    let starts = dirs
+        .iter()
+        .flat_map(|dir| asked_for(root, dir, listed, notes));
+    for start in BTreeSet::from_iter(starts) {
         let walk = WalkBuilder::new(root.join(start))
             .standard_filters(false)
             .build();
@@ -75,9 +81,35 @@ fn tracked(root: &Path, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// Where the rules with `!` of the uppermost `.berthignore` lead, up to their first wildcard.
-fn asked_for(root: &Path, listed: &BTreeSet<&Path>, notes: &mut Vec<String>) -> BTreeSet<PathBuf> {
-    let text = std::fs::read_to_string(root.join(".berthignore")).unwrap_or_default();
+/// Submodules that have no files here.
+pub(super) fn note_submodules(root: &Path, notes: &mut Vec<String>) {
+    let Some(top) = super::repository_of(root) else {
+        return;
+    };
+    let text = std::fs::read_to_string(top.join(".gitmodules")).unwrap_or_default();
+    let keys = text.lines().filter_map(|line| line.split_once('='));
+    for (_, name) in keys.filter(|(key, _)| key.trim() == "path") {
+        let (name, path) = (name.trim(), top.join(name.trim()));
+        if path.starts_with(root)
+            && path
+                .read_dir()
+                .is_ok_and(|mut files| files.next().is_none())
+        {
+            notes.push(format!(
+                "the submodule {name} is empty; `git submodule update --init` fills it"
+            ));
+        }
+    }
+}
+
+/// Where the rules with `!` of a directory's `.berthignore` lead, up to their first wildcard.
+fn asked_for(
+    root: &Path,
+    dir: &Path,
+    listed: &BTreeSet<&Path>,
+    notes: &mut Vec<String>,
+) -> BTreeSet<PathBuf> {
+    let text = std::fs::read_to_string(root.join(dir).join(".berthignore")).unwrap_or_default();
     let rules = text
         .trim_start_matches('\u{feff}')
         .lines()
@@ -85,19 +117,23 @@ fn asked_for(root: &Path, listed: &BTreeSet<&Path>, notes: &mut Vec<String>) -> 
     let is_fixed = |part: &&str| !part.contains(['*', '?', '[', '\\']) && *part != "..";
     let starts = rules.map(|rule| {
         let start = PathBuf::from_iter(rule.trim_start_matches('/').split('/').take_while(is_fixed));
-        let leads_nowhere = start == Path::new("") || !root.join(&start).exists();
-        if leads_nowhere && !matches_any(root, rule, listed) {
+        let leads_nowhere = start == Path::new("") || !root.join(dir).join(&start).exists();
+        if leads_nowhere && !matches_any(dir, rule, listed) {
             notes.push(format!("`!{rule}` in .berthignore takes nothing along; for files in an ignored directory, begin the rule with its name"));
         }
         start
     });
-    starts.filter(|start| start != Path::new("")).collect()
+    starts
+        .filter(|start| start != Path::new(""))
+        .map(|start| dir.join(start))
+        .collect()
 }
 
-fn matches_any(root: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
-    let mut one = GitignoreBuilder::new(root);
+fn matches_any(dir: &Path, rule: &str, names: &BTreeSet<&Path>) -> bool {
+    let mut names = names.iter().filter_map(|name| name.strip_prefix(dir).ok());
+    let mut one = GitignoreBuilder::new("");
     let one = one.add_line(None, rule).and_then(|one| one.build());
-    one.is_ok_and(|one| names.iter().any(|name| one.matched(name, true).is_ignore()))
+    one.is_ok_and(|one| names.any(|name| one.matched(name, true).is_ignore()))
 }
 
 /// The `.berthignore` files, each read once.
@@ -142,6 +178,8 @@ mod tests {
             ("raw/small/a.tsv", ""),
             ("raw/small/a.wav", ""),
             ("raw/b.tsv", ""),
+            ("src/.berthignore", "!raw/c.tsv\n"),
+            ("src/raw/c.tsv", ""),
         ] {
             let path = dir.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -155,6 +193,12 @@ mod tests {
             assert!(git.unwrap().success());
         }
         let root = dir.path().canonicalize().unwrap();
+        std::fs::write(
+            root.join(".gitmodules"),
+            "[submodule \"a\"]\n\tpath = apex\n",
+        )
+        .unwrap();
+        std::fs::create_dir(root.join("apex")).unwrap();
         std::os::unix::fs::symlink("raw/b.tsv", root.join("ignored")).unwrap();
         std::os::unix::fs::symlink(root.join("config.json"), root.join("absolute")).unwrap();
         let inside = super::super::link_target(&root, Path::new("absolute"));
@@ -164,14 +208,17 @@ mod tests {
             .notes
             .iter()
             .map(|note| note.split(' ').next().unwrap());
-        assert_eq!(Vec::from_iter(noted), ["`!*.csv`", "ignored"]);
+        assert_eq!(Vec::from_iter(noted), ["`!*.csv`", "ignored", "the"]);
         let files: Vec<&Path> = listing.files().map(|(name, _)| name).collect();
         let expected = [
             ".berthignore",
             ".gitignore",
+            ".gitmodules",
             "config.json",
             "lib/core.py",
             "raw/small/a.tsv",
+            "src/.berthignore",
+            "src/raw/c.tsv",
         ];
         assert_eq!(files, expected.map(Path::new));
     }

@@ -187,7 +187,7 @@ impl<'a> Table<'a> {
                 let is_bytes = n.as_f64().is_some_and(|n| n >= LEAST_BYTES);
                 let hint = match is_bytes {
                     true => format!("such as \"{n}B\""),
-                    false => format!("such as \"{n}GiB\" or \"{n}MiB\""),
+                    false => units::with_memory_unit(&n.to_string()),
                 };
                 Err((format!("{n} has no unit"), hint))
             }

@@ -134,6 +134,14 @@ fn split_at(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|c: char| !belongs(c)).unwrap_or(text.len()))
 }
 
+/// A hint for memory without a unit. Slurm's numbers are of MiB.
+pub(super) fn with_memory_unit(number: &str) -> String {
+    match number.parse::<f64>().is_ok_and(|number| number >= 1000.0) {
+        true => format!("such as \"{number}MiB\""),
+        false => format!("such as \"{number}GiB\" or \"{number}MiB\""),
+    }
+}
+
 /// Bytes of a text such as `1.5GiB` or `16g`.
 pub(super) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
     let hint = || "a number with a unit, such as \"256MiB\" or \"16GiB\"".to_owned();
@@ -147,8 +155,7 @@ pub(super) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
         return Err((format!("`{text}` is no amount of memory"), hint()));
     }
     if name.is_empty() && number != "0" {
-        let hint = format!("such as \"{number}GiB\" or \"{number}MiB\"");
-        return Err((format!("`{text}` has no unit"), hint));
+        return Err((format!("`{text}` has no unit"), with_memory_unit(number)));
     }
     let scale = match name {
         "" => 1,

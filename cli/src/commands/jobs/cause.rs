@@ -31,16 +31,25 @@ pub(super) async fn tell(client: &Client, job: &JobView, epoch: Option<Epoch>, s
     }
 }
 
-fn told(job: &JobView, Cause { epoch, rank, lines }: &Cause) -> String {
+fn told(job: &JobView, cause: &Cause) -> String {
+    let Cause {
+        epoch, rank, lines, ..
+    } = cause;
     let past = job.past.iter().find(|past| past.epoch == *epoch);
     let node = past.and_then(|past| past.nodes.get(*rank as usize));
     let on = node.map_or(String::new(), |node| {
         format!(" on {}", node_name(job, *node))
     });
     let id = label(job);
-    let mut text = format!(
-        "worker {rank}{on} failed first; its last lines (`berth logs {id} --attempt {epoch} --rank {rank}`):"
-    );
+    let logs = format!("berth logs {id} --attempt {epoch}");
+    let mut text = match cause.is_effect {
+        false => {
+            format!("worker {rank}{on} failed first; its last lines (`{logs} --rank {rank}`):")
+        }
+        true => format!(
+            "worker {rank}{on} lost a connection, and no other has said why (`{logs} --all`); its last lines:"
+        ),
+    };
     for line in lines {
         text += "\n  ";
         text += &printable(&line.replace('\t', "    "));

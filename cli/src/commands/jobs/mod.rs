@@ -3,6 +3,7 @@
 mod advice;
 mod cause;
 pub(super) mod change;
+mod environment;
 pub(super) mod fetch;
 mod input;
 pub(super) mod launchers;

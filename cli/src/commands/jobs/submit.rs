@@ -17,20 +17,19 @@ use berth_types::{After, ErrorKind, JobId, JobSpec, JobView, Origin, Workflow, W
 use serde_json::{Value, json};
 
 use super::advice;
+use super::environment;
 use super::input;
 use super::list::exit_code;
 use super::logs::Terminal;
 use super::read::{COMMAND_LINE, current_dir, directory_of, read_all_file, read_document};
 use super::upload;
 use super::validate::show_specs;
-use crate::args::{Run, Submit};
+use crate::args::{Run, Submit, is_unlimited};
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::View;
 
-/// Variables that name the virtual environment which is active here.
-const VIRTUAL_ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 const SAME_KEY: &str = " before, under the same key";
 
 /// `berth submit FILE`.
@@ -193,7 +192,7 @@ pub(crate) async fn of_command(
     let others = [
         ("launcher", args.launcher),
         ("memory", args.mem),
-        ("time_limit", args.time),
+        ("time_limit", args.time.filter(|text| !is_unlimited(text))),
         ("queue", args.queue),
         ("image", args.image),
         ("upload", args.upload),
@@ -275,25 +274,7 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
 /// environment, unless the job names one.
 fn tell_where_called(spec: &mut JobSpec, directory: &Path) {
     set_origin(spec, directory);
-    let mut names = VIRTUAL_ENVIRONMENTS.iter();
-    let has_image = (spec.setup.as_ref()).is_some_and(|setup| setup.image.is_some());
-    if has_image || names.any(|name| spec.env.contains_key(*name)) {
-        return;
-    }
-    for name in VIRTUAL_ENVIRONMENTS {
-        if let Ok(value) = std::env::var(name) {
-            spec.env.insert(name.into(), value);
-        }
-    }
-    // On the node the first comes before the second, unless that was activated later.
-    let path = std::env::var("PATH").unwrap_or_default();
-    let place = |name| {
-        let programs = Path::new(spec.env.get(name)?).join("bin");
-        std::env::split_paths(&path).position(|dir| dir == programs)
-    };
-    if matches!(VIRTUAL_ENVIRONMENTS.map(place), [Some(venv), Some(conda)] if conda < venv) {
-        spec.env.remove(VIRTUAL_ENVIRONMENTS[0]);
-    }
+    environment::pass_on(spec, &environment::own());
 }
 
 /// Where a job starts that says nothing of it, if its node has that directory, and who may read the files that it makes.

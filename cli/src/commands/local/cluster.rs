@@ -10,8 +10,8 @@ use crate::args::{Dev, Down, Up};
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::local::cluster::{self, Plan};
-use crate::local::daemons::{AgentSettings, MasterSettings};
+use crate::local::cluster::{self, Plan, Started};
+use crate::local::daemons::{self, AgentSettings, MasterSettings};
 use crate::local::process::asked_to_end;
 use crate::local::{gpus, layout};
 
@@ -95,19 +95,16 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
     if context.screen.for_people() {
         note(&format!("the cluster has {}", gpus::told(&nodes)));
     }
-    tell_guests(&plan, &addresses.join(","));
+    gpus::tell_if_narrowed(&nodes);
+    tell_guests(&started, &addresses.join(","));
     Ok(0)
 }
 
-fn tell_guests(plan: &Plan, addresses: &str) {
-    if let Some(guests) = plan
-        .invited
-        .as_ref()
-        .map(|names| names.join(", "))
-        .filter(|names| !names.is_empty())
-    {
+fn tell_guests(started: &Started, addresses: &str) {
+    let guests = daemons::guests(&started.dir, &started.cluster.masters).join(", ");
+    if !guests.is_empty() {
         note(&format!(
-            "note: {guests} may submit jobs with BERTH_ADDR={addresses}. These run as you, and can read all your files"
+            "note: {guests} may submit jobs with BERTH_ADDR={addresses}. These run as you, and can read all your files; --invite '' ends that"
         ));
     }
 }
@@ -178,7 +175,13 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
             "one master at {address} and one agent run in {}, with {gpus}; Ctrl-C ends them",
             dir.display()
         ));
-        tell_guests(&plan, &address);
+        if dir == scratch.path() {
+            note(
+                "that also deletes its directory, with logs and checkpoints; --dir names one that stays",
+            );
+        }
+        gpus::tell_if_narrowed(&nodes);
+        tell_guests(&started, &address);
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             started.check_children()?;

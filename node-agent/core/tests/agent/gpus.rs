@@ -14,6 +14,7 @@ fn process(pid: u32, mem_bytes: Option<u64>, claim: Option<TaskKey>) -> GpuProce
         start_ticks: Some(7),
         name: None,
         mem_bytes,
+        only_draws: false,
         claim,
         ancestors: Vec::new(),
     }
@@ -49,7 +50,16 @@ fn says(fact: &GpuFact, tenants: &Tenants) -> String {
 fn a_gpu_is_free_only_when_its_memory_is() {
     let over = key(2, 1, 0);
     let small = FREE_TOLERANCE_BYTES;
+    let draws = |bytes| GpuProcessFact {
+        only_draws: true,
+        ..process(5, Some(bytes), None)
+    };
     for (fact, verdict) in [
+        (seen(3, Some(2 * GIB), &[draws(2 * GIB)]), "free"),
+        (
+            seen(3, Some(9 * GIB), &[draws(9 * GIB)]),
+            "not yet: has its memory held by process 5",
+        ),
         (seen(3, Some(0), &[]), "free"),
         (seen(3, None, &[]), "free"),
         (seen(3, Some(small), &[]), "free"),
@@ -157,7 +167,7 @@ fn a_gpu_that_does_not_answer_is_not_free() {
         ),
         (
             in_state(GpuCondition::Unresponsive),
-            "not yet: does not answer: a call to its driver hangs",
+            "not yet: does not answer: its driver hangs or is not loaded",
         ),
         (
             in_state(GpuCondition::Lost),

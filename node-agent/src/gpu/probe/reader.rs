@@ -336,7 +336,10 @@ fn processes(
         return Ok(None);
     }
     let mut found: Vec<GpuProcess> = Vec::new();
-    for info in lists.into_iter().flatten().flatten() {
+    let lists = lists.into_iter().zip([false, false, true]);
+    for (info, only_draws) in
+        lists.flat_map(|(list, draws)| list.into_iter().flatten().map(move |info| (info, draws)))
+    {
         let mem_bytes = match info.used_gpu_memory {
             UsedGpuMemory::Used(bytes) => Some(bytes),
             UsedGpuMemory::Unavailable => None,
@@ -346,6 +349,7 @@ fn processes(
             Some(twin) => twin.mem_bytes = twin.mem_bytes.max(mem_bytes),
             None => found.push(GpuProcess {
                 mem_bytes,
+                only_draws,
                 ..known.describe(info.pid)
             }),
         }

@@ -151,28 +151,3 @@ fn words_have_the_variables_of_the_job() {
     assert_eq!(filled(&[]), ["--out=/o/8", words[1], words[2]]);
     assert_eq!(filled(&[("V", &["1"])]), ["--out=/o/8", "8", words[2]]);
 }
-
-#[test]
-fn what_dash_would_get_wrong_is_run_by_bash() {
-    for (text, printed) in [
-        ("source /dev/null && [[ a == a ]] && echo {1..3}", "1 2 3\n"),
-        ("(( 3 > 2 )) && echo $((2**10))", "1024\n"),
-        ("trap 'echo saved' SIGUSR1; kill -USR1 $$", "saved\n"),
-        ("echo -ne a", "a"),
-        ("echo 'a\\tb'", "a\tb\n"),
-        ("#!/bin/bash -e\necho first; false; echo second", "first\n"),
-    ] {
-        assert_eq!(
-            run(&first(&sweep(shell(text), &[])), &[]),
-            printed,
-            "{text}"
-        );
-    }
-}
-
-#[test]
-fn a_program_and_its_arguments_need_no_bash() {
-    let words = |text| first(&sweep(shell(text), &[])).commands[0].len();
-    assert_eq!(words("LR=0.1 python train.py --source=a/b\n"), 3);
-    assert_eq!(words("./train.sh"), 5);
-}

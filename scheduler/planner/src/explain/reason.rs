@@ -85,7 +85,8 @@ pub(crate) fn request(group: &GroupSpec) -> String {
     if r.milligpu > 0 {
         parts.push(gpus(group));
     }
-    if r.millicpu > 0 {
+    // CPUs that come with its GPUs are not what it has asked for.
+    if r.millicpu > 0 && !r.cpus_by_gpus {
         let unit = if r.millicpu == 1_000 { "CPU" } else { "CPUs" };
         parts.push(format!("{} {unit}", milli(u64::from(r.millicpu))));
     }

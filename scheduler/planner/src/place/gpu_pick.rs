@@ -1,7 +1,7 @@
 //! Which GPUs of one node a group's workers get: inside one NVLink group where they fit, fractions on GPUs that are
 //! in use already.
 
-use berth_types::{GpuShare, MILLI, Resources};
+use berth_types::{GpuInfo, GpuShare, MILLI, Resources};
 
 use crate::capacity::class::Class;
 use crate::capacity::room::{WHOLE, bytes, signed};
@@ -93,10 +93,10 @@ impl NodeRoom {
 
     /// Wholly free GPUs: the tightest NVLink group that holds them all, else as few groups as possible.
     pub(crate) fn pick_whole(&self, class: &Class<'_>, suits: &GpuMatch, count: usize) -> Vec<u16> {
-        let mut links: Vec<Vec<u16>> = (class.links.iter())
-            .map(|link| self.free_of(link, suits))
-            .filter(|free| !free.is_empty())
-            .collect();
+        let links = class.links.iter().map(|link| self.free_of(link, suits));
+        let mut links: Vec<Vec<u16>> = links.collect();
+        keep_one_model(class, &mut links, count);
+        links.retain(|free| !free.is_empty());
         let tightest =
             (links.iter().filter(|free| free.len() >= count)).min_by_key(|free| free.len());
         if let Some(free) = tightest {
@@ -110,6 +110,24 @@ impl NodeRoom {
         let free =
             |&gpu: &u16| self.gpus[usize::from(gpu)] >= WHOLE && suits.suits(usize::from(gpu));
         link.iter().copied().filter(|gpu| free(gpu)).collect()
+    }
+}
+
+/// If a model has `count` of these GPUs, keeps only such a one's: that with most memory, which is not a workstation's display card.
+fn keep_one_model(class: &Class<'_>, links: &mut [Vec<u16>], count: usize) {
+    let gpus = &class.spec.gpus;
+    if gpus.iter().all(|gpu| gpu.model == gpus[0].model) {
+        return;
+    }
+    let free = || links.iter().flatten().map(|gpu| &gpus[usize::from(*gpu)]);
+    let has_enough = |own: &&GpuInfo| free().filter(|gpu| gpu.model == own.model).count() >= count;
+    let best = free()
+        .filter(has_enough)
+        .min_by_key(|gpu| std::cmp::Reverse(gpu.mem_bytes));
+    if let Some(best) = best {
+        for link in links {
+            link.retain(|gpu| gpus[usize::from(*gpu)].model == best.model);
+        }
     }
 }
 
@@ -161,4 +179,40 @@ pub(crate) fn slots(
         i64::try_from(whole).unwrap_or(0) / i64::from(resources.devices())
     };
     host.min(u32::try_from(fit).unwrap_or(most))
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::NodeSpec;
+
+    use super::*;
+    use crate::capacity::class::links;
+
+    #[test]
+    fn a_display_card_is_taken_last() {
+        let gpu = |(model, mem_bytes, nvlink_group): (&str, u64, u16)| GpuInfo {
+            model: model.into(),
+            mem_bytes,
+            nvlink_group,
+            uuid: String::new(),
+            numa: 0,
+        };
+        let spec = NodeSpec {
+            gpus: [("a100", 80, 0), ("display", 4, 1), ("a100", 80, 2)]
+                .map(gpu)
+                .into(),
+            ..NodeSpec::default()
+        };
+        let class = Class {
+            links: links(&spec),
+            spec: &spec,
+        };
+        let room = NodeRoom {
+            gpus: vec![WHOLE; 3],
+            cpu: 0,
+            mem: 0,
+        };
+        let picked = [1, 2, 3].map(|count| room.pick_whole(&class, &GpuMatch::All, count));
+        assert_eq!(picked, [vec![0], vec![0, 2], vec![0, 1, 2]]);
+    }
 }

@@ -291,7 +291,7 @@ impl Health {
         }
         let (text, fatal) = match outage {
             Outage::Occupied => return self.on_occupied("is occupied", now_ms),
-            Outage::Unresponsive => ("does not answer: a call to its driver hangs", false),
+            Outage::Unresponsive => ("does not answer: its driver hangs or is not loaded", false),
             Outage::Lost if version < LOST_SINCE => {
                 ("is gone: its driver no longer lists it", true)
             }

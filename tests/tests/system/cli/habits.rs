@@ -57,6 +57,7 @@ async fn uploads_are_what_git_has() {
     let cluster = small().await;
     let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
         echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
+        export XDG_CONFIG_HOME=$PWD/../config; mkdir -p ../config/git; echo token > ../config/git/ignore; touch token
         job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs"#;
     let parts = ["has cache/vocab job.toml kept.cfg\n"];
     prints(&cluster, script, &parts).await;
@@ -66,7 +67,8 @@ async fn uploads_are_what_git_has() {
 async fn results_from_before_a_move_are_fetched_too() {
     let cluster = small().await;
     let script = r#"mkdir code; cd code
-        echo 'mkdir out; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
+        mkdir out; echo old > out/part-1; touch -d yesterday out/part-1
+        echo 'sleep 1; echo $BERTH_ATTEMPT | tee out/part-$BERTH_ATTEMPT > out/log; echo $BERTH_NODE_NAME
             [ $BERTH_ATTEMPT = 2 ] || exec sleep 600' > work
         job job.toml 'command = "sh work"' 'upload = "."' 'download = ["out/**"]'; berth submit job.toml
         till 'berth logs 1 2> /dev/null | grep -q ^n'; berth drain $(berth logs 1) --evict --yes; till 'is 1 completed'
@@ -98,14 +100,51 @@ async fn elements_are_limited_stopped_and_run_again() {
     let script = r#"job a.toml 'command = "echo of $BERTH_ARRAY_COUNT in $BERTH_ARRAY_ID; cat in-$BERTH_ARRAY_INDEX"' 'array = "0-8%1"' 'max_failures = 2'
         touch in-0; berth submit a.toml --wait || true; berth job 1
         echo mended > in-1; berth requeue 1_1; till 'berth logs 11_1 2>&1 | grep -B1 mended'
+        till 'is 11 completed'; berth why 1_8 || true; touch in-{2..8}; berth requeue 1; till 'is 13 completed'; berth requeue 1 || true
         job b.toml 'command = "sleep 600"' 'array = "0-3%1"'; id=$(berth submit b.toml --parsable)
         till "is ${id}_0 running"; berth why ${id}_2"#;
-    prints(
-        &cluster,
-        script,
-        &["failed: 1-2", "of 9 in 1\nmended", "at a time"],
-    )
-    .await;
+    let parts = [
+        "failed: 1-2",
+        "of 9 in 1\nmended",
+        "element 8 of array 1 was cancelled",
+        "with the elements 2-8",
+        "all elements of array 1 have completed",
+        "at a time",
+    ];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_array_and_its_reruns_are_one() {
+    let cluster = small().await;
+    let script = r#"mkdir code; cd code; job sum.toml 'command = "true"' 'after = "map"'
+        job map.toml "command = 'echo half > r; [ -f $PWD/ok-\$BERTH_ARRAY_INDEX ] && echo whole > r'" 'array = "0-2"' 'upload = "."' 'download = "r"'
+        touch ok-0; berth submit map.toml --set hold=true; berth submit sum.toml; berth release 1; till 'is 5 cancelled'
+        touch ok-1 ok-2; berth requeue 1_1; till 'is 6 completed'; berth submit sum.toml || true
+        berth requeue 1; berth requeue 5; till 'is 10 completed'; berth fetch 1 --to ../got; cd ../got; grep -r . | sort"#;
+    let parts = [
+        "only a part of array 1",
+        "1_0/r:whole\n1_1/r:whole\n1_2/r:whole\n",
+    ];
+    prints(&cluster, script, &parts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_signal_comes_once_and_ends_no_shell() {
+    let cluster = small().await;
+    let script = r#"echo 'n=0; trap "n=\$((n + 1))" USR1; until [ $n != 0 ]; do sleep 0.05; done; sleep 1; sleep 0.1; echo heard $n' > save
+        job s.toml 'command = "trap \"echo cleaned\" EXIT; berth run sh save; echo done"' 'allocation = true' 'time_limit = "1h"' 'signal = "USR1@3594s"'
+        berth submit s.toml --logs"#;
+    prints(&cluster, script, &["heard 1\ndone\ncleaned"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_that_run_again_keep_their_order() {
+    let cluster = small().await;
+    let script = r#"job prepare.toml 'command = "[ -f mended ] && sleep 1 && echo new > data"'; job train.toml 'command = "cat data"'
+        echo old > data; berth submit prepare.toml --set hold=true; berth submit train.toml --set after=1; berth release 1
+        till 'is 2 cancelled'; touch mended; berth requeue 1 2; till 'is 4 completed'; echo "trained on $(berth logs 4)""#;
+    prints(&cluster, script, &["trained on new"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,10 +182,15 @@ async fn time_limits_are_changed_and_a_signal_is_no_end() {
 async fn steps_start_at_once_and_side_by_side() {
     let cluster = small().await;
     let script = r#"job a.toml 'allocation = true' 'array = "1-30"' 'command = "berth run true"'; berth submit a.toml --wait
-        echo 'echo $BERTH_CPUS CPU; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
+        echo 'echo $BERTH_CPUS CPU $OMP_NUM_THREADS; touch gpu-$CUDA_VISIBLE_DEVICES; until [ -f gpu-0 -a -f gpu-1 ]; do sleep 0.05; done' > meet
         job b.toml 'allocation = true' 'gpus = 2' 'command = "for n in 1 2; do berth run -n 1 -g 1 sh meet & done; wait; echo met"'
         berth submit b.toml --set cpus=2 --logs"#;
-    prints(&cluster, script, &["Job 1: completed", "1 CPU\n1 CPU\nmet"]).await;
+    prints(
+        &cluster,
+        script,
+        &["Job 1: completed", "1 CPU 1\n1 CPU 1\nmet"],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

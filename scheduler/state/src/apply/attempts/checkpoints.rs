@@ -122,8 +122,8 @@ impl Transition<'_> {
         if let Some(step) = given {
             self.account(id, |account, _| account.on_fallback(0));
             let text = format!(
-                "has started from the beginning in attempt {epoch}: its program did not read the checkpoint of step {step}, \
-                 which is kept; `checkpoint.resume` gives a program the option that it needs for that"
+                "did not read the checkpoint of step {step} in attempt {epoch}, so its steps are counted from 0 and that \
+                 checkpoint is kept; `checkpoint.resume` gives a program the option that it needs for that"
             );
             self.job_event("job.not_resumed", id, &text);
         }
