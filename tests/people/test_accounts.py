@@ -81,7 +81,6 @@ class OneNode(Scenario):
         sources.write_text("passwd: files sss\ngroup: files sss\n")
         late = self.cluster.person("bob", "late")
         job = late.submit("id -un", work_dir="/tmp")
-        self.addCleanup(lambda: print(late(f"berth job {job}; berth why {job}; berth node n1")))
         until(lambda: "does not answer" in late(f"berth job {job}; berth why {job}"), "the reason")
         self.admin("useradd --create-home late")
         self.assertEqual(late.ended(job), "completed")

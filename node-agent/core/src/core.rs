@@ -171,6 +171,9 @@ impl AgentCore {
                 result,
             } => self.on_checkpoint_verified(job, epoch, step, result, effects),
             Input::HookEnded { run, result } => self.on_hook_ended(now_ms, run, result, effects),
+            Input::PrologLacksAccount { run, why } => {
+                self.on_no_account(now_ms, &run, why, effects)
+            }
             Input::HostLoad(load) => self.on_host_load(load),
             Input::Isolation(isolation) => self.on_isolation(isolation),
             Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),

@@ -161,11 +161,7 @@ impl AgentCore {
         result: Result<(), String>,
         effects: &mut Vec<Effect>,
     ) {
-        let waiting: Vec<TaskKey> = self
-            .of_attempt(attempt)
-            .filter(|(_, task)| matches!(task.phase, Phase::Waiting(_)))
-            .map(|(key, _)| *key)
-            .collect();
+        let waiting = self.waiting_of(attempt);
         match result {
             Ok(()) if waiting.is_empty() && self.config.hooks.epilog => {
                 // It was stopped meanwhile, and what was set up is taken down again.
@@ -175,19 +171,53 @@ impl AgentCore {
             Ok(()) if waiting.is_empty() => drop(self.attempts.stages.remove(&attempt)),
             Ok(()) => drop(self.attempts.stages.insert(attempt, Stage::Entered)),
             Err(reason) => {
-                self.attempts.stages.remove(&attempt);
                 self.hook_failed(attempt, Hook::Prolog, &reason);
-                for key in waiting {
-                    let exit = TaskExit {
-                        code: -1,
-                        at_ms: now_ms,
-                        reason: format!("never started: the node's prolog failed: {reason}"),
-                        node_fault: true,
-                    };
-                    self.record_exit(key, exit, effects);
-                }
+                let why = format!("the node's prolog failed: {reason}");
+                self.give_back(now_ms, attempt, &why, effects);
             }
         }
+    }
+
+    /// Its tasks are tried again, and the node stays in service: any user can name an account that there is not.
+    pub(crate) fn on_no_account(
+        &mut self,
+        now_ms: u64,
+        run: &HookRun,
+        mut why: String,
+        effects: &mut Vec<Effect>,
+    ) {
+        let attempt = (run.job, run.epoch);
+        if self.attempts.stages.get(&attempt) == Some(&Stage::Prolog) {
+            berth_types::host::shorten(&mut why, MAX_HOST_TEXT_BYTES);
+            self.give_back(now_ms, attempt, &why, effects);
+        }
+        self.start_waiting(run.job, effects);
+    }
+
+    /// Ends the waiting tasks of an attempt at the node's expense.
+    fn give_back(
+        &mut self,
+        now_ms: u64,
+        attempt: (JobId, Epoch),
+        why: &str,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.attempts.stages.remove(&attempt);
+        for key in self.waiting_of(attempt) {
+            let exit = TaskExit {
+                code: -1,
+                at_ms: now_ms,
+                reason: format!("never started: {why}"),
+                node_fault: true,
+            };
+            self.record_exit(key, exit, effects);
+        }
+    }
+
+    fn waiting_of(&self, attempt: (JobId, Epoch)) -> Vec<TaskKey> {
+        let tasks = self.of_attempt(attempt);
+        let waiting = tasks.filter(|(_, task)| matches!(task.phase, Phase::Waiting(_)));
+        waiting.map(|(key, _)| *key).collect()
     }
 
     fn on_epilog_ended(&mut self, attempt: (JobId, Epoch), result: Result<(), String>) {

@@ -104,6 +104,13 @@ pub enum Input {
         /// Why it failed, with its last words.
         result: Result<(), String>,
     },
+    /// A prolog was not run, since its account cannot be looked up now.
+    PrologLacksAccount {
+        /// Which.
+        run: HookRun,
+        /// What the name service said.
+        why: String,
+    },
     /// How this node isolates tasks, as its keeper says.
     Isolation(Isolation),
     /// What the host took from its tasks lately.

@@ -43,7 +43,10 @@ pub(crate) fn start(
                 env.extend(login_env(entry.account.as_ref()));
                 run_program(&program, &env, &entry, time_limit).await
             }
-            (Some(_), Ok(Err(fault))) if fault.node_fault() => Err(fault.to_string()),
+            (Some(_), Ok(Err(fault))) if fault.node_fault() && run.hook == Hook::Prolog => {
+                let why = fault.to_string();
+                return out.send(Event::Fact(Input::PrologLacksAccount { run, why }));
+            }
             // The tasks of an account that is refused do not start either, and the node is not to blame.
             _ => Ok(()),
         };
