@@ -127,7 +127,14 @@ impl Raft {
         let wait = self.node.raft.state != StateRole::Leader && self.is_unpersisted();
         let timeout = self.config.snapshot_timeout_ticks;
         let stalled = self.stalled_snapshots(timeout);
-        let counts = self.backoff.counts(self.ticks, self.node.raft.term);
+        let own = &self.node.raft;
+        let (leads, knows_leader) = (
+            own.state == StateRole::Leader,
+            own.leader_id != raft::INVALID_ID,
+        );
+        let counts = self
+            .backoff
+            .counts(self.ticks, own.term, leads, knows_leader);
         let _ = self.guarded(|node| {
             // Heartbeats keep their pace. Followers wait longer for them, and a leader for its majority.
             if !counts {
