@@ -249,7 +249,7 @@ fn rounds(bench: &mut Criterion) {
         ("1 node, 50 pending", mixed(1, 50, false)),
     ];
     let preempting = ["srtf:preempt=yes", "las"];
-    for policy in ["fifo", "srtf", "best-fit", "sjf", "qssf"]
+    for policy in ["fifo", "srtf", "best-fit", "sjf", "qssf", "learned"]
         .iter()
         .chain(&preempting)
     {

@@ -33,17 +33,34 @@ pub(crate) struct Clearing<'v> {
 
 impl<'v> Scratch<'v> {
     pub(crate) fn of(view: &'v View) -> Self {
+        Self::with(Capacity::of(&view.state))
+    }
+
+    pub(crate) fn with(capacity: Capacity<'v>) -> Self {
         Self {
-            capacity: Capacity::of(&view.state),
+            capacity,
             shapes: Shapes::new(),
             moves: 0,
             checks: 0,
         }
     }
 
+    pub(crate) fn into_capacity(self) -> Capacity<'v> {
+        self.capacity
+    }
+
     /// What a job asks for.
     pub(crate) fn shape(&mut self, job: &'v Job) -> ShapeId {
         self.shapes.intern(&job.spec, &self.capacity)
+    }
+
+    /// True if a job holds something that this shape could use.
+    pub(crate) fn is_in_the_way(&self, shape: ShapeId, job: &Job) -> bool {
+        let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        tasks.any(|task| {
+            self.capacity
+                .suits(self.shapes.get(shape), task.placement.node)
+        })
     }
 
     /// A place in what is free, at the largest size that fits.

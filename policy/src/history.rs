@@ -4,22 +4,18 @@
 //! large-scale GPU datacenters", SC 2021, section 4.2.2): the durations of a user's earlier jobs of like names, with
 //! weights that decay. Its second part, gradient-boosted trees over job attributes, is left out.
 //!
-//! A policy that owns a [`History`] shows it every [`View`]. What is gone from one view to the next has ended in between,
-//! and the state's events say when it began and ended, so this learns in a master exactly as in a simulation. It is kept
-//! by the leader only: after a change of leader it learns anew.
+//! A policy that owns a [`History`] shows it every [`View`]. It is kept by the leader only: after a change of leader it learns anew.
 //!
 //! Deviations: names are alike if they are equal once digits and what separates them are dropped; the paper clusters
 //! them by edit distance. Failed and cancelled jobs count, as in the paper's own code.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_types::JobId;
-use imbl::OrdMap;
-use imbl::ordmap::DiffItem;
 
+use crate::changes::{Change, Changes};
 use crate::duration;
 
 /// Weight of a new duration against all before it, once there are some.
@@ -54,57 +50,23 @@ struct Mean {
 pub struct History {
     means: BTreeMap<Kind, Mean>,
     ended: u64,
-    /// Jobs of the view before; shared with it.
-    jobs: OrdMap<JobId, Arc<Job>>,
-    /// The first event that was not seen yet.
-    next_event: u64,
-}
-
-/// What the events between two views say of a job.
-#[derive(Clone, Copy, Debug, Default)]
-struct Seen {
-    started_ms: Option<u64>,
-    ended_ms: Option<u64>,
+    changes: Changes,
 }
 
 impl History {
     /// Learns from what ended since the last view. Returns the jobs that are gone.
     pub fn observe(&mut self, view: &View) -> Vec<JobId> {
-        let jobs = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
-        let seen = self.read_events(view);
-        let mut gone = Vec::new();
-        for item in jobs.diff(&view.state.jobs) {
-            if let DiffItem::Remove(id, job) = item {
-                gone.push(*id);
-                // Of one that ended while another master led, nobody here knows when.
-                let ran_ms = seen.get(id).and_then(|seen| ran_ms(job, seen));
-                if let Some(ran_ms) = ran_ms.filter(|ran_ms| *ran_ms > 0) {
+        let (mut changes, mut gone) = (std::mem::take(&mut self.changes), Vec::new());
+        changes.observe(view, |change| {
+            if let Change::Ended(job, ran_ms) = change {
+                gone.push(job.id);
+                if let Some(ran_ms) = ran_ms {
                     self.learn(job, ran_ms);
                 }
             }
-        }
+        });
+        self.changes = changes;
         gone
-    }
-
-    fn read_events(&mut self, view: &View) -> BTreeMap<JobId, Seen> {
-        let mut seen: BTreeMap<JobId, Seen> = BTreeMap::new();
-        let new = view.state.events.iter().rev();
-        for event in new.take_while(|event| event.seq >= self.next_event) {
-            let Some(job) = event.job else { continue };
-            match event.kind.as_str() {
-                // From the newest to the oldest: the last start is the one that counts.
-                "job.started" => {
-                    let started_ms = &mut seen.entry(job).or_default().started_ms;
-                    started_ms.get_or_insert(event.at_ms);
-                }
-                "job.finished" | "job.failed" | "job.cancelled" | "job.timed_out" => {
-                    seen.entry(job).or_default().ended_ms = Some(event.at_ms);
-                }
-                _ => {}
-            }
-        }
-        self.next_event = view.state.next_event;
-        seen
     }
 
     /// Learns from a job that ended after it had run for so long.
@@ -140,16 +102,6 @@ impl History {
         let mean = alike.filter_map(|kind| self.means.get(&kind)).next()?;
         Some(mean.ms.max(1.0) as u64)
     }
-}
-
-/// How long a job ran that is gone now, over all its attempts, if its end was seen; 0 if it never started.
-fn ran_ms(job: &Job, seen: &Seen) -> Option<u64> {
-    let ended_ms = seen.ended_ms?;
-    let last_ms = match (&job.attempt, seen.started_ms) {
-        (None, Some(started_ms)) => ended_ms.saturating_sub(started_ms),
-        _ => 0,
-    };
-    Some(last_ms.saturating_add(duration::worked_ms(job, ended_ms)))
 }
 
 fn kinds(job: &Job) -> [Kind; 7] {

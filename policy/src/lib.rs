@@ -16,6 +16,7 @@
 pub mod autoscale;
 pub mod baselines;
 pub mod best_fit_decreasing;
+mod changes;
 mod clearing;
 pub mod duration;
 pub mod estimates;

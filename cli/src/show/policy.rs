@@ -172,6 +172,15 @@ pub(crate) fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
         true => "the learned policy's word",
         false => "the configured policy's word",
     };
+    // The network scores sizes and GPU models, and some jobs have no choice of them.
+    let score = match e.configuration.as_str() {
+        "" => String::new(),
+        own => format!(
+            "{:+.3}: {own} is worth {:.2} times what `flow` makes of it",
+            e.score,
+            e.score.exp()
+        ),
+    };
     let mut text = facts(&[
         ("job", e.job.to_string()),
         ("decided", rfc3339(e.at_ms)),
@@ -179,15 +188,7 @@ pub(crate) fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
         ("configured", e.configured.clone()),
         ("counted", counted.to_owned()),
         ("artifact", e.artifact.clone()),
-        (
-            "score",
-            format!(
-                "{:+.3}: {} is worth {:.2} times what `flow` makes of it",
-                e.score,
-                e.configuration,
-                e.score.exp()
-            ),
-        ),
+        ("score", score),
     ]);
     if !e.features.is_empty() {
         let headings = ["FEATURE", "VALUE", "MOVED THE SCORE BY"];

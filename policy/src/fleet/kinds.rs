@@ -112,6 +112,15 @@ pub struct Limit {
 impl<'a> Fleet<'a> {
     /// Sorts nodes and jobs out.
     pub fn of(view: &'a View) -> Self {
+        Self::among(view, |_| true, &[])
+    }
+
+    /// The same with only some of the jobs that wait, and without some free GPUs.
+    pub fn among(
+        view: &'a View,
+        is_wanted: impl Fn(&Job) -> bool,
+        without: &[(NodeId, u16)],
+    ) -> Self {
         let (kinds, kind_of) = kinds(view);
         let mut fleet = Self {
             view,
@@ -121,10 +130,13 @@ impl<'a> Fleet<'a> {
             others: Vec::new(),
             limits: Vec::new(),
         };
-        let mut taken: Vec<(NodeId, u16)> = Vec::new();
+        let mut taken: Vec<(NodeId, u16)> = without.to_vec();
         let mut hosted: BTreeMap<NodeId, Host> = BTreeMap::new();
         // Arrays have no places of their own, and who waits for others is not to have one.
-        let counts = |job: &&Arc<Job>| job.attempt.is_some() || job.is_free();
+        let counts = |job: &&Arc<Job>| {
+            let has_place = job.attempt.is_some() || view.state.reservations.contains_key(&job.id);
+            has_place || job.is_free() && is_wanted(job)
+        };
         for job in view.state.jobs.values().filter(counts) {
             match managed(job, view, &kind_of) {
                 Some(managed) => fleet.jobs.push(managed),
@@ -141,6 +153,7 @@ impl<'a> Fleet<'a> {
         }
         fleet.count_once();
         fleet.others = (view.state.pending.iter().map(|key| key.job))
+            .filter(|id| view.state.jobs.get(id).is_some_and(|job| is_wanted(job)))
             .filter(|id| fleet.position(*id).is_none())
             .collect();
         // What uses a GPU that is out of service leaves it by itself, at its next checkpoint.
@@ -269,8 +282,10 @@ impl<'a> Fleet<'a> {
     }
 
     fn node_mut(&mut self, node: NodeId) -> Option<&mut KindNode> {
-        let mut nodes = self.kinds.iter_mut().flat_map(|kind| &mut kind.nodes);
-        nodes.find(|found| found.node == node)
+        self.kinds.iter_mut().find_map(|kind| {
+            let at = kind.nodes.binary_search_by_key(&node, |own| own.node);
+            kind.nodes.get_mut(at.ok()?)
+        })
     }
 
     /// True if it was there.

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::Job;
 use berth_planner::policy::{Backfill, Policy, Proposal, ProposedBundle, View};
-use berth_types::JobId;
+use berth_types::{JobId, NodeId};
 use rand_chacha::ChaCha8Rng;
 
 use crate::fleet::{Cadence, Fleet, Order, Seated, Share, exchange, rest, seat};
@@ -34,6 +34,7 @@ use crate::priors::Priors;
 
 pub use choice::{choose, choose_from};
 use hot::Hot;
+pub(crate) use rules::would_lose;
 pub use worth::{Option_, Prospect, Worth, crowd};
 
 /// Why a job waits that gets nothing.
@@ -126,7 +127,7 @@ impl Flow {
         view: &View,
         judge: impl FnOnce(&Fleet<'_>, &mut [Prospect]),
     ) -> Proposal {
-        let found = self.look(view, |_| true);
+        let found = self.look(view, |_| true, &[]);
         let bundles = found.map(|(fleet, mut prospects)| {
             judge(&fleet, &mut prospects);
             let bundles = carry_out(&fleet, &prospects, &choose(&fleet, &prospects));
@@ -141,11 +142,12 @@ impl Flow {
         }
     }
 
-    /// All jobs, and what those that are free to change may be given, if a round is due.
+    /// All jobs that run or are free to change, and what those may be given beside the GPUs that are `taken`, if a round is due.
     pub fn look<'v>(
         &mut self,
         view: &'v View,
         is_free: impl Fn(&Job) -> bool,
+        taken: &[(NodeId, u16)],
     ) -> Option<(Fleet<'v>, Vec<Prospect>)> {
         self.worth.observe(view);
         if !self.is_due(view) {
@@ -153,11 +155,11 @@ impl Flow {
         }
         self.met = met(view);
         self.cadence.begin(view.now_ms);
-        let mut fleet = Fleet::of(view);
+        let mut fleet = Fleet::among(view, &is_free, taken);
         for job in &mut fleet.jobs {
             // What has just been moved is given the time to begin.
             job.pinned |= job.insight.is_some_and(|insight| insight.starting);
-            job.stays = job.held.is_some() && rules::would_lose(job, view);
+            job.stays = job.held.is_some() && would_lose(job.job, view);
             job.pinned |= job.stays || !is_free(job.job);
         }
         let mut fleet = fleet.with_others();

@@ -9,16 +9,18 @@ use berth_planner::policy::View;
 use berth_types::{Epoch, MILLI, QueueRules};
 
 use super::choice::capacity;
-use crate::fleet::{Fleet, Limit, Managed};
+use crate::fleet::{Fleet, Limit};
 use crate::srtf::AGED_MS;
 
 /// Nobody is stopped or moved who would lose more work than this, in milliseconds.
 const MOST_LOST_MS: u64 = 600_000;
 
 /// True if a change would throw too much of a job's work away. Who has saved before will do so again when asked.
-pub(super) fn would_lose(job: &Managed<'_>, view: &View) -> bool {
-    let saves = job.insight.is_some_and(|insight| insight.saves);
-    let job = job.job;
+pub(crate) fn would_lose(job: &Job, view: &View) -> bool {
+    let saves = view
+        .insights
+        .get(&job.id)
+        .is_some_and(|insight| insight.saves);
     let (Some(account), Some(attempt)) = (view.state.accounts.get(&job.id), &job.attempt) else {
         return false;
     };

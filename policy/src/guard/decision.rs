@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use berth_planner::Job;
-use berth_planner::policy::{Backfill, Fallback, Proposal, ProposedBundle, View};
+use berth_planner::policy::{Fallback, Proposal, ProposedBundle, View};
 use berth_planner::{Plan, PlanLimits, Planner};
 use berth_types::{JobId, PolicyExplanation, PolicyMode};
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::SeedableRng;
 
 use super::{Both, Clock};
 use crate::flow::{Prospect, carry_out, choose_from};
-use crate::learned::{Card, Examined, Learned, correct, explain};
+use crate::learned::{Card, Examined, Learned, Order, correct, explain};
 
 /// A round whose features are so many deviations from those of training is unfamiliar.
 const MOST_DISTANCE: f64 = 4.0;
@@ -56,7 +58,8 @@ impl Asked<'_> {
 /// What it wants, and what is to be said of that.
 #[derive(Debug, Default)]
 pub(super) struct Decision {
-    pub(super) bundles: Vec<ProposedBundle>,
+    /// What it wants of sizes and GPU models.
+    pub(super) sizes: Vec<ProposedBundle>,
     pub(super) fallback: Option<Fallback>,
     pub(super) regret: f64,
     pub(super) jobs: u64,
@@ -92,19 +95,27 @@ pub(super) struct Considered<'v> {
     chosen: Vec<Option<usize>>,
     /// Of GPUs, by kind.
     prices: Vec<f64>,
+    sizes: Vec<ProposedBundle>,
+    weighed: Vec<(JobId, f64)>,
     proposal: Proposal,
 }
 
 /// Asks the learned policy; `None` if it is not due.
 pub(super) fn consider<'v>(
     learned: &mut Learned,
+    order: &mut Order,
     card: Option<&Card>,
     asked: &Asked<'v>,
 ) -> Option<Result<Considered<'v>, Fallback>> {
     let began_ms = (asked.clock)();
     // In shadow it decides about all jobs, as it would live.
     let is_free = |job: &Job| !asked.mode.decides() || asked.covers(job);
-    let examined = learned.examine(asked.view, is_free)?;
+    *order = learned.order(
+        asked.view,
+        is_free,
+        &mut ChaCha8Rng::seed_from_u64(asked.view.seed),
+    );
+    let examined = learned.examine(asked.view, order, is_free)?;
     let fallback = match card {
         None => Some(Fallback::Artifact),
         _ if asked.since(began_ms) > asked.deadline_ms => Some(Fallback::Deadline),
@@ -124,14 +135,11 @@ pub(super) fn consider<'v>(
     correct(&mut corrected, &examined.scores);
     let mut prices = Vec::new();
     let chosen = choose_from(&mut prices, &examined.fleet, &corrected);
-    let proposal = Proposal {
-        bundles: carry_out(&examined.fleet, &corrected, &chosen),
-        backfill: Backfill::Greedy,
-        ..Proposal::default()
-    };
+    let sizes = carry_out(&examined.fleet, &corrected, &chosen);
     if asked.mode.decides() {
-        learned.hurry_after(&proposal.bundles);
+        learned.hurry_after(&sizes);
     }
+    let proposal = learned.join(asked.view, order, sizes.clone());
     let took_ms = asked.since(began_ms);
     if took_ms > asked.deadline_ms {
         return Some(Err(Fallback::Deadline));
@@ -141,6 +149,8 @@ pub(super) fn consider<'v>(
         examined,
         chosen,
         prices,
+        sizes,
+        weighed: std::mem::take(&mut order.weighed),
         proposal,
     }))
 }
@@ -160,6 +170,8 @@ pub(super) fn conclude(
         examined,
         chosen,
         mut prices,
+        sizes,
+        weighed,
         proposal,
     } = considered;
     let (mut given_away, mut theirs, mut ours) = (0.0, Plan::default(), Plan::default());
@@ -190,20 +202,18 @@ pub(super) fn conclude(
     jobs.sort_unstable();
     jobs.dedup();
     let differing = jobs.iter().filter(|id| ours.get(**id) != theirs.get(**id));
+    let both = (&ours, &theirs);
+    let mut all = of_order(asked.view, &weighed, both);
+    all.extend(explained(
+        learned, card, asked.view, &examined, &chosen, both,
+    ));
     Decision {
         fallback,
         regret: given_away,
         jobs: jobs.len() as u64,
         differing: differing.count() as u64,
-        explained: explained(
-            learned,
-            card,
-            asked.view,
-            &examined,
-            &chosen,
-            (&ours, &theirs),
-        ),
-        bundles: proposal.bundles,
+        explained: all,
+        sizes,
     }
 }
 
@@ -252,6 +262,29 @@ fn words(deed: Option<&Deed>, job: &Job) -> String {
         None if job.is_pending() => "waits".to_owned(),
         None => "goes on as it is".to_owned(),
     }
+}
+
+/// Of jobs that have a size of their own, and need only their turn.
+fn of_order(
+    view: &View,
+    weighed: &[(JobId, f64)],
+    (ours, theirs): (&Deeds, &Deeds),
+) -> BTreeMap<JobId, PolicyExplanation> {
+    let explanation = |(number, (id, left_s)): (usize, &(JobId, f64))| {
+        let job = view.state.jobs.get(id)?;
+        let (deed, minutes) = (words(ours.get(id), job), (left_s / 60.0).ceil());
+        let explanation = PolicyExplanation {
+            job: *id,
+            at_ms: view.now_ms,
+            learned: format!(
+                "{deed}, as number {number} in the order; it is expected to run for {minutes} more min"
+            ),
+            configured: words(theirs.get(id), job),
+            ..PolicyExplanation::default()
+        };
+        Some((*id, explanation))
+    };
+    (1..).zip(weighed).filter_map(explanation).collect()
 }
 
 fn explained(

@@ -37,13 +37,7 @@ pub(super) fn merged(
 
 /// The jobs that a bundle is about.
 fn jobs_of(bundle: &ProposedBundle) -> impl Iterator<Item = JobId> + '_ {
-    bundle.actions.iter().map(|action| match action {
-        Action::Keep(job)
-        | Action::Wait(job)
-        | Action::Stop(job)
-        | Action::Start { job, .. }
-        | Action::Resize { job, .. } => *job,
-    })
+    bundle.actions.iter().map(Action::job)
 }
 
 /// Each list evenly spread over the whole.

@@ -19,13 +19,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use berth_planner::Planner;
-use berth_planner::policy::{Backfill, Fallback, Policy, Proposal, Verdict, View};
+use berth_planner::policy::{Fallback, Policy, Proposal, Verdict, View};
 use berth_planner::{Job, Rollout};
 use berth_types::{AttemptEnd, PolicyMode, SHIPPED};
 use rand_chacha::ChaCha8Rng;
 
 use crate::flow::FlowConfig;
-use crate::learned::{Artifact, Card, Learned, shipped};
+use crate::learned::{Artifact, Card, Learned, Order, shipped};
 use crate::priors::Priors;
 use decision::{Asked, Considered, Decision};
 use standing::Standing;
@@ -56,6 +56,8 @@ struct Served {
     /// `None` if this binary cannot read the artifact.
     card: Option<Card>,
     learned: Learned,
+    /// Its order in the round at hand. That is decided in every round, and sizes only now and then.
+    order: Order,
     standing: Standing,
     /// Finds out what comes of proposals.
     trial: Planner,
@@ -115,23 +117,23 @@ impl Policy for Guard {
             Some(considered) => served.conclude(considered, &asked, &configured),
             None => (None, None),
         };
-        let wake_ms = (configured.wake_ms.into_iter())
-            .chain(served.learned.wake_ms())
-            .min();
-        let bundles = match decision {
-            Some(decision) => decision.bundles,
+        let sizes = match decision {
+            Some(decision) => decision.sizes,
             None => served.failed(view),
         };
+        let own = served
+            .learned
+            .join(view, &std::mem::take(&mut served.order), sizes);
+        let wakes = [configured.wake_ms, own.wake_ms, served.learned.wake_ms()];
+        let wake_ms = wakes.into_iter().flatten().min();
         let has_say = rollout.stage.mode.decides() && served.decided_ms.is_some();
         let proposal = match &rollout.stage.mode {
             _ if !has_say => configured,
-            PolicyMode::Canary(canary) => merge::merged(view, canary, configured, bundles),
+            PolicyMode::Canary(canary) => merge::merged(view, canary, configured, own.bundles),
             _ => Proposal {
-                bundles,
-                backfill: Backfill::Greedy,
                 pools: configured.pools,
                 keep_nodes: configured.keep_nodes,
-                ..Proposal::default()
+                ..own
             },
         };
         Proposal {
@@ -150,6 +152,7 @@ impl Served {
             artifact: String::new(),
             card: None,
             learned: Learned::new(FlowConfig::default(), untrained.network, Priors::default()),
+            order: Order::default(),
             standing: Standing::default(),
             trial: Planner::new(),
             decided_ms: None,
@@ -186,8 +189,15 @@ impl Served {
         if asked.view.now_ms < self.rests_until_ms {
             return None;
         }
-        self.caught(|served| decision::consider(&mut served.learned, served.card.as_ref(), asked))
-            .unwrap_or(Some(Err(Fallback::Panic)))
+        self.caught(|served| {
+            decision::consider(
+                &mut served.learned,
+                &mut served.order,
+                served.card.as_ref(),
+                asked,
+            )
+        })
+        .unwrap_or(Some(Err(Fallback::Panic)))
     }
 
     /// What it does, unless it panics.

@@ -153,7 +153,16 @@ impl<R: Rule> Packer<R> {
         }
     }
 
-    fn refresh(&mut self, view: &View) {
+    /// A job's start beside those since the last [`refresh`](Self::refresh), in its place if it finds one.
+    pub(crate) fn start(&mut self, job: &Job, rng: &mut ChaCha8Rng) -> ProposedBundle {
+        match self.seat_job(job, None, rng) {
+            Some(seated) => start_at(job.id, seated, self.rule.name()),
+            None => without_room(job),
+        }
+    }
+
+    /// Begins a round.
+    pub(crate) fn refresh(&mut self, view: &View) {
         let renumbered = self.fleet.refresh(&view.state);
         let rescored = self.rule.observe(view, &self.fleet);
         if self.rows.len() > MAX_ASKS {

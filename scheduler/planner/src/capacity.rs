@@ -180,6 +180,16 @@ impl<'a> Capacity<'a> {
         found.ok().and_then(|index| u32::try_from(index).ok())
     }
 
+    /// True if some group of a request can run on this node once it is free.
+    pub fn suits(&self, shape: &shape::Shape<'_>, node: NodeId) -> bool {
+        let class = self
+            .seat_of(node)
+            .map(|seat| self.seats[seat as usize].class as usize);
+        class.is_some_and(|class| {
+            (shape.matches.iter()).any(|by_class| by_class[class] != shape::GpuMatch::No)
+        })
+    }
+
     /// Leaves nodes out of searches, or lets them take part again.
     pub fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
         for node in nodes {

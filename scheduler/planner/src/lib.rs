@@ -38,6 +38,7 @@ use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
+pub use capacity::cache::CapacityCache;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
 pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
@@ -51,7 +52,7 @@ pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
-pub use berth_state::{Job, Node, Rollout, State, Turns, health};
+pub use berth_state::{Asked, Job, Node, Rollout, State, Turns, health};
 
 /// Most jobs whose reason to wait is told in full; those behind them wait for their turn.
 pub const MAX_WAITING: usize = 1_000;
@@ -156,7 +157,7 @@ pub struct PlanStats {
 /// is what [`plan()`] makes of the same view and proposal.
 #[derive(Debug, Default)]
 pub struct Planner {
-    cache: capacity::cache::CapacityCache,
+    cache: CapacityCache,
 }
 
 impl Planner {

@@ -176,6 +176,16 @@ pub enum Backfill {
     Strict,
 }
 
+impl Action {
+    /// The job that it is about.
+    pub fn job(&self) -> JobId {
+        match self {
+            Action::Keep(job) | Action::Wait(job) | Action::Stop(job) => *job,
+            Action::Start { job, .. } | Action::Resize { job, .. } => *job,
+        }
+    }
+}
+
 impl ProposedBundle {
     /// Start a pending job at the largest size that fits, wherever the planner finds room.
     pub fn start(job: JobId) -> Self {

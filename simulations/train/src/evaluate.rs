@@ -19,10 +19,10 @@ use berth_world::twin::adaptive::Knowledge;
 use clap::{Args, ValueEnum};
 use rand_chacha::ChaCha8Rng;
 
-use crate::packing;
 use crate::parallel::measured;
 use crate::rollout::{Times, rollout};
 use crate::workloads::{Case, Library};
+use crate::{packing, rigid};
 
 /// Seconds in an hour.
 const HOUR_S: f64 = 3600.0;
@@ -56,6 +56,8 @@ pub enum Suite {
     /// `learned-packing` beside `fgd` on openb's lists of pods, in orders of arrival for the report alone. Artifacts are files of
     /// weights.
     Packing,
+    /// Jobs of a fixed size of Venus and Philly, that save or never do, from the recorded load to overload.
+    Rigid,
 }
 
 /// Workloads that belong together.
@@ -118,7 +120,7 @@ impl Suite {
                     cases: cases.collect(),
                 }]
             }
-            Self::Packing => Vec::new(),
+            Self::Packing | Self::Rigid => Vec::new(),
         }
     }
 
@@ -140,7 +142,7 @@ impl Suite {
                 .flat_map(|row| [Some(*row), blind(row)])
                 .flatten()
                 .collect(),
-            Self::Choice | Self::Unseen | Self::Packing => ROWS.to_vec(),
+            Self::Choice | Self::Unseen | Self::Packing | Self::Rigid => ROWS.to_vec(),
         }
     }
 }
@@ -393,6 +395,9 @@ impl Bench {
 /// # Errors
 /// If a file is not sound, or a run breaks off.
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
+    if options.suite == Suite::Rigid {
+        return rigid::evaluate(options.jobs, &mut std::io::stdout());
+    }
     if options.suite == Suite::Packing {
         let weights = artifacts(options, Weights::read, Weights::shipped)?;
         return packing::evaluate(&weights, options.jobs, &mut std::io::stdout());

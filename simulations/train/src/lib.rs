@@ -20,6 +20,7 @@ pub mod parallel;
 #[cfg(feature = "torch")]
 pub mod ppo;
 pub mod random;
+pub mod rigid;
 pub mod rollout;
 pub mod search;
 pub mod train;

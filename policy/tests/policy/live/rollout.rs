@@ -211,7 +211,7 @@ fn who_waits_is_told_why_between_two_decisions_as_well() {
         let mut master = guarded(&[4]);
         set(&mut master, mode);
         let [_, waits, _] = ["vision", "vision", "default"].map(|queue| {
-            let mut spec = gang("bert", 4, 4);
+            let mut spec = gang("bert", 4, 5);
             spec.queue = queue.into();
             master.submit(spec)
         });

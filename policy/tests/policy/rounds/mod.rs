@@ -23,6 +23,7 @@ use berth_types::{
 use proptest::prelude::*;
 
 mod liveness;
+mod order;
 mod sharing;
 mod suitability;
 

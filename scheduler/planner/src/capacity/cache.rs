@@ -130,7 +130,7 @@ struct CachedMatches {
 
 /// Indexes and matches of the last round, brought up to date node by node.
 #[derive(Debug, Default)]
-pub(crate) struct CapacityCache {
+pub struct CapacityCache {
     seen: Vec<CachedNode>,
     layout: Layout,
     /// What was free in the last round. Its touched seats are those that differ from what was seen.
@@ -143,7 +143,7 @@ pub(crate) struct CapacityCache {
 
 impl CapacityCache {
     /// What is free on the nodes in service. Has to be [put back](Self::put_back).
-    pub(crate) fn take<'a>(&mut self, state: &'a State) -> Capacity<'a> {
+    pub fn take<'a>(&mut self, state: &'a State) -> Capacity<'a> {
         let mut changed = std::mem::take(&mut self.room.touched);
         let Some(nodes) = self.compare(state, &mut changed) else {
             return self.build(state);
@@ -168,7 +168,7 @@ impl CapacityCache {
     }
 
     /// Returns what [`take`](Self::take) lent, whatever was tried on it.
-    pub(crate) fn put_back(&mut self, capacity: Capacity<'_>) {
+    pub fn put_back(&mut self, capacity: Capacity<'_>) {
         self.room = capacity.into_room();
     }
 

@@ -211,13 +211,9 @@ impl<'a> Round<'a> {
 
 /// The job that a bundle is for: the first that it starts, or else the first that it says something of.
 fn concerned(bundle: &ProposedBundle) -> Option<JobId> {
-    let of = |action: &Action| match action {
-        Action::Keep(job) | Action::Wait(job) | Action::Stop(job) => *job,
-        Action::Start { job, .. } | Action::Resize { job, .. } => *job,
-    };
     let starts = |action: &&Action| matches!(action, Action::Start { .. });
     let first = bundle.actions.iter().find(starts);
-    first.or(bundle.actions.first()).map(of)
+    first.or(bundle.actions.first()).map(Action::job)
 }
 
 /// True if a bundle says no more than that a job is to start.

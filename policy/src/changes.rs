@@ -1,0 +1,87 @@
+//! Which jobs have come, changed or ended from one view to the next.
+//!
+//! The state's events say when a job began and ended, so this sees in a master exactly what it sees in a simulation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_planner::Job;
+use berth_planner::policy::View;
+use berth_types::JobId;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+
+use crate::duration;
+
+/// Remembers the view before.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Changes {
+    /// Shared with that view.
+    jobs: OrdMap<JobId, Arc<Job>>,
+    /// The first event that was not seen yet.
+    next_event: u64,
+}
+
+/// What has become of one job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change<'a> {
+    /// It is new, or its record is another one.
+    Is(&'a Job),
+    /// It is gone, after it has run for so long. That is not known of one that ended while another master led.
+    Ended(&'a Job, Option<u64>),
+}
+
+/// What the events between two views say of a job.
+#[derive(Clone, Copy, Debug, Default)]
+struct Seen {
+    started_ms: Option<u64>,
+    ended_ms: Option<u64>,
+}
+
+impl Changes {
+    /// Tells what is different in this view, at the cost of that alone.
+    pub(crate) fn observe(&mut self, view: &View, mut tell: impl FnMut(Change<'_>)) {
+        let jobs = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
+        let seen = self.read_events(view);
+        for item in jobs.diff(&view.state.jobs) {
+            tell(match item {
+                DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => Change::Is(job),
+                DiffItem::Remove(id, job) => {
+                    let ran_ms = seen.get(id).and_then(|seen| ran_ms(job, seen));
+                    Change::Ended(job, ran_ms.filter(|ran_ms| *ran_ms > 0))
+                }
+            });
+        }
+    }
+
+    fn read_events(&mut self, view: &View) -> BTreeMap<JobId, Seen> {
+        let mut seen: BTreeMap<JobId, Seen> = BTreeMap::new();
+        let new = view.state.events.iter().rev();
+        for event in new.take_while(|event| event.seq >= self.next_event) {
+            let Some(job) = event.job else { continue };
+            match event.kind.as_str() {
+                // From the newest to the oldest: the last start is the one that counts.
+                "job.started" => {
+                    let started_ms = &mut seen.entry(job).or_default().started_ms;
+                    started_ms.get_or_insert(event.at_ms);
+                }
+                "job.finished" | "job.failed" | "job.cancelled" | "job.timed_out" => {
+                    seen.entry(job).or_default().ended_ms = Some(event.at_ms);
+                }
+                _ => {}
+            }
+        }
+        self.next_event = view.state.next_event;
+        seen
+    }
+}
+
+/// How long a job ran that is gone now, over all its attempts, if its end was seen; 0 if it never started.
+fn ran_ms(job: &Job, seen: &Seen) -> Option<u64> {
+    let ended_ms = seen.ended_ms?;
+    let last_ms = match (&job.attempt, seen.started_ms) {
+        (None, Some(started_ms)) => ended_ms.saturating_sub(started_ms),
+        _ => 0,
+    };
+    Some(last_ms.saturating_add(duration::worked_ms(job, ended_ms)))
+}

@@ -1,0 +1,192 @@
+//! What people can rely on under `learned`, with jobs of a fixed size.
+
+use berth_types::QueueChange;
+
+use super::*;
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_S: u64 = 3_600;
+
+/// A cluster under one `learned` that lives on.
+struct Site {
+    cluster: Cluster,
+    policy: Box<dyn Policy>,
+}
+
+impl Site {
+    fn new(nodes: &[u16]) -> Self {
+        let (cluster, policy) = (
+            Cluster::new(nodes),
+            by_name("learned").expect("it is listed"),
+        );
+        Self { cluster, policy }
+    }
+
+    fn submit(&mut self, spec: JobSpec) -> JobId {
+        let grace_ms = 30_000;
+        let job = self.cluster.submit(JobSpec { grace_ms, ..spec });
+        job.expect("it fits")
+    }
+
+    /// Who runs after a round so many minutes later.
+    fn after(&mut self, minutes: u64) -> Vec<u64> {
+        self.cluster.now_ms += minutes * MINUTE_MS;
+        self.cluster.round(&mut *self.policy);
+        for job in self.cluster.state.active.clone() {
+            self.cluster.begin(job);
+        }
+        self.cluster.running()
+    }
+
+    /// A job that has all of the first node for days.
+    fn with_long_job(nodes: &[u16]) -> (Self, JobId) {
+        let mut site = Self::new(nodes);
+        let long = site.submit(short(nodes[0].into(), 100 * HOUR_S));
+        assert_eq!(site.after(0), [long.0]);
+        (site, long)
+    }
+}
+
+fn of(user: &str, name: &str) -> JobSpec {
+    let (user, name) = (user.to_owned(), name.to_owned());
+    JobSpec {
+        user,
+        name,
+        ..job(1, 1_000)
+    }
+}
+
+#[test]
+fn a_job_is_evicted_for_speed_only_once_it_has_saved() {
+    let (mut site, long) = Site::with_long_job(&[2]);
+    let brief = site.submit(short(1, 60));
+    for minutes in [1, 10, 600] {
+        assert_eq!(site.after(minutes), [long.0]);
+    }
+    site.cluster.save(long);
+    assert_eq!(site.after(0), [brief.0]);
+}
+
+#[test]
+fn a_job_rests_before_it_is_evicted_and_longer_each_time() {
+    let (mut site, long) = Site::with_long_job(&[2]);
+    site.cluster.save(long);
+    for rest in [5, 10, 20] {
+        let brief = site.submit(short(1, 60));
+        assert_eq!(site.after(rest - 1), [long.0]);
+        assert_eq!(site.after(1), [brief.0]);
+        site.cluster.end(brief);
+        assert_eq!(site.after(0), [long.0]);
+    }
+}
+
+#[test]
+fn nobody_else_is_evicted_for_room_that_is_being_vacated() {
+    let (mut site, first) = Site::with_long_job(&[2, 2]);
+    let second = site.submit(short(2, 100 * HOUR_S));
+    site.after(0);
+    [first, second]
+        .into_iter()
+        .for_each(|job| site.cluster.save(job));
+    site.cluster.now_ms += 10 * MINUTE_MS;
+    for evictions in [1, 0] {
+        site.submit(short(1, 60));
+        let plan = site.cluster.ask(&mut *site.policy);
+        assert_eq!(plan.stats.evictions, evictions);
+        site.cluster.carry_out(plan);
+    }
+}
+
+#[test]
+fn priorities_go_first() {
+    let (mut site, long) = Site::with_long_job(&[1]);
+    site.cluster.save(long);
+    site.submit(JobSpec {
+        priority: -1,
+        ..short(1, 60)
+    });
+    assert_eq!(site.after(60), [long.0]);
+    let urgent = site.submit(JobSpec {
+        priority: 1,
+        ..short(1, 1_000 * HOUR_S)
+    });
+    assert_eq!(site.after(0), [urgent.0]);
+}
+
+#[test]
+fn nobody_is_evicted_for_the_speed_of_another_queue() {
+    let (mut site, long) = Site::with_long_job(&[1]);
+    site.cluster.save(long);
+    let name = "other".to_owned();
+    let set = Command::SetQueue {
+        name: name.clone(),
+        change: QueueChange {
+            weight: Some(1),
+            ..QueueChange::default()
+        },
+    };
+    assert_eq!(site.cluster.commit(set), CommandResult::Done);
+    site.submit(JobSpec {
+        queue: name,
+        ..short(1, 60)
+    });
+    assert_eq!(site.after(60), [long.0]);
+}
+
+#[test]
+fn who_was_short_before_goes_first_and_equal_jobs_keep_their_order() {
+    let mut site = Site::new(&[1]);
+    for (spec, minutes) in [(of("ann", "pretrain-1"), 600), (of("bob", "eval-1"), 2)] {
+        let job = site.submit(spec);
+        site.after(0);
+        site.after(minutes);
+        site.cluster.end(job);
+    }
+    let specs = [
+        ("ann", "pretrain-2"),
+        ("bob", "eval-9"),
+        ("bob", "eval-2"),
+        ("bob", "eval-5"),
+    ];
+    let [long, a, b, c] = specs.map(|(user, name)| site.submit(of(user, name)));
+    for next in [a, b, c, long] {
+        assert_eq!(site.after(2), [next.0]);
+        site.after(2);
+        site.cluster.end(next);
+    }
+}
+
+#[test]
+fn a_gang_does_not_starve_behind_small_jobs_that_keep_coming() {
+    let mut site = Site::new(&[2, 2]);
+    let mut small = std::collections::VecDeque::from([0; 4].map(|_| site.submit(short(1, 600))));
+    site.after(0);
+    let gang = site.submit(JobSpec {
+        expected_ms: 1_000 * HOUR_S,
+        ..job(2, 2_000)
+    });
+    // Every five minutes one ends and another comes, so that the cluster is never empty.
+    let waited = (1..100).find(|_| {
+        small.push_back(site.submit(short(1, 600)));
+        site.cluster.end(small.pop_front().expect("there are some"));
+        site.after(5).contains(&gang.0)
+    });
+    assert!(
+        waited.is_some_and(|rounds| (12..=18).contains(&rounds)),
+        "{waited:?}"
+    );
+}
+
+#[test]
+fn a_job_that_was_evicted_comes_back_although_short_ones_keep_coming() {
+    let (mut site, long) = Site::with_long_job(&[1]);
+    site.cluster.save(long);
+    let mut brief = site.submit(short(1, 60));
+    assert_eq!(site.after(10), [brief.0]);
+    let waited = (1..100).find(|_| {
+        let next = site.submit(short(1, 60));
+        site.cluster.end(std::mem::replace(&mut brief, next));
+        site.after(30) == [long.0]
+    });
+    assert_eq!(waited, Some(49), "after a day");
+}
