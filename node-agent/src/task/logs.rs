@@ -215,7 +215,7 @@ impl Reader {
         loop {
             // Asked before reading, so that what was written before the end is read.
             let live = self.writers.contains(self.key);
-            let mut sent = false;
+            let (mut sent, had_begun) = (false, found);
             for at in 0..self.outputs.len() {
                 sent |= self.copy_output(at).await?;
                 found |= self.outputs[at].file.is_some();
@@ -234,8 +234,12 @@ impl Reader {
                     "no output of this task is left on its node ({dir})"
                 )));
             }
-            if !live || !self.follow {
+            if !self.follow || !live && had_begun {
                 return Ok(());
+            }
+            if !live {
+                // It may have begun since it was asked for, rather than ended before.
+                continue;
             }
             pause_ms = if sent {
                 POLL_MS.0
