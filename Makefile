@@ -20,7 +20,7 @@ export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-release test-install test-published test-upgrade soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
-.PHONY: tools release-build licences documentation release-tests released-build upgrade-tests soak-tests chaos
+.PHONY: tools release-build licences documentation release-tests torch-tests released-build upgrade-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
@@ -53,7 +53,7 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
 
 test-release: release-prerequisites ## packages, installs, accounts, frameworks, the trainer, licences; on Debian, 3 GB
-	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests
+	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests torch-tests
 
 test-install: prerequisites nextest ## cargo install from git gives a working cluster; builds everything once more
 	@$(NEXTEST) --tests --profile install
@@ -118,7 +118,7 @@ tools: .deps/tools/bin/cargo-deny
 	@$(MAKE) libtorch prometheus & $(XTASK) tools; wait $$!
 
 release-build:
-	@$(MAKE) environments & $(CARGO) build --quiet --locked $(TORCH) --bins --tests; wait $$!
+	@$(MAKE) environments & $(CARGO) build --quiet --locked --bins --tests && $(CARGO) test --quiet --locked $(TORCH) --lib --no-run; wait $$!
 
 licences:
 	@$(XTASK) deny
@@ -127,7 +127,11 @@ documentation:
 	@$(XTASK) docs
 
 release-tests: nextest
-	@$(NEXTEST) $(TORCH) --tests --profile release --filterset "$$(tests/tiers/possible)"
+	@$(NEXTEST) --tests --profile release --filterset "$$(tests/tiers/possible)"
+
+# Apart from the others, which pack the programs: a packaged trainer links no libtorch.
+torch-tests: nextest
+	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^ppo::/)'
 
 RELEASE  := 539a154
 RELEASED := .deps/released/$(RELEASE)

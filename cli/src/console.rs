@@ -8,6 +8,15 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", printable_lines(text));
 }
 
+/// The same on a line of its own, while a program has the terminal.
+pub(crate) fn note_in_raw_mode(text: &str) {
+    let _ = write!(
+        std::io::stderr().lock(),
+        "\r\n{}\r\n",
+        printable_lines(text)
+    );
+}
+
 /// Asks at the terminal. False if there is none.
 pub(crate) fn agrees(question: &str) -> std::io::Result<bool> {
     let (stdin, mut answer) = (std::io::stdin(), String::new());

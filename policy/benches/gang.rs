@@ -242,6 +242,7 @@ fn measure(workers: u32, nodes: u32) -> [Took; 3] {
         at_ms: master.now_ms,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     }));
     assert_eq!(master.replica.state().finished, 1, "the job has completed");
     [placed, running, master.take()]

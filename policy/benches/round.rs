@@ -167,6 +167,8 @@ fn running(id: u64, node: u32, gpu: u16) -> Job {
         resumed_step: None,
         placed_because: String::new(),
         ports: Vec::new(),
+        usage: None,
+        beside: None,
     }));
     job
 }
@@ -256,6 +258,27 @@ fn rounds(bench: &mut Criterion) {
         for (name, case) in cases {
             measure(bench, &format!("{policy}: {name}"), policy, case, &limits);
         }
+    }
+}
+
+/// As in a new cluster's master: judged by the guard, and with expected starts.
+fn live(bench: &mut Criterion) {
+    let limits = PlanLimits::default();
+    for (nodes, pending) in [(100, 1_000), (1_000, 10_000), (10_000, 100_000)] {
+        let mut view = view(mixed(nodes, pending, true));
+        Arc::make_mut(&mut view.state.rollout).stage.mode = PolicyMode::Live;
+        let guard = || Guard::timeless(by_name("learned:weights=no").expect("it is listed"));
+        let name = format!("live: {nodes} nodes, {pending} pending");
+        bench.bench_function(&format!("{name}, a leader's first round"), |b| {
+            b.iter_with_large_drop(|| decide(&mut guard(), black_box(&view), &limits));
+        });
+        let mut guard = guard();
+        bench.bench_function(&name, |b| {
+            b.iter(|| {
+                view.now_ms += 60_000;
+                decide(&mut guard, black_box(&view), &limits)
+            });
+        });
     }
 }
 
@@ -425,6 +448,6 @@ criterion_group! {
         .sample_size(10)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = rounds, scaling, extremes, sharing
+    targets = rounds, live, scaling, extremes, sharing
 }
 criterion_main!(benches);

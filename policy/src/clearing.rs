@@ -81,6 +81,19 @@ impl<'v> Scratch<'v> {
         })
     }
 
+    /// A place on the GPUs of a job that runs.
+    pub(crate) fn fit_beside(&mut self, shape: ShapeId, host: &Job) -> Option<Clearing<'v>> {
+        let tasks = berth_planner::held(host);
+        Some(Clearing {
+            evicted: Vec::new(),
+            placed: berth_planner::place_beside(
+                &mut self.capacity,
+                self.shapes.get(shape),
+                &tasks,
+            )?,
+        })
+    }
+
     /// Leaves nodes out of searches, or lets them take part again.
     pub(crate) fn set_closed(&mut self, nodes: &[NodeId], closed: bool) {
         self.checks += nodes.len() as u64;
@@ -103,7 +116,10 @@ impl<'v> Scratch<'v> {
         for victim in victims[..count].iter().rev() {
             self.take_back(victim);
             let tasks = berth_planner::held(victim);
-            if !self.capacity.is_sound(&victim.spec.groups, &tasks) {
+            // GPUs that two jobs share are overdrawn anyway.
+            if !self.capacity.is_sound(&victim.spec.groups, &tasks)
+                && !self.capacity.is_sound(groups, &placed.tasks)
+            {
                 self.give_up(victim);
                 evicted.push(*victim);
             }

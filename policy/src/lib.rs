@@ -28,6 +28,7 @@ pub mod guard;
 pub mod history;
 pub mod las;
 pub mod learned;
+mod notes;
 pub mod options;
 pub mod packing;
 pub mod preempt;

@@ -8,16 +8,21 @@
 //! Sources: the throughput model is that of Pollux (Qiao et al., OSDI 2021, section 3.2); that what recurs is worth
 //! remembering, Hu et al., SC 2021, section 3.3 (users submit like jobs over and over).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use berth_planner::Job;
+use berth_planner::Notes;
 use berth_planner::goodput::{GpuSpeedModel, GradientNoise, Observation, SpeedModel, fit};
 use berth_planner::insight::{Configuration, Insight, Record, Speed};
-use berth_planner::policy::View;
+use berth_planner::policy::{Note, View};
 use berth_types::{JobId, NodeId};
+use serde::{Deserialize, Serialize};
 
-use crate::history;
+use crate::{history, notes};
+
+/// The subject of its notes.
+const SPEEDS: &str = "speeds";
 
 /// Most families remembered; the half that was not met for longest is forgotten then.
 const MAX_FAMILIES: usize = 4_096;
@@ -47,10 +52,12 @@ pub struct Priors {
     met: u64,
     /// The newest version that a family has.
     version: u64,
+    /// Families that have changed since their notes were written.
+    unwritten: BTreeSet<String>,
 }
 
 /// What is known of one.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Family {
     models: Vec<Seen>,
     /// By progress, of the longest run.
@@ -67,11 +74,12 @@ pub struct Family {
     /// Another one after everything that changes its speed; no two families share one.
     version: u64,
     /// How fast its jobs are, by the noise of their gradient in steps.
+    #[serde(skip)]
     speeds: BTreeMap<i64, Arc<Remembered>>,
 }
 
 /// What was seen on one GPU model.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Seen {
     model: GpuSpeedModel,
     observations: Vec<Observation>,
@@ -188,6 +196,8 @@ impl Priors {
             met.sort_unstable();
             let oldest = met[met.len() / 2];
             self.families.retain(|_, family| family.met > oldest);
+            self.unwritten
+                .retain(|name| self.families.contains_key(name));
         }
     }
 
@@ -198,6 +208,7 @@ impl Priors {
             return;
         }
         let family = self.families.entry(open.family.clone()).or_default();
+        self.unwritten.insert(open.family.clone());
         let (count, mean, squares) = &mut family.total;
         *count += 1;
         let off = total.ln() - *mean;
@@ -269,6 +280,7 @@ impl Priors {
             self.version += 1;
             family.version = self.version;
             family.speeds.clear();
+            self.unwritten.insert(open.family.clone());
         }
         open.record = Arc::clone(record);
         self.open.insert(id, open);
@@ -309,6 +321,29 @@ impl Priors {
             pace: family.pace.unwrap_or(1.0),
             start_s: family.start_s,
             version: (family.version, noise.map_or(0, step)),
+        }
+    }
+
+    /// Adds the families that have changed.
+    pub(crate) fn note(&mut self, news: &mut Vec<Note>) {
+        // They are far larger than other notes.
+        let names = std::iter::from_fn(|| self.unwritten.pop_first()).take(notes::AT_ONCE / 16);
+        news.extend(
+            names.filter_map(|name| Some(notes::write(SPEEDS, &name, self.families.get(&name)?))),
+        );
+    }
+
+    pub(crate) fn recall(&mut self, known: &Notes) {
+        for (name, family) in notes::read::<Family>(known, SPEEDS) {
+            self.version += 1;
+            self.met = self.met.max(family.met);
+            self.families.insert(
+                name.to_owned(),
+                Family {
+                    version: self.version,
+                    ..family
+                },
+            );
         }
     }
 

@@ -1,6 +1,8 @@
 //! Policies by name, as a configuration names them: `NAME`, `NAME:KEY=VALUE,...`, or either behind `soft+` or
 //! `autoscale+`.
 
+use berth_planner::Notes;
+use berth_planner::policy::{Foreseen, Note};
 use berth_planner::policy::{Policy, Proposal, View};
 use rand_chacha::ChaCha8Rng;
 
@@ -127,6 +129,18 @@ struct Named {
 impl Policy for Named {
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn recall(&mut self, notes: &Notes) {
+        self.inner.recall(notes);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        self.inner.note(news)
+    }
+
+    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+        self.inner.foresee(view)
     }
 
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {

@@ -14,7 +14,9 @@
 //! Tiresias (NSDI 2019, section 5.2) and the hysteresis of time slices in Gandiva (OSDI 2018, section 3).
 
 use berth_planner::Job;
+use berth_planner::Notes;
 use berth_planner::policy::{Action, Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{Foreseen, Note};
 use berth_types::{AttemptEnd, JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
@@ -69,7 +71,7 @@ impl Soft {
                     let worth = job(id).map_or(0, |job| worth(job, view));
                     worth_gpu_ms = worth_gpu_ms.saturating_add(worth);
                 }
-                Action::Keep(_) | Action::Wait(_) => {}
+                Action::Keep(_) | Action::Wait(_) | Action::Share { .. } | Action::Part(_) => {}
             }
         }
         lost_gpu_ms as f64 <= self.price * worth_gpu_ms as f64
@@ -91,6 +93,18 @@ impl Policy for Soft {
         &self.name
     }
 
+    fn recall(&mut self, notes: &Notes) {
+        self.inner.recall(notes);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        self.inner.note(news)
+    }
+
+    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+        self.inner.foresee(view)
+    }
+
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
         let mut proposal = self.inner.propose(view, rng);
         let bundles = std::mem::take(&mut proposal.bundles);
@@ -107,7 +121,12 @@ impl Policy for Soft {
             }
             let starts = bundle.actions.iter().filter_map(|action| match action {
                 Action::Start { job, .. } => Some(ProposedBundle::start(*job)),
-                Action::Stop(_) | Action::Resize { .. } | Action::Keep(_) | Action::Wait(_) => None,
+                Action::Stop(_)
+                | Action::Resize { .. }
+                | Action::Keep(_)
+                | Action::Wait(_)
+                | Action::Share { .. }
+                | Action::Part(_) => None,
             });
             soft.extend(starts);
         }

@@ -227,6 +227,8 @@ mod tests {
             },
             nodes: Vec::new(),
             resumed_step: None,
+            usage: None,
+            beside: None,
         });
         assert_eq!(remaining_ms(&job, 1_000), 1_000);
         job.checkpoints.push(checkpoint());

@@ -56,6 +56,8 @@ pub struct Timeouts {
     pub round: Duration,
     /// A policy should answer within this time. The learned one may take half of it; then the configured one decides.
     pub policy: Duration,
+    /// A candidate for the learned policy stays in shadow for at least so long, and as long as a canary.
+    pub trial: Duration,
     /// A call that could not be answered by then fails as unavailable.
     pub call: Duration,
 }
@@ -73,6 +75,7 @@ impl Default for Timeouts {
             fence_margin: Duration::from_millis(core.fence_margin_ms),
             round: Duration::from_millis(core.round_tick_ms),
             policy: Duration::from_secs(1),
+            trial: Duration::from_millis(core.trial_ms),
             call: Duration::from_millis(core.call_timeout_ms),
         }
     }
@@ -97,6 +100,8 @@ pub struct Config {
     pub metrics: Option<SocketAddr>,
     /// Which policy plans.
     pub policy: String,
+    /// The local time of day at which the leader trains the learned policy.
+    pub train_at: Option<jiff::civil::Time>,
     /// Which storage backend a new data directory gets.
     pub storage: String,
     /// Nothing is written to a disk that has less room than this; by default 256 MiB, or a twentieth of a smaller disk.
@@ -205,10 +210,12 @@ impl Config {
             lease_ms: ms(t.lease),
             fence_margin_ms: ms(t.fence_margin),
             round_tick_ms: ms(t.round),
+            trial_ms: ms(t.trial),
             call_timeout_ms: ms(t.call),
             snapshot_entries: self.snapshot_entries,
             check_every: self.check_every,
             policy: self.policy.clone(),
+            starts_live: berth_policy::guard::rules_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
             ..ReplicaConfig::default()
         }
@@ -255,6 +262,9 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
         masters: read_masters(top.tables("masters"), tls),
         pools: pools::read(top.tables("pools")),
         people: people::read(top),
+        train_at: top
+            .filled("train_at")
+            .and_then(|text| top.checked("train_at", time_of_day(&text))),
         policy: policy.unwrap_or(POLICIES[0].to_owned()),
         tls_dir,
         // Every key has been asked for.
@@ -265,6 +275,13 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
     check_masters(&config, top);
     pools::check_policy(&config, top);
     Some(config)
+}
+
+fn time_of_day(text: &str) -> Result<jiff::civil::Time, (String, String)> {
+    let hint = "hours and minutes of this host's clock, such as \"02:30\"";
+    format!("{text:0>5}")
+        .parse()
+        .map_err(|_| (format!("`{text}` is no time of day"), hint.to_owned()))
 }
 
 fn id_of_master(section: &mut Section<'_>, key: &'static str) -> Option<u64> {
@@ -283,6 +300,7 @@ fn read_timeouts(mut section: Section<'_>) -> Timeouts {
         fence_margin: get("fence_margin", default.fence_margin),
         round: get("round", default.round),
         policy: get("policy", default.policy),
+        trial: get("trial", default.trial),
         call: get("call", default.call),
     };
     if timeouts.heartbeat < timeouts.tick {

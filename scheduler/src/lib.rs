@@ -35,6 +35,7 @@ mod shared;
 mod snapshots;
 mod storage;
 mod stores;
+mod training;
 
 pub use config::{Config, ConfigError, LogFormat};
 pub use master::{Master, RunError, StartError};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use berth_planner::PlanLimits;
 use berth_planner::policy::Policy;
-use berth_policy::guard::{Both, Guard};
+use berth_policy::guard::{Both, Guard, rules_for};
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_raft_store::{Backend, HistoryStore, LogStore, StoreError, StoreOptions};
 use berth_replica::Replica;
@@ -202,7 +202,7 @@ impl Master {
             .add_service(health_service)
             .add_service(reflection);
         let routes = service::guard::guarded(routes, &shared, audit);
-        tokio::spawn(look_after_supplies(shared.clone()));
+        tokio::spawn(look_after(shared.clone(), config.clone()));
         if let Some(acceptor) = &acceptor {
             tokio::spawn(tend(Arc::downgrade(acceptor)));
         }
@@ -329,7 +329,8 @@ fn start_threads(
     inbox: Inbox,
     messages: Receiver<Message>,
 ) -> Result<(Shared, Threads), StartError> {
-    let (policy, fallback) = (policy(&config.policy)?, policy(FALLBACK)?);
+    let configured = rules_for(&config.policy).unwrap_or_else(|| config.policy.clone());
+    let (policy, fallback) = (policy(&configured)?, policy(FALLBACK)?);
     let Opened {
         replica,
         limits,
@@ -460,12 +461,13 @@ async fn tend(acceptor: Weak<Acceptor>) {
 }
 
 /// Until the event loop has ended.
-async fn look_after_supplies(shared: Shared) {
+async fn look_after(shared: Shared, config: Config) {
     let mut leader = shared.leader.clone();
     tokio::select! {
         _ = leader.wait_for(|_| false) => {}
         () = imports::run(&shared) => {}
         () = depot::tend(&shared) => {}
+        () = crate::training::every_day(&shared, config.train_at, &config.policy) => {}
     }
 }
 

@@ -129,14 +129,20 @@ impl Planner {
     }
 }
 
-/// What came of the learned policy, once a minute while it is on.
+/// What came of the learned policy.
 fn tell(round: u64, verdict: &Verdict) {
     let fallback = verdict.fallback.map(|fallback| fallback.as_str());
     let (jobs, differing, regret) = (verdict.jobs, verdict.differing, verdict.regret);
-    info!(
-        round,
-        fallback, jobs, differing, regret, "the learned policy was asked"
-    );
+    match fallback {
+        Some(fallback) => info!(
+            round,
+            fallback, regret, "the learned policy was passed over"
+        ),
+        None => debug!(
+            round,
+            jobs, differing, regret, "the learned policy was asked"
+        ),
+    }
     if let Some(reason) = &verdict.demotion {
         warn!(round, reason, "the learned policy should decide no more");
     }

@@ -3,7 +3,7 @@
 pub(crate) mod access;
 mod agents;
 mod attach;
-mod backup;
+pub(crate) mod backup;
 mod cluster;
 mod earlier;
 pub(crate) mod guard;
@@ -12,7 +12,7 @@ mod jobs;
 mod logs;
 mod nodes;
 mod peers;
-mod policies;
+pub(crate) mod policies;
 mod privacy;
 mod queues;
 mod secrets;

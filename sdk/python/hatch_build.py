@@ -9,7 +9,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-PROGRAMS = ("berth", "berth-agent", "berth-scheduler", "berth-sim")
+PROGRAMS = ("berth", "berth-agent", "berth-scheduler", "berth-sim", "berth-train")
 
 
 class Programs(BuildHookInterface):

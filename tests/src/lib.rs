@@ -17,6 +17,7 @@ pub mod figures;
 pub mod kills;
 pub mod launched;
 pub mod ledger;
+pub mod lessons;
 pub mod paced;
 pub mod ports;
 pub mod power;

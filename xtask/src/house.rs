@@ -47,7 +47,10 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("berth-agent-core", &["berth-types"]),
-    ("berth-policy", &["berth-types", "berth-planner"]),
+    (
+        "berth-policy",
+        &["berth-codec", "berth-types", "berth-planner"],
+    ),
     (
         "berth-world",
         &[

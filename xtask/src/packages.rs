@@ -9,12 +9,13 @@ use crate::steps::must_succeed;
 use crate::{house, tools};
 
 /// Crates, and the program of each.
-const PROGRAMS: [(&str, &str); 4] = [
+const PROGRAMS: [(&str, &str); 5] = [
     ("berth-cli", "berth"),
     ("berth-scheduler", "berth-scheduler"),
     ("berth-agent", "berth-agent"),
-    // It travels with the command line, which calls it.
+    // They travel with the command line, which calls them.
     ("berth-sim", "berth-sim"),
+    ("berth-train", "berth-train"),
 ];
 /// Crates with a Debian package.
 const PACKAGED: [&str; 3] = ["berth-agent", "berth-scheduler", "berth-cli"];

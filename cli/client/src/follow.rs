@@ -1,10 +1,11 @@
 //! Following one job until it is over.
 
+use std::convert::Infallible;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use berth_proto::v1::Event;
-use berth_types::{AttemptEnd, Epoch, ErrorKind, JobId, JobView};
+use berth_types::{Attempt, AttemptEnd, AttemptPhase, Epoch, ErrorKind, JobId, JobView};
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use tonic::Streaming;
@@ -71,6 +72,43 @@ pub async fn to_the_end(
             return Ok(job);
         }
         changes.wait(client, id).await?;
+    }
+}
+
+/// What the owner of a job must act on, if there is anything: its GPUs are idle, or it was held without their asking.
+pub fn warning(job: &JobView) -> Option<String> {
+    let (id, text) = (job.id, &job.reason_text);
+    let is_evicted = |attempt: &Attempt| {
+        matches!(
+            attempt.phase,
+            AttemptPhase::Stopping(AttemptEnd::Evicted { .. })
+        )
+    };
+    match job.reason.as_str() {
+        "IdleGpus" => Some(format!("warning: job {id}: {text}")),
+        "JobHeldAdmin" => Some(format!(
+            "job {id} is held: {text}; `berth release {id}` starts it again, `berth cancel {id}` ends it"
+        )),
+        _ => job
+            .attempt
+            .as_ref()
+            .filter(|attempt| is_evicted(attempt))
+            .map(|_| format!("job {id}: {text}")),
+    }
+}
+
+/// Tells each new [`warning`]. Never ends.
+pub async fn warn(client: &Client, id: JobId, tell: impl Fn(&str)) -> Infallible {
+    let mut told = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Ok(job) = client.job(id).await {
+            let now = warning(&job);
+            now.iter()
+                .filter(|_| now != told)
+                .for_each(|text| tell(text));
+            told = now;
+        }
     }
 }
 
@@ -232,6 +270,8 @@ mod tests {
             end: AttemptEnd::TimedOut,
             nodes: Vec::new(),
             resumed_step: None,
+            usage: None,
+            beside: None,
         };
         let job = JobView {
             past: vec![past(1), past(2)],

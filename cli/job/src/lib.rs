@@ -13,6 +13,7 @@ pub mod json;
 pub mod launchers;
 pub mod moment;
 pub mod summary;
+pub mod usage;
 pub mod yaml;
 
 pub use files::{Files, NoFiles};

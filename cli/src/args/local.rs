@@ -36,7 +36,7 @@ pub(crate) struct Up {
     /// Memory that each node offers [default: what the machine has]
     #[arg(long, value_name = "MEMORY")]
     pub(crate) memory_per_agent: Option<String>,
-    /// Scheduling policy: which jobs start first, and where
+    /// Scheduling policy: which jobs start first, and where [default: learned]
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// How masters store the cluster's state: redb or sled [default: redb]
@@ -70,7 +70,7 @@ pub(crate) struct Dev {
     /// Port of the master
     #[arg(long, default_value_t = 7600)]
     pub(crate) port: u16,
-    /// Scheduling policy: which jobs start first, and where
+    /// Scheduling policy: which jobs start first, and where [default: learned]
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
 }

@@ -29,6 +29,15 @@ pub(crate) enum PolicyAction {
         #[command(flatten)]
         why: Why,
     },
+    /// Train on this cluster's history and test on its newest jobs; a candidate that wins goes to live by itself
+    Train {
+        /// Test this artifact instead of training one
+        #[arg(long, value_name = "FILE")]
+        candidate: Option<PathBuf>,
+        /// Only print how it compares
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Let the configured policy decide alone
     Off(Why),
     /// Try the learned policy without effect: what it would do is only counted

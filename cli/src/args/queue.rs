@@ -1,7 +1,7 @@
 //! `berth queue`.
 
 use berth_job::jobfile::thousandths;
-use berth_types::{NO_LIMIT, QueueChange};
+use berth_types::{NO_LIMIT, QueueChange, Sharing};
 use clap::{Args, Subcommand};
 
 use super::values::time_limit;
@@ -47,6 +47,12 @@ pub(crate) struct QueueSet {
     /// Who may submit to it, with commas between; `*` is everybody
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) users: Option<Vec<String>>,
+    /// Evict and hold a job once one of its GPUs has been idle for so long, with a warning at half of it; or `none`
+    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    pub(crate) idle_limit: Option<u64>,
+    /// Let jobs that leave their GPUs mostly idle share them: `off`, among those of one `user`, or among `all`
+    #[arg(long, value_name = "WITH", value_parser = sharing, group = "rules")]
+    pub(crate) share_gpus: Option<Sharing>,
 }
 
 impl QueueSet {
@@ -65,6 +71,8 @@ impl QueueSet {
                     true => Vec::new(),
                     false => users.iter().map(|user| user.trim().to_owned()).collect(),
                 }),
+            idle_limit_ms: self.idle_limit,
+            share_gpus: self.share_gpus,
         }
     }
 }
@@ -74,6 +82,17 @@ fn gpus(text: &str) -> Result<u64, String> {
     let number: f64 = text.parse().map_err(|_| "a number of GPUs".to_owned())?;
     let milligpu = thousandths(number, MAX_GPUS).map_err(|(what, hint)| format!("{what}; {hint}"));
     milligpu.map(u64::from)
+}
+
+fn sharing(text: &str) -> Result<Sharing, String> {
+    let text = if text == "none" { "off" } else { text };
+    let named = Sharing::ALL
+        .into_iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text));
+    let hint = "`off`, `user` (jobs of one user) or `all` (of different users, too)";
+    named
+        .map(|(_, sharing)| sharing)
+        .ok_or_else(|| hint.to_owned())
 }
 
 fn priority(text: &str) -> Result<i32, String> {

@@ -12,7 +12,7 @@ use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
 use berth_types::NodeState;
 use berth_types::api::NodeView;
 
-use super::daemons::{self, AgentSettings, Birth, MasterSettings, Programs};
+use super::daemons::{self, AgentSettings, Birth, MasterSettings, NEW_POLICY, Programs};
 use super::layout::{self, Place};
 use super::process::{ProcessId, spawn};
 use crate::failure::Failure;
@@ -100,9 +100,11 @@ fn write_new(dir: &Path, plan: &Plan) -> Result<Cluster, Failure> {
             name: format!("n{n}"),
         })
         .collect();
+    let mut settings = plan.master.clone();
+    settings.policy.get_or_insert_with(|| NEW_POLICY.to_owned());
     for master in &masters {
         let place = layout::master(dir, master.id);
-        daemons::write_master(&place, master, Birth::First, &masters, &plan.master)?;
+        daemons::write_master(&place, master, Birth::First, &masters, &settings)?;
     }
     let addresses: Vec<String> = masters.iter().map(|m| m.address.clone()).collect();
     for (number, agent) in (0..).zip(&agents) {
@@ -381,7 +383,10 @@ pub(crate) fn start_joining_master(dir: &Path, id: u64) -> Result<MasterEntry, F
         address: format!("127.0.0.1:{port}"),
     };
     let place = layout::master(&dir, id);
-    let settings = MasterSettings::default();
+    let settings = MasterSettings {
+        policy: daemons::setting(&dir, &cluster.masters, "policy"),
+        storage: None,
+    };
     daemons::write_master(&place, &entry, Birth::Joins, &cluster.masters, &settings)?;
     launch(&place, &programs.scheduler)?;
     cluster.masters.push(entry.clone());

@@ -41,6 +41,9 @@ impl Programs {
     }
 }
 
+/// What a new cluster is configured with. A configuration that names none keeps `fifo`.
+pub(crate) const NEW_POLICY: &str = "learned";
+
 /// What the masters of a local cluster have in common.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MasterSettings {
@@ -90,17 +93,26 @@ pub(crate) fn write_master(
 
 /// Whom the masters in a cluster's directory let in beside its owner.
 pub(crate) fn guests(dir: &Path, masters: &[MasterEntry]) -> Vec<String> {
+    setting(dir, masters, "users").unwrap_or_default()
+}
+
+/// What the masters in a cluster's directory are configured with.
+pub(crate) fn setting<T: serde::de::DeserializeOwned>(
+    dir: &Path,
+    masters: &[MasterEntry],
+    key: &str,
+) -> Option<T> {
     let of = |master: &MasterEntry| {
         let config = std::fs::read_to_string(layout::master(dir, master.id).config());
         config
             .ok()?
             .parse::<toml::Table>()
             .ok()?
-            .remove("users")?
+            .remove(key)?
             .try_into()
             .ok()
     };
-    masters.iter().find_map(of).unwrap_or_default()
+    masters.iter().find_map(of)
 }
 
 /// The keys that all masters of the cluster share, made once.

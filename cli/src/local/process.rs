@@ -202,7 +202,7 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, Failure> {
         .ok_or_else(|| {
             Failure::local(
                 format!("`{name}` is neither beside `berth` nor in PATH"),
-                "build it with `cargo build --bins`",
+                "install it from the same packages as `berth`, or build it with `cargo build --bins`",
             )
         })
 }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::screen::{Screen, View, facts};
 use super::time::{bytes, milli, rfc3339, seconds, span};
+use super::usage;
 
 /// A page of jobs.
 pub(crate) fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms: u64) -> View {
@@ -26,6 +27,7 @@ pub(crate) fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms:
     ];
     if screen.wide() {
         headings.extend(["PRIORITY", "WORKERS", "RESTARTS", "STEP", "SUBMITTED"]);
+        headings.extend(usage::HEADINGS);
     }
     headings.push("NODELIST(REASON)");
     let has_values = jobs.iter().any(|job| !job.parameters.is_empty());
@@ -83,6 +85,7 @@ fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
             job.progress.map_or("-".into(), |p| p.step.to_string()),
             rfc3339(job.submitted_ms),
         ]);
+        row.extend(usage::cells(job, berth_job::usage::total(job)));
     }
     row.push(where_or_why(job));
     row
@@ -96,7 +99,9 @@ fn node_list(job: &JobView, nodes: impl IntoIterator<Item = NodeId>) -> String {
 /// The node list of a job that holds nodes; otherwise the reason why it does not.
 fn where_or_why(job: &JobView) -> String {
     let nodes = current_nodes(job);
-    if !nodes.is_empty() {
+    if job.reason == "IdleGpus" {
+        return format!("{} ({})", node_list(job, nodes), job.reason);
+    } else if !nodes.is_empty() {
         return node_list(job, nodes);
     }
     match &job.outcome {
@@ -162,17 +167,12 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     text.push_str(&facts(&[("parameters", parameters_text(job))]));
     text.push_str(&super::setup::start_text(spec));
     text.push_str(&super::setup::text(spec));
+    text.push_str(&usage::text(job));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(screen, job, attempt));
     }
     if !job.past.is_empty() {
-        text.push_str("\nattempts before\n");
-        let rows = job.past.iter().map(|p| past_row(job, p));
-        text.push_str(&screen.table(
-            &["ATTEMPT", "STARTED", "TIME", "FROM STEP", "NODES", "END"],
-            rows,
-            &["ATTEMPT", "TIME", "FROM STEP"],
-        ));
+        text.push_str(&past_text(screen, job));
     }
     if !job.checkpoints.is_empty() {
         text.push_str("\ncheckpoints\n");
@@ -274,6 +274,13 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
                 .unwrap_or_default(),
         ),
         ("placed", attempt.placed_because.clone()),
+        (
+            "shared",
+            attempt
+                .beside
+                .map(|other| format!("its GPUs, last with job {other}"))
+                .unwrap_or_default(),
+        ),
     ]));
     let rows = attempt.tasks.iter().map(|t| {
         let p = &t.placement;
@@ -299,6 +306,19 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
     });
     text.push_str(&screen.table(&["RANK", "NODE", "GPUS", "STATE"], rows, &["RANK"]));
     text
+}
+
+fn past_text(screen: &Screen, job: &JobView) -> String {
+    let mut headings = vec!["ATTEMPT", "STARTED", "TIME", "FROM STEP", "NODES", "END"];
+    headings.extend(usage::HEADINGS.into_iter().filter(|_| screen.wide()));
+    let rows = job.past.iter().map(|past| {
+        let mut row = past_row(job, past);
+        let used = usage::cells(job, past.usage.as_deref().copied());
+        row.extend(used.into_iter().filter(|_| screen.wide()));
+        row
+    });
+    let table = screen.table(&headings, rows, &["ATTEMPT", "TIME", "FROM STEP"]);
+    format!("\nattempts before\n{table}")
 }
 
 fn past_row(job: &JobView, p: &PastAttempt) -> Vec<String> {

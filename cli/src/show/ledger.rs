@@ -2,11 +2,13 @@
 
 use std::cmp::Reverse;
 
-use berth_types::{JobLedger, Ledger, Report, TimeClass};
+use berth_job::json::usage_value;
+use berth_types::{JobLedger, Ledger, Report, TimeClass, Usage};
 use serde_json::{Map, Value, json};
 
 use super::screen::{Screen, View};
-use super::time::rfc3339;
+use super::time::{bytes, rfc3339};
+use super::usage;
 
 /// Thousandths of a GPU times milliseconds in one GPU-second.
 const GPU_SECOND: f64 = 1e6;
@@ -67,7 +69,10 @@ pub(crate) fn of_job(screen: &Screen, ledger: &JobLedger) -> View {
 pub(crate) fn report(screen: &Screen, report: &Report) -> View {
     let mut all = report.others;
     report.rows.iter().for_each(|row| all.add(&row.classes));
+    let mut used = Usage::default();
+    report.rows.iter().for_each(|row| used.add(&row.usage));
     let mut headings = vec!["QUEUE", "USER", "GPU-HOURS", "GOODPUT"];
+    headings.extend(USED);
     let classes = TimeClass::ALL.map(|class| class.as_str().to_uppercase());
     if screen.wide() {
         headings.extend(classes.iter().map(String::as_str));
@@ -77,15 +82,17 @@ pub(crate) fn report(screen: &Screen, report: &Report) -> View {
     let named = report
         .rows
         .iter()
-        .map(|row| (&*row.queue, &*row.user, &row.classes));
-    let others = (report.others.held() > 0).then_some(("(others)", "", &report.others));
-    let rows = named.chain(others).chain([("(all)", "", &all)]);
-    let rows = rows.map(|(queue, user, time)| {
+        .map(|row| (&*row.queue, &*row.user, &row.classes, row.usage));
+    let others =
+        (report.others.held() > 0).then_some(("(others)", "", &report.others, Usage::default()));
+    let rows = named.chain(others).chain([("(all)", "", &all, used)]);
+    let rows = rows.map(|(queue, user, time, used)| {
         let mut row = vec![queue.to_owned(), user.to_owned()];
         row.extend([
             hours(time.held()),
             percent(time[TimeClass::Productive], time.held()),
         ]);
+        row.extend(used_cells(&used));
         match screen.wide() {
             true => row.extend(time.classes().map(|(_, part)| percent(part, time.held()))),
             false => row.push(main_losses(time)),
@@ -107,16 +114,31 @@ pub(crate) fn report(screen: &Screen, report: &Report) -> View {
             "held_gpu_seconds": gpu_seconds(all.held()),
             "goodput": goodput(&all),
             "gpu_seconds": by_class(&all),
+            "usage": usage_value(Some(&used)),
             "rows": report.rows.iter().map(|row| json!({
                 "queue": row.queue,
                 "user": row.user,
                 "held_gpu_seconds": gpu_seconds(row.classes.held()),
                 "goodput": goodput(&row.classes),
                 "gpu_seconds": by_class(&row.classes),
+                "usage": usage_value(Some(&row.usage)),
             })).collect::<Vec<_>>(),
         }),
         names: report.rows.iter().map(|row| row.user.clone()).collect(),
     }
+}
+
+const USED: [&str; 5] = ["GPU BUSY", "GPU MEMORY", "ENERGY", "CPU-HOURS", "CPU BUSY"];
+
+fn used_cells(used: &Usage) -> [String; 5] {
+    let cpu_hours = (used.task_ms > 0).then(|| format!("{:.3}", used.held_cpu_ms as f64 / 3.6e6));
+    [
+        usage::percent(used.utilisation()),
+        used.gpu_mem_mean_bytes().map_or("-".to_owned(), bytes),
+        usage::energy(used.energy_mj),
+        cpu_hours.unwrap_or("-".to_owned()),
+        usage::percent(used.cpu_utilisation()),
+    ]
 }
 
 /// Such as `rework 4.0%, startup 1.2%`.

@@ -17,6 +17,7 @@ pub(crate) mod story;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod time;
+mod usage;
 pub(crate) mod workflow;
 
 pub(crate) use screen::{Format, Screen, View, facts};

@@ -213,6 +213,11 @@ pub(crate) fn why(w: &WhyView) -> View {
         ),
         ("would start", would_start(w)),
         ("ahead", ahead.unwrap_or_default()),
+        ("turn", w.turn.clone()),
+        (
+            "expected",
+            w.expected.map(expected_text).unwrap_or_default(),
+        ),
     ]);
     for line in &w.evidence {
         text.push_str(&format!("  {}\n", printable(line)));
@@ -226,10 +231,32 @@ pub(crate) fn why(w: &WhyView) -> View {
             "text": w.text,
             "unblock": w.unblock,
             "ahead": w.ahead,
+            "turn": w.turn,
+            "expected_start": w.expected.map(|e| json!({
+                "at": super::time::rfc3339(e.at_ms),
+                "earliest": e.between_ms.map(|(ms, _)| super::time::rfc3339(ms)),
+                "latest": e.between_ms.map(|(_, ms)| super::time::rfc3339(ms)),
+                "measured": e.measured,
+            })),
             "evidence": w.evidence,
         }),
         names: vec![w.reason.clone()],
     }
+}
+
+fn expected_text(expected: berth_types::ExpectedStart) -> String {
+    let now_ms = super::time::now_ms();
+    let wait = |at_ms: u64| berth_types::units::duration(at_ms.saturating_sub(now_ms).max(1_000));
+    let error = match expected.between_ms {
+        None => "too few starts were seen here to say how sure that is".to_owned(),
+        Some((earliest_ms, latest_ms)) => format!(
+            "in {} to {} four times of five, by {} earlier estimates",
+            wait(earliest_ms),
+            wait(latest_ms),
+            expected.measured
+        ),
+    };
+    format!("to start in about {}; {error}", wait(expected.at_ms))
 }
 
 /// What would start it. Whoever comes first in the queue may take what that makes free.

@@ -23,6 +23,29 @@ pub(crate) fn rollout(screen: &Screen, p: &PolicyView) -> View {
             "before",
             p.before.as_ref().map(stage_words).unwrap_or_default(),
         ),
+        (
+            "candidate",
+            p.trial
+                .as_ref()
+                .map(|t| {
+                    format!(
+                        "{}, {} since {}",
+                        t.stage.artifact,
+                        t.stage.mode,
+                        rfc3339(t.since_ms)
+                    )
+                })
+                .unwrap_or_default(),
+        ),
+        (
+            "notes",
+            Vec::from_iter(
+                p.learned
+                    .iter()
+                    .map(|(subject, count)| format!("{count} on {subject}")),
+            )
+            .join(", "),
+        ),
     ]);
     text.push_str(&tally_text(screen, p));
     View {
@@ -40,6 +63,12 @@ pub(crate) fn rollout(screen: &Screen, p: &PolicyView) -> View {
                 "canary": canary(&before.mode),
                 "artifact": before.artifact,
             })),
+            "candidate": p.trial.as_ref().map(|trial| json!({
+                "mode": trial.stage.mode.name(),
+                "artifact": trial.stage.artifact,
+                "since": rfc3339(trial.since_ms),
+            })),
+            "notes": p.learned,
             "decisions": tally.decisions,
             "fallbacks": tally.fallbacks,
             "jobs": tally.jobs,

@@ -22,9 +22,15 @@ pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
     let right = headings[1..].to_vec();
     let has_terms = queues.iter().any(|q| q.terms != QueueTerms::default());
     headings.extend(
-        ["TIME LIMIT", "PRIORITY", "USERS"]
-            .into_iter()
-            .filter(|_| has_terms),
+        [
+            "TIME LIMIT",
+            "PRIORITY",
+            "USERS",
+            "IDLE LIMIT",
+            "SHARES GPUS",
+        ]
+        .into_iter()
+        .filter(|_| has_terms),
     );
     let rows = queues.iter().map(|q| {
         let mut row = vec![
@@ -50,13 +56,15 @@ pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
     }
 }
 
-fn terms(terms: &QueueTerms) -> [String; 3] {
+fn terms(terms: &QueueTerms) -> [String; 5] {
     let time = Some(terms.time_limit_ms).filter(|ms| *ms > 0);
     let users = Some(&terms.users).filter(|users| !users.is_empty());
     [
         time.map_or("none".to_owned(), exact_duration),
         (terms.max_priority).map_or("any".to_owned(), |most| format!("up to {most}")),
         users.map_or("all".to_owned(), |users| users.join(",")),
+        (Some(terms.idle_limit_ms).filter(|ms| *ms > 0)).map_or("none".to_owned(), exact_duration),
+        terms.share_gpus.name().to_owned(),
     ]
 }
 
@@ -74,6 +82,8 @@ fn value(q: &QueueView) -> Value {
         "time_limit_seconds": (q.terms.time_limit_ms > 0).then(|| seconds(q.terms.time_limit_ms)),
         "max_priority": q.terms.max_priority,
         "users": q.terms.users,
+        "idle_limit_seconds": (q.terms.idle_limit_ms > 0).then(|| seconds(q.terms.idle_limit_ms)),
+        "share_gpus": q.terms.share_gpus.name(),
         "fair_share": q.served_per_mille as f64 / 1000.0,
     })
 }

@@ -56,6 +56,17 @@ fn pending(id: u64) -> JobView {
     }
 }
 
+fn checkpoint() -> CheckpointRecord {
+    CheckpointRecord {
+        epoch: Epoch(1),
+        step: 100,
+        path: "/ckpt/7/1/100".into(),
+        bytes: 4_096,
+        manifest_sha256: "ab".into(),
+        save_ms: 12,
+    }
+}
+
 pub(crate) fn running(id: u64) -> JobView {
     let task = |rank: u32, node: u32| TaskRecord {
         placement: TaskPlacement {
@@ -82,14 +93,8 @@ pub(crate) fn running(id: u64) -> JobView {
         },
         nodes: vec![NodeId(1), NodeId(2)],
         resumed_step: None,
-    };
-    let checkpoint = CheckpointRecord {
-        epoch: Epoch(1),
-        step: 100,
-        path: "/ckpt/7/1/100".into(),
-        bytes: 4_096,
-        manifest_sha256: "ab".into(),
-        save_ms: 12,
+        usage: None,
+        beside: None,
     };
     JobView {
         state: JobState::Running,
@@ -105,10 +110,12 @@ pub(crate) fn running(id: u64) -> JobView {
             resumed_step: Some(100),
             placed_because: "best fit in one rack".into(),
             ports: Vec::new(),
+            usage: None,
+            beside: None,
         }),
         past: vec![past],
         restarts: 1,
-        checkpoints: vec![checkpoint],
+        checkpoints: vec![checkpoint()],
         places: vec![CheckpointPlaces {
             epoch: Epoch(1),
             step: 100,
@@ -232,6 +239,7 @@ fn json_has_the_promised_keys_and_types() {
         "state",
         "step",
         "submitted_at",
+        "usage",
         "user",
         "workers",
     ];
@@ -384,6 +392,8 @@ fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
         unblock: "the end of job 37".into(),
         ahead: Some(45),
         evidence: Vec::new(),
+        turn: String::new(),
+        expected: None,
     });
     let says = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes that place first\n";
     assert!(behind.text.contains(says), "{}", behind.text);
@@ -399,6 +409,8 @@ fn why_and_masters_and_events_are_shown() {
         unblock: "when job 7 ends".into(),
         ahead: Some(0),
         evidence: vec!["3 nodes sim x2: 1 GPU free of 6".into()],
+        turn: String::new(),
+        expected: None,
     });
     let expected = "\
 job:         42 (pending)

@@ -72,6 +72,8 @@ pub struct AgentCore {
     pub(crate) incarnation: Option<u64>,
     pub(crate) session: Option<u64>,
     pub(crate) registered: bool,
+    /// The newest stream on which a leader has asked for what tasks use.
+    pub(crate) usage_session: Option<u64>,
     pub(crate) lease: Lease,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,
     /// Jobs that may have tasks which wait to be started.
@@ -110,6 +112,7 @@ impl AgentCore {
             incarnation: None,
             session: None,
             registered: false,
+            usage_session: None,
             lease: Lease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -175,6 +178,7 @@ impl AgentCore {
                 self.on_no_account(now_ms, &run, why, effects)
             }
             Input::HostLoad(load) => self.on_host_load(load),
+            Input::HostUsage(samples) => self.on_host_usage(samples),
             Input::Isolation(isolation) => self.on_isolation(isolation),
             Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),
             Input::Room(result) => self.on_fitness(Judge::Room, result),
@@ -341,12 +345,7 @@ impl AgentCore {
         };
         match &task.phase {
             Phase::Waiting(_) | Phase::Preparing(_) => {
-                let exit = TaskExit {
-                    code: -1,
-                    at_ms: now_ms,
-                    reason: format!("never started: {}", order.reason),
-                    node_fault: order.by_node,
-                };
+                let exit = never_started(now_ms, &order.reason, order.by_node);
                 self.record_exit(key, exit, effects);
             }
             Phase::Spawning(..) | Phase::Running { .. } => match &mut task.stop {
@@ -379,9 +378,11 @@ impl AgentCore {
         };
         let full_inventory = std::mem::take(&mut self.inventory_due);
         let events = if full_inventory {
-            self.events.clear();
+            let mut events = std::mem::take(&mut self.events);
+            events.retain(|event| matches!(event, TaskEvent::Usage(..)));
             self.inventory_at_ms = now_ms;
-            self.inventory()
+            events.extend(self.inventory());
+            events
         } else {
             std::mem::take(&mut self.events)
         };
@@ -415,6 +416,17 @@ impl AgentCore {
                 events: self.inventory(),
             },
         });
+    }
+}
+
+/// The end of a task that has had no process.
+pub(crate) fn never_started(at_ms: u64, why: &str, node_fault: bool) -> TaskExit {
+    TaskExit {
+        code: -1,
+        at_ms,
+        reason: format!("never started: {why}"),
+        node_fault,
+        usage: None,
     }
 }
 

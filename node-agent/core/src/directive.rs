@@ -49,6 +49,7 @@ impl AgentCore {
             }
         }
         self.lease.renew(now_ms, directive.lease_ms);
+        self.usage_session = directive.wants_usage.then_some(session);
         if let Some(learned) = self.masters.after(directive.cluster_id, directive.masters) {
             self.masters = learned.clone();
             effects.push(Effect::SaveMasters(learned));
@@ -228,6 +229,7 @@ impl AgentCore {
                 at_ms: now_ms,
                 reason: format!("never started: {refusal}"),
                 node_fault: true,
+                usage: None,
             };
             let ended = TaskInventory::Ended(exit);
             self.events.push(TaskEvent::State(key, ended));

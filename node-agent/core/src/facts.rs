@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{JobId, TaskEvent, TaskExit, TaskKey, TaskProgress};
+use berth_types::{HostUsage, JobId, TaskEvent, TaskExit, TaskKey, TaskProgress};
 
 use crate::core::{AgentCore, ask_to_stop};
 use crate::effect::Effect;
@@ -159,6 +159,7 @@ impl AgentCore {
                     at_ms: now_ms,
                     node_fault: fault.node_fault(),
                     reason: fault.to_string(),
+                    usage: None,
                 };
                 self.record_exit(key, exit, effects);
             }
@@ -234,11 +235,18 @@ impl AgentCore {
             Phase::Running { since_ms, .. } => since_ms,
             _ => exit.at_ms,
         };
+        // What its first process has not waited for is in the samples alone.
+        exit.usage = exit
+            .usage
+            .into_iter()
+            .chain(task.meter.host)
+            .reduce(HostUsage::at_least);
         task.phase = Phase::Ended(exit);
         let last_words = task.progress.is_some_and(|p| p.fresh);
         if last_words {
             self.report_progress();
         }
+        self.report_usage(key..=key);
         self.soil_gpus(key, effects);
         let departure = Departure {
             since_ms,

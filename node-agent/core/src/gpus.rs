@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::telemetry::GpuCondition;
-use berth_types::{GpuDigest, GpuShare, JobId, TaskExit, TaskKey};
+use berth_types::{GpuDigest, GpuShare, JobId, TaskKey};
 
-use crate::core::AgentCore;
+use crate::core::{AgentCore, never_started};
 use crate::effect::Effect;
 use crate::task::{Phase, Task, TaskMemo};
 
@@ -41,6 +41,10 @@ pub struct GpuFact {
     pub used_bytes: Option<u64>,
     /// Processes on it, if the driver lists them.
     pub processes: Option<Vec<GpuProcessFact>>,
+    /// True if it encodes or decodes video, which its utilisation does not count.
+    pub codes_video: bool,
+    /// Energy since the driver was loaded, if it says.
+    pub energy_mj: Option<u64>,
     /// The rest, for the leader.
     pub digest: Option<Box<GpuDigest>>,
 }
@@ -101,6 +105,11 @@ pub fn judge(fact: &GpuFact, needed: u64, tenants: &Tenants) -> Availability {
 }
 
 fn memory_is_free(fact: &GpuFact, tenants: &Tenants) -> Availability {
+    // Under WSL, or in a container, a driver lists no process. What is in use is then that of the tasks that run there.
+    let is_unlisted = fact.processes.as_ref().is_none_or(Vec::is_empty);
+    if is_unlisted && tenants.pids.values().any(|key| tenants.holds(*key)) {
+        return Availability::Free;
+    }
     let mut theirs = Some(0u64);
     let (mut foreign, mut drawn) = (0u64, 0u64);
     // Somebody else's, of which nobody knows how much memory it holds.
@@ -246,6 +255,7 @@ impl AgentCore {
 
     /// Something was seen of one.
     pub(crate) fn on_gpu(&mut self, gpu: u16, fact: GpuFact, effects: &mut Vec<Effect>) {
+        self.meter_gpu(gpu, &fact);
         let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) else {
             return;
         };
@@ -392,13 +402,7 @@ impl AgentCore {
             }
             Availability::Broken(why) => why,
         };
-        let exit = TaskExit {
-            code: -1,
-            at_ms: now_ms,
-            reason: format!("never started: {why}"),
-            node_fault: true,
-        };
-        self.record_exit(key, exit, effects);
+        self.record_exit(key, never_started(now_ms, &why, true), effects);
         false
     }
 

@@ -89,6 +89,7 @@ impl AgentCore {
             self.health.told_at_ms = now_ms;
             let digests = self.all_digests();
             self.events.extend(digests.map(TaskEvent::Gpu));
+            self.report_usage(..);
         }
         self.advance_checks(effects);
         self.tell_withheld();

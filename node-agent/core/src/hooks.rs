@@ -13,9 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::host::MAX_HOST_TEXT_BYTES;
-use berth_types::{
-    Epoch, Hook, HostReport, Isolation, JobId, LaunchTask, TaskEvent, TaskExit, TaskKey,
-};
+use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, LaunchTask, TaskEvent, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::Effect;
@@ -204,13 +202,7 @@ impl AgentCore {
     ) {
         self.attempts.stages.remove(&attempt);
         for key in self.waiting_of(attempt) {
-            let exit = TaskExit {
-                code: -1,
-                at_ms: now_ms,
-                reason: format!("never started: {why}"),
-                node_fault: true,
-            };
-            self.record_exit(key, exit, effects);
+            self.record_exit(key, crate::core::never_started(now_ms, why, true), effects);
         }
     }
 

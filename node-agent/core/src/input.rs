@@ -166,6 +166,8 @@ pub enum Input {
         /// Negative if it is behind.
         ahead_ms: i64,
     },
+    /// What the processes of tasks have used so far, with the memory that they have now.
+    HostUsage(Vec<(TaskKey, berth_types::HostUsage)>),
     /// Time passed; due at least every 100 ms for timely kills.
     Tick,
 }

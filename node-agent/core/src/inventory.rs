@@ -73,5 +73,6 @@ pub(crate) fn lost_with_keeper(at_ms: u64) -> TaskExit {
         at_ms,
         reason: "lost with the keeper".into(),
         node_fault: true,
+        usage: None,
     }
 }

@@ -35,6 +35,7 @@ mod pace;
 pub mod prepare;
 pub mod roster;
 pub mod task;
+mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};
 pub use effect::{Effect, StopSignal, TaskMessage};

@@ -14,6 +14,7 @@ use berth_types::{LaunchTask, LostNodeRule, TaskExit, TaskInventory, TaskProgres
 use serde::{Deserialize, Serialize};
 
 use crate::prepare::{DamagedCheckpoint, Prepared};
+use crate::usage::Meter;
 
 /// What the agent must know of a running task after its own restart; the keeper holds it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,6 +131,7 @@ pub(crate) struct Task {
     pub(crate) warned: bool,
     /// It could start but for its GPUs, since then.
     pub(crate) gpu_wait_since_ms: Option<u64>,
+    pub(crate) meter: Meter,
 }
 
 impl Task {
@@ -144,6 +146,7 @@ impl Task {
             damaged: Vec::new(),
             warned: false,
             gpu_wait_since_ms: None,
+            meter: Meter::default(),
         }
     }
 

@@ -49,6 +49,7 @@ use crate::task::output;
 use crate::task::retention::{self, Retention};
 use crate::task::socket::{self, Claim, Outbox};
 use crate::task::stacks::{self, ByItself};
+use crate::task::usage::Sampler;
 use crate::task::warn;
 
 /// Checkpoints verified at once: hashing takes a core each.
@@ -96,6 +97,7 @@ pub(crate) struct Agent {
     /// Read from a driver; none if they are declared.
     pub(crate) gpus: Option<Gpus>,
     pub(crate) counts: Counts,
+    pub(super) sampler: Sampler,
     /// Most processes of one task.
     pub(crate) task_pids: u64,
     hooks: crate::config::Hooks,
@@ -162,6 +164,7 @@ impl Agent {
             writers,
             gpus,
             counts: Counts::default(),
+            sampler: Sampler::default(),
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
@@ -272,6 +275,7 @@ impl Agent {
         let layout = self.layout.clone();
         tokio::task::spawn_blocking(move || steps::sweep(&layout));
         tracing::info!(%isolation, "tasks are held together by");
+        self.sampler.set_group(&group);
         if let Some(gpus) = &mut self.gpus {
             gpus.set_group(group);
         }

@@ -206,6 +206,7 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
         at_ms: agent.clock.now_ms(),
         reason,
         node_fault,
+        usage: None,
     };
     record(agent, launch.key, exit);
 }

@@ -139,6 +139,7 @@ impl EventLoop {
         self.watchdog.turned();
         self.agent.feed(Input::Tick);
         self.agent.retire_directories();
+        self.agent.sampler.tick(&self.agent.core, &self.out);
         if started.elapsed() >= READY_AFTER {
             self.agent.tell_ready("looking for a master");
         }

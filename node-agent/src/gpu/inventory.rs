@@ -398,6 +398,8 @@ impl Gpus {
                 nvlinks_up: links.and(reading.nvlink).map(|links| links.up.into()),
                 ..digest(&reading, self.gpus.get(at))
             })),
+            energy_mj: reading.energy_mj,
+            codes_video: reading.encoder_util_pct.max(reading.decoder_util_pct) > Some(0),
         };
         let condition = reading.condition;
         self.tell_change(at, condition, "by its last reading");

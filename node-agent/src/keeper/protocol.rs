@@ -4,7 +4,7 @@
 //! task's memo is opaque to the keeper.
 
 use berth_codec::Layout;
-use berth_types::{Isolation, TaskExit, TaskKey};
+use berth_types::{HostUsage, Isolation, TaskExit, TaskKey};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -176,6 +176,9 @@ pub struct ExitRecord {
     pub reason: String,
     /// The node is to blame.
     pub node_fault: bool,
+    /// What its first process has used, with those that it has waited for.
+    #[serde(default)]
+    pub usage: Option<HostUsage>,
 }
 
 impl From<TaskExit> for ExitRecord {
@@ -187,6 +190,7 @@ impl From<TaskExit> for ExitRecord {
             at_ms: exit.at_ms,
             reason,
             node_fault: exit.node_fault,
+            usage: exit.usage,
         }
     }
 }
@@ -198,6 +202,7 @@ impl From<ExitRecord> for TaskExit {
             at_ms: exit.at_ms,
             reason: exit.reason,
             node_fault: exit.node_fault,
+            usage: exit.usage,
         }
     }
 }

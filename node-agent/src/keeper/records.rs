@@ -304,6 +304,7 @@ mod tests {
             at_ms: 5,
             reason: "why".into(),
             node_fault: true,
+            usage: None,
         }
     }
 

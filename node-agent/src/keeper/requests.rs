@@ -1,7 +1,5 @@
 //! What the keeper does on each request, and when a task ends.
 
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use berth_types::TaskKey;
@@ -19,6 +17,7 @@ use crate::keeper::protocol::{
 use crate::keeper::records::Record;
 use crate::keeper::server::{Held, HeldPhase, Keeper, RunningTask, Source};
 use crate::keeper::spawn;
+use crate::task::usage;
 
 /// Longest lease and grace taken seriously; keeps clock arithmetic in range.
 const MOST_MS: u64 = 365 * 24 * 3600 * 1000;
@@ -231,10 +230,11 @@ impl Keeper {
         }
         // Before it is reaped, so that its number cannot be another group's.
         let _ = kill_process_group(pid, Signal::KILL);
-        let mut exit = match waitpid(Some(pid), WaitOptions::NOHANG) {
-            Ok(Some((_, status))) => {
-                spawn::exit_record(ExitStatus::from_raw(status.as_raw()), wall_ms())
-            }
+        let mut exit = match usage::reap(pid) {
+            Ok(Some((status, used))) => ExitRecord {
+                usage: Some(used),
+                ..spawn::exit_record(status, wall_ms())
+            },
             Ok(None) => return,
             Err(error) => node_fault(&format!("its status cannot be read: {error}")),
         };
@@ -390,5 +390,6 @@ fn node_fault(reason: &str) -> ExitRecord {
         at_ms: wall_ms(),
         reason: reason.to_owned(),
         node_fault: true,
+        usage: None,
     }
 }

@@ -465,6 +465,7 @@ fn settle(remembered: BTreeMap<TaskKey, Remembered>) -> BTreeMap<TaskKey, Held> 
         at_ms,
         reason: "lost with the keeper".into(),
         node_fault: true,
+        usage: None,
     };
     remembered
         .into_iter()

@@ -34,6 +34,7 @@ pub fn spawn(
         at_ms: now_ms,
         reason: what,
         node_fault: true,
+        usage: None,
     };
     let stdin = null
         .try_clone()
@@ -101,6 +102,7 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
             at_ms: now_ms,
             reason,
             node_fault,
+            usage: None,
         };
     }
     let program = &request.program;
@@ -146,6 +148,7 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
         at_ms: now_ms,
         reason,
         node_fault,
+        usage: None,
     }
 }
 
@@ -173,6 +176,7 @@ pub fn exit_record(status: ExitStatus, at_ms: u64) -> ExitRecord {
         at_ms,
         reason,
         node_fault: false,
+        usage: None,
     }
 }
 

@@ -9,4 +9,5 @@ pub(crate) mod results;
 pub(crate) mod retention;
 pub(crate) mod socket;
 pub(crate) mod stacks;
+pub(crate) mod usage;
 pub(crate) mod warn;

@@ -8,6 +8,8 @@
 
 use std::collections::VecDeque;
 
+use serde::{Deserialize, Serialize};
+
 /// Gaps that are remembered of a pool.
 const MOST: usize = 256;
 /// Gaps that have to be known before they count.
@@ -18,22 +20,31 @@ const LEAST_MS: u64 = 30_000;
 const BOOT_COST: u64 = 2;
 
 /// Times between a node of a pool becoming idle and somebody needing one.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Gaps {
     seen_ms: VecDeque<u64>,
     /// Since when nodes had been idle that were given back and not yet missed.
     gone_since_ms: VecDeque<u64>,
+    #[serde(skip)]
+    has_news: bool,
 }
 
 impl Gaps {
     /// A node that had been idle since then is needed.
     pub(super) fn used(&mut self, since_ms: u64, now_ms: u64) {
         push(&mut self.seen_ms, now_ms.saturating_sub(since_ms));
+        self.has_news = true;
     }
 
     /// A node that had been idle since then is given back.
     pub(super) fn gone(&mut self, since_ms: u64) {
         push(&mut self.gone_since_ms, since_ms);
+        self.has_news = true;
+    }
+
+    /// True if it has changed since this was asked last.
+    pub(super) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
     }
 
     /// One more node is asked for: whichever was given back last would have been of use.

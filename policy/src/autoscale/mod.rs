@@ -6,7 +6,7 @@
 //! back, down to the pool's least size.
 //!
 //! With `learn=yes`, a pool learns how soon its idle nodes are needed again, and gives them back once another boot is cheaper than
-//! waiting for that, no later than after `idle` seconds; `gaps` tells how. It is kept by the leader only.
+//! waiting for that, no later than after `idle` seconds; `gaps` tells how.
 //!
 //! With `consolidate=yes`, jobs move together where that lets a node go; `consolidate` tells when.
 //!
@@ -22,9 +22,11 @@ mod gaps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_planner::Notes;
 use berth_planner::PlanLimits;
 use berth_planner::WhatIf;
 use berth_planner::policy::{Action, Backfill, Policy, Pool, Proposal, ProposedBundle, Rest, View};
+use berth_planner::policy::{Foreseen, Note};
 use berth_planner::{Node, State};
 use berth_types::{NodeId, NodeState};
 use rand_chacha::ChaCha8Rng;
@@ -32,6 +34,9 @@ use rand_chacha::ChaCha8Rng;
 use crate::options::{NameError, Options};
 use consolidate::Spare;
 use gaps::Gaps;
+
+/// The subject of its notes.
+const POOLS: &str = "pools";
 
 /// Sizes of pools around a policy.
 pub struct Autoscale {
@@ -211,6 +216,28 @@ impl Autoscale {
 impl Policy for Autoscale {
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn recall(&mut self, notes: &Notes) {
+        if let Some(gaps) = &mut self.gaps {
+            gaps.extend(
+                crate::notes::read(notes, POOLS).map(|(pool, known)| (pool.to_owned(), known)),
+            );
+        }
+        self.inner.recall(notes);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        for (pool, gaps) in self.gaps.iter_mut().flatten() {
+            if gaps.take_news() {
+                news.push(crate::notes::write(POOLS, pool, gaps));
+            }
+        }
+        self.inner.note(news) || self.gaps.is_some()
+    }
+
+    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+        self.inner.foresee(view)
     }
 
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {

@@ -24,6 +24,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::Job;
+use berth_planner::Notes;
+use berth_planner::policy::Note;
 use berth_planner::policy::{Backfill, Policy, Proposal, ProposedBundle, View};
 use berth_types::{JobId, NodeId};
 use rand_chacha::ChaCha8Rng;
@@ -202,6 +204,15 @@ fn met(view: &View) -> (u64, usize) {
 impl Policy for Flow {
     fn name(&self) -> &str {
         "flow"
+    }
+
+    fn recall(&mut self, notes: &Notes) {
+        self.worth.priors.recall(notes);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        self.worth.priors.note(news);
+        true
     }
 
     fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {

@@ -87,7 +87,7 @@ type Offer = (String, u32, Vec<u32>, (f64, f64));
 /// Knows what configurations are worth.
 #[derive(Clone, Debug, Default)]
 pub struct Worth {
-    priors: Priors,
+    pub(super) priors: Priors,
     history: History,
     speeds: BTreeMap<JobId, Speeds>,
     kinds: Vec<Offer>,

@@ -11,12 +11,16 @@ use rand_chacha::rand_core::SeedableRng;
 
 use super::{Both, Clock};
 use crate::flow::{Prospect, carry_out, choose_from};
-use crate::learned::{Card, Examined, Learned, Order, correct, explain};
+use crate::learned::{
+    Card, Examined, Learned, Order, Weighed, correct, explain, features, urgency,
+};
 
 /// A round whose features are so many deviations from those of training is unfamiliar.
 const MOST_DISTANCE: f64 = 4.0;
 /// Share of what all jobs' shares are worth that a single decision may give away.
 const MOST_REGRET: f64 = 0.1;
+/// Logarithm of the factor between two urgencies that no training should turn around.
+const FAR: f64 = 3.0;
 /// One in so many of its wishes may break a hard rule: the state it saw is a moment old.
 const REFUSED: usize = 10;
 /// Most jobs that it explains in a round; those about which the policies differ come first.
@@ -28,6 +32,7 @@ const TRIAL: PlanLimits = PlanLimits {
     max_node_checks: 1_000_000,
     explain: false,
     patience_ms: 600_000,
+    keep_notes: false,
 };
 
 /// What the learned policy is asked.
@@ -96,7 +101,7 @@ pub(super) struct Considered<'v> {
     /// Of GPUs, by kind.
     prices: Vec<f64>,
     sizes: Vec<ProposedBundle>,
-    weighed: Vec<(JobId, f64)>,
+    weighed: Vec<Weighed>,
     proposal: Proposal,
 }
 
@@ -105,6 +110,7 @@ pub(super) fn consider<'v>(
     learned: &mut Learned,
     order: &mut Order,
     card: Option<&Card>,
+    is_due: bool,
     asked: &Asked<'v>,
 ) -> Option<Result<Considered<'v>, Fallback>> {
     let began_ms = (asked.clock)();
@@ -115,11 +121,13 @@ pub(super) fn consider<'v>(
         is_free,
         &mut ChaCha8Rng::seed_from_u64(asked.view.seed),
     );
+    (is_due || learned.has_sized()).then_some(())?;
     let examined = learned.examine(asked.view, order, is_free)?;
+    let mut numbers = examined.scores.iter().chain(learned.order_weights());
     let fallback = match card {
         None => Some(Fallback::Artifact),
         _ if asked.since(began_ms) > asked.deadline_ms => Some(Fallback::Deadline),
-        _ if examined.scores.iter().any(|score| !score.is_finite()) => Some(Fallback::NotFinite),
+        _ if numbers.any(|number| !number.is_finite()) => Some(Fallback::NotFinite),
         // A network that says nothing has learned nothing, so nothing is unlike it.
         Some(_) if examined.scores.iter().all(|score| *score == 0.0) => None,
         Some(card) => {
@@ -185,6 +193,7 @@ pub(super) fn conclude(
             ours = trial.plan(asked.view, &proposal, &TRIAL);
         },
     );
+    let given_away = given_away.max(out_of_turn(&weighed));
     let fallback = if took_ms + asked.since(began_ms) > asked.deadline_ms {
         Some(Fallback::Deadline)
     } else if ours.stats.refused * REFUSED > proposal.bundles.len() {
@@ -203,7 +212,7 @@ pub(super) fn conclude(
     jobs.dedup();
     let differing = jobs.iter().filter(|id| ours.get(**id) != theirs.get(**id));
     let both = (&ours, &theirs);
-    let mut all = of_order(asked.view, &weighed, both);
+    let mut all = of_order(learned, asked.view, &weighed, both);
     all.extend(explained(
         learned, card, asked.view, &examined, &chosen, both,
     ));
@@ -231,6 +240,26 @@ fn regret(prospects: &[Prospect], usual: &[Option<usize>], chosen: &[Option<usiz
     } else {
         0.0
     }
+}
+
+/// The share of the jobs that go before one which the rules hold to be far more urgent.
+fn out_of_turn(weighed: &[Weighed]) -> f64 {
+    let mut count = 0;
+    for alike in weighed.chunk_by(|a, b| a.rank == b.rank) {
+        // The best behind it, and what the network has made of that one.
+        let mut best: Option<&Weighed> = None;
+        for job in alike.iter().rev() {
+            let is_passed = |best: &Weighed| {
+                (best.urgency.plain - job.urgency.plain).min(job.urgency.score - best.urgency.score)
+                    > FAR
+            };
+            count += usize::from(best.is_some_and(is_passed));
+            best = best
+                .filter(|best| best.urgency.plain >= job.urgency.plain)
+                .or(Some(job));
+        }
+    }
+    count as f64 / weighed.len().max(1) as f64
 }
 
 fn deeds(plan: &Plan) -> Deeds {
@@ -266,11 +295,18 @@ fn words(deed: Option<&Deed>, job: &Job) -> String {
 
 /// Of jobs that have a size of their own, and need only their turn.
 fn of_order(
+    learned: &Learned,
     view: &View,
-    weighed: &[(JobId, f64)],
+    weighed: &[Weighed],
     (ours, theirs): (&Deeds, &Deeds),
 ) -> BTreeMap<JobId, PolicyExplanation> {
-    let explanation = |(number, (id, left_s)): (usize, &(JobId, f64))| {
+    let explanation = |(number, weighed): (usize, &Weighed)| {
+        let Weighed {
+            job: id,
+            left_s,
+            urgency,
+            ..
+        } = weighed;
         let job = view.state.jobs.get(id)?;
         let (deed, minutes) = (words(ours.get(id), job), (left_s / 60.0).ceil());
         let explanation = PolicyExplanation {
@@ -280,6 +316,13 @@ fn of_order(
                 "{deed}, as number {number} in the order; it is expected to run for {minutes} more min"
             ),
             configured: words(theirs.get(id), job),
+            score: urgency.score,
+            features: explain::contributions(
+                &urgency::NAMES,
+                learned.order_weights(),
+                &urgency.row,
+                None,
+            ),
             ..PolicyExplanation::default()
         };
         Some((*id, explanation))
@@ -333,7 +376,7 @@ fn explained(
                 option.gpus, examined.fleet.kinds[option.kind].gpu_model
             ),
             score: f64::from(examined.scores[row]),
-            features: explain::contributions(&weights, row_of, usual),
+            features: explain::contributions(&features::NAMES, &weights, row_of, usual),
             ..PolicyExplanation::default()
         };
         (job.id, explanation)

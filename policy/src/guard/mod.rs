@@ -7,7 +7,7 @@
 //!                 '--otherwise: a fallback, counted--> too many, or too much given away: a demotion to `shadow`
 //! ```
 //!
-//! The configured policy is always asked, so that it is up to date when it has to step in, in the same round. Nothing here
+//! The configured policy is asked whenever the learned one is judged, so that it can step in, in the same round. Nothing here
 //! weakens the planner: it checks every hard rule, whoever proposed. PURE, so a simulation runs the very same guard; the clock
 //! that measures decisions and the thread that lets both policies think at the same time are the shell's.
 
@@ -19,19 +19,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use berth_planner::Planner;
-use berth_planner::policy::{Fallback, Policy, Proposal, Verdict, View};
-use berth_planner::{Job, Rollout};
-use berth_types::{AttemptEnd, PolicyMode, SHIPPED};
+use berth_planner::policy::{Fallback, Foreseen, Note, Policy, Proposal, Verdict, View};
+use berth_planner::{Job, Notes};
+use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED};
 use rand_chacha::ChaCha8Rng;
 
-use crate::flow::FlowConfig;
-use crate::learned::{Artifact, Card, Learned, Order, shipped};
+use crate::learned::{Artifact, Learned, Order, shipped};
 use crate::priors::Priors;
 use decision::{Asked, Considered, Decision};
 use standing::Standing;
 
 /// Whoever was late or panicked is not asked again for so long: a round that waits for nothing delays every start.
 const REST_MS: u64 = 600_000;
+/// A judgement costs several rounds. Where there is only an order to decide, one comes no sooner than this, and later with many jobs.
+const JUDGED_EVERY_MS: u64 = 250;
 
 /// Milliseconds since any moment, for measuring.
 pub type Clock = Box<dyn Fn() -> u64 + Send>;
@@ -47,6 +48,8 @@ pub struct Guard {
     deadline_ms: u64,
     /// `None` while the learned policy is off.
     served: Option<Served>,
+    /// The same with the weights that are on trial, above both others.
+    candidate: Option<Served>,
 }
 
 /// The learned policy, as far as it is switched on.
@@ -54,7 +57,7 @@ struct Served {
     serial: u64,
     artifact: String,
     /// `None` if this binary cannot read the artifact.
-    card: Option<Card>,
+    loaded: Option<Artifact>,
     learned: Learned,
     /// Its order in the round at hand. That is decided in every round, and sizes only now and then.
     order: Order,
@@ -64,6 +67,8 @@ struct Served {
     /// When it decided last, if that counted.
     decided_ms: Option<u64>,
     rests_until_ms: u64,
+    /// Before this, its order is not judged again.
+    judged_from_ms: u64,
 }
 
 impl Guard {
@@ -75,6 +80,7 @@ impl Guard {
             both,
             deadline_ms,
             served: None,
+            candidate: None,
         }
     }
 
@@ -95,40 +101,183 @@ impl Policy for Guard {
 
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
         let rollout = Arc::clone(&view.state.rollout);
-        if rollout.stage.mode == PolicyMode::Off {
-            self.served = None;
-            return self.configured.propose(view, rng);
-        }
-        let served = self.served.get_or_insert_with(Served::new);
-        served.follow(&rollout);
-        let asked = Asked {
+        let stage = Some(&rollout.stage).filter(|stage| stage.mode != PolicyMode::Off);
+        let trial = rollout.trial.as_ref().map(|trial| &trial.stage);
+        Served::follow(&mut self.served, stage, view);
+        Served::follow(&mut self.candidate, trial, view);
+        let asked = |mode| Asked {
             view,
-            mode: &rollout.stage.mode,
+            mode,
             clock: &self.clock,
             both: &self.both,
             deadline_ms: self.deadline_ms,
         };
-        let (mut configured, mut considered) = (Proposal::default(), None);
-        (self.both)(
-            &mut || configured = self.configured.propose(view, rng),
-            &mut || considered = served.consider(&asked),
-        );
+        let mut proposal = match &mut self.served {
+            None => self.configured.propose(view, rng),
+            Some(served) => {
+                let asked = asked(&rollout.stage.mode);
+                let (mut configured, mut considered) = (Proposal::default(), None);
+                if rollout.stage.mode == PolicyMode::Live
+                    && served.decided_ms.is_some()
+                    && view.pools.is_empty()
+                {
+                    considered = served.consider(&asked);
+                    if considered.is_some() {
+                        configured = self.configured.propose(view, rng);
+                    }
+                } else {
+                    (self.both)(
+                        &mut || configured = self.configured.propose(view, rng),
+                        &mut || considered = served.consider(&asked),
+                    );
+                }
+                served.overlay(considered, &asked, configured)
+            }
+        };
+        if let Some((candidate, stage)) = self.candidate.as_mut().zip(trial) {
+            let (asked, demotion) = (
+                asked(&stage.mode),
+                proposal
+                    .verdict
+                    .take()
+                    .filter(|verdict| verdict.demotion.is_some()),
+            );
+            let considered = candidate.consider(&asked);
+            proposal = candidate.overlay(considered, &asked, proposal);
+            if let Some(verdict) = &mut proposal.verdict {
+                verdict.candidate = Some(stage.artifact.clone());
+                verdict.demotion = candidate.standing.demotion();
+            }
+            proposal.verdict = demotion.or(proposal.verdict);
+        }
+        proposal
+    }
+
+    fn recall(&mut self, notes: &Notes) {
+        self.configured.recall(notes);
+        (self.served, self.candidate) = (None, None);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        // Of two notes with one key the later counts, and the learned policy has seen every round.
+        let learns = self.configured.note(news);
+        let served = self.served.as_mut().or(self.candidate.as_mut());
+        served.is_some_and(|served| served.learned.note(news)) || learns
+    }
+
+    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+        let is_live = view.state.rollout.stage.mode == PolicyMode::Live;
+        match self
+            .served
+            .as_mut()
+            .filter(|served| is_live && served.decided_ms.is_some())
+        {
+            Some(served) => served
+                .caught(|served| served.learned.foresee(view))
+                .ok()
+                .flatten(),
+            // What the learned policy has foreseen holds no more.
+            None => self
+                .configured
+                .foresee(view)
+                .or_else(|| (!is_rules(self.configured.name())).then(Foreseen::new)),
+        }
+    }
+}
+
+/// The learned policy with weights of zero.
+const RULES: &str = "learned:weights=no";
+
+fn is_rules(name: &str) -> bool {
+    name.ends_with(RULES)
+}
+
+/// What a guard falls back on where this is configured, if it is the learned policy itself: its rules alone.
+pub fn rules_for(configured: &str) -> Option<String> {
+    let wrappers = configured.strip_suffix("learned")?;
+    let only_pools = wrappers
+        .split_terminator('+')
+        .all(|wrapper| wrapper.split(':').next() == Some("autoscale"));
+    only_pools.then(|| format!("{wrappers}{RULES}"))
+}
+
+impl Served {
+    fn new(notes: &Notes) -> Self {
+        let mut learned = Learned::of(&Artifact::untrained(), Priors::default());
+        learned.recall(notes);
+        Self {
+            serial: 0,
+            artifact: String::new(),
+            loaded: None,
+            learned,
+            order: Order::default(),
+            standing: Standing::default(),
+            trial: Planner::new(),
+            decided_ms: None,
+            rests_until_ms: 0,
+            judged_from_ms: 0,
+        }
+    }
+
+    /// Takes over what the rollout says now.
+    fn follow(slot: &mut Option<Self>, stage: Option<&PolicyStage>, view: &View) {
+        let Some(stage) = stage else {
+            *slot = None;
+            return;
+        };
+        let rollout = &view.state.rollout;
+        let served = slot.get_or_insert_with(|| Self::new(&view.state.notes));
+        if served.serial != rollout.serial {
+            served.serial = rollout.serial;
+            served.standing = Standing::default();
+            (served.decided_ms, served.judged_from_ms) = (None, 0);
+            // Whoever switches it on wants to see something.
+            served.learned.hurry();
+        }
+        if served.artifact == stage.artifact {
+            return;
+        }
+        served.artifact.clone_from(&stage.artifact);
+        served.loaded = match stage.artifact.as_str() {
+            SHIPPED => Some(shipped()),
+            version => (rollout.artifact(version)).and_then(|a| Artifact::read(&a.file).ok()),
+        };
+        served
+            .loaded
+            .iter()
+            .for_each(|artifact| served.learned.set_weights(artifact));
+    }
+
+    /// What is proposed once it has had its say, as far as it has one.
+    fn overlay(
+        &mut self,
+        considered: Option<Result<Considered<'_>, Fallback>>,
+        asked: &Asked<'_>,
+        configured: Proposal,
+    ) -> Proposal {
+        let view = asked.view;
         let (decision, verdict) = match considered {
-            Some(considered) => served.conclude(considered, &asked, &configured),
+            Some(considered) => self.conclude(considered, asked, &configured),
             None => (None, None),
         };
         let sizes = match decision {
             Some(decision) => decision.sizes,
-            None => served.failed(view),
+            None => self.failed(view),
         };
-        let own = served
+        let own = self
             .learned
-            .join(view, &std::mem::take(&mut served.order), sizes);
-        let wakes = [configured.wake_ms, own.wake_ms, served.learned.wake_ms()];
+            .join(view, &std::mem::take(&mut self.order), sizes);
+        let put_off_ms =
+            Some(self.judged_from_ms).filter(|ms| verdict.is_none() && *ms > view.now_ms);
+        let wakes = [
+            configured.wake_ms,
+            own.wake_ms,
+            self.learned.wake_ms(),
+            put_off_ms,
+        ];
         let wake_ms = wakes.into_iter().flatten().min();
-        let has_say = rollout.stage.mode.decides() && served.decided_ms.is_some();
-        let proposal = match &rollout.stage.mode {
-            _ if !has_say => configured,
+        let proposal = match asked.mode {
+            _ if !asked.mode.decides() || self.decided_ms.is_none() => configured,
             PolicyMode::Canary(canary) => merge::merged(view, canary, configured, own.bundles),
             _ => Proposal {
                 pools: configured.pools,
@@ -142,47 +291,6 @@ impl Policy for Guard {
             ..proposal
         }
     }
-}
-
-impl Served {
-    fn new() -> Self {
-        let untrained = Artifact::untrained();
-        Self {
-            serial: 0,
-            artifact: String::new(),
-            card: None,
-            learned: Learned::new(FlowConfig::default(), untrained.network, Priors::default()),
-            order: Order::default(),
-            standing: Standing::default(),
-            trial: Planner::new(),
-            decided_ms: None,
-            rests_until_ms: 0,
-        }
-    }
-
-    /// Takes over what the rollout says now.
-    fn follow(&mut self, rollout: &Rollout) {
-        if self.serial != rollout.serial {
-            self.serial = rollout.serial;
-            self.standing = Standing::default();
-            self.decided_ms = None;
-            // Whoever switches it on wants to see something.
-            self.learned.hurry();
-        }
-        let version = &rollout.stage.artifact;
-        if self.artifact == *version {
-            return;
-        }
-        self.artifact.clone_from(version);
-        let loaded = match version.as_str() {
-            SHIPPED => Some(shipped()),
-            _ => (rollout.artifact(version)).and_then(|a| Artifact::read(&a.file).ok()),
-        };
-        self.card = loaded.map(|Artifact { card, network }| {
-            self.learned.set_network(network);
-            card
-        });
-    }
 
     /// Asks the learned policy, if it is due.
     fn consider<'v>(&mut self, asked: &Asked<'v>) -> Option<Result<Considered<'v>, Fallback>> {
@@ -193,7 +301,8 @@ impl Served {
             decision::consider(
                 &mut served.learned,
                 &mut served.order,
-                served.card.as_ref(),
+                served.loaded.as_ref().map(|artifact| &artifact.card),
+                asked.view.now_ms >= served.judged_from_ms,
                 asked,
             )
         })
@@ -204,8 +313,8 @@ impl Served {
     fn caught<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<T, Fallback> {
         catch_unwind(AssertUnwindSafe(|| work(self))).map_err(|_| {
             // What it remembers may be half of something.
-            let network = self.learned.network().clone();
-            self.learned = Learned::new(FlowConfig::default(), network, Priors::default());
+            let artifact = self.loaded.clone().unwrap_or_else(Artifact::untrained);
+            self.learned = Learned::of(&artifact, Priors::default());
             self.trial = Planner::new();
             Fallback::Panic
         })
@@ -221,7 +330,10 @@ impl Served {
         let now_ms = asked.view.now_ms;
         let decision = considered.and_then(|considered| {
             self.caught(|served| {
-                let (learned, card) = (&served.learned, served.card.as_ref());
+                let (learned, card) = (
+                    &served.learned,
+                    served.loaded.as_ref().map(|artifact| &artifact.card),
+                );
                 let trial = &mut served.trial;
                 decision::conclude(considered, learned, card, trial, asked, configured)
             })
@@ -231,6 +343,7 @@ impl Served {
         if matches!(fallback, Some(Fallback::Deadline | Fallback::Panic)) {
             self.rests_until_ms = now_ms.saturating_add(REST_MS);
         }
+        self.judged_from_ms = now_ms + JUDGED_EVERY_MS + asked.view.state.jobs.len() as u64 / 10;
         self.standing.note(fallback, decision.regret);
         self.decided_ms = fallback.is_none().then_some(now_ms);
         let mut explained = std::mem::take(&mut decision.explained);
@@ -241,6 +354,7 @@ impl Served {
         }
         let verdict = Verdict {
             serial: self.serial,
+            candidate: None,
             fallback,
             jobs: decision.jobs,
             differing: decision.differing,

@@ -18,6 +18,8 @@ use super::usual::Usual;
 const MAX_BYTES: usize = 2 << 20;
 /// Name of the metadata's entry.
 const CARD: &str = "card";
+/// Before the names of the tensors for the order.
+const ORDER: &str = "order.";
 
 /// What has to be known of a network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -41,8 +43,10 @@ pub struct Card {
 pub struct Artifact {
     /// What has to be known of it.
     pub card: Card,
-    /// The weights.
+    /// For sizes.
     pub network: Network,
+    /// For the order.
+    pub order: Network,
 }
 
 /// Bytes that are no artifact for this binary.
@@ -97,13 +101,29 @@ impl Artifact {
                 ..Card::default()
             },
             network: Network::zeros(COUNT),
+            order: Network::zeros(super::urgency::COUNT),
         }
+    }
+
+    /// A network for the order that has nothing in it is left out, so that such a file is what it was before there was one.
+    fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
+        let order = Some((ORDER, &self.order)).filter(|(_, order)| !order.is_zero());
+        let tensors =
+            [("", &self.network)]
+                .into_iter()
+                .chain(order)
+                .flat_map(|(prefix, network)| {
+                    network
+                        .tensors()
+                        .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
+                });
+        tensors.collect()
     }
 
     /// Hash of the weights, in hexadecimal digits.
     pub fn hash(&self) -> String {
         let mut hasher = Sha256::new();
-        for (name, _, values) in self.network.tensors() {
+        for (name, _, values) in self.tensors() {
             hasher.update(name);
             hasher.update(bytes(values));
         }
@@ -121,13 +141,12 @@ impl Artifact {
             sha256: self.hash(),
         };
         let card = serde_json::to_string(&sealed).expect("strings and numbers are JSON");
-        let tensors = self.network.tensors();
-        let data = tensors
-            .each_ref()
-            .map(|(name, shape, values)| (*name, shape.clone(), bytes(values)));
+        let tensors = self.tensors().into_iter();
+        let data =
+            Vec::from_iter(tensors.map(|(name, shape, values)| (name, shape, bytes(values))));
         let views = data.iter().map(|(name, shape, bytes)| {
             let view = TensorView::new(Dtype::F32, shape.clone(), bytes);
-            (*name, view.expect("shapes are those of the weights"))
+            (name, view.expect("shapes are those of the weights"))
         });
         // One entry only: the format keeps no order among several.
         let metadata = [(CARD.to_owned(), card)].into_iter().collect();
@@ -164,20 +183,14 @@ impl Artifact {
                 "its card does not have {COUNT} means and deviations"
             )));
         }
-        let mut network = Network::zeros(COUNT);
-        let shapes = network.tensors().map(|(_, shape, _)| shape);
-        for ((name, weights), shape) in network.tensors_mut().into_iter().zip(shapes) {
-            let found = tensors
-                .tensor(name)
-                .map_err(|e| unreadable(e.to_string()))?;
-            if found.dtype() != Dtype::F32 || found.shape() != shape {
-                return Err(unreadable(format!("{name} is not {shape:?} of f32")));
-            }
-            for (weight, bytes) in weights.iter_mut().zip(found.data().as_chunks().0) {
-                *weight = f32::from_le_bytes(*bytes);
-            }
+        let mut artifact = Self {
+            card,
+            ..Self::untrained()
+        };
+        fill(&mut artifact.network, "", &tensors).map_err(unreadable)?;
+        if tensors.names().iter().any(|name| name.starts_with(ORDER)) {
+            fill(&mut artifact.order, ORDER, &tensors).map_err(unreadable)?;
         }
-        let artifact = Self { card, network };
         let found = artifact.hash();
         if found != sha256 {
             let (version, wanted) = (artifact.card.version, sha256);
@@ -189,6 +202,21 @@ impl Artifact {
         }
         Ok(artifact)
     }
+}
+
+fn fill(network: &mut Network, prefix: &str, tensors: &SafeTensors<'_>) -> Result<(), String> {
+    let shapes = network.tensors().map(|(_, shape, _)| shape);
+    for ((name, weights), shape) in network.tensors_mut().into_iter().zip(shapes) {
+        let name = format!("{prefix}{name}");
+        let found = tensors.tensor(&name).map_err(|e| e.to_string())?;
+        if found.dtype() != Dtype::F32 || found.shape() != shape {
+            return Err(format!("{name} is not {shape:?} of f32"));
+        }
+        for (weight, bytes) in weights.iter_mut().zip(found.data().as_chunks().0) {
+            *weight = f32::from_le_bytes(*bytes);
+        }
+    }
+    Ok(())
 }
 
 fn bytes(values: &[f32]) -> Vec<u8> {
@@ -209,6 +237,7 @@ mod tests {
                 *weight = f32::from(at) / 7.0 - 3.0;
             }
         }
+        artifact.order.linear[3] = 0.5;
         artifact.card.recipe = "berth-train \"train\"".into();
         artifact
     }

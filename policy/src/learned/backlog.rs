@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::View;
 use berth_planner::{Asked, Job};
-use berth_types::{AttemptPhase, JobId, MILLI};
+use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
 
-use super::durations::{Durations, Kind, Left, span};
+use super::durations::{Durations, Forecast, Kind, Left, span};
+use super::families::Families;
 use super::turn::Turn;
 use crate::changes::{Change, Changes};
 use crate::duration;
@@ -21,6 +22,7 @@ pub(super) struct Line {
     span: u8,
     priority: i32,
     asked: Asked,
+    share_gpus: Option<bool>,
 }
 
 #[derive(Clone, Debug)]
@@ -29,6 +31,7 @@ struct Entry {
     /// The spans before this one have been counted for it.
     counted: u8,
     line: Option<Line>,
+    waiting_milligpu: u64,
     /// Since when it has waited for its first start, if it does.
     since_ms: Option<u64>,
     /// How long it has waited for it, once that is over.
@@ -39,13 +42,18 @@ struct Entry {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Backlog {
     changes: Changes,
-    durations: Durations,
+    pub(super) durations: Durations,
+    pub(super) families: Families,
     entries: BTreeMap<JobId, Entry>,
     lines: BTreeMap<Line, BTreeSet<JobId>>,
     /// Jobs whose size or GPU model is there to be chosen.
     sized: BTreeSet<JobId>,
     /// Jobs whose attempt is being stopped.
     stopping: BTreeSet<JobId>,
+    /// Jobs that have shared their GPUs in the current attempt.
+    pub(super) sharing: BTreeSet<JobId>,
+    /// The sum over jobs that wait.
+    pub(super) waiting_milligpu: u64,
     /// By queue.
     turns: BTreeMap<String, Turn>,
     counted_ms: u64,
@@ -60,7 +68,8 @@ fn is_sized(job: &Job, view: &View) -> bool {
     group.resources.milligpu == MILLI
         && (group.gang || group.max_workers == 1)
         && !job.spec.start_now
-        && (group.max_workers > group.min_workers || reports())
+        && (group.max_workers > group.min_workers
+            || reports() && view.state.sharing(job) == Sharing::Off)
 }
 
 impl Backlog {
@@ -69,8 +78,14 @@ impl Backlog {
         changes.observe(view, |change| match change {
             // An array has no place of its own.
             Change::Is(job) if job.spec.array.is_some() => {}
-            Change::Is(job) => self.update(job, view),
-            Change::Ended(job, ran_ms) => self.remove(job, ran_ms),
+            Change::Is(job) => {
+                self.families.update(job, view);
+                self.update(job, view);
+            }
+            Change::Ended(job, ran_ms) => {
+                self.families.ended(job, ran_ms, view);
+                self.remove(job, ran_ms);
+            }
         });
         self.changes = changes;
         if view.now_ms.abs_diff(self.counted_ms) >= COUNT_EVERY_MS {
@@ -82,6 +97,20 @@ impl Backlog {
         }
     }
 
+    /// Begins anew with the next view, and keeps what it has learned.
+    pub(super) fn forget_jobs(&mut self) {
+        self.families.forget_jobs();
+        let (durations, families) = (
+            std::mem::take(&mut self.durations),
+            std::mem::take(&mut self.families),
+        );
+        *self = Self {
+            durations,
+            families,
+            ..Self::default()
+        };
+    }
+
     fn update(&mut self, job: &Job, view: &View) {
         let span = span(duration::worked_ms(job, view.now_ms));
         let is_met = self.entries.contains_key(&job.id) || job.element.is_some();
@@ -90,6 +119,7 @@ impl Backlog {
             kind: Kind::of(job, view),
             counted: span,
             line: None,
+            waiting_milligpu: 0,
             since_ms: None,
             waited_ms: 0,
         });
@@ -117,19 +147,32 @@ impl Backlog {
             kind: entry.kind,
             span,
             priority: job.spec.priority,
+            share_gpus: job.spec.share_gpus,
             asked: Asked::by(job, Some(job.spec.queue.as_str().into())),
         });
+        let milligpu = line.as_ref().map_or(0, |_| duration::asked_milligpu(job));
+        let before_milligpu = std::mem::replace(&mut entry.waiting_milligpu, milligpu);
         if let Some(before) = std::mem::replace(&mut entry.line, line.clone()) {
             self.leave(&before, job.id);
         }
+        self.waiting_milligpu -= before_milligpu;
+        self.waiting_milligpu += milligpu;
         if let Some(line) = line {
             self.lines.entry(line).or_default().insert(job.id);
         }
+        self.sort(job, view);
+    }
+
+    fn sort(&mut self, job: &Job, view: &View) {
         let stops = (job.attempt.as_ref())
             .is_some_and(|own| matches!(own.phase, AttemptPhase::Stopping(_)));
         for (set, belongs) in [
             (&mut self.sized, is_sized(job, view)),
             (&mut self.stopping, stops),
+            (
+                &mut self.sharing,
+                job.attempt.as_ref().is_some_and(|own| own.beside.is_some()),
+            ),
         ] {
             match belongs {
                 true => set.insert(job.id),
@@ -142,9 +185,11 @@ impl Backlog {
         let id = job.id;
         self.sized.remove(&id);
         self.stopping.remove(&id);
+        self.sharing.remove(&id);
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
+        self.waiting_milligpu -= entry.waiting_milligpu;
         if let Some(line) = &entry.line {
             self.leave(line, id);
         }
@@ -185,6 +230,7 @@ impl Backlog {
             turns: &mut self.turns,
             entries: &self.entries,
             sized: &self.sized,
+            families: &self.families,
         };
         (self.lines.values(), known)
     }
@@ -196,6 +242,7 @@ pub(super) struct Known<'b> {
     turns: &'b mut BTreeMap<String, Turn>,
     entries: &'b BTreeMap<JobId, Entry>,
     pub(super) sized: &'b BTreeSet<JobId>,
+    pub(super) families: &'b Families,
 }
 
 impl Known<'_> {
@@ -207,10 +254,21 @@ impl Known<'_> {
         };
         let since_ms = entry.since_ms.or(job.first_started_ms).unwrap_or(now_ms);
         let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + entry.waited_ms;
-        (
-            self.durations.forecast(&entry.kind).left(span(worked_ms)),
-            waited_ms as f64 / 1000.0,
-        )
+        let left = match self.families.left_s(job) {
+            Some(left_s) => Left::known(left_s),
+            None => self.durations.forecast(&entry.kind).left(span(worked_ms)),
+        };
+        (left, waited_ms as f64 / 1000.0)
+    }
+
+    /// How long jobs like it run.
+    pub(super) fn forecast(&mut self, job: &Job) -> Option<&Forecast> {
+        Some(self.durations.forecast(&self.entries.get(&job.id)?.kind))
+    }
+
+    /// Whose jobs that mostly rests on, and about how many of them.
+    pub(super) fn basis(&self, job: &Job) -> Option<(&'static str, u32)> {
+        self.durations.basis(&self.entries.get(&job.id)?.kind)
     }
 
     /// How long jobs of its queue would lately have waited at most in the order of their arrival, in seconds.

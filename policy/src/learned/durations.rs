@@ -6,20 +6,27 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::Job;
-use berth_planner::policy::View;
+use berth_planner::policy::{Note, View};
+use berth_planner::{Job, Notes};
+use serde::{Deserialize, Serialize};
 
+use crate::notes::{Memory, hash};
 use crate::{duration, history};
 
+/// The subject of its notes.
+const DURATIONS: &str = "durations";
+
 /// The last one ends after half a year.
-const SPANS: usize = 41;
+const SPANS: usize = 49;
 /// End of the first span.
-const FIRST_S: f64 = 16.0;
+const FIRST_S: f64 = 1.0;
+/// No end comes cheaper than so many seconds: a start takes its time, too.
+const LEAST_PER_END_S: f64 = 16.0;
 /// A wider kind counts as much as so many jobs of the narrower one.
 const LEAN: f32 = 4.0;
 /// Most jobs that count for a span; older ones fade.
 const MEMORY: f32 = 200.0;
-/// Most kinds remembered; the half that was not met for longest is forgotten then.
+/// Most kinds remembered.
 const MAX_KINDS: usize = 16_384;
 /// After so many ends, all forecasts are made anew. Those of a job's own kind are at each.
 const STALE_AFTER: u64 = 32;
@@ -37,17 +44,17 @@ pub(super) struct Kind {
 }
 
 /// Jobs that have reached each span, and those that have ended in it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Table {
-    reached: [f32; SPANS],
-    ended: [f32; SPANS],
-    met: u64,
+    /// Up to the last span that was reached.
+    spans: Vec<(f32, f32)>,
 }
 
 /// What may be expected of a job, by the span that it is in.
 #[derive(Clone, Debug)]
 pub(super) struct Forecast {
     left: [Left; SPANS],
+    hazard: [f32; SPANS],
 }
 
 /// Two measures of what is left of a job, as logarithms of seconds.
@@ -59,10 +66,21 @@ pub(super) struct Left {
     pub(super) per_end: f64,
 }
 
+impl Left {
+    /// Of a job that ends in so many seconds.
+    pub(super) fn known(left_s: f64) -> Self {
+        let left = left_s.max(LEAST_PER_END_S).ln();
+        Self {
+            mean: left,
+            per_end: left,
+        }
+    }
+}
+
 /// What is known of all kinds.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Durations {
-    tables: BTreeMap<u64, Table>,
+    tables: Memory<Table, MAX_KINDS>,
     forecasts: BTreeMap<Kind, Forecast>,
     ends: u64,
 }
@@ -81,14 +99,6 @@ fn start_of(span: usize) -> f64 {
     }
 }
 
-/// FNV-1a, which is the same in every build.
-fn hash(from: u64, bytes: &[u8]) -> u64 {
-    let bytes = bytes.iter().chain(&[0xff]);
-    bytes.fold(from, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-    })
-}
-
 impl Kind {
     /// Of this job, by what is known when it is first seen.
     pub(super) fn of(job: &Job, view: &View) -> Self {
@@ -105,7 +115,7 @@ impl Kind {
         let family = spec.labels.get("family").cloned();
         let family = family.unwrap_or_else(|| history::family(&spec.name));
         let size = duration::asked_milligpu(job).to_le_bytes();
-        let any = hash(0xcbf2_9ce4_8422_2325, b"");
+        let any = hash(0, b"");
         let user = hash(hash(any, b"user"), spec.user.as_bytes());
         let name = hash(user, family.as_bytes());
         let said = [expected.map(|(span, _)| span), limit].map(|span| span.unwrap_or(u8::MAX));
@@ -126,41 +136,64 @@ impl Kind {
 impl Durations {
     /// A job has run through these spans.
     pub(super) fn passed(&mut self, kind: &Kind, spans: std::ops::Range<u8>) {
-        spans.for_each(|span| self.count(kind, span, 0.0));
+        if !spans.is_empty() {
+            self.count(kind, spans, 0.0);
+        }
     }
 
     /// A job has ended in this span.
     pub(super) fn ended(&mut self, kind: &Kind, span: u8) {
         self.ends += 1;
-        self.count(kind, span, 1.0);
+        self.count(kind, span..span + 1, 1.0);
         self.forecasts.remove(kind);
         if self.ends.is_multiple_of(STALE_AFTER) || self.ends < STALE_AFTER {
             self.forecasts.clear();
         }
     }
 
-    fn count(&mut self, kind: &Kind, span: u8, ended: f32) {
-        let span = usize::from(span);
+    fn count(&mut self, kind: &Kind, spans: std::ops::Range<u8>, ends: f32) {
+        let spans = usize::from(spans.start)..usize::from(spans.end);
         for level in kind.levels {
-            let table = self.tables.entry(level).or_insert(Table {
-                reached: [0.0; SPANS],
-                ended: [0.0; SPANS],
-                met: 0,
-            });
-            let kept = (MEMORY / table.reached[span].max(MEMORY)).min(1.0);
-            table.reached[span] = table.reached[span] * kept + 1.0;
-            table.ended[span] = table.ended[span] * kept + ended;
-            table.met = self.ends;
+            let table = &mut self.tables.change(level).spans;
+            table.resize(table.len().max(spans.end), (0.0, 0.0));
+            for (reached, ended) in &mut table[spans.clone()] {
+                let kept = MEMORY / reached.max(MEMORY);
+                (*reached, *ended) = (*reached * kept + 1.0, *ended * kept + ends);
+            }
         }
-        if self.tables.len() > MAX_KINDS {
-            let mut met: Vec<(u64, u64)> = self
-                .tables
-                .iter()
-                .map(|(key, table)| (table.met, *key))
-                .collect();
-            let oldest = *met.select_nth_unstable(MAX_KINDS / 2).1;
-            self.tables.retain(|key, table| (table.met, *key) > oldest);
-        }
+    }
+
+    pub(super) fn note(&mut self, news: &mut Vec<Note>) {
+        self.tables.note(DURATIONS, news);
+    }
+
+    pub(super) fn recall(&mut self, notes: &Notes) {
+        self.tables.recall(DURATIONS, notes);
+        self.forecasts.clear();
+    }
+
+    /// Whose jobs the forecast of a kind mostly rests on, and about how many of them.
+    pub(super) fn basis(&self, kind: &Kind) -> Option<(&'static str, u32)> {
+        let names = [
+            "all jobs",
+            "jobs of its size",
+            "jobs of its user",
+            "jobs of its user and name",
+        ];
+        names
+            .into_iter()
+            .zip(kind.levels)
+            .rev()
+            .find_map(|(name, level)| {
+                let ended: f32 = self
+                    .tables
+                    .get(level)?
+                    .spans
+                    .iter()
+                    .map(|(_, ended)| ended)
+                    .sum();
+                (ended >= LEAN / 2.0).then_some((name, ended.round() as u32))
+            })
     }
 
     /// What may be expected of jobs of a kind.
@@ -174,17 +207,23 @@ impl Durations {
     }
 }
 
-fn hazards(tables: &BTreeMap<u64, Table>, kind: &Kind) -> [f64; SPANS] {
+fn hazards(tables: &Memory<Table, MAX_KINDS>, kind: &Kind) -> [f64; SPANS] {
     // Before anything is known: half of all jobs end within five minutes, and a few run for days, as in published traces.
-    let mut hazard: [f32; SPANS] = std::array::from_fn(|span| if span < 24 { 0.08 } else { 0.4 });
+    let mut hazard: [f32; SPANS] = std::array::from_fn(|span| match span {
+        ..9 => 0.01,
+        9..32 => 0.08,
+        _ => 0.4,
+    });
     for (at, level) in kind.levels.iter().enumerate() {
         if let Some((span, log_sd)) = kind.expected.filter(|_| at + 1 == kind.levels.len()) {
             hazard = around(span, f32::from(log_sd) / 100.0);
         }
-        if let Some(table) = tables.get(level) {
-            for (span, hazard) in hazard.iter_mut().enumerate() {
-                *hazard = (table.ended[span] + LEAN * *hazard) / (table.reached[span] + LEAN);
-            }
+        let spans = tables
+            .get(*level)
+            .into_iter()
+            .flat_map(|table| &table.spans);
+        for (hazard, (reached, ended)) in hazard.iter_mut().zip(spans) {
+            *hazard = (ended + LEAN * *hazard) / (reached + LEAN);
         }
     }
     hazard[kind.limit.map_or(SPANS - 1, usize::from)..].fill(1.0);
@@ -217,10 +256,27 @@ impl Forecast {
             }
             Left {
                 mean: f64::ln(time_s),
-                per_end: -rate.ln(),
+                per_end: (1.0 / rate).max(LEAST_PER_END_S).ln(),
             }
         });
-        Self { left }
+        Self {
+            left,
+            hazard: hazard.map(|hazard| hazard as f32),
+        }
+    }
+
+    /// The seconds within which this share of the jobs end that have run for so long.
+    pub(super) fn quantile_s(&self, worked_ms: u64, share: f64) -> f64 {
+        let (worked_s, mut alive) = (worked_ms as f64 / 1000.0, 1.0);
+        for span in usize::from(span(worked_ms))..SPANS {
+            let (from_s, to_s) = (start_of(span).max(worked_s), start_of(span + 1));
+            let ends = alive * f64::from(self.hazard[span]);
+            if ends > 0.0 && alive - ends <= 1.0 - share {
+                return from_s - worked_s + (to_s - from_s).max(0.0) * (alive - 1.0 + share) / ends;
+            }
+            alive -= ends;
+        }
+        start_of(SPANS)
     }
 
     /// Of a job in this span.
@@ -298,9 +354,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
-        let mut durations = Durations::default();
-        (1..20_000).for_each(|name| durations.ended(&kind(name, name), 0));
-        assert!(durations.tables.len() <= MAX_KINDS && durations.tables.contains_key(&0));
+    fn four_of_five_jobs_end_between_the_quantiles() {
+        let (mut durations, kind) = (Durations::default(), kind(1, 1));
+        for minutes in 1..=100 {
+            learn(&mut durations, &kind, minutes * MINUTE_MS, 1);
+        }
+        let forecast = durations.forecast(&kind);
+        let [low, middle, high] = [0.1, 0.5, 0.9].map(|share| forecast.quantile_s(0, share) / 60.0);
+        assert!(
+            (8.0..12.0).contains(&low)
+                && (45.0..56.0).contains(&middle)
+                && (85.0..115.0).contains(&high),
+            "{low} {middle} {high}"
+        );
+        assert!(forecast.quantile_s(80 * MINUTE_MS, 0.5) < 25.0 * 60.0);
     }
 }

@@ -3,20 +3,24 @@
 use berth_types::PolicyFeature;
 
 use super::Usual;
-use super::features::NAMES;
 
 /// What each feature of a row adds to its score beyond what it adds usually, if features count this much. The strongest first;
 /// those that add nothing are left out.
-pub fn contributions(weights: &[f32], row: &[f32], usual: Option<&Usual>) -> Vec<PolicyFeature> {
+pub fn contributions(
+    names: &[&str],
+    weights: &[f32],
+    row: &[f32],
+    usual: Option<&Usual>,
+) -> Vec<PolicyFeature> {
     let added = |(at, (weight, value)): (usize, (&f32, &f32))| {
         let usual = usual.and_then(|usual| usual.mean.get(at)).copied();
         PolicyFeature {
-            name: NAMES[at].to_owned(),
+            name: names[at].to_owned(),
             value: f64::from(*value),
             moved: f64::from(weight * (value - usual.unwrap_or(0.0))),
         }
     };
-    let parts = weights.iter().zip(row).take(NAMES.len()).enumerate();
+    let parts = weights.iter().zip(row).take(names.len()).enumerate();
     let mut features: Vec<PolicyFeature> = parts.map(added).collect();
     features.retain(|feature| feature.moved != 0.0);
     features.sort_by(|a, b| b.moved.abs().total_cmp(&a.moved.abs()));
@@ -25,7 +29,7 @@ pub fn contributions(weights: &[f32], row: &[f32], usual: Option<&Usual>) -> Vec
 
 #[cfg(test)]
 mod tests {
-    use super::super::features::COUNT;
+    use super::super::features::{COUNT, NAMES};
     use super::*;
 
     #[test]
@@ -38,7 +42,7 @@ mod tests {
         };
         let mut row = [1.0; COUNT];
         (row[0], row[2], row[5]) = (2.0, 4.0, 9.0);
-        let parts = contributions(&weights, &row, Some(&usual));
+        let parts = contributions(&NAMES, &weights, &row, Some(&usual));
         let parts: Vec<(&str, f64)> = parts.iter().map(|p| (&*p.name, p.moved)).collect();
         assert_eq!(parts, [("gpus", -3.0), ("speed", 0.5)]);
     }

@@ -1,26 +1,33 @@
 //! `learned`: one policy for every kind of job. A round has two parts.
 //!
-//! The first decides order, evictions and places for jobs of a fixed size, by how long jobs like them have run on this cluster. Start
-//! reading at `order.rs`, then `urgency.rs` and `durations.rs`.
+//! The first decides order, evictions, places and neighbours for jobs of a fixed size, by how long jobs like them have run on this cluster
+//! and what they have used. Start reading at `order.rs`, then `ranking.rs`, [`urgency`] and `durations.rs`.
 //!
 //! The second gives elastic jobs, and those that report their speed, their sizes and GPU models: [`flow`](crate::flow) says what every
-//! configuration is worth. A network that was trained in the twin sees the same jobs ([`features`]) and scores each configuration; its
-//! worth is multiplied by e to the power of the score. The network's last layers begin at zero, so an untrained one decides like `flow`
-//! to the bit. Start reading at [`network`]; [`artifact`] is the file that it comes in. It is trained by `berth-train`.
+//! configuration is worth.
+//!
+//! Each part has a [`network`] that was trained in the twin. One scores jobs ([`urgency`]), the other configurations ([`features`]); an
+//! urgency or a worth is multiplied by e to the power of the score. Their last layers begin at zero, so that the rules alone decide then.
+//! [`artifact`] is the file that they come in. They are trained by `berth-train`.
 
 pub mod artifact;
 mod backlog;
 mod durations;
 pub mod explain;
+mod families;
 pub mod features;
 pub mod network;
 mod order;
+mod ranking;
+mod starts;
 mod turn;
-mod urgency;
+pub mod urgency;
 pub mod usual;
 
-use berth_planner::policy::{Action, Backfill, Policy, Proposal, ProposedBundle, Rest, View};
-use berth_planner::{CapacityCache, Job};
+use berth_planner::policy::{
+    Action, Backfill, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest, View,
+};
+use berth_planner::{CapacityCache, Job, Notes};
 use berth_types::{JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
@@ -35,11 +42,19 @@ use crate::options::{NameError, Options};
 use crate::packing::{LearnedPacking, Packer, Typical, Weights};
 use crate::priors::Priors;
 use backlog::Backlog;
+use network::MOST;
+pub(crate) use order::Weighed;
+use ranking::Ranking;
+use starts::Starts;
+use std::collections::BTreeSet;
+use urgency::Scales;
 
 /// The artifact that comes with the program.
 const SHIPPED: &[u8] = include_bytes!("shipped.safetensors");
-/// A score changes a worth by no more than e to this power, either way.
-const MOST: f32 = 2.0;
+/// What features count for the order stays for so long: it must not change with every job, or jobs would evict each other.
+const WEIGHTS_MS: u64 = 600_000;
+/// Most jobs that the network sees for that.
+const MAX_ROWS: usize = 64;
 
 /// The policy, with all that it has learned of its cluster.
 #[derive(Debug)]
@@ -51,6 +66,38 @@ pub struct Learned {
     /// There were jobs for `flow` when it looked last.
     had_sized: bool,
     network: Network,
+    order_network: Network,
+    scales: Scales,
+    /// When their weights were found.
+    weighed_ms: Option<u64>,
+    starts: Starts,
+    /// Those that the newest round has started.
+    started: BTreeSet<JobId>,
+    /// For sizes, and for the order.
+    pub probes: [Probe; 2],
+}
+
+/// Where a trainer reaches into one of the networks.
+#[derive(Clone, Debug, Default)]
+pub struct Probe {
+    /// Is added to what the network says that features count.
+    pub offset: Vec<f32>,
+    /// The rows that it saw last, with how many each job has. They are kept only while there is an offset.
+    pub seen: Option<(Vec<f32>, Vec<usize>)>,
+}
+
+impl Probe {
+    fn weights(&mut self, network: &Network, rows: &[f32], jobs: &[usize]) -> Vec<f32> {
+        let mut weights = network.weights(rows, jobs);
+        weights
+            .iter_mut()
+            .zip(&self.offset)
+            .for_each(|(weight, more)| *weight += more);
+        if !self.offset.is_empty() && !rows.is_empty() {
+            self.seen = Some((rows.to_vec(), jobs.to_vec()));
+        }
+        weights
+    }
 }
 
 /// A round before it is decided: what the heuristic makes of it, and what the network says of that.
@@ -78,20 +125,37 @@ impl Learned {
             flow: Flow::new(config, priors),
             had_sized: false,
             network,
+            order_network: Network::zeros(urgency::COUNT),
+            scales: Scales::default(),
+            weighed_ms: None,
+            starts: Starts::default(),
+            started: BTreeSet::new(),
+            probes: Default::default(),
         }
     }
 
-    /// With settings: `artifact` (a file; without it, the one that comes with the program) and those of `flow`.
+    /// With the weights of an artifact, and what is known of families of jobs.
+    pub fn of(artifact: &Artifact, priors: Priors) -> Self {
+        let mut learned = Self::new(FlowConfig::default(), artifact.network.clone(), priors);
+        learned.set_weights(artifact);
+        learned
+    }
+
+    /// With settings: `artifact` (a file; without it, the one that comes with the program), `weights` (`no` for the rules alone) and those of `flow`.
     ///
     /// # Errors
     /// If one does not hold.
     pub fn with(options: &mut Options) -> Result<Self, NameError> {
         let artifact = options.file("artifact", Artifact::read)?;
-        let network = artifact.unwrap_or_else(shipped).network;
+        let artifact = match options.flag("weights", true)? {
+            true => artifact.unwrap_or_else(shipped),
+            false => Artifact::untrained(),
+        };
         let config = FlowConfig::with(options)?;
         Ok(Self {
             packer: Packer::new(LearnedPacking::new(Weights::shipped(), options.typical())),
-            ..Self::new(config, network, Priors::default())
+            order_network: artifact.order,
+            ..Self::new(config, artifact.network, Priors::default())
         })
     }
 
@@ -101,8 +165,45 @@ impl Learned {
     }
 
     /// Decides by other weights from now on, and remembers what it knows.
-    pub fn set_network(&mut self, network: Network) {
-        self.network = network;
+    pub fn set_weights(&mut self, artifact: &Artifact) {
+        self.network = artifact.network.clone();
+        self.order_network = artifact.order.clone();
+        self.weighed_ms = None;
+    }
+
+    /// What each feature counts for the order now.
+    pub(crate) fn order_weights(&self) -> &[f32] {
+        &self.scales.weights
+    }
+
+    /// True if the second part has anything to decide.
+    pub(crate) fn has_sized(&self) -> bool {
+        !self.backlog.sized().is_empty()
+    }
+
+    fn weigh(&mut self, view: &View) {
+        let is_due = self
+            .weighed_ms
+            .is_none_or(|at_ms| view.now_ms.abs_diff(at_ms) >= WEIGHTS_MS);
+        if !is_due || view.state.pending.is_empty() || self.backlog.has_only_sized() {
+            return;
+        }
+        self.weighed_ms = Some(view.now_ms);
+        let gpus: u64 = view
+            .state
+            .shapes
+            .iter()
+            .map(|(shape, nodes)| u64::from(shape.gpu_count()) * u64::from(*nodes))
+            .sum();
+        self.scales.queue =
+            self.backlog.waiting_milligpu as f64 / (gpus.max(1) * u64::from(MILLI)) as f64;
+        let rows = Ranking::new(&mut self.backlog, view, self.scales, &|_| true).rows(MAX_ROWS);
+        let weights = self.probes[1].weights(
+            &self.order_network,
+            &rows,
+            &vec![1; rows.len() / urgency::COUNT],
+        );
+        self.scales.weights.copy_from_slice(&weights);
     }
 
     /// The next round is due at once.
@@ -128,7 +229,15 @@ impl Learned {
         rng: &mut ChaCha8Rng,
     ) -> Order {
         self.backlog.observe(view);
-        let mut order = order::decide(&mut self.backlog, &mut self.cache, view, &is_free);
+        self.weigh(view);
+        let mut order = order::decide(
+            &mut self.backlog,
+            &mut self.cache,
+            view,
+            self.scales,
+            &is_free,
+        );
+        self.started.clone_from(&order.started);
         self.pack(view, &mut order, rng);
         order
     }
@@ -172,7 +281,7 @@ impl Learned {
         };
         let (fleet, prospects) = self.flow.look(view, is_free, &order.taken)?;
         let (rows, jobs) = features::rows(&fleet, view.now_ms, &prospects);
-        let scores = self.network.scores(&rows, &jobs);
+        let scores = network::scores(&self.probes[0].weights(&self.network, &rows, &jobs), &rows);
         Some(Examined {
             fleet,
             prospects,
@@ -222,6 +331,36 @@ pub fn shipped() -> Artifact {
 impl Policy for Learned {
     fn name(&self) -> &str {
         "learned"
+    }
+
+    fn recall(&mut self, notes: &Notes) {
+        // Jobs that have ended under other leaders are in the notes already.
+        self.backlog.forget_jobs();
+        self.backlog.durations.recall(notes);
+        self.backlog.families.recall(notes);
+        self.starts.recall(notes);
+        self.flow.recall(notes);
+    }
+
+    fn note(&mut self, news: &mut Vec<Note>) -> bool {
+        self.backlog.durations.note(news);
+        self.backlog.families.note(news);
+        self.starts.note(news);
+        self.flow.note(news)
+    }
+
+    fn foresee(&mut self, view: &View) -> Option<Foreseen> {
+        self.starts.is_due(view).then_some(())?;
+        self.starts.settle(view);
+        let waits = |job: &Job| !self.started.contains(&job.id);
+        let capacity = self.cache.take(&view.state);
+        let foreseen = self.starts.foresee(
+            view,
+            Ranking::new(&mut self.backlog, view, self.scales, &waits),
+            &capacity,
+        );
+        self.cache.put_back(capacity);
+        Some(foreseen)
     }
 
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {

@@ -13,6 +13,9 @@
 /// Width of the embedding.
 pub const HIDDEN: usize = 16;
 
+/// A score changes a worth or an urgency by no more than e to this power, either way.
+pub(super) const MOST: f32 = 2.0;
+
 /// The weights.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Network {
@@ -38,6 +41,11 @@ impl Network {
             turn: vec![0.0; features * HIDDEN],
             linear: vec![0.0; features],
         }
+    }
+
+    /// True if nothing is in it.
+    pub fn is_zero(&self) -> bool {
+        *self == Self::zeros(self.features)
     }
 
     /// Scores of all rows of a set. `jobs` has the number of rows of each job; every job counts the same.
@@ -107,7 +115,7 @@ pub fn shares(jobs: &[usize]) -> impl Iterator<Item = f32> {
     jobs.iter().map(move |rows| 1.0 / (*rows * busy) as f32)
 }
 
-fn dot(a: &[f32], b: &[f32]) -> f32 {
+pub(super) fn dot(a: &[f32], b: &[f32]) -> f32 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 

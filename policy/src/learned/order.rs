@@ -3,16 +3,19 @@
 //! Jobs are taken by priority and then by urgency. One that does not fit may take the place of running jobs that have
 //! a lower priority, or are far less urgent and have saved. If there are none and it has waited long, the planner promises it a place.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+mod pairs;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{CapacityCache, Job, ShapeId};
-use berth_types::{AttemptEnd, JobId, MILLI, NodeId};
+use berth_types::{AttemptEnd, JobId, NodeId};
 
-use super::backlog::{Backlog, Known};
-use super::urgency::urgency;
+use super::backlog::Backlog;
+use super::ranking::{Head, PATIENCE_S, Ranking, Tier};
+use super::urgency::{Scales, Urgency};
 use crate::clearing::{Clearing, Scratch};
 use crate::preempt::{MAX_PLACED, bundle};
 use crate::{duration, flow};
@@ -25,13 +28,6 @@ const MAX_VICTIMS: usize = 4_096;
 const LOOK_AGAIN_MS: u64 = 120_000;
 /// For so long a job waits for elastic ones to shrink, before it evicts others.
 const SHRINKING_S: f64 = 120.0;
-/// A job that has waited so long for its first start is promised a place.
-const PATIENCE_S: f64 = 900.0;
-/// A job is overdue once it has waited so many times as long as any would have in the order of arrival.
-const OVERDUE: f64 = 1.5;
-/// But not before so many seconds for its first start, and for a later one.
-const OVERDUE_S: f64 = 3_600.0;
-const OVERDUE_AGAIN_S: f64 = 86_400.0;
 /// A job evicts only those that are less than half as urgent.
 const MARGIN: f64 = std::f64::consts::LN_2;
 /// A job runs at least so long before it is evicted for speed, and so many times as long as its start takes.
@@ -54,58 +50,23 @@ pub struct Order {
     pub(super) started: BTreeSet<JobId>,
     /// Jobs for which elastic ones may have to shrink.
     pub(super) blocked: BTreeSet<JobId>,
-    /// The jobs that were looked at, in their order, with the seconds that each is expected to have left.
-    pub(crate) weighed: Vec<(JobId, f64)>,
+    /// The jobs that were looked at, in their order.
+    pub(crate) weighed: Vec<Weighed>,
+    /// Jobs that stop, move or get a neighbour.
+    pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
 }
 
-/// What comes before urgency; the last goes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tier {
-    /// It could take the nodes that are being gathered for a gang.
-    Behind,
-    /// A gang of several nodes that has waited for a while. It is in no way of jobs for one node, which are many and take little.
-    Gathers,
-    Usual,
-    /// It has waited far longer than it would have in the order of arrival.
-    Overdue,
+/// A job that was looked at.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Weighed {
+    pub(crate) job: JobId,
+    /// What it is expected to have left.
+    pub(crate) left_s: f64,
+    pub(crate) urgency: Urgency,
+    /// What comes before that.
+    pub(crate) rank: (i32, Tier),
 }
-
-/// The first job of a line.
-struct Head<'v> {
-    job: &'v Job,
-    tier: Tier,
-    urgency: f64,
-    left_s: f64,
-    waited_s: f64,
-    line: usize,
-}
-
-impl Ord for Head<'_> {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (self.job.spec.priority.cmp(&other.job.spec.priority))
-            .then(self.tier.cmp(&other.tier))
-            .then(match self.tier {
-                Tier::Gathers | Tier::Overdue => self.waited_s.total_cmp(&other.waited_s),
-                Tier::Behind | Tier::Usual => self.urgency.total_cmp(&other.urgency),
-            })
-            .then(other.job.id.cmp(&self.job.id))
-    }
-}
-
-impl PartialOrd for Head<'_> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Head<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        self.job.id == other.job.id
-    }
-}
-
-impl Eq for Head<'_> {}
 
 /// A running job that may be evicted for a higher priority.
 struct Victim<'v> {
@@ -117,11 +78,9 @@ struct Victim<'v> {
 
 struct Round<'v, 'r> {
     view: &'v View,
-    known: Known<'r>,
-    /// The most that one node has.
-    node_milligpu: u64,
-    /// Queues in which a gang [gathers](Tier::Gathers) nodes.
-    gathering: BTreeSet<&'v str>,
+    ranking: Ranking<'v, 'r>,
+    /// Running jobs that would take a guest, by workers and the GPUs of each; found when first needed.
+    hosts: Option<pairs::Hosts<'v>>,
     is_free: &'r dyn Fn(&Job) -> bool,
     scratch: Scratch<'v>,
     /// The least urgent first; found when first needed.
@@ -140,9 +99,10 @@ pub(super) fn decide(
     backlog: &mut Backlog,
     cache: &mut CapacityCache,
     view: &View,
+    scales: Scales,
     is_free: &dyn Fn(&Job) -> bool,
 ) -> Order {
-    if view.state.pending.is_empty() || backlog.has_only_sized() {
+    if view.state.pending.is_empty() && backlog.sharing.is_empty() || backlog.has_only_sized() {
         return Order::default();
     }
     let job = |id: &JobId| view.state.jobs.get(id);
@@ -152,13 +112,11 @@ pub(super) fn decide(
     let surplus =
         |job: &Arc<Job>| duration::held_milligpu(job).saturating_sub(duration::asked_milligpu(job));
     let surplus_milligpu = backlog.sized().iter().filter_map(job).map(surplus).sum();
-    let node_gpus = view.state.nodes.values().map(|node| node.gpus.len()).max();
-    let (lines, known) = backlog.lines();
+    let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
     let mut round = Round {
         view,
-        known,
-        node_milligpu: node_gpus.unwrap_or(0) as u64 * u64::from(MILLI),
-        gathering: BTreeSet::new(),
+        ranking: Ranking::new(backlog, view, scales, is_free),
+        hosts: None,
         is_free,
         scratch,
         victims: None,
@@ -167,16 +125,16 @@ pub(super) fn decide(
         failed: BTreeSet::new(),
         order: Order::default(),
     };
-    let mut lines = Vec::from_iter(lines.map(BTreeSet::iter));
-    let heads = (lines.iter_mut().enumerate()).filter_map(|(at, jobs)| round.head(at, jobs));
-    let heads = Vec::from_iter(heads);
-    let mut heads = BinaryHeap::from_iter(heads.into_iter().map(|head| round.behind(head)));
     let mut blocked = 0;
-    while let Some(head) = heads.pop() {
-        round.order.weighed.push((head.job.id, head.left_s));
-        if round.start(&head) {
-            let next = round.head(head.line, &mut lines[head.line]);
-            heads.extend(next.map(|next| round.behind(next)));
+    while let Some(head) = round.ranking.pop() {
+        round.order.weighed.push(Weighed {
+            job: head.job.id,
+            left_s: head.left_s,
+            urgency: head.urgency,
+            rank: (head.job.spec.priority, head.tier),
+        });
+        if round.start(&head) || round.start_beside(&head) {
+            round.ranking.follow(&head);
         } else {
             blocked += 1;
             round.block(&head);
@@ -188,6 +146,12 @@ pub(super) fn decide(
             break;
         }
     }
+    sharing.into_iter().for_each(|job| round.review_pair(job));
+    round
+        .ranking
+        .wake_ms
+        .into_iter()
+        .for_each(|at_ms| round.wake_at(at_ms));
     cache.put_back(round.scratch.into_capacity());
     round.order
 }
@@ -195,65 +159,6 @@ pub(super) fn decide(
 impl<'v> Round<'v, '_> {
     fn wake_at(&mut self, at_ms: u64) {
         self.order.wake_ms = Some(self.order.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
-    }
-
-    /// The next job of a line that could start.
-    fn head<'j>(
-        &mut self,
-        line: usize,
-        jobs: &mut impl Iterator<Item = &'j JobId>,
-    ) -> Option<Head<'v>> {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
-        for job in jobs.filter_map(|id| state.jobs.get(id)) {
-            if job.not_before_ms > now_ms {
-                self.wake_at(job.not_before_ms);
-            } else if (self.is_free)(job) && !state.reservations.contains_key(&job.id) {
-                let (left, waited_s) = self.known.of(job, now_ms);
-                let urgency = urgency(job, left, waited_s);
-                let tier = self.tier(job, waited_s);
-                return Some(Head {
-                    job,
-                    tier,
-                    urgency,
-                    left_s: left.mean.exp(),
-                    waited_s,
-                    line,
-                });
-            }
-        }
-        None
-    }
-
-    fn tier(&mut self, job: &'v Job, waited_s: f64) -> Tier {
-        let now_ms = self.view.now_ms;
-        let (waited_s, least_s) = match job.past.last() {
-            None => (waited_s, OVERDUE_S),
-            Some(last) => (
-                now_ms.saturating_sub(last.ended_ms) as f64 / 1000.0,
-                OVERDUE_AGAIN_S,
-            ),
-        };
-        if waited_s > least_s.max(OVERDUE * self.known.longest_turn_s(job, now_ms)) {
-            Tier::Overdue
-        } else if job.past.is_empty()
-            && waited_s >= PATIENCE_S
-            && duration::asked_milligpu(job) > self.node_milligpu
-        {
-            self.gathering.insert(&job.spec.queue);
-            Tier::Gathers
-        } else {
-            Tier::Usual
-        }
-    }
-
-    /// Puts it behind the gangs that gather nodes, unless it is new and fits on one.
-    fn behind(&self, mut head: Head<'v>) -> Head<'v> {
-        let job = head.job;
-        let passes = job.past.is_empty() && duration::asked_milligpu(job) <= self.node_milligpu;
-        if head.tier == Tier::Usual && !passes && self.gathering.contains(&*job.spec.queue) {
-            head.tier = Tier::Behind;
-        }
-        head
     }
 
     /// The queue whose rules hold for a job; empty if none has any.
@@ -277,7 +182,7 @@ impl<'v> Round<'v, '_> {
         if self.failed.contains(&(shape, queue)) || !self.is_within_limit(job) {
             return false;
         }
-        let is_sized = self.known.sized.contains(&job.id);
+        let is_sized = self.ranking.known.sized.contains(&job.id);
         let free = match is_sized {
             true => self.scratch.fit_least(shape),
             false => self.scratch.fit(shape),
@@ -296,6 +201,7 @@ impl<'v> Round<'v, '_> {
             (self.order.taken).extend(task.gpus.iter().map(|share| (task.node, share.gpu)));
         }
         self.order.started.insert(job.id);
+        (self.order.touched).extend(clearing.evicted.iter().map(|victim| victim.id));
         let is_for_speed =
             (clearing.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
         self.order.first.push(match clearing.evicted.is_empty() {
@@ -306,12 +212,18 @@ impl<'v> Round<'v, '_> {
     }
 
     fn block(&mut self, head: &Head<'v>) {
-        let start = ProposedBundle::start(head.job.id);
         self.wake_at(self.view.now_ms + LOOK_AGAIN_MS);
         self.order.blocked.insert(head.job.id);
-        if head.tier == Tier::Overdue || head.job.past.is_empty() && head.waited_s >= PATIENCE_S {
+        self.queue_up(head);
+    }
+
+    fn queue_up(&mut self, head: &Head<'v>) {
+        let start = ProposedBundle::start(head.job.id);
+        if matches!(head.tier, Tier::Overdue | Tier::First)
+            || head.job.past.is_empty() && head.waited_s >= PATIENCE_S
+        {
             self.order.first.push(start);
-        } else if !self.known.sized.contains(&head.job.id) {
+        } else if !self.ranking.known.sized.contains(&head.job.id) {
             self.order.last.push(start);
         }
     }
@@ -323,8 +235,8 @@ impl<'v> Round<'v, '_> {
         if job.spec.start_now || may_shrink {
             return None;
         }
-        let mut all = self.victims.take().unwrap_or_else(|| self.find_victims());
-        let (priority, most) = (job.spec.priority, head.urgency - MARGIN);
+        let all = self.victims.take().unwrap_or_else(|| self.find_victims());
+        let (priority, most) = (job.spec.priority, head.urgency.sum() - MARGIN);
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
@@ -333,19 +245,17 @@ impl<'v> Round<'v, '_> {
         };
         let victims = all.iter().take_while(below).filter(may_go);
         let victims = victims
+            .filter(|victim| !self.order.touched.contains(&victim.job.id))
             .filter(|victim| self.scratch.is_in_the_way(shape, victim.job))
             .take(MAX_VICTIMS);
         let victims = Vec::from_iter(victims.map(|victim| victim.job));
         let found = self.scratch.clear(shape, &victims);
-        if let Some(found) = &found {
-            all.retain(|victim| found.evicted.iter().all(|gone| gone.id != victim.job.id));
-        }
         self.victims = Some(all);
         found
     }
 
     fn find_victims(&mut self) -> Vec<Victim<'v>> {
-        let (view, now_ms) = (self.view, self.view.now_ms);
+        let view = self.view;
         let highest = view.state.pending.get_min().map(|key| key.priority);
         let mut victims = Vec::new();
         for job in view.state.active_jobs() {
@@ -354,11 +264,10 @@ impl<'v> Round<'v, '_> {
                 || Some(Reverse(job.spec.priority)) > highest && !flow::would_lose(job, view);
             if (yields || is_outranked())
                 && berth_planner::is_evictable(&view.state, job)
-                && !self.known.sized.contains(&job.id)
+                && !self.ranking.known.sized.contains(&job.id)
                 && (self.is_free)(job)
             {
-                let (left, waited_s) = self.known.of(job, now_ms);
-                let urgency = urgency(job, left, waited_s);
+                let urgency = self.ranking.urgency(job).sum();
                 victims.push(Victim {
                     job,
                     urgency,
@@ -372,15 +281,18 @@ impl<'v> Round<'v, '_> {
         victims
     }
 
-    /// True if it has shown that it saves, and has run for long enough: twice as long after each eviction.
-    fn yields(&self, job: &Job) -> bool {
+    fn has_saved(&self, job: &Job) -> bool {
         let is_told = || (self.view.insights.get(&job.id)).is_some_and(|insight| insight.saves);
         // One that reports its steps would have reported a checkpoint, too.
-        let has_saved = match job.checkpoints.is_empty() {
+        match job.checkpoints.is_empty() {
             true => job.progress.is_none() && is_told(),
             false => job.spec.grace_ms > 0 || is_told(),
-        };
-        let Some(attempt) = job.attempt.as_ref().filter(|_| has_saved) else {
+        }
+    }
+
+    /// True if it has shown that it saves, and has run for long enough: twice as long after each eviction.
+    fn yields(&self, job: &Job) -> bool {
+        let Some(attempt) = job.attempt.as_ref().filter(|_| self.has_saved(job)) else {
             return false;
         };
         let evictions =

@@ -204,6 +204,7 @@ impl Lab {
             at_ms: self.now_ms,
             reason: String::new(),
             node_fault: false,
+            usage: None,
         };
         self.record(job, &TaskInventory::Ended(exit));
     }

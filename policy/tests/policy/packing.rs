@@ -124,6 +124,7 @@ impl Cluster {
                 at_ms: self.now_ms,
                 reason: String::new(),
                 node_fault: false,
+                usage: None,
             };
             let (node, tasks) = (task.placement.node, vec![(key, TaskInventory::Ended(exit))]);
             self.commit(Command::RecordTasks { node, tasks });

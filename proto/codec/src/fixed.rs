@@ -104,6 +104,7 @@ const FIELDS: &[(&str, &str, usize)] = &[
     ("Held", "", 3),
     ("HostLoad", "", 4),
     ("HostReport", "", 2),
+    ("Hours", "", 3),
     ("Identity", "", 2),
     ("Isolation", "", 3),
     ("Job", "", 17),

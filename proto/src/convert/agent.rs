@@ -119,6 +119,7 @@ impl From<&Directive> for v1::Directive {
             forget: wire(&d.forget),
             checkpoints_recorded: d.checkpoints_recorded.iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
+            wants_usage: d.wants_usage,
             masters: d.masters.clone(),
             checks: wire(&d.checks),
             show_stacks: wire(&d.show_stacks),
@@ -152,6 +153,7 @@ impl TryFrom<v1::Directive> for Directive {
             forget: list(d.forget, "forget")?,
             checkpoints_recorded: d.checkpoints_recorded.into_iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
+            wants_usage: d.wants_usage,
             masters: d.masters,
             checks: list(d.checks, "checks")?,
             show_stacks: list(d.show_stacks, "show_stacks")?,
@@ -182,6 +184,7 @@ impl From<&TaskExit> for v1::TaskExit {
             at_ms: e.at_ms,
             reason: e.reason.clone(),
             node_fault: e.node_fault,
+            usage: e.usage.map(Into::into),
         }
     }
 }
@@ -193,6 +196,7 @@ impl From<v1::TaskExit> for TaskExit {
             at_ms: e.at_ms,
             reason: e.reason,
             node_fault: e.node_fault,
+            usage: e.usage.map(Into::into),
         }
     }
 }
@@ -242,6 +246,11 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 reason: reason.clone(),
             }),
             TaskEvent::Host(report) => Kind::Host(report.into()),
+            TaskEvent::Usage(key, report) => Kind::Usage(v1::TaskUsage {
+                key: Some(key.into()),
+                usage: Some(report.usage.into()),
+                idle_ms: report.idle_ms,
+            }),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -288,6 +297,13 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
+                Kind::Usage(u) => {
+                    let (usage, idle_ms) = (u.usage.unwrap_or_default().into(), u.idle_ms);
+                    TaskEvent::Usage(
+                        required(u.key, "usage.key")?,
+                        Box::new(berth_types::UsageReport { usage, idle_ms }),
+                    )
+                }
                 Kind::HookFailed(h) => TaskEvent::HookFailed {
                     key: required(h.key, "hook_failed.key")?,
                     hook: hook_from(h.hook)?,

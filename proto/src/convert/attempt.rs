@@ -1,8 +1,8 @@
 //! Attempts and their tasks.
 
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, Epoch, GpuShare, NodeId, PastAttempt, Rank, TaskPhase,
-    TaskPlacement, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, Epoch, GpuShare, JobId, NodeId, PastAttempt, Rank,
+    TaskPhase, TaskPlacement, TaskRecord,
 };
 use v1::attempt_end::{Failed, GpuFault, Kind as EndKind, Plain};
 use v1::task_record::{Assigned, Ended, Phase, Running};
@@ -152,6 +152,8 @@ impl From<&Attempt> for v1::Attempt {
             resumed_step: a.resumed_step,
             placed_because: a.placed_because.clone(),
             ports: a.ports.iter().copied().map(u32::from).collect(),
+            usage: a.usage.as_deref().map(|usage| (*usage).into()),
+            beside: a.beside.map(|job| job.0),
         }
     }
 }
@@ -179,6 +181,8 @@ impl TryFrom<v1::Attempt> for Attempt {
             ports: (a.ports.into_iter())
                 .map(|port| narrow(port, "ports"))
                 .collect::<Result<_, _>>()?,
+            usage: a.usage.map(|usage| Box::new(usage.into())),
+            beside: a.beside.map(JobId),
         })
     }
 }
@@ -191,6 +195,8 @@ impl From<&PastAttempt> for v1::PastAttempt {
             ended_ms: p.ended_ms,
             end: Some((&p.end).into()),
             nodes: p.nodes.iter().map(|n| n.0).collect(),
+            usage: p.usage.as_deref().map(|usage| (*usage).into()),
+            beside: p.beside.map(|job| job.0),
             resumed_step: p.resumed_step,
         }
     }
@@ -206,6 +212,8 @@ impl TryFrom<v1::PastAttempt> for PastAttempt {
             ended_ms: p.ended_ms,
             end: required(p.end, "end")?,
             nodes: p.nodes.into_iter().map(NodeId).collect(),
+            usage: p.usage.map(|usage| Box::new(usage.into())),
+            beside: p.beside.map(JobId),
             resumed_step: p.resumed_step,
         })
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::api::{ArrayView, JobView, Progress, WhyView};
+use berth_types::api::{ArrayView, ExpectedStart, JobView, Progress, WhyView};
 use berth_types::{Element, JobId, JobSpec, JobState, NodeId, Outcome};
 
 use super::{DecodeError, list, optional, required, wire};
@@ -208,6 +208,13 @@ impl From<WhyView> for v1::WhyResponse {
         Self {
             job: w.job.0,
             state: v1::JobState::from(w.state).into(),
+            turn: w.turn,
+            expected: w.expected.map(|e| v1::ExpectedStart {
+                at_ms: e.at_ms,
+                earliest_ms: e.between_ms.map(|(earliest_ms, _)| earliest_ms),
+                latest_ms: e.between_ms.map(|(_, latest_ms)| latest_ms),
+                measured: e.measured,
+            }),
             reason: w.reason,
             text: w.text,
             unblock: w.unblock,
@@ -224,6 +231,12 @@ impl TryFrom<v1::WhyResponse> for WhyView {
         Ok(Self {
             job: JobId(w.job),
             state: job_state(w.state, "state")?,
+            turn: w.turn,
+            expected: w.expected.map(|e| ExpectedStart {
+                at_ms: e.at_ms,
+                between_ms: e.earliest_ms.zip(e.latest_ms),
+                measured: e.measured,
+            }),
             reason: w.reason,
             text: w.text,
             unblock: w.unblock,

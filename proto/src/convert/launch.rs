@@ -116,6 +116,7 @@ fn marks(directive: &v1::Directive) -> v1::Directive {
         term: directive.term,
         applied: directive.applied,
         lease_ms: directive.lease_ms,
+        wants_usage: directive.wants_usage,
         ..v1::Directive::default()
     }
 }

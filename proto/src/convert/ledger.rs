@@ -84,6 +84,7 @@ impl From<&ReportRow> for v1::ReportRow {
         Self {
             queue: r.queue.clone(),
             user: r.user.clone(),
+            usage: Some(r.usage.into()),
             classes: Some((&r.classes).into()),
         }
     }
@@ -96,6 +97,7 @@ impl TryFrom<v1::ReportRow> for ReportRow {
         Ok(Self {
             queue: r.queue,
             user: r.user,
+            usage: r.usage.unwrap_or_default().into(),
             classes: required(r.classes, "classes")?,
         })
     }

@@ -25,6 +25,7 @@ mod rules;
 mod security;
 mod setup;
 mod start;
+mod usage;
 mod workflow;
 
 use berth_types::Fault;

@@ -1,7 +1,7 @@
 //! Queues.
 
 use berth_types::api::{Request, Response};
-use berth_types::{ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView};
+use berth_types::{ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
 
 use super::response::unexpected;
 use super::{DecodeError, list, wire};
@@ -12,6 +12,15 @@ fn name_from(name: String) -> Result<String, DecodeError> {
         return Err(DecodeError::new("name", "empty", "give a queue's name"));
     }
     Ok(name)
+}
+
+fn sharing_from(number: i32) -> Result<Sharing, DecodeError> {
+    let known = usize::try_from(number)
+        .ok()
+        .and_then(|at| Sharing::ALL.get(at));
+    known
+        .map(|(_, sharing)| *sharing)
+        .ok_or_else(|| DecodeError::unknown("share_gpus", number))
 }
 
 impl v1::SetQueueRequest {
@@ -25,6 +34,8 @@ impl v1::SetQueueRequest {
             unlimited: change.limit_milligpu == Some(NO_LIMIT),
             time_limit_ms: change.time_limit_ms,
             max_priority: change.max_priority,
+            idle_limit_ms: change.idle_limit_ms,
+            share_gpus: change.share_gpus.map(|sharing| sharing as i32),
             users: (change.users.clone()).map(|names| v1::set_queue_request::Users { names }),
         }
     }
@@ -47,6 +58,8 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 time_limit_ms: r.time_limit_ms,
                 max_priority: r.max_priority,
                 users: r.users.map(|users| users.names),
+                idle_limit_ms: r.idle_limit_ms,
+                share_gpus: r.share_gpus.map(sharing_from).transpose()?,
             },
         })
     }
@@ -83,6 +96,8 @@ impl From<&QueueView> for v1::Queue {
             time_limit_ms: q.terms.time_limit_ms,
             max_priority: q.terms.max_priority,
             users: q.terms.users.clone(),
+            idle_limit_ms: q.terms.idle_limit_ms,
+            share_gpus: q.terms.share_gpus as i32,
         }
     }
 }
@@ -105,6 +120,8 @@ impl TryFrom<v1::Queue> for QueueView {
                 time_limit_ms: q.time_limit_ms,
                 max_priority: q.max_priority,
                 users: q.users,
+                idle_limit_ms: q.idle_limit_ms,
+                share_gpus: sharing_from(q.share_gpus)?,
             },
         })
     }

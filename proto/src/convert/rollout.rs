@@ -3,12 +3,12 @@
 use berth_types::api::{Request, Response};
 use berth_types::{
     ApiError, Canary, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
-    PolicyMode, PolicyStage, PolicyTally, PolicyView,
+    PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView,
 };
 use bytes::Bytes;
 
 use super::response::unexpected;
-use super::{DecodeError, list, wire};
+use super::{DecodeError, list, optional, required, wire};
 use crate::v1;
 use v1::change_policy_request::Change;
 use v1::policy_mode::canary::Jobs;
@@ -79,6 +79,17 @@ impl TryFrom<v1::PolicyStage> for PolicyStage {
     }
 }
 
+impl TryFrom<v1::PolicyTrial> for PolicyTrial {
+    type Error = DecodeError;
+
+    fn try_from(t: v1::PolicyTrial) -> Result<Self, DecodeError> {
+        Ok(Self {
+            stage: required(t.stage, "stage")?,
+            since_ms: t.since_ms,
+        })
+    }
+}
+
 impl From<&PolicyArtifact> for v1::PolicyArtifact {
     fn from(a: &PolicyArtifact) -> Self {
         Self {
@@ -141,6 +152,11 @@ impl From<&PolicyView> for v1::PolicyRollout {
             before: p.before.as_ref().map(Into::into),
             artifacts: wire(&p.artifacts),
             tally: Some((&p.tally).into()),
+            trial: p.trial.as_ref().map(|trial| v1::PolicyTrial {
+                stage: Some((&trial.stage).into()),
+                since_ms: trial.since_ms,
+            }),
+            learned: p.learned.clone(),
         }
     }
 }
@@ -159,6 +175,8 @@ impl TryFrom<v1::PolicyRollout> for PolicyView {
             before: p.before.map(TryInto::try_into).transpose()?,
             artifacts: list(p.artifacts, "artifacts")?,
             tally: p.tally.unwrap_or_default().into(),
+            trial: optional(p.trial, "trial")?,
+            learned: p.learned,
         })
     }
 }
@@ -170,6 +188,8 @@ impl v1::ChangePolicyRequest {
             PolicyChange::Mode(mode) => Change::Mode(mode.into()),
             PolicyChange::Load(artifact) => Change::Load(Bytes::copy_from_slice(&artifact.file)),
             PolicyChange::Promote(version) => Change::Promote(version.clone()),
+            PolicyChange::Try(version) => Change::Trial(version.clone()),
+            PolicyChange::Drop(version) => Change::Drop(version.clone()),
             PolicyChange::RollBack => Change::RollBack(v1::change_policy_request::RollBack {}),
         };
         Self {
@@ -193,6 +213,8 @@ impl TryFrom<v1::ChangePolicyRequest> for Request {
                 ..PolicyArtifact::default()
             }),
             Change::Promote(version) => PolicyChange::Promote(version),
+            Change::Trial(version) => PolicyChange::Try(version),
+            Change::Drop(version) => PolicyChange::Drop(version),
             Change::RollBack(_) => PolicyChange::RollBack,
         };
         Ok(Request::ChangePolicy {

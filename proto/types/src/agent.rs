@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     CheckpointHolder, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Element, Epoch,
-    GpuEvent, GpuShare, HealthCheck, Hook, HostLoad, HostReport, Identity, JobId, LostNodeRule,
-    Origin, Rank, Setup, Shares, TaskProgress, TaskRules, TaskSecret, Watch,
+    GpuEvent, GpuShare, HealthCheck, Hook, HostLoad, HostReport, HostUsage, Identity, JobId,
+    LostNodeRule, Origin, Rank, Setup, Shares, TaskProgress, TaskRules, TaskSecret, UsageReport,
+    Watch,
 };
 
 /// Most tasks that a node holds at a time, those that have ended and are not yet recorded included: two jobs of the largest
@@ -286,6 +287,9 @@ pub struct Directive {
     /// For attempts that get a signal before their time limit, which may have changed since they were launched.
     #[serde(default)]
     pub signals: Vec<SignalTime>,
+    /// The leader knows [`TaskEvent::Usage`]. An older one would refuse the whole report.
+    #[serde(default)]
+    pub wants_usage: bool,
 }
 
 /// How a task ended.
@@ -299,6 +303,9 @@ pub struct TaskExit {
     pub reason: String,
     /// True if the node and not the job is to blame (a leased port in use, no space, …): not charged to the job.
     pub node_fault: bool,
+    /// What its processes have used, if that is known.
+    #[serde(default)]
+    pub usage: Option<HostUsage>,
 }
 
 /// What an agent has of one task.
@@ -372,6 +379,8 @@ pub enum TaskEvent {
     },
     /// The program of this task has begun its work without reading the checkpoint that it was given.
     NotResumed(TaskKey),
+    /// What a task was measured to use since it was told last. Told once: what is lost on the way is not counted.
+    Usage(TaskKey, Box<UsageReport>),
 }
 
 /// What an agent tells the leader.

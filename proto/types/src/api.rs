@@ -582,6 +582,23 @@ pub struct WhyView {
     pub ahead: Option<u32>,
     /// What was looked at: a line per group of equal nodes, such as `12 nodes a100x8: 3 GPUs free of 96, needs 4 on one node`.
     pub evidence: Vec<String>,
+    /// How the policy ranks it, if it waits and the policy says.
+    #[serde(default)]
+    pub turn: String,
+    /// When the policy expects it to start.
+    #[serde(default)]
+    pub expected: Option<ExpectedStart>,
+}
+
+/// When a job is expected to start, and how far such estimates were off on this cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedStart {
+    /// As likely earlier as later.
+    pub at_ms: u64,
+    /// Four of five jobs started within the times that were given here; none before enough were seen to start.
+    pub between_ms: Option<(u64, u64)>,
+    /// Estimates that were compared with the real start.
+    pub measured: u64,
 }
 
 /// A node as shown to people and scripts.

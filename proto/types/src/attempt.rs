@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Epoch, GpuShare, NodeId, Outcome, Rank};
+use crate::{Epoch, GpuShare, JobId, NodeId, Outcome, Rank, Usage};
 
 /// Where one task sits and what it holds there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +134,12 @@ pub struct Attempt {
     /// Ports that its tasks asked for, by rank: as many for each as its group says.
     #[serde(default)]
     pub ports: Vec<u16>,
+    /// What it was measured to use.
+    #[serde(default)]
+    pub usage: Option<Box<Usage>>,
+    /// The last job that had the same GPUs at the same time.
+    #[serde(default)]
+    pub beside: Option<JobId>,
 }
 
 /// An attempt that is over, kept short.
@@ -151,6 +157,12 @@ pub struct PastAttempt {
     pub nodes: Vec<NodeId>,
     /// The checkpoint step that it resumed from, if any.
     pub resumed_step: Option<u64>,
+    /// What it was measured to use.
+    #[serde(default)]
+    pub usage: Option<Box<Usage>>,
+    /// The last job that had the same GPUs at the same time.
+    #[serde(default)]
+    pub beside: Option<JobId>,
 }
 
 impl TaskPlacement {

@@ -223,6 +223,9 @@ pub struct JobSpec {
     /// Where its dashboard listens: the n-th of its first worker's own ports, from 1, or a port if it has fewer.
     #[serde(default)]
     pub dashboard: Option<u16>,
+    /// Whether its GPUs may be another job's at the same time, while both leave them mostly idle; its queue says if `None`.
+    #[serde(default)]
+    pub share_gpus: Option<bool>,
 }
 
 impl Default for JobSpec {
@@ -251,6 +254,7 @@ impl Default for JobSpec {
             launcher: None,
             origin: None,
             dashboard: None,
+            share_gpus: None,
         }
     }
 }

@@ -99,6 +99,9 @@ pub struct ReportRow {
     pub user: String,
     /// By class.
     pub classes: Ledger,
+    /// What was measured meanwhile.
+    #[serde(default)]
+    pub usage: crate::Usage,
 }
 
 impl Ledger {

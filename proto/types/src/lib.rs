@@ -44,6 +44,7 @@ pub mod supply;
 pub mod telemetry;
 pub mod text_map;
 pub mod units;
+pub mod usage;
 pub mod watch;
 pub mod workflow;
 
@@ -54,8 +55,8 @@ pub use agent::{
     PeersOfGroup, Seats, SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
 };
 pub use api::{
-    ApiError, Drain, ErrorKind, Event, JobFilter, JobView, MasterInfo, MasterView, NodeView,
-    Progress, Request, Response, StatusView, WhyView,
+    ApiError, Drain, ErrorKind, Event, ExpectedStart, JobFilter, JobView, MasterInfo, MasterView,
+    NodeView, Progress, Request, Response, StatusView, WhyView,
 };
 pub use array::{ArraySpec, Axis, Element, IndexRange, Indices};
 pub use attempt::{
@@ -81,11 +82,11 @@ pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
 pub use node::{GpuInfo, Layer, NodeSpec, NodeState};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
-pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView};
+pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
 pub use resources::{GpuShare, MILLI, Resources};
 pub use rollout::{
     Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
-    PolicyMode, PolicyStage, PolicyTally, PolicyView, SHIPPED,
+    PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,
 };
 pub use rules::{
     Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
@@ -96,5 +97,6 @@ pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
 pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};
 pub use text_map::TextMap;
+pub use usage::{HostUsage, Usage, UsageReport};
 pub use watch::Watch;
 pub use workflow::{After, Workflow, WorkflowJob};

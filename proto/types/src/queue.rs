@@ -54,6 +54,12 @@ pub struct QueueChange {
     /// See [`QueueTerms::users`].
     #[serde(default)]
     pub users: Option<Vec<String>>,
+    /// See [`QueueTerms::idle_limit_ms`].
+    #[serde(default)]
+    pub idle_limit_ms: Option<u64>,
+    /// See [`QueueTerms::share_gpus`].
+    #[serde(default)]
+    pub share_gpus: Option<Sharing>,
 }
 
 impl From<QueueRules> for QueueChange {
@@ -68,9 +74,44 @@ impl From<QueueRules> for QueueChange {
 }
 
 impl QueueChange {
-    /// True if it is about [`QueueTerms`].
-    pub fn has_terms(&self) -> bool {
-        self.time_limit_ms.is_some() || self.max_priority.is_some() || self.users.is_some()
+    /// The first cluster version whose masters know all that it says.
+    pub fn since(&self) -> u32 {
+        if self.idle_limit_ms.is_some() || self.share_gpus.is_some() {
+            crate::usage::USAGE_SINCE
+        } else if self.time_limit_ms.is_some()
+            || self.max_priority.is_some()
+            || self.users.is_some()
+        {
+            crate::rules::TERMS_SINCE
+        } else {
+            3
+        }
+    }
+}
+
+/// With whom a job shares its GPUs. Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Sharing {
+    /// With nobody.
+    #[default]
+    Off,
+    /// With jobs of the same user.
+    User,
+    /// With anybody's.
+    All,
+}
+
+impl Sharing {
+    /// With their names.
+    pub const ALL: [(&'static str, Sharing); 3] = [
+        ("off", Sharing::Off),
+        ("user", Sharing::User),
+        ("all", Sharing::All),
+    ];
+
+    /// As written on the command line.
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].0
     }
 }
 
@@ -83,6 +124,12 @@ pub struct QueueTerms {
     pub max_priority: Option<i32>,
     /// Everybody if empty.
     pub users: Vec<String>,
+    /// A job is evicted and held once one of its GPUs has run no kernel for so long; never if 0.
+    #[serde(default)]
+    pub idle_limit_ms: u64,
+    /// With whom its jobs share GPUs, unless they say that they do not.
+    #[serde(default)]
+    pub share_gpus: Sharing,
 }
 
 impl QueueTerms {
@@ -93,6 +140,8 @@ impl QueueTerms {
             time_limit_ms: change.time_limit_ms.unwrap_or(self.time_limit_ms),
             max_priority: max_priority.filter(|most| *most < i32::MAX),
             users: change.users.clone().unwrap_or(self.users),
+            idle_limit_ms: change.idle_limit_ms.unwrap_or(self.idle_limit_ms),
+            share_gpus: change.share_gpus.unwrap_or(self.share_gpus),
         }
     }
 

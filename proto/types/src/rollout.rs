@@ -139,6 +139,64 @@ pub enum PolicyChange {
     Promote(String),
     /// Back to the mode and the artifact before.
     RollBack,
+    /// An artifact goes through shadow and canary to live by itself, while what decides now goes on.
+    Try(String),
+    /// A candidate of this version is given up, and its trial if it has one.
+    Drop(String),
+}
+
+impl PolicyChange {
+    /// The first cluster version whose masters know it.
+    pub fn since(&self) -> u32 {
+        match self {
+            PolicyChange::Try(_) | PolicyChange::Drop(_) => crate::usage::USAGE_SINCE,
+            _ => 3,
+        }
+    }
+}
+
+/// What `berth-train site` has found, as it writes it into [`Training::FILE`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Training {
+    /// Of the candidate, which is in [`Training::CANDIDATE`].
+    pub version: String,
+    /// It is better than the present policy on the newest jobs, beyond chance.
+    pub wins: bool,
+    /// How they compare, in a sentence.
+    pub summary: String,
+}
+
+impl Training {
+    /// How the trainer is started on a backup.
+    pub const ARGUMENTS: [&str; 4] = ["site", "--format", "berth", "--skip-oversized"];
+    /// In the trainer's folder, as JSON.
+    pub const FILE: &str = "comparison.json";
+    /// In the same folder.
+    pub const CANDIDATE: &str = "candidate.safetensors";
+
+    /// What follows for the cluster, given the candidate's file.
+    pub fn changes(&self, file: Vec<u8>) -> Vec<PolicyChange> {
+        let version = self.version.clone();
+        match self.wins {
+            true => vec![
+                PolicyChange::Load(PolicyArtifact {
+                    file,
+                    ..PolicyArtifact::default()
+                }),
+                PolicyChange::Try(version),
+            ],
+            false => vec![PolicyChange::Drop(version)],
+        }
+    }
+}
+
+/// A candidate on its way to live.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyTrial {
+    /// The candidate, in shadow or as a canary.
+    pub stage: PolicyStage,
+    /// Since when.
+    pub since_ms: u64,
 }
 
 /// The rollout as shown to people and scripts.
@@ -160,6 +218,12 @@ pub struct PolicyView {
     pub artifacts: Vec<PolicyArtifact>,
     /// What came of it since then, or since this leader began.
     pub tally: PolicyTally,
+    /// The candidate that is being tried; the tally is about that one then.
+    #[serde(default)]
+    pub trial: Option<PolicyTrial>,
+    /// How many notes the cluster has of what its leaders have learned, by subject.
+    #[serde(default)]
+    pub learned: BTreeMap<String, u64>,
 }
 
 /// What came of the decisions of the learned policy since the last change of it, or since the leader began.

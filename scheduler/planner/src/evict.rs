@@ -52,6 +52,7 @@ impl<'a> Round<'a> {
                 placements: reservation.placements.clone(),
                 master_port,
                 because: reservation.because.clone(),
+                beside: None,
             };
             self.push(Bundle {
                 evictions: Vec::new(),
@@ -119,7 +120,7 @@ impl<'a> Round<'a> {
     }
 
     /// A job whose attempt can be asked to stop: placed, not stopping, not torn apart by a lost node.
-    fn evictable(&self, job: JobId) -> Option<&'a Job> {
+    pub(crate) fn evictable(&self, job: JobId) -> Option<&'a Job> {
         let state = &self.view.state;
         let record = state.jobs.get(&job)?;
         let free = is_evictable(state, record) && !self.decided.contains(&job);
@@ -134,6 +135,7 @@ impl<'a> Round<'a> {
         for action in actions {
             match action {
                 Action::Keep(_) | Action::Wait(_) => {}
+                Action::Share { .. } | Action::Part(_) => refused = true,
                 Action::Stop(job) => match self.evictable(*job) {
                     Some(record) => evicted.push(record),
                     None => refused = true,

@@ -26,6 +26,7 @@ mod explain;
 mod place;
 mod queues;
 mod round;
+mod share;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,8 +34,8 @@ use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
-use crate::policy::{Policy, Verdict};
-use berth_state::command::Bundle;
+use crate::policy::{Foreseen, Note, Policy, Verdict};
+use berth_state::command::{Bundle, USAGE_SINCE};
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
@@ -50,12 +51,16 @@ pub use place::elsewhere::Elsewhere;
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
+pub use share::place_beside;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
-pub use berth_state::{Asked, Job, Node, Rollout, State, Turns, health};
+pub use berth_state::{Asked, Job, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Turns, health};
 
 /// Most jobs whose reason to wait is told in full; those behind them wait for their turn.
 pub const MAX_WAITING: usize = 1_000;
+
+/// A policy is asked for its notes at most so often.
+pub const NOTES_EVERY_MS: u64 = 5_000;
 
 /// Most promises in one round, each over node classes of its own.
 pub const MAX_PROMISES: usize = 8;
@@ -76,6 +81,8 @@ pub struct PlanLimits {
     /// While the head has waited for less than this, expected durations count for its promise and for those who borrow
     /// from it; after that only enforced time limits do, since expectations can be wrong.
     pub patience_ms: u64,
+    /// True if plans have what the policy has learned.
+    pub keep_notes: bool,
 }
 
 impl Default for PlanLimits {
@@ -86,6 +93,7 @@ impl Default for PlanLimits {
             max_node_checks: 20_000_000,
             patience_ms: 600_000,
             explain: true,
+            keep_notes: false,
         }
     }
 }
@@ -111,6 +119,10 @@ pub struct Plan {
     pub keep_nodes: BTreeSet<NodeId>,
     /// What came of the learned policy, if it was asked.
     pub verdict: Option<Box<Verdict>>,
+    /// What the policy has learned since it said so last; `None` if it does not learn, or nobody keeps it.
+    pub notes: Option<Vec<Note>>,
+    /// When waiting jobs will have their turn, if the policy has looked ahead.
+    pub foreseen: Option<Foreseen>,
     /// What the round did.
     pub stats: PlanStats,
 }
@@ -158,6 +170,10 @@ pub struct PlanStats {
 #[derive(Debug, Default)]
 pub struct Planner {
     cache: CapacityCache,
+    /// The newest round that a policy was asked in. A leader counts from 1.
+    round: Option<u64>,
+    /// When it was asked for its notes, and whether it learns.
+    noted: (u64, bool),
 }
 
 impl Planner {
@@ -166,13 +182,30 @@ impl Planner {
         Self::default()
     }
 
-    /// One round: asks the policy and makes a plan of its answer.
+    /// One round: asks the policy and makes a plan of its answer. In a leader's first one, the policy recalls its notes.
     pub fn decide(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
-        let mut rng = ChaCha8Rng::seed_from_u64(view.seed);
-        let mut proposal = policy.propose(view, &mut rng);
+        if self
+            .round
+            .replace(view.round)
+            .is_none_or(|before| view.round <= before)
+        {
+            policy.recall(&view.state.notes);
+        }
+        self.ask(policy, view, limits)
+    }
+
+    fn ask(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
+        let mut proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
         let verdict = proposal.verdict.take();
+        let mut notes = Vec::new();
+        let keeps = limits.keep_notes && view.state.cluster_version >= USAGE_SINCE;
+        if keeps && view.now_ms.abs_diff(self.noted.0) >= NOTES_EVERY_MS {
+            self.noted = (view.now_ms, policy.note(&mut notes));
+        }
         Plan {
             verdict,
+            notes: self.noted.1.then_some(notes),
+            foreseen: limits.explain.then(|| policy.foresee(view)).flatten(),
             ..self.plan(view, &proposal, limits)
         }
     }
@@ -188,7 +221,7 @@ impl Planner {
 
 /// One round of a planner that keeps nothing: asks the policy and makes a plan of its answer.
 pub fn decide(policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
-    Planner::new().decide(policy, view, limits)
+    Planner::new().ask(policy, view, limits)
 }
 
 /// Makes a plan of a proposal, with nothing kept.

@@ -8,12 +8,12 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{JobId, NodeId, NodeSpec, TaskPlacement};
+use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
 use crate::insight::Insights;
-use berth_state::State;
 use berth_state::health::Telemetry;
+use berth_state::{Notes, State};
 
 pub use verdict::{Fallback, Verdict};
 
@@ -24,6 +24,36 @@ pub trait Policy: Send {
 
     /// Proposes what should run next. All randomness comes from `rng`.
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal;
+
+    /// Before a leader's first round: takes up what leaders before it have learned.
+    fn recall(&mut self, _notes: &Notes) {}
+
+    /// Adds what it has learned since it was asked last. True if it is one that learns.
+    fn note(&mut self, _news: &mut Vec<Note>) -> bool {
+        false
+    }
+
+    /// Right after `propose`, where people may ask: when waiting jobs will have their turn, and why then.
+    fn foresee(&mut self, _view: &View) -> Option<Foreseen> {
+        None
+    }
+}
+
+/// A key of [`Notes`], and what is to stand there.
+pub type Note = (String, Vec<u8>);
+
+/// By waiting job.
+pub type Foreseen = BTreeMap<JobId, Standing>;
+
+/// Where a waiting job stands with a policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// Jobs that go first and want the same nodes.
+    pub ahead: u32,
+    /// Why, for people.
+    pub text: String,
+    /// When it will start.
+    pub expected: Option<ExpectedStart>,
 }
 
 /// An immutable, ordered snapshot of what a policy may know. Shares its records with the state.
@@ -153,6 +183,15 @@ pub enum Action {
         /// Where each task goes; `None` leaves it to the planner.
         slots: Option<Vec<TaskPlacement>>,
     },
+    /// Start a pending job on the GPUs of a running one. Alone in its bundle.
+    Share {
+        /// The job.
+        job: JobId,
+        /// The one that runs.
+        beside: JobId,
+    },
+    /// Stop one of two jobs that share GPUs, for the sake of the other. Alone in its bundle.
+    Part(JobId),
     /// Run a running job with another number of workers per group, or elsewhere: stop it and start it anew.
     Resize {
         /// The job.
@@ -180,8 +219,10 @@ impl Action {
     /// The job that it is about.
     pub fn job(&self) -> JobId {
         match self {
-            Action::Keep(job) | Action::Wait(job) | Action::Stop(job) => *job,
-            Action::Start { job, .. } | Action::Resize { job, .. } => *job,
+            Action::Keep(job) | Action::Wait(job) | Action::Stop(job) | Action::Part(job) => *job,
+            Action::Start { job, .. } | Action::Resize { job, .. } | Action::Share { job, .. } => {
+                *job
+            }
         }
     }
 }

@@ -152,6 +152,8 @@ impl<'a> Round<'a> {
                 };
                 self.start_one(&request, backfill);
             }
+            [Action::Share { job, beside }] => self.start_beside(*job, *beside, &bundle.reason),
+            [Action::Part(job)] => self.part(*job, &bundle.reason),
             actions => {
                 for action in actions {
                     if let Action::Wait(job) = action {
@@ -413,6 +415,7 @@ impl<'a> Round<'a> {
             placements: placed.tasks.clone(),
             master_port,
             because,
+            beside: None,
         })
     }
 

@@ -14,7 +14,7 @@
 //! `directives` (what they are told), `notices` (evictions that wait for a checkpoint), `intervals` (how often to save),
 //! `copies` (who keeps a copy of that),
 //! `health` (what they say of their GPUs), `silence` (nodes that say nothing), `host` (what nodes say of themselves), `pace`
-//! (how their tasks get on), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
+//! (how their tasks get on), `usage` (what they use), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
 
 mod copies;
 mod directives;
@@ -28,6 +28,7 @@ mod session;
 mod silence;
 mod speculation;
 mod standing;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +68,7 @@ pub(super) struct Agents {
     marking: BTreeSet<NodeId>,
     progress: BTreeMap<JobId, (berth_types::Epoch, Progress)>,
     progress_changed: BTreeSet<JobId>,
+    meters: BTreeMap<JobId, usage::Meter>,
     /// What GPUs showed before, to see what changes.
     watches: BTreeMap<NodeId, Watch>,
     telemetry: Telemetry,

@@ -384,6 +384,9 @@ impl Leader<'_> {
         if let Some(progress) = self.agents.progress(job.id, job.epoch) {
             view.progress = Some(progress);
         }
+        if let Some((attempt, usage)) = view.attempt.as_mut().zip(self.unrecorded_usage(job)) {
+            attempt.usage.get_or_insert_default().add(&usage);
+        }
         if let Some(text) = query::of_wait(self.state, job, self.now_ms) {
             view.reason_text = text;
         }
@@ -633,6 +636,8 @@ impl Leader<'_> {
             unblock: "the start of those elements".to_owned(),
             ahead: None,
             evidence: Vec::new(),
+            turn: String::new(),
+            expected: None,
         };
         match array.filter(|array| query::next_element(self.state, array).is_none()) {
             Some(array) => WhyView {
@@ -660,14 +665,21 @@ impl Leader<'_> {
             policy_reason,
             self.now_ms.max(self.state.time_ms),
         );
+        let waits_for_room =
+            parts.ahead.is_some() && !self.state.reservations.contains_key(&job.id);
+        let standing = self.rounds.foreseen.get(&job.id).filter(|_| waits_for_room);
         WhyView {
             job: job.id,
             state: job.state(),
             reason: parts.reason,
             text: parts.text,
             unblock: parts.unblock,
-            ahead: parts.ahead,
+            ahead: standing.map(|standing| standing.ahead).or(parts.ahead),
             evidence: parts.evidence,
+            turn: standing
+                .map(|standing| standing.text.clone())
+                .unwrap_or_default(),
+            expected: standing.and_then(|standing| standing.expected),
         }
     }
 
@@ -691,7 +703,7 @@ impl Leader<'_> {
             used += node
                 .gpus
                 .iter()
-                .map(|gpu| u64::from(gpu.milligpu))
+                .map(|gpu| u64::from(gpu.milligpu.min(berth_types::MILLI)))
                 .sum::<u64>();
             if node.state() != NodeState::Lost {
                 usable += node.usable_gpus() as u64 * u64::from(berth_types::MILLI);
@@ -758,5 +770,7 @@ fn why_finished(found: &FinishedJob) -> WhyView {
         unblock: String::new(),
         ahead: None,
         evidence: Vec::new(),
+        turn: String::new(),
+        expected: None,
     }
 }

@@ -266,7 +266,8 @@ fn since(request: &Request) -> u32 {
         Request::Submit { spec, .. } if spec.since() >= SETUP_SINCE => spec.since(),
         Request::SubmitWorkflow { workflow, .. } => workflow.since(),
         Request::ChangeJob { change, .. } if change.since() >= TERMS_SINCE => change.since(),
-        Request::SetQueue { change, .. } if change.has_terms() => TERMS_SINCE,
+        Request::SetQueue { change, .. } if change.since() >= TERMS_SINCE => change.since(),
+        Request::ChangePolicy { change, .. } if change.since() >= TERMS_SINCE => change.since(),
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)

@@ -53,6 +53,10 @@ pub struct ReplicaConfig {
     pub check_every: u64,
     /// Name of the policy that the shell asks; shown in the status.
     pub policy: String,
+    /// That policy is the rules of the learned one, which is switched on unless an operator has decided about it.
+    pub starts_live: bool,
+    /// A candidate stays in shadow for at least so long, and as long as a canary.
+    pub trial_ms: u64,
     /// Bounds of one planning round.
     pub plan_limits: PlanLimits,
     /// Nodes that can come and go.
@@ -93,7 +97,12 @@ impl Default for ReplicaConfig {
             max_waiting_calls: 20_000,
             check_every: 0,
             policy: String::new(),
-            plan_limits: PlanLimits::default(),
+            starts_live: false,
+            trial_ms: 3_600_000,
+            plan_limits: PlanLimits {
+                keep_notes: true,
+                ..PlanLimits::default()
+            },
             pools: Vec::new(),
         }
     }

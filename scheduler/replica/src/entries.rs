@@ -61,6 +61,7 @@ impl Replica {
             // Until now nothing of them could be recorded.
             self.if_leading(|leader| leader.compare_all_copies());
         }
+        let has_ends = !finished.is_empty();
         // Both before the answers: who asks for news after an answer is told only of what came later.
         if !finished.is_empty() {
             let layout = codec::layout(self.state.cluster_version);
@@ -80,6 +81,9 @@ impl Replica {
             self.if_leading(|leader| leader.on_applied_command(command, result, out));
         }
         self.if_leading(|leader| leader.agents.touch(&touched));
+        if has_ends {
+            self.if_leading(|leader| leader.rounds.want_to_learn(leader.now_ms));
+        }
     }
 
     /// What a command means beyond the state, whoever leads.
@@ -143,9 +147,14 @@ impl Leader<'_> {
             (Command::SubmitJob { .. } | Command::SubmitWorkflow(_), _) => {
                 self.rounds.want_for_arrival()
             }
-            (Command::ChangePolicy { .. }, _) => self.rounds.want_for_policy(),
+            (Command::ChangePolicy { .. } | Command::AdvanceTrial { .. }, _) => {
+                self.rounds.want_for_policy()
+            }
+            (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.want(),
             (
                 Command::RecordProgress { .. }
+                | Command::RecordUsage(_)
+                | Command::RecordNotes(_)
                 | Command::RecordCheckpoint { .. }
                 | Command::RecordCopy { .. }
                 | Command::RecordStraggling { .. },

@@ -125,9 +125,11 @@ impl Leader<'_> {
         if *self.last_progress_ms + self.config.progress_every_ms <= now_ms {
             *self.last_progress_ms = now_ms;
             self.propose_progress();
+            self.propose_usage();
             self.compare_all_copies();
         }
         self.keep_time();
+        self.tend_rollout();
         self.clock.yield_office(self.raft);
         self.watch_nodes();
         self.end_waits();

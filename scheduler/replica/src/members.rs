@@ -60,6 +60,7 @@ impl Leader<'_> {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "masters change rarely")]
     fn add_master(
         &self,
         id: MasterId,
@@ -106,6 +107,7 @@ impl Leader<'_> {
         })
     }
 
+    #[expect(clippy::result_large_err, reason = "masters change rarely")]
     fn remove_master(&mut self, id: MasterId) -> Result<Change, Response> {
         let members = self.raft.membership();
         if !members.contains(id.0) {

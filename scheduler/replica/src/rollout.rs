@@ -10,12 +10,18 @@ use berth_types::{
 use super::answers::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_planner::policy::Verdict;
+use berth_state::command::{Command, PolicyOrder, USAGE_SINCE};
+
+/// A candidate takes its next step only after so many decisions: enough for its guard to judge it.
+const TRIAL_DECISIONS: u64 = 10;
 
 /// See the [module](self).
 #[derive(Default)]
 pub(super) struct Findings {
     /// The [`Rollout::serial`](berth_state::Rollout::serial) that they are about.
     serial: u64,
+    /// The serial under which the next step was proposed.
+    tended: Option<u64>,
     tally: PolicyTally,
     explained: BTreeMap<JobId, PolicyExplanation>,
 }
@@ -30,6 +36,10 @@ pub(super) fn done_text(change: &PolicyChange) -> String {
         PolicyChange::Promote(version) => {
             format!("the learned policy decides by artifact {version} from now on")
         }
+        PolicyChange::Try(version) => format!(
+            "candidate {version} is in shadow, and goes on to canary and live while it does well; `berth policy rollback` drops it"
+        ),
+        PolicyChange::Drop(version) => format!("candidate {version} is dropped"),
         PolicyChange::RollBack => {
             "the learned policy is back at the mode and artifact before".to_owned()
         }
@@ -43,6 +53,7 @@ impl Leader<'_> {
         if findings.serial != verdict.serial {
             *findings = Findings {
                 serial: verdict.serial,
+                tended: findings.tended,
                 ..Findings::default()
             };
         }
@@ -56,6 +67,44 @@ impl Leader<'_> {
         findings
             .explained
             .retain(|id, _| self.state.jobs.contains_key(id));
+    }
+
+    /// Switches the learned policy on in a new cluster, and moves a candidate on that has been watched for long enough.
+    pub(super) fn tend_rollout(&mut self) {
+        let rollout = &self.state.rollout;
+        let serial = rollout.serial;
+        if self.findings.tended == Some(serial) {
+            return;
+        }
+        let tally = self.current_findings().map(|findings| &findings.tally);
+        let command = match rollout.trial.as_ref().zip(tally) {
+            _ if self.config.starts_live
+                && serial == 0
+                && self.state.cluster_version >= USAGE_SINCE =>
+            {
+                Command::ChangePolicy(PolicyOrder {
+                    change: PolicyChange::Mode(PolicyMode::Live),
+                    reason: "the configuration names it".to_owned(),
+                    user: String::new(),
+                })
+            }
+            Some((trial, tally))
+                if tally.decisions >= TRIAL_DECISIONS
+                    && self.now_ms >= trial.since_ms.saturating_add(self.config.trial_ms) =>
+            {
+                let fallen: u64 = tally.fallbacks.values().sum();
+                let reason = format!(
+                    "{fallen} of {} decisions in {} fell back",
+                    tally.decisions,
+                    trial.stage.mode.name()
+                );
+                Command::AdvanceTrial { serial, reason }
+            }
+            _ => return,
+        };
+        if self.proposals.offer(command, None) {
+            self.findings.tended = Some(serial);
+        }
     }
 
     pub(super) fn policy_view(&self) -> PolicyView {
@@ -73,6 +122,8 @@ impl Leader<'_> {
             before: rollout.before.last().cloned(),
             artifacts: rollout.artifacts.iter().map(|a| card(a)).collect(),
             tally: (self.current_findings()).map_or_else(PolicyTally::default, |f| f.tally.clone()),
+            trial: rollout.trial.clone(),
+            learned: self.state.notes.counts(),
         }
     }
 

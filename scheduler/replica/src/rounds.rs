@@ -13,8 +13,8 @@ use berth_types::JobId;
 use super::Effect;
 use super::leader::Leader;
 use super::proposals::bundle_size;
-use berth_planner::policy::View;
-use berth_planner::{MAX_WAITING, Plan, WaitReason};
+use berth_planner::policy::{Foreseen, Note, View};
+use berth_planner::{MAX_WAITING, NOTES_EVERY_MS, Plan, WaitReason};
 use berth_state::command::{Bundle, Command};
 
 /// Pause after a round, in multiples of its duration.
@@ -47,6 +47,12 @@ pub(super) struct Rounds {
     wake_ms: Option<u64>,
     /// Why jobs wait, as of the last round.
     pub(super) waiting: BTreeMap<JobId, WaitReason>,
+    /// When they will have their turn, as of the last round that has looked ahead.
+    pub(super) foreseen: Foreseen,
+    /// The policy keeps notes.
+    learns: bool,
+    /// When it is to take down what it has learned from jobs that have ended, though nobody may wait.
+    lesson_ms: Option<u64>,
 }
 
 impl Rounds {
@@ -68,6 +74,13 @@ impl Rounds {
     pub(super) fn want_for_policy(&mut self) {
         self.want();
         self.wake_ms = Some(0);
+    }
+
+    /// Jobs have ended.
+    pub(super) fn want_to_learn(&mut self, now_ms: u64) {
+        if self.learns {
+            self.lesson_ms = Some(now_ms + NOTES_EVERY_MS);
+        }
     }
 
     /// A job arrived.
@@ -115,6 +128,7 @@ impl Leader<'_> {
         let is_woken = rounds.wake_ms.is_some_and(|at| at <= now_ms);
         // What has made room may have left a node idle, and its pool has to hear of that though nobody waits.
         let is_pool_due = (is_woken || rounds.room) && !self.config.pools.is_empty();
+        let has_lesson = rounds.lesson_ms.is_some_and(|at| at <= now_ms);
         let evicting = || {
             self.state
                 .nodes
@@ -128,6 +142,7 @@ impl Leader<'_> {
                 || evicting()
                 || is_woken && !self.state.active.is_empty()
                 || is_pool_due
+                || has_lesson
         };
         if !due || self.alarm.is_some() || self.state.alarm.is_some() {
             return false;
@@ -137,8 +152,10 @@ impl Leader<'_> {
         rounds.last_round_ms = now_ms;
         if !work() {
             rounds.waiting.clear();
+            rounds.foreseen.clear();
             return false;
         }
+        rounds.lesson_ms.take_if(|_| has_lesson);
         rounds.count += 1;
         let round = rounds.count;
         rounds.asked = Some((round, now_ms));
@@ -162,6 +179,9 @@ impl Leader<'_> {
         if let Some(verdict) = plan.as_mut().and_then(|plan| plan.verdict.take()) {
             self.heed_verdict(*verdict);
         }
+        if let Some(notes) = plan.as_mut().and_then(|plan| plan.notes.take()) {
+            self.propose_notes(notes);
+        }
         let rounds = &mut *self.rounds;
         let Some((_, asked_ms)) = rounds.asked.take_if(|(asked, _)| *asked == round) else {
             return;
@@ -179,8 +199,26 @@ impl Leader<'_> {
             }
         }
         rounds.wake_ms = plan.wake_ms;
+        if let Some(foreseen) = plan.foreseen.take() {
+            rounds.foreseen = foreseen;
+        }
         self.aim_pools(&plan);
         self.propose_plan(*plan);
+    }
+
+    fn propose_notes(&mut self, notes: Vec<Note>) {
+        self.rounds.learns = true;
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut notes = notes.into_iter().peekable();
+        while let Some(note) = notes.next() {
+            bytes += note.0.len() + note.1.len();
+            part.push(note);
+            if bytes >= MAX_PLAN_BYTES || notes.peek().is_none() {
+                self.proposals
+                    .push(Command::RecordNotes(std::mem::take(&mut part)), None);
+                bytes = 0;
+            }
+        }
     }
 
     fn propose_plan(&mut self, plan: Plan) {

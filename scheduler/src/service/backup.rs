@@ -29,7 +29,7 @@ const MOST_BEHIND: Duration = Duration::from_secs(5);
 type Chunks = mpsc::Receiver<Result<v1::SnapshotChunk, Status>>;
 
 /// Makes a backup and returns its chunks. Only the leader can.
-pub(super) async fn backup(shared: &Shared) -> Result<Chunks, ApiError> {
+pub(crate) async fn backup(shared: &Shared) -> Result<Chunks, ApiError> {
     let (index, data) = match shared.call(Request::Snapshot).await? {
         Response::Snapshot { index, data } => (index, data),
         Response::Error(error) => return Err(error),

@@ -52,7 +52,7 @@ impl v1::policies_server::Policies for Policies {
 }
 
 /// The artifact in a file, if this master could decide by it.
-fn read(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
+pub(crate) fn read(file: Vec<u8>) -> Result<PolicyArtifact, ApiError> {
     let artifact = Artifact::read(&file).map_err(|error| {
         let text = error.to_string();
         let (message, hint) = text.split_once("; hint: ").unwrap_or((&text, ""));

@@ -18,7 +18,7 @@ use crate::shared::Shared;
 
 const HIDDEN: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC: [&str; 14] = [
+const PUBLIC: [&str; 16] = [
     "job.resized",
     "job.not_resumed",
     "job.submitted",
@@ -33,6 +33,8 @@ const PUBLIC: [&str; 14] = [
     "job.requeued",
     "job.importing",
     "job.imported",
+    "job.idle",
+    "job.shares",
 ];
 /// Owners that a watcher remembers, and that are asked for at a time.
 const REMEMBERED: usize = 10_000;
@@ -170,6 +172,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         time_limit_ms: spec.time_limit_ms,
         expected_ms: spec.expected_ms,
         grace_ms: spec.grace_ms,
+        share_gpus: spec.share_gpus,
         starts: spec.starts.clone(),
         array: spec.array.as_ref().map(|array| {
             Box::new(ArraySpec {

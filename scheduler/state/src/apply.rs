@@ -164,14 +164,9 @@ impl Transition<'_> {
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
             Command::SetMaster { id, info } => self.set_master(*id, info.as_ref()).into(),
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
-            Command::IssueCertificate {
-                identity,
-                lifetime_ms,
-                grant,
-            } => self
-                .issue_certificate(identity, *lifetime_ms, grant)
-                .unwrap_or_else(CommandResult::Rejected),
-            Command::RevokeCertificates { identity } => self.revoke_certificates(identity).into(),
+            Command::IssueCertificate { .. } | Command::RevokeCertificates { .. } => {
+                self.about_certificate(command)
+            }
             Command::RecordHealth { node, findings } => self.record_health(*node, findings).into(),
             Command::OrderHealth { node, gpu, order } => {
                 self.order_health(*node, *gpu, order).into()
@@ -205,6 +200,23 @@ impl Transition<'_> {
             Command::ChangeJob(order) => self.change_job(order).into(),
             Command::ChangeSecret(change) => self.change_secret(change).into(),
             Command::RecordSupply(note) => self.record_supply(note).into(),
+            Command::RecordUsage(reports) => self.record_usage(reports),
+            Command::RecordNotes(notes) => self.record_notes(notes),
+            Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn about_certificate(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::IssueCertificate {
+                identity,
+                lifetime_ms,
+                grant,
+            } => self
+                .issue_certificate(identity, *lifetime_ms, grant)
+                .unwrap_or_else(CommandResult::Rejected),
+            Command::RevokeCertificates { identity } => self.revoke_certificates(identity).into(),
+            _ => CommandResult::Done,
         }
     }
 

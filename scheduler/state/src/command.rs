@@ -10,7 +10,8 @@ use berth_types::api::{Drain, MasterInfo};
 use berth_types::{
     CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
     JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress, QueueChange,
-    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement, Workflow,
+    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement, UsageReport,
+    Workflow,
 };
 use serde::{Deserialize, Serialize};
 
@@ -39,10 +40,12 @@ pub struct LogEntry {
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
-/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 9;
+/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists.
+/// Release `1d2f392` is 4, and `539a154` is 7.
+pub const CLUSTER_VERSION: u32 = 10;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
 pub use berth_types::setup::SETUP_SINCE;
+pub use berth_types::usage::USAGE_SINCE;
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -280,6 +283,17 @@ pub enum Command {
         /// The attempt.
         epoch: Epoch,
     },
+    /// What current attempts were measured to use since it was recorded last.
+    RecordUsage(Vec<(JobId, Epoch, UsageReport)>),
+    /// What the leader's policy has learned, by key. Only policies can read it.
+    RecordNotes(Vec<(String, Vec<u8>)>),
+    /// The candidate that is being tried has done well, and takes its next step.
+    AdvanceTrial {
+        /// The [`Rollout::serial`](crate::Rollout::serial) that it has done so under.
+        serial: u64,
+        /// What was seen, for people.
+        reason: String,
+    },
 }
 
 /// Jobs that are accepted together.
@@ -388,7 +402,11 @@ impl Command {
             Command::ChangeJob(order) => order.change.since(),
             Command::SubmitWorkflow(order) => order.workflow.since(),
             Command::RecordFreshStart { .. } => TERMS_SINCE,
-            Command::SetQueue { change, .. } if change.has_terms() => TERMS_SINCE,
+            Command::SetQueue { change, .. } => change.since(),
+            Command::ChangePolicy(order) => order.change.since(),
+            Command::RecordUsage(_) | Command::RecordNotes(_) | Command::AdvanceTrial { .. } => {
+                USAGE_SINCE
+            }
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
             | Command::ApplyPlan { .. }
@@ -416,12 +434,12 @@ impl Command {
             Command::RecordHealth { .. }
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. } => 2,
-            Command::SetQueue { .. } | Command::DeleteQueue { .. } => 3,
+            Command::DeleteQueue { .. } => 3,
             Command::RecordPace { .. } => 3,
             Command::ScaleJob { .. } => 3,
             Command::RecordStraggling { .. } => 3,
             Command::RecordCopy { .. } => 3,
-            Command::ChangePolicy { .. } | Command::DemotePolicy { .. } => 3,
+            Command::DemotePolicy { .. } => 3,
             Command::Speculate { .. } => 3,
             Command::SetTime { .. } => 5,
         }
@@ -473,4 +491,7 @@ pub struct Start {
     pub master_port: u16,
     /// Why there, in the policy's words.
     pub because: String,
+    /// The job whose GPUs these are, and stay.
+    #[serde(default)]
+    pub beside: Option<JobId>,
 }

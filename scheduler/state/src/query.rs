@@ -273,7 +273,11 @@ pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Teleme
         state: node.state(),
         reason,
         since_ms: node.since_ms,
-        used_milligpu: node.gpus.iter().map(|gpu| gpu.milligpu).collect(),
+        used_milligpu: node
+            .gpus
+            .iter()
+            .map(|gpu| gpu.milligpu.min(berth_types::MILLI))
+            .collect(),
         used_millicpu: node.used_millicpu,
         used_mem_bytes: node.used_mem_bytes,
         tasks: u32::try_from(node.tasks()).unwrap_or(u32::MAX),

@@ -61,6 +61,7 @@ pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
             load: options.load,
             profiles: None,
             steps: None,
+            share_gpus: None,
             interference: options.interference.clone(),
             arrivals: None,
             arrival_seed: None,

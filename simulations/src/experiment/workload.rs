@@ -8,6 +8,7 @@ use anyhow::{bail, ensure};
 use berth_planner::policy::Policy;
 use berth_policy::packing::Workload as Typical;
 use berth_policy::{Fifo, NameError, by_name_for, by_name_with};
+use berth_types::{DEFAULT_QUEUE, Sharing};
 use berth_world::twin::{Cluster, Faults, Foresight, Rounds, Scaling, Setting, Trace, TraceJob};
 use clap::{Args, ValueEnum};
 
@@ -51,6 +52,9 @@ pub struct WorkloadOptions {
     /// file, the one below BERTH_TRACES. Pairs that were not measured lose as much as the mean of those that were.
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
+    /// Jobs may share GPUs that they leave mostly idle, among those of one `user` or among `all`, if the policy is `learned`.
+    #[arg(long, value_name = "WITH", value_parser = sharing)]
+    pub share_gpus: Option<Sharing>,
     /// Elastic jobs take as long as this file says, by family, GPU model and shape (docs/reference/workloads.md); else they gain from
     /// more GPUs what data-parallel training usually does.
     #[arg(long, value_name = "FILE")]
@@ -77,6 +81,15 @@ pub struct WorkloadOptions {
     /// What being stopped costs recorded jobs.
     #[command(flatten)]
     pub costs: StopCosts,
+}
+
+fn sharing(text: &str) -> Result<Sharing, String> {
+    let named = Sharing::ALL
+        .into_iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(text));
+    named
+        .map(|(_, sharing)| sharing)
+        .ok_or_else(|| "`off`, `user` or `all`".to_owned())
 }
 
 impl WorkloadOptions {
@@ -191,8 +204,7 @@ impl Workload {
                 Some(named) => named.clone(),
                 None => load::interference::usual_file()?,
             };
-            let cluster = &workload.setting.cluster;
-            workload.setting.faults.interference = load::interference::read(&path, cluster)?;
+            load::interference::apply(&path, &mut workload.setting)?;
         }
         workload.typical = typical;
         workload.packing = extras.arrivals.is_some();
@@ -210,6 +222,16 @@ impl Workload {
         // In a packing run nobody leaves, so nobody starts again.
         if !self.packing {
             self.setting.overheads = options.costs.overheads();
+        }
+        if let Some(with) = options.share_gpus {
+            let queues = self
+                .setting
+                .cluster
+                .queues
+                .keys()
+                .cloned()
+                .chain([DEFAULT_QUEUE.to_owned()]);
+            self.setting.share_gpus = queues.map(|name| (name, with)).collect();
         }
         let takes_more = |job: &TraceJob| {
             let mut groups = job.spec.groups.iter();
@@ -308,7 +330,7 @@ pub(crate) fn check_not_empty(loaded: &Loaded, path: &Path) -> anyhow::Result<()
         .collect();
     ensure!(
         !loaded.trace.jobs.is_empty(),
-        "{}: no job that could be replayed{}; hint: are --format and --cluster right?",
+        "{}: no job that could be replayed{}; hint: jobs must have run to their end, and --format and --cluster must suit the file",
         path.display(),
         why.concat()
     );

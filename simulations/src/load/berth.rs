@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_raft_store::read_backup;
-use berth_state::FinishedJob;
 use berth_state::codec;
-use berth_types::{JobSpec, Outcome, PastAttempt, RestartSpec};
-use berth_world::twin::{Cluster, End, Rigid, TraceJob, Truth};
+use berth_state::{FinishedJob, State};
+use berth_types::{JobSpec, Outcome, PastAttempt, RestartSpec, StartRules};
+use berth_world::twin::{Cluster, End, GpuNeed, Overhead, Rigid, Setting, TraceJob, Truth, family};
 
 use super::{Builder, Limits, Loaded, Origin};
 use crate::input::{InputError, Place};
@@ -31,6 +31,8 @@ pub fn load(path: &Path, limits: &Limits) -> Result<Loaded, InputError> {
             place.clone().error(error.to_string(), hint)
         })?;
         match job(&finished) {
+            // Its elements are rows of their own.
+            _ if finished.job.spec.array.is_some() => {}
             Ok(job) => builder.push(place, job)?,
             Err(reason) => builder.skip(reason),
         }
@@ -59,6 +61,60 @@ pub fn cluster(path: &Path) -> Result<Cluster, InputError> {
     })
 }
 
+/// Makes a run of a backup's jobs more like that cluster: with its queues, and with jobs that save and use their GPUs as they were
+/// seen to. Answers with its state.
+///
+/// # Errors
+/// If the file is damaged or no backup.
+pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError> {
+    let file: Arc<str> = path.display().to_string().into();
+    let (_, state, history) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
+    let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
+    let queues = state
+        .queues
+        .iter()
+        .map(|(name, queue)| (name.to_string(), queue.rules));
+    Arc::make_mut(&mut setting.cluster).queues = queues.collect();
+    for (name, terms) in &state.terms {
+        setting
+            .share_gpus
+            .entry(name.to_string())
+            .or_insert(terms.share_gpus);
+    }
+    let saves = std::mem::replace(&mut setting.overheads.usual, Overhead::NEVER_SAVES);
+    for (_, _, bytes) in &history {
+        let job = codec::decode_finished(bytes)
+            .map_err(|error| no_backup(&file, &error))?
+            .job;
+        if !job.checkpoints.is_empty() {
+            setting
+                .overheads
+                .by_family
+                .insert(family(&job.spec).to_owned(), saves);
+        }
+        let used = job
+            .past
+            .iter()
+            .rev()
+            .filter_map(|past| past.usage.as_deref());
+        let mut needs = used
+            .filter(|used| used.gpu_mem_total_bytes > 0)
+            .filter_map(|used| {
+                let memory = used.gpu_mem_peak_bytes as f64 / used.gpu_mem_total_bytes as f64;
+                Some(GpuNeed {
+                    utilisation: used.utilisation()?,
+                    memory,
+                })
+            });
+        setting.gpu_needs.0.extend(
+            needs
+                .next()
+                .map(|need| (family(&job.spec).to_owned(), need)),
+        );
+    }
+    Ok(state)
+}
+
 fn no_backup(file: &Arc<str>, error: &dyn std::error::Error) -> InputError {
     let hint = "a file that `berth backup` made";
     Place::file(file).error(error.to_string(), hint)
@@ -80,6 +136,9 @@ fn job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
     };
     let ran_ms = |attempt: &PastAttempt| attempt.ended_ms.saturating_sub(attempt.started_ms);
     let run_ms = that_count(&record.past).map(ran_ms).sum();
+    let starts = &record.spec.starts;
+    let has_waited =
+        !starts.after.is_empty() || starts.held || starts.one_at_a_time || starts.begin_ms > 0;
     let end = match finished.outcome {
         Outcome::Completed => End::Completed,
         Outcome::Cancelled => End::Cancelled,
@@ -88,7 +147,11 @@ fn job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
     };
     Ok(TraceJob {
         key: record.id.0.to_string(),
-        submit_ms: record.submitted_ms,
+        // What it has waited for is not replayed, and was no wait for room.
+        submit_ms: record
+            .first_started_ms
+            .filter(|_| has_waited)
+            .unwrap_or(record.submitted_ms),
         spec: Arc::new(as_it_ran(&record.spec, last.nodes.len())),
         truth: Truth::Rigid(Rigid { run_ms, end }),
     })
@@ -102,6 +165,8 @@ fn as_it_ran(spec: &JobSpec, workers: usize) -> JobSpec {
         group.max_workers = workers;
     }
     spec.env.clear();
+    spec.starts = StartRules::default();
+    spec.tasks.signal = None;
     spec.time_limit_ms = 0;
     spec.restart = RestartSpec {
         max_restarts: 0,

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_world::twin::{Cluster, Interference, Neighbours};
+use berth_world::twin::{Cluster, GpuNeed, GpuNeeds, Interference, Neighbours, Setting};
 use serde_json::Value;
 
 use crate::input::{InputError, Place, Source, traces_dir};
@@ -96,6 +96,60 @@ pub fn parse(source: Source, cluster: &Cluster) -> Result<Interference, InputErr
         }
     }
     Ok(interference)
+}
+
+/// What a driver would show of each type. The table has no readings, so they are derived from it: a type is the busier the less it and
+/// its neighbours get done together, and the larger the more of them do not fit beside it.
+fn gpu_needs(neighbours: &Neighbours) -> GpuNeeds {
+    let mut sums: BTreeMap<&String, Vec<f64>> = BTreeMap::new();
+    for ((own, other), share) in &neighbours.beside {
+        let theirs = neighbours
+            .beside
+            .get(&(other.clone(), own.clone()))
+            .unwrap_or(share);
+        let fits = (*share, *theirs) != (TURNS, TURNS);
+        sums.entry(own)
+            .or_default()
+            .push(if fits { share + theirs } else { 0.0 });
+    }
+    let need = |all: Vec<f64>| {
+        let together = Vec::from_iter(all.iter().copied().filter(|sum| *sum > 0.0));
+        GpuNeed {
+            utilisation: 1.0 / average(&together).unwrap_or(1.0).max(1.0),
+            memory: 0.2 + 0.6 * (1.0 - together.len() as f64 / all.len() as f64).sqrt(),
+        }
+    };
+    GpuNeeds(
+        sums.into_iter()
+            .map(|(name, all)| (name.clone(), need(all)))
+            .collect(),
+    )
+}
+
+/// Lets jobs slow each other down by a table, and show what follows from it.
+///
+/// # Errors
+/// As [`read`].
+pub fn apply(path: &Path, setting: &mut Setting) -> Result<(), InputError> {
+    setting.faults.interference = read(path, &setting.cluster)?;
+    setting.gpu_needs = gpu_needs(commonest(&setting.faults.interference, &setting.cluster));
+    Ok(())
+}
+
+/// What holds on the GPUs of most nodes.
+fn commonest<'i>(interference: &'i Interference, cluster: &Cluster) -> &'i Neighbours {
+    let count = |model: &String| {
+        cluster
+            .all_nodes()
+            .flat_map(|node| &node.gpus)
+            .filter(|gpu| gpu.model == *model)
+            .count()
+    };
+    let most = interference
+        .by_gpu
+        .iter()
+        .max_by_key(|(model, _)| count(model));
+    most.map_or(&interference.elsewhere, |(_, neighbours)| neighbours)
 }
 
 /// The name in a key such as `('A3C', 1)`, if it is about one worker.

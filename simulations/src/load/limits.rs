@@ -13,6 +13,8 @@ const GPUS_PER_NODE: u32 = 8;
 #[derive(Debug)]
 pub struct Limits {
     nodes: Option<Vec<(NodeSpec, u64)>>,
+    /// Each by itself, for jobs that name nodes.
+    named: Vec<NodeSpec>,
     labels: BTreeMap<String, BTreeSet<String>>,
     gpus_per_node: u32,
     most: Mutex<HashMap<Shape, u64>>,
@@ -28,6 +30,7 @@ impl Limits {
     pub fn none() -> Self {
         Self {
             nodes: None,
+            named: Vec::new(),
             labels: BTreeMap::new(),
             gpus_per_node: GPUS_PER_NODE,
             most: Mutex::default(),
@@ -67,6 +70,7 @@ impl Limits {
         Self {
             labels,
             nodes: Some(kinds),
+            named: cluster.all_nodes().cloned().collect(),
             gpus_per_node: usual.map_or(GPUS_PER_NODE, |(size, _)| size.max(1)),
             ..Self::none()
         }
@@ -159,6 +163,12 @@ impl Limits {
     }
 
     fn most_workers(&self, nodes: &[(NodeSpec, u64)], group: &GroupSpec) -> u64 {
+        if !group.nodes.is_empty()
+            || !group.exclude_nodes.is_empty()
+            || group.resources.per_node > 0
+        {
+            return self.named.iter().map(|node| workers_on(node, group)).sum();
+        }
         let count = || {
             let fits = |(node, count): &(NodeSpec, u64)| workers_on(node, group) * count;
             nodes.iter().map(fits).sum()
@@ -205,8 +215,14 @@ fn describe(resources: &Resources) -> String {
 }
 
 fn labels(group: &GroupSpec) -> String {
+    let names = group
+        .nodes
+        .iter()
+        .map(|name| format!("the name {name}"))
+        .take(1);
     let labels: Vec<String> = (group.node_labels.iter())
         .map(|(k, v)| format!("{k}={v}"))
+        .chain(names)
         .collect();
     match labels.as_slice() {
         [] => String::new(),

@@ -79,6 +79,8 @@ fn job(known: KnownJob) -> Job {
             },
             nodes: Vec::new(),
             resumed_step: None,
+            usage: None,
+            beside: None,
         });
         job.checkpoints.push(CheckpointRecord {
             epoch: job.epoch,
@@ -109,6 +111,8 @@ fn job(known: KnownJob) -> Job {
             resumed_step: None,
             placed_because: String::new(),
             ports: Vec::new(),
+            usage: None,
+            beside: None,
         }));
     }
     job

@@ -276,6 +276,8 @@ fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
         resumed_step: None,
         placed_because: String::new(),
         ports: Vec::new(),
+        usage: None,
+        beside: None,
     }));
     job
 }

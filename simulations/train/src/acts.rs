@@ -1,13 +1,12 @@
 //! What a trainer by gradient learns from: runs in which features count other things than the network says.
 //!
 //! An act says what each feature counts for the next hours. It is drawn around what the network says of the jobs at hand, from
-//! a normal distribution, so its probability is known exactly, and what is best in all is still found by the exact method of
-//! `flow`. Several runs of a lesson share arrivals and faults. An act is good if from then on jobs cost less than in
+//! a normal distribution, so its probability is known exactly, and the rules still decide what follows from it.
+//! Several runs of a lesson share arrivals and faults. An act is good if from then on jobs cost less than in
 //! the mean of the other runs from the same time on (Kool et al., "Buy 4 REINFORCE samples, get a baseline for free!", 2019).
 
 use berth_planner::policy::{Policy, Proposal, View};
-use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::learned::{Network, correct, features, network};
+use berth_policy::learned::{Artifact, Learned, Network, Probe};
 use rand_chacha::ChaCha8Rng;
 
 use crate::parallel::in_parallel;
@@ -15,14 +14,21 @@ use crate::random::Random;
 use crate::rollout::{Times, rollout};
 use crate::train::Measured;
 
-/// Standard deviation of what is tried around what the network says.
-pub const DEVIATION: f64 = 0.1;
+/// For sizes, and for the order: the standard deviation of what is tried around what the network says.
+pub const DEVIATIONS: [f64; 2] = [0.1, 0.3];
 /// How long an act lasts. Shorter ones are harder to tell from chance, and in longer ones the jobs at hand are others in the end.
-const LASTS_MS: u64 = 3 * 3_600_000;
+const LASTS_MS: [u64; 2] = [3 * 3_600_000, 72 * 3_600_000];
+
+/// That for sizes, and that for the order.
+pub fn networks(artifact: &Artifact) -> [&Network; 2] {
+    [&artifact.network, &artifact.order]
+}
 
 /// What each feature counted for a while.
 #[derive(Clone, Debug)]
 pub struct Act {
+    /// Index into [`networks`].
+    pub part: usize,
     /// When it began.
     pub at_ms: u64,
     /// Rows that were there then.
@@ -37,9 +43,11 @@ pub struct Act {
 
 /// Decides by acts.
 struct Explorer<'n> {
-    flow: Flow,
-    network: &'n Network,
-    random: Random,
+    learned: Learned,
+    artifact: &'n Artifact,
+    randoms: [Random; 2],
+    /// Until when the act of each part lasts, once it has met jobs.
+    until_ms: [Option<u64>; 2],
     /// Of two runs one tries the opposite of the other.
     sign: f64,
     acts: Vec<Act>,
@@ -50,36 +58,43 @@ impl Policy for Explorer<'_> {
         "learned"
     }
 
-    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
-        let Self {
-            flow,
-            network,
-            random,
-            sign,
-            acts,
-        } = self;
-        flow.round(view, |fleet, prospects| {
-            let (rows, jobs) = features::rows(fleet, view.now_ms, prospects);
-            if rows.is_empty() {
-                return;
+    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+        for (part, network) in networks(self.artifact).into_iter().enumerate() {
+            if self.until_ms[part]
+                .take_if(|ms| *ms <= view.now_ms)
+                .is_some()
+            {
+                let drawn = (0..network.features)
+                    .map(|_| (self.sign * DEVIATIONS[part] * self.randoms[part].normal()) as f32);
+                self.learned.probes[part] = Probe {
+                    offset: drawn.collect(),
+                    seen: None,
+                };
             }
-            let last = acts.last();
-            if last.is_none_or(|act| view.now_ms >= act.at_ms.saturating_add(LASTS_MS)) {
-                let mut weights = network.weights(&rows, &jobs);
-                for weight in &mut weights {
-                    *weight += (*sign * DEVIATION * random.normal()) as f32;
-                }
-                acts.push(Act {
+        }
+        let proposal = self.learned.propose(view, rng);
+        for (part, network) in networks(self.artifact).into_iter().enumerate() {
+            let probe = &mut self.learned.probes[part];
+            if let Some((rows, jobs)) = probe.seen.take().filter(|_| self.until_ms[part].is_none())
+            {
+                self.until_ms[part] = Some(view.now_ms + LASTS_MS[part]);
+                let said = network.weights(&rows, &jobs);
+                let weights = said
+                    .iter()
+                    .zip(&probe.offset)
+                    .map(|(said, more)| said + more)
+                    .collect();
+                self.acts.push(Act {
+                    part,
                     at_ms: view.now_ms,
-                    rows: rows.clone(),
+                    rows,
                     jobs,
                     weights,
                     advantage: 0.0,
                 });
             }
-            let weights = acts.last().map_or(&[][..], |act| &act.weights);
-            correct(prospects, &network::scores(weights, &rows));
-        })
+        }
+        proposal
     }
 }
 
@@ -90,16 +105,17 @@ impl Policy for Explorer<'_> {
 pub fn explore(
     lessons: &[&Measured],
     runs: usize,
-    network: &Network,
+    artifact: &Artifact,
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<Vec<Act>> {
     let explored = in_parallel(threads, lessons.len() * runs, &|turn| {
         let Measured { lesson, .. } = lessons[turn / runs];
         let mut explorer = Explorer {
-            flow: Flow::new(FlowConfig::default(), lesson.priors.clone()),
-            network,
-            random: Random::new(seed, (turn / 2) as u64),
+            learned: Learned::of(artifact, lesson.priors.clone()),
+            artifact,
+            randoms: [0, 1].map(|part| Random::new(seed, (turn / 2 * 2 + part) as u64)),
+            until_ms: [Some(0); 2],
             sign: if turn % 2 == 0 { 1.0 } else { -1.0 },
             acts: Vec::new(),
         };
@@ -115,7 +131,7 @@ pub fn explore(
                 .map(|(_, (_, times))| times)
                 .collect();
             acts.extend(known.iter().map(|act| Act {
-                advantage: advantage(times, &others, act.at_ms) / lesson.by_flow,
+                advantage: advantage(times, &others, act.at_ms) / lesson.by_rules,
                 ..act.clone()
             }));
         }

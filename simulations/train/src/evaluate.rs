@@ -22,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::parallel::measured;
 use crate::rollout::{Times, rollout};
 use crate::workloads::{Case, Library};
-use crate::{packing, rigid};
+use crate::{packing, suites};
 
 /// Seconds in an hour.
 const HOUR_S: f64 = 3600.0;
@@ -58,6 +58,16 @@ pub enum Suite {
     Packing,
     /// Jobs of a fixed size of Venus and Philly, that save or never do, from the recorded load to overload.
     Rigid,
+    /// Elastic jobs, those of a fixed size and those for parts of a GPU on one cluster.
+    Mix,
+    /// Jobs that share GPUs, with Gavel's pairs, from an empty memory.
+    Sharing,
+    /// Six sites that train on their own history.
+    Sites,
+    /// How far expected starts are off.
+    Starts,
+    /// What the rules, the weights, telemetry and a cluster's own history each add.
+    Layers,
 }
 
 /// Workloads that belong together.
@@ -120,7 +130,7 @@ impl Suite {
                     cases: cases.collect(),
                 }]
             }
-            Self::Packing | Self::Rigid => Vec::new(),
+            _ => Vec::new(),
         }
     }
 
@@ -142,7 +152,7 @@ impl Suite {
                 .flat_map(|row| [Some(*row), blind(row)])
                 .flatten()
                 .collect(),
-            Self::Choice | Self::Unseen | Self::Packing | Self::Rigid => ROWS.to_vec(),
+            _ => ROWS.to_vec(),
         }
     }
 }
@@ -395,8 +405,22 @@ impl Bench {
 /// # Errors
 /// If a file is not sound, or a run breaks off.
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
-    if options.suite == Suite::Rigid {
-        return rigid::evaluate(options.jobs, &mut std::io::stdout());
+    let of_whole = match options.suite {
+        Suite::Rigid => Some(
+            suites::rigid::evaluate as fn(&Artifact, usize, &mut dyn Write) -> anyhow::Result<()>,
+        ),
+        Suite::Mix => Some(suites::mix::evaluate as _),
+        Suite::Sharing => Some(suites::sharing::evaluate as _),
+        Suite::Sites => Some(suites::sites::evaluate as _),
+        Suite::Starts => Some(suites::starts::evaluate as _),
+        Suite::Layers => Some(suites::layers::evaluate as _),
+        Suite::Choice | Suite::Unseen | Suite::Hot | Suite::Packing => None,
+    };
+    if let Some(evaluate) = of_whole {
+        let all = artifacts(options, Artifact::read, shipped)?;
+        return all
+            .iter()
+            .try_for_each(|artifact| evaluate(artifact, options.jobs, &mut std::io::stdout()));
     }
     if options.suite == Suite::Packing {
         let weights = artifacts(options, Weights::read, Weights::shipped)?;

@@ -6,23 +6,27 @@
 //!
 //! [`packing`] trains the weights of `learned-packing`, which are another kind of thing.
 //!
-//! Start reading at [`train`], then [`search`] (the algorithm) and [`lessons`] (what it learns from); [`evaluate`] prints the
-//! tables. `ppo` trains the same network by its gradient, from [`acts`]; it is the only thing here that needs libtorch, and the
+//! Start reading at [`site`], which trains on any workload, then [`search`] (the algorithm) and [`comparison`] (the test). [`train`] has
+//! the lessons of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; it is the only thing here that needs libtorch, and the
 //! feature `torch` switches it on.
 
 pub mod acts;
+pub mod comparison;
 pub mod evaluate;
 pub mod events;
 pub mod filling;
 pub mod lessons;
+pub mod mix;
 pub mod packing;
 pub mod parallel;
 #[cfg(feature = "torch")]
 pub mod ppo;
 pub mod random;
-pub mod rigid;
+pub mod recorded;
 pub mod rollout;
 pub mod search;
+pub mod site;
+pub mod suites;
 pub mod train;
 pub mod usual;
 pub mod workloads;

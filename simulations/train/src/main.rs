@@ -6,10 +6,10 @@ use std::process::ExitCode;
 #[cfg(feature = "torch")]
 use berth_train::ppo;
 use berth_train::search::SearchOptions;
-use berth_train::{evaluate, packing, train};
+use berth_train::{evaluate, packing, site, train};
 use clap::{Parser, Subcommand};
 
-/// Trains the learned policies, and measures them beside others. Needs BERTH_TRACES.
+/// Trains the learned policies, and measures them beside others. All but `site` needs BERTH_TRACES.
 #[derive(Debug, Parser)]
 #[command(name = "berth-train", version, about, max_term_width = 100)]
 struct Arguments {
@@ -20,12 +20,14 @@ struct Arguments {
 /// What to do.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Train, or go on training.
+    /// Train on a cluster's own history, such as a backup or what sacct prints, and test on its newest jobs.
+    Site(Box<site::SiteOptions>),
+    /// Train the weights for sizes on the built-in lessons by a search, or go on training.
     Train(SearchOptions),
-    /// Train the whole network by its gradient, or go on training.
+    /// Train both networks by their gradient, or go on training.
     #[cfg(feature = "torch")]
     Ppo(ppo::PpoOptions),
-    /// Train the whole network by its gradient: needs a build with libtorch.
+    /// Train both networks by their gradient: needs a build with libtorch.
     #[cfg(not(feature = "torch"))]
     Ppo {
         /// Its options.
@@ -43,6 +45,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().command {
+        Command::Site(options) => site::run(&options),
         Command::Train(options) => train::run(&options),
         #[cfg(feature = "torch")]
         Command::Ppo(options) => ppo::run(&options),

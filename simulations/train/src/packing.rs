@@ -108,8 +108,26 @@ pub fn evaluate(tried: &[Weights], threads: usize, out: &mut impl Write) -> anyh
                 *weights, typical,
             ))))
         });
-        Ok((fgd, learned.collect::<anyhow::Result<Vec<_>>>()?))
+        let whole = left(berth_policy::by_name_for(
+            "learned",
+            |path| std::fs::read(path),
+            workload,
+        )?)?;
+        Ok(((fgd, learned.collect::<anyhow::Result<Vec<_>>>()?), whole))
     })?;
+    let (runs, whole): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+    table(&lists, &runs, tried.len(), out)?;
+    let [full, over] = [0, 1].map(|at| average(&Vec::from_iter(whole.iter().map(|left| left[at]))));
+    Ok(writeln!(
+        out,
+        "\nUnder `learned`, over all lists: {full:.2} and {over:.2}"
+    )?)
+}
+
+/// Of each run, what `fgd` leaves, and what each of the weights does.
+type Left = ([f64; 2], Vec<[f64; 2]>);
+
+fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> anyhow::Result<()> {
     writeln!(
         out,
         "Percent of all GPUs that are unallocated when so much has arrived:\n"
@@ -127,7 +145,7 @@ pub fn evaluate(tried: &[Weights], threads: usize, out: &mut impl Write) -> anyh
         let mut text = format!("| {name} |");
         for at in 0..ARRIVED.len() {
             let fgd = mean(&mut runs.iter().map(|(fgd, _): &([f64; 2], _)| fgd[at]));
-            let each = (0..tried.len()).map(|which| {
+            let each = (0..tried).map(|which| {
                 let learned = runs
                     .iter()
                     .map(|(_, learned): &(_, Vec<[f64; 2]>)| learned[which][at]);
@@ -145,6 +163,6 @@ pub fn evaluate(tried: &[Weights], threads: usize, out: &mut impl Write) -> anyh
     for (list, runs) in lists.iter().zip(runs.chunks(UNSEEN.len())) {
         writeln!(out, "{}", row(list, runs))?;
     }
-    writeln!(out, "{}", row("all", &runs))?;
+    writeln!(out, "{}", row("all", runs))?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `berth-train ppo`: the whole network of `learned`, by its gradient.
+//! `berth-train ppo`: both networks of `learned` by their gradient, on lessons of every kind.
 //!
 //! Proximal policy optimisation (Schulman et al., 2017) without a critic: how good an act was, [`acts`](crate::acts) tells from other runs
 //! of the same lesson. libtorch finds the gradient; what is served is the network in Rust, and a test holds both equal.
@@ -13,7 +13,7 @@ use clap::Args;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
 
-use crate::acts::{Act, DEVIATION, explore};
+use crate::acts::{Act, DEVIATIONS, explore};
 use crate::evaluate::read_file;
 use crate::events::Events;
 use crate::parallel::{average, in_parallel};
@@ -26,9 +26,11 @@ const RUNS: usize = 8;
 /// Steps along the gradient with the acts of a generation.
 const STEPS: usize = 4;
 /// Length of a step. Chance moves the weights, too, and more than the gradient does if steps are longer.
-const RATE: f64 = 0.06;
+const RATES: [f64; 2] = [0.25, 0.6];
 /// An act that is so much more or less probable than when it was tried has no more say.
 const CLIP: f64 = 0.2;
+/// The median size of advantages once they are scaled, and the most. Unbounded, one run that goes badly by chance undoes all training.
+const ADVANTAGES: (f64, f64) = (0.02, 0.06);
 /// Generations between two looks at the lessons for choosing.
 const EVERY: u64 = 5;
 
@@ -38,14 +40,14 @@ pub struct PpoOptions {
     /// Folder for artifacts and event files. Training goes on from what is there.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// Artifact to begin with, such as one that `train` has found; else a network that decides like flow.
+    /// Artifact to begin with, such as one that `train` has found; else networks that leave all to the rules.
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
     /// Where all randomness comes from.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
     /// Ends after so many generations in all.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(EVERY..))]
+    #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u64).range(EVERY..))]
     pub generations: u64,
     /// Threads, one per core if 0; the result does not depend on them.
     #[arg(short, long, default_value_t = 0)]
@@ -60,6 +62,8 @@ struct Student {
     store: nn::VarStore,
     /// In the order of [`Network::tensors`].
     tensors: Vec<Tensor>,
+    /// Index into [`networks`](crate::acts::networks).
+    part: usize,
 }
 
 /// Acts side by side.
@@ -76,7 +80,7 @@ struct Batch {
 }
 
 impl Student {
-    fn new(network: &Network, device: Device) -> Self {
+    fn new(network: &Network, part: usize, device: Device) -> Self {
         let store = nn::VarStore::new(device);
         let tensors = network.tensors().into_iter().map(|(name, shape, values)| {
             let shape: Vec<i64> = shape.iter().map(|size| *size as i64).collect();
@@ -84,11 +88,15 @@ impl Student {
             store.root().var_copy(&name.replace('.', "_"), &values)
         });
         let tensors = tensors.collect();
-        Self { store, tensors }
+        Self {
+            store,
+            tensors,
+            part,
+        }
     }
 
     fn network(&self) -> anyhow::Result<Network> {
-        let mut network = Artifact::untrained().network;
+        let mut network = Network::zeros(self.tensors[3].numel());
         for (tensor, (_, values)) in self.tensors.iter().zip(network.tensors_mut()) {
             let tensor = tensor.to_device(Device::Cpu).reshape([-1]);
             values.copy_from_slice(&Vec::<f32>::try_from(&tensor)?);
@@ -111,12 +119,12 @@ impl Student {
 
     /// Logarithm of how probable the acts are, up to a constant.
     fn log_probabilities(&self, batch: &Batch) -> Tensor {
-        let off = (&batch.weights - self.weights(batch)) / DEVIATION;
+        let off = (&batch.weights - self.weights(batch)) / DEVIATIONS[self.part];
         off.square().sum_dim_intlist(1, false, Kind::Float) * -0.5
     }
 
     fn learn(&mut self, batch: &Batch) -> anyhow::Result<()> {
-        let mut optimizer = nn::Sgd::default().build(&self.store, RATE)?;
+        let mut optimizer = nn::Sgd::default().build(&self.store, RATES[self.part])?;
         let before = self.log_probabilities(batch).detach();
         for _ in 0..STEPS {
             let ratio = (self.log_probabilities(batch) - &before).exp();
@@ -163,23 +171,23 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     std::fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
     let newest = out.join(format!("newest-{seed}.safetensors"));
     let chosen = out.join(format!("weights-{seed}.safetensors"));
-    let queues = Queues::gather(options.jobs)?;
-    let (mut network, done) = match &options.from {
+    let queues = Queues::gather(options.jobs)?.with_every_kind(options.jobs)?;
+    let (mut networks, done) = match &options.from {
         _ if newest.exists() => {
             let artifact = read_file(&newest, Artifact::read)?;
             let done = artifact.card.version.parse();
-            (artifact.network, done.context("no generation in its card")?)
+            (artifact, done.context("no generation in its card")?)
         }
-        Some(from) => (read_file(from, Artifact::read)?.network, 0),
+        Some(from) => (read_file(from, Artifact::read)?, 0),
         None => (drawn_up(*seed), 0),
     };
-    let costs = |network: &Network| {
+    let costs = |artifact: &Artifact| {
         in_parallel(options.jobs, queues.choice.len(), &|turn| {
-            Queues::cost_of(&queues.choice[turn], network)
+            Queues::cost_of(&queues.choice[turn], artifact)
         })
     };
     let mut best = match chosen.exists() {
-        true => average(&costs(&read_file(&chosen, Artifact::read)?.network)?),
+        true => average(&costs(&read_file(&chosen, Artifact::read)?)?),
         false => f64::INFINITY,
     };
     let mut events = Events::create(out)?;
@@ -197,31 +205,53 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             .skip(first % queues.lessons.len());
         let lessons: Vec<&Measured> = lessons.take(LESSONS).collect();
         let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
-        let acts = explore(&lessons, RUNS, &network, drawn, options.jobs)?;
-        let mut student = Student::new(&network, device);
-        student.learn(&Batch::of(&acts, device))?;
-        network = student.network()?;
+        let acts = explore(&lessons, RUNS, &networks, drawn, options.jobs)?;
+        learn(&mut networks, acts, device)?;
         if generation.is_multiple_of(EVERY) {
-            let costs = costs(&network)?;
+            let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
-            bar.tell(format!("({cost:.4} of what flow costs)"));
+            bar.tell(format!("({cost:.4} of what the rules cost)"));
             let from = options.from.as_ref();
             let from = from.map_or(String::new(), |from| format!(" --from {}", from.display()));
             let recipe = format!("berth-train ppo{from} --seed {seed} --generations {generation}");
             if cost < best {
                 best = cost;
-                let artifact = queues.artifact_of(network.clone(), recipe, &costs);
+                let artifact = queues.artifact_of(networks.clone(), recipe, &costs);
                 output::write(&chosen, |file| file.write_all(&artifact.write()))?;
             }
         }
-        let mut artifact = Artifact::untrained();
-        artifact.network = network.clone();
-        artifact.card.version = generation.to_string();
-        output::write(&newest, |file| file.write_all(&artifact.write()))?;
+        networks.card.version = generation.to_string();
+        output::write(&newest, |file| file.write_all(&networks.write()))?;
         bar.at(generation);
     }
     Ok(())
+}
+
+fn learn(artifact: &mut Artifact, acts: Vec<Act>, device: Device) -> anyhow::Result<()> {
+    let (sizes, order): (Vec<Act>, Vec<Act>) = acts.into_iter().partition(|act| act.part == 0);
+    for (network, mut acts) in [(&mut artifact.network, sizes), (&mut artifact.order, order)] {
+        scale(&mut acts);
+        if let Some(first) = acts.first() {
+            let mut student = Student::new(network, first.part, device);
+            student.learn(&Batch::of(&acts, device))?;
+            *network = student.network()?;
+        }
+    }
+    Ok(())
+}
+
+fn scale(acts: &mut [Act]) {
+    let mut sizes = Vec::from_iter(
+        acts.iter()
+            .map(|act| act.advantage.abs())
+            .filter(|size| *size > 0.0),
+    );
+    sizes.sort_by(f64::total_cmp);
+    let (median, (wanted, most)) = (sizes.get(sizes.len() / 2).unwrap_or(&1.0), ADVANTAGES);
+    for act in acts {
+        act.advantage = (act.advantage * wanted / median).clamp(-most, most);
+    }
 }
 
 fn device(name: &str) -> anyhow::Result<Device> {
@@ -237,15 +267,18 @@ fn device(name: &str) -> anyhow::Result<Device> {
     Ok(device)
 }
 
-/// A network that decides like the heuristic, with embeddings that can be learned from.
-fn drawn_up(seed: u64) -> Network {
-    let mut network = Artifact::untrained().network;
+/// Networks that leave all to the rules, with embeddings that can be learned from.
+fn drawn_up(seed: u64) -> Artifact {
+    let mut artifact = Artifact::untrained();
     let mut random = Random::new(seed, u64::MAX);
-    let spread = 1.0 / (network.features as f64).sqrt();
-    network
-        .embed
-        .fill_with(|| (spread * random.normal()) as f32);
-    network
+    for network in [&mut artifact.network, &mut artifact.order] {
+        // Small, so that what counts in any case is found first.
+        let spread = 0.3 / (network.features as f64).sqrt();
+        network
+            .embed
+            .fill_with(|| (spread * random.normal()) as f32);
+    }
+    artifact
 }
 
 #[cfg(test)]
@@ -262,9 +295,10 @@ mod tests {
             .for_each(|row| row[1] = common);
         let mut weights = network.weights(&rows, &jobs);
         for weight in &mut weights {
-            *weight += (DEVIATION * random.normal()) as f32;
+            *weight += (DEVIATIONS[0] * random.normal()) as f32;
         }
         Act {
+            part: 0,
             at_ms: 0,
             rows,
             jobs,
@@ -276,12 +310,12 @@ mod tests {
     #[test]
     fn libtorch_and_what_is_served_say_the_same() {
         let mut random = Random::new(1, 0);
-        let mut network = drawn_up(1);
+        let mut network = drawn_up(1).network;
         for (_, weights) in network.tensors_mut() {
             weights.fill_with(|| random.normal() as f32);
         }
         let acts: Vec<Act> = (0..100).map(|_| act(&network, &mut random)).collect();
-        let student = Student::new(&network, Device::Cpu);
+        let student = Student::new(&network, 0, Device::Cpu);
         assert_eq!(student.network().expect("tensors of its shapes"), network);
         let theirs = student
             .weights(&Batch::of(&acts, Device::Cpu))
@@ -302,7 +336,7 @@ mod tests {
     fn what_depends_on_the_jobs_is_learned() {
         // The first feature should count the more, the more the jobs have of the second.
         let wanted = |act: &Act| 0.3 * act.rows[1];
-        let mut network = drawn_up(2);
+        let mut network = drawn_up(2).network;
         let mut random = Random::new(2, 0);
         let off = |network: &Network, acts: &[Act]| -> f32 {
             let off = |act: &Act| (network.weights(&act.rows, &act.jobs)[0] - wanted(act)).powi(2);
@@ -315,7 +349,7 @@ mod tests {
             for act in &mut acts {
                 act.advantage = -f64::from((act.weights[0] - wanted(act)).powi(2));
             }
-            let mut student = Student::new(&network, Device::Cpu);
+            let mut student = Student::new(&network, 0, Device::Cpu);
             student
                 .learn(&Batch::of(&acts, Device::Cpu))
                 .expect("it can");

@@ -18,6 +18,8 @@ pub struct Times {
     pub submit_s: Vec<f64>,
     /// From submission to end, by job.
     pub jct_s: Vec<f64>,
+    /// From submission to first start, by job.
+    pub wait_s: Vec<f64>,
     /// From the first submission to the last end.
     pub makespan_s: f64,
     /// Restarts of all jobs.
@@ -37,6 +39,11 @@ impl Times {
     /// What is made smaller by training: the mean time to completion, with something on top for the slowest jobs.
     pub fn cost(&self) -> f64 {
         self.cost_since(0.0)
+    }
+
+    /// The mean time to completion.
+    pub fn mean_s(&self) -> f64 {
+        crate::parallel::average(&self.jct_s)
     }
 
     /// The part of the cost that falls after this time.
@@ -68,6 +75,9 @@ impl Times {
         Ok(Self {
             submit_s: submits.collect(),
             jct_s: jct_ms.map(|ms| ms as f64 / 1000.0).collect(),
+            wait_s: (outcome.jobs.iter())
+                .map(|job| job.first_start_ms.map_or(0, |ms| ms - job.submit_ms) as f64 / 1000.0)
+                .collect(),
             makespan_s: figures.makespan_s,
             restarts: outcome
                 .jobs

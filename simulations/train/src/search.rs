@@ -108,7 +108,7 @@ impl<'o> Search<'o> {
         let mut lines = text.lines();
         ensure!(
             lines.next().is_none_or(|first| first == kind),
-            "{}: these trials were of another kind; hint: another --out",
+            "{}: these trials were of another kind, or of another history; hint: another --out",
             path.display()
         );
         let known = lines.map(str::parse).collect::<Result<_, _>>();

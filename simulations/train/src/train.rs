@@ -1,19 +1,25 @@
 //! `berth-train train`: what each feature of `learned` counts in any case, by a search.
 
-use berth_policy::flow::{Flow, FlowConfig};
+use berth_policy::Priors;
 use berth_policy::learned::features::SCHEMA;
-use berth_policy::learned::{Artifact, Learned, Network, Usual};
+use berth_policy::learned::{Artifact, Learned, Usual};
 use berth_sim::load::sia::Reading;
 
 use crate::lessons::{Course, Lesson};
+use crate::mix;
 use crate::parallel::{average, in_parallel};
+use crate::random::Random;
+use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
 use crate::search::{Search, SearchOptions, Task};
 use crate::usual::usual;
-use crate::workloads::{Case, Library};
+use crate::workloads::{Case, Library, TRAINING};
 
 /// Lessons to train on.
 const LESSONS: u64 = 128;
+/// Days of recorded jobs that a lesson is drawn from, and the fewest and most jobs that it has.
+const DAYS: u64 = 10;
+const JOBS: (f64, f64) = (300.0, 900.0);
 /// Workloads for choosing.
 const CHOICE: [&str; 2] = ["philly/workload-5", "philly/workload-6"];
 /// How many times as fast they arrive: one run says little, since who gets a GPU a minute earlier changes all that follows.
@@ -24,14 +30,14 @@ pub struct Measured {
     /// The lesson.
     pub lesson: Lesson,
     /// Its [`Times::cost`](crate::rollout::Times::cost).
-    pub by_flow: f64,
+    pub by_rules: f64,
 }
 
 impl Measured {
     fn new(lesson: Lesson) -> anyhow::Result<Self> {
-        let mut flow = Flow::new(FlowConfig::default(), lesson.priors.clone());
-        let by_flow = rollout(&lesson.setting, &mut flow)?.cost();
-        Ok(Self { lesson, by_flow })
+        let mut rules = Learned::of(&Artifact::untrained(), lesson.priors.clone());
+        let by_rules = rollout(&lesson.setting, &mut rules)?.cost();
+        Ok(Self { lesson, by_rules })
     }
 }
 
@@ -77,20 +83,65 @@ impl Queues {
         })
     }
 
-    /// What a network costs in a lesson, relative to the heuristic.
+    /// Adds as many lessons with jobs of a fixed size, some of them among elastic ones: one for each of those that there are.
+    ///
+    /// # Errors
+    /// If files cannot be read, or a run breaks off.
+    pub fn with_every_kind(mut self, threads: usize) -> anyhow::Result<Self> {
+        let (library, traces) = (
+            Library::open()?,
+            [
+                (VENUS.read()?, VENUS.trained),
+                (PHILLY.read()?, PHILLY.trained),
+            ],
+        );
+        let mut more = in_parallel(threads, self.lessons.len() + self.choice.len(), &|turn| {
+            let ((recorded, days), mut random) = (&traces[turn % 2], Random::new(turn as u64, 2));
+            let first = days.start + random.index((days.end - days.start - DAYS) as usize) as u64;
+            let jobs = recorded.days(&(first..first + DAYS));
+            let setting = match turn / 2 % 8 {
+                0 => mix::setting(
+                    &library,
+                    TRAINING[turn % TRAINING.len()],
+                    &Reading::default(),
+                    &jobs,
+                    turn as u64,
+                )?,
+                kind => {
+                    let share = random.magnitude(JOBS.0, JOBS.1) / jobs.len() as f64;
+                    recorded.pooled(
+                        thinned(jobs, share, &mut random),
+                        random.magnitude(0.8, 1.6),
+                        kind > 2,
+                    )
+                }
+            };
+            Measured::new(Lesson {
+                setting,
+                priors: Priors::default(),
+            })
+        })?;
+        self.choice.extend(more.split_off(self.lessons.len()));
+        self.lessons = self
+            .lessons
+            .into_iter()
+            .zip(more)
+            .flat_map(<[Measured; 2]>::from)
+            .collect();
+        Ok(self)
+    }
+
+    /// What weights cost in a lesson, relative to the heuristic.
     ///
     /// # Errors
     /// If the lesson breaks off.
-    pub fn cost_of(lesson: &Measured, network: &Network) -> anyhow::Result<f64> {
-        let priors = lesson.lesson.priors.clone();
-        let mut policy = Learned::new(FlowConfig::default(), network.clone(), priors);
-        Ok(rollout(&lesson.lesson.setting, &mut policy)?.cost() / lesson.by_flow)
+    pub fn cost_of(lesson: &Measured, artifact: &Artifact) -> anyhow::Result<f64> {
+        let mut policy = Learned::of(artifact, lesson.lesson.priors.clone());
+        Ok(rollout(&lesson.lesson.setting, &mut policy)?.cost() / lesson.by_rules)
     }
 
-    /// The artifact of a network with these costs in the lessons for choosing.
-    pub fn artifact_of(&self, network: Network, recipe: String, costs: &[f64]) -> Artifact {
-        let mut artifact = Artifact::untrained();
-        artifact.network = network;
+    /// With a card that tells of these costs in the lessons for choosing.
+    pub fn artifact_of(&self, mut artifact: Artifact, recipe: String, costs: &[f64]) -> Artifact {
         artifact.card.usual = Some(self.usual.clone());
         artifact.card.version = format!("queues-{}", &artifact.hash()[..8]);
         artifact.card.recipe = recipe;
@@ -101,8 +152,16 @@ impl Queues {
 
 /// What the card says of costs in the lessons for choosing: the mean, and a table.
 fn results(costs: &[f64]) -> String {
+    let (costs, others) = costs.split_at(CHOICE.len() * LOADS.len());
+    let others = match others {
+        [] => String::new(),
+        others => format!(
+            ", and {:.4} of the rules' with jobs of a fixed size",
+            average(others)
+        ),
+    };
     let mut text = format!(
-        "{:.4} of flow's cost on philly-5 and 6\n\n| load | philly-5 | philly-6 |\n| --- | --- | --- |\n",
+        "{:.4} of flow's cost on philly-5 and 6{others}\n\n| load | philly-5 | philly-6 |\n| --- | --- | --- |\n",
         average(costs)
     );
     for (load, costs) in LOADS.iter().zip(costs.chunks(CHOICE.len())) {
@@ -142,12 +201,12 @@ impl Task for Queues {
 }
 
 /// A network for which features count the same whatever the jobs are like.
-fn network(weights: &[f64]) -> Network {
-    let mut network = Artifact::untrained().network;
-    for (place, weight) in network.linear.iter_mut().zip(weights) {
+fn network(weights: &[f64]) -> Artifact {
+    let mut artifact = Artifact::untrained();
+    for (place, weight) in artifact.network.linear.iter_mut().zip(weights) {
         *place = *weight as f32;
     }
-    network
+    artifact
 }
 
 /// Trains.

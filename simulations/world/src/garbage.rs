@@ -49,7 +49,12 @@ impl Policy for Garbage {
 fn action(job: JobId, rng: &mut ChaCha8Rng) -> Action {
     let number =
         |rng: &mut ChaCha8Rng, most: u64| u32::try_from(rng.next_u64() % most).unwrap_or(0);
-    match rng.next_u64() % 6 {
+    match rng.next_u64() % 8 {
+        6 => Action::Part(job),
+        7 => Action::Share {
+            job,
+            beside: JobId(number(rng, 20).into()),
+        },
         0 => Action::Keep(job),
         1 => Action::Wait(job),
         2 => Action::Stop(job),

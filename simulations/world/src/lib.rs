@@ -21,6 +21,7 @@ mod machine;
 mod network;
 mod number;
 pub mod options;
+mod pairing;
 pub mod regressions;
 mod report;
 mod stream;

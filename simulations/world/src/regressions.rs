@@ -90,4 +90,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         9900008719,
         "the world took a stop for the lease for an error when a leader spoke twice right after a silence",
     ),
+    (
+        1869644828,
+        "a task that was lost for the third time went back to the node of its first copy",
+    ),
 ];

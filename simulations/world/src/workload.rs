@@ -123,6 +123,8 @@ pub(crate) fn draw_rules(name: &str, jobs: &[PlannedJob], dice: &mut Dice) -> Qu
         time_limit_ms: None,
         max_priority: None,
         users: None,
+        idle_limit_ms: None,
+        share_gpus: None,
     }
 }
 
@@ -268,6 +270,7 @@ fn draw_job(number: usize, nodes: &[NodeSpec], dice: &mut Dice) -> PlannedJob {
 /// Copied checkpoints, groups that only serve another one, tasks with ports of their own or on nodes of their own, and CPUs that
 /// come with GPUs.
 fn vary(number: usize, spec: &mut JobSpec) {
+    spec.share_gpus = shares(number).then_some(true);
     if number % 3 == 1 {
         spec.checkpoint.copies = Some(1 + number as u32 % 2);
     }
@@ -281,6 +284,11 @@ fn vary(number: usize, spec: &mut JobSpec) {
     for group in spec.groups.iter_mut().filter(|_| number % 2 == 1) {
         group.resources.cpus_by_gpus = group.resources.milligpu > 0;
     }
+}
+
+/// True for the jobs that may share their GPUs. They are those of one user.
+pub(crate) fn shares(number: usize) -> bool {
+    number.is_multiple_of(3)
 }
 
 /// What the jobs wait for that come after others of their client.

@@ -24,11 +24,13 @@ mod followers;
 mod frozen_leader;
 mod hang;
 mod late_task;
+mod learning;
 mod members;
 mod pool;
 mod power_cut;
 mod quota;
 mod restored_elsewhere;
+mod sharing;
 mod slow_cured;
 mod slow_rank;
 mod steps;
@@ -199,6 +201,10 @@ scenarios! {
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
     "workflow-killed": workflow_killed,
         "the client, or the leader too, is killed while a workflow is submitted: the cluster has all of its jobs or none";
+    "learning": learning,
+        "a night's training on the history goes through shadow and canary to live; the next leader knows as much; a harmful candidate is dropped";
+    "sharing": sharing,
+        "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
     "wrong-clock": wrong_clock,
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }

@@ -67,6 +67,8 @@ scenarios! {
     a_late_task_has_a_copy: "late-task",
     programs_started_in_a_job: "steps",
     a_workflow_is_whole_whoever_is_killed: "workflow-killed",
+    masters_learn: "learning",
+    jobs_share_a_gpu_that_they_hardly_use: "sharing",
     a_clock_is_wrong: "wrong-clock",
 }
 

@@ -517,6 +517,12 @@ pub static JOB: &[Key] = &[
         "Run second copies of tasks that take much longer than the others of a group that is no gang; the first result counts",
     ),
     key(
+        "share_gpus",
+        Kind::Flag,
+        "as the queue says",
+        "While others wait, let another job of yours run on the same GPUs if both were measured to leave them mostly idle",
+    ),
+    key(
         "dashboard",
         Kind::Integer {
             min: 1,

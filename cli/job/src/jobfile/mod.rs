@@ -145,6 +145,7 @@ pub(crate) fn read_keys(
         start_now: table.flag("start_now", faults).unwrap_or(false),
         labels: table.map("labels", faults).unwrap_or_default().into(),
         speculation: table.flag("speculation", faults),
+        share_gpus: table.flag("share_gpus", faults),
         starts: order::read_starts(&table, submitter, faults),
         ends_with: table.text("ends_with", faults),
         tasks: order::read_tasks(&table, faults),

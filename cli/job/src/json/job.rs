@@ -8,10 +8,12 @@ use serde_json::{Value, json};
 
 use super::spec::{labels_value, spec_value};
 use super::units::{gpus, seconds};
+use super::usage::usage_value;
 use crate::moment::rfc3339;
 use crate::summary::{
     current_nodes, end_text, milligpu, node_name, places_of, state_word, workers,
 };
+use crate::usage;
 
 fn outcome_value(outcome: &Outcome) -> Value {
     let (kind, code) = match outcome {
@@ -67,6 +69,7 @@ fn plain_summary(job: &JobView) -> Value {
         "gpus": gpus(milligpu(job)),
         "nodes": current_nodes(job).into_iter().map(|n| node_name(job, n)).collect::<Vec<_>>(),
         "step": job.progress.map(|p| p.step),
+        "usage": usage_value(usage::total(job).as_ref()),
     })
 }
 
@@ -87,6 +90,10 @@ pub fn full(job: &JobView) -> Value {
         .collect();
     value["progress"] = job.progress.as_ref().map_or(Value::Null, progress_value);
     value["at_stake_ms"] = json!(job.at_stake_ms);
+    let advice = usage::advice(job).into_iter();
+    value["better_request"] = advice
+        .map(|a| json!({ "key": a.key, "value": a.value, "because": a.because }))
+        .collect();
     value["saves_first"] = json!(job.saves_first);
     value
 }
@@ -105,6 +112,8 @@ fn attempt_value(job: &JobView, a: &Attempt) -> Value {
         "resumed_step": a.resumed_step,
         "placed_because": a.placed_because,
         "master_port": a.master_port,
+        "usage": usage_value(a.usage.as_deref()),
+        "beside": a.beside.map(|job| job.to_string()),
         "tasks": a.tasks.iter().map(|t| task_value(job, t)).collect::<Vec<_>>(),
     })
 }
@@ -152,6 +161,8 @@ fn past_value(job: &JobView, p: &PastAttempt) -> Value {
         "end_text": end_text(job, &p.end),
         "nodes": nodes,
         "resumed_step": p.resumed_step,
+        "usage": usage_value(p.usage.as_deref()),
+        "beside": p.beside.map(|job| job.to_string()),
     })
 }
 

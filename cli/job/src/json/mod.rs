@@ -3,7 +3,9 @@
 mod job;
 mod spec;
 mod units;
+mod usage;
 
 pub use job::{full, summary};
 pub use spec::{job_value, spec_value};
 pub use units::seconds;
+pub use usage::usage_value;

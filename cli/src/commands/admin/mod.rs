@@ -7,4 +7,5 @@ pub(super) mod masters;
 pub(super) mod policy;
 pub(super) mod queues;
 pub(super) mod status;
+mod train;
 pub(super) mod whatif;

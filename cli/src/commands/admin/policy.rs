@@ -23,6 +23,9 @@ pub(crate) async fn run(context: &Context, action: Option<PolicyAction>) -> Outc
             context.screen.print(&view)?;
             return Ok(0);
         }
+        PolicyAction::Train { candidate, dry_run } => {
+            return super::train::run(context, candidate.as_deref(), dry_run).await;
+        }
         PolicyAction::Explain { job } => return explain(context, &job).await,
         PolicyAction::Load { file, why } => (PolicyChange::Load(read(&file)?), why),
         PolicyAction::Promote { artifact, why } => {

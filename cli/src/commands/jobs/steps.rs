@@ -8,7 +8,7 @@ use berth_client::Client;
 use berth_client::attach::{
     Ended, Request, StepConnection, new_step_id, once_started, running_attempt, task_of,
 };
-use berth_client::follow::{Whose, to_the_end};
+use berth_client::follow::{Whose, to_the_end, warn, warning};
 use berth_client::lookup::{find, is_hidden};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
@@ -17,8 +17,8 @@ use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, Termina
 use super::list::exit_code as job_code;
 use super::submit;
 use crate::args::{Forward, Run, Shell};
-use crate::console::note;
 use crate::console::write_output;
+use crate::console::{note, note_in_raw_mode};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::step::ranks::{Share, Step, exit_code};
@@ -335,8 +335,14 @@ async fn at_terminal(context: &Context, args: Run) -> Outcome {
         id,
         ..StepOf::default()
     };
-    let ended = converse(&client, task_of(&started, attempt, 0), step, None, true).await?;
-    Ok(exit_code(ended.code))
+    let ended = tokio::select! {
+        ended = converse(&client, task_of(&started, attempt, 0), step, None, true) => ended,
+        never = warn(&client, job, note_in_raw_mode) => match never {},
+    };
+    if let Some(text) = client.job(job).await.ok().as_ref().and_then(warning) {
+        note(&text);
+    }
+    Ok(exit_code(ended?.code))
 }
 
 /// Waits until a job runs or is over, and tells why it does not.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_client::attach::input::Source;
-use berth_client::follow::{Whose, to_the_end};
+use berth_client::follow::{Whose, to_the_end, warn};
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_needless};
@@ -334,6 +334,7 @@ async fn wait(
     let job = tokio::select! {
         job = to_the_end(client, id, logs.then_some(&mut terminal), whose.unwrap_or(Whose::First)) => job?,
         failure = passing_on => return Err(failure),
+        never = warn(client, id, note) => match never {},
         _ = tokio::signal::ctrl_c() => {
             note(&format!("job {id} goes on; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
             return Ok(None);

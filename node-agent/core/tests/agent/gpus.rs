@@ -8,7 +8,7 @@ use berth_types::{GpuDigest, GpuEvent, GpuShare, HealthCheck, LaunchTask, TaskEv
 
 const GIB: u64 = 1 << 30;
 
-fn process(pid: u32, mem_bytes: Option<u64>, claim: Option<TaskKey>) -> GpuProcessFact {
+pub(crate) fn process(pid: u32, mem_bytes: Option<u64>, claim: Option<TaskKey>) -> GpuProcessFact {
     GpuProcessFact {
         pid,
         start_ticks: Some(7),
@@ -20,7 +20,7 @@ fn process(pid: u32, mem_bytes: Option<u64>, claim: Option<TaskKey>) -> GpuProce
     }
 }
 
-fn seen(look: u64, used_bytes: Option<u64>, processes: &[GpuProcessFact]) -> GpuFact {
+pub(crate) fn seen(look: u64, used_bytes: Option<u64>, processes: &[GpuProcessFact]) -> GpuFact {
     GpuFact {
         look,
         condition: GpuCondition::Answering,
@@ -28,6 +28,8 @@ fn seen(look: u64, used_bytes: Option<u64>, processes: &[GpuProcessFact]) -> Gpu
         used_bytes,
         processes: Some(processes.to_vec()),
         digest: None,
+        energy_mj: None,
+        codes_video: false,
     }
 }
 
@@ -182,7 +184,7 @@ fn a_gpu_that_does_not_answer_is_not_free() {
     }
 }
 
-fn on_gpu(key: TaskKey, gpu: u16) -> LaunchTask {
+pub(crate) fn on_gpu(key: TaskKey, gpu: u16) -> LaunchTask {
     LaunchTask {
         gpus: vec![GpuShare {
             gpu,
@@ -192,7 +194,7 @@ fn on_gpu(key: TaskKey, gpu: u16) -> LaunchTask {
     }
 }
 
-fn gpu(number: u16, fact: GpuFact) -> Input {
+pub(crate) fn gpu(number: u16, fact: GpuFact) -> Input {
     Input::Gpu { gpu: number, fact }
 }
 
@@ -215,7 +217,7 @@ fn refusal(effects: &[Effect]) -> Option<(String, bool)> {
 }
 
 /// Two GPUs from a driver, both free.
-fn two_free() -> Bench {
+pub(crate) fn two_free() -> Bench {
     let mut bench = Bench::connected();
     bench.step(Input::Gpus { count: 2 });
     for number in 0..2 {

@@ -179,6 +179,7 @@ fn an_agent_that_was_restarted_owes_the_epilog() {
         at_ms: 5,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     };
     let kept = |rank, phase| KeptTask {
         key: key(4, 1, rank),

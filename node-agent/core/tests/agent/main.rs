@@ -9,3 +9,4 @@ mod laws;
 mod model;
 mod notice;
 mod scripts;
+mod usage;

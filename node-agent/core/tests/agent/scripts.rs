@@ -325,6 +325,7 @@ fn an_end_before_the_lease_was_over_is_the_tasks_own() {
             at_ms,
             reason: String::new(),
             node_fault: false,
+            usage: None,
         };
         let key = key(1, 1, rank);
         let effects = bench.step(Input::TaskExited { key, exit });

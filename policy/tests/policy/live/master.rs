@@ -271,6 +271,7 @@ fn stopped_at(at_ms: u64) -> TaskInventory {
         at_ms,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     })
 }
 

@@ -24,6 +24,7 @@ use proptest::prelude::*;
 
 mod liveness;
 mod order;
+mod pairs;
 mod sharing;
 mod suitability;
 
@@ -194,6 +195,7 @@ impl Cluster {
                 at_ms: self.now_ms,
                 reason: String::new(),
                 node_fault: false,
+                usage: None,
             };
             let (node, tasks) = (task.placement.node, vec![(key, TaskInventory::Ended(exit))]);
             self.commit(Command::RecordTasks { node, tasks });

@@ -8,13 +8,13 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_S: u64 = 3_600;
 
 /// A cluster under one `learned` that lives on.
-struct Site {
-    cluster: Cluster,
+pub(super) struct Site {
+    pub(super) cluster: Cluster,
     policy: Box<dyn Policy>,
 }
 
 impl Site {
-    fn new(nodes: &[u16]) -> Self {
+    pub(super) fn new(nodes: &[u16]) -> Self {
         let (cluster, policy) = (
             Cluster::new(nodes),
             by_name("learned").expect("it is listed"),
@@ -22,20 +22,30 @@ impl Site {
         Self { cluster, policy }
     }
 
-    fn submit(&mut self, spec: JobSpec) -> JobId {
+    pub(super) fn submit(&mut self, spec: JobSpec) -> JobId {
         let grace_ms = 30_000;
         let job = self.cluster.submit(JobSpec { grace_ms, ..spec });
         job.expect("it fits")
     }
 
     /// Who runs after a round so many minutes later.
-    fn after(&mut self, minutes: u64) -> Vec<u64> {
+    pub(super) fn after(&mut self, minutes: u64) -> Vec<u64> {
         self.cluster.now_ms += minutes * MINUTE_MS;
         self.cluster.round(&mut *self.policy);
         for job in self.cluster.state.active.clone() {
             self.cluster.begin(job);
         }
         self.cluster.running()
+    }
+
+    /// The leader takes down what it has learned, and another one follows.
+    pub(super) fn change_leader(&mut self) {
+        let mut news = Vec::new();
+        self.cluster.ask(&mut *self.policy);
+        self.policy.note(&mut news);
+        self.cluster.commit(Command::RecordNotes(news));
+        self.policy = by_name("learned").expect("it is listed");
+        self.policy.recall(&self.cluster.state.notes);
     }
 
     /// A job that has all of the first node for days.
@@ -47,7 +57,7 @@ impl Site {
     }
 }
 
-fn of(user: &str, name: &str) -> JobSpec {
+pub(super) fn of(user: &str, name: &str) -> JobSpec {
     let (user, name) = (user.to_owned(), name.to_owned());
     JobSpec {
         user,
@@ -134,7 +144,7 @@ fn nobody_is_evicted_for_the_speed_of_another_queue() {
 }
 
 #[test]
-fn who_was_short_before_goes_first_and_equal_jobs_keep_their_order() {
+fn who_was_short_under_another_leader_goes_first_and_equal_jobs_keep_their_order() {
     let mut site = Site::new(&[1]);
     for (spec, minutes) in [(of("ann", "pretrain-1"), 600), (of("bob", "eval-1"), 2)] {
         let job = site.submit(spec);
@@ -142,6 +152,7 @@ fn who_was_short_before_goes_first_and_equal_jobs_keep_their_order() {
         site.after(minutes);
         site.cluster.end(job);
     }
+    site.change_leader();
     let specs = [
         ("ann", "pretrain-2"),
         ("bob", "eval-9"),
@@ -189,4 +200,39 @@ fn a_job_that_was_evicted_comes_back_although_short_ones_keep_coming() {
         site.after(30) == [long.0]
     });
     assert_eq!(waited, Some(49), "after a day");
+}
+
+#[test]
+fn a_start_is_expected_when_those_ahead_should_have_ended() {
+    let mut site = Site::new(&[1]);
+    for _ in 0..30 {
+        let job = site.submit(of("ann", "tune"));
+        site.after(0);
+        site.after(60);
+        site.cluster.end(job);
+    }
+    let [_, second, third] = [(); 3].map(|()| site.submit(of("ann", "tune")));
+    site.after(0);
+    site.cluster.now_ms += MINUTE_MS;
+    let view = site.cluster.view();
+    let foreseen = site
+        .cluster
+        .ask(&mut *site.policy)
+        .foreseen
+        .expect("it looks ahead");
+    for (job, ahead, minutes) in [(second, 0, 40..80), (third, 1, 85..150)] {
+        let standing = &foreseen[&job];
+        let expected = standing.expected.expect("it will fit");
+        assert!(
+            minutes.contains(&((expected.at_ms - view.now_ms) / MINUTE_MS)),
+            "{standing:?}"
+        );
+        assert_eq!((standing.ahead, expected.between_ms), (ahead, None));
+        assert!(
+            standing
+                .text
+                .contains("jobs of its user and name (30 have ended)"),
+            "{standing:?}"
+        );
+    }
 }

@@ -408,7 +408,11 @@ fn learned(network: Network) -> (Plan, Plan) {
         cluster.insights.insert(job, known(total, 0.0));
     }
     let mut learned = Learned::new(FlowConfig::default(), network, Priors::default());
-    (cluster.decide("flow"), cluster.ask(&mut learned))
+    let plan = Plan {
+        foreseen: None,
+        ..cluster.ask(&mut learned)
+    };
+    (cluster.decide("flow"), plan)
 }
 
 #[test]

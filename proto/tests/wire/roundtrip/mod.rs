@@ -3,6 +3,7 @@
 mod policy;
 mod setup;
 mod start;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -159,6 +160,7 @@ fn spec() -> JobSpec {
                 before_ms: 4,
             }),
         },
+        share_gpus: Some(false),
     }
 }
 
@@ -227,6 +229,8 @@ fn attempt(phase: AttemptPhase) -> Attempt {
         resumed_step: Some(0),
         placed_because: "one node".into(),
         ports: vec![1, 65_535],
+        usage: Some(Box::new(usage::measured())),
+        beside: Some(JobId(9)),
     }
 }
 
@@ -353,6 +357,8 @@ fn attempts_in_every_phase_and_with_every_end() {
             end,
             nodes: vec![NodeId(1), NodeId(1)],
             resumed_step: None,
+            usage: Some(Box::new(usage::measured())),
+            beside: Some(JobId(9)),
         });
     }
 }
@@ -487,6 +493,8 @@ fn events_and_reasons() {
         unblock: "job 2 ends".into(),
         ahead: Some(0),
         evidence: vec!["a".into(), "b".into()],
+        turn: "by its size".into(),
+        expected: Some(usage::EXPECTED),
     };
     let back = WhyView::try_from(v1::WhyResponse::from(why.clone()));
     assert_eq!(back, Ok(why));
@@ -626,6 +634,7 @@ fn directives() {
         revoked: [("gpu-07".to_owned(), 12)].into(),
         revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
         signals: Vec::new(),
+        wants_usage: true,
     });
     survives::<v1::Directive, _>(&Directive::default());
 }
@@ -699,6 +708,7 @@ fn reports_with_every_event() {
         at_ms: 1,
         reason: "out of memory".into(),
         node_fault: true,
+        usage: Some(usage::OF_HOST),
     };
     let events = vec![
         TaskEvent::State(key, TaskInventory::Preparing),

@@ -1,6 +1,7 @@
 //! Queues and the policy.
 
 use berth_proto::v1;
+use berth_types::{PolicyTrial, QueueTerms, Sharing};
 
 use super::*;
 
@@ -17,7 +18,11 @@ fn queues_and_what_changes_them() {
             used_milligpu: 4_000,
             pending: 7,
             served_per_mille: 1_250,
-            terms: Default::default(),
+            terms: QueueTerms {
+                idle_limit_ms: 5,
+                share_gpus: Sharing::All,
+                ..QueueTerms::default()
+            },
         });
     }
     for limit_milligpu in [None, Some(0), Some(NO_LIMIT)] {
@@ -28,6 +33,8 @@ fn queues_and_what_changes_them() {
             time_limit_ms: None,
             max_priority: None,
             users: None,
+            idle_limit_ms: limit_milligpu,
+            share_gpus: limit_milligpu.map(|_| Sharing::Off),
         };
         let name = "night".to_owned();
         let wire = v1::SetQueueRequest::new(&name, &change);
@@ -56,7 +63,7 @@ fn the_learned_policy_s_rollout() {
             since_ms: 5,
             user: "ada".into(),
             reason: "why".into(),
-            before: Some(stage),
+            before: Some(stage.clone()),
             artifacts: vec![PolicyArtifact {
                 version: "a".into(),
                 sha256: "ab".into(),
@@ -72,6 +79,8 @@ fn the_learned_policy_s_rollout() {
                 differing: 3,
                 regret: 0.25,
             },
+            trial: Some(PolicyTrial { stage, since_ms: 4 }),
+            learned: [("pairs".into(), 3)].into(),
         });
         let (reason, user) = ("why".to_owned(), "ada".to_owned());
         let change = PolicyChange::Mode(mode);

@@ -86,7 +86,7 @@ impl Shape<'_> {
     }
 
     /// Classes that at least one group can use.
-    pub(crate) fn classes(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn classes(&self) -> impl Iterator<Item = u32> + '_ {
         let count = self.matches.first().map_or(0, Vec::len);
         (0u32..).take(count).filter(|&class| {
             (self.matches.iter()).any(|by_class| by_class[class as usize] != GpuMatch::No)

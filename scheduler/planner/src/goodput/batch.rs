@@ -13,7 +13,7 @@ const TRIED: u32 = 50;
 const SLACK: f64 = 1e-8;
 
 /// What a job's batch may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BatchLimits {
     /// Batch of all workers that the job begins with; efficiency is relative to it.
     pub first: u32,

@@ -17,7 +17,7 @@ const TOLERANCE: f64 = 1e-5;
 const ACROSS_LEAST: f64 = 1.1;
 
 /// One measured configuration.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Observation {
     /// Nodes.
     pub nodes: u32,

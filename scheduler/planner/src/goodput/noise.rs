@@ -4,7 +4,7 @@
 //! SGD: A User-Friendly Algorithm for Distributed Training", ICML 2020, section 3).
 
 /// Statistics of the gradient at the batch that a job began with.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct GradientNoise {
     /// Squared norm of the expected gradient.
     pub squared_norm: f64,

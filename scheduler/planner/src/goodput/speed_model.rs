@@ -24,7 +24,7 @@ pub struct SpeedModel {
 }
 
 /// What is known of a job on one GPU model.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct GpuSpeedModel {
     /// The GPU model's name, as nodes report it.
     pub gpu_model: Arc<str>,

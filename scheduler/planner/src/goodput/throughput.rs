@@ -8,7 +8,7 @@
 pub const NOTHING_S: f64 = 1e-8;
 
 /// Fitted parameters. Times are in seconds; `local batch` is the samples of one worker in one micro-batch.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct ThroughputModel {
     /// Fixed part of the time to compute the gradients of one micro-batch.
     pub compute_fixed_s: f64,

@@ -38,6 +38,7 @@ pub fn relocate(state: &State, job: &Job, away: &[NodeId], why: &str) -> Option<
         // A reservation keeps no port: one is leased when it is redeemed.
         master_port: 0,
         because: why.to_owned(),
+        beside: None,
     };
     Some(Bundle {
         evictions: vec![eviction],

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{JobId, PolicyExplanation, PolicyTally};
+use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyTally};
 
-use berth_state::command::Command;
+use berth_state::command::{Command, PolicyOrder};
 
 /// What a round found out about the learned policy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Verdict {
     /// The [`Rollout::serial`](berth_state::Rollout::serial) that it was asked under.
     pub serial: u64,
+    /// The candidate that it is about, if not about the artifact that is promoted.
+    pub candidate: Option<String>,
     /// Why its decision did not count, if it was passed over for its own sake.
     pub fallback: Option<Fallback>,
     /// Jobs that would have started, stopped or changed, by it or by the configured policy.
@@ -73,9 +75,14 @@ impl Verdict {
 
     /// The command that takes its say away, if that is due.
     pub fn command(&self) -> Option<Command> {
-        self.demotion.as_ref().map(|reason| Command::DemotePolicy {
-            serial: self.serial,
-            reason: reason.clone(),
+        let (serial, reason) = (self.serial, self.demotion.clone()?);
+        Some(match self.candidate.clone() {
+            None => Command::DemotePolicy { serial, reason },
+            Some(version) => Command::ChangePolicy(PolicyOrder {
+                change: PolicyChange::Drop(version),
+                reason,
+                user: String::new(),
+            }),
         })
     }
 }

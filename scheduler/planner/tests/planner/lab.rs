@@ -260,6 +260,7 @@ impl Lab {
                 at_ms,
                 reason: String::new(),
                 node_fault,
+                usage: None,
             })
         });
     }

@@ -202,6 +202,8 @@ fn happen(lab: &mut Lab, what: &Happening) {
                 time_limit_ms: None,
                 max_priority: None,
                 users: None,
+                idle_limit_ms: None,
+                share_gpus: None,
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
             // Some are refused: a weight of 0, a quota above the limit.

@@ -22,6 +22,8 @@ fn set(lab: &mut Lab, name: &str, quota: u64, weight: u32) {
         time_limit_ms: None,
         max_priority: None,
         users: None,
+        idle_limit_ms: None,
+        share_gpus: None,
     };
     let name = name.to_owned();
     let result = lab.commit(Command::SetQueue { name, change });

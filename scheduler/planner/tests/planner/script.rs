@@ -177,6 +177,8 @@ impl Script {
             time_limit_ms: None,
             max_priority: None,
             users: None,
+            idle_limit_ms: None,
+            share_gpus: None,
         };
         let name = words[0].to_owned();
         match self.lab.commit(Command::SetQueue { name, change }) {

@@ -76,6 +76,7 @@ impl Leader<'_> {
                 term,
                 applied,
                 lease_ms,
+                wants_usage: true,
                 masters,
                 revoked,
                 revoked_people,
@@ -177,6 +178,7 @@ fn not_started(key: TaskKey, why: &str, now_ms: u64) -> (TaskKey, TaskInventory)
         at_ms: now_ms,
         reason: format!("never started: {why}"),
         node_fault: true,
+        usage: None,
     };
     (key, TaskInventory::Ended(exit))
 }

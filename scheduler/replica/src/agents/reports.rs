@@ -51,6 +51,7 @@ impl Leader<'_> {
                 at_ms: self.now_ms,
                 reason: "the node has no trace of it any more".to_owned(),
                 node_fault: true,
+                usage: None,
             };
             self.agents
                 .reports
@@ -108,6 +109,7 @@ impl Leader<'_> {
             match event {
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
+                TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
                 TaskEvent::HostLoad(load) => self.on_host_load(id, load),
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
                 TaskEvent::CheckpointVerified { job, record } => {
@@ -235,13 +237,17 @@ impl Leader<'_> {
 
     /// Proposes what agents reported, as one command per node.
     pub(crate) fn propose_reports(&mut self) {
-        // The last step of an attempt counts only before its end.
+        // The last step of an attempt counts only before its end, and so do its last readings.
         let agents = &mut *self.agents;
         let tasks = agents.reports.values().flatten();
         let ended = tasks.filter(|(_, task)| matches!(task, TaskInventory::Ended(_)));
-        let changed = ended.filter_map(|(key, _)| agents.progress_changed.take(&key.job));
+        let ended = Vec::from_iter(ended.map(|(key, _)| *key));
+        let changed = ended
+            .iter()
+            .filter_map(|key| agents.progress_changed.take(&key.job));
         let changed: Vec<JobId> = changed.collect();
         self.propose_progress_of(changed);
+        self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         for (node, tasks) in std::mem::take(&mut self.agents.reports) {
             for part in tasks.chunks(MAX_TASKS_PER_COMMAND) {
                 self.proposals.push(

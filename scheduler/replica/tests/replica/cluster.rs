@@ -373,6 +373,7 @@ pub(crate) fn exit(code: i32) -> TaskInventory {
         at_ms: 2,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     })
 }
 

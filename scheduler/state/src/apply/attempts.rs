@@ -10,3 +10,4 @@ pub(super) mod reservations;
 pub(super) mod settle;
 pub(super) mod speculation;
 pub(super) mod tasks;
+pub(super) mod usage;

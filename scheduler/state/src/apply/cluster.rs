@@ -6,3 +6,4 @@ pub(super) mod queues;
 pub(super) mod rollout;
 pub(super) mod secrets;
 pub(super) mod time;
+pub(super) mod trial;

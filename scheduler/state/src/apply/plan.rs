@@ -69,6 +69,12 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         room.take_queue(job, milligpu_of(&start.placements), kept)?;
         room.check_nearness(state.next_spec(job), start)?;
         room::check_spread(state.next_spec(job), start)?;
+        if let Some(host) = start.beside {
+            // A place that is kept would outlive the reasons for it.
+            let is_plain = !reserves && !kept && bundle.starts.len() == 1;
+            let host = state.job(host).filter(|_| is_plain);
+            room.share(job, host, start)?;
+        }
         for placement in &start.placements {
             room.check_node(job, placement)?;
             room.take(job, placement, kept)?;

@@ -1,11 +1,11 @@
 //! Nothing is committed twice.
 //!
-//! A GPU is never used for more than one whole. What may grow on a node (tasks that are not being stopped, and
+//! A GPU is never used for more than one whole, unless a pair of jobs shares it. What may grow on a node (tasks that are not being stopped, and
 //! reservations) fits what it offers; tasks that are being stopped may for a while hold what is promised already.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{AttemptPhase, MILLI, NodeId, TaskPhase};
+use berth_types::{AttemptPhase, MILLI, NodeId, TaskPhase, TaskRecord};
 
 use super::Report;
 use crate::{Claim, State};
@@ -18,9 +18,11 @@ struct Lasting {
 }
 
 pub(super) fn check(state: &State, report: &mut Report) {
+    let shared = shared(state);
+    let most = |node: NodeId, gpu: usize| MILLI * (1 + u32::from(shared.contains(&(node, gpu))));
     for (id, node) in &state.nodes {
         for (gpu, used) in node.gpus.iter().enumerate() {
-            report.expect(used.milligpu <= MILLI, "GPU_OVERCOMMIT", || {
+            report.expect(used.milligpu <= most(*id, gpu), "GPU_OVERCOMMIT", || {
                 format!(
                     "GPU {gpu} of node {id} is used for {} thousandths",
                     used.milligpu
@@ -38,7 +40,7 @@ pub(super) fn check(state: &State, report: &mut Report) {
         for (gpu, milligpu) in lasting.gpus {
             let there = usize::from(gpu) < node.spec.gpus.len();
             report.expect(
-                there && milligpu <= u64::from(MILLI),
+                there && milligpu <= u64::from(most(id, gpu.into())),
                 "GPU_PROMISED",
                 || format!("{milligpu} thousandths of GPU {gpu} of node {id} are promised"),
             );
@@ -58,6 +60,29 @@ pub(super) fn check(state: &State, report: &mut Report) {
             )
         });
     }
+}
+
+/// GPUs that both jobs of a pair hold.
+fn shared(state: &State) -> BTreeSet<(NodeId, usize)> {
+    let pairs = state.active_jobs().filter_map(|job| {
+        let other = state.neighbour(job)?;
+        Some(
+            job.attempt
+                .as_ref()?
+                .tasks
+                .iter()
+                .zip(&other.attempt.as_ref()?.tasks),
+        )
+    });
+    let live = |task: &TaskRecord| !matches!(task.phase, TaskPhase::Ended { .. });
+    let both = pairs
+        .flatten()
+        .filter(|(a, b)| a.placement == b.placement && live(a) && live(b));
+    both.flat_map(|(task, _)| {
+        let gpus = task.placement.gpus.iter();
+        gpus.map(|share| (task.placement.node, usize::from(share.gpu)))
+    })
+    .collect()
 }
 
 fn lasting_use(state: &State) -> BTreeMap<NodeId, Lasting> {

@@ -8,7 +8,8 @@ use crate::apply::{MAX_ARTIFACTS, MAX_STAGES};
 
 pub(super) fn check(state: &State, report: &mut Report) {
     let rollout = &*state.rollout;
-    for stage in rollout.before.iter().chain([&rollout.stage]) {
+    let trial = rollout.trial.iter().map(|trial| &trial.stage);
+    for stage in rollout.before.iter().chain([&rollout.stage]).chain(trial) {
         report.expect(rollout.has(&stage.artifact), "POLICY_ARTIFACT", || {
             format!(
                 "there is no artifact {} of the learned policy",
@@ -19,6 +20,10 @@ pub(super) fn check(state: &State, report: &mut Report) {
             format!("the learned policy's mode {:?} does not hold", stage.mode)
         });
     }
+    let is_little = state.notes.is_sound() && state.ended_usage.len() <= crate::MAX_ENDED_USAGE;
+    report.expect(is_little, "POLICY_NOTES", || {
+        "what is kept for policies is too much, or miscounted".to_owned()
+    });
     let sizes = rollout.artifacts.iter().map(|artifact| artifact.file.len());
     let is_bounded = rollout.artifacts.len() <= MAX_ARTIFACTS
         && rollout.before.len() <= MAX_STAGES

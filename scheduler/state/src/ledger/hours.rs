@@ -2,7 +2,9 @@
 //!
 //! Time stands in the hour in which it was held, however much later its class was settled.
 
-use berth_types::Ledger;
+use std::sync::Arc;
+
+use berth_types::{Ledger, Usage};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +39,9 @@ pub struct Hours {
     pub before: Ledger,
     /// Of the same time, what jobs that are over held: with the accounts of the others it makes up the rows.
     pub finished: Ledger,
+    /// What was measured, by the hour in which it was recorded.
+    #[serde(default, with = "persistent::map")]
+    pub usage: OrdMap<Row, Arc<Usage>>,
 }
 
 impl Hours {
@@ -69,6 +74,21 @@ impl Hours {
             };
             self.before.add(&ledger);
             self.rows.remove(&row);
+        }
+    }
+
+    /// Books what was measured up to now.
+    pub fn book_usage(&mut self, now_ms: u64, queue: &str, user: &str, usage: &Usage) {
+        let row = Row {
+            hour: now_ms / HOUR_MS,
+            queue: queue.to_owned(),
+            user: user.to_owned(),
+        };
+        Arc::make_mut(self.usage.entry(row).or_default()).add(usage);
+        while let Some((row, _)) = self.usage.get_min()
+            && (self.usage.len() > MAX_ROWS || row.hour < first_hour(now_ms))
+        {
+            self.usage.remove(&row.clone());
         }
     }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_types::api::MAX_PAGE;
-use berth_types::{JobId, JobLedger, Ledger, Report, ReportRow};
+use berth_types::{JobId, JobLedger, Ledger, Report, ReportRow, Usage};
 
 use crate::ledger::{HOUR_MS, MAX_HOURS, Row, Settled};
 use crate::{FinishedJob, State};
@@ -40,6 +40,12 @@ pub fn report(state: &State, last_ms: u64, now_ms: u64) -> Report {
         queue: String::new(),
         user: String::new(),
     };
+    let mut used: BTreeMap<(&str, &str), Usage> = BTreeMap::new();
+    for (row, usage) in state.hours.usage.range(from.clone()..) {
+        used.entry((&row.queue, &row.user)).or_default().add(usage);
+        // Jobs without GPUs have a row, too.
+        sums.entry((&row.queue, &row.user)).or_default();
+    }
     for (row, classes) in state.hours.rows.range(from..) {
         let sum = sums.entry((&row.queue, &row.user)).or_default();
         sum.add(classes);
@@ -55,11 +61,12 @@ pub fn report(state: &State, last_ms: u64, now_ms: u64) -> Report {
         }
     }
     let mut rows: Vec<ReportRow> = (sums.into_iter())
-        .filter(|(_, classes)| classes.held() > 0)
+        .filter(|(whose, classes)| classes.held() > 0 || used.contains_key(whose))
         .map(|((queue, user), classes)| ReportRow {
             queue: queue.to_owned(),
             user: user.to_owned(),
             classes,
+            usage: used.get(&(queue, user)).copied().unwrap_or_default(),
         })
         .collect();
     rows.sort_by_key(|row| Reverse(row.classes.held()));

@@ -41,6 +41,16 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
     }
     if let Some(attempt) = &job.attempt {
         return match &attempt.phase {
+            AttemptPhase::Running if job.idle_told_ms.is_some() => {
+                let limit_ms = state
+                    .terms_of(&job.spec)
+                    .map_or(0, |(_, terms)| terms.idle_limit_ms);
+                let limit = berth_types::units::exact_duration(limit_ms);
+                both(
+                    "IdleGpus",
+                    format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
+                )
+            }
             AttemptPhase::Starting | AttemptPhase::Running => (String::new(), String::new()),
             AttemptPhase::Stopping(end) => {
                 let (code, text) = of_stop(state, end);
@@ -77,7 +87,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         let code = match hold.cause {
             HoldCause::User => "JobHeldUser",
             HoldCause::Unmet => "DependencyNeverSatisfied",
-            HoldCause::Loop => "JobHeldAdmin",
+            HoldCause::Loop | HoldCause::Idle => "JobHeldAdmin",
         };
         return Some((code, hold.text.clone()));
     }

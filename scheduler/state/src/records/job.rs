@@ -81,6 +81,9 @@ pub struct Job {
     /// Time of the current attempt that its limit does not count: the cluster's time was set forward by so much.
     #[serde(default)]
     pub uncounted_ms: u64,
+    /// For how long one of its GPUs had been idle when its owner was told, while that lasts.
+    #[serde(default)]
+    pub idle_told_ms: Option<u64>,
 }
 
 /// How many tasks of an attempt are how far.
@@ -201,6 +204,7 @@ impl Job {
             parameters: None,
             tally: Tally::default(),
             uncounted_ms: 0,
+            idle_told_ms: None,
         }
     }
 

@@ -12,12 +12,14 @@ mod derive;
 mod job;
 mod marks;
 mod node;
+mod notes;
 pub(crate) mod order;
 pub(crate) mod persistent;
 mod ports;
 mod queue;
 mod rollout;
 mod shape;
+mod sharing;
 mod shift;
 mod speculation;
 mod turns;
@@ -29,7 +31,7 @@ use std::sync::Arc;
 use berth_types::api::{Event, MasterInfo};
 use berth_types::{
     CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, QueueTerms, Rank,
-    SealedSecret, TaskPhase, TaskRecord,
+    SealedSecret, TaskPhase, TaskRecord, Usage,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,7 @@ pub use copies::Copies;
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use marks::KeyMarks;
 pub use node::{GpuUse, Node};
+pub use notes::{MAX_NOTE_BYTES, Notes};
 pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use ports::ports_of;
 pub use queue::{Queue, held_milligpu, milligpu_of};
@@ -59,6 +62,8 @@ pub(crate) use usage::Claim;
 const LEDGER_VERSION: u32 = 3;
 /// Newest events kept in the state; older ones are forgotten.
 pub const MAX_EVENTS: usize = 10_000;
+/// Most entries of [`State::ended_usage`].
+pub const MAX_ENDED_USAGE: usize = 1_024;
 /// How long an idempotency key is remembered, in state time.
 pub const KEY_WINDOW_MS: u64 = 600_000;
 /// Most idempotency keys remembered; beyond it the oldest go first and keys as old as those are refused as expired.
@@ -207,6 +212,12 @@ pub struct State {
     /// Who may submit what, for those of `queues` that say so.
     #[serde(default, with = "persistent::map")]
     pub terms: OrdMap<Arc<str>, Arc<QueueTerms>>,
+    /// What policies have learned.
+    #[serde(default)]
+    pub notes: Notes,
+    /// What the newest attempts that are over have used of their GPUs, oldest first: policies learn from it.
+    #[serde(default, with = "persistent::vector")]
+    pub ended_usage: Vector<Arc<(JobId, Usage)>>,
 }
 
 /// Index into [`State::finished_by_class`].

@@ -35,6 +35,8 @@ pub enum HoldCause {
     Unmet,
     /// It asks to be started again and again.
     Loop,
+    /// It left GPUs idle for longer than its queue allows.
+    Idle,
 }
 
 /// How far an array is.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::{PolicyArtifact, PolicyStage, SHIPPED};
+use berth_types::{PolicyArtifact, PolicyStage, PolicyTrial, SHIPPED};
 use serde::{Deserialize, Serialize};
 
 /// How much say the learned policy has, and by which artifact. Every master has the artifacts, so whoever leads next decides by
@@ -23,6 +23,9 @@ pub struct Rollout {
     pub before: Vec<PolicyStage>,
     /// In the order in which they were loaded.
     pub artifacts: Vec<Arc<PolicyArtifact>>,
+    /// The candidate that is being tried.
+    #[serde(default)]
+    pub trial: Option<PolicyTrial>,
 }
 
 impl Rollout {

@@ -124,6 +124,9 @@ impl State {
         if self.rollout.since_ms != 0 {
             shift.apply(&mut Arc::make_mut(&mut self.rollout).since_ms);
         }
+        if let Some(trial) = &mut Arc::make_mut(&mut self.rollout).trial {
+            shift.apply(&mut trial.since_ms);
+        }
         self.key_marks.shift(shift);
         // Clients draw keys by their own clocks: none of a moment that is still to come has been forgotten.
         self.keys_from_ms = self.keys_from_ms.min(now_ms);

@@ -23,6 +23,9 @@ pub struct Speculation {
     /// Ports of its own on its node.
     #[serde(default)]
     pub ports: Vec<u16>,
+    /// Where earlier copies of the task were. Their agents would take another one for a repetition.
+    #[serde(default)]
+    pub nodes_before: Vec<NodeId>,
 }
 
 /// What the end of a copy means. Written to snapshots: the list is append-only.

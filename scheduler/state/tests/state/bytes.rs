@@ -80,7 +80,8 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     let mut numbers = Vec::new();
     for (name, command) in commands() {
         // It is never written as 0.1.0 did, which would cut its jobs short.
-        if layout == Layout::Fixed && command.since() >= AS_WRITTEN_SINCE {
+        let has_new_field = crate::usage::commands().iter().any(|(new, _)| *new == name);
+        if layout == Layout::Fixed && (command.since() >= AS_WRITTEN_SINCE || has_new_field) {
             numbers.push(berth_codec::to_vec(layout, &command)[0]);
             continue;
         }
@@ -104,7 +105,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     numbers.dedup();
     assert_eq!(
         numbers,
-        (0..36).collect::<Vec<u8>>(),
+        (0..39).collect::<Vec<u8>>(),
         "a command without golden bytes"
     );
     if update {
@@ -118,10 +119,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 fn what_a_newer_binary_wrote_is_named() {
     for (layout, _, number_at) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 36;
+        bytes[number_at] = 39;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(36))
+            Err(CodecError::UnknownCommand(39))
         ));
         bytes[0] = 3;
         assert!(matches!(

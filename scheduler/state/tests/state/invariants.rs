@@ -130,6 +130,8 @@ const CASES: &[Case] = &[
             end: AttemptEnd::Cancelled,
             nodes: Vec::new(),
             resumed_step: None,
+            usage: None,
+            beside: None,
         };
         job(s, 1).past.push(past);
     }),

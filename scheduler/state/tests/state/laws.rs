@@ -156,6 +156,8 @@ impl Run {
                 "job.copy_won",
                 "job.copy_alone",
                 "job.copy_over",
+                "job.shares",
+                "policy.trial",
             ];
             if let Some(kind) = known.into_iter().find(|k| *k == event.kind) {
                 count(kind);
@@ -264,7 +266,7 @@ fn random_commands_reach_the_interesting_parts() {
         random ^= random << 17;
         (random >> 20) as u16
     };
-    for _ in 0..120 {
+    for _ in 0..250 {
         let mut run = Run::new();
         for _ in 0..400 {
             let kind = (next() % u16::from(KINDS)) as u8;
@@ -300,6 +302,8 @@ fn random_commands_reach_the_interesting_parts() {
         "job.copy_won",
         "job.copy_alone",
         "job.copy_over",
+        "job.shares",
+        "policy.trial",
     ] {
         assert!(seen.get(what).is_some_and(|n| *n >= 5), "{what}: {seen:?}");
     }

@@ -18,4 +18,6 @@ mod scripts;
 mod service;
 mod setups;
 mod time;
+mod trials;
+mod usage;
 mod workflows;

@@ -78,6 +78,7 @@ pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
         placements: vec![placement],
         master_port: 20_000,
         because: String::new(),
+        beside: None,
     };
     let bundles = vec![Bundle {
         evictions: Vec::new(),

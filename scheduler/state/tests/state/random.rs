@@ -11,8 +11,8 @@ use berth_types::api::{Drain, Progress};
 use berth_types::{
     Canary, CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, GpuShare, Grant,
     HealthOrder, Identity, JobId, JobSpec, JoinToken, LostNodeRule, NodeId, Outage, PolicyArtifact,
-    PolicyChange, PolicyMode, QueueChange, Rank, Role, Sign, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskPlacement, TaskRecord,
+    PolicyChange, PolicyMode, QueueChange, Rank, Role, Sharing, Sign, TaskExit, TaskInventory,
+    TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
 use crate::make::{self, GIB};
@@ -27,7 +27,7 @@ pub(crate) struct Dice {
 }
 
 /// Kinds that [`command`] knows.
-pub(crate) const KINDS: u8 = 44;
+pub(crate) const KINDS: u8 = 47;
 
 pub(crate) fn command(state: &State, now_ms: u64, dice: Dice) -> Command {
     match dice.kind {
@@ -63,7 +63,40 @@ pub(crate) fn command(state: &State, now_ms: u64, dice: Dice) -> Command {
         38 | 39 => copy_command(state, dice),
         41 => policy_command(state, dice),
         42 | 43 => speculate(state, dice),
+        44 | 45 => pair(state, dice),
+        46 => {
+            let job = pick_job(state, dice.a);
+            let epoch = state.job(job).map_or(Epoch(1), |job| job.epoch);
+            crate::usage::used(job, epoch, u64::from(dice.b % 4) * 1_000)
+        }
         _ => job_command(state, now_ms, dice),
+    }
+}
+
+/// A job that waits starts on the GPUs of one that runs, if possible of one that would have it.
+fn pair(state: &State, dice: Dice) -> Command {
+    let guests = state.pending.iter().filter_map(|key| state.job(key.job));
+    let mut all = guests.flat_map(|guest| state.active_jobs().map(move |host| (guest, host)));
+    let found =
+        all.find(|(guest, host)| dice.a.is_multiple_of(5) || state.may_start_beside(guest, host));
+    let bundle = found.map(|(guest, host)| {
+        let tasks = host.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        let start = start(
+            state,
+            guest,
+            tasks.map(|task| task.placement.clone()).collect(),
+        );
+        Bundle {
+            evictions: Vec::new(),
+            starts: vec![Start {
+                beside: Some(host.id),
+                ..start
+            }],
+        }
+    });
+    Command::ApplyPlan {
+        plan: 1,
+        bundles: Vec::from_iter(bundle),
     }
 }
 
@@ -135,7 +168,15 @@ fn copy_command(state: &State, dice: Dice) -> Command {
 fn policy_command(state: &State, dice: Dice) -> Command {
     let Dice { a, b, c, .. } = dice;
     let version = ["", "shipped", "a", "b"][usize::from(b % 4)].to_owned();
-    let change = match a % 8 {
+    let change = match a % 12 {
+        8 => PolicyChange::Try(version),
+        9 => PolicyChange::Drop(version),
+        10 | 11 => {
+            return Command::AdvanceTrial {
+                serial: state.rollout.serial,
+                reason: "it does well".into(),
+            };
+        }
         0 => {
             return Command::DemotePolicy {
                 serial: state.rollout.serial - u64::from(c % 2).min(state.rollout.serial),
@@ -196,6 +237,7 @@ fn spec(dice: Dice) -> JobSpec {
     spec.restart.backoff_ms = u64::from(a % 4) * 100;
     spec.time_limit_ms = u64::from(b % 2) * 5_000;
     spec.queue = QUEUES[usize::from(a % 4)].to_owned();
+    spec.share_gpus = (a % 5 != 1).then_some(true);
     spec.start_now = a.is_multiple_of(13);
     if a.is_multiple_of(29) {
         spec.name.clear();
@@ -218,6 +260,8 @@ fn queue_command(dice: Dice) -> Command {
         time_limit_ms: (b % 11 == 1).then(|| 100_000 * u64::from(c % 3)),
         max_priority: (b % 13 == 1).then(|| i32::from(c % 5)),
         users: None,
+        idle_limit_ms: (b % 4 == 1).then(|| 2_000 * u64::from(c % 2)),
+        share_gpus: (b % 3 == 1).then_some(Sharing::All),
     };
     Command::SetQueue { name, change }
 }
@@ -346,6 +390,7 @@ fn start(state: &State, job: &Job, placements: Vec<TaskPlacement>) -> Start {
         master_port: first.and_then(|n| free(n)).unwrap_or(0),
         placements,
         because: "random".into(),
+        beside: None,
     }
 }
 
@@ -449,6 +494,7 @@ fn ended(code: i32, at_ms: u64, node_fault: bool) -> TaskInventory {
         at_ms,
         reason: String::new(),
         node_fault,
+        usage: None,
     })
 }
 

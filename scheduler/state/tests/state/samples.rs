@@ -33,6 +33,8 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(speculate());
     all.extend(crate::setups::commands());
     all.push(crate::workflows::command());
+    all.extend(crate::usage::commands());
+    all.extend(crate::trials::commands());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));
     all
@@ -103,6 +105,8 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
         time_limit_ms: None,
         max_priority: None,
         users: None,
+        idle_limit_ms: None,
+        share_gpus: None,
     };
     let set = Command::SetQueue {
         name: name.clone(),
@@ -411,6 +415,7 @@ pub(crate) fn plan() -> Command {
                 placements: vec![placement],
                 master_port: 20_001,
                 because: "fits".into(),
+                beside: None,
             }],
         }],
     }
@@ -428,6 +433,7 @@ fn reports(job: JobId, epoch: Epoch) -> Command {
         at_ms: 1_700_000_000_000,
         reason: "no such file".into(),
         node_fault: true,
+        usage: None,
     };
     Command::RecordTasks {
         node: NodeId(7),

@@ -5,9 +5,9 @@
 //! node NAME gpus=4 model=a100 gpu_mem=40 cpu=16 mem=64 ports=100 inc=1 label=k:v rack=NAME
 //! submit NAME workers=2 | workers=1..4 gpus=1 (or 0.5) cpu=1 mem=1 types=a100,h100 gpu_mem=40 label=k:v prio=0
 //!        array=0-9%2 after=JOB:ok,JOB:any unmet=hold single=yes begin=MS hold=yes ends_with=GROUP ports=N nodes=n1,n2
-//!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes
+//!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes share=no
 //!        queue=NAME gang=no restarts=3 backoff=1000 rule=fence limit=0 keep=3 now=yes key=NUMBER key_at=MS also=GROUP:WORKERS
-//! start JOB[@EPOCH] NODE:GPU,GPU … port=20000   several with `then`; `evict JOB[@EPOCH] WHY` before makes a reservation
+//! start JOB[@EPOCH] NODE:GPU,GPU … beside=JOB   several with `then`; `evict JOB[@EPOCH] WHY` before makes a reservation
 //! running JOB[@EPOCH] [RANK …]                  all ranks if none is named
 //! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes for a start that the node could not do; node=NAME;
 //!                                               ago=MS if it ended so long before
@@ -16,7 +16,7 @@
 //! occupied NODE GPU why=TEXT                    by something that is no task, until `back`
 //! quarantine NODE [GPU] why=TEXT | return NODE [GPU] | review NODE [GPU] | tested NODE [GPU] pass=yes
 //! queue NAME quota=0 weight=1 limit=N           what is named; `queue NAME deleted` drops its rules
-//!        time_limit=MS max_priority=N users=ann,bob
+//!        time_limit=MS max_priority=N users=ann,bob idle=MS share=user|all
 //! order JOB hold|release|requeue|requeue-held|limit N|cancel INDICES|time MS [admin=yes]
 //! fresh JOB[@EPOCH]                             its program has not read its checkpoint
 //! cancel JOB | expire JOB[@EPOCH] | reject JOB
@@ -24,6 +24,7 @@
 //! store NODE ADDRESS                            where others fetch checkpoints from it
 //! copy JOB[@EPOCH] STEP NODE written|copied|lost
 //! speculate JOB[@EPOCH] RANK NODE:GPU|stop      `submit … speculation=yes` asks for it
+//! used JOB[@EPOCH] idle=MS                      ten seconds of readings, after which a GPU has been idle for so long
 //! show                                          the state in short
 //! ledger JOB                                    what it held, in GPU-milliseconds
 //! repeat N LINE ; LINE …                        N times, and what the last time printed
@@ -42,8 +43,8 @@ use berth_types::api::{Drain, Progress};
 use berth_types::{
     ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Epoch, Evidence, Finding, GpuShare,
     HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule, NodeId, Outage,
-    QueueChange, Rank, Sign, TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement, Unmet,
-    Watch, When, Within,
+    QueueChange, Rank, Sharing, Sign, TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement,
+    Unmet, Watch, When, Within,
 };
 
 use crate::make::{self, GIB};
@@ -405,6 +406,7 @@ impl Script {
             placements: placements.collect(),
             master_port: words.number("port", 20_000 + (job.0 % 1000) as u16),
             because: String::new(),
+            beside: Some(JobId(words.number("beside", 0))).filter(|job| job.0 > 0),
         }
     }
 
@@ -432,6 +434,7 @@ impl Script {
                 at_ms: self.now_ms - words.number("ago", 0),
                 reason: words.options.get("why").unwrap_or(&"").replace('_', " "),
                 node_fault: words.yes("node_fault"),
+                usage: None,
             })
         } else {
             let since_ms = self.now_ms;
@@ -485,6 +488,7 @@ impl Script {
                 job,
                 user: "bob".into(),
             },
+            "used" => crate::usage::used(job, epoch, words.number("idle", 0)),
             "fresh" => Command::RecordFreshStart { job, epoch },
             "expire" => Command::ExpireAttempt { job, epoch },
             "pace" => Command::RecordPace {
@@ -706,6 +710,7 @@ fn order(words: &Words<'_>, spec: &mut JobSpec) {
     }
     spec.starts.one_at_a_time = words.yes("single");
     spec.starts.begin_ms = words.number("begin", 0);
+    spec.share_gpus = text("share").map(|answer| answer == "yes");
     spec.starts.held = words.yes("hold");
     spec.ends_with = text("ends_with").map(str::to_owned);
     spec.restart.after_time_limit = words.yes("again").then_some(true);
@@ -753,6 +758,14 @@ fn queue(words: &Words<'_>) -> Command {
         time_limit_ms: text("time_limit").map(|ms| ms.parse().expect("milliseconds")),
         max_priority: text("max_priority").map(|most| most.parse().expect("a priority")),
         users: text("users").map(|all| all.split_terminator(',').map(str::to_owned).collect()),
+        idle_limit_ms: text("idle").map(|ms| ms.parse().expect("milliseconds")),
+        share_gpus: text("share").map(|whom| {
+            if *whom == "all" {
+                Sharing::All
+            } else {
+                Sharing::User
+            }
+        }),
     };
     Command::SetQueue { name, change }
 }

@@ -38,6 +38,7 @@ fn service_after_ten_seconds(cluster_version: u32, behind_ms: u64) -> u64 {
         at_ms: 60_000 - behind_ms,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     };
     let tasks = vec![(key, TaskInventory::Ended(exit))];
     let node = NodeId(1);

@@ -173,6 +173,7 @@ fn a_back_off_lasts_as_long_as_it_would_have() {
             at_ms: NOW,
             reason: String::new(),
             node_fault: false,
+            usage: None,
         };
         let tasks = vec![(key, TaskInventory::Ended(exit))];
         run(

@@ -138,6 +138,7 @@ impl FakeAgent {
                         at_ms: 2,
                         reason: String::new(),
                         node_fault: false,
+                        usage: None,
                     };
                     events.push(TaskEvent::State(
                         task.key,

@@ -1,4 +1,4 @@
-//! No GPU is used for more than one whole, and no rendezvous port by two gangs.
+//! No GPU is used for more than one whole unless two jobs may share it, and no rendezvous port by two gangs.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use berth_types::{MILLI, TaskKey};
 use super::Checked;
 use crate::machine::Machine;
 use crate::report::Violation;
+use crate::workload::shares;
 
 /// Looks at the machine on which `key` was just started.
 pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checked {
@@ -22,11 +23,30 @@ pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checke
     let live: Vec<&TaskKey> = machine.keeper.processes.keys().collect();
     for (gpu, milligpu) in used {
         let exists = usize::from(gpu) < machine.full_spec.gpus.len();
-        Violation::unless(exists && milligpu <= MILLI, "no GPU is used twice", || {
-            format!(
-                "GPU {gpu} of machine {number} holds {milligpu} thousandths after {key:?}: {live:?}"
-            )
-        })?;
+        let launches = machine
+            .keeper
+            .processes
+            .values()
+            .map(|process| &process.launch);
+        let mut tenants =
+            launches.filter(|launch| launch.gpus.iter().any(|share| share.gpu == gpu));
+        let is_pair = milligpu == 2 * MILLI
+            && tenants.all(|launch| {
+                launch
+                    .command
+                    .get(1)
+                    .and_then(|number| number.parse().ok())
+                    .is_some_and(shares)
+            });
+        Violation::unless(
+            exists && (milligpu <= MILLI || is_pair),
+            "no GPU is used twice",
+            || {
+                format!(
+                    "GPU {gpu} of machine {number} holds {milligpu} thousandths after {key:?}: {live:?}"
+                )
+            },
+        )?;
     }
     let port = machine
         .keeper

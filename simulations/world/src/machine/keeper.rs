@@ -53,6 +53,7 @@ impl Keeper {
                     at_ms: now.local_ms,
                     reason: "lost with its keeper".into(),
                     node_fault: true,
+                    usage: None,
                 });
             }
         }
@@ -98,6 +99,7 @@ impl Keeper {
                 at_ms: now.local_ms,
                 reason: "command not found: simulated".into(),
                 node_fault: false,
+                usage: None,
             };
             let phase = KeptPhase::Ended(exit.clone());
             self.records.insert(key, KeptTask { key, memo, phase });
@@ -137,6 +139,7 @@ impl Keeper {
                 String::new()
             },
             node_fault: process.by_lease,
+            usage: None,
         };
         let record = self.records.get_mut(&key)?;
         record.phase = KeptPhase::Ended(exit.clone());

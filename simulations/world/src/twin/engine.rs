@@ -13,6 +13,7 @@ mod pools;
 mod reports;
 mod round;
 mod stores;
+mod usage;
 mod watching;
 
 use std::collections::BTreeMap;
@@ -215,6 +216,8 @@ struct Run<'a> {
     telling: BTreeMap<usize, u64>,
     /// Those of them that report what they train.
     reporting: BTreeSet<usize>,
+    /// Those of them whose GPUs are read.
+    gauges: BTreeMap<usize, usage::Gauge>,
     /// True once the outset, if there is one, is behind.
     is_taken_up: bool,
     /// When the next round is due.
@@ -274,6 +277,7 @@ impl<'a> Run<'a> {
             placed: BTreeSet::new(),
             telling: BTreeMap::new(),
             reporting: BTreeSet::new(),
+            gauges: BTreeMap::new(),
             is_taken_up: false,
             round_ms: None,
             wake_ms: None,
@@ -361,6 +365,8 @@ impl<'a> Run<'a> {
         ended_ms: u64,
         why: Stop,
     ) -> Result<(), TwinError> {
+        self.tell_usage(&[index], now_ms)?;
+        self.gauges.remove(&index);
         let entry = &mut self.entries[index];
         let (Some(attempt), Some(behaviour)) = (entry.attempt.take(), &mut entry.behaviour) else {
             return Ok(());

@@ -134,6 +134,7 @@ pub(super) fn exit(code: i32, at_ms: u64) -> TaskInventory {
         at_ms,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     })
 }
 

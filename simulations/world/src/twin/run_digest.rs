@@ -75,6 +75,9 @@ impl RunDigest {
             | Command::ChangePolicy { .. }
             | Command::DemotePolicy { .. }
             | Command::Speculate { .. }
+            | Command::RecordUsage(_)
+            | Command::RecordNotes(_)
+            | Command::AdvanceTrial { .. }
             | Command::SetTime { .. } => {}
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::PlanLimits;
-use berth_types::{JobSpec, PolicyChange, TaskPlacement};
+use berth_types::{JobSpec, PolicyChange, Sharing, TaskPlacement};
 
-use super::{Cluster, Faults, Scaling, Trace};
+use super::{Cluster, Faults, GpuNeeds, Scaling, Trace};
 
 /// A run: a workload on a cluster, and the rules of the game. The policy is handed in beside it.
 #[derive(Clone, Debug)]
@@ -41,6 +41,10 @@ pub struct Setting {
     pub rollout: Vec<PolicyChange>,
     /// What nodes do about the datasets of rigid jobs; nothing if `None`.
     pub datasets: Option<Datasets>,
+    /// What jobs do to their GPUs.
+    pub gpu_needs: GpuNeeds,
+    /// With whom the jobs of each queue share GPUs; `default` stands for all that have no rules.
+    pub share_gpus: BTreeMap<String, Sharing>,
 }
 
 /// Stores of datasets that are all of one size.
@@ -89,6 +93,8 @@ impl Setting {
             outset: None,
             rollout: Vec::new(),
             datasets: None,
+            gpu_needs: GpuNeeds::default(),
+            share_gpus: BTreeMap::new(),
         }
     }
 }
@@ -166,7 +172,9 @@ impl Overhead {
 impl Overheads {
     /// What a job of this spec pays.
     pub fn of(&self, spec: &JobSpec) -> Overhead {
-        let family = spec.labels.get("family").unwrap_or(&spec.name);
-        *self.by_family.get(family).unwrap_or(&self.usual)
+        *self
+            .by_family
+            .get(super::family(spec))
+            .unwrap_or(&self.usual)
     }
 }

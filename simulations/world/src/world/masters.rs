@@ -13,6 +13,7 @@ use crate::chronicle::Actor;
 use crate::digest::Digest;
 use crate::garbage::Garbage;
 use crate::host::{Doom, Host, Realm};
+use crate::pairing::Pairing;
 use crate::report::Violation;
 use crate::stream::{Frame, Stream};
 
@@ -326,7 +327,10 @@ impl World<'_> {
             berth_planner::decide(&mut Garbage, view, &limits)
         } else {
             let policy: &mut dyn Policy = self.hosts[host.host].policy.as_mut();
-            berth_planner::decide(policy, view, &limits)
+            if view.round == 1 {
+                policy.recall(&view.state.notes);
+            }
+            berth_planner::decide(&mut Pairing(policy), view, &limits)
         };
         let delay = self.fates.master.between(0, rates.latency_max_ms);
         let plan = Some(Box::new(plan));

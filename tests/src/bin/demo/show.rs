@@ -6,17 +6,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use berth_proto::v1::{JobState, NodeState};
-use berth_tests::{Client, Cluster, Plan, kills, procfs, spec, wait};
+use berth_tests::{Client, Cluster, Plan, Settings, kills, lessons, procfs, spec, wait};
 
 use crate::training::Outcome;
 use crate::{Args, Timeline, Training};
 
 /// The least accuracy on images that were never trained on.
 const ACCURACY: f64 = 0.95;
-/// The queue that the learned policy decides about.
-const TRIAL: &str = "trial";
-/// Time between two decisions of the learned policy.
-const ROUND: Duration = Duration::from_secs(60);
+/// Once a node is dead.
+const GPUS_LEFT: u32 = 4;
 /// For what is measured and not bounded here.
 const SOON: Duration = Duration::from_secs(60);
 
@@ -30,6 +28,10 @@ pub(crate) async fn show(args: &Args) -> anyhow::Result<()> {
     let mut timeline = Timeline::new();
     let mut cluster = Cluster::start(Plan {
         dir: args.dir.clone(),
+        settings: Settings {
+            policy: Some("learned"),
+            ..Settings::default()
+        },
         ..Plan::default()
     })
     .await?;
@@ -66,11 +68,6 @@ fn needs_numpy() -> anyhow::Result<()> {
 
 async fn play(cluster: &mut Cluster, args: &Args, timeline: &mut Timeline) -> anyhow::Result<()> {
     let client = cluster.client()?;
-    let canary = ["policy", "canary", "--queue", TRIAL];
-    cluster.berth(&canary).await?.ok()?;
-    timeline.say(&format!(
-        "the learned policy decides about the queue `{TRIAL}`, and about nothing else"
-    ));
     let reference = reference(cluster, &client, args, timeline).await?;
     let training = Training::submit(cluster, &args.job, "digits", args.steps).await?;
     timeline.say(&format!(
@@ -102,38 +99,32 @@ async fn play(cluster: &mut Cluster, args: &Args, timeline: &mut Timeline) -> an
     let id = training.job.to_string();
     let shown = cluster.berth(&["job", &id]).await?.ok()?;
     println!("\n$ berth job {id}\n{shown}");
-    explain(cluster, &client, timeline).await?;
+    learn(cluster, timeline).await?;
     compare(&reference.outcome, &outcome, timeline)
 }
 
-/// A job of the queue that the learned policy decides about, and why it got what it got.
-async fn explain(cluster: &Cluster, client: &Client, timeline: &Timeline) -> anyhow::Result<()> {
-    let file = cluster.dir().join("elastic.toml");
-    let text = format!(
-        "name = \"elastic\"\nqueue = \"{TRIAL}\"\ncommand = \"exec sleep 600\"\n\
-         min_workers = 1\nmax_workers = 4\ngpus = 1\ncpus = 0.1\n"
+/// What one leader has learned of jobs, the next one knows.
+async fn learn(cluster: &mut Cluster, timeline: &Timeline) -> anyhow::Result<()> {
+    let dead = cluster
+        .masters
+        .values()
+        .filter(|master| master.daemon.is_none());
+    for id in Vec::from_iter(dead.map(|master| master.id)) {
+        cluster.start_master(id)?;
+    }
+    let client = cluster.client()?;
+    lessons::give(&client, 20).await?;
+    timeline
+        .say("4 jobs `pretrain` and 16 jobs `evaluate` have run; nobody said how long they take");
+    lessons::noted().await;
+    let leader = client.leader().await?;
+    cluster.kill_master(leader);
+    timeline.say(&format!("kill -9 of master {leader}, which has seen them"));
+    let why = lessons::examine(cluster, &client, GPUS_LEFT).await?;
+    timeline.say(
+        "under the next leader, a new `evaluate` passes an earlier `pretrain`, which is told why",
     );
-    std::fs::write(&file, text)?;
-    let file = file.display().to_string();
-    let submitted = cluster.berth(&["submit", &file, "--parsable"]).await?;
-    let id = submitted.ok()?.trim().to_owned();
-    let number = id
-        .parse()
-        .context("`berth submit --parsable` prints an id")?;
-    client.wait_state(number, JobState::Running, SOON).await?;
-    timeline.say(&format!(
-        "job {id} is in the queue `{TRIAL}`; the learned policy decides when jobs come or go, and once a minute"
-    ));
-    let decided = "the learned policy has decided";
-    let (why, _) = wait::until(decided, ROUND + SOON, async || {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let answer = cluster.berth(&["policy", "explain", &id]).await;
-        let answer = answer.and_then(|answer| answer.ok());
-        answer.map_err(|error| error.to_string())
-    })
-    .await?;
-    println!("$ berth policy explain {id}\n{why}");
-    cluster.berth(&["cancel", &id]).await?.ok()?;
+    println!("$ berth why\n{why}");
     Ok(())
 }
 

@@ -5,7 +5,13 @@ use std::process::Command;
 
 use super::pack::{built, install, package, repository, run};
 
-const PROGRAMS: [&str; 4] = ["berth", "berth-agent", "berth-scheduler", "berth-sim"];
+const PROGRAMS: [&str; 5] = [
+    "berth",
+    "berth-agent",
+    "berth-scheduler",
+    "berth-sim",
+    "berth-train",
+];
 
 /// A cluster of installed programs, ended when dropped.
 struct Cluster {

@@ -220,14 +220,14 @@ fn the_masters_package_installs_and_its_master_starts() {
 }
 
 #[test]
-fn the_command_lines_package_has_both_programs() {
+fn the_command_lines_package_has_its_programs() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     std::fs::create_dir(&root).unwrap();
     let deb = package("berth-cli", dir.path());
     assert_eq!(field(&deb, "Package"), "berth");
     install(&deb, &root);
-    for name in ["berth", "berth-sim"] {
+    for name in ["berth", "berth-sim", "berth-train"] {
         let told = run(Command::new(root.join("usr/bin").join(name)).arg("--version"));
         let told = String::from_utf8(told.stdout).unwrap();
         assert!(told.contains(env!("CARGO_PKG_VERSION")), "{told}");

@@ -64,6 +64,7 @@ pub(crate) fn exit(key: TaskKey, code: i32) -> Input {
         at_ms: 8,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     };
     Input::TaskExited { key, exit }
 }

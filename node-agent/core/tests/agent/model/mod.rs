@@ -505,6 +505,7 @@ fn exit(code: i32, at_ms: u64) -> TaskExit {
         at_ms,
         reason: String::new(),
         node_fault: false,
+        usage: None,
     }
 }
 

@@ -79,9 +79,26 @@ impl Transition<'_> {
             );
             self.job_event("job.resized", start.job, &text);
         }
+        self.pair(start);
         self.open_account(start.job);
         self.ended.push(start.job);
         self.array_starts(start.job);
+    }
+
+    fn pair(&mut self, start: &Start) {
+        let host = start.beside.and_then(|host| self.state.job_mut(host));
+        if let Some(attempt) = host.and_then(|host| host.attempt.as_mut()) {
+            attempt.beside = Some(start.job);
+        }
+        if let Some(host) = start.beside {
+            for (job, other) in [(start.job, host), (host, start.job)] {
+                self.job_event(
+                    "job.shares",
+                    job,
+                    &format!("shares its GPUs with job {other}"),
+                );
+            }
+        }
     }
 
     /// A program that knows nothing of Berth may or may not read what is put back for it.
@@ -240,5 +257,7 @@ fn attempt(start: &Start, now_ms: u64, resumed_step: Option<u64>) -> Attempt {
         resumed_step,
         placed_because: crate::apply::transition::short(&start.because),
         ports: Vec::new(),
+        usage: None,
+        beside: start.beside,
     }
 }

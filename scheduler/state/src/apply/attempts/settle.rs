@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | completed, cancelled, timed out | is finished |
 //! | failed with [`EXIT_REQUEUE`] | is queued again after its back-off, not charged, at most [`MAX_REQUEUES`] times |
+//! | failed after it has shared its GPUs | is queued again at once, not charged, and shares no more |
 //! | failed otherwise, or hung | restarts, the first time at once, then after a doubling back-off, charged to `max_restarts`, or has failed |
 //! | a node could not start it | is queued again after a short growing pause, not charged, at most [`MAX_START_FAULTS`] times in a row unless it has checkpoints |
 //! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
@@ -125,6 +126,7 @@ impl Transition<'_> {
         };
         job.failure = None;
         job.lost.clear();
+        job.idle_told_ms = None;
         let end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
             AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
@@ -147,6 +149,7 @@ impl Transition<'_> {
         });
         let counts = matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
         self.account(id, |account, _| account.end(counts));
+        self.keep_usage(id, attempt.usage.as_deref());
         self.vacated(id, epoch);
         if end == AttemptEnd::Completed {
             let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
@@ -199,6 +202,7 @@ impl Transition<'_> {
                     Some(times) => queue(doubled(restart.backoff_ms, times.saturating_sub(1)), why),
                 }
             }
+            AttemptEnd::Failed { .. } if let Some(note) = shared(job) => queue(0, why + &note),
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
                 if job.restarts < restart.max_restarts =>
             {
@@ -366,7 +370,8 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
             let requeue = *code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES;
-            requeue || job.restarts < job.spec.restart.max_restarts
+            let has_shared = (job.attempt.as_ref()).is_some_and(|attempt| attempt.beside.is_some());
+            requeue || has_shared || job.restarts < job.spec.restart.max_restarts
         }
         AttemptEnd::Hung { .. } => job.restarts < job.spec.restart.max_restarts,
         AttemptEnd::NodeLost { .. }
@@ -419,6 +424,8 @@ fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, now_ms: u64) {
         end,
         nodes: attempt.tasks.iter().map(|t| t.placement.node).collect(),
         resumed_step: attempt.resumed_step,
+        usage: attempt.usage.clone(),
+        beside: attempt.beside,
     });
 }
 
@@ -436,4 +443,12 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
             .sum();
         sum.saturating_add(held_ms.saturating_mul(milligpu) / 1000)
     })
+}
+
+/// Words for a last attempt that had a neighbour on its GPUs.
+fn shared(job: &Job) -> Option<String> {
+    let other = job.past.last()?.beside?;
+    Some(format!(
+        "; it had shared its GPUs with job {other}, and gets its own now"
+    ))
 }

@@ -24,7 +24,7 @@ use super::tasks::REPLACED_SINCE;
 use crate::apply::plan::check_place;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::{SpeculationChange, SpeculationOrder};
+use crate::command::{SpeculationChange, SpeculationOrder, USAGE_SINCE};
 use crate::{Claim, Job, Speculation, Stake, State};
 
 impl Transition<'_> {
@@ -70,6 +70,13 @@ impl Transition<'_> {
             ports.extend(node.free_ports(0).take(wanted));
             node.ports.extend(ports.iter().map(|port| (*port, job)));
         }
+        let before = self
+            .state
+            .speculation(job, place.rank)
+            .filter(|_| self.state.cluster_version >= USAGE_SINCE);
+        let nodes_before = before.map_or_else(Vec::new, |copy| {
+            [&copy.nodes_before[..], &[copy.task.placement.node]].concat()
+        });
         let copy = Speculation {
             task: TaskRecord {
                 placement: place.clone(),
@@ -78,6 +85,7 @@ impl Transition<'_> {
             since_ms: now,
             stake,
             ports,
+            nodes_before,
         };
         (self.state.speculations).insert((job, place.rank), Arc::new(copy));
         self.state.queue_uses(job, place.milligpu(), 0);
@@ -196,6 +204,7 @@ impl Transition<'_> {
             at_ms: self.now(),
             reason: "its node was lost".to_owned(),
             node_fault: true,
+            usage: None,
         };
         for rank in self.live_copies(job, |place| place.node == node) {
             self.end_copy(job, rank, &exit, Some(node));
@@ -359,7 +368,11 @@ fn check_task(
         is_bad && task.placement.node == place.node
     };
     let failed = attempt.tasks.iter().chain(copies).any(has_failed);
-    holds(!failed, "a task of its attempt has failed on that node")?;
+    let was_there = copy.is_some_and(|copy| copy.nodes_before.contains(&place.node));
+    holds(
+        !failed && !was_there,
+        "a task of its attempt has failed on that node",
+    )?;
     let ports = group.map_or(0, |group| group.resources.ports as usize);
     let node = state.nodes.get(&place.node);
     let has_ports =

@@ -78,6 +78,13 @@ impl Transition<'_> {
                 let lost = lost_nodes(job).first().copied();
                 let lost = lost.or_else(|| self.was_away(node, phase, exit).then_some(node));
                 self.end_task(key.job, key.rank, exit.code, exit.at_ms);
+                if let Some(used) = exit.usage {
+                    let since_ms = match phase {
+                        TaskPhase::Running { since_ms } => Some(since_ms),
+                        _ => None,
+                    };
+                    self.record_host_usage(key.job, key.rank, since_ms, used);
+                }
                 // A task that its node stopped may have answered with 0: that is no success.
                 if exit.code == 0 && !exit.node_fault {
                     self.original_done(key.job, key.rank);

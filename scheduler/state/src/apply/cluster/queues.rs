@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use berth_types::units::exact_duration;
-use berth_types::{DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules, QueueTerms};
+use berth_types::{
+    DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules, QueueTerms, Sharing,
+};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
@@ -132,6 +134,17 @@ fn terms_text(terms: &QueueTerms) -> String {
         time.map(|ms| format!("; jobs run for at most {}", exact_duration(ms))),
         (terms.max_priority).map(|most| format!("; priorities go up to {most}")),
         users.map(|users| format!("; it is open to {users} of the users")),
+        (terms.idle_limit_ms > 0).then(|| {
+            format!(
+                "; GPUs may be idle for {}",
+                exact_duration(terms.idle_limit_ms)
+            )
+        }),
+        match terms.share_gpus {
+            Sharing::Off => None,
+            Sharing::User => Some("; jobs of one user share GPUs".to_owned()),
+            Sharing::All => Some("; jobs of all users share GPUs".to_owned()),
+        },
     ];
     parts.into_iter().flatten().collect()
 }

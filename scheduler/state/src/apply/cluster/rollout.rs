@@ -12,9 +12,9 @@ use berth_types::{
 };
 
 use crate::Rollout;
-use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
-use crate::command::PolicyOrder;
+use crate::apply::{CommandResult, Rejection};
+use crate::command::{PolicyOrder, USAGE_SINCE};
 
 /// Most artifacts that are kept; the oldest one that does not decide goes first.
 pub const MAX_ARTIFACTS: usize = 8;
@@ -66,19 +66,53 @@ impl Transition<'_> {
                     ..rollout.stage.clone()
                 }
             }
+            PolicyChange::Try(version) => return self.begin_trial(version, order),
+            PolicyChange::Drop(version) => {
+                self.drop_candidate(version, reason, user);
+                return Ok(());
+            }
+            PolicyChange::RollBack if let Some(trial) = &rollout.trial => {
+                self.drop_candidate(&trial.stage.artifact, reason, user);
+                return Ok(());
+            }
             PolicyChange::RollBack => {
                 let stage = rollout.before.pop().ok_or(Rejection::NothingBefore)?;
                 self.enter(rollout, stage, "policy.changed", reason, user);
                 return Ok(());
             }
         };
+        self.go_to(rollout, stage, reason, user);
+        Ok(())
+    }
+
+    /// So that a rollback returns to what holds now.
+    pub(super) fn go_to(
+        &mut self,
+        mut rollout: Rollout,
+        stage: PolicyStage,
+        reason: &str,
+        user: &str,
+    ) {
         if stage != rollout.stage {
-            rollout.before.push(rollout.stage.clone());
+            // Where the configuration has switched it on, nobody has ever had it off.
+            let is_configured =
+                rollout.serial == 0 && user.is_empty() && self.state.cluster_version >= USAGE_SINCE;
+            rollout
+                .before
+                .extend((!is_configured).then(|| rollout.stage.clone()));
             let over = rollout.before.len().saturating_sub(MAX_STAGES);
             rollout.before.drain(..over);
             self.enter(rollout, stage, "policy.changed", reason, user);
+        } else if let Some(trial) = rollout.trial {
+            self.drop_candidate(&trial.stage.artifact, reason, user);
         }
-        Ok(())
+    }
+
+    pub(in crate::apply) fn record_notes(&mut self, notes: &[(String, Vec<u8>)]) -> CommandResult {
+        for (key, note) in notes {
+            self.state.notes.write(key, note);
+        }
+        CommandResult::Done
     }
 
     /// The guard has found that the learned policy should decide no more. Whoever rolls back then does not return to what was
@@ -112,6 +146,13 @@ impl Transition<'_> {
         reason: &str,
         user: &str,
     ) {
+        if let Some(trial) = rollout.trial.take() {
+            self.drop_candidate(
+                &trial.stage.artifact,
+                "what it was compared with has changed",
+                "",
+            );
+        }
         let before = std::mem::replace(&mut rollout.stage, stage);
         rollout.serial = rollout.serial.saturating_add(1);
         rollout.since_ms = self.now();
@@ -140,8 +181,10 @@ fn load(rollout: &mut Rollout, artifact: &PolicyArtifact) -> Result<bool, Reject
         };
     }
     if rollout.artifacts.len() >= MAX_ARTIFACTS {
-        let decides = rollout.stage.artifact.clone();
-        let oldest = rollout.artifacts.iter().position(|a| a.version != decides);
+        let tried = rollout.trial.as_ref().map(|trial| &trial.stage.artifact);
+        let is_used =
+            |version: &String| *version == rollout.stage.artifact || Some(version) == tried;
+        let oldest = rollout.artifacts.iter().position(|a| !is_used(&a.version));
         if let Some(index) = oldest {
             let gone = rollout.artifacts.remove(index);
             rollout
@@ -183,7 +226,7 @@ fn words(stage: &PolicyStage) -> String {
     }
 }
 
-fn by(user: &str, reason: &str) -> String {
+pub(super) fn by(user: &str, reason: &str) -> String {
     let user = if user.is_empty() {
         String::new()
     } else {

@@ -140,7 +140,7 @@ impl Transition<'_> {
         let text = short(why);
         let told = match cause {
             HoldCause::User => format!("is {text}"),
-            HoldCause::Unmet | HoldCause::Loop => format!("is held: {text}"),
+            HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle => format!("is held: {text}"),
         };
         self.job_event("job.held", id, &told);
         if let Some(job) = self.state.job_mut(id) {

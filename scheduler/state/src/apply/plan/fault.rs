@@ -32,6 +32,9 @@ pub enum PlanFault {
         /// Until when.
         until_ms: u64,
     },
+    /// The other job does not run there, has a neighbour, or is not one to share with.
+    #[error("job {0} cannot share these GPUs")]
+    MayNotShare(JobId),
     /// Two starts of one job.
     #[error("job {0} would start twice")]
     StartedTwice(JobId),

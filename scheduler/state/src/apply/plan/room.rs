@@ -84,6 +84,31 @@ impl<'a> Room<'a> {
         }
     }
 
+    /// The GPUs of a job that runs count as free for one that may start beside it.
+    pub(super) fn share(
+        &mut self,
+        guest: &Job,
+        host: Option<&Arc<Job>>,
+        start: &Start,
+    ) -> Result<(), PlanFault> {
+        let host = host.filter(|host| self.state.may_start_beside(guest, host));
+        let tasks = host
+            .iter()
+            .flat_map(|host| &host.attempt)
+            .flat_map(|attempt| &attempt.tasks);
+        if !tasks.map(|task| &task.placement).eq(&start.placements) {
+            return Err(PlanFault::MayNotShare(guest.id));
+        }
+        for placement in &start.placements {
+            self.free(Claim {
+                millicpu: 0,
+                mem_bytes: 0,
+                ..Claim::of(guest, placement)
+            });
+        }
+        Ok(())
+    }
+
     /// The node exists, takes work, and is of the kind that the task asks for.
     pub(super) fn check_node(&self, job: &Job, placement: &TaskPlacement) -> Result<(), PlanFault> {
         let node = self.node(placement.node)?;

@@ -81,6 +81,8 @@ pub(super) fn placed(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])])
         resumed_step: None,
         placed_because: String::new(),
         ports: Vec::new(),
+        usage: None,
+        beside: None,
     }));
     state.active.insert(job.id);
     state.jobs.insert(job.id, Arc::new(job));

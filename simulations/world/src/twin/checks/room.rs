@@ -21,7 +21,9 @@ pub(super) fn check(state: &State) -> Checked {
         let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
         for task in tasks.filter(|task| !matches!(task.phase, TaskPhase::Ended { .. })) {
             let given = nodes.entry(task.placement.node).or_default();
-            for share in &task.placement.gpus {
+            // A pair counts once.
+            let is_second = state.neighbour(job).is_some_and(|other| other.id < job.id);
+            for share in task.placement.gpus.iter().filter(|_| !is_second) {
                 *given.gpus.entry(share.gpu).or_insert(0) += u64::from(share.milligpu);
             }
             if let Some(group) = job.spec.groups.get(usize::from(task.placement.group)) {

@@ -10,7 +10,7 @@ use super::{Event, Run, TwinError, job_id};
 use crate::twin::behaviour::Stop;
 use crate::twin::faults::NodeFate;
 use crate::twin::lane::{self, EXIT_STOPPED};
-use crate::twin::warnings;
+use crate::twin::{family, warnings};
 
 /// Fault events in a row while no job started or ended, after which the run is over if nothing else is to come: who still
 /// waits, waits for nothing.
@@ -45,7 +45,7 @@ pub(super) struct Trouble {
     /// Jobs whose speed has to be looked at.
     disturbed: BTreeSet<usize>,
     /// True if speeds are looked at at all.
-    disturbs: bool,
+    pub(super) disturbs: bool,
     /// Since a job started or ended.
     pub(super) idle_faults: u32,
 }
@@ -110,10 +110,20 @@ impl Run<'_> {
 
     fn set_queues(&mut self) -> Result<(), TwinError> {
         let queues = self.setting.cluster.queues.iter();
-        let commands: Vec<Command> = queues
-            .map(|(name, rules)| Command::SetQueue {
+        let rules = queues.map(|(name, rules)| (name, QueueChange::from(*rules)));
+        let sharing = self.setting.share_gpus.iter().map(|(name, with)| {
+            (
+                name,
+                QueueChange {
+                    share_gpus: Some(*with),
+                    ..QueueChange::default()
+                },
+            )
+        });
+        let commands: Vec<Command> = (rules.chain(sharing))
+            .map(|(name, change)| Command::SetQueue {
                 name: name.clone(),
-                change: QueueChange::from(*rules),
+                change,
             })
             .collect();
         if !commands.is_empty() {
@@ -297,7 +307,9 @@ impl Run<'_> {
 
     /// Who shares these nodes may be faster or slower now.
     pub(super) fn disturb(&mut self, nodes: &BTreeSet<NodeId>) {
-        if !self.trouble.disturbs || self.setting.faults.interference.is_off() {
+        if self.gauges.is_empty()
+            && (!self.trouble.disturbs || self.setting.faults.interference.is_off())
+        {
             return;
         }
         for &node in nodes {
@@ -317,6 +329,7 @@ impl Run<'_> {
     /// Jobs whose surroundings changed go on at their new speed.
     pub(super) fn settle_speeds(&mut self, now_ms: u64) -> Result<(), TwinError> {
         while let Some(index) = self.trouble.disturbed.pop_first() {
+            self.regauge(index, now_ms)?;
             let share = self.share(index);
             let entry = &mut self.entries[index];
             let (Some(attempt), Some(behaviour)) = (&mut entry.attempt, &mut entry.behaviour)
@@ -363,6 +376,18 @@ impl Run<'_> {
                 }
             }
         }
+        if let Some(other) = self.lane.state.neighbour(job) {
+            let first = job.attempt.iter().flat_map(|attempt| attempt.tasks.first());
+            let mut models = first.filter_map(|task| {
+                self.machines
+                    .model(task.placement.node, task.placement.gpus.first()?.gpu)
+            });
+            neighbours.insert(other.id, models.next().map_or("", |(model, _)| model));
+            if faults.interference.is_off() {
+                let needs = &self.setting.gpu_needs;
+                share *= needs.of(&job.spec).speed_beside(needs.of(&other.spec));
+            }
+        }
         let family = family(&job.spec);
         for (id, gpu_model) in neighbours {
             let Some(neighbour) = self.lane.state.job(id) else {
@@ -386,8 +411,4 @@ impl Run<'_> {
         };
         jobs.filter(|job| *job != except && uses(job)).collect()
     }
-}
-
-fn family(spec: &berth_types::JobSpec) -> &str {
-    spec.labels.get("family").unwrap_or(&spec.name)
 }

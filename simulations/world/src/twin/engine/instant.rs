@@ -301,6 +301,7 @@ impl Run<'_> {
                 self.telling.insert(index, now_ms);
             }
         }
+        self.start_gauge(index, now_ms);
         self.note_start(index);
         self.publish(index);
         self.schedule(index, now_ms)

@@ -28,6 +28,7 @@ impl Run<'_> {
                 break;
             }
             let ask = evicting < MAX_EVICTING;
+            self.read_gauges(now_ms)?;
             self.hear(now_ms)?;
             let mut plan = self.plan(now_ms, ask.then_some(&mut *policy));
             let (evictions, cut) = (plan.stats.evictions, plan.stats.cut);

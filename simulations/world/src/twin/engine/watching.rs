@@ -5,9 +5,12 @@ use std::sync::Arc;
 
 use berth_state::command::Command;
 use berth_state::health::Surroundings;
-use berth_types::{AttemptPhase, CheckpointRecord, Evidence, Finding, NodeId, TaskPlacement};
+use berth_types::{
+    AttemptPhase, CheckpointRecord, Evidence, Finding, GpuDigest, NodeId, TaskPlacement,
+};
 
 use super::{Event, Run, TwinError, job_id};
+use crate::twin::GpuNeed;
 use crate::twin::faults::Readings;
 use crate::twin::readings::{Fitful, Lot, Nature, READ_MS};
 use crate::twin::warnings::Warning;
@@ -66,7 +69,8 @@ impl Run<'_> {
             .natures
             .entry(index)
             .or_insert_with(|| Fitful::new(self.setting.seed, index as u64, lots.len()));
-        let shown = nature.read(now_ms, &lots);
+        let mut shown = nature.read(now_ms, &lots);
+        self.show_usage(node, &around, &mut shown.digests);
         let xids = shown.xids.into_iter().map(|(gpu, xid)| Finding {
             gpu: Some(gpu),
             evidence: Evidence::Xid { xid, at_ms: now_ms },
@@ -90,6 +94,26 @@ impl Run<'_> {
             }
         }
         self.find(node, findings, now_ms)
+    }
+
+    /// GPUs are as busy and as full as their jobs make them.
+    fn show_usage(&self, node: NodeId, around: &Surroundings, digests: &mut [GpuDigest]) {
+        let state = &self.lane.state;
+        for digest in digests {
+            let jobs = around.jobs.get(&digest.gpu).into_iter().flatten();
+            let needs = Vec::from_iter(
+                jobs.filter_map(|job| Some(self.setting.gpu_needs.of(&state.job(*job)?.spec))),
+            );
+            let sum = |part: fn(&GpuNeed) -> f64| needs.iter().map(part).sum::<f64>().min(1.0);
+            let gpu = state
+                .nodes
+                .get(&node)
+                .and_then(|node| node.spec.gpus.get(usize::from(digest.gpu)));
+            digest.util_pct = Some((100.0 * sum(|need| need.utilisation)) as u64);
+            digest.mem_total_bytes = gpu.map(|gpu| gpu.mem_bytes);
+            digest.mem_used_bytes =
+                gpu.map(|gpu| (gpu.mem_bytes as f64 * sum(|need| need.memory)) as u64);
+        }
     }
 
     /// Jobs that use what is out of service move at their next save, as soon as the log has it.

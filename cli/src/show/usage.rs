@@ -1,0 +1,186 @@
+//! What was used, beside what was held.
+
+use berth_job::usage::{advice, total};
+use berth_types::{JobView, Usage};
+
+use super::screen::facts;
+use super::time::{bytes, span};
+
+/// Of [`cells`].
+pub(super) const HEADINGS: [&str; 4] = ["GPU BUSY", "GPU MEMORY", "CPU BUSY", "MEMORY"];
+
+pub(super) fn percent(share: Option<f64>) -> String {
+    share.map_or("-".to_owned(), |share| format!("{:.0}%", 100.0 * share))
+}
+
+pub(super) fn energy(mj: u64) -> String {
+    match mj as f64 / 3.6e6 {
+        _ if mj == 0 => "-".to_owned(),
+        wh if wh < 1_000.0 => format!("{wh:.2} Wh"),
+        wh => format!("{:.1} kWh", wh / 1_000.0),
+    }
+}
+
+/// A peak, and what there was if that is known.
+fn of(peak_bytes: u64, held_bytes: u64) -> String {
+    match held_bytes {
+        0 => bytes(peak_bytes),
+        _ => format!("{} of {}", bytes(peak_bytes), bytes(held_bytes)),
+    }
+}
+
+/// The most that one worker may have; 0 if that is not limited.
+fn held_mem_bytes(job: &JobView) -> u64 {
+    let each = || {
+        job.spec
+            .groups
+            .iter()
+            .map(|group| group.resources.mem_bytes)
+    };
+    each()
+        .max()
+        .filter(|_| each().all(|bytes| bytes > 0))
+        .unwrap_or(0)
+}
+
+/// For a list of jobs, or of attempts.
+pub(super) fn cells(job: &JobView, used: Option<Usage>) -> [String; 4] {
+    let used = used.unwrap_or_default();
+    let peak = |is_known: bool, peak_bytes, held_bytes| match is_known {
+        true => of(peak_bytes, held_bytes),
+        false => "-".to_owned(),
+    };
+    [
+        percent(used.utilisation()),
+        peak(
+            used.gpu_mem_read_ms > 0,
+            used.gpu_mem_peak_bytes,
+            used.gpu_mem_total_bytes,
+        ),
+        percent(used.cpu_utilisation()),
+        peak(
+            used.mem_peak_bytes > 0,
+            used.mem_peak_bytes,
+            held_mem_bytes(job),
+        ),
+    ]
+}
+
+/// For one job in full.
+pub(super) fn text(job: &JobView) -> String {
+    let Some(used) = total(job) else {
+        return String::new();
+    };
+    let alone = used
+        .utilisation()
+        .map(|busy| format!("{} busy, at most {}%", percent(Some(busy)), used.peak_pct));
+    let shared = used
+        .shared_utilisation()
+        .map(|busy| format!("{} busy together with another job", percent(Some(busy))));
+    let gpu_memory = used.gpu_mem_mean_bytes().map(|mean| {
+        format!(
+            "{} on average, at most {}",
+            bytes(mean),
+            of(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
+        )
+    });
+    let cpu = used.cpus().map(|cpus| {
+        format!(
+            "{}: {cpus:.1} CPUs for each worker, {} of what it had",
+            span(used.cpu_ms),
+            percent(used.cpu_utilisation())
+        )
+    });
+    let memory = (used.mem_peak_bytes > 0).then(|| {
+        format!(
+            "at most {} for each worker",
+            of(used.mem_peak_bytes, held_mem_bytes(job))
+        )
+    });
+    let mut text = "\nused\n".to_owned();
+    text.push_str(&facts(&[
+        (
+            "GPUs",
+            Vec::from_iter(alone.into_iter().chain(shared)).join("; "),
+        ),
+        ("GPU memory", gpu_memory.unwrap_or_default()),
+        (
+            "GPU energy",
+            Some(used.energy_mj)
+                .filter(|mj| *mj > 0)
+                .map(energy)
+                .unwrap_or_default(),
+        ),
+        ("CPU time", cpu.unwrap_or_default()),
+        ("memory", memory.unwrap_or_default()),
+    ]));
+    let advice = advice(job);
+    if !advice.is_empty() {
+        text.push_str("\na better request\n");
+    }
+    for one in advice {
+        text.push_str(&format!("{} = {}  # {}\n", one.key, one.value, one.because));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use berth_types::Outcome;
+
+    use super::*;
+    use crate::show::tests::running;
+
+    const GIB: u64 = 1 << 30;
+    const HOUR_MS: u64 = 3_600_000;
+
+    /// Two workers, each with 2 GPUs, 16 CPUs and 64 GiB, that ran for an hour of the day that they had asked for.
+    fn finished(outcome: Outcome, usage: Usage) -> JobView {
+        let mut job = JobView {
+            attempt: None,
+            outcome: Some(outcome),
+            ..running(7)
+        };
+        job.past[0].ended_ms = job.past[0].started_ms + HOUR_MS;
+        job.past[0].usage = Some(Box::new(usage));
+        let spec = Arc::make_mut(&mut job.spec);
+        spec.time_limit_ms = 24 * HOUR_MS;
+        let asked = &mut spec.groups[0].resources;
+        (asked.milligpu, asked.millicpu, asked.mem_bytes) = (2_000, 16_000, 64 * GIB);
+        job
+    }
+
+    #[test]
+    fn a_better_request_follows_only_from_what_was_seen_of_a_whole_run() {
+        let used = Usage {
+            read_ms: 4 * HOUR_MS,
+            busy_ms: HOUR_MS,
+            busy_gpus: 2,
+            task_ms: 2 * HOUR_MS,
+            cpu_ms: 3 * HOUR_MS,
+            held_cpu_ms: 32 * HOUR_MS,
+            mem_peak_bytes: 8 * GIB,
+            ..Usage::default()
+        };
+        let said = |outcome, usage| {
+            let all = advice(&finished(outcome, usage)).into_iter();
+            Vec::from_iter(all.map(|one| format!("{} = {}", one.key, one.value))).join(", ")
+        };
+        assert_eq!(
+            said(Outcome::Completed, used),
+            r#"gpus = 1, cpus = 3, memory = "10GiB", time_limit = "120m""#
+        );
+        let hardly_read = Usage {
+            read_ms: 1_000,
+            ..Usage::default()
+        };
+        assert_eq!(said(Outcome::TimedOut, hardly_read), "");
+        assert_eq!(said(Outcome::Cancelled, used), "");
+        assert_eq!(
+            cells(&finished(Outcome::Completed, used), Some(used)),
+            ["25%", "-", "9%", "8 GiB of 64 GiB"]
+        );
+    }
+}

@@ -1,0 +1,123 @@
+//! What attempts have used. `sharing.txt` and `idle.txt` have what follows from it.
+
+use berth_state::apply::apply;
+use berth_state::codec::{decode_state, encode_state};
+use berth_state::{Command, query};
+use berth_types::{
+    Epoch, HostUsage, JobId, NodeId, QueueChange, Rank, Sharing, TaskExit, TaskInventory, TaskKey,
+    Usage, UsageReport,
+};
+
+use crate::make::{self, GIB};
+use crate::script::Script;
+
+pub(crate) fn commands() -> [(&'static str, Command); 5] {
+    let change = QueueChange {
+        idle_limit_ms: Some(600_000),
+        share_gpus: Some(Sharing::All),
+        ..QueueChange::default()
+    };
+    let mut plan = make::start(1, &[0]);
+    if let Command::ApplyPlan { bundles, .. } = &mut plan {
+        bundles[0].starts[0].beside = Some(JobId(300));
+    }
+    [
+        ("RecordUsage", used(JobId(300), Epoch(2), 5_000)),
+        ("RecordTasks usage", ended(0)),
+        (
+            "SetQueue sharing",
+            Command::SetQueue {
+                name: "nlp".into(),
+                change,
+            },
+        ),
+        ("ApplyPlan beside", plan),
+        (
+            "RecordNotes",
+            Command::RecordNotes(vec![("durations/1".into(), vec![1, 255])]),
+        ),
+    ]
+}
+
+pub(crate) fn used(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
+    let usage = Usage {
+        read_ms: 10_000,
+        busy_ms: 3_000,
+        peak_pct: 80,
+        busy_gpus: 1,
+        gpu_mem_read_ms: 10_000,
+        gpu_mem_mib_ms: 1_024 * 10_000,
+        gpu_mem_peak_bytes: 2 * GIB,
+        gpu_mem_total_bytes: 40 * GIB,
+        energy_mj: 1_000_000,
+        ..Usage::default()
+    };
+    Command::RecordUsage(vec![(job, epoch, UsageReport { usage, idle_ms })])
+}
+
+fn ended(at_ms: u64) -> Command {
+    let key = TaskKey {
+        job: JobId(1),
+        epoch: Epoch(1),
+        rank: Rank(0),
+    };
+    let usage = Some(HostUsage {
+        cpu_ms: 5_000,
+        mem_peak_bytes: GIB,
+    });
+    let exit = TaskExit {
+        code: 0,
+        at_ms,
+        reason: String::new(),
+        node_fault: false,
+        usage,
+    };
+    Command::RecordTasks {
+        node: NodeId(1),
+        tasks: vec![(key, TaskInventory::Ended(exit))],
+    }
+}
+
+#[test]
+fn use_stays_with_its_attempt_and_is_in_the_report() {
+    let mut script = Script::new();
+    for line in [
+        "node n1",
+        "submit a",
+        "start 1 n1:0",
+        "running 1",
+        "+20000",
+        "used 1",
+        "used 1@2",
+        "used 1",
+    ] {
+        script.line(line);
+    }
+    let state = &mut script.state;
+    let now_ms = state.time_ms;
+    let notes = Command::RecordNotes(vec![("pairs/1".into(), vec![7])]);
+    let over = apply(state, 1, &make::entry(now_ms, vec![notes, ended(now_ms)])).finished;
+    let job = &over[0].job;
+    let usage = *job.past[0].usage.clone().expect("it was measured");
+    assert_eq!(
+        (
+            usage.read_ms,
+            usage.utilisation(),
+            usage.gpu_mem_mean_bytes()
+        ),
+        (20_000, Some(0.3), Some(GIB))
+    );
+    assert_eq!(
+        (
+            usage.cpu_utilisation(),
+            usage.mem_peak_bytes,
+            usage.energy_mj
+        ),
+        (Some(0.25), GIB, 2_000_000)
+    );
+    assert_eq!(query::report(state, 3_600_000, now_ms).rows[0].usage, usage);
+    assert_eq!(
+        decode_state(&encode_state(state)).expect("own bytes"),
+        *state
+    );
+}

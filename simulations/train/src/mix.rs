@@ -1,0 +1,66 @@
+//! Elastic jobs, jobs of a fixed size and jobs for parts of a GPU on one cluster.
+
+use std::sync::Arc;
+
+use berth_sim::experiment::StopCosts;
+use berth_sim::load::sia::Reading;
+use berth_types::MILLI;
+use berth_world::twin::{Setting, TraceJob, Truth};
+
+use crate::random::Random;
+use crate::recorded::with_jobs;
+use crate::workloads::{Case, Library};
+
+/// Jobs of a fixed size, and as many for parts of a GPU, for each elastic one.
+const FOR_EACH: f64 = 0.75;
+/// Recorded jobs of more GPUs or hours than this would be all that counts.
+const MOST: (u64, u64) = (4_000, 6);
+
+/// A workload of Sia's, among which jobs arrive that are drawn from these. Rounds follow what happens.
+///
+/// # Errors
+/// If the workload is not there or not sound.
+pub fn setting(
+    library: &Library,
+    workload: &'static str,
+    reading: &Reading,
+    recorded: &[TraceJob],
+    seed: u64,
+) -> anyhow::Result<Setting> {
+    let case = Case {
+        workload,
+        load: 1.0,
+        copies: 1,
+        hot: false,
+        on_event: true,
+    };
+    let mut setting = library.setting(&case, reading)?;
+    (setting.overheads, setting.seed) = (StopCosts::default().overheads(), seed);
+    let is_small = |job: &&TraceJob| {
+        job.spec.min_milligpu() <= MOST.0
+            && matches!(job.truth, Truth::Rigid(rigid) if rigid.run_ms <= MOST.1 * 3_600_000)
+    };
+    let (recorded, mut random) = (
+        Vec::from_iter(recorded.iter().filter(is_small)),
+        Random::new(seed, 3),
+    );
+    let mut jobs = setting.trace.jobs.clone();
+    let span_ms = jobs.last().map_or(0, |job| job.submit_ms) as f64;
+    for number in 0..(2.0 * FOR_EACH * jobs.len() as f64) as usize {
+        let mut job = recorded[random.index(recorded.len())].clone();
+        (job.key, job.submit_ms) = (
+            format!("recorded-{number}"),
+            (random.share() * span_ms) as u64,
+        );
+        let group = &mut Arc::make_mut(&mut job.spec).groups[0];
+        (group.resources.millicpu, group.resources.mem_bytes) = (0, 0);
+        group.node_labels.clear();
+        if number % 2 == 1 {
+            (group.min_workers, group.max_workers) = (1, 1);
+            group.resources.milligpu = MILLI / 4 * (1 + random.index(3) as u32);
+        }
+        jobs.push(job);
+    }
+    jobs.sort_by_key(|job| job.submit_ms);
+    Ok(with_jobs(&setting, jobs))
+}

@@ -1,0 +1,369 @@
+//! `berth-train site`: weights for one cluster, from its own history. Needs no libtorch.
+//!
+//! The search begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::PathBuf;
+
+use anyhow::ensure;
+use berth_planner::policy::Policy;
+use berth_policy::learned::{Artifact, Learned, shipped};
+use berth_policy::{Priors, guard};
+use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
+use berth_sim::load::{self, Format};
+use berth_sim::output;
+use berth_types::{DEFAULT_QUEUE, PolicyMode, Training};
+use berth_world::twin::{self, Setting, TraceJob};
+use clap::Args;
+
+use crate::comparison::Comparison;
+use crate::evaluate::read_file;
+use crate::parallel::{average, in_parallel};
+use crate::recorded::{faster, shaken, with_jobs};
+use crate::rollout::{Times, rollout};
+use crate::search::{Search, SearchOptions, Task};
+
+/// Fewer jobs tell nothing, and of more only the newest count.
+pub const JOBS: (usize, usize) = (40, 24_000);
+/// How many times as fast jobs come in lessons: weights should hold when the cluster gets fuller or emptier.
+const LOADS: [f64; 4] = [1.0, 1.15, 0.9, 1.05];
+/// Draws of the test.
+const DRAWS: usize = 3;
+/// Where jobs wait for less than this share of their time, no order can win anything.
+const LEAST_WAITING: f64 = 0.01;
+
+/// What to train on, and what to beat.
+#[derive(Clone, Debug, Args)]
+pub struct SiteOptions {
+    /// The history.
+    #[command(flatten)]
+    pub workload: WorkloadOptions,
+    /// Folder for the candidate, the comparison and what has been tried. Training goes on from what is there.
+    #[arg(long, value_name = "DIR")]
+    pub out: PathBuf,
+    /// The configured policy. Where a backup says that the learned one is live, that one counts.
+    #[arg(long, value_name = "NAME", default_value = "learned")]
+    pub policy: String,
+    /// Test this artifact instead of training one.
+    #[arg(long, value_name = "FILE")]
+    pub candidate: Option<PathBuf>,
+    /// Where all randomness comes from.
+    #[arg(long, default_value_t = 0)]
+    pub seed: u64,
+    /// Of the search; each costs 14 runs of the history. From 5 to 1000.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(5..=1_000))]
+    pub generations: u64,
+    /// Threads, one per core if 0; the result does not depend on them.
+    #[arg(short, long, default_value_t = 0)]
+    pub jobs: usize,
+}
+
+/// A cluster with its history.
+#[derive(Clone, Debug)]
+pub struct Site {
+    /// All of it.
+    pub setting: Setting,
+    /// The weights to begin with.
+    pub present: Artifact,
+    /// What decides now, unless that is the learned policy with these weights.
+    pub other: Option<String>,
+}
+
+/// A run, with what it costs the present weights.
+struct Lesson(Setting, f64);
+
+struct Course<'s> {
+    site: &'s Site,
+    lessons: Vec<Lesson>,
+    /// Weights for sizes are searched for, too.
+    has_sizes: bool,
+}
+
+/// Runs it under the learned policy.
+///
+/// # Errors
+/// If the run breaks off.
+pub fn under(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Times> {
+    rollout(setting, &mut Learned::of(artifact, Priors::default()))
+}
+
+impl Course<'_> {
+    fn candidate(&self, changes: &[f64]) -> Artifact {
+        let mut artifact = self.site.present.clone();
+        let (order, sizes) = changes.split_at(artifact.order.linear.len());
+        // Sizes answer to a third of the change that the order takes.
+        for (weights, changes, scale) in [
+            (&mut artifact.order.linear, order, 1.0),
+            (&mut artifact.network.linear, sizes, 0.3),
+        ] {
+            weights
+                .iter_mut()
+                .zip(changes)
+                .for_each(|(weight, change)| *weight += (scale * change) as f32);
+        }
+        artifact
+    }
+}
+
+impl Task for Course<'_> {
+    type Lesson = Lesson;
+    const HEURISTIC: &'static str = "the present policy";
+    const STEP: f64 = 0.2;
+    const TRUST: f64 = 0.7;
+    const PARTS: usize = LOADS.len();
+    const ENDING: &'static str = "safetensors";
+
+    fn first(&self) -> Vec<f64> {
+        let present = &self.site.present;
+        vec![
+            0.0;
+            present.order.linear.len() + usize::from(self.has_sizes) * present.network.linear.len()
+        ]
+    }
+
+    fn lessons(&self) -> &[Lesson] {
+        &self.lessons
+    }
+
+    fn choice(&self) -> &[Lesson] {
+        &self.lessons[..2]
+    }
+
+    fn cost(&self, Lesson(setting, present): &Lesson, changes: &[f64]) -> anyhow::Result<f64> {
+        Ok(under(&self.candidate(changes), setting)?.cost() / present)
+    }
+
+    fn artifact(&self, changes: &[f64], recipe: String, _costs: &[f64]) -> Vec<u8> {
+        let mut artifact = self.candidate(changes);
+        artifact.card.version = format!("site-{}", &artifact.hash()[..8]);
+        (artifact.card.recipe, artifact.card.results) = (recipe, String::new());
+        artifact.write()
+    }
+}
+
+/// Nodes may have gone since a job ran, or its queue's limit may be lower.
+fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
+    let fits = |job: &&TraceJob| {
+        let queues = &setting.cluster.queues;
+        let rules = queues.get(&job.spec.queue).or(queues.get(DEFAULT_QUEUE));
+        rules.is_none_or(|rules| job.spec.min_milligpu() <= rules.limit_milligpu)
+    };
+    let mut jobs = Vec::from_iter(setting.trace.jobs.iter().filter(fits).cloned());
+    let outcome = twin::run(
+        &with_jobs(setting, jobs.clone()),
+        &mut *by_name("fifo:backfill=greedy")?,
+        &mut twin::unwatched,
+    )?;
+    let waits = BTreeSet::from_iter(
+        outcome
+            .jobs
+            .iter()
+            .filter(|job| job.end_ms.is_none())
+            .map(|job| &job.key),
+    );
+    jobs.retain(|job| !waits.contains(&job.key));
+    match setting.trace.jobs.len() - jobs.len() {
+        0 => {}
+        count => writeln!(
+            std::io::stderr(),
+            "note: jobs left out: {count}, today's nodes and queues have no place for them"
+        )?,
+    }
+    Ok(jobs)
+}
+
+impl Site {
+    fn open(options: &SiteOptions) -> anyhow::Result<Self> {
+        let workload = Workload::open(&options.workload, "learned")?;
+        for note in &workload.notes {
+            writeln!(std::io::stderr(), "note: {note}")?;
+        }
+        by_name(&options.policy)?;
+        let is_learned = guard::rules_for(&options.policy).is_some();
+        let other = (!is_learned).then(|| options.policy.clone());
+        let mut site = Self {
+            setting: workload.setting,
+            present: shipped(),
+            other,
+        };
+        if options.workload.format()? == Format::Berth {
+            let rollout =
+                load::berth::as_it_was(&options.workload.trace, &mut site.setting)?.rollout;
+            let loaded = rollout
+                .artifact(&rollout.stage.artifact)
+                .and_then(|loaded| Artifact::read(&loaded.file).ok());
+            site.present = loaded.unwrap_or(site.present);
+            site.other = (rollout.stage.mode != PolicyMode::Live).then(|| {
+                guard::rules_for(&options.policy).unwrap_or_else(|| options.policy.clone())
+            });
+        }
+        let (jobs, (least, most)) = (&site.setting.trace.jobs, JOBS);
+        let newest = with_jobs(
+            &site.setting,
+            jobs[jobs.len().saturating_sub(most)..].to_vec(),
+        );
+        let jobs = that_run_today(&newest)?;
+        ensure!(
+            jobs.len() >= least,
+            "{} jobs have run to their end, and training needs {least}; hint: try again when more have",
+            jobs.len()
+        );
+        site.setting = with_jobs(&site.setting, jobs);
+        Ok(site)
+    }
+
+    /// Index of the first job of the test.
+    fn first_tested(&self) -> usize {
+        self.setting.trace.jobs.len() * 3 / 4
+    }
+
+    /// The present weights, if there is nothing to win.
+    ///
+    /// # Errors
+    /// If files cannot be written, or a run breaks off.
+    pub fn train(&self, options: &SearchOptions) -> anyhow::Result<Artifact> {
+        let older = &self.setting.trace.jobs[..self.first_tested()];
+        let runs = in_parallel(options.jobs, LOADS.len(), &|turn| {
+            let setting = shaken(
+                &with_jobs(&self.setting, faster(older.to_vec(), LOADS[turn])),
+                turn as u64,
+            );
+            Ok((under(&self.present, &setting)?, setting))
+        })?;
+        let has_sizes = older
+            .iter()
+            .flat_map(|job| &job.spec.groups)
+            .any(|group| group.max_workers > group.min_workers);
+        if !has_sizes
+            && runs
+                .iter()
+                .all(|(times, _)| average(&times.wait_s) < LEAST_WAITING * times.mean_s())
+        {
+            writeln!(
+                std::io::stderr(),
+                "note: hardly any job waits, so no other weights are searched for"
+            )?;
+            return Ok(self.present.clone());
+        }
+        let lessons = Vec::from_iter(
+            runs.into_iter()
+                .map(|(times, setting)| Lesson(setting, times.cost())),
+        );
+        // What was tried on another history or from other weights is of no use.
+        let kind = format!(
+            "site {} {} {:?}",
+            self.present.hash(),
+            older.len(),
+            lessons[0].1
+        );
+        Search::open(options, &kind)?.run(
+            &Course {
+                site: self,
+                lessons,
+                has_sizes,
+            },
+            "berth-train site",
+        )?;
+        read_file(
+            &options
+                .out
+                .join(format!("weights-{}.safetensors", options.seed)),
+            Artifact::read,
+        )
+    }
+
+    /// The quarter before the newest runs, too, so that the cluster is as full as it was.
+    ///
+    /// # Errors
+    /// If a run breaks off.
+    pub fn test(&self, candidate: &Artifact, threads: usize) -> anyhow::Result<Comparison> {
+        let jobs = &self.setting.trace.jobs;
+        let newer = with_jobs(&self.setting, jobs[jobs.len() / 2..].to_vec());
+        let runs = in_parallel(threads, DRAWS, &|draw| {
+            let setting = shaken(&newer, 100 + draw as u64);
+            let mut present: Box<dyn Policy> = match &self.other {
+                Some(name) => by_name(name)?,
+                None => Box::new(Learned::of(&self.present, Priors::default())),
+            };
+            Ok([
+                rollout(&setting, &mut *present)?,
+                under(candidate, &setting)?,
+            ])
+        })?;
+        Ok(Comparison::of(&runs, self.first_tested() - jobs.len() / 2))
+    }
+}
+
+/// Trains, tests, prints the comparison and writes the candidate.
+///
+/// # Errors
+/// If a file is not sound or cannot be written, the history is too short, or a run breaks off.
+pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
+    let given = options
+        .candidate
+        .as_deref()
+        .map(|file| read_file(file, Artifact::read))
+        .transpose()?;
+    // Whatever stops this run, nobody must take an earlier result for its own.
+    let _ = std::fs::remove_file(options.out.join(Training::FILE));
+    let site = Site::open(options)?;
+    let (all, older) = (site.setting.trace.jobs.len(), site.first_tested());
+    if given.is_none() {
+        writeln!(
+            std::io::stderr(),
+            "note: training on {older} of {all} jobs, in {} generations",
+            options.generations
+        )?;
+    }
+    let SiteOptions {
+        out,
+        seed,
+        generations,
+        jobs,
+        ..
+    } = options.clone();
+    std::fs::create_dir_all(&out)
+        .map_err(|error| anyhow::anyhow!("{} cannot be made: {error}", out.display()))?;
+    let search = SearchOptions {
+        out,
+        seed,
+        generations,
+        jobs,
+    };
+    let mut candidate = given.clone().map_or_else(|| site.train(&search), Ok)?;
+    let comparison = site.test(&candidate, jobs)?;
+    let present = match &site.other {
+        Some(other) => other.clone(),
+        None if site.present == shipped() => "the shipped weights".to_owned(),
+        None => format!("the weights {}", site.present.card.version),
+    };
+    let (summary, table) = (comparison.summary(&present), comparison.table());
+    if given.is_none() {
+        candidate.card.results = format!("{summary}\n\n{table}");
+        // A cluster takes each version with one card only.
+        let tested = comparison.mean_s[0]
+            .to_bits()
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            >> 48;
+        candidate.card.version = format!("site-{}-{tested:04x}", &candidate.hash()[..8]);
+    }
+    let training = Training {
+        version: candidate.card.version.clone(),
+        wins: comparison.objection().is_none(),
+        summary,
+    };
+    let json = serde_json::to_vec_pretty(&training)?;
+    output::write(&search.out.join(Training::CANDIDATE), |file| {
+        file.write_all(&candidate.write())
+    })?;
+    output::write(&search.out.join(Training::FILE), |file| {
+        file.write_all(&json)
+    })?;
+    Ok(writeln!(
+        std::io::stdout(),
+        "{table}\ncandidate {}: {}",
+        training.version,
+        training.summary
+    )?)
+}

@@ -1,0 +1,26 @@
+//! Tables of the learned policy as a whole, on days and lists that no weight was trained or chosen on.
+
+pub mod layers;
+pub mod mix;
+pub mod rigid;
+pub mod sharing;
+pub mod sites;
+pub mod starts;
+
+use std::io::Write;
+
+use berth_sim::compare::statistics::Mean;
+
+fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
+    writeln!(
+        out,
+        "| {} |\n|{}",
+        headings.join(" | "),
+        " --- |".repeat(headings.len())
+    )
+}
+
+/// The mean with its 95 % interval.
+fn cell(values: impl IntoIterator<Item = f64>) -> String {
+    Mean::of(&Vec::from_iter(values)).map_or_else(String::new, |mean| mean.text(3))
+}

@@ -1,0 +1,4 @@
+//! Training on recorded workloads, and on a site's history.
+
+mod recorded;
+mod site;
