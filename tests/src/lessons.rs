@@ -30,7 +30,7 @@ fn short() -> JobSpec {
 /// If one does not end well.
 pub async fn give(client: &Client, count: usize) -> anyhow::Result<()> {
     let mut jobs = Vec::new();
-    for number in 0..count {
+    for number in 1..=count {
         let spec = if number % LONG_EVERY == 0 {
             long()
         } else {

@@ -181,9 +181,11 @@ fn text(ranking: &mut Ranking<'_, '_>, head: &Head<'_>, now_ms: u64) -> String {
     };
     let [low, middle, high] = [0.1, 0.5, 0.9]
         .map(|share| words((1000.0 * forecast.quantile_s(worked_ms, share).max(1.0)) as u64));
-    format!(
-        "{rule}; by {whose} ({count} have ended), it runs for about {middle}, and for {low} to {high} four times of five"
-    )
+    let text = format!("{rule}; by {whose} ({count} have ended), it runs for about {middle}");
+    match low == high {
+        true => text,
+        false => format!("{text}, and for {low} to {high} four times of five"),
+    }
 }
 
 fn sharing_text(view: &View, ranking: &Ranking<'_, '_>, job: &Job) -> &'static str {

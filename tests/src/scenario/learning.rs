@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use berth_policy::learned::{shipped, urgency};
 use serde_json::Value;
 
@@ -13,9 +13,10 @@ use crate::cluster::{Cluster, Plan};
 use crate::config::Settings;
 use crate::{lessons, wait};
 
-const GPUS: u32 = 4;
+/// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest jobs.
+const GPUS: u32 = 1;
 /// Jobs of the history.
-const HISTORY: usize = 160;
+const HISTORY: usize = 80;
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let settings = Settings {
@@ -56,7 +57,7 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
             "it is not live: {:?}",
             steps(&client).await?
         );
-        lessons::give(&client, 20).await?;
+        lessons::give(&client, 10).await?;
     }
     let told = steps(&client).await?;
     ensure!(
@@ -113,11 +114,14 @@ async fn train_in(cluster: &mut Cluster, time: Duration) -> anyhow::Result<()> {
 async fn try_harmful(cluster: &Cluster) -> anyhow::Result<Value> {
     let mut artifact = shipped();
     artifact.card.version = "harmful".to_owned();
-    let mean = urgency::NAMES
-        .iter()
-        .position(|name| *name == "mean")
-        .context("it is a feature")?;
-    artifact.order.linear[mean] = 2.0;
+    // For jobs of a second `mean` is at its least, -4, and `size` is -1: together they keep the score within its bounds.
+    for (weight, name) in artifact.order.linear.iter_mut().zip(urgency::NAMES) {
+        *weight = match name {
+            "mean" => 8.0,
+            "size" => -32.0,
+            _ => 0.0,
+        };
+    }
     let file = cluster.dir().join("harmful.safetensors");
     std::fs::write(&file, artifact.write())?;
     let file = file.display().to_string();
