@@ -131,7 +131,7 @@ release-tests: nextest
 
 # Apart from the others, which pack the programs: a packaged trainer links no libtorch.
 torch-tests: nextest
-	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^ppo::/)'
+	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^(ppo|scaler)::/)'
 
 RELEASE  := 539a154
 RELEASED := .deps/released/$(RELEASE)

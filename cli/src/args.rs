@@ -7,6 +7,7 @@ mod look;
 mod pmix;
 mod policy;
 mod queue;
+mod service;
 mod setup;
 mod values;
 
@@ -22,6 +23,7 @@ pub(crate) use look::{Events, Jobs, Logs, Since};
 pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
+pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 pub(crate) use values::{NewLimit, is_unlimited};
 
@@ -130,6 +132,12 @@ pub(crate) enum Command {
     Fetch(Fetch),
     /// Keep passwords and keys for your jobs
     Secret(Secret),
+    /// List services, with their replicas and addresses
+    Services,
+    /// Keys that gateways ask for: create, list, delete
+    Key(Key),
+    /// Pass requests on to the replicas of services, until Ctrl-C
+    Gateway(Gateway),
     /// Cancel jobs
     #[command(visible_alias = "scancel")]
     Cancel(Cancel),
@@ -611,7 +619,7 @@ pub(crate) enum TokenAction {
 /// `berth token create`.
 #[derive(Debug, Args)]
 pub(crate) struct TokenCreate {
-    /// admin, submitter, viewer, node or master
+    /// admin, submitter, viewer, node, master or gateway
     #[arg(long)]
     pub(crate) role: berth_types::Role,
     /// Who joins: a person, a node's name or the start of names and `*`, a master's id

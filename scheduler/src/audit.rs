@@ -20,7 +20,7 @@ use crate::{Config, StartError};
 /// Lines that may wait for the disk. Calls never do.
 const WAITING: usize = 65_536;
 /// Calls that change nothing and show nothing private to others, and traffic of daemons: written only if they are refused.
-const QUIET: [&str; 19] = [
+const QUIET: [&str; 21] = [
     "Get",
     "List",
     "Why",
@@ -40,6 +40,8 @@ const QUIET: [&str; 19] = [
     "PutChunks",
     "GetChunks",
     "Locate",
+    "Route",
+    "ListKeys",
 ];
 /// Of what a caller can choose.
 const MAX_TEXT_BYTES: usize = 300;

@@ -27,7 +27,7 @@ pub(crate) struct Row {
     /// At most 255.
     name_bytes: u8,
     state: u8,
-    /// Of an element of an array.
+    /// Of an element of an array, or a replica.
     is_element: bool,
 }
 
@@ -112,7 +112,7 @@ impl Row {
             name,
             name_bytes: u8::try_from(spec.name.len()).unwrap_or(u8::MAX),
             state: number(query::final_state(finished.outcome)),
-            is_element: finished.job.element.is_some(),
+            is_element: finished.job.parent().is_some(),
         }
     }
 

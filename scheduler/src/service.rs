@@ -17,6 +17,7 @@ mod privacy;
 mod queues;
 mod secrets;
 mod security;
+mod services;
 pub(crate) mod socket;
 mod submission;
 mod supplies;
@@ -38,6 +39,7 @@ use berth_proto::v1::policies_server::PoliciesServer;
 use berth_proto::v1::queues_server::QueuesServer;
 use berth_proto::v1::secrets_server::SecretsServer;
 use berth_proto::v1::security_server::SecurityServer;
+use berth_proto::v1::services_server::ServicesServer;
 use berth_proto::v1::supplies_server::SuppliesServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_tls::Leaf;
@@ -70,6 +72,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let queues = QueuesServer::new(queues::Queues(shared.clone()));
     let security = SecurityServer::new(security::Security(shared.clone()));
     let secrets = SecretsServer::new(secrets::Secrets(shared.clone()));
+    let services = ServicesServer::new(services::Services(shared.clone()));
     let supplies = SuppliesServer::new(supplies::Supplies(shared.clone()));
     let large = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
     let large = post_service(large).layer(from_fn(workflow_size::limit));
@@ -84,6 +87,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
         .add_service(cluster.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(agents.max_decoding_message_size(MAX_ANSWER_BYTES))
         .add_service(peers.max_decoding_message_size(MAX_ANSWER_BYTES))
+        .add_service(services.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(secrets.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(supplies.max_decoding_message_size(MAX_PUT_BYTES + MAX_REQUEST_BYTES))
         .add_service(security.max_decoding_message_size(MAX_JOIN_BYTES))

@@ -46,6 +46,8 @@ pub enum Command {
     ///
     /// Exit codes: 0 if it is as good as promised, 1 if not.
     Checkpoints(CheckpointsOptions),
+    /// Compare Berth's scaling of a service with HPA, KPA and others, on any table of requests.
+    Scale(crate::scale::ScaleOptions),
     /// Tell what a workload is like.
     Describe(DescribeOptions),
     /// Make up a workload that is like a published one.

@@ -22,5 +22,6 @@ pub mod parallel;
 pub mod policy_server;
 pub mod report;
 pub mod reproduce;
+pub mod scale;
 pub mod stragglers;
 pub mod whatif;

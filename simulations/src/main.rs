@@ -42,6 +42,7 @@ fn command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Compare(options) => compare::run(&options),
         Command::Reproduce(options) => reproduce::command::run(&options),
         Command::Checkpoints(options) => checkpoints::run(&options),
+        Command::Scale(options) => berth_sim::scale::run(&options),
         Command::Describe(options) => done(describe::run(&options)),
         Command::Generate(options) => done(generate::run(&options)),
         Command::Forecast(options) => forecast::run(&options),

@@ -16,6 +16,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-replica", "scheduler/replica"),
     ("berth-agent-core", "node-agent/core"),
     ("berth-policy", "policy"),
+    ("berth-scaling", "policy/scaling"),
     ("berth-world", "simulations/world"),
     ("berth-job", "cli/job"),
 ];
@@ -44,12 +45,23 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-state",
             "berth-planner",
             "berth-raft",
+            "berth-scaling",
         ],
+    ),
+    ("berth-scaling", &[]),
+    (
+        "berth-gateway",
+        &["berth-client", "berth-host", "berth-tls", "berth-types"],
     ),
     ("berth-agent-core", &["berth-types"]),
     (
         "berth-policy",
-        &["berth-codec", "berth-types", "berth-planner"],
+        &[
+            "berth-codec",
+            "berth-types",
+            "berth-planner",
+            "berth-scaling",
+        ],
     ),
     (
         "berth-world",
@@ -114,6 +126,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-cli",
         &[
+            "berth-gateway",
             "berth-job",
             "berth-client",
             "berth-template",
@@ -127,6 +140,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-sim",
         &[
+            "berth-scaling",
             "berth-world",
             "berth-policy",
             "berth-state",
@@ -146,6 +160,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-train",
         &[
+            "berth-scaling",
+            "berth-replica",
             "berth-policy",
             "berth-world",
             "berth-sim",

@@ -82,7 +82,7 @@ pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
             end.saturating_sub(attempt.started_ms)
         }
         (None, Some(past)) if job.state.is_final() => past.ended_ms.saturating_sub(past.started_ms),
-        _ if job.array.is_some() => {
+        _ if job.array.is_some() || job.service.is_some() => {
             let end = job.ended_ms.unwrap_or(now_ms);
             job.started_ms.map_or(0, |start| end.saturating_sub(start))
         }

@@ -5,6 +5,7 @@ mod in_task;
 mod jobs;
 mod local;
 mod nodes;
+mod services;
 
 use berth_proto::v1::change_job_request::Change;
 
@@ -44,6 +45,9 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Logs(args) => logs::show(context, &args).await,
         Command::Fetch(args) => fetch::run(context, &args).await,
         Command::Secret(args) => secrets::run(context, args).await,
+        Command::Services => services::list(context).await,
+        Command::Key(args) => services::keys::run(context, args).await,
+        Command::Gateway(args) => services::gateway::run(context, args).await,
         Command::Cancel(args) => change::cancel(context, &args).await,
         Command::Scale(args) => change::scale(context, &args).await,
         Command::Hold(jobs) => change::change(context, &jobs.ids, change::hold()).await,

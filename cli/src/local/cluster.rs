@@ -13,6 +13,7 @@ use berth_types::NodeState;
 use berth_types::api::NodeView;
 
 use super::daemons::{self, AgentSettings, Birth, MasterSettings, NEW_POLICY, Programs};
+use super::gateway;
 use super::layout::{self, Place};
 use super::process::{ProcessId, spawn};
 use crate::failure::Failure;
@@ -47,6 +48,8 @@ pub(crate) struct Started {
     pub(crate) dir: PathBuf,
     /// What the cluster consists of.
     pub(crate) cluster: Cluster,
+    /// The URL of its gateway.
+    pub(crate) gateway: String,
     children: Vec<(String, Place, Child)>,
 }
 
@@ -57,6 +60,8 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     let dir = dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
     let cluster = if Cluster::exists(&dir) {
         refuse_running(&dir)?;
+        // It outlives masters that were killed.
+        end_one(&gateway::place(&dir))?;
         // Masters and agents keep what they have; only what runs is new.
         Cluster::load(&dir)?
     } else {
@@ -66,6 +71,7 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
     let mut started = Started {
         dir: dir.clone(),
         cluster: cluster.clone(),
+        gateway: String::new(),
         children: Vec::new(),
     };
     let result = (|| {
@@ -77,6 +83,11 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
             let place = layout::agent(&dir, &agent.name);
             started.launch(format!("agent {}", agent.name), place, &programs.agent)?;
         }
+        let (url, child) = gateway::start(&dir)?;
+        started.gateway = url;
+        started
+            .children
+            .push(("the gateway".to_owned(), gateway::place(&dir), child));
         Ok(())
     })();
     if let Err(error) = result {
@@ -271,7 +282,13 @@ pub(crate) fn end(dir: &Path, keep_tasks: bool) -> Result<Vec<String>, Failure> 
     let dir = &dir.canonicalize().map_err(|e| Failure::file(dir, e))?;
     let mut ended = Vec::new();
     let mut failed = None;
-    // Agents first: they would otherwise look for masters in vain.
+    note(
+        end_one(&gateway::place(dir)),
+        "gateway".to_owned(),
+        &mut ended,
+        &mut failed,
+    );
+    // Agents next: they would otherwise look for masters in vain.
     let agents: Vec<Place> = cluster
         .agents
         .iter()

@@ -85,7 +85,9 @@ pub(crate) fn purge(dir: &Path) -> Result<(), Failure> {
         let name = name.to_string_lossy();
         // Those of masters that were replaced, too.
         let is_daemon = name.starts_with("master-") || name.starts_with("agent-");
-        if is_daemon && place.config().exists() {
+        if is_daemon && place.config().exists()
+            || name == "gateway" && place.dir.join("address").exists()
+        {
             remove_tree(&place.dir).map_err(|e| Failure::file(&place.dir, e))?;
         }
     }

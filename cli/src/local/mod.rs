@@ -6,6 +6,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod daemons;
+pub(crate) mod gateway;
 pub(crate) mod gpus;
 pub(crate) mod layout;
 pub(crate) mod process;

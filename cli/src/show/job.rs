@@ -154,7 +154,13 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ),
         (
             "restarts",
-            format!("{} of {}", job.restarts, spec.restart.max_restarts),
+            match spec.service {
+                Some(_) => job
+                    .replica_of
+                    .map(|_| job.restarts.to_string())
+                    .unwrap_or_default(),
+                None => format!("{} of {}", job.restarts, spec.restart.max_restarts),
+            },
         ),
         (
             "progress",
@@ -168,6 +174,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     text.push_str(&super::setup::start_text(spec));
     text.push_str(&super::setup::text(spec));
     text.push_str(&usage::text(job));
+    text.push_str(&super::service::text(screen, job));
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(screen, job, attempt));
     }

@@ -12,6 +12,7 @@ pub(crate) mod policy;
 pub(crate) mod progress;
 pub(crate) mod queue;
 mod screen;
+pub(crate) mod service;
 mod setup;
 pub(crate) mod story;
 #[cfg(test)]

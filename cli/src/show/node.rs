@@ -71,6 +71,7 @@ fn abilities(node: &NodeView) -> Vec<&'static str> {
         (has.files, "files"),
         (has.images, "images"),
         (has.datasets, "datasets"),
+        (has.services, "services"),
     ];
     all.into_iter()
         .filter_map(|(has, name)| has.then_some(name))

@@ -194,6 +194,7 @@ impl AgentCore {
             Input::CopyStore(store) => self.on_copy_store(store),
             Input::CopyFailed { checkpoint, reason } => self.on_copy_failed(checkpoint, reason),
             Input::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
+            Input::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
             Input::Tick => self.on_tick(now_ms, effects),
         }
         self.flush(now_ms, effects);
@@ -286,6 +287,7 @@ impl AgentCore {
         }
         self.retry_for_gpus(effects);
         self.tick_health(now_ms, effects);
+        self.tick_readiness(now_ms, effects);
         if now_ms >= self.progress_at_ms + self.config.progress_ms {
             self.progress_at_ms = now_ms;
             self.report_progress();

@@ -66,9 +66,8 @@ impl AgentCore {
         for interval in directive.intervals {
             self.on_interval(interval, effects);
         }
-        for time in directive.signals {
-            self.on_signal_time(time);
-        }
+        (directive.signals.into_iter()).for_each(|time| self.on_signal_time(time));
+        (directive.check_orders.into_iter()).for_each(|order| self.on_check_order(order));
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);
         }

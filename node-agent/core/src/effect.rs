@@ -195,6 +195,8 @@ pub enum Effect {
         /// What to test.
         check: HealthCheck,
     },
+    /// Check a replica. Answered by [`Input::Probed`](crate::Input::Probed), also if that takes too long.
+    Probe(crate::Probe),
     /// Give up this stream and look for a master anew; [`Input::Disconnected`](crate::Input::Disconnected) may follow
     /// or not.
     Disconnect {

@@ -168,6 +168,15 @@ pub enum Input {
     },
     /// What the processes of tasks have used so far, with the memory that they have now.
     HostUsage(Vec<(TaskKey, berth_types::HostUsage)>),
+    /// Answer to [`Effect::Probe`](crate::Effect::Probe).
+    Probed {
+        /// Which task.
+        key: TaskKey,
+        /// Of the check for readiness.
+        ready: crate::Answer,
+        /// Of the one for life, if that was another.
+        live: Option<crate::Answer>,
+    },
     /// Time passed; due at least every 100 ms for timely kills.
     Tick,
 }

@@ -132,6 +132,8 @@ pub(crate) struct Task {
     /// It could start but for its GPUs, since then.
     pub(crate) gpu_wait_since_ms: Option<u64>,
     pub(crate) meter: Meter,
+    /// Of the first task of a replica.
+    pub(crate) checking: Option<Box<crate::readiness::Checking>>,
 }
 
 impl Task {
@@ -147,6 +149,7 @@ impl Task {
             warned: false,
             gpu_wait_since_ms: None,
             meter: Meter::default(),
+            checking: None,
         }
     }
 

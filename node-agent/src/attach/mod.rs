@@ -5,6 +5,7 @@
 pub(crate) mod legacy_input;
 pub(crate) mod pipes;
 mod ports;
+pub(crate) mod probe;
 mod sockets;
 pub(crate) mod steps;
 pub(crate) mod target;

@@ -22,12 +22,8 @@ pub(crate) fn find(
     port: u16,
     tasks_dir: &Path,
 ) -> Result<SocketAddr, Refusal> {
-    let own: BTreeSet<u64> = processes_of(job, uid, tasks_dir)
-        .flat_map(sockets_of)
-        .collect();
-    let mut listening = listening();
-    listening.retain(|socket, _| own.contains(socket));
-    if let Some(address) = listening.values().find(|address| address.port() == port) {
+    let listening = of_job(job, uid, tasks_dir);
+    if let Some(address) = listening.iter().find(|address| address.port() == port) {
         let ip = match address.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -35,7 +31,7 @@ pub(crate) fn find(
         };
         return Ok(SocketAddr::new(ip, port));
     }
-    let ports: BTreeSet<u16> = listening.values().map(SocketAddr::port).collect();
+    let ports: BTreeSet<u16> = listening.iter().map(SocketAddr::port).collect();
     let ports: Vec<String> = ports.iter().take(MAX_NAMED).map(u16::to_string).collect();
     let others = match ports.is_empty() {
         true => "it listens on none yet".to_owned(),
@@ -43,6 +39,17 @@ pub(crate) fn find(
     };
     let text = format!("job {job} does not listen on port {port} on this node; {others}");
     Err(Refusal::new(PipeError::NotFound, text))
+}
+
+/// Where the processes of a job listen.
+pub(super) fn of_job(job: JobId, uid: Option<u32>, tasks_dir: &Path) -> Vec<SocketAddr> {
+    let own: BTreeSet<u64> = processes_of(job, uid, tasks_dir)
+        .flat_map(sockets_of)
+        .collect();
+    let listening = listening()
+        .into_iter()
+        .filter(|(socket, _)| own.contains(socket));
+    listening.map(|(_, address)| address).collect()
 }
 
 /// The numbers of a process's sockets.

@@ -31,7 +31,7 @@ pub(super) enum Target {
 }
 
 /// A caller's request, with what the event loop knew when it came.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Lookup {
     pub(crate) request: v1::OpenPipe,
     /// The task's first process, if it runs.

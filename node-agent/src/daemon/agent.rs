@@ -577,6 +577,7 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
         files: true,
         images: config.store.runtime.is_some(),
         datasets: config.store.fetch_dataset.is_some(),
+        services: true,
     };
     NodeSpec {
         gpus: gpus.map_or(&config.node.gpus, |gpus| &gpus.offer).clone(),

@@ -57,6 +57,7 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
             start_ticks,
             gpu,
         } => end_process(agent, key, pid, start_ticks, gpu),
+        Effect::Probe(probe) => agent.probe(probe),
         Effect::RunCheck { check } => agent.run_check(check),
         Effect::TellTask { key, message } => agent.tell_task(key, &message),
         Effect::Disconnect { session: _ } => agent.drop_session(),

@@ -183,7 +183,18 @@ impl Agent {
             return;
         };
         let key = request.key.and_then(|key| TaskKey::try_from(key).ok());
-        let lookup = Lookup {
+        let lookup = self.lookup(request);
+        let started = key.filter(|key| self.core.is_starting(*key)).map(|key| {
+            let (tell, started) = tokio::sync::oneshot::channel();
+            self.early.push((key, tell));
+            started
+        });
+        self.pipes.open(lookup, started, session.outbox.clone());
+    }
+
+    fn lookup(&self, request: v1::OpenPipe) -> Lookup {
+        let key = request.key.and_then(|key| TaskKey::try_from(key).ok());
+        Lookup {
             request,
             pid: key.and_then(|key| self.core.first_process(key)),
             preparer: Arc::clone(&self.preparer),
@@ -191,13 +202,20 @@ impl Agent {
             terminal_idle: self.idle,
             keeper_starts_steps: self.starts_steps,
             out: self.out.clone(),
-        };
-        let started = key.filter(|key| self.core.is_starting(*key)).map(|key| {
-            let (tell, started) = tokio::sync::oneshot::channel();
-            self.early.push((key, tell));
-            started
+        }
+    }
+
+    /// Checks a replica in the background.
+    pub(crate) fn probe(&self, probe: berth_agent_core::Probe) {
+        let lookup = self.lookup(v1::OpenPipe {
+            key: Some((&probe.key).into()),
+            ..v1::OpenPipe::default()
         });
-        self.pipes.open(lookup, started, session.outbox.clone());
+        tokio::spawn(crate::attach::probe::run(
+            probe,
+            self.node.address.clone(),
+            lookup,
+        ));
     }
 
     pub(crate) fn pipes(&mut self) -> &mut Pipes {

@@ -26,7 +26,7 @@ pub(crate) fn would_lose(job: &Job, view: &View) -> bool {
     };
     let saves = saves || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0);
     let unsaved_ms = account.unsaved(view.now_ms) / attempt.held_milligpu().max(1);
-    !saves && unsaved_ms > MOST_LOST_MS
+    !saves && job.replica.is_none() && unsaved_ms > MOST_LOST_MS
 }
 
 /// True if others have had little left for so long that this one would starve, until it has had GPUs for as long: else the same

@@ -4,6 +4,9 @@
 //! a JSON object with the fields of [`Card`] and the hash of the weights. Reading takes any bytes: what is no sound artifact
 //! is an error.
 
+use std::collections::BTreeMap;
+
+use berth_scaling::network::PREFIX as SCALER;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors, serialize};
 use serde::{Deserialize, Serialize};
@@ -47,6 +50,8 @@ pub struct Artifact {
     pub network: Network,
     /// For the order.
     pub order: Network,
+    /// The weights of services that have their own, by `USER/NAME`. Leaders read them from the file.
+    pub scalers: BTreeMap<String, Vec<f32>>,
 }
 
 /// Bytes that are no artifact for this binary.
@@ -102,6 +107,7 @@ impl Artifact {
             },
             network: Network::zeros(COUNT),
             order: Network::zeros(super::urgency::COUNT),
+            scalers: BTreeMap::new(),
         }
     }
 
@@ -117,7 +123,9 @@ impl Artifact {
                         .tensors()
                         .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
                 });
-        tensors.collect()
+        let scalers = (self.scalers.iter())
+            .map(|(name, weights)| (format!("{SCALER}{name}"), vec![weights.len()], &weights[..]));
+        tensors.chain(scalers).collect()
     }
 
     /// Hash of the weights, in hexadecimal digits.
@@ -191,6 +199,19 @@ impl Artifact {
         if tensors.names().iter().any(|name| name.starts_with(ORDER)) {
             fill(&mut artifact.order, ORDER, &tensors).map_err(unreadable)?;
         }
+        for (name, tensor) in tensors.iter() {
+            let weights = tensor
+                .data()
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(f32::from_le_bytes);
+            (artifact.scalers).extend(
+                name.strip_prefix(SCALER)
+                    .map(|name| (name.to_owned(), weights.collect())),
+            );
+        }
         let found = artifact.hash();
         if found != sha256 {
             let (version, wanted) = (artifact.card.version, sha256);
@@ -238,6 +259,7 @@ mod tests {
             }
         }
         artifact.order.linear[3] = 0.5;
+        artifact.scalers.insert("ada/chat".into(), vec![0.25; 3]);
         artifact.card.recipe = "berth-train \"train\"".into();
         artifact
     }

@@ -23,6 +23,7 @@ pub(super) struct Line {
     priority: i32,
     asked: Asked,
     share_gpus: Option<bool>,
+    serves: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -68,6 +69,7 @@ fn is_sized(job: &Job, view: &View) -> bool {
     group.resources.milligpu == MILLI
         && (group.gang || group.max_workers == 1)
         && !job.spec.start_now
+        && job.replica.is_none()
         && (group.max_workers > group.min_workers
             || reports() && view.state.sharing(job) == Sharing::Off)
 }
@@ -76,15 +78,15 @@ impl Backlog {
     pub(super) fn observe(&mut self, view: &View) {
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
-            // An array has no place of its own.
-            Change::Is(job) if job.spec.array.is_some() => {}
+            // Arrays and services have no places of their own.
+            Change::Is(job) if job.spec.array.is_some() || job.service.is_some() => {}
             Change::Is(job) => {
                 self.families.update(job, view);
                 self.update(job, view);
             }
             Change::Ended(job, ran_ms) => {
                 self.families.ended(job, ran_ms, view);
-                self.remove(job, ran_ms);
+                self.remove(job, ran_ms.filter(|_| job.replica.is_none()));
             }
         });
         self.changes = changes;
@@ -123,7 +125,9 @@ impl Backlog {
             since_ms: None,
             waited_ms: 0,
         });
-        self.durations.passed(&entry.kind, entry.counted..span);
+        if job.replica.is_none() {
+            self.durations.passed(&entry.kind, entry.counted..span);
+        }
         entry.counted = entry.counted.max(span);
         let is_new = job.is_pending() && job.first_started_ms.is_none();
         if is_new != entry.since_ms.is_some() {
@@ -148,6 +152,7 @@ impl Backlog {
             span,
             priority: job.spec.priority,
             share_gpus: job.spec.share_gpus,
+            serves: job.replica.is_some(),
             asked: Asked::by(job, Some(job.spec.queue.as_str().into())),
         });
         let milligpu = line.as_ref().map_or(0, |_| duration::asked_milligpu(job));

@@ -74,6 +74,8 @@ struct Victim<'v> {
     urgency: f64,
     /// It may also be evicted for a more urgent job.
     yields: bool,
+    /// Or for a replica: it would lose next to nothing.
+    lends: bool,
 }
 
 struct Round<'v, 'r> {
@@ -204,9 +206,14 @@ impl<'v> Round<'v, '_> {
         (self.order.touched).extend(clearing.evicted.iter().map(|victim| victim.id));
         let is_for_speed =
             (clearing.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
+        let why = match head.tier {
+            Tier::Serves => "a service needs the GPUs",
+            _ if is_for_speed => FOR_SPEED,
+            _ => "",
+        };
         self.order.first.push(match clearing.evicted.is_empty() {
             true => ProposedBundle::start(job.id),
-            false => bundle(job.id, clearing, if is_for_speed { FOR_SPEED } else { "" }),
+            false => bundle(job.id, clearing, why),
         });
         true
     }
@@ -219,7 +226,7 @@ impl<'v> Round<'v, '_> {
 
     fn queue_up(&mut self, head: &Head<'v>) {
         let start = ProposedBundle::start(head.job.id);
-        if matches!(head.tier, Tier::Overdue | Tier::First)
+        if matches!(head.tier, Tier::Overdue | Tier::First | Tier::Serves)
             || head.job.past.is_empty() && head.waited_s >= PATIENCE_S
         {
             self.order.first.push(start);
@@ -236,12 +243,19 @@ impl<'v> Round<'v, '_> {
             return None;
         }
         let all = self.victims.take().unwrap_or_else(|| self.find_victims());
-        let (priority, most) = (job.spec.priority, head.urgency.sum() - MARGIN);
+        let serves = head.tier == Tier::Serves;
+        let most = if serves {
+            f64::INFINITY
+        } else {
+            head.urgency.sum() - MARGIN
+        };
+        let priority = job.spec.priority;
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
             victim.job.spec.priority < priority
-                || victim.yields && self.queue(victim.job) == self.queue(job)
+                || (victim.yields || serves && victim.lends)
+                    && self.queue(victim.job) == self.queue(job)
         };
         let victims = all.iter().take_while(below).filter(may_go);
         let victims = victims
@@ -262,7 +276,10 @@ impl<'v> Round<'v, '_> {
             let yields = self.yields(job);
             let is_outranked =
                 || Some(Reverse(job.spec.priority)) > highest && !flow::would_lose(job, view);
-            if (yields || is_outranked())
+            let lends = !view.state.served.is_empty()
+                && job.replica.is_none()
+                && !flow::would_lose(job, view);
+            if (yields || lends || is_outranked())
                 && berth_planner::is_evictable(&view.state, job)
                 && !self.ranking.known.sized.contains(&job.id)
                 && (self.is_free)(job)
@@ -272,6 +289,7 @@ impl<'v> Round<'v, '_> {
                     job,
                     urgency,
                     yields,
+                    lends,
                 });
             }
         }

@@ -36,6 +36,8 @@ pub(crate) enum Tier {
     Brief,
     /// It is overdue, and is a gang that needs its nodes kept, has run before, or has waited twice as long.
     First,
+    /// A replica: requests do not wait as jobs do.
+    Serves,
 }
 
 /// The first job of a line.
@@ -53,7 +55,7 @@ impl Ord for Head<'_> {
         (self.job.spec.priority.cmp(&other.job.spec.priority))
             .then(self.tier.cmp(&other.tier))
             .then(match self.tier {
-                Tier::Gathers | Tier::Overdue | Tier::First => {
+                Tier::Gathers | Tier::Overdue | Tier::First | Tier::Serves => {
                     self.waited_s.total_cmp(&other.waited_s)
                 }
                 Tier::Behind | Tier::Usual | Tier::Brief => {
@@ -187,7 +189,9 @@ impl<'v, 'r> Ranking<'v, 'r> {
         let milligpu = duration::asked_milligpu(job);
         let (is_new, is_gang) = (job.past.is_empty(), milligpu > self.node_milligpu);
         let gpu_s = urgency::time(left).exp() * milligpu as f64 / f64::from(MILLI);
-        if waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 } {
+        if job.replica.is_some() {
+            Tier::Serves
+        } else if waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 } {
             Tier::First
         } else if is_new && !is_gang && gpu_s < BRIEF_S {
             Tier::Brief

@@ -164,6 +164,7 @@ fn text(ranking: &mut Ranking<'_, '_>, head: &Head<'_>, now_ms: u64) -> String {
         Tier::First => {
             "it has waited far longer than it would have in the order of arrival, and goes first within its priority"
         }
+        Tier::Serves => return "a replica goes first within its priority".to_owned(),
         Tier::Gathers => {
             "nodes are gathered for it, and only new jobs that fit on one node pass it"
         }

@@ -120,6 +120,7 @@ impl From<&Directive> for v1::Directive {
             checkpoints_recorded: d.checkpoints_recorded.iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
+            check_orders: wire(&d.check_orders),
             masters: d.masters.clone(),
             checks: wire(&d.checks),
             show_stacks: wire(&d.show_stacks),
@@ -154,6 +155,7 @@ impl TryFrom<v1::Directive> for Directive {
             checkpoints_recorded: d.checkpoints_recorded.into_iter().map(recorded).collect(),
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
+            check_orders: list(d.check_orders, "check_orders")?,
             masters: d.masters,
             checks: list(d.checks, "checks")?,
             show_stacks: list(d.show_stacks, "show_stacks")?,
@@ -251,6 +253,9 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 usage: Some(report.usage.into()),
                 idle_ms: report.idle_ms,
             }),
+            TaskEvent::Readiness(key, said) => {
+                Kind::Readiness(super::service::readiness_to(key, said))
+            }
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -296,6 +301,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                     reason: c.reason,
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
+                Kind::Readiness(said) => super::service::readiness_from(said)?,
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {
                     let (usage, idle_ms) = (u.usage.unwrap_or_default().into(), u.idle_ms);

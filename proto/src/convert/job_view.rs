@@ -130,6 +130,8 @@ impl From<&JobView> for v1::Job {
             }),
             waits_for: wire(&j.waits_for),
             parameters: j.parameters.clone(),
+            service: j.service.as_deref().map(Into::into),
+            replica_of: j.replica_of.map(|job| job.0),
         }
     }
 }
@@ -199,6 +201,8 @@ impl TryFrom<v1::Job> for JobView {
             }),
             waits_for: list(j.waits_for, "waits_for")?,
             parameters: j.parameters,
+            service: j.service.map(|service| Box::new(service.into())),
+            replica_of: j.replica_of.map(JobId),
         })
     }
 }

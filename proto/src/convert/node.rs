@@ -53,6 +53,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_files: s.admission.abilities.files,
             takes_images: s.admission.abilities.images,
             takes_datasets: s.admission.abilities.datasets,
+            takes_services: s.admission.abilities.services,
         }
     }
 }
@@ -83,6 +84,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     files: s.takes_files,
                     images: s.takes_images,
                     datasets: s.takes_datasets,
+                    services: s.takes_services,
                 },
             },
         };

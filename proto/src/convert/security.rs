@@ -15,6 +15,7 @@ impl From<Role> for v1::Role {
             Role::Viewer => v1::Role::Viewer,
             Role::Node => v1::Role::Node,
             Role::Master => v1::Role::Master,
+            Role::Gateway => v1::Role::Gateway,
         }
     }
 }
@@ -30,6 +31,7 @@ pub fn role(number: i32) -> Result<Role, DecodeError> {
         Ok(v1::Role::Viewer) => Ok(Role::Viewer),
         Ok(v1::Role::Node) => Ok(Role::Node),
         Ok(v1::Role::Master) => Ok(Role::Master),
+        Ok(v1::Role::Gateway) => Ok(Role::Gateway),
         Ok(v1::Role::Unspecified) => Err(DecodeError::new(
             "role",
             "missing",

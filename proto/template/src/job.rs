@@ -39,6 +39,29 @@ pub struct Filled {
     pub setup: Option<Arc<Setup>>,
 }
 
+/// The variable that has the port of a replica.
+const PORT: &str = "BERTH_PORT";
+
+/// With a replica's port in the place of `$BERTH_PORT`, also where no shell reads the text.
+pub fn with_port(text: &str, port: u16) -> String {
+    placeholder::replace(text, |found| {
+        (found.has_dollar() && found.name == PORT).then(|| port.to_string())
+    })
+}
+
+impl Filled {
+    /// For a replica: all its workers are told where the first one is to listen.
+    pub fn set_port(&mut self, port: u16) {
+        for command in &mut self.commands {
+            *command = command.iter().map(|word| with_port(word, port)).collect();
+        }
+        self.env
+            .values_mut()
+            .for_each(|value| *value = with_port(value, port));
+        self.env.insert(PORT.to_owned(), port.to_string());
+    }
+}
+
 /// What the tasks of a sound job are given, with its groups at the sizes that the spec has now.
 pub fn fill(spec: &JobSpec, instance: Instance<'_>) -> Filled {
     fill_with(spec, instance, &Values::new(spec, instance))

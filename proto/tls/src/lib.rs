@@ -29,6 +29,7 @@ mod metrics_tokens;
 mod nodes;
 mod pages;
 mod pin;
+mod public;
 mod renew;
 mod sealing;
 mod token;
@@ -43,6 +44,7 @@ pub use metrics_tokens::{METRICS_TOKENS, new_metrics_token};
 pub use nodes::NodeAcceptor;
 pub use pages::{Page, Readers, serve_pages};
 pub use pin::{Joined, anonymous, join};
+pub use public::PublicAcceptor;
 pub use renew::{keep_fresh, renew, renew_if_due};
 pub use sealing::{SealingKeys, add_sealing_key};
 pub use token::{Claims, MAX_TOKEN_MS, MAX_USES, Names};
@@ -56,7 +58,7 @@ pub const DAEMON_MS: u64 = 7 * 24 * 3_600_000;
 pub const fn lifetime_ms(role: berth_types::Role) -> u64 {
     use berth_types::Role;
     match role {
-        Role::Admin | Role::Submitter | Role::Viewer => PERSON_MS,
+        Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway => PERSON_MS,
         Role::Node | Role::Master => DAEMON_MS,
     }
 }

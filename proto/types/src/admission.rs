@@ -14,6 +14,9 @@ pub struct Abilities {
     pub images: bool,
     /// It has a program that fetches datasets.
     pub datasets: bool,
+    /// It checks whether replicas are ready.
+    #[serde(default)]
+    pub services: bool,
 }
 
 /// A node's side.
@@ -47,6 +50,8 @@ impl Admission {
             Some("no container runtime is installed (Apptainer, podman or enroot)")
         } else if wanted.datasets && !has.datasets {
             Some("no program fetches datasets (`store.fetch_dataset` of the agent)")
+        } else if wanted.services && !has.services {
+            Some("the agent is too old for services")
         } else {
             None
         }

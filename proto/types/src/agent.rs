@@ -290,6 +290,9 @@ pub struct Directive {
     /// The leader knows [`TaskEvent::Usage`]. An older one would refuse the whole report.
     #[serde(default)]
     pub wants_usage: bool,
+    /// Replicas to check.
+    #[serde(default)]
+    pub check_orders: Vec<crate::CheckOrder>,
 }
 
 /// How a task ended.
@@ -381,6 +384,8 @@ pub enum TaskEvent {
     NotResumed(TaskKey),
     /// What a task was measured to use since it was told last. Told once: what is lost on the way is not counted.
     Usage(TaskKey, Box<UsageReport>),
+    /// What the checks of a replica say: when that changes, and after each order to check it.
+    Readiness(TaskKey, crate::Readiness),
 }
 
 /// What an agent tells the leader.

@@ -213,6 +213,17 @@ pub enum Request {
         /// others, and is the same submission.
         earlier: BTreeMap<String, JobId>,
     },
+    /// Services that are not over.
+    ListServices,
+    /// From a gateway: what it has counted, for where requests go.
+    Route(Box<crate::GatewayReport>),
+    /// Add or delete a key to a user's services.
+    ChangeKey(crate::AccessKey),
+    /// The keys of a user.
+    ListKeys {
+        /// Whose.
+        user: String,
+    },
 }
 
 /// Which jobs to list.
@@ -234,7 +245,7 @@ pub struct JobFilter {
     pub page_token: Option<u64>,
     /// At most so many, up to [`MAX_PAGE`]; 0 is the default of 100.
     pub limit: u32,
-    /// The elements of this array, which are left out otherwise.
+    /// The elements of this array or the replicas of this service, which are left out otherwise.
     #[serde(default)]
     pub array: Option<JobId>,
     /// Only jobs that were submitted together under this name.
@@ -344,6 +355,10 @@ pub enum Response {
     Uploads(Vec<(String, String)>),
     /// To [`Request::SubmitWorkflow`].
     WorkflowSubmitted(Accepted),
+    /// To [`Request::Route`].
+    Routes(crate::Routes),
+    /// To [`Request::ListKeys`].
+    Keys(Vec<crate::AccessKey>),
 }
 
 /// A workflow that the cluster has.
@@ -512,6 +527,12 @@ pub struct JobView {
     /// Its values, if it is an element of an array with parameters.
     #[serde(default)]
     pub parameters: BTreeMap<String, String>,
+    /// Its replicas, if it is a service.
+    #[serde(default)]
+    pub service: Option<Box<crate::ServiceView>>,
+    /// The service that it is a replica of.
+    #[serde(default)]
+    pub replica_of: Option<JobId>,
 }
 
 impl JobView {
@@ -540,6 +561,8 @@ impl JobView {
             element: None,
             waits_for: Vec::new(),
             parameters: BTreeMap::new(),
+            service: None,
+            replica_of: None,
         }
     }
 }

@@ -21,16 +21,19 @@ pub enum Role {
     Node,
     /// A master. Holds the authority's key.
     Master,
+    /// Is told where services are, and tells their load.
+    Gateway,
 }
 
 impl Role {
     /// All of them.
-    pub const ALL: [Role; 5] = [
+    pub const ALL: [Role; 6] = [
         Role::Admin,
         Role::Submitter,
         Role::Viewer,
         Role::Node,
         Role::Master,
+        Role::Gateway,
     ];
     /// Those who may see the queue, the nodes and the metrics.
     pub const MAY_SEE: &'static [Role] = &[Role::Admin, Role::Submitter, Role::Viewer];
@@ -43,6 +46,7 @@ impl Role {
             Role::Viewer => "viewer",
             Role::Node => "node",
             Role::Master => "master",
+            Role::Gateway => "gateway",
         }
     }
 }
@@ -59,7 +63,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Role::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
-            format!("`{text}` is no role; one of admin, submitter, viewer, node, master")
+            format!("`{text}` is no role; one of admin, submitter, viewer, node, master, gateway")
         })
     }
 }

@@ -226,6 +226,9 @@ pub struct JobSpec {
     /// Whether its GPUs may be another job's at the same time, while both leave them mostly idle; its queue says if `None`.
     #[serde(default)]
     pub share_gpus: Option<bool>,
+    /// Makes it a service. Its replicas have it, too.
+    #[serde(default)]
+    pub service: Option<Arc<crate::ServiceSpec>>,
 }
 
 impl Default for JobSpec {
@@ -255,6 +258,7 @@ impl Default for JobSpec {
             origin: None,
             dashboard: None,
             share_gpus: None,
+            service: None,
         }
     }
 }
@@ -362,6 +366,9 @@ impl JobSpec {
         }
         self.setting_faults(&mut faults);
         self.order_faults(&mut faults);
+        if let Some(service) = &self.service {
+            service.faults(self, &mut faults);
+        }
         if let Some(setup) = &self.setup {
             setup.faults(self, as_written, &mut faults);
         }
@@ -637,7 +644,8 @@ impl GroupSpec {
     }
 }
 
-pub(crate) fn name_faults(field: &str, name: &str, faults: &mut Vec<Fault>) {
+/// What is wrong with the name of a job, queue, group or user.
+pub fn name_faults(field: &str, name: &str, faults: &mut Vec<Fault>) {
     if name.is_empty() {
         faults.push(Fault::new(field, "empty", "give a name"));
     } else if name.len() > MAX_NAME_LEN {

@@ -17,6 +17,7 @@ pub mod batch;
 pub mod checkpoint;
 pub mod diagnosis;
 pub mod fault;
+pub mod gateway;
 pub mod gpu_model;
 pub mod health;
 pub mod host;
@@ -38,6 +39,7 @@ pub mod resources;
 pub mod rollout;
 pub mod rules;
 pub mod secret;
+pub mod service;
 pub mod setup;
 pub mod suitability;
 pub mod supply;
@@ -68,6 +70,7 @@ pub use checkpoint::{
     CopyStore,
 };
 pub use fault::Fault;
+pub use gateway::{AccessKey, GatewayReport, Routes, ServiceName};
 pub use health::{
     Evidence, Finding, GpuDigest, GpuEvent, HealthCheck, HealthNote, HealthOrder, HealthStage,
     HealthView, Outage, Sign,
@@ -92,6 +95,9 @@ pub use rules::{
     Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
 };
 pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
+pub use service::{
+    Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
+};
 pub use setup::{Setup, Upload};
 pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};

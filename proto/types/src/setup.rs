@@ -63,6 +63,7 @@ impl Setup {
             files: *self != only_account,
             images: self.image.is_some(),
             datasets: !self.datasets.is_empty(),
+            services: false,
         }
     }
 

@@ -76,7 +76,8 @@ impl<'a> Round<'a> {
                 if self.is_spent() {
                     return;
                 }
-                let Some(job) = self.evictable(*id) else {
+                // A replica leaves by itself, once its successor is ready.
+                let Some(job) = self.evictable(*id).filter(|job| job.replica.is_none()) else {
                     continue;
                 };
                 // Only the copy of a task may sit here, which is stopped by itself.

@@ -302,7 +302,8 @@ impl<'a> Round<'a> {
         promise::leeway(&self.promises, &job.spec, self.view.now_ms)
     }
 
-    /// Places for a request, away from nodes that could not start the job lately if others have room.
+    /// Places for a request, away from nodes that could not start the job lately, and from the other replicas of its service, if
+    /// others have room.
     pub(crate) fn find(
         &mut self,
         job: &Job,
@@ -310,8 +311,13 @@ impl<'a> Round<'a> {
         request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
-        let suspects = suspects(job);
-        if !suspects.is_empty() {
+        for mut suspects in self.crowded(job).into_iter().chain([Vec::new()]) {
+            suspects.extend(failed_on(job));
+            if suspects.is_empty() {
+                continue;
+            }
+            suspects.sort_unstable();
+            suspects.dedup();
             self.capacity.set_closed(&suspects, true);
             let found = self.find_near_datasets(job, shape, request, leeway);
             self.capacity.set_closed(&suspects, false);
@@ -320,6 +326,35 @@ impl<'a> Round<'a> {
             }
         }
         self.find_near_datasets(job, shape, request, leeway)
+    }
+
+    /// For a replica: the nodes that have another of its service, then those that have the most.
+    fn crowded(&self, job: &Job) -> Vec<Vec<NodeId>> {
+        let state = &self.view.state;
+        let service = (job.replica.as_ref()).and_then(|of| state.job(of.service)?.service.as_ref());
+        let Some(service) = service else {
+            return Vec::new();
+        };
+        let starts = self.plan.bundles.iter().flat_map(|bundle| &bundle.starts);
+        let planned = starts.filter(|start| service.replicas.contains(&start.job));
+        let placed = state
+            .replicas_of(service)
+            .filter_map(|other| Some(other.door()?.0));
+        let mut counts = BTreeMap::<NodeId, u32>::new();
+        for node in placed.chain(planned.filter_map(|start| Some(start.placements.first()?.node))) {
+            *counts.entry(node).or_default() += 1;
+        }
+        let from = |least: u32| {
+            counts
+                .iter()
+                .filter(move |(_, count)| **count >= least)
+                .map(|(node, _)| *node)
+        };
+        let levels = BTreeSet::from_iter(counts.values().copied());
+        levels
+            .into_iter()
+            .map(|least| from(least).collect())
+            .collect()
     }
 
     fn find_near_datasets(
@@ -482,7 +517,7 @@ impl StartRequest<'_> {
 pub(crate) struct Refused;
 
 /// Nodes that could not start the job's newest attempts, for a cause that is theirs.
-fn suspects(job: &Job) -> Vec<NodeId> {
+fn failed_on(job: &Job) -> Vec<NodeId> {
     let newest = job.past.iter().rev();
     let failed = newest.take_while(|past| matches!(past.end, AttemptEnd::NotStarted { .. }));
     failed.flat_map(|past| past.nodes.iter().copied()).collect()

@@ -14,7 +14,7 @@
 //! `directives` (what they are told), `notices` (evictions that wait for a checkpoint), `intervals` (how often to save),
 //! `copies` (who keeps a copy of that),
 //! `health` (what they say of their GPUs), `silence` (nodes that say nothing), `host` (what nodes say of themselves), `pace`
-//! (how their tasks get on), `usage` (what they use), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
+//! (how their tasks get on), `usage` (what they use), `readiness` (whether replicas serve), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
 
 mod copies;
 mod directives;
@@ -23,6 +23,7 @@ mod host;
 mod intervals;
 mod notices;
 mod pace;
+mod readiness;
 mod reports;
 mod session;
 mod silence;
@@ -117,6 +118,13 @@ impl Agents {
         self.touched.extend(nodes);
     }
 
+    /// The same of the nodes of a job.
+    pub(super) fn touch_job(&mut self, state: &State, job: JobId) {
+        let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
+        let tasks = attempt.into_iter().flat_map(|attempt| &attempt.tasks);
+        self.touched.extend(tasks.map(|task| task.placement.node));
+    }
+
     /// The masters have changed, or more nodes are revoked: every agent is told, so that it finds a leader even when all that
     /// it was configured with are gone, and gives nothing to nodes that do not belong here any more.
     pub(super) fn tell_peers(&mut self) {
@@ -156,6 +164,7 @@ impl Agents {
                     session.intervals.remove(&attempt);
                     session.signals.remove(&attempt);
                     session.on_notice.remove(&attempt);
+                    session.checking.remove(&attempt);
                     session.launched.remove(&attempt);
                 }
             }

@@ -1,21 +1,22 @@
 //! From calls to commands, from results to answers, and reads answered from the state.
 
+mod logs;
+
 use berth_types::api::{
     ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, MasterView, NodeCounts, Request, Response,
     StatusView, WhyView,
 };
 use berth_types::units::exact_duration;
-use berth_types::{
-    AttemptPhase, Epoch, JobChange, JobId, JobState, MasterId, NodeId, NodeState, Outcome, Rank,
-};
+use berth_types::{AttemptPhase, JobChange, JobId, JobState, MasterId, NodeId, NodeState, Outcome};
 
+use self::logs::locate;
 use super::agents::{by_operator, saves_first};
 use super::calls::Origin;
 use super::leader::Leader;
 use super::proposals::Waiter;
 use super::{Effect, HistoryLookup, Replica};
 use berth_state::apply::{CommandResult, Rejection};
-use berth_state::command::{Command, JobOrder, PolicyOrder};
+use berth_state::command::{Command, JobOrder, PolicyOrder, ServiceOrder};
 use berth_state::query;
 use berth_state::{FinishedJob, Job, State};
 
@@ -225,6 +226,7 @@ impl Leader<'_> {
                 user: user.clone(),
             })),
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
+            Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
             _ => return None,
         })
@@ -274,6 +276,7 @@ impl Leader<'_> {
                 Some(record) => locate(self.state, record, *epoch, *rank),
                 None => return self.look_up_job(*job, origin, request, out),
             },
+            Request::Route(report) => self.on_gateway_report(report),
             Request::ListJobs(filter) => match self.list(filter, out, origin, &request) {
                 Some(response) => response,
                 None => return,
@@ -322,6 +325,15 @@ impl Leader<'_> {
             }
             Request::ListSecrets { user } => {
                 Response::Secrets(super::secrets::list(self.state, user.as_deref()))
+            }
+            Request::ListServices => {
+                let services = self.state.served.values().flatten();
+                let jobs = services.filter_map(|id| self.state.job(*id));
+                let jobs = jobs.map(|job| self.view_of(job)).collect();
+                Response::Jobs { jobs, next: None }
+            }
+            Request::ListKeys { user } => {
+                Response::Keys(self.state.keys_of(user).cloned().collect())
             }
             Request::ListImports => Response::Imports(query::imports(self.state)),
             Request::ListUploads => Response::Uploads(query::uploads(self.state)),
@@ -380,6 +392,9 @@ impl Leader<'_> {
         if let Some(next) = query::next_element(self.state, job) {
             let next = self.view_of(next);
             (view.reason, view.reason_text) = (next.reason, next.reason_text);
+        }
+        if let Some(service) = &mut view.service {
+            self.complete_service(job, service);
         }
         if let Some(progress) = self.agents.progress(job.id, job.epoch) {
             view.progress = Some(progress);
@@ -555,75 +570,6 @@ fn without_record(state: &State, job: JobId) -> ApiError {
     ApiError::new(ErrorKind::Unavailable, "HISTORY_INCOMPLETE", text, hint)
 }
 
-/// Which node has the log files of a task.
-fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
-    let newest = job
-        .attempt
-        .as_ref()
-        .map(|a| a.epoch)
-        .or(job.past.last().map(|p| p.epoch));
-    let Some(epoch) = epoch.or(newest) else {
-        let (text, hint) = match &job.spec.array {
-            Some(array) => (
-                format!(
-                    "job {} is an array, and only its elements print something",
-                    job.id
-                ),
-                format!(
-                    "such as `berth logs {}_{}`",
-                    job.id,
-                    array.indices.at(0).unwrap_or(0)
-                ),
-            ),
-            None => (
-                format!("job {} has not started yet", job.id),
-                format!("`berth why {}` tells what it waits for", job.id),
-            ),
-        };
-        return Response::Error(ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "NOT_STARTED",
-            text,
-            hint,
-        ));
-    };
-    let current = job.attempt.as_ref().filter(|a| a.epoch == epoch);
-    let nodes: Vec<NodeId> = match (current, job.past.iter().find(|p| p.epoch == epoch)) {
-        (Some(attempt), _) => attempt.tasks.iter().map(|t| t.placement.node).collect(),
-        (None, Some(past)) => past.nodes.clone(),
-        (None, None) => {
-            let text = format!("job {} has no attempt {epoch} on record", job.id);
-            return Response::Error(not_found(
-                "ATTEMPT_NOT_FOUND",
-                text,
-                "`berth job ID` lists its attempts",
-            ));
-        }
-    };
-    let Some(node) = nodes.get(rank.0 as usize).copied() else {
-        let text = format!(
-            "attempt {epoch} of job {} has {} ranks, from 0",
-            job.id,
-            nodes.len()
-        );
-        return Response::Error(not_found("RANK_NOT_FOUND", text, "choose a smaller rank"));
-    };
-    let copy = current.and(state.speculation(job.id, rank));
-    let replacement = copy.filter(|copy| copy.stake == berth_state::Stake::Alone);
-    let node = replacement.map_or(node, |copy| copy.task.placement.node);
-    let node_name = state
-        .nodes
-        .get(&node)
-        .map(|n| n.spec.name.clone())
-        .unwrap_or_default();
-    Response::Logs {
-        node,
-        node_name,
-        epoch,
-        live: current.is_some(),
-    }
-}
-
 impl Leader<'_> {
     /// An element that is no job yet waits for whatever its array waits for.
     fn why_to_come(&self, view: JobView) -> WhyView {
@@ -648,7 +594,10 @@ impl Leader<'_> {
         }
     }
 
-    fn why(&self, job: &Job) -> WhyView {
+    pub(super) fn why(&self, job: &Job) -> WhyView {
+        if let Some(why) = self.why_replicas(job) {
+            return why;
+        }
         if let Some(next) = query::next_element(self.state, job) {
             let why = self.why(next);
             return WhyView {

@@ -17,7 +17,7 @@ use super::leader::Leader;
 use super::proposals::{Waiter, most_bytes_of_call};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, Layout};
-use berth_state::command::{SETUP_SINCE, TERMS_SINCE};
+use berth_state::command::{SERVICES_SINCE, SETUP_SINCE, TERMS_SINCE};
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,6 +273,15 @@ fn since(request: &Request) -> u32 {
         | Request::RecordSupply(_)
         | Request::ListImports
         | Request::ListUploads => SETUP_SINCE,
+        Request::ListServices
+        | Request::Route(_)
+        | Request::ChangeKey(_)
+        | Request::ListKeys { .. } => SERVICES_SINCE,
+        Request::IssueCertificate { identity, .. } | Request::RevokeCertificates { identity }
+            if identity.role == berth_types::Role::Gateway =>
+        {
+            SERVICES_SINCE
+        }
         _ => 0,
     }
 }

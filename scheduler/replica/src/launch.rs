@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{
-    Attempt, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask, GroupSpec, JobId,
-    JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord, TaskSecret,
+    Attempt, Check, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask, GroupSpec,
+    JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord, TaskSecret,
 };
 
 use berth_template::{Filled, Instance};
@@ -117,6 +117,9 @@ impl Gang {
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
         let older = within_reach(state, job).filter(|c| c.epoch < attempt.epoch);
         let (mut filled, element) = filled(state, job, attempt);
+        if let Some((_, port)) = job.door() {
+            filled.set_port(port);
+        }
         let epoch = attempt.epoch;
         let ports = ports_of(spec, attempt).map(|(_, ports)| ports.to_vec());
         let ports: Vec<Vec<u16>> = ports.collect();
@@ -143,6 +146,19 @@ impl Gang {
             ports,
             element,
         }
+    }
+}
+
+/// A check of the replica that listens on this port.
+pub(super) fn check_at(check: &Check, port: u16) -> Check {
+    match check {
+        Check::Command(words) => Check::Command(
+            words
+                .iter()
+                .map(|word| berth_template::with_port(word, port))
+                .collect(),
+        ),
+        other => other.clone(),
     }
 }
 

@@ -16,6 +16,7 @@ use super::pools::Pools;
 use super::proposals::Proposals;
 use super::rollout::Findings;
 use super::rounds::Rounds;
+use super::services::Services;
 use super::version::Versions;
 use super::{Effect, Replica, ReplicaConfig};
 use berth_state::State;
@@ -30,6 +31,7 @@ pub(super) struct Memory {
     rounds: Rounds,
     findings: Findings,
     pools: Pools,
+    services: Services,
     /// New master -> the one it replaces.
     replacing: BTreeMap<MasterId, MasterId>,
     last_slow_ms: u64,
@@ -43,6 +45,7 @@ impl Memory {
             rounds: Rounds::new(),
             findings: Findings::default(),
             pools: Pools::new(now_ms),
+            services: Services::default(),
             replacing: BTreeMap::new(),
             last_slow_ms: now_ms,
             last_progress_ms: now_ms,
@@ -67,6 +70,7 @@ pub(super) struct Leader<'r> {
     pub(super) rounds: &'r mut Rounds,
     pub(super) findings: &'r mut Findings,
     pub(super) pools: &'r mut Pools,
+    pub(super) services: &'r mut Services,
     pub(super) replacing: &'r mut BTreeMap<MasterId, MasterId>,
     last_slow_ms: &'r mut u64,
     last_progress_ms: &'r mut u64,
@@ -80,6 +84,7 @@ impl Replica {
             rounds,
             findings,
             pools,
+            services,
             replacing,
             last_slow_ms,
             last_progress_ms,
@@ -100,6 +105,7 @@ impl Replica {
             rounds,
             findings,
             pools,
+            services,
             replacing,
             last_slow_ms,
             last_progress_ms,
@@ -136,6 +142,7 @@ impl Leader<'_> {
         self.watch_health();
         self.watch_pace();
         self.watch_notices();
+        self.tend_services();
         self.watch_stragglers();
         self.replace_lost_tasks();
         self.ask_for_copies();

@@ -12,7 +12,7 @@
 //!
 //! Each concern is one file: `leadership` (who leads), `calls` (clients), `proposals` (commands on their way), `entries` (commands
 //! that are applied), `answers` (reads), `agents`, `rounds` (planning), `pools` (nodes that come and go), `members` (masters),
-//! `rollout` (the learned policy), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
+//! `rollout` (the learned policy), `services` (their gateways and replicas), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
 //! `snapshots`.
 
 pub mod pace;
@@ -38,6 +38,7 @@ mod rollout;
 mod rounds;
 mod scaling;
 mod secrets;
+mod services;
 mod snapshots;
 mod submission;
 mod version;
@@ -51,6 +52,7 @@ pub use config::{Bootstrap, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{GIVEN_BACK, PoolConfig, ProviderRequest};
+pub use services::{Learnt, history_of, learnt_of};
 pub use submission::MAX_WORKFLOW_FAULTS;
 
 use agents::Hello;

@@ -27,19 +27,39 @@ impl Leader<'_> {
                 false => no_such_job(job),
             });
         };
-        let spec = self.state.next_spec(record);
+        if let Some(of) = &record.replica {
+            let what = format!("job {job} is a replica of service {}", of.service);
+            let hint = "scale the service for another number of replicas, or submit its file with other `workers`";
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "IS_REPLICA",
+                what,
+                hint,
+            ));
+        }
+        let (spec, (min_workers, max_workers)) =
+            (self.state.next_spec(record), workers.clone().into_inner());
+        let user = user.to_owned();
+        if record.service.is_some() {
+            return Ok(Command::ScaleJob {
+                job,
+                group: 0,
+                min_workers,
+                max_workers,
+                user,
+            });
+        }
         let group = group_index(spec, group)?;
         let wanted = scaled(spec, group, workers.clone(), self.state.cluster_version)
             .map_err(|refused| refused.to_api())?;
         query::can_ever_fit(&self.with_full_pools(), &wanted)
             .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
-        let (min_workers, max_workers) = workers.into_inner();
         Ok(Command::ScaleJob {
             job,
             group,
             min_workers,
             max_workers,
-            user: user.to_owned(),
+            user,
         })
     }
 }

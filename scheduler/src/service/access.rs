@@ -53,6 +53,14 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
         Access::Roles(&[Role::Node, Role::Master]),
     ),
     ("/berth.v1.Supplies/Locate", Access::Roles(&[Role::Node])),
+    ("/berth.v1.Services/List", VIEWER),
+    (
+        "/berth.v1.Services/Route",
+        Access::Roles(&[Role::Admin, Role::Gateway]),
+    ),
+    // Submitters: their own.
+    ("/berth.v1.Services/ChangeKey", SUBMITTER),
+    ("/berth.v1.Services/ListKeys", SUBMITTER),
     ("/berth.v1.Nodes/List", VIEWER),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
@@ -83,7 +91,13 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     // Masters sign their own.
     (
         "/berth.v1.Security/Renew",
-        Access::Roles(&[Role::Admin, Role::Submitter, Role::Viewer, Role::Node]),
+        Access::Roles(&[
+            Role::Admin,
+            Role::Submitter,
+            Role::Viewer,
+            Role::Node,
+            Role::Gateway,
+        ]),
     ),
     ("/berth.v1.Security/CreateToken", ADMIN),
     ("/berth.v1.Security/ListCertificates", ADMIN),

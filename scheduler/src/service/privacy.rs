@@ -18,7 +18,7 @@ use crate::shared::Shared;
 
 const HIDDEN: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC: [&str; 16] = [
+const PUBLIC: [&str; 20] = [
     "job.resized",
     "job.not_resumed",
     "job.submitted",
@@ -35,6 +35,10 @@ const PUBLIC: [&str; 16] = [
     "job.imported",
     "job.idle",
     "job.shares",
+    "service.begun",
+    "service.ready",
+    "service.scaled",
+    "replica.ready",
 ];
 /// Owners that a watcher remembers, and that are asked for at a time.
 const REMEMBERED: usize = 10_000;
@@ -120,6 +124,14 @@ impl Onlooker {
         if may_quote(job.state, &job.reason) && !job.reason_text.is_empty() {
             job.reason_text = HIDDEN.to_owned();
         }
+        if let Some(service) = &mut job.service {
+            job.reason_text
+                .truncate(job.reason_text.find(';').unwrap_or(job.reason_text.len()));
+            service.models.clear();
+            for replica in &mut service.replicas {
+                (replica.address, replica.text) = Default::default();
+            }
+        }
         job.checkpoints.clear();
         job.places.clear();
         job.progress = None;
@@ -141,7 +153,7 @@ impl Onlooker {
 
 /// True if the text of such a reason may have what a node said of the job.
 fn may_quote(state: JobState, reason: &str) -> bool {
-    state.is_final() || state == JobState::Stopping || reason == "BeginTime"
+    state.is_final() || state == JobState::Stopping || ["BeginTime", "Replicas"].contains(&reason)
 }
 
 async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {
@@ -173,6 +185,13 @@ fn outline(spec: &JobSpec) -> JobSpec {
         expected_ms: spec.expected_ms,
         grace_ms: spec.grace_ms,
         share_gpus: spec.share_gpus,
+        service: spec.service.as_deref().map(|service| {
+            Arc::new(berth_types::ServiceSpec {
+                ready: berth_types::Check::Port,
+                live: None,
+                ..service.clone()
+            })
+        }),
         starts: spec.starts.clone(),
         array: spec.array.as_ref().map(|array| {
             Box::new(ArraySpec {

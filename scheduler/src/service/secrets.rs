@@ -53,8 +53,8 @@ pub(super) fn open_for_tasks(shared: &Shared, directive: &mut Directive) {
     }
 }
 
-/// Whose secrets a call means.
-fn user_of<T>(request: &Request<T>, named: &str) -> Result<String, Status> {
+/// Whose secrets or keys a call means.
+pub(super) fn user_of<T>(request: &Request<T>, named: &str) -> Result<String, Status> {
     match caller(request) {
         Some(leaf) if named.is_empty() => Ok(leaf.identity.name.clone()),
         Some(leaf) if leaf.identity.role != Role::Admin && leaf.identity.name != named => {

@@ -19,7 +19,7 @@
 //!
 //! Beside this, an attempt with tasks on a lost node may be waiting for that node (shown as `Fencing`); see `attempts::fencing`.
 //!
-//! One file per family of commands, in `jobs`, `attempts`, `nodes` and `cluster`; all of them are methods of `Transition`.
+//! One file per family of commands, in `jobs`, `attempts`, `services`, `nodes` and `cluster`; all of them are methods of `Transition`.
 //! `plan` checks what a leader planned. What decides how an attempt's end continues is in one place, `attempts::settle`.
 //!
 //! The rules here, those of [`JobSpec::faults_at`](berth_types::JobSpec::faults_at) included, are part of the log's
@@ -32,6 +32,7 @@ mod jobs;
 mod nodes;
 mod plan;
 mod rejection;
+mod services;
 mod transition;
 
 use std::collections::BTreeSet;
@@ -131,6 +132,12 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
         .iter()
         .map(|command| {
             let result = transition.carry_out(command);
+            if let Command::SetDrain { .. }
+            | Command::MarkNodeLost { .. }
+            | Command::RegisterNode { .. } = command
+            {
+                transition.look_at_services();
+            }
             transition.follow();
             result
         })
@@ -201,6 +208,7 @@ impl Transition<'_> {
             Command::ChangeSecret(change) => self.change_secret(change).into(),
             Command::RecordSupply(note) => self.record_supply(note).into(),
             Command::RecordUsage(reports) => self.record_usage(reports),
+            Command::Serve(order) => self.serve(order).into(),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }

@@ -22,6 +22,7 @@ mod queues;
 mod reservations;
 mod rollout;
 mod scaling;
+mod services;
 mod setups;
 mod speculation;
 
@@ -54,6 +55,7 @@ impl State {
         ports::check(self, &mut report);
         reservations::check(self, &mut report);
         scaling::check(self, &mut report);
+        services::check(self, &mut report);
         setups::check(self, &mut report);
         keys::check(self, &mut report);
         ledger::check(self, &mut report);

@@ -40,10 +40,12 @@ pub struct LogEntry {
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
-/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists.
+/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
+/// and 11 what [`SERVICES_SINCE`] does.
 /// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 10;
+pub const CLUSTER_VERSION: u32 = 11;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
+pub use berth_types::service::SERVICES_SINCE;
 pub use berth_types::setup::SETUP_SINCE;
 pub use berth_types::usage::USAGE_SINCE;
 
@@ -294,6 +296,35 @@ pub enum Command {
         /// What was seen, for people.
         reason: String,
     },
+    /// Something about services.
+    Serve(ServiceOrder),
+}
+
+/// About services. Written to the log: the list is append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceOrder {
+    /// The load of a service needs so many replicas.
+    SetReplicas {
+        /// The service.
+        job: JobId,
+        /// Held within what its spec allows.
+        wanted: u32,
+        /// Why, for people.
+        because: String,
+    },
+    /// What the checks of a replica say.
+    RecordReadiness {
+        /// The replica.
+        job: JobId,
+        /// Its attempt.
+        epoch: Epoch,
+        /// What they say.
+        readiness: berth_types::Readiness,
+    },
+    /// A service has reached its time limit.
+    Expire(JobId),
+    /// Adds or deletes a key.
+    ChangeKey(berth_types::AccessKey),
 }
 
 /// Jobs that are accepted together.
@@ -397,6 +428,13 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
+            Command::Serve(_) => SERVICES_SINCE,
+            Command::IssueCertificate { identity, .. }
+            | Command::RevokeCertificates { identity }
+                if identity.role == berth_types::Role::Gateway =>
+            {
+                SERVICES_SINCE
+            }
             Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
             Command::ChangeJob(order) => order.change.since(),

@@ -5,6 +5,7 @@ mod ledger;
 mod models;
 mod queues;
 mod reason;
+mod services;
 mod short;
 mod supplies;
 
@@ -24,6 +25,7 @@ pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
 pub use queues::queue_views;
 pub use reason::{of_order, of_wait};
+pub use services::routes;
 pub use supplies::{importers, imports, uploads};
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
@@ -62,6 +64,8 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         element: job.element,
         waits_for: job.waits_for.clone(),
         parameters: (job.element).map_or_else(BTreeMap::new, |of| state.parameters_of(of)),
+        service: (job.service.as_ref()).map(|own| Box::new(services::view(state, own))),
+        replica_of: job.replica.as_ref().map(|of| of.service),
     }
 }
 
@@ -144,6 +148,8 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         element: job.element,
         waits_for: Vec::new(),
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
+        service: (job.service.as_ref()).map(|own| Box::new(services::outline(own))),
+        replica_of: job.replica.as_ref().map(|of| of.service),
     }
 }
 
@@ -174,8 +180,8 @@ pub fn list_jobs(
                 JobState::Starting | JobState::Running | JobState::Stopping | JobState::Fencing
             ) || s.is_final()
         });
-    // Arrays have no attempts of their own.
-    let only_active = only_active && state.arrays.is_empty();
+    // Arrays and services have no attempts of their own.
+    let only_active = only_active && state.arrays.is_empty() && state.served.is_empty();
     let mut jobs: Box<dyn Iterator<Item = &Arc<Job>>> = if only_active {
         let active = state.active.range(..before).rev();
         Box::new(active.filter_map(|id| state.jobs.get(id)))
@@ -247,9 +253,8 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
     let same = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
     let name = filter.name_prefix.as_ref();
     let id = filter.id_prefix.as_ref();
-    let array = job.element.map(|element| element.array);
     let workflow = filter.workflow.as_ref();
-    array == filter.array
+    job.parent() == filter.array
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
         && same(&filter.user, &job.spec.user)
         && same(&filter.queue, &job.spec.queue)
@@ -299,7 +304,8 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
     };
     let arrays = (state.arrays.iter()).filter_map(|id| state.jobs.get(id)?.array.as_ref());
     let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
-    let waiting = state.jobs.len() - state.active.len() - state.arrays.len();
+    let services: usize = state.served.values().map(|ids| ids.len()).sum();
+    let waiting = state.jobs.len() - state.active.len() - state.arrays.len() - services;
     add(JobState::Pending, waiting as u64 + to_come);
     for job in state.active.iter().filter_map(|id| state.jobs.get(id)) {
         add(job.state(), 1);

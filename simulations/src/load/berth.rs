@@ -31,8 +31,8 @@ pub fn load(path: &Path, limits: &Limits) -> Result<Loaded, InputError> {
             place.clone().error(error.to_string(), hint)
         })?;
         match job(&finished) {
-            // Its elements are rows of their own.
-            _ if finished.job.spec.array.is_some() => {}
+            // Its elements or replicas are rows of their own.
+            _ if finished.job.spec.array.is_some() || finished.job.service.is_some() => {}
             Ok(job) => builder.push(place, job)?,
             Err(reason) => builder.skip(reason),
         }
@@ -115,6 +115,16 @@ pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError
     Ok(state)
 }
 
+/// The state in a backup.
+///
+/// # Errors
+/// If the file is damaged or no backup.
+pub fn state(path: &Path) -> Result<State, InputError> {
+    let file: Arc<str> = path.display().to_string().into();
+    let (_, state, _) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
+    codec::decode_state(&state).map_err(|error| no_backup(&file, &error))
+}
+
 fn no_backup(file: &Arc<str>, error: &dyn std::error::Error) -> InputError {
     let hint = "a file that `berth backup` made";
     Place::file(file).error(error.to_string(), hint)
@@ -165,6 +175,7 @@ fn as_it_ran(spec: &JobSpec, workers: usize) -> JobSpec {
         group.max_workers = workers;
     }
     spec.env.clear();
+    spec.service = None;
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
     spec.time_limit_ms = 0;

@@ -23,6 +23,7 @@ pub mod pai;
 pub mod philly;
 pub mod philly_gavel;
 pub mod philly_log;
+pub mod requests;
 pub mod sacct;
 pub mod sia;
 pub mod sia_profiles;

@@ -10,9 +10,9 @@ use berth_policy::learned::{Artifact, Learned, Network, Probe};
 use rand_chacha::ChaCha8Rng;
 
 use crate::parallel::in_parallel;
-use crate::random::Random;
 use crate::rollout::{Times, rollout};
 use crate::train::Measured;
+use berth_scaling::random::Random;
 
 /// For sizes, and for the order: the standard deviation of what is tried around what the network says.
 pub const DEVIATIONS: [f64; 2] = [0.1, 0.3];

@@ -68,6 +68,8 @@ pub enum Suite {
     Starts,
     /// What the rules, the weights, telemetry and a cluster's own history each add.
     Layers,
+    /// Scalers on recorded series of requests.
+    Services,
 }
 
 /// Workloads that belong together.
@@ -414,6 +416,7 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Suite::Sites => Some(suites::sites::evaluate as _),
         Suite::Starts => Some(suites::starts::evaluate as _),
         Suite::Layers => Some(suites::layers::evaluate as _),
+        Suite::Services => Some(crate::services::evaluate as _),
         Suite::Choice | Suite::Unseen | Suite::Hot | Suite::Packing => None,
     };
     if let Some(evaluate) = of_whole {

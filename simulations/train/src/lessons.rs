@@ -15,8 +15,8 @@ use berth_sim::load::sia_profiles::Applications;
 use berth_types::NodeSpec;
 use berth_world::twin::{Cluster, Faults, NodeFaults, Setting, Stragglers};
 
-use crate::random::Random;
 use crate::workloads::{LEFT_OUT, Library, MEASURED_GPUS, TRAINING, setting};
+use berth_scaling::random::Random;
 
 /// Jobs that arrive in an hour at the standard load, for 64 GPUs.
 const HOURLY: f64 = 20.0;

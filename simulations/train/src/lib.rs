@@ -7,8 +7,8 @@
 //! [`packing`] trains the weights of `learned-packing`, which are another kind of thing.
 //!
 //! Start reading at [`site`], which trains on any workload, then [`search`] (the algorithm) and [`comparison`] (the test). [`train`] has
-//! the lessons of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; it is the only thing here that needs libtorch, and the
-//! feature `torch` switches it on.
+//! the lessons of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; `scaler` does the same for services.
+//! Only these two need libtorch, and the feature `torch` switches them on. [`services`] goes on from there with a service's own history.
 
 pub mod acts;
 pub mod comparison;
@@ -21,10 +21,12 @@ pub mod packing;
 pub mod parallel;
 #[cfg(feature = "torch")]
 pub mod ppo;
-pub mod random;
 pub mod recorded;
 pub mod rollout;
+#[cfg(feature = "torch")]
+pub mod scaler;
 pub mod search;
+pub mod services;
 pub mod site;
 pub mod suites;
 pub mod train;

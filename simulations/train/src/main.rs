@@ -34,6 +34,9 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         options: Vec<String>,
     },
+    /// Train the weights that scale services, by their gradient.
+    #[cfg(feature = "torch")]
+    Scaler(berth_train::scaler::ScalerOptions),
     /// Train the weights of learned-packing, or go on training.
     Packing(SearchOptions),
     /// Measure the learned policy and every baseline, and print a table for each family of workloads.
@@ -54,6 +57,8 @@ fn main() -> ExitCode {
             "this program was built without libtorch; hint: `make libtorch`, then `cargo run --release -p berth-train \
              --features torch -- ppo …`"
         )),
+        #[cfg(feature = "torch")]
+        Command::Scaler(options) => berth_train::scaler::run(&options),
         Command::Packing(options) => packing::run(&options),
         Command::Evaluate(options) => evaluate::run(&options),
     };

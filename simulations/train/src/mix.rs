@@ -7,9 +7,9 @@ use berth_sim::load::sia::Reading;
 use berth_types::MILLI;
 use berth_world::twin::{Setting, TraceJob, Truth};
 
-use crate::random::Random;
 use crate::recorded::with_jobs;
 use crate::workloads::{Case, Library};
+use berth_scaling::random::Random;
 
 /// Jobs of a fixed size, and as many for parts of a GPU, for each elastic one.
 const FOR_EACH: f64 = 0.75;

@@ -17,8 +17,8 @@ use crate::acts::{Act, DEVIATIONS, explore};
 use crate::evaluate::read_file;
 use crate::events::Events;
 use crate::parallel::{average, in_parallel};
-use crate::random::Random;
 use crate::train::{Measured, Queues};
+use berth_scaling::random::Random;
 
 /// Lessons of a generation, and runs of each.
 const LESSONS: usize = 16;

@@ -11,8 +11,8 @@ use berth_sim::load::{self, Extras, Format, Limits};
 use berth_types::NodeSpec;
 use berth_world::twin::{Cluster, Setting, Trace, TraceJob, Truth};
 
-use crate::random::Random;
 use crate::workloads::traces;
+use berth_scaling::random::Random;
 
 /// A day.
 pub const DAY_MS: u64 = 86_400_000;

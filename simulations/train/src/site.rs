@@ -2,7 +2,7 @@
 //!
 //! The search begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -10,9 +10,11 @@ use anyhow::ensure;
 use berth_planner::policy::Policy;
 use berth_policy::learned::{Artifact, Learned, shipped};
 use berth_policy::{Priors, guard};
+use berth_scaling::twin::learn::Own;
 use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
 use berth_sim::load::{self, Format};
 use berth_sim::output;
+use berth_state::State;
 use berth_types::{DEFAULT_QUEUE, PolicyMode, Training};
 use berth_world::twin::{self, Setting, TraceJob};
 use clap::Args;
@@ -23,6 +25,7 @@ use crate::parallel::{average, in_parallel};
 use crate::recorded::{faster, shaken, with_jobs};
 use crate::rollout::{Times, rollout};
 use crate::search::{Search, SearchOptions, Task};
+use crate::services;
 
 /// Fewer jobs tell nothing, and of more only the newest count.
 pub const JOBS: (usize, usize) = (40, 24_000);
@@ -188,12 +191,9 @@ impl Site {
             other,
         };
         if options.workload.format()? == Format::Berth {
-            let rollout =
-                load::berth::as_it_was(&options.workload.trace, &mut site.setting)?.rollout;
-            let loaded = rollout
-                .artifact(&rollout.stage.artifact)
-                .and_then(|loaded| Artifact::read(&loaded.file).ok());
-            site.present = loaded.unwrap_or(site.present);
+            let state = load::berth::as_it_was(&options.workload.trace, &mut site.setting)?;
+            let rollout = &state.rollout;
+            site.present = present_of(&state);
             site.other = (rollout.stage.mode != PolicyMode::Live).then(|| {
                 guard::rules_for(&options.policy).unwrap_or_else(|| options.policy.clone())
             });
@@ -295,6 +295,58 @@ impl Site {
     }
 }
 
+/// A candidate, and its test.
+struct Found {
+    candidate: Artifact,
+    wins: bool,
+    summary: String,
+    table: String,
+}
+
+fn present_of(state: &State) -> Artifact {
+    let loaded = state.rollout.artifact(&state.rollout.stage.artifact);
+    loaded
+        .and_then(|loaded| Artifact::read(&loaded.file).ok())
+        .unwrap_or_else(shipped)
+}
+
+fn for_jobs(options: &SiteOptions, given: Option<Artifact>) -> anyhow::Result<Found> {
+    let site = Site::open(options)?;
+    let SiteOptions {
+        out,
+        seed,
+        generations,
+        jobs,
+        ..
+    } = options.clone();
+    if given.is_none() {
+        let (all, older) = (site.setting.trace.jobs.len(), site.first_tested());
+        writeln!(
+            std::io::stderr(),
+            "note: training on {older} of {all} jobs, in {generations} generations"
+        )?;
+    }
+    let search = SearchOptions {
+        out,
+        seed,
+        generations,
+        jobs,
+    };
+    let candidate = given.map_or_else(|| site.train(&search), Ok)?;
+    let comparison = site.test(&candidate, jobs)?;
+    let present = match &site.other {
+        Some(other) => other.clone(),
+        None if site.present == shipped() => "the shipped weights".to_owned(),
+        None => format!("the weights {}", site.present.card.version),
+    };
+    Ok(Found {
+        candidate,
+        wins: comparison.objection().is_none(),
+        summary: comparison.summary(&present),
+        table: comparison.table(),
+    })
+}
+
 /// Trains, tests, prints the comparison and writes the candidate.
 ///
 /// # Errors
@@ -307,59 +359,60 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         .transpose()?;
     // Whatever stops this run, nobody must take an earlier result for its own.
     let _ = std::fs::remove_file(options.out.join(Training::FILE));
-    let site = Site::open(options)?;
-    let (all, older) = (site.setting.trace.jobs.len(), site.first_tested());
-    if given.is_none() {
-        writeln!(
-            std::io::stderr(),
-            "note: training on {older} of {all} jobs, in {} generations",
-            options.generations
-        )?;
-    }
-    let SiteOptions {
-        out,
-        seed,
-        generations,
-        jobs,
-        ..
-    } = options.clone();
-    std::fs::create_dir_all(&out)
+    let out = &options.out;
+    std::fs::create_dir_all(out)
         .map_err(|error| anyhow::anyhow!("{} cannot be made: {error}", out.display()))?;
-    let search = SearchOptions {
-        out,
-        seed,
-        generations,
-        jobs,
+    let backup = (given.is_none() && options.workload.format()? == Format::Berth)
+        .then(|| load::berth::state(&options.workload.trace));
+    let (present, trained) = match backup.transpose()? {
+        Some(state) => {
+            let present = present_of(&state);
+            let trained = services::train(&state, &present, options.seed, options.jobs)?;
+            (present, trained)
+        }
+        None => (shipped(), BTreeMap::new()),
     };
-    let mut candidate = given.clone().map_or_else(|| site.train(&search), Ok)?;
-    let comparison = site.test(&candidate, jobs)?;
-    let present = match &site.other {
-        Some(other) => other.clone(),
-        None if site.present == shipped() => "the shipped weights".to_owned(),
-        None => format!("the weights {}", site.present.card.version),
+    let has_won = trained.values().any(Own::wins);
+    let mut found = match for_jobs(options, given.clone()) {
+        Ok(found) if found.wins || !has_won => found,
+        Err(error) if trained.is_empty() => return Err(error),
+        // Jobs go on as they did.
+        other => Found {
+            candidate: present,
+            wins: has_won,
+            summary: format!(
+                "the weights for jobs stay ({})",
+                other.map_or_else(|error| error.to_string(), |found| found.summary)
+            ),
+            table: String::new(),
+        },
     };
-    let (summary, table) = (comparison.summary(&present), comparison.table());
+    let told = services::adopt(&mut found.candidate, &trained);
+    let Found {
+        mut candidate,
+        wins,
+        summary,
+        table,
+    } = found;
+    let summary = [told, vec![summary]].concat().join("; ");
     if given.is_none() {
         candidate.card.results = format!("{summary}\n\n{table}");
         // A cluster takes each version with one card only.
-        let tested = comparison.mean_s[0]
-            .to_bits()
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            >> 48;
+        let tested = (candidate.card.results.bytes()).fold(0u16, |sum, byte| {
+            sum.wrapping_mul(31).wrapping_add(byte.into())
+        });
         candidate.card.version = format!("site-{}-{tested:04x}", &candidate.hash()[..8]);
     }
     let training = Training {
         version: candidate.card.version.clone(),
-        wins: comparison.objection().is_none(),
+        wins,
         summary,
     };
     let json = serde_json::to_vec_pretty(&training)?;
-    output::write(&search.out.join(Training::CANDIDATE), |file| {
+    output::write(&out.join(Training::CANDIDATE), |file| {
         file.write_all(&candidate.write())
     })?;
-    output::write(&search.out.join(Training::FILE), |file| {
-        file.write_all(&json)
-    })?;
+    output::write(&out.join(Training::FILE), |file| file.write_all(&json))?;
     Ok(writeln!(
         std::io::stdout(),
         "{table}\ncandidate {}: {}",

@@ -8,12 +8,12 @@ use berth_sim::load::sia::Reading;
 use crate::lessons::{Course, Lesson};
 use crate::mix;
 use crate::parallel::{average, in_parallel};
-use crate::random::Random;
 use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
 use crate::search::{Search, SearchOptions, Task};
 use crate::usual::usual;
 use crate::workloads::{Case, Library, TRAINING};
+use berth_scaling::random::Random;
 
 /// Lessons to train on.
 const LESSONS: u64 = 128;

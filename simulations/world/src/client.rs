@@ -34,6 +34,8 @@ pub(crate) enum Purpose {
     Look,
     /// An operator's change.
     Operate(Operation),
+    /// The gateway's report.
+    Route,
 }
 
 /// A workflow on its way.

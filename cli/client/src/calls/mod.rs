@@ -4,4 +4,5 @@ mod cluster;
 mod jobs;
 mod nodes;
 mod scheduling;
+mod services;
 mod setup;

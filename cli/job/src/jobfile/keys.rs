@@ -39,6 +39,10 @@ pub enum Kind {
     Tables(&'static [Key]),
     /// A table from names to lists of texts, or a list of tables of texts.
     Parameters,
+    /// A number, or text such as `"0-8"`.
+    Range,
+    /// A path for HTTP, or a table with these keys.
+    Check(&'static [Key]),
     /// A table from names to job files.
     Jobs,
 }
@@ -64,6 +68,73 @@ const fn key(name: &'static str, kind: Kind, default: &'static str, doc: &'stati
         doc,
     }
 }
+
+const CHECK: Kind = Kind::Check(&[
+    key(
+        "http",
+        Kind::Text,
+        "none",
+        "A path whose GET is answered with 2xx or 3xx",
+    ),
+    key(
+        "grpc",
+        Kind::Text,
+        "none",
+        "A service that grpc.health.v1 calls serving; the whole server if empty",
+    ),
+    key(
+        "command",
+        Kind::Command,
+        "none",
+        "A program that exits with 0 beside the first worker",
+    ),
+]);
+
+/// The keys that only a service has.
+pub const SERVICE: [Key; 7] = [
+    key(
+        "replicas",
+        Kind::Range,
+        "1",
+        "How many replicas: a number, or a range such as \"0-8\" that the load decides within",
+    ),
+    key(
+        "target",
+        Kind::Text,
+        "99% within 10s",
+        "Share of requests that are to have the first byte of their answer within a time",
+    ),
+    key(
+        "ready",
+        CHECK,
+        "its port is open",
+        "A replica gets requests while this passes: a path such as \"/health\", or a table",
+    ),
+    key(
+        "live",
+        CHECK,
+        "as `ready`",
+        "A replica that was ready is started again once this has failed for two minutes",
+    ),
+    key(
+        "start_timeout",
+        Kind::Duration,
+        "30m",
+        "Longest time from a replica's start until it is ready",
+    ),
+    key(
+        "drain",
+        Kind::Duration,
+        "10m",
+        "Longest time that a replica's open requests get before it is stopped",
+    ),
+    key(
+        "update",
+        Kind::Choice(&["beside", "in-place"]),
+        "beside",
+        "With in-place, an old replica is stopped before a new one is ready, so an update needs no spare GPUs",
+    ),
+];
 
 /// Most devices that one worker may ask for; more than any node has.
 const MAX_GPUS: u32 = 1_024;
@@ -516,6 +587,19 @@ pub static JOB: &[Key] = &[
         "false",
         "Run second copies of tasks that take much longer than the others of a group that is no gang; the first result counts",
     ),
+    key(
+        "kind",
+        Kind::Choice(&["job", "service"]),
+        "job",
+        "A service answers requests until it is cancelled; the other keys describe one of its replicas",
+    ),
+    SERVICE[0],
+    SERVICE[1],
+    SERVICE[2],
+    SERVICE[3],
+    SERVICE[4],
+    SERVICE[5],
+    SERVICE[6],
     key(
         "share_gpus",
         Kind::Flag,

@@ -14,6 +14,7 @@ mod paths;
 mod paths_tests;
 mod reader;
 pub mod schema;
+mod service;
 mod setup;
 mod syntax;
 #[cfg(test)]
@@ -152,6 +153,7 @@ pub(crate) fn read_keys(
         setup: setup::read(&table, (submitter, &paths), faults),
         dashboard: table.integer("dashboard", faults),
         array: array.map(Box::new),
+        service: service::read(&table, faults).map(Arc::new),
         launcher: None,
         origin: None,
     };

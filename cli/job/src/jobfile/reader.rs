@@ -274,7 +274,7 @@ impl<'a> Table<'a> {
 
     /// A table below this one.
     pub(super) fn table(&self, key: &str, faults: &mut Vec<Fault>) -> Table<'a> {
-        let Kind::Table(keys) = self.kind(key) else {
+        let (Kind::Table(keys) | Kind::Check(keys)) = self.kind(key) else {
             unreachable!("{key} is declared as a table")
         };
         Table::open(&self.path(key), keys, self.get(key), faults)

@@ -89,6 +89,12 @@ fn value(kind: Kind) -> Value {
             json!({ "type": "object", "additionalProperties": plain })
         }
         Kind::Table(keys) => table(keys),
+        Kind::Range => {
+            json!({ "type": ["integer", "string"], "minimum": 0, "examples": [2, "0-8"] })
+        }
+        Kind::Check(keys) => {
+            json!({ "oneOf": [{ "type": "string", "pattern": "^/" }, table(keys)] })
+        }
         Kind::Parameters => json!({ "type": ["object", "array"] }),
         Kind::Jobs => json!({ "type": "object", "additionalProperties": { "type": "object" } }),
         Kind::Tables(keys) => json!({ "type": "array", "minItems": 1, "items": table(keys) }),

@@ -384,6 +384,7 @@ fn sample(key: &Key) -> Value {
             "signal" => "USR1@30s",
             "launcher" => "torchrun",
             "image" => "docker://python",
+            "target" => "95% within 1s",
             "watch" => "$BERTH_ARRAY_INDEX.pt",
             _ => "text",
         }
@@ -399,6 +400,8 @@ fn sample(key: &Key) -> Value {
         Kind::Amount { .. } => 1.into(),
         Kind::Choice(words) => words[0].into(),
         Kind::Command => json!(["true"]),
+        Kind::Range => "0-8".into(),
+        Kind::Check(_) => "/health".into(),
         Kind::Texts if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
         Kind::Texts if key.name == "secrets" => json!(["KEY"]),
         Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
@@ -418,13 +421,17 @@ fn sample_table(keys: &[Key]) -> Value {
     chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
 }
 
+fn is_of_service(name: &str) -> bool {
+    keys::SERVICE.iter().any(|key| key.name == name)
+}
+
 #[test]
 fn the_reader_knows_every_declared_key() {
     let is_short = |name: &str| keys::SHORT.iter().any(|k| k.name == name);
     let without = |drop: &dyn Fn(&str) -> bool| -> Value {
         let keys: Vec<Key> = keys::JOB
             .iter()
-            .filter(|k| !drop(k.name))
+            .filter(|k| !drop(k.name) && !is_of_service(k.name))
             .copied()
             .collect();
         sample_table(&keys)
@@ -461,6 +468,8 @@ fn every_key_has_an_effect() {
             "gpu_binding" => json!("node"),
             "slurm_env" => json!(false),
             "start_now" => json!(true),
+            "kind" => json!("service"),
+            "update" => json!("in-place"),
             // Copies are for tasks of no gang.
             "speculation" => continue,
             _ => sample(key),
@@ -475,6 +484,9 @@ fn every_key_has_an_effect() {
             ("mounts", "image", "python"),
             ("max_failures", "array", "1-9"),
         ];
+        let needs = needs
+            .into_iter()
+            .chain(keys::SERVICE.map(|key| (key.name, "kind", "service")));
         if let Some((_, other, value)) = needs.into_iter().find(|(name, ..)| *name == key.name) {
             let mut with_other = base.clone();
             (with_other[other], changed[other]) = (json!(value), json!(value));

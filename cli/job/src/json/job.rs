@@ -35,6 +35,12 @@ pub fn summary(job: &JobView) -> Value {
         value["index"] = json!(element.index);
         value["parameters"] = json!(job.parameters);
     }
+    if let Some(service) = &job.service {
+        value["service"] = super::service::view_value(service);
+    }
+    if let Some(service) = job.replica_of {
+        value["replica_of"] = json!(service.to_string());
+    }
     if let Some(array) = &job.array {
         value["elements"] = json!({
             "pending": array.pending,

@@ -1,6 +1,7 @@
 //! What scripts see of specs and jobs. The keys are a promise: they are added to, never renamed.
 
 mod job;
+mod service;
 mod spec;
 mod units;
 mod usage;

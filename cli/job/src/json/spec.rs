@@ -50,6 +50,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "labels": labels_value(spec),
         "speculation": spec.speculation,
         "share_gpus": spec.share_gpus,
+        "service": spec.service.as_deref().map(super::service::spec_value),
         "array": spec.array.as_deref().map(array_value),
         "after": spec.starts.after.iter().map(|d| format!("{}:{}", d.job, d.when.name())).collect::<Vec<_>>(),
         "if_unmet": match spec.starts.unmet {

@@ -158,6 +158,14 @@ fn told(context: &Context, joined: &Joined, dir: &Path) -> String {
     let config = match identity.role {
         Role::Node => "the agent's file",
         Role::Master => "the master's file",
+        Role::Gateway => {
+            return text
+                + &format!(
+                    "start it with: berth gateway --addr {} --tls-dir {}\n",
+                    joined.masters.join(","),
+                    dir.display()
+                );
+        }
         Role::Admin | Role::Submitter | Role::Viewer => {
             let lines = json!({ "addresses": joined.masters, "tls_dir": dir });
             let lines = toml::to_string(&lines).unwrap_or_default();

@@ -20,7 +20,11 @@ use crate::failure::{Failure, Outcome};
 /// `berth logs ID`.
 pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
     let client = context.client()?;
-    let job = find(&client, &args.id).await?;
+    let named = find(&client, &args.id).await?;
+    let (id, job) = (named.id, client.with_tasks(named).await?);
+    if job.id != id && context.screen.for_people() {
+        note(&format!("replica {} of service {id}:", job.id));
+    }
     let stream = match (args.stdout, args.stderr) {
         (true, _) => LogStream::Stdout,
         (_, true) => LogStream::Stderr,

@@ -212,7 +212,8 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
 /// `berth shell`.
 pub(crate) async fn shell(context: &Context, args: Shell) -> Outcome {
     let client = context.client()?;
-    let job = once_started(&client, find(&client, &args.id).await?, Some(args.rank)).await?;
+    let job = client.with_tasks(find(&client, &args.id).await?).await?;
+    let job = once_started(&client, job, Some(args.rank)).await?;
     let attempt = running_attempt(&job)?;
     let begin = Begin {
         command: args.command,
@@ -375,7 +376,7 @@ fn dashboard(job: &JobView, attempt: &Attempt) -> Result<u16, Failure> {
 /// `berth forward`.
 pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
     let client = context.client()?;
-    let job = find(&client, &args.id).await?;
+    let job = client.with_tasks(find(&client, &args.id).await?).await?;
     let attempt = running_attempt(&job)?;
     // The masters would say so only at the first connection.
     if is_hidden(&job) {

@@ -78,6 +78,13 @@ async fn wait_for_all(
 ) -> Outcome {
     let (mut code, mut needless) = (0, BTreeSet::new());
     for (job, id) in workflow.jobs.iter().zip(&accepted.jobs) {
+        if job.spec.service.is_some() {
+            code = code.max(crate::commands::services::wait(client, *id, logs).await?);
+            if code == exit::INTERRUPTED {
+                break;
+            }
+            continue;
+        }
         let logs = logs && has_logs(&job.spec, *id);
         let Some(job) = wait(context, client, *id, logs.then_some(Whose::First), None).await?
         else {

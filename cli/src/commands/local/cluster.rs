@@ -89,8 +89,7 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
         counted(addresses.len(), "master"),
         counted(started.cluster.agents.len(), "agent")
     );
-    let value =
-        json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len() });
+    let value = json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len(), "gateway": started.gateway });
     context.screen.say(&sentence, value, &dir)?;
     if context.screen.for_people() {
         note(&format!("the cluster has {}", gpus::told(&nodes)));

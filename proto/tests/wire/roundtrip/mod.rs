@@ -1,6 +1,7 @@
 //! Everything that goes onto the wire comes back the same.
 
 mod policy;
+mod service;
 mod setup;
 mod start;
 mod usage;
@@ -131,6 +132,7 @@ fn spec() -> JobSpec {
         launcher: Some(start::launcher()),
         origin: Some(start::origin()),
         dashboard: Some(6006),
+        service: Some(service::spec().into()),
         setup: Some(setup::whole()),
         array: Some(Box::new(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
@@ -278,6 +280,8 @@ fn job(state: JobState) -> JobView {
         }),
         element: Some(element()),
         waits_for: after(),
+        service: Some(service::view().into()),
+        replica_of: Some(JobId(3)),
     }
 }
 
@@ -635,6 +639,7 @@ fn directives() {
         revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
         signals: Vec::new(),
         wants_usage: true,
+        check_orders: service::orders(key),
     });
     survives::<v1::Directive, _>(&Directive::default());
 }

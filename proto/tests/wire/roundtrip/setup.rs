@@ -57,6 +57,7 @@ pub(super) fn admission() -> Admission {
             files: true,
             images: false,
             datasets: true,
+            services: true,
         },
     }
 }

@@ -10,6 +10,7 @@ use berth_types::{
 use super::health::ask_for_tests;
 use super::intervals::Intervals;
 use super::notices::Notices;
+use super::readiness::order_checks;
 use super::session::Session;
 use super::speculation;
 use super::standing::is_awaited;
@@ -28,7 +29,9 @@ impl Leader<'_> {
             notices: &mut agents.notices,
             intervals: &mut agents.intervals,
             progress: &agents.progress,
+            gateways: &mut self.services.gateways,
             now_ms: now,
+            steady_ms: self.clock.steady_ms,
         };
         let mut launcher = Launcher::new(self.state);
         for node in std::mem::take(&mut agents.touched) {
@@ -101,17 +104,20 @@ fn says_nothing(directive: &Directive) -> bool {
         && directive.notices.is_empty()
         && directive.intervals.is_empty()
         && directive.signals.is_empty()
+        && directive.check_orders.is_empty()
         && directive.copy.is_empty()
         && directive.drop_copies.is_empty()
         && directive.stop_tasks.is_empty()
 }
 
-/// When tasks are to save, from the leader's memory.
+/// When tasks are to save and to stop, from the leader's memory.
 struct Advice<'a> {
     notices: &'a mut Notices,
     intervals: &'a mut Intervals,
     progress: &'a BTreeMap<JobId, (Epoch, Progress)>,
+    gateways: &'a mut crate::services::Gateways,
     now_ms: u64,
+    steady_ms: u64,
 }
 
 impl Advice<'_> {
@@ -203,10 +209,11 @@ fn refresh(
             continue;
         }
         added |= match attempt.phase {
+            AttemptPhase::Stopping(_) if advice.gateways.keeps(job, advice.steady_ms) => false,
             AttemptPhase::Stopping(_) => stop(job, attempt, session, advice),
             AttemptPhase::Starting | AttemptPhase::Running => {
                 let launched = may_launch && start(launcher, record, (job, attempt), session);
-                let timed = time_signal(job, attempt, session);
+                let timed = time_signal(job, attempt, session) | order_checks(job, node, session);
                 advise(state, (job, attempt), session, advice) || launched || timed
             }
         };

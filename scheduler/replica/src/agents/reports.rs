@@ -110,6 +110,7 @@ impl Leader<'_> {
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
                 TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
+                TaskEvent::Readiness(key, said) => self.on_readiness(id, key, said),
                 TaskEvent::HostLoad(load) => self.on_host_load(id, load),
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
                 TaskEvent::CheckpointVerified { job, record } => {

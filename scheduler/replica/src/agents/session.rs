@@ -15,7 +15,7 @@ use crate::leader::Leader;
 use crate::{Effect, Replica};
 use berth_state::Node;
 use berth_state::codec::{self, Layout};
-use berth_state::command::{Command, SETUP_SINCE};
+use berth_state::command::{Command, SERVICES_SINCE, SETUP_SINCE};
 
 /// One connection.
 pub(super) struct Session {
@@ -44,6 +44,8 @@ pub(super) struct Session {
     pub(super) intervals: BTreeMap<(JobId, Epoch), u64>,
     /// When signals are due, as it was told.
     pub(super) signals: BTreeMap<(JobId, Epoch), u64>,
+    /// Replicas that it was told to check.
+    pub(super) checking: BTreeSet<(JobId, Epoch)>,
     pub(super) told_checks: BTreeSet<HealthCheck>,
     /// The agent has not been told where the masters are and which nodes are revoked, or that has changed since.
     pub(super) peers_due: bool,
@@ -155,6 +157,7 @@ impl Leader<'_> {
             registering: false,
             host: None,
             copy_store: None,
+            checking: BTreeSet::new(),
         };
         self.agents.add_session(id, session);
         self.agents.dirty.insert(id);
@@ -198,6 +201,9 @@ impl Leader<'_> {
         // Older masters would accept places that this one refuses.
         if self.state.cluster_version < SETUP_SINCE {
             Arc::make_mut(&mut spec).admission = Admission::default();
+        }
+        if self.state.cluster_version < SERVICES_SINCE && spec.admission.abilities.services {
+            Arc::make_mut(&mut spec).admission.abilities.services = false;
         }
         let same = |node: &Arc<Node>| {
             let is_kept = node.spec == spec || !keeps_all && *node.spec == as_0_1_0_keeps_it(&spec);

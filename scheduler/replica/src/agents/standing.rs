@@ -35,8 +35,8 @@ pub(super) fn judge(state: &State, node: Option<NodeId>, key: TaskKey) -> Standi
         Some(task) if matches!(task.phase, TaskPhase::Ended { .. }) => Standing::Stale,
         // A copy is told by itself when it is not wanted any more: a tombstone would stop others as well.
         Some(task) if is_copy(state, key, task) => Standing::Current,
-        // One that is evicted may have time left to save: what its tasks are told follows from the state.
-        Some(_) if is_evicted(attempt) => Standing::Current,
+        // One that is evicted may have time left to save, and a replica to answer: what its tasks are told follows from the state.
+        Some(_) if is_evicted(attempt) || job.drains() => Standing::Current,
         Some(_) if matches!(attempt.phase, AttemptPhase::Stopping(_)) => Standing::Stale,
         Some(_) => Standing::Current,
         None => Standing::Stale,

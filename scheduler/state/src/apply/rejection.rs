@@ -168,6 +168,12 @@ pub enum Rejection {
     /// The job is no array.
     #[error("job {0} is no array")]
     NoArray(JobId),
+    /// It is for services.
+    #[error("job {0} is no service")]
+    NoService(JobId),
+    /// The key cannot be kept.
+    #[error("{0}")]
+    BadKey(Fault),
     /// The array has none of these elements.
     #[error("array {0} has no element {1}")]
     NoSuchElement(JobId, String),
@@ -267,6 +273,16 @@ impl Rejection {
     fn about_order(&self) -> (ErrorKind, &'static str, &'static str) {
         use ErrorKind::{FailedPrecondition, NotFound};
         match self {
+            Rejection::NoService(_) => (
+                FailedPrecondition,
+                "NO_SERVICE",
+                "`berth services` lists them",
+            ),
+            Rejection::BadKey(_) => (
+                ErrorKind::InvalidArgument,
+                "KEY_INVALID",
+                "`berth key list` shows yours",
+            ),
             Rejection::NoArray(_) => (FailedPrecondition, "NO_ARRAY", "leave the element out"),
             Rejection::NoSuchElement(..) => (
                 NotFound,

@@ -21,6 +21,8 @@ pub(super) struct Transition<'a> {
     pub(super) ended: Vec<JobId>,
     /// Arrays whose elements have started or ended.
     pub(super) arrays_due: BTreeSet<JobId>,
+    /// Services whose replicas may not be what they should.
+    pub(super) services_due: BTreeSet<berth_types::ServiceName>,
     events: Vec<Arc<Event>>,
 }
 
@@ -32,6 +34,7 @@ impl<'a> Transition<'a> {
             touched: BTreeSet::new(),
             ended: Vec::new(),
             arrays_due: BTreeSet::new(),
+            services_due: BTreeSet::new(),
             events: Vec::new(),
         }
     }

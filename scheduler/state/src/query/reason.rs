@@ -58,6 +58,10 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
             }
         };
     }
+    if let Some(service) = job.service.as_ref().filter(|own| own.begun.is_some()) {
+        let (code, text) = super::services::reason(state, job, service);
+        return both(code, text);
+    }
     if let Some((code, text)) = of_order(state, job) {
         return both(code, text);
     }

@@ -36,6 +36,7 @@ impl State {
         self.importing.clear();
         self.followers.clear();
         self.singles.clear();
+        self.served.clear();
         self.named.clear();
         self.node_ids.clear();
         self.shapes.clear();
@@ -119,6 +120,10 @@ impl State {
         }
         if job.array.is_some() {
             self.arrays.insert(job.id);
+        }
+        if job.service.is_some() {
+            let name = berth_types::ServiceName::of(&job.spec);
+            self.served.entry(name).or_default().insert(job.id);
         }
         for dependency in &job.waits_for {
             let followers = self.followers.entry(dependency.job).or_default();

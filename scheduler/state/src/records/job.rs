@@ -84,6 +84,12 @@ pub struct Job {
     /// For how long one of its GPUs had been idle when its owner was told, while that lasts.
     #[serde(default)]
     pub idle_told_ms: Option<u64>,
+    /// How far it is, if it is a service.
+    #[serde(default)]
+    pub service: Option<Box<super::ServiceProgress>>,
+    /// Whose replica it is.
+    #[serde(default)]
+    pub replica: Option<Box<super::ReplicaOf>>,
 }
 
 /// How many tasks of an attempt are how far.
@@ -205,6 +211,8 @@ impl Job {
             tally: Tally::default(),
             uncounted_ms: 0,
             idle_told_ms: None,
+            service: None,
+            replica: None,
         }
     }
 
@@ -263,6 +271,12 @@ impl Job {
         match &self.array {
             Some(array) if array.stops => return JobState::Stopping,
             Some(array) if array.placed > 0 => return JobState::Running,
+            _ => {}
+        }
+        match &self.service {
+            Some(service) if service.end.is_some() => return JobState::Stopping,
+            Some(service) if service.is_proven() => return JobState::Running,
+            Some(service) if service.begun.is_some() => return JobState::Starting,
             _ => {}
         }
         match (&self.attempt, &self.fencing) {

@@ -18,6 +18,7 @@ pub(crate) mod persistent;
 mod ports;
 mod queue;
 mod rollout;
+mod service;
 mod shape;
 mod sharing;
 mod shift;
@@ -52,6 +53,8 @@ pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use ports::ports_of;
 pub use queue::{Queue, held_milligpu, milligpu_of};
 pub use rollout::Rollout;
+pub(crate) use service::replica_spec;
+pub use service::{ReplicaOf, ServiceProgress};
 pub use shape::NodeShape;
 pub(crate) use shift::Shift;
 pub use speculation::{Speculation, Stake};
@@ -218,6 +221,12 @@ pub struct State {
     /// What the newest attempts that are over have used of their GPUs, oldest first: policies learn from it.
     #[serde(default, with = "persistent::vector")]
     pub ended_usage: Vector<Arc<(JobId, Usage)>>,
+    /// Keys to services, by user and name.
+    #[serde(default, with = "persistent::map")]
+    pub keys: OrdMap<(String, String), Arc<berth_types::AccessKey>>,
+    /// Services that are not over. Derived from `jobs`.
+    #[serde(skip)]
+    pub served: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
 }
 
 /// Index into [`State::finished_by_class`].
@@ -245,6 +254,16 @@ impl State {
         let from = self.secrets.range((user.to_owned(), String::new())..);
         from.map(|(_, secret)| &**secret)
             .take_while(move |secret| secret.user == user)
+    }
+
+    /// The keys of a user, by name.
+    pub fn keys_of<'a>(
+        &'a self,
+        user: &'a str,
+    ) -> impl Iterator<Item = &'a berth_types::AccessKey> {
+        let from = self.keys.range((user.to_owned(), String::new())..);
+        from.map(|(_, key)| &**key)
+            .take_while(move |key| key.user == user)
     }
 
     /// The queue by which a job goes, and its terms, if it has any.

@@ -149,10 +149,12 @@ impl ArrayProgress {
 impl Job {
     /// True if nothing but room keeps it from an attempt.
     pub fn is_free(&self) -> bool {
-        self.array.is_none()
-            && self.hold.is_none()
-            && self.waits_for.is_empty()
-            && self.spec.awaited_image().is_none()
+        self.array.is_none() && self.service.is_none() && self.may_begin()
+    }
+
+    /// True if it waits for nobody and for no image.
+    pub fn may_begin(&self) -> bool {
+        self.hold.is_none() && self.waits_for.is_empty() && self.spec.awaited_image().is_none()
     }
 
     /// The id of an array's element at a position.
@@ -282,6 +284,12 @@ impl State {
             return;
         };
         self.name_nodes(&job, false);
+        if job.service.is_some() {
+            let name = berth_types::ServiceName::of(&job.spec);
+            let others = self.served.remove(&name).map(|ids| ids.without(&id));
+            self.served
+                .extend(others.filter(|ids| !ids.is_empty()).map(|ids| (name, ids)));
+        }
         if !job.spec.starts.one_at_a_time {
             return;
         }

@@ -55,6 +55,7 @@ fn node(users: &[&str], images: bool) -> Command {
             files: true,
             images,
             datasets: true,
+            services: true,
         },
     };
     Command::RegisterNode {

@@ -10,9 +10,9 @@ use berth_world::twin::Setting;
 
 use super::{cell, head};
 use crate::parallel::measured;
-use crate::random::Random;
 use crate::recorded::{PHILLY, Recorded, VENUS, thinned};
 use crate::site::under;
+use berth_scaling::random::Random;
 
 /// Jobs of a run, about.
 const JOBS: f64 = 4_000.0;

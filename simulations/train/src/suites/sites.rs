@@ -6,10 +6,10 @@ use berth_policy::learned::Artifact;
 
 use super::{cell, head};
 use crate::parallel::in_parallel;
-use crate::random::Random;
 use crate::recorded::{Origin, PAI, PHILLY, VENUS, shaken, thinned, with_jobs};
 use crate::search::SearchOptions;
 use crate::site::{Site, under};
+use berth_scaling::random::Random;
 
 /// Jobs of a site, at most and about. The last third comes after the training.
 const JOBS: f64 = 4_500.0;

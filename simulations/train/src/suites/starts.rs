@@ -11,9 +11,9 @@ use rand_chacha::ChaCha8Rng;
 
 use super::head;
 use crate::parallel::measured;
-use crate::random::Random;
 use crate::recorded::{PHILLY, VENUS, thinned};
 use crate::rollout::rollout;
+use berth_scaling::random::Random;
 
 /// Takes down the first that is said of each job, and when.
 struct Asker {

@@ -33,7 +33,10 @@ impl Finished {
                 format!("job {id} ended twice, as {} and {}", known.seq, done.seq)
             });
         }
-        if done.outcome == Outcome::Completed && done.job.array.is_none() {
+        if done.outcome == Outcome::Completed
+            && done.job.array.is_none()
+            && done.job.service.is_none()
+        {
             completed_truly(done, machines)?;
         }
         self.by_job.insert(id, done.clone());

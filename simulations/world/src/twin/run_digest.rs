@@ -77,6 +77,7 @@ impl RunDigest {
             | Command::Speculate { .. }
             | Command::RecordUsage(_)
             | Command::RecordNotes(_)
+            | Command::Serve(_)
             | Command::AdvanceTrial { .. }
             | Command::SetTime { .. } => {}
         }

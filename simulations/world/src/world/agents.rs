@@ -216,6 +216,7 @@ impl World<'_> {
             Effect::DropCopies(keys) => self.drop_copies(at, &keys),
             Effect::LookAtGpus { .. } | Effect::EndProcess { .. } | Effect::RunHook(_) => {} // No GPUs of a driver, no hooks.
             Effect::ShowStacks { .. } | Effect::Warn { .. } | Effect::Revoke(_) => {}
+            Effect::Probe(probe) => self.probe(at, &probe),
             Effect::RunCheck { check } => self.run_check(check, at),
             Effect::Disconnect { session } => self.on_disconnect(at.machine, session),
             Effect::Refused { session, refusal } => self.say(

@@ -51,6 +51,9 @@ impl World<'_> {
             let request = request_of(&operation);
             return Some((Purpose::Operate(operation), request));
         }
+        if let Some(call) = self.about_services(number) {
+            return call;
+        }
         if self.clients[number].prompt {
             let planned = self.clients[number].queue.pop_front()?;
             return Some(self.submission(number, planned));
@@ -336,6 +339,7 @@ impl World<'_> {
                     false => wrong("with a job twice", &answer),
                 }
             }
+            (Purpose::Route, _) => self.on_routes(answer),
             (Purpose::Operate(operation), _) => self.on_operated(operation.clone(), &answer),
             (Purpose::Look, Response::Error(error)) if error.kind == ErrorKind::Internal => {
                 wrong("as an internal error", &answer)

@@ -353,10 +353,12 @@ impl World<'_> {
             .values()
             .filter(|job| {
                 let plan = self.planned(&job.spec.name);
-                plan.is_some_and(|p| {
-                    let forever = p.behaviour.ending == Ending::Never && p.spec.time_limit_ms == 0;
-                    forever || (!p.fits && job.is_pending())
-                })
+                job.service.is_some()
+                    || plan.is_some_and(|p| {
+                        let forever =
+                            p.behaviour.ending == Ending::Never && p.spec.time_limit_ms == 0;
+                        forever || (!p.fits && job.is_pending())
+                    })
             })
             .map(|job| (job.id, job.state()))
             .collect();

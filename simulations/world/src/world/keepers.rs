@@ -164,6 +164,9 @@ impl World<'_> {
             &self.newest.1,
         );
         self.judge(verdict);
+        if !by_lease {
+            self.judge(self.is_drained(key));
+        }
         if let Some((version, ends)) = changed {
             let machine = PowerOn {
                 machine: number,

@@ -5,6 +5,7 @@
 //!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
 //!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
 //!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
+//!                     services.rs (services and their gateway)
 //! ```
 
 pub(crate) mod agents;
@@ -17,6 +18,7 @@ mod masters;
 mod nemesis;
 mod peers;
 mod replay;
+mod services;
 mod setup;
 mod streams;
 mod workflows;
@@ -103,6 +105,8 @@ pub(crate) struct World<'p> {
     pub(crate) healing: Option<Healing>,
     /// A recorded workload is run, and nothing else.
     pub(crate) replay: Option<replay::Replay>,
+    /// In front of the services, if there are any.
+    pub(crate) gateway: services::Gateway,
     /// The first broken promise.
     pub(crate) violation: Option<Violation>,
     /// The run is over.

@@ -34,10 +34,14 @@ impl<'p> World<'p> {
         if options.gang > 0 {
             load.add_gang(options.gang, &mut nodes);
         }
+        for node in &mut nodes {
+            node.admission.abilities.services = true;
+        }
         let mut world = World::empty(options, load, policies, verbose);
         world.add_masters();
         world.add_machines(nodes, &mut plan);
         world.add_clients();
+        world.add_services();
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
             world
@@ -83,6 +87,7 @@ impl<'p> World<'p> {
             members_changed: 0,
             healing: None,
             replay: None,
+            gateway: Default::default(),
             violation: None,
             done: false,
             load,

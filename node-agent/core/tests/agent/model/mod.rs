@@ -336,6 +336,7 @@ impl World {
             | Effect::TellTask { .. }
             | Effect::LookAtGpus { .. }
             | Effect::RunCheck { .. }
+            | Effect::Probe { .. }
             | Effect::ShowStacks { .. }
             | Effect::EndProcess { .. }
             | Effect::SaveMasters(_)

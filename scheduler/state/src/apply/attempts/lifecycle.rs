@@ -30,6 +30,9 @@ impl Transition<'_> {
         job.first_started_ms.get_or_insert(now);
         job.failure = None;
         job.uncounted_ms = 0;
+        if let Some(of) = &mut job.replica {
+            (of.was_ready, of.unready, of.is_outdated) = (false, None, false);
+        }
         let before = job.past.last().map(|past| past.nodes.len());
         let is_one_gang = matches!(job.spec.groups.as_slice(), [group] if group.gang);
         let before = before.filter(|before| is_one_gang && *before != start.placements.len());
@@ -142,6 +145,7 @@ impl Transition<'_> {
             .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
         self.touched.extend(live.map(|t| t.placement.node));
         self.drop_copies(job);
+        self.look_at_service(job);
         let over = match self.state.jobs.get(&job) {
             Some(job) => {
                 let by_cost = self.state.away.waits.contains_key(&job.id);
@@ -176,13 +180,23 @@ impl Transition<'_> {
             self.cancel_array(job, user);
             return Ok(());
         }
+        if known.service.is_some() {
+            self.job_event(
+                "job.cancelling",
+                job,
+                &format!("is being cancelled{}", by(user)),
+            );
+            self.stop_service(job, Outcome::Cancelled, format!("cancelled{}", by(user)));
+            return Ok(());
+        }
         let Some(attempt) = &known.attempt else {
             let by = by(user);
             self.finish(job, Outcome::Cancelled, format!("cancelled{by}"));
             return Ok(());
         };
         match attempt.phase {
-            AttemptPhase::Stopping(AttemptEnd::Cancelled | AttemptEnd::TimedOut) => {}
+            AttemptPhase::Stopping(AttemptEnd::Cancelled) => {}
+            AttemptPhase::Stopping(AttemptEnd::TimedOut) if known.replica.is_none() => {}
             AttemptPhase::Starting | AttemptPhase::Running | AttemptPhase::Stopping(_) => {
                 let text = format!("is being cancelled{}", by(user));
                 self.job_event("job.cancelling", job, &text);

@@ -20,6 +20,7 @@ use berth_types::{
 };
 
 use super::tasks::end_of_group;
+use crate::apply::services;
 use crate::apply::transition::Transition;
 use crate::command::TERMS_SINCE;
 use crate::{FinishedJob, HoldCause, Job, MAX_PAST, State, Tally, outcome_class, ports_of};
@@ -142,12 +143,13 @@ impl Transition<'_> {
             .attained_gpu_ms
             .saturating_add(attained_gpu_ms(&attempt))
             .max(least_gpu_ms);
+        let has_served = job.replica.as_ref().is_some_and(|of| of.was_ready);
         let epoch = attempt.epoch;
         remember(job, &attempt, end.clone(), now);
         self.of_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
-        let counts = matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
+        let counts = has_served || matches!(end, AttemptEnd::Completed | AttemptEnd::Cancelled);
         self.account(id, |account, _| account.end(counts));
         self.keep_usage(id, attempt.usage.as_deref());
         self.vacated(id, epoch);
@@ -179,6 +181,7 @@ impl Transition<'_> {
         let why = self.why_ended(id, end);
         let restarts_at_once = self.state.cluster_version >= AT_ONCE_SINCE;
         let grows = self.state.cluster_version >= HELD_SINCE;
+        self.replica_stopped(id, end, &why);
         let job = self.state.job_mut(id)?;
         let restart = job.spec.restart.clone();
         let queue = |pause_ms: u64, why: String| Next::Queue {
@@ -186,6 +189,7 @@ impl Transition<'_> {
             why,
         };
         Some(match end {
+            _ if is_replica_failure(job, end) => queue(services::pause_ms(job), why),
             AttemptEnd::TimedOut if goes_on(job) => queue(0, format!("{why}; it goes on")),
             AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut => {
                 Next::Finish(end.outcome(), why)
@@ -280,6 +284,7 @@ impl Transition<'_> {
                 progress.note_failure(element.index, outcome);
             }
         });
+        self.leave_service(id, outcome, &reason);
         self.state.leave_order(id);
         let Some(job) = self.state.jobs.remove(&id) else {
             return;
@@ -366,6 +371,7 @@ impl Transition<'_> {
 /// True if a job may have another attempt after one that ends so.
 pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
+        _ if is_replica_failure(job, end) => true,
         AttemptEnd::TimedOut => goes_on(job),
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
@@ -379,6 +385,12 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
         | AttemptEnd::GpuFault { .. }
         | AttemptEnd::Evicted { .. } => true,
     }
+}
+
+/// A server that ends has failed, whatever its exit code.
+fn is_replica_failure(job: &Job, end: &AttemptEnd) -> bool {
+    use AttemptEnd::{Completed, Failed, Hung, TimedOut};
+    job.replica.is_some() && matches!(end, Completed | Failed { .. } | Hung { .. } | TimedOut)
 }
 
 /// True if a task ran until the signal before the time limit was due.

@@ -282,6 +282,7 @@ impl Transition<'_> {
             self.vouch(job, &nodes, true);
         }
         self.account(job, Account::on_running);
+        self.look_at_service(job);
     }
 }
 

@@ -92,7 +92,8 @@ impl Transition<'_> {
 
     /// The owner is told after half of the limit, and always has the other half to act.
     fn limit_idle(&mut self, id: JobId, idle_ms: u64) {
-        let Some(job) = self.state.job(id) else {
+        // A replica waits for requests.
+        let Some(job) = self.state.job(id).filter(|job| job.replica.is_none()) else {
             return;
         };
         let (queue, limit_ms) = (self.state.terms_of(&job.spec))

@@ -9,7 +9,7 @@ use crate::apply::transition::Transition;
 impl Transition<'_> {
     /// A spec whose groups say what they need.
     pub(in crate::apply) fn with_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
-        let needs = Needs {
+        let mut needs = Needs {
             user: self
                 .state
                 .node_users
@@ -22,6 +22,7 @@ impl Transition<'_> {
                 .map(Setup::abilities)
                 .unwrap_or_default(),
         };
+        needs.abilities.services = spec.service.is_some();
         let mut spec = Arc::clone(spec);
         if spec.groups.iter().any(|group| group.needs != needs) {
             for group in &mut Arc::make_mut(&mut spec).groups {

@@ -111,6 +111,8 @@ impl Transition<'_> {
         let job = self.state.jobs.get(&id);
         if job.is_some_and(|job| job.array.is_some()) {
             self.arrays_due.insert(id);
+        } else if job.is_some_and(|job| job.service.is_some()) {
+            self.look_at_service(id);
         } else if job.is_some_and(|job| job.is_pending()) {
             self.state.join_pending(id);
         }
@@ -151,7 +153,8 @@ impl Transition<'_> {
     /// Somebody wants a job to wait.
     pub(in crate::apply) fn hold_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
         let job = self.known_job(id)?;
-        if job.attempt.is_some() || job.fencing.is_some() {
+        let serves = job.service.as_ref().is_some_and(|own| own.begun.is_some());
+        if job.attempt.is_some() || job.fencing.is_some() || serves {
             return Err(Rejection::Runs(id));
         }
         if job.hold.is_none() {
@@ -179,7 +182,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// What follows from the starts and ends of jobs: those that wait for them, and the next elements of arrays.
+    /// What follows from the starts and ends of jobs: those that wait for them, the next elements of arrays, and replicas.
     pub(in crate::apply) fn follow(&mut self) {
         loop {
             if let Some(id) = self.ended.pop() {
@@ -189,6 +192,8 @@ impl Transition<'_> {
                 }
             } else if let Some(array) = self.arrays_due.pop_first() {
                 self.review_array(array);
+            } else if let Some(name) = self.services_due.pop_first() {
+                self.review_services(&name);
             } else {
                 return;
             }

@@ -32,6 +32,10 @@ impl Transition<'_> {
     /// Stops a job and puts it back into the queue. One that waits stays there.
     fn requeue_job(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
         let known = self.known_job(id)?;
+        if known.service.is_some() && !hold {
+            self.renew_replicas(id, user);
+            return Ok(());
+        }
         let Some(attempt) = &known.attempt else {
             return if hold {
                 self.hold_job(id, user)
@@ -75,7 +79,10 @@ impl Transition<'_> {
             // 0 is the longest.
             let grows =
                 |job: &&Job| limit_ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1);
-            if all.iter().any(|job| job.attempt.is_some() && grows(job)) {
+            if all
+                .iter()
+                .any(|job| (job.attempt.is_some() || job.service.is_some()) && grows(job))
+            {
                 let what = "the job runs, and others have been planned around its end";
                 faults.push(Fault::new("time_limit", what, "ask an admin for more time"));
             }

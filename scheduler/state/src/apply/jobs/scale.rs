@@ -20,6 +20,9 @@ impl Transition<'_> {
         user: &str,
     ) -> Result<(), Rejection> {
         let known = self.known_job(job)?;
+        if known.spec.service.is_some() {
+            return self.scale_service(job, workers, user);
+        }
         let before = self.state.next_spec(known);
         let wanted = scaled(before, group, workers.clone(), self.state.cluster_version)?;
         if wanted == **before {

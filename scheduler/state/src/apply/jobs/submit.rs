@@ -41,6 +41,7 @@ impl Transition<'_> {
         self.state.next_job = spec.id_behind(id).0;
         let mut job = Job::new(id, self.with_needs(spec), self.now());
         job.array = self.begin_array(&job);
+        job.service = spec.service.as_ref().map(|_| Box::default());
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();

@@ -24,7 +24,7 @@ use crate::apply::attempts::settle::may_run_again;
 use crate::apply::transition::{Transition, short};
 use crate::health::failures;
 use crate::health::failures::Failure;
-use crate::health::{Consequence, Health, NodeHealth, cooling};
+use crate::health::{Consequence, Health, cooling};
 
 /// Points of one loss of contact: the seventh within hours takes the node out of service. Fewer can be a network's.
 const LOSS_POINTS: u32 = 150;
@@ -97,6 +97,7 @@ impl Transition<'_> {
         }
         self.state.refresh_health(node);
         self.touched.insert(node);
+        self.look_at_services();
         let what = match gpu {
             Some(gpu) => format!("GPU {gpu} "),
             None => String::new(),
@@ -399,7 +400,7 @@ impl Transition<'_> {
             .tasks
             .iter()
             .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
-        let why = live.find_map(|task| self.must_leave(&task.placement));
+        let why = live.find_map(|task| self.state.must_leave(&task.placement));
         let Some(reason) = why else {
             return;
         };
@@ -413,22 +414,6 @@ impl Transition<'_> {
         self.job_event("job.drained", id, &text);
         self.stop(id, end);
         self.review(id);
-    }
-
-    /// Why a task should not stay where it is.
-    fn must_leave(&self, placement: &TaskPlacement) -> Option<String> {
-        let health: &NodeHealth = self.state.health.get(&placement.node)?;
-        let name = || self.node_name(placement.node);
-        let gpu = placement.gpus.iter().find_map(|share| {
-            let record = health.gpus.get(&share.gpu)?;
-            (!record.stage.is_usable()).then(|| (share.gpu, record.why()))
-        });
-        if let Some((gpu, why)) = gpu {
-            return Some(format!("GPU {gpu} of node {} is {why}", name()));
-        }
-        let machine = &health.machine;
-        let by_hand = !machine.stage.is_usable() && machine.until_ms == u64::MAX;
-        by_hand.then(|| format!("node {} is {}", name(), machine.why()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Seeded numbers for lessons and directions.
+//! Seeded numbers for made-up loads, lessons and directions.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};

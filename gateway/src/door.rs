@@ -1,0 +1,296 @@
+//! What becomes of a request: who calls, which service is meant, and how its body travels.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use bytes::{Bytes, BytesMut};
+use http_body_util::{BodyExt, Either, Full, Limited};
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use tokio::sync::OwnedSemaphorePermit;
+use tower::ServiceExt;
+
+use crate::model::Model;
+use crate::pages::Caller;
+use crate::proxy::{self, Relayed, Sent};
+use crate::refusal::Refusal;
+use crate::replica::lock;
+use crate::server::Gateway;
+use crate::service::Visit;
+
+/// Largest body of a request.
+const MOST_BODY_BYTES: usize = 128 << 20;
+/// Bytes of all bodies that are in memory.
+pub(crate) const ALL_BODIES_BYTES: usize = 1 << 30;
+/// A body up to this size is read before it is passed on, so that a client's leaving is seen while it waits.
+const SMALL_BYTES: u64 = 256 << 10;
+/// Longest pause within a body that is read.
+const BODY_PAUSE: Duration = Duration::from_secs(60);
+const SERVICES: &str = "/services/";
+/// `USER/NAME`, for clients that cannot put it before their paths, such as gRPC's.
+const SERVICE_HEADER: &str = "berth-service";
+
+pub(crate) type Answer = Response<Either<Relayed, Body>>;
+
+/// A body in memory, and its room there.
+type Whole = (Bytes, Option<OwnedSemaphorePermit>);
+
+fn too_large() -> Refusal {
+    let message = format!("a body has at most {} MiB", MOST_BODY_BYTES >> 20);
+    Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message)
+}
+
+fn bad(code: &'static str, message: impl Into<String>) -> Refusal {
+    Refusal::new(StatusCode::BAD_REQUEST, code, message)
+}
+
+fn is_loopback(authority: &str) -> bool {
+    let host = match authority.strip_prefix('[') {
+        Some(rest) => rest.split(']').next(),
+        None => authority.split(':').next(),
+    };
+    host.is_some_and(|host| {
+        host.eq_ignore_ascii_case("localhost")
+            || host
+                .parse::<std::net::IpAddr>()
+                .is_ok_and(|ip| ip.is_loopback())
+    })
+}
+
+/// The user, the service, and what is left of the path and query.
+fn split(target: &str) -> Option<(&str, &str, &str)> {
+    let (user, rest) = target.strip_prefix(SERVICES)?.split_once('/')?;
+    let (name, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    Some((user, name, rest))
+}
+
+impl Gateway {
+    pub(crate) async fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        client: HeaderValue,
+    ) -> Answer {
+        let answer = self.pass(request, client).await;
+        answer.unwrap_or_else(|refusal| refusal.response().map(Either::Right))
+    }
+
+    async fn pass(
+        &self,
+        request: Request<Incoming>,
+        client: HeaderValue,
+    ) -> Result<Answer, Refusal> {
+        let (came, (mut head, body)) = (Instant::now(), request.into_parts());
+        let caller = self.caller(&mut head)?;
+        if body.size_hint().lower() > MOST_BODY_BYTES as u64 {
+            return Err(too_large());
+        }
+        let (uri, named) = (head.uri.clone(), head.headers.remove(SERVICE_HEADER));
+        let target = uri.path_and_query().map_or("/", |target| target.as_str());
+        let named = named
+            .as_ref()
+            .map(|named| named.to_str().ok().and_then(|named| named.split_once('/')));
+        let (service, rest) = match (split(target), named) {
+            (Some((user, name, rest)), _) => (
+                lock(&self.table).named(caller.as_deref(), user, name)?,
+                rest,
+            ),
+            (None, Some(Some((user, name)))) => (
+                lock(&self.table).named(caller.as_deref(), user, name)?,
+                target,
+            ),
+            (None, Some(None)) => {
+                return Err(bad(
+                    "service_not_found",
+                    format!("`{SERVICE_HEADER}` is USER/NAME"),
+                ));
+            }
+            (None, None)
+                if target.starts_with("/v1/")
+                    && !(head.method == Method::GET && target.starts_with("/v1/models")) =>
+            {
+                return Box::pin(self.by_model(caller.as_deref(), (head, body), client, came))
+                    .await;
+            }
+            (None, None) => {
+                head.extensions.insert(Caller(caller));
+                let Ok(page) = Box::pin(
+                    self.pages
+                        .clone()
+                        .oneshot(Request::from_parts(head, Body::empty())),
+                )
+                .await;
+                return Ok(page.map(Either::Right));
+            }
+        };
+        let (body, _room): (Sent, _) = match body.size_hint().exact() {
+            Some(0) => (Either::Left(Full::default()), None),
+            Some(bytes) if bytes <= SMALL_BYTES => {
+                let (bytes, room) = self.read(body).await?;
+                (Either::Left(Full::new(bytes)), room)
+            }
+            _ => (Either::Right(Limited::new(body, MOST_BODY_BYTES)), None),
+        };
+        let prefix = &target[..target.len() - rest.len()];
+        let rest = if rest.starts_with('/') {
+            rest.parse()
+        } else {
+            format!("/{rest}").parse::<Uri>()
+        };
+        head.uri = rest.map_err(|error| bad("bad_path", error.to_string()))?;
+        self.tell_origin(&mut head, client, prefix);
+        proxy::forward(
+            Visit::new(service, came),
+            Request::from_parts(head, body),
+            prefix,
+        )
+        .await
+    }
+
+    async fn by_model(
+        &self,
+        caller: Option<&str>,
+        (mut head, body): (Parts, Incoming),
+        client: HeaderValue,
+        came: Instant,
+    ) -> Result<Answer, Refusal> {
+        let (mut body, _room) = self.read(body).await?;
+        let has_parts = (head.headers.get(CONTENT_TYPE))
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
+        let bytes = body.clone();
+        let read = move || Model::of(&bytes, has_parts);
+        let model = match body.len() as u64 <= SMALL_BYTES {
+            true => read(),
+            false => tokio::task::spawn_blocking(read)
+                .await
+                .map_err(|error| error.to_string())
+                .flatten(),
+        };
+        let model = model.map_err(|why| bad("invalid_body", why))?;
+        let (service, own_name) =
+            lock(&self.table).serving(caller, model.as_ref().map(|model| &*model.name))?;
+        if let Some((model, name)) = model.zip(own_name) {
+            body = model.renamed(&body, &name);
+            head.headers.remove(CONTENT_LENGTH);
+        }
+        head.uri = head
+            .uri
+            .path_and_query()
+            .cloned()
+            .map(Uri::from)
+            .unwrap_or_default();
+        self.tell_origin(&mut head, client, "");
+        proxy::forward(
+            Visit::new(service, came),
+            Request::from_parts(head, Either::Left(Full::new(body))),
+            "",
+        )
+        .await
+    }
+
+    /// The owner of the request's key, which goes no further. `None` where no key is asked for.
+    fn caller(&self, head: &mut Parts) -> Result<Option<Arc<str>>, Refusal> {
+        if let Some(host) = head
+            .uri
+            .authority()
+            .and_then(|host| HeaderValue::from_str(host.as_str()).ok())
+        {
+            head.headers.insert(HOST, host);
+        }
+        let table = lock(&self.table);
+        if !table.is_known {
+            return Err(Refusal::unavailable(
+                "no_leader",
+                "this gateway has not heard from the masters yet",
+            ));
+        }
+        if head.uri.path() == crate::pages::HEALTH {
+            return Ok(None);
+        }
+        if !self.options.asks_for_keys() {
+            // A page in a browser can call this machine, also under a name of its own.
+            let is_local =
+                |text: &str| is_loopback(text.split_once("://").map_or(text, |(_, rest)| rest));
+            let is_foreign = |name| {
+                head.headers
+                    .get(name)
+                    .is_some_and(|value: &HeaderValue| !value.to_str().is_ok_and(is_local))
+            };
+            if is_foreign(HOST) || is_foreign(ORIGIN) {
+                let message = "without keys, this gateway serves only who calls it as localhost; behind a proxy, start it with --keys";
+                return Err(Refusal::new(StatusCode::FORBIDDEN, "not_local", message));
+            }
+            return Ok(None);
+        }
+        for name in ["berth-key", AUTHORIZATION.as_str(), "x-api-key"] {
+            let text = head.headers.get(name).and_then(|value| value.to_str().ok());
+            if let Some(owner) = text.and_then(|text| table.owner(text.rsplit(' ').next()?)) {
+                head.headers.remove(name);
+                return Ok(Some(owner));
+            }
+        }
+        let message = "send a key of a service's owner as `Authorization: Bearer KEY`; `berth key create NAME` makes one";
+        Err(Refusal::new(
+            StatusCode::UNAUTHORIZED,
+            "invalid_api_key",
+            message,
+        ))
+    }
+
+    /// What a client says of these itself is not believed.
+    fn tell_origin(&self, head: &mut Parts, client: HeaderValue, prefix: &str) {
+        let scheme = HeaderValue::from_static(if self.options.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        });
+        head.headers.insert(proxy::FORWARDED_FOR, client);
+        head.headers.insert(proxy::FORWARDED_PROTO, scheme);
+        match HeaderValue::from_str(prefix)
+            .ok()
+            .filter(|prefix| !prefix.is_empty())
+        {
+            Some(prefix) => head.headers.insert(proxy::FORWARDED_PREFIX, prefix),
+            None => head.headers.remove(proxy::FORWARDED_PREFIX),
+        };
+    }
+
+    async fn read(&self, mut body: Incoming) -> Result<Whole, Refusal> {
+        let (mut all, mut room) = (BytesMut::new(), None::<OwnedSemaphorePermit>);
+        while !body.is_end_stream() {
+            let frame = tokio::time::timeout(BODY_PAUSE, body.frame()).await;
+            let frame = frame.map_err(|_| {
+                Refusal::new(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "body_too_slow",
+                    "the body has stopped coming",
+                )
+            })?;
+            let Some(frame) = frame
+                .transpose()
+                .map_err(|error| bad("invalid_body", error.to_string()))?
+            else {
+                break;
+            };
+            let data = frame.into_data().unwrap_or_default();
+            if all.len() + data.len() > MOST_BODY_BYTES {
+                return Err(too_large());
+            }
+            let more = Arc::clone(&self.bodies).try_acquire_many_owned(data.len() as u32);
+            let more = more.map_err(|_| {
+                Refusal::unavailable(
+                    "too_many_bodies",
+                    "the gateway holds too many large requests",
+                )
+            })?;
+            match &mut room {
+                Some(room) => room.merge(more),
+                None => room = Some(more),
+            }
+            all.extend_from_slice(&data);
+        }
+        Ok((all.freeze(), room))
+    }
+}

@@ -1,0 +1,73 @@
+//! The gateway's word with the leader: its counts for the routes, one call at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_client::Client;
+use berth_host::service::{self, Watchdog};
+use berth_types::GatewayReport;
+use tokio::net::TcpListener;
+
+use crate::server::Gateway;
+
+/// Between two reports, and the same while a request waits.
+const EVERY: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(100));
+
+/// Serves until `end` and the last answer. `tell` gets what an operator should know.
+pub async fn run(
+    gateway: Arc<Gateway>,
+    listener: TcpListener,
+    (client, url): (&Client, &str),
+    end: impl Future<Output = ()>,
+    tell: impl Fn(&str),
+) {
+    let (id, mut serial) = (uuid::Uuid::now_v7().as_u64_pair().1, 0);
+    let mut next = |is_last| {
+        serial += 1;
+        GatewayReport {
+            gateway: id,
+            serial,
+            url: url.to_owned(),
+            is_last,
+            ..gateway.report()
+        }
+    };
+    let link = async {
+        let (mut watchdog, mut trouble) = (Watchdog::of_service_manager(), None);
+        loop {
+            let report = next(false);
+            let answer = client
+                .route(&report)
+                .await
+                .map(|routes| gateway.route(routes));
+            let now = answer.err().map(|error| error.to_string());
+            match (&trouble, &now) {
+                (None, Some(why)) => tell(&format!(
+                    "no leader answers, so requests go where they went: {why}"
+                )),
+                (Some(_), None) => tell("a leader answers"),
+                _ => {}
+            }
+            trouble = now;
+            watchdog.turned();
+            let holds = report.counts.iter().any(|counts| counts.held > 0);
+            let _ = tokio::time::timeout(
+                if holds { EVERY.1 } else { EVERY.0 },
+                gateway.urgent.notified(),
+            )
+            .await;
+        }
+    };
+    // Without a service manager there is nobody to tell.
+    let _ = service::ready("serving");
+    let end = async {
+        end.await;
+        service::stopping();
+    };
+    tokio::select! {
+        () = Arc::clone(&gateway).serve(listener, end) => {}
+        () = link => {}
+    }
+    // Otherwise the leader forgets it after a while.
+    let _ = tokio::time::timeout(EVERY.0, client.route(&next(true))).await;
+}

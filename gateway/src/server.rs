@@ -1,0 +1,158 @@
+//! Connections of clients.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::{Extension, Router};
+use berth_tls::PublicAcceptor;
+use berth_types::{GatewayReport, Routes};
+use hyper::header::HeaderValue;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, Semaphore, watch};
+
+use crate::door::ALL_BODIES_BYTES;
+use crate::pages::{self, Caller};
+use crate::replica::lock;
+use crate::table::Table;
+
+/// Further clients wait in the kernel's queue.
+const MOST_CONNECTIONS: usize = 30_000;
+/// Of all headers of a request.
+const MOST_HEADER_BYTES: usize = 64 << 10;
+/// For a handshake, and for the headers of the next request.
+const PATIENCE: Duration = Duration::from_secs(75);
+
+/// How a gateway is reached.
+pub struct Options {
+    /// Where it listens.
+    pub listen: SocketAddr,
+    /// What it shows its clients.
+    pub tls: Option<PublicAcceptor>,
+    /// Asks for keys on loopback, too.
+    pub keys: bool,
+}
+
+impl Options {
+    pub(crate) fn asks_for_keys(&self) -> bool {
+        self.keys || !self.listen.ip().is_loopback()
+    }
+}
+
+/// Passes requests on, by the routes that it was given last.
+pub struct Gateway {
+    pub(crate) options: Options,
+    pub(crate) table: Arc<Mutex<Table>>,
+    pub(crate) pages: Router,
+    pub(crate) bodies: Arc<Semaphore>,
+    /// A request waits for a replica.
+    pub(crate) urgent: Arc<Notify>,
+}
+
+impl Gateway {
+    /// One that knows no service yet.
+    pub fn new(options: Options) -> Arc<Self> {
+        let table = Arc::default();
+        Arc::new(Self {
+            options,
+            pages: pages::router(Arc::clone(&table)),
+            table,
+            bodies: Arc::new(Semaphore::new(ALL_BODIES_BYTES)),
+            urgent: Arc::default(),
+        })
+    }
+
+    /// Requests go there from now on; those that are open stay where they are.
+    pub fn route(&self, routes: Routes) {
+        lock(&self.table).update(routes, &self.urgent);
+    }
+
+    /// What it has counted since the last time, and the replicas that it holds.
+    pub fn report(&self) -> GatewayReport {
+        let mut report = GatewayReport::default();
+        lock(&self.table).report(&mut report);
+        report
+    }
+
+    /// Shows the metrics and targets of all users to whoever reaches this listener. Never ends.
+    pub async fn serve_pages(&self, listener: TcpListener) {
+        let _ = axum::serve(listener, self.pages.clone().layer(Extension(Caller(None)))).await;
+    }
+
+    /// Serves until `end`, and then until every open request is answered.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, end: impl Future<Output = ()>) {
+        let (room, ending) = (
+            Arc::new(Semaphore::new(MOST_CONNECTIONS)),
+            watch::Sender::new(false),
+        );
+        let accept = async {
+            while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
+                let Ok((stream, peer)) = listener.accept().await else {
+                    // Out of files, most likely.
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                };
+                let _ = stream.set_nodelay(true);
+                let (gateway, ending) = (Arc::clone(&self), ending.subscribe());
+                tokio::spawn(async move {
+                    match &gateway.options.tls {
+                        None => gateway.converse(stream, peer, ending).await,
+                        Some(tls) => {
+                            if let Ok(Ok(stream)) =
+                                Box::pin(tokio::time::timeout(PATIENCE, tls.accept(stream))).await
+                            {
+                                gateway.converse(Box::new(stream), peer, ending).await;
+                            }
+                        }
+                    }
+                    drop(permit);
+                });
+            }
+        };
+        tokio::select! {
+            () = accept => {}
+            () = end => {}
+        }
+        drop(listener);
+        ending.send_replace(true);
+        ending.closed().await;
+    }
+
+    async fn converse(
+        self: &Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        peer: SocketAddr,
+        mut ending: watch::Receiver<bool>,
+    ) {
+        let client = HeaderValue::from_str(&peer.ip().to_canonical().to_string())
+            .unwrap_or(HeaderValue::from_static(""));
+        let service = hyper::service::service_fn(|request| {
+            let answer = Arc::clone(self).answer(request, client.clone());
+            async move { Ok::<_, Infallible>(answer.await) }
+        });
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(PATIENCE)
+            .max_buf_size(MOST_HEADER_BYTES);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PATIENCE)
+            .max_header_list_size(MOST_HEADER_BYTES as u32);
+        let mut connection =
+            std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        // What goes wrong here is the client's to tell.
+        tokio::select! {
+            biased;
+            _ = connection.as_mut() => return,
+            _ = ending.changed() => connection.as_mut().graceful_shutdown(),
+        }
+        let _ = connection.await;
+    }
+}

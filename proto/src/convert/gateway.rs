@@ -1,0 +1,168 @@
+//! What gateways and the leader tell each other, and keys.
+
+use berth_types::api::{ApiError, Request, Response};
+use berth_types::gateway::{Answered, Counts, Endpoint, Route};
+use berth_types::{AccessKey, Epoch, GatewayReport, JobId, Routes, ServiceName};
+
+use super::response::unexpected;
+use super::{DecodeError, wire};
+use crate::v1;
+
+impl From<&Endpoint> for v1::Endpoint {
+    fn from(e: &Endpoint) -> Self {
+        Self {
+            job: e.job.0,
+            epoch: e.epoch.0,
+            address: e.address.clone(),
+            open: e.open,
+        }
+    }
+}
+
+fn endpoints(all: Vec<v1::Endpoint>) -> Vec<Endpoint> {
+    let endpoint = |e: v1::Endpoint| Endpoint {
+        job: JobId(e.job),
+        epoch: Epoch(e.epoch),
+        address: e.address,
+        open: e.open,
+    };
+    all.into_iter().map(endpoint).collect()
+}
+
+impl From<&AccessKey> for v1::AccessKey {
+    fn from(k: &AccessKey) -> Self {
+        Self {
+            user: k.user.clone(),
+            name: k.name.clone(),
+            sha256: k.sha256.clone(),
+            created_ms: k.created_ms,
+        }
+    }
+}
+
+impl From<v1::AccessKey> for AccessKey {
+    fn from(k: v1::AccessKey) -> Self {
+        Self {
+            user: k.user,
+            name: k.name,
+            sha256: k.sha256,
+            created_ms: k.created_ms,
+        }
+    }
+}
+
+impl From<&GatewayReport> for v1::GatewayReport {
+    fn from(r: &GatewayReport) -> Self {
+        let answered = |a: &Answered| v1::counts::Answered {
+            requests: a.requests,
+            late: a.late,
+            busy_us: a.busy_us,
+        };
+        let counts = |c: &Counts| v1::Counts {
+            user: c.service.user.clone(),
+            name: c.service.name.clone(),
+            requests: c.requests,
+            missed: c.missed,
+            held: c.held,
+            answered: c.answered.iter().map(answered).collect(),
+        };
+        Self {
+            gateway: r.gateway,
+            serial: r.serial,
+            url: r.url.clone(),
+            holds: wire(&r.holds),
+            counts: r.counts.iter().map(counts).collect(),
+            is_last: r.is_last,
+        }
+    }
+}
+
+impl TryFrom<v1::GatewayReport> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::GatewayReport) -> Result<Self, DecodeError> {
+        let answered = |a: v1::counts::Answered| Answered {
+            requests: a.requests,
+            late: a.late,
+            busy_us: a.busy_us,
+        };
+        let counts = |c: v1::Counts| Counts {
+            service: ServiceName {
+                user: c.user,
+                name: c.name,
+            },
+            requests: c.requests,
+            missed: c.missed,
+            held: c.held,
+            answered: c.answered.into_iter().map(answered).collect(),
+        };
+        Ok(Request::Route(Box::new(GatewayReport {
+            gateway: r.gateway,
+            serial: r.serial,
+            url: r.url,
+            holds: endpoints(r.holds),
+            counts: r.counts.into_iter().map(counts).collect(),
+            is_last: r.is_last,
+        })))
+    }
+}
+
+impl TryFrom<v1::ListServicesRequest> for Request {
+    type Error = DecodeError;
+
+    fn try_from(_: v1::ListServicesRequest) -> Result<Self, DecodeError> {
+        Ok(Request::ListServices)
+    }
+}
+
+impl TryFrom<Response> for v1::Routes {
+    type Error = ApiError;
+
+    fn try_from(response: Response) -> Result<Self, ApiError> {
+        let Response::Routes(all) = response else {
+            return Err(unexpected(response));
+        };
+        let route = |r: Route| v1::Route {
+            user: r.service.user,
+            name: r.service.name,
+            models: r.models,
+            within_ms: r.within_ms,
+            hold_ms: r.hold_ms,
+            endpoints: wire(&r.endpoints),
+        };
+        Ok(Self {
+            routes: all.routes.into_iter().map(route).collect(),
+            keys: wire(&all.keys),
+        })
+    }
+}
+
+impl From<v1::Routes> for Routes {
+    fn from(all: v1::Routes) -> Self {
+        let route = |r: v1::Route| Route {
+            service: ServiceName {
+                user: r.user,
+                name: r.name,
+            },
+            models: r.models,
+            within_ms: r.within_ms,
+            hold_ms: r.hold_ms,
+            endpoints: endpoints(r.endpoints),
+        };
+        Self {
+            routes: all.routes.into_iter().map(route).collect(),
+            keys: all.keys.into_iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl TryFrom<Response> for v1::ListKeysResponse {
+    type Error = ApiError;
+
+    fn try_from(response: Response) -> Result<Self, ApiError> {
+        match response {
+            Response::Keys(keys) => Ok(Self { keys: wire(&keys) }),
+            other => Err(unexpected(other)),
+        }
+    }
+}

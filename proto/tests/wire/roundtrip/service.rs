@@ -1,0 +1,119 @@
+//! Services, and what gateways and the leader tell each other.
+
+use berth_proto::v1;
+use berth_types::api::{Request, Response};
+use berth_types::gateway::{Answered, CROWDS, Counts, Endpoint, Route};
+use berth_types::service::Traffic;
+use berth_types::{
+    AccessKey, Check, CheckOrder, Epoch, GatewayReport, JobId, ReplicaState, ReplicaView, Routes,
+    ServiceName, ServiceSpec, ServiceView, TaskKey,
+};
+
+pub(super) fn spec() -> ServiceSpec {
+    ServiceSpec {
+        min_replicas: 0,
+        max_replicas: 8,
+        ready: Check::Http("/health".into()),
+        live: Some(Check::Grpc(String::new())),
+        start_timeout_ms: 1,
+        drain_ms: 0,
+        share_ppm: 999_000,
+        within_ms: 2,
+        in_place: true,
+    }
+}
+
+pub(super) fn view() -> ServiceView {
+    let replica = |state| ReplicaView {
+        job: JobId(4),
+        state,
+        address: "[::1]:8000".into(),
+        node: "n1".into(),
+        text: "GET /health: 503".into(),
+        open: 7,
+    };
+    ServiceView {
+        wanted: 2,
+        replicas: ReplicaState::ALL.map(replica).into(),
+        last_replica: Some(JobId(2)),
+        models: vec!["org/model".into()],
+        urls: vec!["http://127.0.0.1:1/services/ada/chat".into()],
+        traffic: Some(Traffic {
+            span_ms: 1,
+            requests: 2,
+            missed: 3,
+            held: 4,
+        }),
+    }
+}
+
+pub(super) fn orders(key: TaskKey) -> Vec<CheckOrder> {
+    let order = |ready| CheckOrder {
+        key,
+        port: 65_535,
+        ready,
+        live: Some(Check::Port),
+        was_ready: true,
+    };
+    [
+        Check::Port,
+        Check::Command(vec!["test".into(), "-e".into()]),
+    ]
+    .map(order)
+    .into()
+}
+
+#[test]
+fn reports_and_routes() {
+    let service = ServiceName {
+        user: "ada".into(),
+        name: "chat".into(),
+    };
+    let endpoint = Endpoint {
+        job: JobId(1),
+        epoch: Epoch(2),
+        address: "n1:80".into(),
+        open: 3,
+    };
+    let answered = vec![
+        Answered {
+            requests: 1,
+            late: 2,
+            busy_us: 3
+        };
+        CROWDS.len()
+    ];
+    let report = GatewayReport {
+        gateway: u64::MAX,
+        serial: 2,
+        url: "https://models".into(),
+        holds: vec![endpoint.clone()],
+        counts: vec![Counts {
+            service: service.clone(),
+            requests: 4,
+            missed: 5,
+            held: 6,
+            answered,
+        }],
+        is_last: true,
+    };
+    let read = Request::try_from(v1::GatewayReport::from(&report));
+    assert_eq!(read, Ok(Request::Route(report.into())));
+    let routes = Routes {
+        routes: vec![Route {
+            service,
+            models: vec!["m".into()],
+            within_ms: 1,
+            hold_ms: 2,
+            endpoints: vec![endpoint],
+        }],
+        keys: vec![AccessKey {
+            user: "ada".into(),
+            name: "laptop".into(),
+            sha256: "ab".repeat(32),
+            created_ms: 1,
+        }],
+    };
+    let wire = v1::Routes::try_from(Response::Routes(routes.clone())).unwrap();
+    assert_eq!(Routes::from(wire), routes);
+}

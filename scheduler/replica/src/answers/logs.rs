@@ -1,0 +1,83 @@
+//! Where the output of a task lies.
+
+use berth_state::{Job, State};
+use berth_types::api::{ApiError, ErrorKind, Response};
+use berth_types::{Epoch, NodeId, Rank};
+
+use super::not_found;
+
+/// Which node has the log files of a task.
+pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
+    let newest = job
+        .attempt
+        .as_ref()
+        .map(|a| a.epoch)
+        .or(job.past.last().map(|p| p.epoch));
+    let Some(epoch) = epoch.or(newest) else {
+        let (text, hint) = match &job.spec.array {
+            Some(array) => (
+                format!(
+                    "job {} is an array, and only its elements print something",
+                    job.id
+                ),
+                format!(
+                    "such as `berth logs {}_{}`",
+                    job.id,
+                    array.indices.at(0).unwrap_or(0)
+                ),
+            ),
+            None if job.service.is_some() => (
+                format!(
+                    "job {} is a service, and only its replicas print something",
+                    job.id
+                ),
+                format!("`berth job {}` lists them", job.id),
+            ),
+            None => (
+                format!("job {} has not started yet", job.id),
+                format!("`berth why {}` tells what it waits for", job.id),
+            ),
+        };
+        return Response::Error(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "NOT_STARTED",
+            text,
+            hint,
+        ));
+    };
+    let current = job.attempt.as_ref().filter(|a| a.epoch == epoch);
+    let nodes: Vec<NodeId> = match (current, job.past.iter().find(|p| p.epoch == epoch)) {
+        (Some(attempt), _) => attempt.tasks.iter().map(|t| t.placement.node).collect(),
+        (None, Some(past)) => past.nodes.clone(),
+        (None, None) => {
+            let text = format!("job {} has no attempt {epoch} on record", job.id);
+            return Response::Error(not_found(
+                "ATTEMPT_NOT_FOUND",
+                text,
+                "`berth job ID` lists its attempts",
+            ));
+        }
+    };
+    let Some(node) = nodes.get(rank.0 as usize).copied() else {
+        let text = format!(
+            "attempt {epoch} of job {} has {} ranks, from 0",
+            job.id,
+            nodes.len()
+        );
+        return Response::Error(not_found("RANK_NOT_FOUND", text, "choose a smaller rank"));
+    };
+    let copy = current.and(state.speculation(job.id, rank));
+    let replacement = copy.filter(|copy| copy.stake == berth_state::Stake::Alone);
+    let node = replacement.map_or(node, |copy| copy.task.placement.node);
+    let node_name = state
+        .nodes
+        .get(&node)
+        .map(|n| n.spec.name.clone())
+        .unwrap_or_default();
+    Response::Logs {
+        node,
+        node_name,
+        epoch,
+        live: current.is_some(),
+    }
+}

@@ -1,0 +1,325 @@
+//! From what gateways count to a number of replicas. What is learned on the way goes into the log as notes.
+
+use std::collections::VecDeque;
+
+use berth_codec::Layout;
+use berth_scaling::capacity::{Capacity, Measure};
+use berth_scaling::history::{DAYS, History};
+use berth_scaling::network::{Network, PREFIX};
+use berth_scaling::observer::Observer;
+use berth_scaling::scaler::{Decision, Margin, Scaler, Situation, Terms};
+use berth_scaling::{DAY, MINUTE, TICK_S};
+use berth_state::command::{Command, ServiceOrder};
+use berth_state::{Job, ServiceProgress, State};
+use berth_types::gateway::{CROWDS, Counts};
+use berth_types::service::Traffic;
+use berth_types::{JobId, PolicyMode, PolicyStage, ServiceName};
+use serde::{Deserialize, Serialize};
+
+use super::words;
+use crate::leader::Leader;
+
+const TICK_MS: u64 = TICK_S * 1_000;
+/// What a leader that dies can lose of a history.
+const NOTE_EVERY: u64 = 5 * MINUTE as u64;
+/// Ticks that [`Traffic`] sums up.
+const HOUR: usize = 60 * MINUTE;
+/// What stays of a measured capacity after a tick, which halves it in a day, and after an update.
+const KEPT: (f64, f64) = (0.999_92, 0.02);
+/// Waiting jobs that are looked at for one that wants GPUs.
+const MOST_WAITING: usize = 64;
+/// Subjects of notes.
+const REQUESTS: &str = "requests";
+const SCALERS: &str = "scalers";
+
+/// What was learned of a service beside its history.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Learnt {
+    /// Of the scaler.
+    pub margin: Margin,
+    /// Of a replica.
+    pub capacity: Capacity,
+    /// The version that it was measured on.
+    pub job: JobId,
+}
+
+/// The requests that the log has of a service.
+pub fn history_of(state: &State, name: &ServiceName) -> History {
+    History::read(
+        state
+            .notes
+            .about(&format!("{REQUESTS}/{name}"))
+            .map(|(_, day)| day),
+    )
+}
+
+/// What else it has.
+pub fn learnt_of(state: &State, name: &ServiceName) -> Learnt {
+    let subject = format!("{SCALERS}/{}", name.user);
+    let note = state
+        .notes
+        .about(&subject)
+        .find(|(key, _)| *key == name.name);
+    let learnt =
+        note.and_then(|(_, bytes)| berth_codec::from_slice::<Learnt>(Layout::Growing, bytes).ok());
+    learnt
+        .filter(|learnt| learnt.margin.0.is_finite())
+        .unwrap_or_default()
+}
+
+/// Of one service.
+pub(super) struct Load {
+    observer: Observer,
+    scaler: Scaler,
+    learnt: Learnt,
+    /// The artifact that decides, and its weights for this service.
+    weights: Option<(String, Network)>,
+    /// The tick that is being counted, since 1970.
+    tick: u64,
+    /// Requests and misses by tick, the newest first.
+    counts: VecDeque<(u64, u64)>,
+    /// When a first replica was asked for last.
+    woken_ms: u64,
+    pub(super) last: Option<(Decision, Terms, Measure)>,
+}
+
+impl Load {
+    fn new(state: &State, name: &ServiceName, now_ms: u64) -> Self {
+        let (learnt, mut scaler) = (learnt_of(state, name), Scaler::default());
+        scaler.margin = learnt.margin;
+        Self {
+            observer: Observer::new(history_of(state, name)),
+            scaler,
+            learnt,
+            weights: None,
+            tick: now_ms / TICK_MS,
+            counts: VecDeque::from([(0, 0)]),
+            woken_ms: 0,
+            last: None,
+        }
+    }
+
+    pub(super) fn traffic(&self, held: u32) -> Traffic {
+        Traffic {
+            span_ms: self.counts.len() as u64 * TICK_MS,
+            requests: self.counts.iter().map(|counts| counts.0).sum(),
+            missed: self.counts.iter().map(|counts| counts.1).sum(),
+            held,
+        }
+    }
+
+    pub(super) fn minutes(&self) -> usize {
+        self.observer.history().counts().len()
+    }
+
+    /// By the same rollout as the policy for jobs.
+    fn choose_weights(&mut self, state: &State, job: &Job, name: &ServiceName) {
+        let decides = |stage: &&PolicyStage| match &stage.mode {
+            PolicyMode::Canary(canary) => canary.covers(job.id, &job.spec.queue),
+            mode => mode.decides(),
+        };
+        let trial = state.rollout.trial.iter().map(|trial| &trial.stage);
+        let version = trial
+            .chain([&state.rollout.stage])
+            .find(decides)
+            .map(|stage| &stage.artifact);
+        if version != self.weights.as_ref().map(|(version, _)| version) {
+            self.weights = version.map(|version| {
+                let artifact = state.rollout.artifact(version);
+                let own = artifact
+                    .and_then(|artifact| Network::read(&artifact.file, &format!("{PREFIX}{name}")));
+                (version.clone(), own.unwrap_or_else(Network::shipped))
+            });
+        }
+    }
+
+    fn notes(&mut self, name: &ServiceName) -> Vec<(String, Vec<u8>)> {
+        let history = self.observer.history();
+        let days = [2 * NOTE_EVERY / MINUTE as u64, 1]
+            .map(|back| history.end().saturating_sub(back) / DAY as u64);
+        let day = |day: u64| {
+            (
+                format!("{REQUESTS}/{name}/{}", day % DAYS as u64),
+                history.write_day(day),
+            )
+        };
+        self.learnt.margin = self.scaler.margin;
+        let learnt = (
+            format!("{SCALERS}/{name}"),
+            berth_codec::to_vec(Layout::Growing, &self.learnt),
+        );
+        std::collections::BTreeSet::from(days)
+            .into_iter()
+            .map(day)
+            .chain([learnt])
+            .collect()
+    }
+}
+
+impl Leader<'_> {
+    /// A service without replicas gets one as soon as a request waits.
+    pub(super) fn count(&mut self, counts: &Counts) {
+        let (name, now_ms) = (&counts.service, self.now_ms);
+        let Some((job, service)) = self.state.versions(name).pop() else {
+            return;
+        };
+        let load = self.services.loads.entry(name.clone());
+        let load = load.or_insert_with(|| Load::new(self.state, name, now_ms));
+        if let Some((requests, missed)) = load.counts.front_mut() {
+            (*requests, *missed) = (
+                *requests + u64::from(counts.requests),
+                *missed + u64::from(counts.missed),
+            );
+        }
+        for (size, one) in CROWDS.into_iter().zip(&counts.answered) {
+            (load.learnt.capacity).take(size, one.requests, one.late, one.busy_us as f64 / 1e6);
+        }
+        if counts.held > 0 && service.wanted == 0 && now_ms.abs_diff(load.woken_ms) >= 1_000 {
+            load.woken_ms = now_ms;
+            self.set_replicas(job.id, 1, "a request waits".to_owned());
+        }
+    }
+
+    fn set_replicas(&mut self, job: JobId, wanted: u32, because: String) {
+        let order = ServiceOrder::SetReplicas {
+            job,
+            wanted,
+            because,
+        };
+        self.proposals.push(Command::Serve(order), None);
+    }
+
+    pub(super) fn scale_services(&mut self) {
+        let (state, now_ms) = (self.state, self.now_ms);
+        // A fit takes some milliseconds, so services do not all have their turn at once.
+        let mut turns = 32;
+        for name in state.served.keys() {
+            let load = self.services.loads.get(name);
+            if load.is_some_and(|load| load.tick == now_ms / TICK_MS) || turns == 0 {
+                continue;
+            }
+            turns -= 1;
+            let mut load = (self.services.loads.remove(name))
+                .unwrap_or_else(|| Load::new(state, name, now_ms));
+            let tick = std::mem::replace(&mut load.tick, now_ms / TICK_MS);
+            if tick != load.tick
+                && self
+                    .services
+                    .gateways
+                    .count_since(self.clock.steady_ms.saturating_sub(TICK_MS))
+            {
+                self.end_tick(name, &mut load, tick);
+            }
+            self.services.loads.insert(name.clone(), load);
+        }
+    }
+
+    fn end_tick(&mut self, name: &ServiceName, load: &mut Load, tick: u64) {
+        let versions = self.state.versions(name);
+        let Some((job, service, spec)) =
+            (versions.last()).and_then(|(job, own)| Some((job, own, job.spec.service.as_ref()?)))
+        else {
+            return;
+        };
+        let (requests, missed) = load.counts.front().copied().unwrap_or_default();
+        load.counts.push_front((0, 0));
+        load.counts.truncate(HOUR);
+        let start_ms = versions.iter().rev().find_map(|(_, own)| own.start_ms);
+        let start_s = start_ms.unwrap_or(120_000).max(1_000) as f64 / 1_000.0;
+        let sight = load.observer.count(tick, requests as f32, start_s);
+        let is_updated =
+            service.is_proven() && std::mem::replace(&mut load.learnt.job, job.id) != job.id;
+        load.learnt
+            .capacity
+            .fade(if is_updated { KEPT.1 } else { KEPT.0 });
+        load.choose_weights(self.state, job, name);
+        let (ready, open, gpu_busy) = self.replicas_at_work(versions.iter().map(|(_, own)| *own));
+        let measure = load.learnt.capacity.measure(gpu_busy).unwrap_or(Measure {
+            each: f64::MAX,
+            at_once: f64::MAX,
+            late_alone: 0.0,
+        });
+        let terms = Terms {
+            least: spec.min_replicas,
+            most: spec.max_replicas,
+            budget: spec.budget(),
+            each: measure.each.min(1e12),
+            start_s,
+        };
+        let room = f64::from(ready) * measure.at_once.min(1e12);
+        let now = Situation {
+            ready,
+            wanted: service.wanted,
+            queue: f64::from(self.services.gateways.held(name)) + (f64::from(open) - room).max(0.0),
+            in_use: (f64::from(open) / measure.at_once).ceil() as u32,
+            requests: requests as f64,
+            missed: (missed as f64 - measure.late_alone * requests as f64).max(0.0),
+            busy: (requests as f64 * MINUTE as f64 / terms.each / f64::from(ready.max(1))).min(1.0),
+            worth: f64::from(u8::from(self.jobs_wait_for_gpus())),
+        };
+        let network = load.weights.as_ref().map(|(_, network)| network);
+        let decision = load.scaler.decide(network, &terms, &sight, &now);
+        load.last = Some((decision, terms, measure));
+        // The first replica has yet to show that it works.
+        if decision.replicas != service.wanted
+            && (start_ms.is_some() || decision.replicas > service.wanted)
+        {
+            self.set_replicas(job.id, decision.replicas, words::because(&decision, &terms));
+        }
+        if (tick + job.id.0).is_multiple_of(NOTE_EVERY) {
+            self.proposals
+                .push(Command::RecordNotes(load.notes(name)), None);
+        }
+    }
+
+    /// Ready replicas, the requests that are open at them, and how busy their GPUs are.
+    fn replicas_at_work<'s>(
+        &self,
+        versions: impl Iterator<Item = &'s ServiceProgress>,
+    ) -> (u32, u32, Option<f64>) {
+        let (mut ready, mut open, mut percents) = (0, 0u32, Vec::new());
+        for service in versions {
+            for replica in self
+                .state
+                .replicas_of(service)
+                .filter(|replica| replica.serves())
+            {
+                (ready, open) = (
+                    ready + 1,
+                    open.saturating_add(self.services.gateways.open(replica.id)),
+                );
+                for place in replica
+                    .attempt
+                    .iter()
+                    .flat_map(|own| &own.tasks)
+                    .map(|task| &task.placement)
+                {
+                    let digests = self
+                        .agents
+                        .telemetry()
+                        .get(&place.node)
+                        .into_iter()
+                        .flat_map(|all| all.iter());
+                    let own = digests
+                        .filter(|digest| place.gpus.iter().any(|share| share.gpu == digest.gpu));
+                    percents.extend(
+                        own.filter_map(|digest| digest.util_pct)
+                            .map(|percent| percent.min(100)),
+                    );
+                }
+            }
+        }
+        let sum: u64 = percents.iter().sum();
+        (
+            ready,
+            open,
+            (!percents.is_empty()).then(|| sum as f64 / 100.0 / percents.len() as f64),
+        )
+    }
+
+    fn jobs_wait_for_gpus(&self) -> bool {
+        let waiting = self.state.pending.iter().take(MOST_WAITING);
+        let mut waiting = waiting.filter_map(|key| self.state.job(key.job));
+        waiting.any(|job| job.replica.is_none() && job.spec.min_milligpu() > 0)
+    }
+}

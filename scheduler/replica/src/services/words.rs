@@ -1,0 +1,68 @@
+//! A number of replicas, explained.
+
+use berth_scaling::forecast::LEAST_MINUTES;
+use berth_scaling::scaler::{Basis, Decision, Terms};
+use berth_types::ServiceSpec;
+use berth_types::service::Traffic;
+use berth_types::units::duration;
+
+use super::load::Load;
+
+pub(super) fn because(decision: &Decision, terms: &Terms) -> String {
+    let Decision { load, expected, .. } = decision;
+    let start = duration((terms.start_s * 1_000.0) as u64);
+    let seen = match decision.basis {
+        Basis::Idle => return "no request has come for a while, and none is expected".to_owned(),
+        Basis::Learned => {
+            format!("{expected:.1} are forecast for when a new one is ready, in {start}")
+        }
+        Basis::Rule | Basis::NoHistory | Basis::Guard => format!("{expected:.1} at the last peak"),
+    };
+    format!("its requests keep {load:.1} replicas busy, and {seen}")
+}
+
+pub(super) fn evidence(load: &Load, spec: &ServiceSpec, traffic: Traffic) -> Vec<String> {
+    let Traffic {
+        requests,
+        missed,
+        held,
+        ..
+    } = traffic;
+    let (span, target) = (duration(traffic.span_ms), spec.target_text());
+    let mut lines = vec![format!(
+        "{requests} requests in the last {span}, of which {missed} missed the target of {target}; {held} wait now"
+    )];
+    let Some((decision, terms, measure)) = &load.last else {
+        return lines;
+    };
+    lines.push(because(decision, terms));
+    lines.push(match measure.each < f64::MAX {
+        true => format!(
+            "a replica serves about {:.0} requests a minute, {:.0} at once",
+            measure.each, measure.at_once
+        ),
+        false => "no request was answered yet, so what a replica can serve is not known".to_owned(),
+    });
+    if measure.late_alone > terms.budget {
+        let percent = 100.0 * measure.late_alone;
+        lines.push(format!("{percent:.0}% are late even at a replica that has nothing else to do: more replicas cannot meet the target"));
+    }
+    let who = match decision.basis {
+        Basis::Idle => return lines,
+        Basis::Learned => "the learned policy".to_owned(),
+        Basis::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
+        Basis::Guard => {
+            "too much was missed for too long, so for an hour the reactive rule".to_owned()
+        }
+        Basis::NoHistory => format!(
+            "with {} of the {LEAST_MINUTES} minutes that a forecast needs, the reactive rule",
+            load.minutes()
+        ),
+    };
+    let (grow, keep) = (decision.band.0.max(1), decision.band.1.max(1));
+    lines.push(format!(
+        "{who} wants at least {grow} and keeps up to {keep}; `replicas` is {}",
+        spec.replicas_text()
+    ));
+    lines
+}

@@ -1,0 +1,192 @@
+//! The life of one replica: it gets ready, fails, and is started again for as long as its service wants it.
+
+use std::sync::Arc;
+
+use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, Outcome, Readiness};
+
+use crate::apply::MAX_UNFINISHED;
+use crate::apply::Rejection;
+use crate::apply::transition::{Transition, short};
+use crate::{Job, ReplicaOf, replica_spec};
+
+/// After a run of this length, a failure is a first one again.
+const STEADY_MS: u64 = 600_000;
+const LONGEST_PAUSE_MS: u64 = 300_000;
+
+/// Before a replica that has failed starts again: nothing at first, then doubling.
+pub(in crate::apply) fn pause_ms(job: &mut Job) -> u64 {
+    let last = job.past.last();
+    let was_steady =
+        last.is_some_and(|past| past.ended_ms.saturating_sub(past.started_ms) >= STEADY_MS);
+    let was_ready = job.replica.as_ref().is_some_and(|of| of.was_ready);
+    let before = if was_steady && was_ready {
+        0
+    } else {
+        job.short_runs
+    };
+    (job.short_runs, job.restarts) = (before.saturating_add(1), job.restarts.saturating_add(1));
+    let times = before
+        .checked_sub(1)
+        .map_or(0, |doublings| 1 << doublings.min(20));
+    let backoff_ms = job.spec.restart.backoff_ms;
+    backoff_ms
+        .saturating_mul(times)
+        .min(LONGEST_PAUSE_MS.max(backoff_ms))
+}
+
+impl Transition<'_> {
+    pub(super) fn add_replicas(&mut self, id: JobId, count: usize) {
+        let Some(service) = self.state.job(id).cloned() else {
+            return;
+        };
+        let spec = replica_spec(&service.spec);
+        for _ in 0..count.min(MAX_UNFINISHED.saturating_sub(self.state.jobs.len())) {
+            let mut job = Job::new(JobId(self.state.next_job), Arc::clone(&spec), self.now());
+            self.state.next_job = self.state.next_job.saturating_add(1);
+            job.not_before_ms = service.not_before_ms;
+            job.replica = Some(Box::new(ReplicaOf {
+                service: id,
+                ..ReplicaOf::default()
+            }));
+            let replica = job.id;
+            self.state.derive_order(&job);
+            self.state.jobs.insert(replica, Arc::new(job));
+            self.state.join_pending(replica);
+            if let Some(own) = self.state.job_mut(id).and_then(|job| job.service.as_mut()) {
+                own.replicas.insert(replica);
+                own.last_replica = own
+                    .last_replica
+                    .filter(|_| own.failures > 0)
+                    .or(Some(replica));
+            }
+            self.job_event(
+                "job.submitted",
+                replica,
+                &format!("is a new replica of service {id}"),
+            );
+        }
+    }
+
+    pub(super) fn record_readiness(
+        &mut self,
+        id: JobId,
+        epoch: Epoch,
+        readiness: &Readiness,
+    ) -> Result<(), Rejection> {
+        let job = Arc::clone(self.known_job(id)?);
+        let attempt = job
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.epoch == epoch);
+        let attempt = attempt.ok_or(Rejection::StaleEpoch { job: id, epoch })?;
+        let before = job.replica.as_ref().ok_or(Rejection::NoService(id))?;
+        if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+            return Ok(());
+        }
+        let unready = match readiness {
+            Readiness::Ready(_) => None,
+            Readiness::NotReady(why) | Readiness::Dead(why) => Some(short(why)),
+        };
+        if let Some(of) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
+            of.was_ready |= unready.is_none();
+            of.unready.clone_from(&unready);
+        }
+        self.look_at_service(id);
+        let passed = before.was_ready && before.unready.is_none();
+        match (readiness, unready) {
+            (Readiness::Ready(models), _) if !passed => {
+                let took_ms = self.now().saturating_sub(attempt.started_ms);
+                self.got_ready(
+                    before.service,
+                    (!before.was_ready).then_some(took_ms),
+                    models,
+                );
+                self.job_event("replica.ready", id, "is ready");
+            }
+            (Readiness::NotReady(_), Some(why)) if passed => {
+                self.job_event("replica.not_ready", id, &format!("gets no requests: {why}"));
+            }
+            (Readiness::Dead(_), Some(reason)) => {
+                self.job_event("job.hung", id, &format!("is stopped: {reason}"));
+                self.stop(id, AttemptEnd::Hung { reason });
+                self.review(id);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn got_ready(&mut self, id: JobId, took_ms: Option<u64>, models: &[String]) {
+        let now = self.now();
+        let Some(service) = self.service_mut(id) else {
+            return;
+        };
+        let was_proven = service.is_proven();
+        if let Some(took_ms) = took_ms {
+            service.start_ms = Some(
+                service
+                    .start_ms
+                    .map_or(took_ms, |ms| ms - ms / 4 + took_ms / 4),
+            );
+        }
+        (service.failures, service.failure) = (0, String::new());
+        if !models.is_empty() {
+            let sound = models.iter().filter(|model| model.len() <= MAX_MODEL_BYTES);
+            service.models = sound.take(MAX_MODELS).cloned().collect();
+        }
+        if let Some(job) = self.state.job_mut(id).filter(|_| !was_proven) {
+            job.first_started_ms = Some(now);
+            self.ended.push(id);
+            self.job_event("service.ready", id, "serves");
+        }
+    }
+
+    /// An attempt is over. One that has failed before it was ready counts against its service.
+    pub(in crate::apply) fn replica_stopped(&mut self, id: JobId, end: &AttemptEnd, why: &str) {
+        let Some(of) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
+            return;
+        };
+        let failures = match end {
+            _ if of.was_ready => 0,
+            AttemptEnd::Completed | AttemptEnd::Failed { .. } => 1,
+            // It has had all the time that a start gets.
+            AttemptEnd::Hung { .. } => u32::MAX,
+            _ => 0,
+        };
+        self.count_failures(of.service, id, failures, why);
+    }
+
+    fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, why: &str) {
+        if let Some(service) = self.service_mut(service).filter(|_| failures > 0) {
+            service.failures = service.failures.saturating_add(failures);
+            service.failure = short(&format!("replica {replica}: {why}"));
+            service.last_replica = Some(replica);
+        }
+    }
+
+    /// A job is about to leave the state.
+    pub(in crate::apply) fn leave_service(&mut self, id: JobId, outcome: Outcome, why: &str) {
+        if self.state.served.is_empty() {
+            return;
+        }
+        self.look_at_service(id);
+        let Some(of) = self.state.job(id).and_then(|job| job.replica.as_deref()) else {
+            return;
+        };
+        let service = of.service;
+        self.count_failures(
+            service,
+            id,
+            if outcome == Outcome::Cancelled {
+                0
+            } else {
+                u32::MAX
+            },
+            why,
+        );
+        if let Some(service) = self.service_mut(service) {
+            service.replicas.remove(&id);
+        }
+    }
+}

@@ -1,0 +1,430 @@
+//! Requests over time, as people export them: a time and a count in each row, counts alone, or a row for each request.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use berth_scaling::TICK_S;
+
+use super::date::unix_seconds;
+use crate::input::{InputError, Place, Source};
+
+const MOST_BYTES: u64 = 512 << 20;
+const MOST_DAYS: f64 = 400.0;
+const LEAST_S: f64 = 3_600.0;
+/// Lines that may come before the figures.
+const MOST_HEAD: usize = 20;
+const TIMES: [&str; 8] = [
+    "time", "date", "start", "second", "minute", "stamp", "when", "epoch",
+];
+const COUNTS: [&str; 11] = [
+    "requests",
+    "count",
+    "rate",
+    "rps",
+    "qps",
+    "rpm",
+    "invocation",
+    "value",
+    "hits",
+    "sum",
+    "load",
+];
+const MISSING: [&str; 7] = ["", "nan", "null", "na", "n/a", "-", "undefined"];
+
+/// Counts of equal spans of time.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Series {
+    /// Oldest first.
+    pub counts: Vec<f64>,
+    /// Of each.
+    pub step_s: f64,
+    /// What was assumed.
+    pub notes: Vec<String>,
+}
+
+fn cells(line: &str, between: u8) -> Vec<String> {
+    let cell = |cell: &str| cell.trim().to_owned();
+    if !line.contains('"') {
+        return line.split(char::from(between)).map(cell).collect();
+    }
+    let mut reader = csv::ReaderBuilder::new()
+        .has_headers(false)
+        .delimiter(between)
+        .from_reader(line.as_bytes());
+    let record = reader
+        .records()
+        .next()
+        .and_then(Result::ok)
+        .unwrap_or_default();
+    record.iter().map(cell).collect()
+}
+
+/// With a comma for decimals, or between thousands.
+fn number(text: &str) -> Option<f64> {
+    text.parse()
+        .ok()
+        .or_else(|| {
+            let text = text.replace([' ', '\u{a0}', '\u{202f}', '\'', '_'], "");
+            let (comma, point) = (text.rfind(','), text.rfind('.'));
+            let in_threes =
+                text.split(',').skip(1).all(|digits| digits.len() == 3) && !text.starts_with("0,");
+            match comma > point && (point.is_some() || !in_threes) {
+                true => text.replace('.', "").replace(',', ".").parse().ok(),
+                false => text.replace(',', "").parse().ok(),
+            }
+        })
+        .filter(|value: &f64| value.is_finite())
+}
+
+fn seconds(text: &str) -> Option<f64> {
+    let text = text.trim_end_matches(" UTC");
+    let since_1970 = |value: f64| {
+        [1e9, 1e6, 1e3]
+            .into_iter()
+            .find(|unit| value > 1e8 * unit)
+            .map_or(value, |unit| value / unit)
+    };
+    number(text)
+        .map(since_1970)
+        .or_else(|| Some(unix_seconds(text)? as f64))
+}
+
+/// Which cells say what.
+struct Layout {
+    between: u8,
+    time: Option<usize>,
+    /// Seconds of a unit of `time`.
+    unit_s: f64,
+    /// Each row is one request if there is none.
+    count: Option<usize>,
+    /// Index of the first line with figures.
+    first: usize,
+}
+
+impl Layout {
+    fn of(lines: &[&str], wanted: Option<&str>, file: &Arc<str>) -> Result<Self, InputError> {
+        let middle = lines
+            .iter()
+            .skip(lines.len() / 2)
+            .find(|line| line.contains(|c: char| c.is_ascii_digit()));
+        let between = b"\t;|,"
+            .iter()
+            .copied()
+            .find(|between| middle.is_some_and(|line| cells(line, *between).len() > 1));
+        let between = between.unwrap_or(
+            if middle
+                .is_some_and(|line| cells(line, b' ').iter().all(|cell| number(cell).is_some()))
+            {
+                b' '
+            } else {
+                b','
+            },
+        );
+        let width = middle.map_or(0, |line| cells(line, between).len());
+        let has_figures = |line: &&str| {
+            let cells = cells(line, between);
+            cells.len() == width && cells.iter().any(|cell| seconds(cell).is_some())
+        };
+        let Some(first) = lines.iter().take(MOST_HEAD).position(has_figures) else {
+            return Err(Place::file(file).error(
+                "no rows of figures",
+                "a row has a time and a number of requests, such as `60,141`",
+            ));
+        };
+        let head = lines[..first]
+            .iter()
+            .rev()
+            .map(|line| cells(&line.to_lowercase(), between));
+        let mut head =
+            head.filter(|names| names.len() == width && names.iter().any(|name| !name.is_empty()));
+        let (names, row) = (
+            head.next().unwrap_or_default(),
+            cells(lines[first], between),
+        );
+        let named = |words: &[&str], other: Option<usize>| {
+            let find = |word: &&str| {
+                (0..names.len()).find(|at| names[*at].contains(word) && Some(*at) != other)
+            };
+            words.iter().find_map(find)
+        };
+        let filled = Vec::from_iter((0..width).filter(|at| {
+            !row[*at].is_empty() || names.get(*at).is_some_and(|name| !name.is_empty())
+        }));
+        let dated = row.iter().position(|cell| unix_seconds(cell).is_some());
+        let is_count = |at: &usize| named(&COUNTS, None) == Some(*at);
+        let time = dated.or(named(&TIMES, None).filter(|at| !is_count(at)));
+        let time = time.or(filled
+            .iter()
+            .copied()
+            .find(|at| filled.len() > 1 && !is_count(at)));
+        let others = Vec::from_iter(filled.into_iter().filter(|at| Some(*at) != time));
+        let count = match wanted {
+            Some(wanted) => Some(
+                names
+                    .iter()
+                    .position(|name| *name == wanted.to_lowercase())
+                    .ok_or_else(|| {
+                        Place::file(file).column(wanted).error(
+                            "this column is missing",
+                            format!("the file has: {}", names.join(", ")),
+                        )
+                    })?,
+            ),
+            None => named(&COUNTS, time).or(others.first().copied().filter(|_| others.len() == 1)),
+        };
+        let name = time
+            .filter(|_| dated.is_none())
+            .and_then(|at| names.get(at))
+            .map_or("", String::as_str);
+        let unit_s = [("min", 60.0), ("hour", 3_600.0)]
+            .into_iter()
+            .find(|(unit, _)| name.contains(unit));
+        let unit_s = unit_s.map_or(1.0, |(_, seconds)| seconds);
+        Ok(Self {
+            between,
+            time,
+            unit_s,
+            count,
+            first,
+        })
+    }
+
+    /// Times and counts, and how many rows had none.
+    fn rows(
+        &self,
+        lines: &[&str],
+        step_s: f64,
+        file: &Arc<str>,
+    ) -> Result<(Vec<(f64, f64)>, usize), InputError> {
+        let (mut rows, mut empty) = (Vec::new(), 0);
+        for (line, text) in (1..).zip(lines).skip(self.first) {
+            let cells = cells(text, self.between);
+            if cells.iter().all(String::is_empty) || text.starts_with('#') {
+                continue;
+            }
+            let cell = |at: usize| cells.get(at).map_or("", String::as_str);
+            let wrong = |at: usize, what: &str, hint: &str| {
+                let shown = String::from_iter(cell(at).chars().take(40));
+                Place::line(file, line).error(format!("`{shown}` is no {what}"), hint)
+            };
+            let at_s = match self.time {
+                Some(at) => {
+                    self.unit_s
+                        * seconds(cell(at)).ok_or_else(|| {
+                            wrong(
+                                at,
+                                "time",
+                                "give seconds, or a date such as 2026-03-01 14:05",
+                            )
+                        })?
+                }
+                None => rows.len() as f64 * step_s,
+            };
+            let count = match self.count {
+                Some(at) if MISSING.contains(&&*cell(at).to_lowercase()) => {
+                    empty += 1;
+                    0.0
+                }
+                Some(at) => (number(cell(at)).filter(|count| (0.0..1e15).contains(count)))
+                    .ok_or_else(|| {
+                        wrong(
+                            at,
+                            "number of requests",
+                            "give a number from 0 on, or name another column with --column",
+                        )
+                    })?,
+                None => 1.0,
+            };
+            rows.push((at_s, count));
+        }
+        Ok((rows, empty))
+    }
+}
+
+/// Reads a file. `step_s` is for one without times.
+///
+/// # Errors
+/// If it has no requests, or too short or too long a time.
+pub fn load(path: &Path, column: Option<&str>, step_s: f64) -> Result<Series, InputError> {
+    let source = Source::open(path)?;
+    let file = Arc::clone(source.name());
+    read(&source.text(MOST_BYTES)?, &file, column, step_s)
+}
+
+fn read(
+    text: &str,
+    file: &Arc<str>,
+    column: Option<&str>,
+    step_s: f64,
+) -> Result<Series, InputError> {
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let lines = Vec::from_iter(text.split(['\n', '\r']));
+    let layout = Layout::of(&lines, column, file)?;
+    let (mut rows, empty) = layout.rows(&lines, step_s, file)?;
+    rows.sort_by(|one, other| one.0.total_cmp(&other.0));
+    let refuse = |what: String, hint: &str| Err(Place::file(file).error(what, hint));
+    let mut steps = Vec::from_iter(
+        rows.windows(2)
+            .map(|two| two[1].0 - two[0].0)
+            .filter(|step| *step > 0.0),
+    );
+    steps.sort_by(f64::total_cmp);
+    let (first_s, usual_s) = (
+        rows.first().map_or(0.0, |row| row.0),
+        steps.get(steps.len() / 4).copied().unwrap_or(1.0),
+    );
+    let is_even = steps.len() + 1 == rows.len() && steps.first() == steps.last();
+    let mut notes = Vec::new();
+    let step_s = match (layout.time, layout.count) {
+        (_, None) if is_even => {
+            return refuse(
+                "it is not clear which column has the requests".into(),
+                "name it with --column",
+            );
+        }
+        (_, None) => {
+            notes.push(
+                "no column has counts, so each row is one request; --column names one".to_owned(),
+            );
+            TICK_S as f64
+        }
+        (None, _) => {
+            notes.push(format!(
+                "the file has no times, so each row is {step_s} s; --step says otherwise"
+            ));
+            step_s
+        }
+        _ => usual_s.round().max(1.0),
+    };
+    let span_s = rows.last().map_or(0.0, |row| row.0 - first_s) + step_s;
+    if !(LEAST_S..=MOST_DAYS * 86_400.0).contains(&span_s) {
+        let what = format!(
+            "its times span {}",
+            berth_types::units::duration((span_s * 1e3) as u64)
+        );
+        return refuse(
+            what,
+            &format!("give from an hour to {MOST_DAYS} days, with times in seconds or as dates"),
+        );
+    }
+    if layout.count.is_some()
+        && rows.windows(2).all(|two| two[0].1 <= two[1].1)
+        && rows.first().map(|row| row.1) != rows.last().map(|row| row.1)
+    {
+        return refuse(
+            "its counts only grow, as a counter's do".into(),
+            "export the increase of each step instead",
+        );
+    }
+    let mut counts = vec![0.0; (span_s / step_s).round() as usize];
+    let (mut seen, last) = (vec![false; counts.len()], counts.len() - 1);
+    for (at_s, count) in &rows {
+        let at = (((at_s - first_s) / step_s).round() as usize).min(last);
+        (counts[at], seen[at]) = (counts[at] + count, true);
+    }
+    let filled = seen.iter().filter(|seen| **seen).count();
+    if layout.count.is_some() {
+        let gaps = counts.len() - filled + empty;
+        notes.extend((gaps > 0).then(|| {
+            format!("{gaps} steps of {step_s} s have no figure, and count as without requests")
+        }));
+        notes.extend((rows.len() > filled).then(|| {
+            format!(
+                "{} rows share their step of {step_s} s with another, and are added to it",
+                rows.len() - filled
+            )
+        }));
+    }
+    match counts[counts.len() / 2..].iter().any(|count| *count > 0.0) {
+        true => Ok(Series {
+            counts,
+            step_s,
+            notes,
+        }),
+        false => refuse(
+            "no request comes in its second half, which is what is judged".into(),
+            "cut off the end, or name another column with --column",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(head: &str, row: impl Fn(u64, u64) -> String) -> Result<Series, InputError> {
+        let rows = (0..120).map(|minute| row(minute, 1_000 + minute * 7 % 11));
+        read(
+            &(head.to_owned() + &String::from_iter(rows)),
+            &"f".into(),
+            None,
+            60.0,
+        )
+    }
+
+    #[test]
+    fn the_same_requests_are_read_however_they_were_saved() {
+        let clean = of("start_s,requests\n", |m, n| format!("{},{n}\n", 60 * m)).unwrap();
+        assert_eq!(
+            (
+                clean.counts.len(),
+                clean.step_s,
+                clean.counts[1],
+                clean.notes.len()
+            ),
+            (120, 60.0, 1_007.0, 0)
+        );
+        for other in [
+            of("", |m, n| format!("{}\t{n}\r\n\r\n", 60 * m)),
+            of("\u{feff}Requests of chat\n\nREQUESTS;Time\n", |m, n| {
+                format!("{n},0;01.03.2026 {:02}:{:02}\n;\n", m / 60, m % 60)
+            }),
+            of("\"Time\",\"sum(increase(x[1m]))\"\n", |m, n| {
+                format!(
+                    "{},\"1,{:03}\"\r",
+                    1_772_000_000_000 + 60_000 * m,
+                    n - 1_000
+                )
+            }),
+            of("minute,region,count\n", |m, n| format!("{m},eu,{n}\n")),
+            of("requests\n", |_, n| format!("{n}\n")),
+        ] {
+            let other = other.unwrap();
+            assert_eq!((other.counts, other.step_s), (clean.counts.clone(), 60.0));
+        }
+        let log = of("TIMESTAMP,ContextTokens,GeneratedTokens\n", |m, n| {
+            format!(
+                "2023-11-16 {:02}:{:02}:{:02}.97,4,1\n",
+                m / 60,
+                m % 60,
+                n % 60
+            )
+        })
+        .unwrap();
+        assert_eq!((log.counts.iter().sum::<f64>(), log.step_s), (120.0, 10.0));
+    }
+
+    #[test]
+    fn what_cannot_be_meant_is_refused_with_its_cause() {
+        for (read, cause) in [
+            (
+                of("t,a,b\n", |m, n| format!("{},{n},1\n", 60 * m)),
+                "which column",
+            ),
+            (of("t,n\n", |m, _| format!("{},{m}\n", 60 * m)), "only grow"),
+            (of("t,n\n", |m, n| format!("{m},{n}\n")), "span"),
+            (
+                of("t,n\n", |m, n| format!("{},-{n}\n", 60 * m)),
+                "no number of requests",
+            ),
+            (
+                of("t,n\n", |m, n| format!("3/1/2026 1:{m},{n}\n")),
+                "no time",
+            ),
+            (of("", |_, _| "words\n".to_owned()), "no rows"),
+        ] {
+            let error = read.unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

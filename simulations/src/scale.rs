@@ -1,0 +1,142 @@
+//! `berth-sim scale`: scalers side by side on a service's requests.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use berth_scaling::network::Network;
+use berth_scaling::twin::compare::{SCALERS, outcome};
+use berth_scaling::twin::load::{Load, spread};
+use berth_scaling::{DAY, MINUTE};
+use clap::Args;
+use serde_json::{Map, json};
+
+use crate::load::requests;
+use crate::output::{self, Bar, INTERRUPTED, Interrupt};
+use crate::parallel::in_parallel;
+
+/// Whose requests, and what a replica is like.
+#[derive(Clone, Debug, Args)]
+pub struct ScaleOptions {
+    /// A table with a time and a number of requests in each row, or a row for each request; may be compressed.
+    pub file: PathBuf,
+    /// Also write the figures there.
+    #[arg(long, value_name = "OUT")]
+    pub json: Option<PathBuf>,
+    /// Replicas that the load keeps busy on average.
+    #[arg(long, default_value_t = 8.0)]
+    pub replicas: f64,
+    /// From a replica's start until it is ready.
+    #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = humantime::parse_duration)]
+    pub start: std::time::Duration,
+    /// Percent of the requests that may miss.
+    #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
+    pub missed: f64,
+    /// The column that has the requests, if that is not clear.
+    #[arg(long, value_name = "NAME")]
+    pub column: Option<String>,
+    /// Time of a row, in a file that has no times.
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    pub step: std::time::Duration,
+    /// For arrivals within a row, and for learning.
+    #[arg(long, default_value_t = 0)]
+    pub seed: u64,
+    /// Threads; one per core if 0.
+    #[arg(long, short = 'j', default_value_t = 0)]
+    pub jobs: usize,
+}
+
+fn open(options: &ScaleOptions) -> anyhow::Result<Load> {
+    ensure!(
+        (0.01..=1_000.0).contains(&options.replicas),
+        "--replicas is from 0.01 to 1000"
+    );
+    ensure!(
+        (0.001..=50.0).contains(&options.missed),
+        "--missed is from 0.001 to 50 percent"
+    );
+    ensure!(
+        (1..=3_600).contains(&options.start.as_secs()),
+        "--start is from 1s to 1h"
+    );
+    ensure!(
+        (1..=86_400).contains(&options.step.as_secs()),
+        "--step is from 1s to 1d"
+    );
+    let mut series = requests::load(
+        &options.file,
+        options.column.as_deref(),
+        options.step.as_secs_f64(),
+    )?;
+    let ticks = spread(&series.counts, series.step_s, options.seed);
+    if ticks.len() < 4 * DAY * MINUTE {
+        series
+            .notes
+            .push("a forecast needs six hours of the first half, and learning two days".to_owned());
+    }
+    for note in &series.notes {
+        writeln!(std::io::stderr(), "note: {note}")?;
+    }
+    Ok(Load::for_replicas(
+        ticks,
+        options.replicas,
+        options.start.as_secs_f64(),
+        options.missed / 100.0,
+    ))
+}
+
+/// Prints a row for each scaler.
+///
+/// # Errors
+/// If the file is not sound, or the result cannot be written.
+pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
+    options
+        .json
+        .as_deref()
+        .map(output::check_writable)
+        .transpose()?;
+    let (load, shipped) = (open(options)?, Network::shipped());
+    let (interrupt, mut bar) = (
+        Interrupt::listen(),
+        Bar::new(SCALERS.len() as u64, "scalers"),
+    );
+    let work = |at: usize, _: &_| outcome(SCALERS[at].0, &load, &shipped, options.seed);
+    let mut outcomes = in_parallel(options.jobs, SCALERS.len(), &interrupt, &mut bar, work);
+    drop(bar);
+    if outcomes.len() < SCALERS.len() {
+        return Ok(ExitCode::from(INTERRUPTED));
+    }
+    let (mut figures, mut text) = (
+        Map::new(),
+        format!("{:<16}  replica-hours  missed %   starts\n", "scaler"),
+    );
+    for (at, (name, what)) in SCALERS.into_iter().enumerate() {
+        let found = outcomes
+            .remove(&at)
+            .transpose()
+            .map_err(anyhow::Error::msg)?;
+        let one = found
+            .flatten()
+            .with_context(|| format!("{name} has no result"))?;
+        text += &format!(
+            "{name:<16}  {:>13.1}  {:>8.2}  {:>7}  {what}\n",
+            one.replica_hours,
+            100.0 * one.missed,
+            one.starts
+        );
+        figures.insert(name.to_owned(), json!({ "replica_hours": one.replica_hours, "missed": one.missed, "starts": one.starts }));
+    }
+    if let Some(path) = &options.json {
+        output::write(path, |file| {
+            writeln!(file, "{:#}", serde_json::Value::from(figures))
+        })?;
+    }
+    let days = load.halves()[1].len() as f64 / (DAY * MINUTE) as f64;
+    let missed = options.missed;
+    writeln!(
+        std::io::stdout(),
+        "{text}\nOf the last {days:.1} days. All but the last two have their knob set in hindsight, to miss at most {missed} %."
+    )?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,176 @@
+//! Services: weights for each one of a cluster from its own requests, and the table of all scalers on the recorded series.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use berth_policy::learned::Artifact;
+use berth_replica::{history_of, learnt_of};
+use berth_scaling::network::Network;
+use berth_scaling::scaler::Terms;
+use berth_scaling::twin::Outcome;
+use berth_scaling::twin::compare::{SCALERS, outcome};
+use berth_scaling::twin::learn::{self, Own};
+use berth_scaling::twin::load::{Load, spread};
+use berth_scaling::{DAY, MINUTE};
+use berth_sim::load::requests;
+use berth_state::State;
+use berth_types::ServiceName;
+
+use crate::parallel::{average, in_parallel};
+use crate::workloads::traces;
+
+/// Below `requests` of the traces. Every other one, from the first, is trained on.
+pub const SERIES: [&str; 16] = [
+    "azure-functions-2019/azfn-01f168",
+    "azure-functions-2019/azfn-12f4b1",
+    "azure-functions-2019/azfn-2aec78",
+    "azure-functions-2019/azfn-385893",
+    "azure-functions-2019/azfn-41d587",
+    "azure-functions-2019/azfn-83c586",
+    "azure-functions-2019/azfn-9c61f9",
+    "azure-functions-2019/azfn-a4cd33",
+    "azure-functions-2019/azfn-c531d4",
+    "microsoft-monitoring-2018/ms-ingress-01",
+    "microsoft-monitoring-2018/ms-ingress-03",
+    "microsoft-monitoring-2018/ms-ingress-04",
+    "microsoft-monitoring-2018/ms-ingress-05",
+    "microsoft-monitoring-2018/ms-machine-01",
+    "nasa-1995/nasa-1995",
+    "servegen-2025/servegen-m-mid",
+];
+/// Services with weights of their own: more would not fit an artifact.
+const MOST_SERVICES: usize = 64;
+
+/// The first two weeks of one of [`SERIES`], as `berth-sim scale` takes it by default.
+///
+/// # Errors
+/// If it is not there.
+pub fn recorded(name: &str) -> anyhow::Result<Load> {
+    let series = requests::load(
+        &traces()?.join(format!("requests/{name}.csv.gz")),
+        None,
+        60.0,
+    )?;
+    let mut ticks = spread(&series.counts, series.step_s, 0);
+    ticks.truncate(14 * DAY * MINUTE);
+    Ok(Load::for_replicas(ticks, 8.0, 120.0, 0.01))
+}
+
+/// As a leader has counted and measured it.
+fn load_of(state: &State, name: &ServiceName, seed: u64) -> Option<Load> {
+    let (job, service) = state.versions(name).pop()?;
+    let spec = job
+        .spec
+        .service
+        .as_ref()
+        .filter(|spec| spec.min_replicas < spec.max_replicas)?;
+    let terms = Terms {
+        least: spec.min_replicas,
+        most: spec.max_replicas,
+        budget: spec.budget(),
+        each: learnt_of(state, name).capacity.measure(None)?.each,
+        start_s: service.start_ms?.max(1_000) as f64 / 1_000.0,
+    };
+    let counts = Vec::from_iter(
+        history_of(state, name)
+            .counts()
+            .iter()
+            .map(|count| f64::from(count.round())),
+    );
+    Some(Load::new(spread(&counts, 60.0, seed), terms))
+}
+
+/// What each service of a cluster has learned that has enough of a history, by `USER/NAME`.
+///
+/// # Errors
+/// If a thread breaks off.
+pub fn train(
+    state: &State,
+    present: &Artifact,
+    seed: u64,
+    threads: usize,
+) -> anyhow::Result<BTreeMap<String, Own>> {
+    let names = Vec::from_iter(state.served.keys());
+    let trained = in_parallel(threads, names.len(), &|at| {
+        let own = present.scalers.get(&names[at].to_string()).cloned();
+        let before = own
+            .and_then(|weights| weights.into_boxed_slice().try_into().ok())
+            .map_or_else(Network::shipped, Network);
+        let load = load_of(state, names[at], seed);
+        Ok(load.and_then(|load| learn::own(&load, &before, 0..load.requests.len(), seed)))
+    })?;
+    let trained = names.into_iter().zip(trained);
+    Ok(trained
+        .filter_map(|(name, own)| Some((name.to_string(), own?)))
+        .take(MOST_SERVICES)
+        .collect())
+}
+
+/// Gives an artifact the weights that have won, and tells of all.
+pub fn adopt(artifact: &mut Artifact, trained: &BTreeMap<String, Own>) -> Vec<String> {
+    if !trained.is_empty() {
+        artifact
+            .scalers
+            .retain(|name, _| trained.contains_key(name));
+    }
+    let told = trained.iter().map(|(name, own)| {
+        if own.wins() {
+            artifact.scalers.insert(name.clone(), own.network.0.to_vec());
+        }
+        let verdict = if own.wins() { "takes" } else { "does without" };
+        format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", own.ratio)
+    });
+    told.collect()
+}
+
+/// Prints each scaler beside the better of HPA and KPA, as geometric means.
+///
+/// # Errors
+/// If a file is not there or not sound.
+pub fn evaluate(_: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+    let shipped = Network::shipped();
+    let all = in_parallel(threads, SERIES.len(), &|at| {
+        let load = recorded(SERIES[at])?;
+        Ok(BTreeMap::from_iter(SCALERS.iter().filter_map(
+            |(name, _)| Some((*name, outcome(name, &load, &shipped, 0)?)),
+        )))
+    })?;
+    let better = |of: &BTreeMap<&str, Outcome>, names: &[&str]| {
+        let kept = names
+            .iter()
+            .map(|name| of[name])
+            .min_by(|one, other| one.replica_hours.total_cmp(&other.replica_hours));
+        kept.unwrap_or_default()
+    };
+    for (title, first, step) in [
+        ("series that the weights were not trained on", 1, 2),
+        ("all series", 0, 1),
+    ] {
+        let some = Vec::from_iter(all.iter().skip(first).step_by(step));
+        writeln!(
+            out,
+            "{} {title}:\n\n| scaler | hours, of default windows | of tuned ones | starts, of tuned ones | at most 1.5 % missed |\n| --- | --- | --- | --- | --- |",
+            some.len()
+        )?;
+        for (name, _) in SCALERS {
+            let ratio = |others: &[&str], figure: fn(Outcome) -> f64| {
+                average(&Vec::from_iter(
+                    some.iter()
+                        .map(|of| (figure(of[name]) / figure(better(of, others))).ln()),
+                ))
+                .exp()
+            };
+            let (hours, tuned) = (|one: Outcome| one.replica_hours, ["hpa-tuned", "kpa-tuned"]);
+            let kept = some.iter().filter(|of| of[name].missed <= 0.015).count();
+            let starts = ratio(&tuned, |one| one.starts as f64 + 1.0);
+            writeln!(
+                out,
+                "| `{name}` | {:.3} | {:.3} | {starts:.2} | {kept} |",
+                ratio(&["hpa", "kpa"], hours),
+                ratio(&tuned, hours)
+            )?;
+        }
+        writeln!(out)?;
+    }
+    Ok(())
+}
