@@ -18,9 +18,9 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-install test-published test-upgrade soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-install test-published test-serving test-upgrade bench-gateway soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
-.PHONY: tools release-build licences documentation release-tests torch-tests released-build upgrade-tests soak-tests chaos
+.PHONY: tools release-build licences documentation release-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
@@ -61,6 +61,10 @@ test-install: prerequisites nextest ## cargo install from git gives a working cl
 test-published: prerequisites nextest ## published experiments come out again; needs the traces in BERTH_TRACES
 	@$(NEXTEST) --tests --profile published
 
+test-serving: prerequisites nextest ## a real model is tuned, served by llama.cpp and asked by OpenAI's client; 3 GB
+	@$(PYTHON) tests/frameworks/environment.py serving .deps/frameworks/serving
+	@$(PHASES) 'make test-serving' build serving-tests
+
 test-upgrade: prerequisites ## the command line of the last release on today's masters; builds that release
 	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests
 
@@ -76,6 +80,10 @@ frameworks: prerequisites ## real frameworks over several agents, with a table; 
 bench-against: prerequisites ## speed and memory against COMMIT=..., in turns; ROUNDS=5
 	@test -n "$(COMMIT)" || { echo "error: no commit to compare with. hint: make bench-against COMMIT=HEAD~1" >&2; exit 1; }
 	@$(CARGO) xtask bench-against $(if $(ROUNDS),--rounds "$(ROUNDS)") "$(COMMIT)"
+
+bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx
+	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx
+	@ulimit -n 8192; PATH="$(CURDIR)/.deps/frameworks/nginx/bin:$$PATH" $(CARGO) bench --quiet --locked -p berth-gateway --bench nginx
 
 packages: prerequisites ## Debian packages into target/debian and a Python wheel into target/wheels
 	@$(CARGO) xtask packages
@@ -141,6 +149,9 @@ released-build: $(RELEASED)/quick/berth
 $(RELEASED)/quick/berth:
 	@mkdir -p $(RELEASED)/source && git archive $(RELEASE) | tar -x -C $(RELEASED)/source
 	@cd $(RELEASED)/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth
+
+serving-tests: nextest
+	@$(NEXTEST) --tests --profile serving
 
 upgrade-tests: nextest
 	@$(NEXTEST) --tests --profile upgrade

@@ -322,6 +322,9 @@ pub(crate) struct WhatIf {
     /// Submit this job file as well
     #[arg(long, value_name = "FILE")]
     pub(crate) submit: Vec<PathBuf>,
+    /// Give a service so many replicas
+    #[arg(long, value_name = "SERVICE=COUNT")]
+    pub(crate) replicas: Vec<String>,
     /// Look at a backup instead of the running cluster
     #[arg(long, value_name = "FILE")]
     pub(crate) backup: Option<PathBuf>,
@@ -455,7 +458,7 @@ pub(crate) struct Several {
 pub(crate) struct Scale {
     /// Id in full, or a name
     pub(crate) id: String,
-    /// How many, such as `4`, or `2-8` for what fits between
+    /// How many workers, or replicas of a service, such as `4` or `2-8`
     #[arg(value_parser = workers)]
     pub(crate) workers: std::ops::RangeInclusive<u32>,
     /// Which group of workers, if the job file has several

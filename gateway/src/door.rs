@@ -114,16 +114,7 @@ impl Gateway {
                 return Box::pin(self.by_model(caller.as_deref(), (head, body), client, came))
                     .await;
             }
-            (None, None) => {
-                head.extensions.insert(Caller(caller));
-                let Ok(page) = Box::pin(
-                    self.pages
-                        .clone()
-                        .oneshot(Request::from_parts(head, Body::empty())),
-                )
-                .await;
-                return Ok(page.map(Either::Right));
-            }
+            (None, None) => return Ok(Box::pin(self.page(caller, head)).await),
         };
         let (body, _room): (Sent, _) = match body.size_hint().exact() {
             Some(0) => (Either::Left(Full::default()), None),
@@ -147,6 +138,13 @@ impl Gateway {
             prefix,
         )
         .await
+    }
+
+    async fn page(&self, caller: Option<Arc<str>>, mut head: Parts) -> Answer {
+        head.extensions.insert(Caller(caller));
+        let request = Request::from_parts(head, Body::empty());
+        let Ok(page) = self.pages.clone().oneshot(request).await;
+        page.map(Either::Right)
     }
 
     async fn by_model(

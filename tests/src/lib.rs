@@ -29,6 +29,7 @@ pub mod rounds;
 pub mod scenario;
 pub mod scratch;
 pub mod spec;
+pub mod streams;
 pub mod wait;
 
 pub use client::Client;

@@ -102,10 +102,23 @@ pub async fn find(client: &Client, text: &str) -> Result<JobView, Error> {
     choose(text, jobs, more)
 }
 
+/// Of one service, whose every update is another job. What is over counts only if nothing else is there.
+fn newest_version(jobs: &[JobView]) -> Option<JobId> {
+    let are_over = jobs.iter().all(|job| job.state.is_final());
+    let mut all = jobs.iter().filter(|job| are_over || !job.state.is_final());
+    let newest = all.clone().max_by_key(|job| job.id)?;
+    let name = berth_types::ServiceName::of(&newest.spec);
+    all.all(|job| job.service.is_some() && berth_types::ServiceName::of(&job.spec) == name)
+        .then_some(newest.id)
+}
+
 /// The only candidate; or the only one whose name is exactly `text`.
 fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Error> {
     if jobs.iter().any(|j| j.spec.name == text) {
         jobs.retain(|j| j.spec.name == text);
+    }
+    if let Some(newest) = newest_version(&jobs) {
+        jobs.retain(|job| job.id == newest);
     }
     match jobs.len() {
         0 => Err(Error::NotFound {

@@ -152,16 +152,7 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
             "limit",
             (Some(spec.time_limit_ms).filter(|ms| *ms > 0).map(span)).unwrap_or_default(),
         ),
-        (
-            "restarts",
-            match spec.service {
-                Some(_) => job
-                    .replica_of
-                    .map(|_| job.restarts.to_string())
-                    .unwrap_or_default(),
-                None => format!("{} of {}", job.restarts, spec.restart.max_restarts),
-            },
-        ),
+        ("restarts", restarts_text(job)),
         (
             "progress",
             job.progress.as_ref().map(progress_text).unwrap_or_default(),
@@ -194,6 +185,15 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         text,
         value: full(job),
         names: vec![job.id.to_string()],
+    }
+}
+
+/// Replicas are started again without a limit.
+fn restarts_text(job: &JobView) -> String {
+    match (&job.spec.service, job.replica_of) {
+        (None, _) => format!("{} of {}", job.restarts, job.spec.restart.max_restarts),
+        (Some(_), Some(_)) => job.restarts.to_string(),
+        (Some(_), None) => String::new(),
     }
 }
 

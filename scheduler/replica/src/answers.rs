@@ -40,7 +40,11 @@ pub(super) fn no_such_job(job: JobId) -> ApiError {
 }
 
 /// The answer to a caller whose command was carried out or refused.
-pub(super) fn response_to(request: &Request, result: &CommandResult) -> Response {
+pub(super) fn response_to(
+    state: &berth_state::State,
+    request: &Request,
+    result: &CommandResult,
+) -> Response {
     match result {
         CommandResult::Submitted { job, duplicate } => {
             super::submission::answer(request, *job, *duplicate)
@@ -65,6 +69,15 @@ pub(super) fn response_to(request: &Request, result: &CommandResult) -> Response
             issued_ms: *issued_ms,
             expires_ms: *expires_ms,
         },
+        CommandResult::Done
+            if let Request::Scale { job, .. } = request
+                && let Some(spec) = state.job(*job).and_then(|job| job.spec.service.as_ref()) =>
+        {
+            Response::Done(format!(
+                "service {job} is to have {} replicas",
+                spec.replicas_text()
+            ))
+        }
         CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
     }
 }
@@ -339,31 +352,7 @@ impl Leader<'_> {
             Request::ListUploads => Response::Uploads(query::uploads(self.state)),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
             Request::ExplainPolicy { job } => self.explain_policy(*job),
-            Request::Events { since_seq, limit } => {
-                let limit = if *limit == 0 {
-                    DEFAULT_PAGE
-                } else {
-                    (*limit).min(MAX_PAGE)
-                };
-                let oldest = self
-                    .state
-                    .events
-                    .front()
-                    .map_or(self.state.next_event, |e| e.seq);
-                let skip = since_seq.saturating_sub(oldest) as usize;
-                let events: Vec<_> = self
-                    .state
-                    .events
-                    .iter()
-                    .skip(skip)
-                    .take(limit as usize)
-                    .map(|e| e.as_ref().clone())
-                    .collect();
-                let next_seq = events
-                    .last()
-                    .map_or((*since_seq).max(oldest), |e| e.seq + 1);
-                Response::Events { events, next_seq }
-            }
+            Request::Events { since_seq, limit } => self.events(*since_seq, *limit),
             _ => {
                 let text = "this call cannot be answered as a read";
                 Response::Error(ApiError::new(
@@ -374,6 +363,30 @@ impl Leader<'_> {
                 ))
             }
         }
+    }
+
+    fn events(&self, since_seq: u64, limit: u32) -> Response {
+        let limit = if limit == 0 {
+            DEFAULT_PAGE
+        } else {
+            limit.min(MAX_PAGE)
+        };
+        let oldest = self
+            .state
+            .events
+            .front()
+            .map_or(self.state.next_event, |e| e.seq);
+        let skip = since_seq.saturating_sub(oldest) as usize;
+        let events: Vec<_> = self
+            .state
+            .events
+            .iter()
+            .skip(skip)
+            .take(limit as usize)
+            .map(|e| e.as_ref().clone())
+            .collect();
+        let next_seq = events.last().map_or(since_seq.max(oldest), |e| e.seq + 1);
+        Response::Events { events, next_seq }
     }
 
     fn node_view(&self, node: &berth_state::Node) -> berth_types::api::NodeView {

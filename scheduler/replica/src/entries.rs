@@ -73,7 +73,7 @@ impl Replica {
         let waiters = self.proposals.take_waiters(entry.tag);
         for (waiter, result) in waiters.into_iter().zip(&results) {
             let Some(waiter) = waiter else { continue };
-            let response = response_to(&waiter.request, result);
+            let response = response_to(&self.state, &waiter.request, result);
             waiter.origin.respond(response, out);
         }
         for (command, result) in entry.commands.iter().zip(&results) {

@@ -120,7 +120,6 @@ impl Gang {
         if let Some((_, port)) = job.door() {
             filled.set_port(port);
         }
-        let epoch = attempt.epoch;
         let ports = ports_of(spec, attempt).map(|(_, ports)| ports.to_vec());
         let ports: Vec<Vec<u16>> = ports.collect();
         let groups = groups_of(job, attempt);
@@ -134,7 +133,7 @@ impl Gang {
             checkpoint_dir: below_checkpoints(
                 &filled.checkpoint_dir,
                 job.id,
-                format_args!("epoch-{epoch}"),
+                format_args!("epoch-{}", attempt.epoch),
             ),
             filled,
             resume_from: older.cloned().collect(),

@@ -4,6 +4,7 @@
 //! writes the report and `plots` the pictures beside it. Ctrl-C ends with a report of what is finished.
 
 mod markdown;
+mod mixed;
 pub(crate) mod plots;
 pub mod runs;
 pub mod statistics;
@@ -38,6 +39,12 @@ pub struct CompareOptions {
     /// The report, in Markdown. Pictures go beside it, as SVG.
     #[arg(long, value_name = "OUT.md")]
     pub report: PathBuf,
+    /// Also run the jobs beside a service with these requests, as `scale` reads them, and tell what they gain against a fixed split.
+    #[arg(long, value_name = "FILE")]
+    pub service: Vec<PathBuf>,
+    /// Replicas of one GPU that each such service keeps busy on average.
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub service_replicas: u32,
     /// Threads; one per core if 0.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
@@ -75,6 +82,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         workloads.push(next);
     }
     let workload = &workloads[0];
+    let services = mixed::Services::open(options, workload)?;
     let interrupt = Interrupt::listen();
     let wanted = runs::Plan {
         workloads: &workloads,
@@ -84,10 +92,14 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     };
     let (finished, failed) = wanted.carry_out(&interrupt);
     let is_whole = finished.len() as u64 == policies.len() as u64 * options.seeds;
-    write_report(options, &policies, workload, &finished, &failed)?;
+    let beside = services
+        .filter(|_| !interrupt.pressed())
+        .map(|services| services.table(&workloads, &policies, options.jobs, &interrupt));
+    let beside = beside.transpose()?.unwrap_or_default();
+    write_report(options, &policies, workload, (&finished, &failed), &beside)?;
     let mut out = std::io::stdout().lock();
     writeln!(out, "{}", markdown::table_for_people(&policies, &finished))?;
-    writeln!(out, "report: {}", options.report.display())?;
+    writeln!(out, "{beside}report: {}", options.report.display())?;
     for failure in &failed {
         writeln!(std::io::stderr(), "error: {failure}")?;
     }
@@ -122,8 +134,8 @@ fn write_report(
     options: &CompareOptions,
     policies: &[String],
     workload: &Workload,
-    finished: &[Run],
-    failed: &[RunFailed],
+    (finished, failed): (&[Run], &[RunFailed]),
+    beside: &str,
 ) -> anyhow::Result<()> {
     let pictures = plots::draw(policies, workload, finished)?;
     let stem = options
@@ -147,7 +159,10 @@ fn write_report(
         failed,
         pictures: &names,
     };
-    output::write(&options.report, |out| report.write(out))?;
+    output::write(&options.report, |out| {
+        report.write(out)?;
+        out.write_all(beside.as_bytes())
+    })?;
     Ok(())
 }
 

@@ -89,6 +89,27 @@ fn seconds(text: &str) -> Option<f64> {
         .or_else(|| Some(unix_seconds(text)? as f64))
 }
 
+/// What stands between cells, and how many a row has. A line from the middle tells, since a title may have anything.
+fn separator(lines: &[&str]) -> (u8, usize) {
+    let middle = lines
+        .iter()
+        .skip(lines.len() / 2)
+        .find(|line| line.contains(|c: char| c.is_ascii_digit()));
+    let between = b"\t;|,"
+        .iter()
+        .copied()
+        .find(|between| middle.is_some_and(|line| cells(line, *between).len() > 1));
+    let between = between.unwrap_or(
+        if middle.is_some_and(|line| cells(line, b' ').iter().all(|cell| number(cell).is_some())) {
+            b' '
+        } else {
+            b','
+        },
+    );
+    let width = middle.map_or(0, |line| cells(line, between).len());
+    (between, width)
+}
+
 /// Which cells say what.
 struct Layout {
     between: u8,
@@ -103,24 +124,7 @@ struct Layout {
 
 impl Layout {
     fn of(lines: &[&str], wanted: Option<&str>, file: &Arc<str>) -> Result<Self, InputError> {
-        let middle = lines
-            .iter()
-            .skip(lines.len() / 2)
-            .find(|line| line.contains(|c: char| c.is_ascii_digit()));
-        let between = b"\t;|,"
-            .iter()
-            .copied()
-            .find(|between| middle.is_some_and(|line| cells(line, *between).len() > 1));
-        let between = between.unwrap_or(
-            if middle
-                .is_some_and(|line| cells(line, b' ').iter().all(|cell| number(cell).is_some()))
-            {
-                b' '
-            } else {
-                b','
-            },
-        );
-        let width = middle.map_or(0, |line| cells(line, between).len());
+        let (between, width) = separator(lines);
         let has_figures = |line: &&str| {
             let cells = cells(line, between);
             cells.len() == width && cells.iter().any(|cell| seconds(cell).is_some())
@@ -241,6 +245,41 @@ impl Layout {
     }
 }
 
+/// The requests of so many steps, and in how many of them a row lies.
+fn binned(rows: &[(f64, f64)], steps: usize, step_s: f64) -> (Vec<f64>, usize) {
+    let (mut counts, mut seen) = (vec![0.0; steps], vec![false; steps]);
+    for (at_s, count) in rows {
+        let at = (((at_s - rows[0].0) / step_s).round() as usize).min(steps - 1);
+        (counts[at], seen[at]) = (counts[at] + count, true);
+    }
+    (counts, seen.iter().filter(|seen| **seen).count())
+}
+
+fn oddities(gaps: usize, doubles: usize, step_s: f64) -> impl Iterator<Item = String> {
+    [
+        (
+            gaps,
+            format!("steps of {step_s} s have no figure, and count as without requests"),
+        ),
+        (
+            doubles,
+            format!("rows share their step of {step_s} s with another, and are added to it"),
+        ),
+    ]
+    .into_iter()
+    .filter(|(count, _)| *count > 0)
+    .map(|(count, what)| format!("{count} {what}"))
+}
+
+/// The usual time between rows that are sorted, and whether it is always the same.
+fn spacing(rows: &[(f64, f64)]) -> (f64, bool) {
+    let steps = rows.windows(2).map(|two| two[1].0 - two[0].0);
+    let mut steps = Vec::from_iter(steps.filter(|step| *step > 0.0));
+    steps.sort_by(f64::total_cmp);
+    let is_even = steps.len() + 1 == rows.len() && steps.first() == steps.last();
+    (steps.get(steps.len() / 4).copied().unwrap_or(1.0), is_even)
+}
+
 /// Reads a file. `step_s` is for one without times.
 ///
 /// # Errors
@@ -263,24 +302,12 @@ fn read(
     let (mut rows, empty) = layout.rows(&lines, step_s, file)?;
     rows.sort_by(|one, other| one.0.total_cmp(&other.0));
     let refuse = |what: String, hint: &str| Err(Place::file(file).error(what, hint));
-    let mut steps = Vec::from_iter(
-        rows.windows(2)
-            .map(|two| two[1].0 - two[0].0)
-            .filter(|step| *step > 0.0),
-    );
-    steps.sort_by(f64::total_cmp);
-    let (first_s, usual_s) = (
-        rows.first().map_or(0.0, |row| row.0),
-        steps.get(steps.len() / 4).copied().unwrap_or(1.0),
-    );
-    let is_even = steps.len() + 1 == rows.len() && steps.first() == steps.last();
+    let (first_s, (usual_s, is_even)) = (rows.first().map_or(0.0, |row| row.0), spacing(&rows));
     let mut notes = Vec::new();
     let step_s = match (layout.time, layout.count) {
         (_, None) if is_even => {
-            return refuse(
-                "it is not clear which column has the requests".into(),
-                "name it with --column",
-            );
+            let what = "it is not clear which column has the requests";
+            return refuse(what.into(), "name it with --column");
         }
         (_, None) => {
             notes.push(
@@ -307,45 +334,33 @@ fn read(
             &format!("give from an hour to {MOST_DAYS} days, with times in seconds or as dates"),
         );
     }
-    if layout.count.is_some()
-        && rows.windows(2).all(|two| two[0].1 <= two[1].1)
-        && rows.first().map(|row| row.1) != rows.last().map(|row| row.1)
-    {
-        return refuse(
-            "its counts only grow, as a counter's do".into(),
-            "export the increase of each step instead",
-        );
+    if layout.count.is_some() && only_grows(&rows) {
+        let what = "its counts only grow, as a counter's do";
+        return refuse(what.into(), "export the increase of each step instead");
     }
-    let mut counts = vec![0.0; (span_s / step_s).round() as usize];
-    let (mut seen, last) = (vec![false; counts.len()], counts.len() - 1);
-    for (at_s, count) in &rows {
-        let at = (((at_s - first_s) / step_s).round() as usize).min(last);
-        (counts[at], seen[at]) = (counts[at] + count, true);
-    }
-    let filled = seen.iter().filter(|seen| **seen).count();
+    let (counts, filled) = binned(&rows, (span_s / step_s).round() as usize, step_s);
     if layout.count.is_some() {
-        let gaps = counts.len() - filled + empty;
-        notes.extend((gaps > 0).then(|| {
-            format!("{gaps} steps of {step_s} s have no figure, and count as without requests")
-        }));
-        notes.extend((rows.len() > filled).then(|| {
-            format!(
-                "{} rows share their step of {step_s} s with another, and are added to it",
-                rows.len() - filled
-            )
-        }));
-    }
-    match counts[counts.len() / 2..].iter().any(|count| *count > 0.0) {
-        true => Ok(Series {
-            counts,
+        notes.extend(oddities(
+            counts.len() - filled + empty,
+            rows.len() - filled,
             step_s,
-            notes,
-        }),
-        false => refuse(
-            "no request comes in its second half, which is what is judged".into(),
-            "cut off the end, or name another column with --column",
-        ),
+        ));
     }
+    if counts[counts.len() / 2..].iter().all(|count| *count == 0.0) {
+        let what = "no request comes in its second half, which is what is judged";
+        let hint = "cut off the end, or name another column with --column";
+        return refuse(what.into(), hint);
+    }
+    Ok(Series {
+        counts,
+        step_s,
+        notes,
+    })
+}
+
+fn only_grows(rows: &[(f64, f64)]) -> bool {
+    rows.is_sorted_by_key(|row| row.1)
+        && rows.first().map(|row| row.1) != rows.last().map(|row| row.1)
 }
 
 #[cfg(test)]

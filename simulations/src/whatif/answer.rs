@@ -11,6 +11,7 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::WhatIfOptions;
+use super::services::{self, Replicas, ServiceAnswer};
 use super::situation::{Basis, Situation};
 use super::snapshot::Snapshot;
 use crate::cli::Output;
@@ -28,6 +29,8 @@ pub struct Answer {
     pub changed: Side,
     /// Every unfinished job, those that change most first.
     pub jobs: Vec<JobAnswer>,
+    /// Every service, by user and name.
+    pub services: Vec<ServiceAnswer>,
     /// What the figures rest on.
     pub assumptions: Vec<String>,
 }
@@ -86,7 +89,7 @@ struct Times {
 impl Times {
     fn of(situation: &Situation, outcome: &Outcome) -> Self {
         let from_now = |at_ms: u64| at_ms.saturating_sub(situation.now_ms) as f64 / SECOND;
-        let jobs = || outcome.jobs.iter();
+        let jobs = || outcome.jobs.iter().take(situation.jobs.len());
         Self {
             wait_s: jobs().map(|job| job.first_start_ms.map(from_now)).collect(),
             end_s: jobs().map(|job| job.end_ms.map(from_now)).collect(),
@@ -162,6 +165,7 @@ impl Answer {
             now: before.side(now.0, policies.0),
             changed: after.side(changed.0, policies.1),
             jobs,
+            services: services::answers(now, changed),
             assumptions,
         }
     }
@@ -193,6 +197,13 @@ impl Answer {
         row("mean time to start", &|side| side.mean(side.mean_wait_s));
         row("mean time to end", &|side| side.mean(side.mean_end_s));
         row("all done in", &|side| side.mean(side.all_done_s));
+        for one in &self.services {
+            sides.add_row([
+                format!("replicas of {}", one.service),
+                replicas_text(one.now),
+                replicas_text(one.changed),
+            ]);
+        }
         let mut jobs = Table::new();
         jobs.load_style(UTF8_BORDERS_ONLY);
         jobs.set_header([
@@ -273,6 +284,9 @@ pub fn assumptions(situation: &Situation, snapshot: &Snapshot, costs: &StopCosts
     if !parts.is_empty() {
         all.push(format!("jobs run: {}", parts.join(", ")));
     }
+    if !situation.replicas.is_empty() {
+        all.push("services keep their number of replicas, and a new replica waits as a job of its priority does".to_owned());
+    }
     all.push(costs.to_string());
     all.extend(snapshot.speeds.told());
     let takes_more =
@@ -288,6 +302,20 @@ pub fn assumptions(situation: &Situation, snapshot: &Snapshot, costs: &StopCosts
         ));
     }
     all
+}
+
+fn replicas_text(
+    Replicas {
+        wanted,
+        placed,
+        wait_s,
+    }: Replicas,
+) -> String {
+    match (wanted - placed, wait_s >= 1.0) {
+        (0, false) => wanted.to_string(),
+        (0, true) => format!("{wanted}, all placed in {}", shown(Some(wait_s))),
+        (never, _) => format!("{wanted}, of which {never} never have a place"),
+    }
 }
 
 /// Seconds for people; `never` if there are none.

@@ -1,13 +1,13 @@
 //! What is asked about.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::{Context, bail, ensure};
 use berth_state::State;
 use berth_state::{Node, NodeShape};
-use berth_types::{JobSpec, NodeSpec};
+use berth_types::{JobSpec, NodeSpec, ServiceName};
 
 use super::WhatIfOptions;
 
@@ -49,6 +49,8 @@ pub struct Change {
     pub drained: BTreeSet<String>,
     /// Jobs that are submitted.
     pub submitted: Vec<JobSpec>,
+    /// Services with another number of replicas.
+    pub replicas: BTreeMap<ServiceName, u32>,
 }
 
 impl Change {
@@ -82,6 +84,10 @@ impl Change {
         }
         for path in &options.submit_spec {
             change.submitted.push(read_spec(path)?);
+        }
+        for text in &options.replicas {
+            let (name, count) = super::services::count_of(state, &change.submitted, text)?;
+            change.replicas.insert(name, count);
         }
         Ok(change)
     }

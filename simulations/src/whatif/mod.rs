@@ -10,6 +10,7 @@
 
 pub mod answer;
 pub mod change;
+pub mod services;
 pub mod situation;
 pub mod snapshot;
 pub mod speeds;
@@ -52,6 +53,9 @@ pub struct WhatIfOptions {
     /// Submit a job: a specification as JSON, as `berth submit --dry-run -o json` prints it.
     #[arg(long, value_name = "FILE")]
     pub submit_spec: Vec<PathBuf>,
+    /// Give a service so many replicas: its name, USER/NAME or its id.
+    #[arg(long, value_name = "SERVICE=COUNT")]
+    pub replicas: Vec<String>,
     /// What being stopped costs jobs.
     #[command(flatten)]
     pub costs: StopCosts,

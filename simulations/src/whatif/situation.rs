@@ -1,18 +1,20 @@
 //! A snapshot and a change, as a run of the twin.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use berth_policy::duration::said_ms;
 use berth_state::element_spec;
 use berth_state::{Job, State};
 use berth_types::{
-    AttemptPhase, Dependency, Element, JobId, JobSpec, NodeId, NodeSpec, NodeState, StartRules,
-    TaskPlacement, When,
+    AttemptPhase, Dependency, Element, JobId, JobSpec, NodeId, NodeSpec, NodeState, ServiceName,
+    StartRules, TaskPlacement, When,
 };
 use berth_world::twin::{Cluster, End, Outset, Rigid, Scaling, Setting, Trace, TraceJob, Truth};
 
 use super::change::Change;
+use super::services::{self, Wanted};
 use super::snapshot::{Snapshot, done_ms};
 use crate::experiment::StopCosts;
 
@@ -70,6 +72,8 @@ pub struct Situation {
     pub setting: Setting,
     /// Its jobs, by index in the trace.
     pub jobs: Vec<Asked>,
+    /// Where in the trace the replicas of each service stand, behind all jobs.
+    pub replicas: BTreeMap<ServiceName, Range<usize>>,
     /// The present, in the run's time.
     pub now_ms: u64,
     /// GPUs of the nodes in service, in thousandths.
@@ -110,10 +114,17 @@ impl Situation {
         for job in &unfolded(state) {
             jobs.add_known(job, &ids);
         }
-        for spec in &change.submitted {
+        for spec in change
+            .submitted
+            .iter()
+            .filter(|spec| spec.service.is_none())
+        {
             jobs.add_new(spec);
         }
-        let now_ms = jobs.now_ms();
+        let (now_ms, until_ms) = (jobs.now_ms(), jobs.surely_over_ms());
+        let wanted = services::wanted(state, change).into_iter();
+        let replicas =
+            BTreeMap::from_iter(wanted.map(|(name, one)| (name, jobs.add_replicas(&one, &ids))));
         let trace = Trace {
             name: "what is there".to_owned(),
             jobs: jobs.trace,
@@ -121,6 +132,7 @@ impl Situation {
         let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = costs.overheads();
         setting.scaling = Scaling::Usual;
+        setting.until_ms = (!replicas.is_empty()).then_some(until_ms);
         setting.outset = Some(Outset {
             at_ms: now_ms,
             placed: jobs.placed,
@@ -129,6 +141,7 @@ impl Situation {
         Self {
             setting,
             jobs: jobs.asked,
+            replicas,
             now_ms,
             milligpu,
         }
@@ -138,7 +151,7 @@ impl Situation {
 /// Every job that may run, in the order of ids: of arrays all elements, also those that have yet to become jobs.
 fn unfolded(state: &State) -> Vec<Arc<Job>> {
     let mut all = Vec::with_capacity(state.jobs.len());
-    for job in state.jobs.values() {
+    for job in state.jobs.values().filter(|job| job.spec.service.is_none()) {
         let (Some(progress), Some(array)) = (&job.array, &job.spec.array) else {
             all.push(Arc::clone(job));
             continue;
@@ -333,6 +346,34 @@ impl<'s> Jobs<'s> {
             running: false,
             basis,
         });
+    }
+
+    /// By then jobs are over even if they run one after the other on slow GPUs. Replicas would never end a run.
+    fn surely_over_ms(&self) -> u64 {
+        let times = self.trace.iter().map(|job| match job.truth {
+            Truth::Rigid(rigid) => rigid.run_ms.saturating_add(UNKNOWN_MS).saturating_mul(10),
+            Truth::Model(_) => 0,
+        });
+        let begins = self.trace.iter().map(|job| job.spec.starts.begin_ms);
+        times.fold(
+            begins.fold(self.now_ms() + UNKNOWN_MS, u64::max),
+            u64::saturating_add,
+        )
+    }
+
+    fn add_replicas(
+        &mut self,
+        service: &Wanted<'_>,
+        ids: &BTreeMap<NodeId, NodeId>,
+    ) -> Range<usize> {
+        let mut there = service.there.iter().filter_map(|job| placement(job, ids));
+        let places = self.trace.len()..self.trace.len() + service.count as usize;
+        for place in places.clone() {
+            self.placed
+                .extend(there.next().map(|(_, slots)| (place, slots)));
+            self.push(self.now_ms(), Arc::clone(&service.spec), u64::MAX);
+        }
+        places
     }
 
     fn push(&mut self, submit_ms: u64, spec: Arc<JobSpec>, run_ms: u64) {

@@ -92,6 +92,7 @@ fn snapshot(cluster: &str, jobs: &[JobSpec]) -> Snapshot {
     let nodes = cluster::read("c.toml", cluster).expect("it is sound");
     let offers = nodes.cluster.nodes.into_iter().map(|mut spec| {
         (spec.port_first, spec.port_count) = (20_000, 1_000);
+        spec.admission.abilities.services = true;
         Order::RegisterNode {
             spec: Arc::new(spec),
             incarnation: 1,
@@ -273,4 +274,41 @@ fn jobs_with_ports_of_their_own_start_together_and_are_simulated() {
     let snapshot = snapshot(CLUSTER, &vec![spec; 6]);
     assert!(snapshot.state.pending.is_empty());
     assert_eq!(answer(&snapshot, "").jobs.len(), 6);
+}
+
+#[test]
+fn a_service_keeps_its_gpus_moves_off_a_drained_node_and_can_be_larger() {
+    let service = berth_types::ServiceSpec {
+        min_replicas: 2,
+        max_replicas: 2,
+        ..Default::default()
+    };
+    let chat = JobSpec {
+        service: Some(service.into()),
+        ..job("chat", (4, 4))
+    };
+    let snapshot = snapshot(
+        CLUSTER,
+        &[chat, job("fits", (12, 12)), job("large", (16, 16))],
+    );
+    let replicas = |answer: &Answer| {
+        let one = answer.services[0].changed;
+        (one.wanted, one.placed, one.wait_s > 1.0)
+    };
+    let as_it_is = answer(&snapshot, "");
+    assert_eq!(
+        (as_it_is.jobs.len(), replicas(&as_it_is)),
+        (2, (2, 2, false))
+    );
+    assert_eq!(of(&as_it_is, "large").wait_s, None);
+    assert!(
+        of(&answer(&snapshot, "--replicas chat=0"), "large")
+            .end_changed_s
+            .is_some()
+    );
+    assert_eq!(
+        replicas(&answer(&snapshot, "--replicas u/chat=9")),
+        (9, 5, true)
+    );
+    assert_eq!(replicas(&answer(&snapshot, "--drain plenty")).1, 1);
 }

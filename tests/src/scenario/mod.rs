@@ -30,6 +30,7 @@ mod pool;
 mod power_cut;
 mod quota;
 mod restored_elsewhere;
+mod service;
 mod sharing;
 mod slow_cured;
 mod slow_rank;
@@ -205,6 +206,8 @@ scenarios! {
         "a night's training on the history goes through shadow and canary to live; the next leader knows as much; a harmful candidate is dropped";
     "sharing": sharing,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
+    "service": service,
+        "a service is updated, rolled back, scaled, evicted and loses its leader under streams: none is cut but on a dead node";
     "wrong-clock": wrong_clock,
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }

@@ -13,4 +13,5 @@ mod release;
 mod released;
 mod scenarios;
 mod service;
+mod serving;
 mod upgrade;

@@ -69,6 +69,7 @@ scenarios! {
     a_workflow_is_whole_whoever_is_killed: "workflow-killed",
     masters_learn: "learning",
     jobs_share_a_gpu_that_they_hardly_use: "sharing",
+    a_service_cuts_no_stream: "service",
     a_clock_is_wrong: "wrong-clock",
 }
 

@@ -52,6 +52,9 @@ pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
     for value in &args.add_nodes {
         command.args(["--add-nodes", value]);
     }
+    for value in &args.replicas {
+        command.args(["--replicas", value]);
+    }
     for name in names_in(&args.drain)? {
         command.args(["--drain", &name]);
     }

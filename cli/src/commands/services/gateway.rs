@@ -46,7 +46,7 @@ fn url(address: SocketAddr, has_tls: bool) -> String {
     }
 }
 
-pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
+fn tls(args: &args::Gateway) -> Result<Option<PublicAcceptor>, Failure> {
     let tls = args.cert.as_ref().zip(args.cert_key.as_ref());
     let tls = tls
         .map(|(chain, key)| PublicAcceptor::open(chain, key))
@@ -64,6 +64,11 @@ pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
             hint,
         ));
     }
+    Ok(tls)
+}
+
+pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
+    let tls = tls(&args)?;
     // Each stream takes two files, and shells allow 1,024.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(

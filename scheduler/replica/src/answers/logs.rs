@@ -14,36 +14,7 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         .map(|a| a.epoch)
         .or(job.past.last().map(|p| p.epoch));
     let Some(epoch) = epoch.or(newest) else {
-        let (text, hint) = match &job.spec.array {
-            Some(array) => (
-                format!(
-                    "job {} is an array, and only its elements print something",
-                    job.id
-                ),
-                format!(
-                    "such as `berth logs {}_{}`",
-                    job.id,
-                    array.indices.at(0).unwrap_or(0)
-                ),
-            ),
-            None if job.service.is_some() => (
-                format!(
-                    "job {} is a service, and only its replicas print something",
-                    job.id
-                ),
-                format!("`berth job {}` lists them", job.id),
-            ),
-            None => (
-                format!("job {} has not started yet", job.id),
-                format!("`berth why {}` tells what it waits for", job.id),
-            ),
-        };
-        return Response::Error(ApiError::new(
-            ErrorKind::FailedPrecondition,
-            "NOT_STARTED",
-            text,
-            hint,
-        ));
+        return nothing_printed(job);
     };
     let current = job.attempt.as_ref().filter(|a| a.epoch == epoch);
     let nodes: Vec<NodeId> = match (current, job.past.iter().find(|p| p.epoch == epoch)) {
@@ -80,4 +51,37 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
         epoch,
         live: current.is_some(),
     }
+}
+
+fn nothing_printed(job: &Job) -> Response {
+    let (text, hint) = match &job.spec.array {
+        Some(array) => (
+            format!(
+                "job {} is an array, and only its elements print something",
+                job.id
+            ),
+            format!(
+                "such as `berth logs {}_{}`",
+                job.id,
+                array.indices.at(0).unwrap_or(0)
+            ),
+        ),
+        None if job.service.is_some() => (
+            format!(
+                "job {} is a service, and only its replicas print something",
+                job.id
+            ),
+            format!("`berth job {}` lists them", job.id),
+        ),
+        None => (
+            format!("job {} has not started yet", job.id),
+            format!("`berth why {}` tells what it waits for", job.id),
+        ),
+    };
+    Response::Error(ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "NOT_STARTED",
+        text,
+        hint,
+    ))
 }

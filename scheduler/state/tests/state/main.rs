@@ -16,6 +16,7 @@ mod samples;
 mod script;
 mod scripts;
 mod service;
+mod services;
 mod setups;
 mod time;
 mod trials;

@@ -25,6 +25,8 @@
 //! copy JOB[@EPOCH] STEP NODE written|copied|lost
 //! speculate JOB[@EPOCH] RANK NODE:GPU|stop      `submit … speculation=yes` asks for it
 //! used JOB[@EPOCH] idle=MS                      ten seconds of readings, after which a GPU has been idle for so long
+//! ready JOB … | unready JOB | dead JOB          what checks say of replicas; `submit … replicas=1-3 update=in-place` makes a service
+//! want JOB N | routes                           the scaler's word; the replicas that get requests
 //! show                                          the state in short
 //! ledger JOB                                    what it held, in GPU-milliseconds
 //! repeat N LINE ; LINE …                        N times, and what the last time printed
@@ -116,6 +118,13 @@ impl Script {
         match first {
             "show" => return self.show(),
             "ledger" => return self.ledger(JobId(words.words[1].parse().expect("a job"))),
+            "routes" => return crate::services::routes(&self.state),
+            "ready" if words.words.len() > 2 => {
+                return words.words[1..]
+                    .iter()
+                    .map(|job| self.line(&format!("ready {job}")))
+                    .collect();
+            }
             "repeat" => return self.repeat(line),
             "at" => {
                 self.now_ms = words.words[1].parse().expect("a time");
@@ -193,6 +202,9 @@ impl Script {
                 Command::ApplyPlan { plan: 1, bundles }
             }
             "queue" => queue(words),
+            "ready" | "unready" | "dead" | "want" => {
+                crate::services::order(self.job(words.words[1], 0), &words.words)
+            }
             "running" | "exit" => self.tasks(words),
             "copy" | "store" => self.copies(words),
             "speculate" => self.speculate(words),
@@ -302,6 +314,7 @@ impl Script {
         spec.millicpu = words.milli("cpu", 16.0);
         spec.mem_bytes = words.number("mem", 64u64) * GIB;
         spec.port_count = words.number("ports", 100);
+        spec.admission.abilities.services = true;
         spec.rack = words.options.get("rack").unwrap_or(&"").to_string();
         for gpu in &mut spec.gpus {
             gpu.model = words.options.get("model").unwrap_or(&"a100").to_string();
@@ -354,6 +367,8 @@ impl Script {
         if words.yes("speculation") {
             spec.speculation = Some(true);
         }
+        spec.service = (words.options.get("replicas"))
+            .map(|range| crate::services::spec(range, words.options.contains_key("update")));
         order(words, &mut spec);
         self.keys += 1;
         let number = words.number("key", self.keys);

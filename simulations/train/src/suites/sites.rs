@@ -28,7 +28,7 @@ const SITES: [Case; 6] = [
     (VENUS, None, 112..180, 0.9, false),
     (PHILLY, Some("6214e9"), 66..110, 1.0, true),
     (PHILLY, Some("11cb48"), 66..110, 1.0, false),
-    (PHILLY, Some("6c71a0"), 66..110, 1.1, true),
+    (PHILLY, Some("b436b2"), 66..110, 1.1, true),
     (PAI, None, PAI.unseen, 1.0, true),
 ];
 

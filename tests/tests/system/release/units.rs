@@ -17,10 +17,11 @@ fn systemd_finds_no_fault_in_the_units() {
     for (name, program) in [
         ("berth-agent", &programs.agent),
         ("berth-scheduler", &programs.scheduler),
+        ("berth-gateway", &programs.berth),
     ] {
         let file = format!("{name}.service");
         let text = std::fs::read_to_string(unit(&file)).unwrap();
-        let installed = format!("/usr/bin/{name}");
+        let installed = format!("/usr/bin/{}", name.trim_end_matches("-gateway"));
         assert!(text.contains(&installed));
         // The program is looked for, so it has to be one that is there.
         let here = dir.path().join(&file);
@@ -42,7 +43,11 @@ fn systemd_finds_no_fault_in_the_units() {
 #[test]
 fn the_units_are_as_hardened_as_they_can_be() {
     // In tenths of systemd's measure. What the agent's unit forbids, every job would be forbidden.
-    for (file, most) in [("berth-scheduler.service", 15), ("berth-agent.service", 94)] {
+    for (file, most) in [
+        ("berth-scheduler.service", 15),
+        ("berth-gateway.service", 20),
+        ("berth-agent.service", 94),
+    ] {
         let checked = Command::new("systemd-analyze")
             .args(["security", "--offline=yes", "--no-pager"])
             .arg(format!("--threshold={most}"))

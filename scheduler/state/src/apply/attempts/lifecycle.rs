@@ -76,11 +76,8 @@ impl Transition<'_> {
         );
         self.job_event("job.started", start.job, &text);
         if let Some(before) = before.filter(|_| self.state.cluster_version >= TERMS_SINCE) {
-            let text = format!(
-                "is resized: {}",
-                resized_text(before, start.placements.len())
-            );
-            self.job_event("job.resized", start.job, &text);
+            let sizes = resized_text(before, start.placements.len());
+            self.job_event("job.resized", start.job, &format!("is resized: {sizes}"));
         }
         self.pair(start);
         self.open_account(start.job);

@@ -1,0 +1,3 @@
+channels: [conda-forge]
+dependencies:
+  - nginx=1.30.0
