@@ -56,7 +56,7 @@ pub(super) fn count_of(
     let (name, count) = (parts.filter(|(_, count)| *count <= MAX_REPLICAS)).with_context(|| {
         format!("--replicas {text}: not SERVICE=COUNT; hint: such as chat=8, up to {MAX_REPLICAS}")
     })?;
-    let mut all = state.served.clone();
+    let mut all = BTreeMap::from_iter(state.served.clone());
     for spec in submitted.iter().filter(|spec| spec.service.is_some()) {
         all.entry(ServiceName::of(spec)).or_default();
     }

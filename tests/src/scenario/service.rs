@@ -147,11 +147,8 @@ async fn shake(cluster: &mut Cluster) -> anyhow::Result<()> {
         .await?;
     let (_, node) = settled(cluster, 2, "").await?.remove(0);
 
-    cluster
-        .berth(&["node", "drain", &node, "--reason", "test"])
-        .await?
-        .ok()?;
+    cluster.berth(&["drain", &node]).await?.ok()?;
     settled(cluster, 2, &node).await?;
-    cluster.berth(&["node", "undrain", &node]).await?.ok()?;
+    cluster.berth(&["undrain", &node]).await?.ok()?;
     Ok(())
 }
