@@ -287,10 +287,8 @@ fn a_service_keeps_its_gpus_moves_off_a_drained_node_and_can_be_larger() {
         service: Some(service.into()),
         ..job("chat", (4, 4))
     };
-    let snapshot = snapshot(
-        CLUSTER,
-        &[chat, job("fits", (12, 12)), job("large", (16, 16))],
-    );
+    let jobs = [chat, job("fits", (12, 12)), job("large", (16, 16))];
+    let (snapshot, without_large) = (snapshot(CLUSTER, &jobs), snapshot(CLUSTER, &jobs[..2]));
     let replicas = |answer: &Answer| {
         let one = answer.services[0].changed;
         (one.wanted, one.placed, one.wait_s > 1.0)
@@ -307,8 +305,8 @@ fn a_service_keeps_its_gpus_moves_off_a_drained_node_and_can_be_larger() {
             .is_some()
     );
     assert_eq!(
-        replicas(&answer(&snapshot, "--replicas u/chat=9")),
+        replicas(&answer(&without_large, "--replicas u/chat=9")),
         (9, 5, true)
     );
-    assert_eq!(replicas(&answer(&snapshot, "--drain plenty")).1, 1);
+    assert_eq!(replicas(&answer(&without_large, "--drain plenty")).1, 1);
 }
