@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn load_by_a_timer_is_seen_before_it_comes() {
-        let load = |minute: usize| if minute % 47 == 0 { 30.0 } else { 2.0 };
+        let load = |minute: usize| if minute.is_multiple_of(47) { 30.0 } else { 2.0 };
         let past = Vec::from_iter((0..47 * 60).map(load));
         assert!(Forecast::fit(&past[..LEAST_MINUTES - 1], 2).is_none());
         let mut forecast = Forecast::fit(&past[..47 * 50], 2).unwrap();
