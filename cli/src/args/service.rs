@@ -48,6 +48,7 @@ pub(crate) enum KeyAction {
     /// Gateways refuse it within a second
     Delete {
         /// Its name
+        #[arg(id = "key", value_name = "NAME")]
         name: String,
     },
 }

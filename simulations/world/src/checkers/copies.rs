@@ -72,7 +72,7 @@ impl Copies {
         Ok(())
     }
 
-    /// Nothing stale lives for long on a node in contact. `bound_ms` is how long it may, beyond the job's grace.
+    /// Nothing stale lives for long on a node in contact. `bound_ms` is how long it may, beyond the job's grace and drain.
     pub(crate) fn on_look(
         &mut self,
         machines: &[Machine],
@@ -93,7 +93,13 @@ impl Copies {
                     continue;
                 };
                 let age = now_ms - since.max(contact);
-                if age > bound_ms + process.launch.grace_ms {
+                let drains = state
+                    .job(key.job)
+                    .filter(|job| job.epoch == key.epoch && job.drains());
+                let drain_ms = drains
+                    .and_then(|job| job.spec.service.as_ref())
+                    .map_or(0, |spec| spec.drain_ms);
+                if age > bound_ms + drain_ms + process.launch.grace_ms {
                     let text = format!(
                         "{key:?} lives on machine {} after {age} ms of contact; job is at {:?}",
                         machine.number,

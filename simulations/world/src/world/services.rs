@@ -71,6 +71,7 @@ fn draw_version(number: usize, dice: &mut Dice) -> PlannedJob {
             max_replicas: min_replicas + dice.between(1, 3) as u32,
             ready: Check::Http(path.to_owned()),
             start_timeout_ms: 5_000,
+            drain_ms: 2 * (CONTACT_MS + LONGEST_STREAM_MS),
             in_place: dice.chance(200),
             ..ServiceSpec::default()
         })),
