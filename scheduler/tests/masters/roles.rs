@@ -15,7 +15,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-/// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, and `-` for who has no certificate.
+/// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, and `-` for who has no certificate.
 const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Submit", "as"),
     ("/berth.v1.Jobs/SubmitWorkflow", "as"),
@@ -29,6 +29,10 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Logs", "asm"),
     ("/berth.v1.Jobs/Attach", "asm"),
     ("/berth.v1.Jobs/Change", "as"),
+    ("/berth.v1.Services/List", "asv"),
+    ("/berth.v1.Services/Route", "ag"),
+    ("/berth.v1.Services/ChangeKey", "as"),
+    ("/berth.v1.Services/ListKeys", "as"),
     ("/berth.v1.Secrets/Set", "as"),
     ("/berth.v1.Secrets/Delete", "as"),
     ("/berth.v1.Secrets/List", "as"),
@@ -61,16 +65,16 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Peers/Stream", "m"),
     ("/berth.v1.Peers/SnapshotInstall", "m"),
     ("/berth.v1.Peers/FetchHistory", "m"),
-    ("/berth.v1.Security/Join", "asvnm-"),
-    ("/berth.v1.Security/Renew", "asvn"),
+    ("/berth.v1.Security/Join", "asvnmg-"),
+    ("/berth.v1.Security/Renew", "asvng"),
     ("/berth.v1.Security/CreateToken", "a"),
     ("/berth.v1.Security/ListCertificates", "a"),
     ("/berth.v1.Security/Revoke", "a"),
-    ("/grpc.health.v1.Health/Check", "asvnm"),
-    ("/grpc.health.v1.Health/Watch", "asvnm"),
+    ("/grpc.health.v1.Health/Check", "asvnmg"),
+    ("/grpc.health.v1.Health/Watch", "asvnmg"),
     (
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-        "asvnm",
+        "asvnmg",
     ),
 ];
 
@@ -144,6 +148,7 @@ async fn every_call_is_for_whom_the_table_says() {
         ('v', Role::Viewer, "vic"),
         ('n', Role::Node, "n1"),
         ('m', Role::Master, "9"),
+        ('g', Role::Gateway, "models"),
     ] {
         let dialler = cluster.issue(role, name);
         callers.push((letter, cluster.channel(&dialler, 0)));

@@ -110,6 +110,16 @@ fn separator(lines: &[&str]) -> (u8, usize) {
     (between, width)
 }
 
+/// It must end where a word does: `GeneratedTokens` has no rate, and `country` no count.
+fn has_word(name: &str, word: &str) -> bool {
+    let mut rests = name.split(word).skip(1);
+    rests.any(|rest| {
+        !rest
+            .trim_start_matches('s')
+            .starts_with(char::is_alphabetic)
+    })
+}
+
 /// Which cells say what.
 struct Layout {
     between: u8,
@@ -147,7 +157,7 @@ impl Layout {
         );
         let named = |words: &[&str], other: Option<usize>| {
             let find = |word: &&str| {
-                (0..names.len()).find(|at| names[*at].contains(word) && Some(*at) != other)
+                (0..names.len()).find(|at| has_word(&names[*at], word) && Some(*at) != other)
             };
             words.iter().find_map(find)
         };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! at MS | +MS                                   the leader's clock
-//! node NAME gpus=4 model=a100 gpu_mem=40 cpu=16 mem=64 ports=100 inc=1 label=k:v rack=NAME
+//! node NAME gpus=4 model=a100 gpu_mem=40 cpu=16 mem=64 ports=100 inc=1 label=k:v rack=NAME services=yes
 //! submit NAME workers=2 | workers=1..4 gpus=1 (or 0.5) cpu=1 mem=1 types=a100,h100 gpu_mem=40 label=k:v prio=0
 //!        array=0-9%2 after=JOB:ok,JOB:any unmet=hold single=yes begin=MS hold=yes ends_with=GROUP ports=N nodes=n1,n2
 //!        within=rack again=yes (after its time limit) signal=MS (before it) per_node=N max_failures=N watch=yes share=no
@@ -314,7 +314,7 @@ impl Script {
         spec.millicpu = words.milli("cpu", 16.0);
         spec.mem_bytes = words.number("mem", 64u64) * GIB;
         spec.port_count = words.number("ports", 100);
-        spec.admission.abilities.services = true;
+        spec.admission.abilities.services = words.yes("services");
         spec.rack = words.options.get("rack").unwrap_or(&"").to_string();
         for gpu in &mut spec.gpus {
             gpu.model = words.options.get("model").unwrap_or(&"a100").to_string();

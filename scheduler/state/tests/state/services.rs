@@ -110,7 +110,7 @@ proptest! {
     fn no_ready_replica_goes_that_the_load_needs(steps in prop::collection::vec((0..40usize, 0..60usize), 1..150)) {
         let mut script = Script::new();
         let submit = "submit chat gpus=0 cpu=0.1 backoff=0 restarts=1 replicas=0-6";
-        for line in ["node n0", "node n1", submit] {
+        for line in ["node n0 services=yes", "node n1 services=yes", submit] {
             script.line(line);
         }
         let newest = |state: &State| {
