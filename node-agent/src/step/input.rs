@@ -87,8 +87,10 @@ pub fn serve() -> io::Result<()> {
     let listener = io::stdout().as_fd().try_clone_to_owned()?;
     let listener = std::os::unix::net::UnixListener::from(listener);
     listener.set_nonblocking(true)?;
-    // With a second end of the pipe here, the program would never read an end.
-    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    // With second handles here, the program would never read an end, and callers would wait at a socket that nobody serves.
+    let null = File::open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    rustix::stdio::dup2_stdout(&null)?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build()?.block_on(async {
         // A program that is asked to stop must not read an end because this process went first.
@@ -151,11 +153,13 @@ impl Host {
                 () = sleep_until(self.look_at), if self.caller.is_none() => self.on_caller_gone(),
             }
         }
-        drop(self.pipe);
+        // The pipe goes last: once the program has read the end, its task may be over, and this process killed with it.
+        drop(listener);
         if let Some(caller) = self.caller {
             caller.tell(from_step::Kind::Ended(v1::Ended::default()));
             caller.close().await;
         }
+        drop(self.pipe);
     }
 
     fn on_message(&mut self, message: Option<to_step::Kind>) {
