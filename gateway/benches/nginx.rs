@@ -195,7 +195,7 @@ fn nginx(back_end: SocketAddr) -> Proxy {
         .map(|kind| format!("{kind}_temp_path {dir};"))
         .concat();
     let settings = format!(
-        "daemon off; master_process off; pid {dir}/pid; events {{ worker_connections 8192; }}
+        "user root root; daemon off; master_process off; pid {dir}/pid; events {{ worker_connections 8192; }}
         http {{ {places} access_log off; keepalive_requests 1000000;
             upstream chat {{ least_conn; server {back_end}; keepalive 64; keepalive_requests 1000000; }}
             server {{ listen {address} backlog=4096; location / {{

@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use berth_scaling::network::{Network, SHIPPED, WEIGHTS};
+use berth_scaling::network::{FIRST, Network, SHIPPED, WEIGHTS};
 use berth_scaling::random::Random;
 use berth_scaling::twin::learn::{Lesson, NOISE, Pair};
 use berth_scaling::twin::load::{Load, spread};
@@ -25,6 +25,8 @@ const PAIRS: usize = 8;
 const RATE: f64 = 0.003;
 /// Steps between two looks at what the budget means for each lesson.
 const REVIEW_EVERY: u64 = 25;
+/// Share of its corrections that the network keeps: in full, they overshoot on loads that are unlike the lessons.
+const KEPT: f32 = 0.6;
 
 /// Where to, and for how long.
 #[derive(Clone, Debug, Args)]
@@ -128,6 +130,7 @@ pub fn run(options: &ScalerOptions) -> anyhow::Result<()> {
         }
         bar.at(step);
     }
+    (network.0[FIRST..].iter_mut()).for_each(|weight| *weight *= KEPT);
     let bytes = Vec::from_iter(network.0.iter().flat_map(|weight| weight.to_le_bytes()));
     let tensor = TensorView::new(safetensors::Dtype::F32, vec![WEIGHTS], &bytes)
         .map_err(|error| anyhow::anyhow!("{error}"))?;
