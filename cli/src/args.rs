@@ -287,7 +287,7 @@ pub(crate) struct Submit {
     /// Change a key of the job file, such as gpus=2 or env.LR=0.1; lists are counted from 0: groups.0.workers=8
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Wait until the job has ended, and exit with its exit code
+    /// Wait until the job has ended, and exit with its exit code; for a service, until it serves
     #[arg(long)]
     pub(crate) wait: bool,
     /// The same, and show the output of its first worker meanwhile

@@ -9,10 +9,11 @@ use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper::{Request, Response, StatusCode, Uri};
 use tokio::sync::OwnedSemaphorePermit;
 use tower::ServiceExt;
 
+use crate::browsers::{self, is_local};
 use crate::model::Model;
 use crate::pages::Caller;
 use crate::proxy::{self, Relayed, Sent};
@@ -47,17 +48,9 @@ fn bad(code: &'static str, message: impl Into<String>) -> Refusal {
     Refusal::new(StatusCode::BAD_REQUEST, code, message)
 }
 
-fn is_loopback(authority: &str) -> bool {
-    let host = match authority.strip_prefix('[') {
-        Some(rest) => rest.split(']').next(),
-        None => authority.split(':').next(),
-    };
-    host.is_some_and(|host| {
-        host.eq_ignore_ascii_case("localhost")
-            || host
-                .parse::<std::net::IpAddr>()
-                .is_ok_and(|ip| ip.is_loopback())
-    })
+/// Where a WebSocket of OpenAI's API names its model.
+fn in_query(uri: &Uri) -> Option<&str> {
+    (uri.query()?.split('&')).find_map(|pair| pair.strip_prefix("model="))
 }
 
 /// The user, the service, and what is left of the path and query.
@@ -73,8 +66,20 @@ impl Gateway {
         request: Request<Incoming>,
         client: HeaderValue,
     ) -> Answer {
-        let answer = self.pass(request, client).await;
-        answer.unwrap_or_else(|refusal| refusal.response().map(Either::Right))
+        let origin = request.headers().get(ORIGIN).filter(|origin| {
+            // A page of another site gets as far as the key that it sends.
+            self.options.asks_for_keys() || is_local(origin)
+        });
+        let origin = origin.cloned();
+        let mut answer = match origin.as_ref().and_then(|_| browsers::preflight(&request)) {
+            Some(allowed) => allowed.map(Either::Right),
+            None => (self.pass(request, client).await)
+                .unwrap_or_else(|refusal| refusal.response().map(Either::Right)),
+        };
+        if let Some(origin) = origin {
+            browsers::allow(answer.headers_mut(), origin);
+        }
+        answer
     }
 
     async fn pass(
@@ -83,6 +88,13 @@ impl Gateway {
         client: HeaderValue,
     ) -> Result<Answer, Refusal> {
         let (came, (mut head, body)) = (Instant::now(), request.into_parts());
+        if !lock(&self.table).is_known {
+            let message = "this gateway has not heard from the masters yet";
+            return Err(Refusal::unavailable("no_leader", message));
+        }
+        if head.uri.path() == crate::pages::HEALTH && !head.headers.contains_key(SERVICE_HEADER) {
+            return Ok(Box::pin(self.page(None, head)).await);
+        }
         let caller = self.caller(&mut head)?;
         if body.size_hint().lower() > MOST_BODY_BYTES as u64 {
             return Err(too_large());
@@ -109,7 +121,7 @@ impl Gateway {
             }
             (None, None)
                 if target.starts_with("/v1/")
-                    && !(head.method == Method::GET && target.starts_with("/v1/models")) =>
+                    && !(head.method.is_safe() && target.starts_with("/v1/models")) =>
             {
                 return Box::pin(self.by_model(caller.as_deref(), (head, body), client, came))
                     .await;
@@ -167,8 +179,8 @@ impl Gateway {
                 .flatten(),
         };
         let model = model.map_err(|why| bad("invalid_body", why))?;
-        let (service, own_name) =
-            lock(&self.table).serving(caller, model.as_ref().map(|model| &*model.name))?;
+        let name = (model.as_ref().map(|model| &*model.name)).or_else(|| in_query(&head.uri));
+        let (service, own_name) = lock(&self.table).serving(caller, name)?;
         if let Some((model, name)) = model.zip(own_name) {
             body = model.renamed(&body, &name);
             head.headers.remove(CONTENT_LENGTH);
@@ -197,31 +209,16 @@ impl Gateway {
         {
             head.headers.insert(HOST, host);
         }
-        let table = lock(&self.table);
-        if !table.is_known {
-            return Err(Refusal::unavailable(
-                "no_leader",
-                "this gateway has not heard from the masters yet",
-            ));
-        }
-        if head.uri.path() == crate::pages::HEALTH {
-            return Ok(None);
-        }
         if !self.options.asks_for_keys() {
             // A page in a browser can call this machine, also under a name of its own.
-            let is_local =
-                |text: &str| is_loopback(text.split_once("://").map_or(text, |(_, rest)| rest));
-            let is_foreign = |name| {
-                head.headers
-                    .get(name)
-                    .is_some_and(|value: &HeaderValue| !value.to_str().is_ok_and(is_local))
-            };
+            let is_foreign = |name| head.headers.get(name).is_some_and(|value| !is_local(value));
             if is_foreign(HOST) || is_foreign(ORIGIN) {
                 let message = "without keys, this gateway serves only who calls it as localhost; behind a proxy, start it with --keys";
                 return Err(Refusal::new(StatusCode::FORBIDDEN, "not_local", message));
             }
             return Ok(None);
         }
+        let table = lock(&self.table);
         for name in ["berth-key", AUTHORIZATION.as_str(), "x-api-key"] {
             let text = head.headers.get(name).and_then(|value| value.to_str().ok());
             if let Some(owner) = text.and_then(|text| table.owner(text.rsplit(' ').next()?)) {

@@ -6,6 +6,7 @@
 //!
 //! Start reading at `door` (what becomes of a request), then `proxy` and `service`. `link` talks to the leader.
 
+mod browsers;
 mod door;
 mod link;
 mod model;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http_body_util::{Either, Full, LengthLimitError, Limited};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{
-    CONNECTION, CONTENT_TYPE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION,
+    TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
@@ -51,6 +51,16 @@ fn drop_hop_headers(headers: &mut HeaderMap, upgrades: bool) {
     headers.remove("keep-alive");
 }
 
+/// HTTP/2 has a line for each, and HTTP/1.1 one for all (RFC 9113, section 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let all = Vec::from_iter(headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes));
+    if all.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..]))
+    {
+        headers.insert(COOKIE, joined);
+    }
+}
+
 /// Sends it to one replica after another for as long as none can have begun with it.
 pub(crate) async fn forward(
     mut visit: Visit,
@@ -67,6 +77,7 @@ pub(crate) async fn forward(
     request.headers_mut().remove(EXPECT);
     if !is_grpc {
         request.headers_mut().remove(TE);
+        join_cookies(request.headers_mut());
         *request.version_mut() = Version::HTTP_11;
     }
     let host = request.headers().get(HOST).cloned();
@@ -74,7 +85,8 @@ pub(crate) async fn forward(
     let mut response = sent.inspect_err(|_| visit.answer(true))?;
     let status = response.status();
     visit.is_served = status.is_success();
-    if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+    visit.is_shed = matches!(status.as_u16(), 429 | 503);
+    if status.is_server_error() || visit.is_shed {
         visit.answer(true);
     }
     let upgrade = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);

@@ -166,6 +166,8 @@ pub(crate) struct Visit {
     pub(crate) answered: Option<(Instant, End)>,
     /// The replica has answered with success, so the time tells of its capacity.
     pub(crate) is_served: bool,
+    /// The replica has said that it is full.
+    pub(crate) is_shed: bool,
     is_whole: bool,
 }
 
@@ -182,6 +184,7 @@ impl Visit {
             seat: None,
             answered: None,
             is_served: false,
+            is_shed: false,
             is_whole: false,
         }
     }
@@ -273,7 +276,8 @@ impl Drop for Visit {
         if let Some(connection) = seat.connection.take().filter(|_| self.is_whole) {
             seat.replica.put_back(connection, now);
         }
-        let is_late = began - seat.since > self.within;
+        // Who is turned away alone has met something else than a crowd.
+        let is_late = began - seat.since > self.within || self.is_shed && seat.crowd > 1;
         if self.is_served && end != End::Failed || is_late {
             let at = CROWDS
                 .partition_point(|from| *from <= seat.crowd)

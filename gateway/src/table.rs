@@ -149,7 +149,10 @@ impl Table {
             [] => Err(self.unknown(
                 caller,
                 "model_not_found",
-                &format!("no service has the model `{}`", model.unwrap_or_default()),
+                &format!(
+                    "no service has the model `{}`; one that lists no models is at /services/USER/NAME/v1",
+                    model.unwrap_or_default()
+                ),
             )),
             [service] => {
                 let first = lock(&service.state).route.models.first().cloned();

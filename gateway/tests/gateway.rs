@@ -306,6 +306,9 @@ async fn a_key_opens_the_services_of_its_owner_alone_and_reaches_no_replica() {
         ("GET /services/bob/code/x", key, "404"),
         ("GET /v1/models", key, "200"),
         ("GET /health", "", "200"),
+        ("GET /health", "berth-service: bob/code\r\n", "401"),
+        ("HEAD /v1/models", key, "200"),
+        ("GET /v1/realtime?model=code", key, "404"),
     ] {
         let answer = door.ask(line, headers, "").await.rest().await;
         assert!(
@@ -359,4 +362,40 @@ async fn a_web_socket_counts_as_open_for_as_long_as_it_is() {
     );
     drop((client, server));
     door.until(|report| report.holds[0].open == 0).await;
+}
+
+#[tokio::test]
+async fn a_page_of_another_site_may_call_with_a_key_and_its_cookies_arrive_in_one_line() {
+    let (replica, at) = listen().await;
+    let door = Door::open(true, vec![route("ada/chat", &[at])]).await;
+    let origin = "origin: https://example.org\r\n";
+    let allowed = "access-control-allow-origin: https://example.org";
+    let asks = format!("{origin}access-control-request-method: POST\r\n");
+    let first = door.ask("OPTIONS /v1/completions", &asks, "").await;
+    let first = first.rest().await;
+    assert!(
+        first.contains(" 204 ") && first.contains(allowed),
+        "{first}"
+    );
+    let headers = format!("{origin}berth-key: secret\r\ncookie: a=1\r\ncookie: b=2\r\n");
+    let client = door.ask(CHAT, &headers, "").await;
+    let (mut server, head) = next(&replica).await;
+    assert!(head.contains("cookie: a=1; b=2\r\n"), "{head}");
+    server.say(OK).await;
+    assert!(client.rest().await.contains(allowed));
+}
+
+#[tokio::test]
+async fn who_is_turned_away_by_a_full_replica_tells_of_its_capacity() {
+    let (replica, at) = listen().await;
+    let door = Door::open(false, vec![route("ada/chat", &[at])]).await;
+    let _first = (door.ask(CHAT, "", "").await, next(&replica).await);
+    let second = door.ask(CHAT, "", "").await;
+    let full = OK.replace("200 OK", "429 Too Many Requests");
+    next(&replica).await.0.say(&full).await;
+    second.rest().await;
+    let is_late = |counts: &berth_types::gateway::Counts| {
+        counts.answered.get(1).is_some_and(|two| two.late == 1)
+    };
+    door.until(|report| report.counts.iter().any(is_late)).await;
 }

@@ -99,9 +99,9 @@ pub fn milligpu(job: &JobView) -> u64 {
         }
         None => {
             let groups = job.spec.groups.iter();
-            groups
-                .map(|g| u64::from(g.min_workers) * u64::from(g.resources.milligpu))
-                .sum()
+            let each = groups.map(|g| u64::from(g.min_workers) * u64::from(g.resources.milligpu));
+            let service = job.service.as_ref().filter(|_| !job.state.is_final());
+            each.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)
         }
     }
 }

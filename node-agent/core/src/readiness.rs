@@ -17,6 +17,8 @@ const UNREADY_MS: (u64, u64) = (200, 30_000);
 const DEAD_MS: u64 = 120_000;
 /// The reason of one that is not ready is told at most so often, since it may have a counter in it.
 const TELL_EVERY_MS: u64 = 5_000;
+/// Adapters are loaded while a server runs.
+const LIST_EVERY_MS: u64 = 10_000;
 
 /// What a check has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +56,8 @@ pub(crate) struct Checking {
     dead_since_ms: Option<u64>,
     found: Option<Readiness>,
     told_ms: u64,
+    /// When it was last asked for its models.
+    listed_ms: u64,
 }
 
 impl Checking {
@@ -78,7 +82,7 @@ impl Checking {
             (_, Answer::Failed(why) | Answer::Silent(why)) if dead_ms >= Some(DEAD_MS) => {
                 Readiness::Dead(format!("its check has failed for two minutes: {why}"))
             }
-            (Answer::Passed(_), _) if self.is_ready() => return None,
+            (Answer::Passed(models), _) if self.is_ready() && models.is_empty() => return None,
             (Answer::Passed(models), _) => Readiness::Ready(models),
             (Answer::Failed(_), _) if may_serve && unready_ms < UNREADY_MS.0 => return None,
             (Answer::Silent(_), _) if may_serve && unready_ms < UNREADY_MS.1 => return None,
@@ -114,6 +118,7 @@ impl AgentCore {
                 dead_since_ms: None,
                 found: None,
                 told_ms: 0,
+                listed_ms: 0,
             })
         });
         (self.events).extend(
@@ -144,12 +149,19 @@ impl AgentCore {
                     live,
                     was_ready,
                 } = checking.order.clone();
+                let has_models =
+                    matches!(&checking.found, Some(Readiness::Ready(models)) if !models.is_empty());
+                let lists_models = !checking.is_ready()
+                    || has_models && now_ms >= checking.listed_ms + LIST_EVERY_MS;
+                if lists_models {
+                    checking.listed_ms = now_ms;
+                }
                 effects.push(Effect::Probe(Probe {
                     key,
                     port,
                     ready,
                     live: live.filter(|_| was_ready),
-                    lists_models: !checking.is_ready(),
+                    lists_models,
                 }));
             }
         }
@@ -211,6 +223,7 @@ mod tests {
             dead_since_ms: None,
             found: None,
             told_ms: 0,
+            listed_ms: 0,
         };
         let each = answers
             .iter()
@@ -251,6 +264,11 @@ mod tests {
                 (970, "not ready"),
                 (1_060, "dead")
             ]
+        );
+        let with = |count: usize| (3, Answer::Passed(vec!["m".to_owned(); count]));
+        assert_eq!(
+            told(None, &[with(1), with(0), with(1), with(2)]),
+            [(0, "ready"), (9, "ready")]
         );
         let reloads = [(1, yes.clone()), (500, no), (1, yes.clone())];
         assert_eq!(

@@ -12,6 +12,7 @@ use berth_types::Check;
 use berth_types::service::address;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
+use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,6 +26,7 @@ use super::{ports, sockets};
 use crate::daemon::event::Event;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const MOST_REDIRECTS: usize = 10;
 const MOST_BODY_BYTES: usize = 1 << 20;
 /// Characters of an answer that are quoted.
 const QUOTED: usize = 160;
@@ -116,11 +118,31 @@ impl Replica {
             }
             Some(_) => anyhow!("{}: {error}", self.address),
             None if ports.is_empty() => anyhow!("it listens on no port yet"),
-            None => anyhow!("it listens on {ports:?}, and not yet on {port}, which is $BERTH_PORT"),
+            None => {
+                let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+                anyhow!("it listens on {ports}, and not yet on {port}, which is $BERTH_PORT")
+            }
         })
     }
 
+    /// Follows redirects within the replica, as Kubernetes' checks do.
     async fn get(&self, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
+        let (mut path, own) = (path.to_owned(), format!("http://{}", self.address));
+        for _ in 0..MOST_REDIRECTS {
+            let (head, body) = self.get_once(&path).await?;
+            let next = (head.headers.get(header::LOCATION))
+                .filter(|_| head.status.is_redirection())
+                .and_then(|location| location.to_str().ok())
+                .map(|location| location.strip_prefix(&own).unwrap_or(location));
+            match next.filter(|next| next.starts_with('/') && !next.starts_with("//")) {
+                Some(next) => next.clone_into(&mut path),
+                None => return Ok((head.status, body)),
+            }
+        }
+        Err(anyhow!("GET {path} is redirected in a circle"))
+    }
+
+    async fn get_once(&self, path: &str) -> anyhow::Result<(Parts, Bytes)> {
         let stream = TokioIo::new(self.connect().await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         let request = Request::get(path).header(header::HOST, &self.address);
@@ -132,7 +154,7 @@ impl Replica {
             // A check may lead to a stream without an end.
             let body = timeout(TIMEOUT / 10, Limited::new(body, MOST_BODY_BYTES).collect()).await;
             let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes());
-            anyhow::Ok((head.status, body.unwrap_or_default()))
+            anyhow::Ok((head, body.unwrap_or_default()))
         };
         let connection = async {
             let _ = connection.await;

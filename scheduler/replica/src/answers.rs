@@ -78,6 +78,13 @@ pub(super) fn response_to(
                 spec.replicas_text()
             ))
         }
+        CommandResult::Done
+            if let Request::ChangeJob { job, change, .. } = request
+                && matches!(change, JobChange::Requeue { .. })
+                && state.job(*job).is_some_and(|job| job.service.is_some()) =>
+        {
+            Response::Done(format!("the replicas of service {job} are replaced"))
+        }
         CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
     }
 }

@@ -309,7 +309,7 @@ impl Services {
                 100.0 * scaled.missed,
                 fixed.job_hours,
                 scaled.job_hours,
-                scaled.job_hours - fixed.job_hours
+                (scaled.job_hours - fixed.job_hours).round() + 0.0
             );
         }
         Ok(text + "\n")

@@ -128,8 +128,21 @@ struct Layout {
     unit_s: f64,
     /// Each row is one request if there is none.
     count: Option<usize>,
+    /// Seconds that a figure of `count` is for, if its name says that it is a rate.
+    per_s: Option<f64>,
     /// Index of the first line with figures.
     first: usize,
+}
+
+/// Prometheus' `rate` is for a second.
+fn per_s(name: &str) -> Option<f64> {
+    let has = |words: &[&str]| words.iter().any(|word| has_word(name, word));
+    let name = name.replace('_', " ");
+    match () {
+        () if has(&["rpm"]) || name.contains("per min") || name.contains("/min") => Some(60.0),
+        () if has(&["rate", "irate", "rps", "qps"]) || name.contains("per sec") => Some(1.0),
+        () => name.ends_with("/s").then_some(1.0),
+    }
 }
 
 impl Layout {
@@ -142,7 +155,7 @@ impl Layout {
         let Some(first) = lines.iter().take(MOST_HEAD).position(has_figures) else {
             return Err(Place::file(file).error(
                 "no rows of figures",
-                "a row has a time and a number of requests, such as `60,141`",
+                "give a table such as CSV, in which a row has a time and a number of requests: `60,141`",
             ));
         };
         let head = lines[..first]
@@ -199,6 +212,7 @@ impl Layout {
             time,
             unit_s,
             count,
+            per_s: count.and_then(|at| per_s(names.get(at)?)),
             first,
         })
     }
@@ -244,7 +258,7 @@ impl Layout {
                         wrong(
                             at,
                             "number of requests",
-                            "give a number from 0 on, or name another column with --column",
+                            "give plain numbers from 0 on (in Grafana: export without `Formatted data`), or name another column with --column",
                         )
                     })?,
                 None => 1.0,
@@ -348,7 +362,13 @@ fn read(
         let what = "its counts only grow, as a counter's do";
         return refuse(what.into(), "export the increase of each step instead");
     }
-    let (counts, filled) = binned(&rows, (span_s / step_s).round() as usize, step_s);
+    let (mut counts, filled) = binned(&rows, (span_s / step_s).round() as usize, step_s);
+    if let Some(per_s) = layout.per_s {
+        counts.iter_mut().for_each(|count| *count *= step_s / per_s);
+        notes.push(format!(
+            "by its name, the column has requests in {per_s} s; rename it if it has those of each row"
+        ));
+    }
     if layout.count.is_some() {
         notes.extend(oddities(
             counts.len() - filled + empty,
@@ -368,9 +388,15 @@ fn read(
     })
 }
 
+/// A counter falls only when its server starts again.
 fn only_grows(rows: &[(f64, f64)]) -> bool {
-    rows.is_sorted_by_key(|row| row.1)
-        && rows.first().map(|row| row.1) != rows.last().map(|row| row.1)
+    let steps = |wanted| {
+        let pairs = rows.windows(2);
+        pairs
+            .filter(|two| two[1].1.total_cmp(&two[0].1) == wanted)
+            .count()
+    };
+    steps(std::cmp::Ordering::Greater) > 20 * steps(std::cmp::Ordering::Less)
 }
 
 #[cfg(test)]
@@ -417,6 +443,10 @@ mod tests {
             let other = other.unwrap();
             assert_eq!((other.counts, other.step_s), (clean.counts.clone(), 60.0));
         }
+        let rate = of("time,sum(rate(x[5m]))\n", |m, n| {
+            format!("{},{n}\n", 60 * m)
+        });
+        assert_eq!(rate.unwrap().counts[1], 60.0 * clean.counts[1]);
         let log = of("TIMESTAMP,ContextTokens,GeneratedTokens\n", |m, n| {
             format!(
                 "2023-11-16 {:02}:{:02}:{:02}.97,4,1\n",
@@ -437,6 +467,10 @@ mod tests {
                 "which column",
             ),
             (of("t,n\n", |m, _| format!("{},{m}\n", 60 * m)), "only grow"),
+            (
+                of("t,n\n", |m, _| format!("{},{}\n", 60 * m, m % 70)),
+                "only grow",
+            ),
             (of("t,n\n", |m, n| format!("{m},{n}\n")), "span"),
             (
                 of("t,n\n", |m, n| format!("{},-{n}\n", 60 * m)),

@@ -76,6 +76,7 @@ fn of_variables(spec: &JobSpec) -> Option<String> {
         let stays = |found: &placeholder::Placeholder<'_>| {
             let is_filled = placeholder::is_word(value) && berth_template::JOB_VARIABLES.contains(&found.name);
             found.has_dollar()
+                && !(spec.service.is_some() && found.name == "BERTH_PORT")
                 && (is_path || found.written == value)
                 && !is_filled
                 && !parameters.iter().any(|name| *name == found.name)

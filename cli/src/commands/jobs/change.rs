@@ -223,7 +223,7 @@ async fn cancel_one(
     if !yes && !confirmed(&job)? {
         return Err(Failure::Named {
             what: format!(
-                "`{id}` is no job's whole id; the only job that it can mean is {} ({})",
+                "`{id}` is no job's whole id; it is taken to mean {} ({})",
                 job.id, job.spec.name
             ),
             hint: format!("say `berth cancel {}` if that is meant", job.id),

@@ -6,7 +6,7 @@ pub(super) mod keys;
 use std::time::Duration;
 
 use berth_client::Client;
-use berth_types::{JobId, JobState, JobView, ServiceName};
+use berth_types::{JobId, JobState, JobView, ReplicaState, ReplicaView, ServiceName};
 
 use crate::console::note;
 use crate::context::Context;
@@ -25,7 +25,7 @@ pub(super) async fn list(context: &Context) -> Outcome {
     Ok(0)
 }
 
-/// Until a service has taken over with all its replicas, or is over.
+/// Until a service has taken over with all its replicas that have a place, or is over.
 pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> Outcome {
     if logs {
         note(&format!("`berth logs -f {id}` shows what a replica prints"));
@@ -67,8 +67,11 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
                 && other.state == JobState::Running
                 && ServiceName::of(&other.spec) == ServiceName::of(&job.spec)
         };
-        let is_whole =
-            job.state == JobState::Running && service.ready().count() >= service.wanted as usize;
+        let is_starting = |replica: &ReplicaView| replica.state == ReplicaState::Starting;
+        let ready = service.ready().count();
+        let is_whole = job.state == JobState::Running
+            && (ready >= service.wanted as usize
+                || ready > 0 && !service.replicas.iter().any(is_starting));
         if is_whole && !client.services().await?.iter().any(is_before) {
             note(&match service.urls.first() {
                 Some(url) => format!("service {id} serves at {url}"),

@@ -141,7 +141,7 @@ impl<'a> Pending<'a> {
         let ids: Vec<JobId> = job.waits_for.iter().map(|before| before.job).collect();
         match ids.as_slice() {
             [] => "the end of elements that run, or room for more".to_owned(),
-            ids => format!("what {} do", reason::jobs(ids)),
+            ids => format!("what becomes of {}", reason::jobs(ids)),
         }
     }
 

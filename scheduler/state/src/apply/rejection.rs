@@ -302,7 +302,7 @@ impl Rejection {
             Rejection::Runs(_) => (
                 FailedPrecondition,
                 "JOB_RUNS",
-                "`berth requeue --hold ID` stops it and holds it",
+                "`berth requeue --hold ID` stops a job and holds it; `berth scale ID 0` stops the replicas of a service",
             ),
             Rejection::NotHeld(_) => (
                 FailedPrecondition,

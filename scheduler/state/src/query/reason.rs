@@ -153,7 +153,7 @@ fn of_stop(state: &State, end: &AttemptEnd) -> (&'static str, String) {
         AttemptEnd::Hung { reason } => ("NonZeroExitCode", format!("it hung: {reason}")),
         AttemptEnd::NotStarted { reason } => ("JobLaunchFailure", reason.clone()),
         AttemptEnd::Evicted { reason } => ("Preempted", reason.clone()),
-        AttemptEnd::Cancelled => ("Cancelled", "cancelled by a user".to_owned()),
+        AttemptEnd::Cancelled => ("Cancelled", "it is cancelled".to_owned()),
         AttemptEnd::TimedOut => ("TimeLimit", "its time limit was reached".to_owned()),
     }
 }

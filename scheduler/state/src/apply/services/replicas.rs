@@ -104,6 +104,7 @@ impl Transition<'_> {
                 );
                 self.job_event("replica.ready", id, "is ready");
             }
+            (Readiness::Ready(models), _) => self.set_models(before.service, models),
             (Readiness::NotReady(_), Some(why)) if passed => {
                 self.job_event("replica.not_ready", id, &format!("gets no requests: {why}"));
             }
@@ -131,14 +132,18 @@ impl Transition<'_> {
             );
         }
         (service.failures, service.failure) = (0, String::new());
-        if !models.is_empty() {
-            let sound = models.iter().filter(|model| model.len() <= MAX_MODEL_BYTES);
-            service.models = sound.take(MAX_MODELS).cloned().collect();
-        }
+        self.set_models(id, models);
         if let Some(job) = self.state.job_mut(id).filter(|_| !was_proven) {
             job.first_started_ms = Some(now);
             self.ended.push(id);
             self.job_event("service.ready", id, "serves");
+        }
+    }
+
+    fn set_models(&mut self, id: JobId, models: &[String]) {
+        if let Some(service) = self.service_mut(id).filter(|_| !models.is_empty()) {
+            let sound = models.iter().filter(|model| model.len() <= MAX_MODEL_BYTES);
+            service.models = sound.take(MAX_MODELS).cloned().collect();
         }
     }
 

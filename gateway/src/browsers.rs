@@ -1,0 +1,47 @@
+//! What pages in a browser may call (CORS, in the Fetch Standard).
+
+use axum::body::Body;
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD,
+    HeaderMap, HeaderValue, VARY,
+};
+use hyper::{Method, Request, Response, StatusCode};
+
+/// True if a `Host` or an `Origin` is this machine's loopback.
+pub(crate) fn is_local(value: &HeaderValue) -> bool {
+    let text = value.to_str().unwrap_or_default();
+    let authority = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let host = match authority.strip_prefix('[') {
+        Some(rest) => rest.split(']').next(),
+        None => authority.split(':').next(),
+    };
+    host.is_some_and(|host| {
+        host.eq_ignore_ascii_case("localhost")
+            || (host.parse::<std::net::IpAddr>()).is_ok_and(|ip| ip.is_loopback())
+    })
+}
+
+/// The answer to a browser that asks first. It sends no key with that, so no replica is woken for it.
+pub(crate) fn preflight<B>(request: &Request<B>) -> Option<Response<Body>> {
+    let asked = |name| request.headers().get(name).cloned();
+    let method =
+        asked(ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method);
+    headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from(3_600));
+    headers.extend(
+        asked(ACCESS_CONTROL_REQUEST_HEADERS).map(|names| (ACCESS_CONTROL_ALLOW_HEADERS, names)),
+    );
+    Some(response)
+}
+
+/// Lets the page read an answer, unless the replica has its own rule.
+pub(crate) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
+    if !headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.append(VARY, HeaderValue::from_static("origin"));
+    }
+}
