@@ -363,12 +363,8 @@ fn read(
         return refuse(what.into(), "export the increase of each step instead");
     }
     let (mut counts, filled) = binned(&rows, (span_s / step_s).round() as usize, step_s);
-    if let Some(per_s) = layout.per_s {
-        counts.iter_mut().for_each(|count| *count *= step_s / per_s);
-        notes.push(format!(
-            "by its name, the column has requests in {per_s} s; rename it if it has those of each row"
-        ));
-    }
+    let per_s = layout.per_s;
+    notes.extend(per_s.map(|per_s| from_rates(&mut counts, per_s, step_s)));
     if layout.count.is_some() {
         notes.extend(oddities(
             counts.len() - filled + empty,
@@ -386,6 +382,14 @@ fn read(
         step_s,
         notes,
     })
+}
+
+/// Returns a note on what it has done.
+fn from_rates(counts: &mut [f64], per_s: f64, step_s: f64) -> String {
+    counts.iter_mut().for_each(|count| *count *= step_s / per_s);
+    format!(
+        "by its name, the column has requests in {per_s} s; rename it if it has those of each row"
+    )
 }
 
 /// A counter falls only when its server starts again.

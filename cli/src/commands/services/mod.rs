@@ -3,7 +3,7 @@
 pub(super) mod gateway;
 pub(super) mod keys;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_client::Client;
 use berth_types::{JobId, JobState, JobView, ReplicaState, ReplicaView, ServiceName};
@@ -15,6 +15,8 @@ use crate::local::process::asked_to_end;
 use crate::show;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Replicas that have got no place for so long are not waited for.
+const NO_ROOM_AFTER: Duration = Duration::from_secs(5);
 
 /// `berth services`.
 pub(super) async fn list(context: &Context) -> Outcome {
@@ -37,7 +39,7 @@ pub(super) async fn wait(client: &Client, id: JobId, logs: bool) -> Outcome {
 }
 
 async fn follow(client: &Client, id: JobId) -> Outcome {
-    let mut told = std::collections::BTreeSet::new();
+    let (mut told, mut settled) = (std::collections::BTreeSet::new(), Instant::now());
     loop {
         let job = client.job(id).await?;
         let Some(service) = job.service.as_ref().filter(|_| !job.state.is_final()) else {
@@ -69,9 +71,11 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
         };
         let is_starting = |replica: &ReplicaView| replica.state == ReplicaState::Starting;
         let ready = service.ready().count();
+        if ready == 0 || service.replicas.iter().any(is_starting) {
+            settled = Instant::now();
+        }
         let is_whole = job.state == JobState::Running
-            && (ready >= service.wanted as usize
-                || ready > 0 && !service.replicas.iter().any(is_starting));
+            && (ready >= service.wanted as usize || settled.elapsed() >= NO_ROOM_AFTER);
         if is_whole && !client.services().await?.iter().any(is_before) {
             note(&match service.urls.first() {
                 Some(url) => format!("service {id} serves at {url}"),
