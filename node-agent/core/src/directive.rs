@@ -110,8 +110,7 @@ impl AgentCore {
 
     fn on_tombstone(&mut self, now_ms: u64, tombstone: Tombstone, effects: &mut Vec<Effect>) {
         self.raise_tombstone(tombstone.job, tombstone.through);
-        let reason = "stopped by the scheduler";
-        if !self.stop_epochs(now_ms, tombstone, reason, effects) {
+        if !self.stop_epochs(now_ms, tombstone, TaskExit::STOPPED, effects) {
             // Nothing of it is here: only an inventory can say so.
             self.inventory_due = true;
         }

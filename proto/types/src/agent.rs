@@ -311,6 +311,11 @@ pub struct TaskExit {
     pub usage: Option<HostUsage>,
 }
 
+impl TaskExit {
+    /// In the reason of a task that its node has stopped on a leader's word.
+    pub const STOPPED: &str = "stopped by the scheduler";
+}
+
 /// What an agent has of one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskInventory {

@@ -6,12 +6,12 @@ mod gateways;
 mod load;
 mod words;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::{Command, ServiceOrder};
 use berth_state::{Job, query};
 use berth_types::api::{Response, WhyView};
-use berth_types::{AttemptPhase, GatewayReport, Readiness, ServiceName, ServiceView};
+use berth_types::{AttemptPhase, Epoch, GatewayReport, JobId, Readiness, ServiceName, ServiceView};
 
 use crate::leader::Leader;
 pub(crate) use gateways::Gateways;
@@ -22,6 +22,8 @@ pub use load::{Learnt, history_of, learnt_of};
 #[derive(Default)]
 pub(crate) struct Services {
     pub(crate) gateways: Gateways,
+    /// Replicas whose first passed check is on its way into the log. Their time to start does not run out meanwhile.
+    pub(crate) passed: BTreeSet<(JobId, Epoch)>,
     loads: BTreeMap<ServiceName, Load>,
 }
 
@@ -44,6 +46,10 @@ impl Leader<'_> {
         self.services
             .loads
             .retain(|name, _| state.served.contains_key(name));
+        self.services.passed.retain(|(id, epoch)| {
+            let job = state.job(*id).filter(|job| job.epoch == *epoch);
+            job.is_some_and(|job| job.replica.as_ref().is_some_and(|of| !of.was_ready))
+        });
         self.end_drains();
         self.scale_services();
         let services = state
@@ -62,6 +68,7 @@ impl Leader<'_> {
             }
             for order in state
                 .replicas_of(service)
+                .filter(|replica| !self.services.passed.contains(&(replica.id, replica.epoch)))
                 .filter_map(|replica| too_slow(replica, now_ms))
             {
                 self.proposals.push(Command::Serve(order), None);

@@ -94,4 +94,17 @@ pub const SEEDS: &[(u64, &str)] = &[
         1869644828,
         "a task that was lost for the third time went back to the node of its first copy",
     ),
+    (
+        7001289,
+        "a rank that was stopped on a node whose clock is behind passed for the cause of the failure",
+    ),
+    (7009231, "the same, for a rank that had not started"),
+    (
+        7001238,
+        "a replica ran out of time to start while its passed check waited for a slow disk, and was stopped with requests",
+    ),
+    (
+        7009002,
+        "no operator helped nodes that knew only a master whose disk was gone",
+    ),
 ];

@@ -52,6 +52,7 @@ impl Leader<'_> {
             Readiness::Ready(models) => {
                 models.retain(|model| model.len() <= MAX_MODEL_BYTES);
                 models.truncate(MAX_MODELS);
+                self.services.passed.insert((key.job, key.epoch));
             }
             Readiness::NotReady(why) | Readiness::Dead(why) => {
                 *why = why.chars().take(MAX_REASON).collect()

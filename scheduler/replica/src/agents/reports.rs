@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use berth_types::{
-    AgentReport, HostLoad, JobId, NodeId, Progress, TaskEvent, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskProgress, Tombstone,
+    AgentReport, AttemptEnd, AttemptPhase, HostLoad, JobId, NodeId, Progress, TaskEvent, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, TaskProgress, Tombstone,
 };
 
 use super::MAX_TASKS_PER_COMMAND;
@@ -159,6 +159,11 @@ impl Leader<'_> {
             let whole = (0..=MAX_REASON_BYTES.min(exit.reason.len()))
                 .rfind(|at| exit.reason.is_char_boundary(*at));
             exit.reason.truncate(whole.unwrap_or(0));
+            // The earliest failure counts as the cause. What was stopped for it came later, whatever its node's clock says.
+            if exit.reason.contains(TaskExit::STOPPED) {
+                let failed_ms = self.state.job(key.job).and_then(|job| failed_at_ms(job));
+                exit.at_ms = exit.at_ms.max(failed_ms.unwrap_or(0));
+            }
         }
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
@@ -283,6 +288,18 @@ impl Leader<'_> {
                 None,
             );
         }
+    }
+}
+
+/// When the rank ended for whose failure a job's attempt is being stopped.
+fn failed_at_ms(job: &Job) -> Option<u64> {
+    let attempt = job.attempt.as_ref()?;
+    let AttemptPhase::Stopping(AttemptEnd::Failed { rank, .. }) = &attempt.phase else {
+        return None;
+    };
+    match attempt.tasks.get(rank.0 as usize)?.phase {
+        TaskPhase::Ended { at_ms, .. } => Some(at_ms),
+        _ => None,
     }
 }
 

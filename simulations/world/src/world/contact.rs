@@ -46,7 +46,10 @@ impl World<'_> {
     fn knows_a_master(&self, machine: usize) -> bool {
         let machine = &self.machines[machine];
         let masters = &self.newest.1.masters;
-        let is_one = |address: &String| masters.values().any(|info| info.address == *address);
+        // One whose disk is gone stays a member until its successor votes.
+        let is_there = |info: &&_| Host::at_address(info).is_some_and(|at| !self.hosts[at].removed);
+        let there = || masters.values().filter(is_there);
+        let is_one = |address: &String| there().any(|info| info.address == *address);
         let named = |host: &usize| is_one(&Host::address(*host).address);
         masters.is_empty()
             || machine.masters.addresses.iter().any(is_one)
