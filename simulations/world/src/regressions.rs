@@ -107,4 +107,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         7009002,
         "no operator helped nodes that knew only a master whose disk was gone",
     ),
+    (
+        8005163,
+        "a lost task went to a node that had stopped another rank's copy, and never started there",
+    ),
 ];

@@ -78,13 +78,11 @@ impl Spare<'_> {
             .map(|(_, copy)| &copy.task);
         let failed = (attempt.tasks.iter().chain(copies))
             .filter(|task| matches!(task.phase, TaskPhase::Ended { code, .. } if code != 0));
-        let copy = self.state.speculation(job.id, original.rank);
+        // An agent that has stopped one rank's lost copy starts no rank of the attempt again.
+        let copies = self.state.speculations_of(job.id);
         let away = failed
             .map(|task| task.placement.node)
-            .chain(
-                copy.into_iter()
-                    .flat_map(|copy| copy.nodes_before.iter().copied()),
-            )
+            .chain(copies.flat_map(|(_, copy)| copy.nodes_before.iter().copied()))
             .chain([original.node]);
         let away: Vec<NodeId> = away.filter(|node| !self.is_wanted(*node)).collect();
         let group = job.spec.groups.get(usize::from(original.group))?;
