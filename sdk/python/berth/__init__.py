@@ -18,14 +18,47 @@ Outside Berth the same script runs unchanged: nothing is sent and nothing is wri
 From anywhere else::
 
     job = berth.Client().submit("job.toml")
-    print(berth.Client().wait(job))
+    job.wait()
+    print(job.metrics())
+
+    with berth.Executor(gpus=1) as executor:
+        print(executor.submit(train, lr=0.1).result())
 
 The protocol is in docs/reference/task-socket.md; this package has no dependencies.
 """
 
+from typing import TYPE_CHECKING
+
 from .checkpoint import CheckpointFile, Saved
-from .client import BerthError, Client
+from .client import Client
+from .command import BerthError
+from .job import Job, JobError, Workflow
 from .task import Task, init
 
-__all__ = ["BerthError", "CheckpointFile", "Client", "Saved", "Task", "init"]
+if TYPE_CHECKING:
+    from .executor import Executor
+    from .results import Future
+
+__all__ = [
+    "BerthError",
+    "CheckpointFile",
+    "Client",
+    "Executor",
+    "Future",
+    "Job",
+    "JobError",
+    "Saved",
+    "Task",
+    "Workflow",
+    "init",
+]
 __version__ = "0.1.0"
+
+
+def __getattr__(name: str) -> object:
+    """The executor is loaded on demand, since every rank of a training imports this package."""
+    if name not in ("Executor", "Future"):
+        raise AttributeError(f"module 'berth' has no attribute {name!r}")
+    from . import executor, results
+
+    return executor.Executor if name == "Executor" else results.Future

@@ -14,6 +14,8 @@ import threading
 import time
 from typing import Any, Callable
 
+from .figures import Points, merge
+
 Message = dict[str, Any]
 # A checkpoint report is known by its step and shard; a report without shards has shard -1.
 ReportKey = tuple[int, int]
@@ -41,6 +43,8 @@ class Channel:
         self._reports: dict[ReportKey, Message] = {}
         self._unsent: list[ReportKey] = []
         self._progress: Message | None = None
+        self._points: Points = {}
+        self._has_sent_points = False
         self._closing = False
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
@@ -48,9 +52,10 @@ class Channel:
         self._thread = threading.Thread(target=self._run, name="berth-channel", daemon=True)
         self._thread.start()
 
-    def progress(self, message: Message) -> None:
-        """Replaces the progress that has not been sent yet."""
+    def progress(self, message: Message, points: Points | None = None) -> None:
+        """Replaces the progress that has not been sent yet. Points are added to those that go with it."""
         with self._changed:
+            merge(self._points, points or {})
             waiting, self._progress = self._progress, message
         # Otherwise the thread wakes by itself when it is due. Waking it in every step costs more than all the rest.
         if waiting is None:
@@ -110,6 +115,8 @@ class Channel:
             began = time.monotonic()
             try:
                 self._converse(connection)
+                if self._has_sent_points and self._finished():
+                    _await_reading(connection)
             except OSError:
                 pass  # the agent went away; connect again
             finally:
@@ -182,12 +189,27 @@ class Channel:
             closing = self._closing
         if message is None or (time.monotonic() < next_progress and not closing):
             return next_progress
-        _send(connection, message)
+        self._send_progress(connection, message)
         with self._changed:
-            if self._progress is message:
+            if self._progress is message and not self._points:
                 self._progress = None
             self._changed.notify_all()
         return time.monotonic() + PROGRESS_SECONDS
+
+    def _send_progress(self, connection: socket.socket, message: Message) -> None:
+        _send(connection, message)
+        with self._changed:
+            points, self._points = self._points, {}
+        if not points:
+            return
+        self._has_sent_points = True
+        try:
+            _send(connection, {"type": "figures", "points": points})
+        except OSError:
+            with self._changed:
+                merge(points, self._points)
+                self._points = points
+            raise
 
     def _receive(self, received: bytes) -> bytes:
         *lines, rest = received.split(b"\n")
@@ -205,6 +227,13 @@ class Channel:
 
 def _send(connection: socket.socket, message: Message) -> None:
     connection.sendall(json.dumps(message, separators=(",", ":")).encode() + b"\n")
+
+
+def _await_reading(connection: socket.socket) -> None:
+    """The agent closes once it has read all. Figures that it read after the task's end would be dropped."""
+    connection.shutdown(socket.SHUT_WR)
+    while connection.recv(65536):
+        pass
 
 
 def _drain(wake: socket.socket) -> None:

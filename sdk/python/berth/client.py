@@ -1,17 +1,22 @@
-"""Submits, waits for, lists and cancels jobs by calling the `berth` command, whose JSON output is stable."""
+"""Submits, finds and lists jobs."""
 
 from __future__ import annotations
 
 import json
 import os
-import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Union
 
-Job = dict[str, Any]
+from .command import BerthError, Command
+from .job import Details, Job, Workflow
+
+__all__ = ["FINAL_STATES", "BerthError", "Client", "Job"]
+
+#: A job file, or a mapping with its keys.
+JobFile = Union[str, "os.PathLike[str]", Mapping[str, Any]]
 
 #: States in which nothing changes any more.
 FINAL_STATES = frozenset({"completed", "failed", "cancelled", "timed_out"})
@@ -19,38 +24,48 @@ FINAL_STATES = frozenset({"completed", "failed", "cancelled", "timed_out"})
 POLL_SECONDS = 0.5
 
 
-class BerthError(RuntimeError):
-    """A call failed and changed nothing. `code` is the command's exit code."""
-
-    def __init__(self, message: str, code: int) -> None:
-        super().__init__(message)
-        self.code = code
-
-
 class Client:
     """Calls a cluster. `binary` is the command; by default $BERTH_CLI, or `berth` on the PATH.
 
     Which cluster is asked is the command's own choice (its environment and configuration file); `arguments` are put
-    before each subcommand, for example `["--masters", "127.0.0.1:7101"]`.
+    before each subcommand, for example `["--addr", "127.0.0.1:7101"]`.
     """
 
     def __init__(self, binary: str | None = None, arguments: Sequence[str] = ()) -> None:
-        self._binary = binary or os.environ.get("BERTH_CLI") or "berth"
-        self._arguments = list(arguments)
+        self.command = Command(binary, arguments)
 
-    def submit(self, job: str | os.PathLike[str] | Mapping[str, Any]) -> str:
-        """Submits a job file, or a mapping with the same keys, and returns the job's id."""
-        if isinstance(job, Mapping):
-            return self._submit_mapping(job)
-        return _id_of(self._call("submit", os.fspath(job)))
+    def submit(self, job: JobFile, *options: str) -> Job:
+        """Submits a job, a sweep or a service. `options` are those of `berth submit`, such as `"--set=gpus=2"`.
 
-    def job(self, job_id: str) -> Job:
+        Of a workflow it returns the last job; `submit_workflow` returns all.
+        """
+        return list(self.submit_workflow(job, *options).values())[-1]
+
+    def submit_workflow(self, workflow: JobFile, *options: str) -> Workflow:
+        """Submits all jobs of a workflow, or none."""
+        if isinstance(workflow, Mapping):
+            with tempfile.TemporaryDirectory(prefix="berth-") as directory:
+                path = Path(directory) / "job.json"
+                path.write_text(json.dumps(_from_here(workflow), default=_plain), encoding="utf-8")
+                return self.submit_workflow(path, *options)
+        answer = self.command.json("submit", os.fspath(workflow), *options)
+        try:
+            jobs = answer.get("jobs") or [{"key": "job", **answer}]
+            return Workflow({job["key"]: self.get(job["id"]) for job in jobs}, self.command)
+        except (AttributeError, LookupError, TypeError) as error:
+            raise BerthError(f"`berth submit` answered without an id: {answer!r}", 0) from error
+
+    def get(self, job_id: str | int) -> Job:
+        """The job with this id or name, as an object. The cluster is not asked yet."""
+        return Job(str(job_id), self.command)
+
+    def job(self, job_id: str) -> Details:
         """One job, finished ones too."""
-        return _mapping(self._call("job", str(job_id)))
+        return self.get(job_id).details()
 
-    def jobs(self, *filters: str) -> list[Job]:
+    def jobs(self, *filters: str) -> list[Details]:
         """Jobs, newest first. `filters` are options of `berth jobs`, such as `"--all"`."""
-        answer = self._call("jobs", *filters)
+        answer = self.command.json("jobs", *filters)
         if isinstance(answer, Mapping):
             answer = answer.get("jobs", [])
         if not isinstance(answer, list):
@@ -59,9 +74,9 @@ class Client:
 
     def cancel(self, job_id: str) -> None:
         """Cancels a job. Cancelling a finished one changes nothing."""
-        self._run("cancel", str(job_id))
+        self.get(job_id).cancel()
 
-    def wait(self, job_id: str, timeout: float | None = None) -> Job:
+    def wait(self, job_id: str, timeout: float | None = None) -> Details:
         """Waits until the job has ended and returns it; raises `TimeoutError` after `timeout` seconds."""
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -72,43 +87,31 @@ class Client:
                 raise TimeoutError(f"job {job_id} is {job.get('state')} after {timeout} s")
             time.sleep(POLL_SECONDS)
 
-    def _submit_mapping(self, job: Mapping[str, Any]) -> str:
-        # JSON is YAML, which is one of the formats of job files. The file lies elsewhere, so say where the job is.
-        spec = {"work_dir": os.getcwd(), **job}
-        with tempfile.TemporaryDirectory(prefix="berth-") as directory:
-            path = Path(directory) / "job.yaml"
-            path.write_text(json.dumps(spec), encoding="utf-8")
-            return _id_of(self._call("submit", str(path)))
 
-    def _call(self, *arguments: str) -> Any:
-        text = self._run(*arguments, "-o", "json")
-        try:
-            return json.loads(text)
-        except ValueError as error:
-            raise BerthError(f"`berth {arguments[0]}` did not answer with JSON: {text[:200]!r}", 0) from error
-
-    def _run(self, *arguments: str) -> str:
-        command = [self._binary, *self._arguments, *arguments]
-        try:
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
-        except FileNotFoundError as error:
-            hint = "set BERTH_CLI to its path, or put it on the PATH"
-            raise BerthError(f"cannot find {self._binary}; {hint}", 127) from error
-        if done.returncode != 0:
-            raise BerthError(done.stderr.strip() or f"{command} failed", done.returncode)
-        return done.stdout
+def _from_here(job: Mapping[str, Any]) -> dict[str, Any]:
+    """The keys for a file that lies elsewhere than the caller."""
+    own = _with_whole_upload(job)
+    if isinstance(job.get("jobs"), Mapping):
+        own["jobs"] = {key: _with_whole_upload(one) for key, one in job["jobs"].items()}
+    uploads = any("upload" in one for one in (own, *own.get("jobs", {}).values()))
+    return own if uploads else {"work_dir": os.getcwd(), **own}
 
 
-def _id_of(answer: Any) -> str:
-    for key in ("id", "job"):
-        if isinstance(answer, Mapping) and key in answer:
-            return str(answer[key])
-    raise BerthError(f"`berth submit` answered without an id: {answer!r}", 0)
+def _with_whole_upload(job: Mapping[str, Any]) -> dict[str, Any]:
+    upload = job.get("upload")
+    if isinstance(upload, (str, os.PathLike)) and not os.fspath(upload).startswith(("~", "$")):
+        return {**job, "upload": os.path.abspath(upload)}
+    return dict(job)
 
 
-def _mapping(answer: Any) -> Job:
-    if isinstance(answer, list) and len(answer) == 1:
-        answer = answer[0]
-    if not isinstance(answer, dict):
-        raise BerthError(f"`berth job` did not answer with an object: {answer!r}", 0)
-    return answer
+def _plain(value: Any) -> Any:
+    """Paths, ranges, NumPy's arrays and numbers, and other mappings, as JSON has them."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, range):
+        return list(value)
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise TypeError(f"a job cannot have the {type(value).__name__} {value!r}; give a text, a number, a list or a dict")

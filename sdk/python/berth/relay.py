@@ -16,6 +16,7 @@ from pathlib import Path
 
 from .channel import Channel, Message, ReportKey
 from .checkpoint import Saved
+from .figures import MOST_FIGURES, Points
 from .resume import Resumption
 from .snapshot import say
 from .task import PROTOCOL_VERSION
@@ -34,6 +35,9 @@ class Relay:
         self.is_counted = True
         #: How many processes train together, as far as is known.
         self.processes = 1
+        self._progress: Message | None = None
+        # The lowest rank that reports each figure.
+        self._ranks: dict[str, int] = {}
         self._lock = threading.Lock()
         self._hellos: dict[socket.socket, Message] = {}
         # What a program that connects later has to hear, and when it came.
@@ -92,6 +96,8 @@ class Relay:
             self._welcome(connection, message)
         elif message["type"] == "progress":
             self._on_progress(message)
+        elif message["type"] == "figures":
+            self._on_figures(int(self._hellos[connection].get("rank", 0)), message["points"])
         elif message["type"] == "checkpoint":
             self._report(message, None)
 
@@ -107,7 +113,19 @@ class Relay:
                 return
             step += self.resumption.first_step if step else 0
         self.step = step
-        self._channel.progress({**message, "step": step})
+        self._progress = {**message, "step": step}
+        self._channel.progress(self._progress)
+
+    def _on_figures(self, rank: int, points: Points) -> None:
+        """The agent takes all programs here for one, so each figure is passed on from the lowest rank only."""
+        first, own = self.resumption.first_step if self.is_counted else 0, {}
+        for name, curve in points.items():
+            if name in self._ranks or len(self._ranks) < MOST_FIGURES:
+                self._ranks[name] = min(rank, self._ranks.get(name, rank))
+            if self._ranks.get(name) == rank:
+                own[name] = [(step + first, value) for step, value in curve]
+        if self._progress is not None:
+            self._channel.progress(self._progress, own)
 
     def _welcome(self, connection: socket.socket, hello: Message) -> None:
         with contextlib.suppress(OSError, ValueError):

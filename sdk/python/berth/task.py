@@ -12,9 +12,11 @@ import time
 import traceback
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import SupportsFloat
 
 from .channel import Channel, Message, ReportKey
 from .checkpoint import Saved, Writer, write
+from .figures import Figures
 from .pace import Pace
 
 #: Version of the protocol in docs/reference/task-socket.md.
@@ -59,7 +61,9 @@ class Task:
         self._interval = INTERVAL_SECONDS
         self._working_since = time.monotonic()
         self._pace = Pace()
+        self._figures = Figures()
         self._progress: Message | None = None
+        self._step: int | None = None
         self._since_start = False
         self._shares: list[tuple[int, list[int]]] = []
         self._balances = False
@@ -120,16 +124,23 @@ class Task:
         step_ms: float | None = None,
         *,
         batch: int = 0,
+        **figures: SupportsFloat | None,
     ) -> None:
         """Says how far the task is: steps done, samples seen in all, current loss, duration of the last step.
 
         `batch` is how many samples of this step were this rank's own; it tells a slow rank from one with more to do.
-        Never waits and never fails. Call it each step; only the newest is sent, a few times a second.
+        `figures`, such as `accuracy=0.9`, become curves that stay with the job, and so does the loss.
+        Never waits and never fails. Call it each step; only the newest progress is sent, a few times a second.
         """
-        self._pace.step(batch)
+        # A second call for a step only adds figures.
+        if step != self._step or not figures:
+            self._pace.step(batch)
+        self._step = step
         if self._channel is None:
             return
         message: Message = {"type": "progress", "step": int(step)}
+        if figures and self._progress is not None and self._progress["step"] == step:
+            message.update(self._progress)
         if samples is not None:
             message["samples"] = int(samples)
         # JSON has no NaN and no infinity; a loss that is neither is simply not reported.
@@ -147,7 +158,10 @@ class Task:
         if times is not None:
             message["times"] = times
         self._progress = message
-        self._channel.progress(message)
+        # One loss is kept. If this rank has none, masters take it from the progress of another.
+        if self.rank == 0:
+            figures["loss"] = loss
+        self._channel.progress(message, self._figures.points(max(0, int(step)), figures))
 
     def describe_batch(
         self,
