@@ -10,6 +10,7 @@ PYTHON ?= python3
 VENV   := .deps/venv
 STAMP  := $(VENV)/.installed
 LINT   := .deps/lint
+PAGE   := cli/page/node_modules/.installed
 BEGAN  := $(shell date +%s)
 
 # Tools that `cargo xtask tools` installed come before the machine's own.
@@ -18,9 +19,9 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-install test-published test-serving test-upgrade bench-gateway soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page page picture soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
-.PHONY: tools release-build licences documentation release-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
+.PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
@@ -33,6 +34,8 @@ PHASES  := MAKE=$(MAKE) tests/tiers/phases
 XTASK   := $(CARGO) run --quiet --locked --bin xtask --
 NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
+# Runs Node in the page's folder, with the programs of a profile first on the PATH.
+NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C cli/page node
 
 help: ## this text
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -52,8 +55,11 @@ check: prerequisites ## for the edit loop: format, lints and the fast tests
 test: prerequisites ## all tests that need only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
 
-test-release: release-prerequisites ## packages, installs, accounts, frameworks, the trainer, licences; on Debian, 3 GB
-	@$(PHASES) 'make test-release' tools release-build licences documentation release-tests torch-tests
+test-release: release-prerequisites ## packages, installs, accounts, frameworks, the page, the trainer, licences; on Debian, 3 GB
+	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests page-tests torch-tests
+
+test-long: release-prerequisites nextest ## slow ranks on real processes, launchers across hosts, more frameworks
+	@$(PHASES) 'make test-long' tools build long-tests
 
 test-install: prerequisites nextest ## cargo install from git gives a working cluster; builds everything once more
 	@$(NEXTEST) --tests --profile install
@@ -85,6 +91,16 @@ bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside ngin
 	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx
 	@ulimit -n 8192; PATH="$(CURDIR)/.deps/frameworks/nginx/bin:$$PATH" $(CARGO) bench --quiet --locked -p berth-gateway --bench nginx
 
+bench-page: prerequisites $(PAGE) ## the page in Chromium on 10,000 made-up nodes with 100,000 jobs; NODES=N for fewer
+	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent --bins
+	@$(call NODE,release) tests/bench.js $(NODES)
+
+page: $(PAGE) ## builds cli/page/dist, which `berth` embeds, from cli/page/src; needs Node.js 20
+	@cd cli/page && node build.js dist
+
+picture: $(PAGE) build ## the README's picture of the page
+	@$(call NODE,debug) tests/picture.js $(CURDIR)/docs/start/page.png
+
 packages: prerequisites ## Debian packages into target/debian and a Python wheel into target/wheels
 	@$(CARGO) xtask packages
 
@@ -97,6 +113,19 @@ lint: $(LINT)/.installed ## Python code: the usual rules, and types
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
 	@$(LINT)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+page-lint: $(PAGE) ## the page: the usual rules, types, and that its built files are those of its sources
+	@cd cli/page && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
+	@diff -rq cli/page/dist cli/page/node_modules/.built || { echo "error: the built page is stale. hint: make page" >&2; exit 1; }
+
+page-tests: $(PAGE) ## the page in Chromium, on the programs of `make build`
+	@$(PYTHON) tests/frameworks/environment.py sign-in .deps/frameworks/sign-in
+	@$(call NODE,debug) --test --test-concurrency=3 --test-reporter=spec tests/page.test.js tests/team.test.js tests/demo.test.js
+
+$(PAGE): cli/page/package-lock.json
+	@$(NEED); need npm 'install Node.js 20 or newer, with npm'
+	@cd cli/page && npm ci --silent --ignore-scripts
 	@touch $@
 
 sdk-test: ## tests of the Python package, standard library only
@@ -136,6 +165,9 @@ documentation:
 
 release-tests: nextest
 	@$(NEXTEST) --tests --profile release --filterset "$$(tests/tiers/possible)"
+
+long-tests:
+	@$(NEXTEST) --tests --profile long --filterset "$$(tests/tiers/possible)"
 
 # Apart from the others, which pack the programs: a packaged trainer links no libtorch.
 torch-tests: nextest
@@ -181,7 +213,7 @@ prometheus: .deps/prometheus/usr/bin/promtool
 
 # A test installs one that is missing here, and its time runs meanwhile.
 environments:
-	@for name in training apptainer dask mpi mpich edge flower jax; do \
+	@for name in training apptainer dask mpi mpich sign-in; do \
 	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
 	done
 
@@ -205,6 +237,8 @@ release-prerequisites: prerequisites
 	need systemd-analyze 'apt-get install systemd'; \
 	need pgrep 'apt-get install procps'; \
 	need ip 'apt-get install iproute2'; \
+	need npm 'apt-get install npm'; \
+	need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'; \
 	command -v mamba conda > /dev/null || need micromamba 'install micromamba, mamba or conda'
 
 prerequisites:

@@ -10,6 +10,7 @@ mod queue;
 mod service;
 mod setup;
 mod values;
+mod watch;
 
 use std::path::PathBuf;
 
@@ -26,6 +27,7 @@ pub(crate) use queue::QueueAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 pub(crate) use values::{NewLimit, is_unlimited};
+pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
 
 use self::values::duration;
 use crate::show::Format;
@@ -132,6 +134,23 @@ pub(crate) enum Command {
     Fetch(Fetch),
     /// Keep passwords and keys for your jobs
     Secret(Secret),
+    /// Wait until jobs have ended or services serve; exit with the code of the first that did not end well
+    Wait(Wait),
+    /// The figures that a job has reported, step by step
+    Metrics {
+        /// The job, by id or name
+        id: String,
+    },
+    /// Messages about your jobs, by webhook or mail
+    Notify {
+        /// What to change; without it, what holds now
+        #[command(subcommand)]
+        action: Option<NotifyAction>,
+    },
+    /// Open the cluster's page in a browser
+    Ui(Ui),
+    /// GPUs, the queue and a job's ranks in the terminal, as they change
+    Top,
     /// List services, with their replicas and addresses
     Services,
     /// Keys that gateways ask for: create, list, delete
@@ -262,6 +281,8 @@ pub(crate) enum Command {
     Down(Down),
     /// Run the smallest cluster on this machine, one master and one node, until Ctrl-C
     Dev(Dev),
+    /// Show the page on a busy cluster whose nodes and jobs are made up, until Ctrl-C
+    Demo(Demo),
     /// Measure how fast a cluster takes and runs jobs
     Bench(Bench),
     /// Print the JSON Schema of job files
@@ -308,7 +329,7 @@ pub(crate) struct Submit {
 }
 
 /// `berth what-if`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct WhatIf {
     /// Add nodes like those of a pool: a pool's name, a class such as `a100x8`, or a node's name
     #[arg(long, value_name = "POOL=COUNT")]

@@ -1,7 +1,7 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
 //! Owns: what people and scripts see (tables, JSON, exit codes), the
-//! processes of a local cluster (`berth up`), and the load generator (`berth bench`).
+//! processes of a local cluster (`berth up`), the load generator (`berth bench`), and the server of the page (`berth ui`).
 //! Job files are `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
@@ -16,9 +16,12 @@ mod context;
 mod doctor;
 mod failure;
 mod local;
+mod made_up;
+mod page;
 mod show;
 mod step;
 mod submitter;
+mod top;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;

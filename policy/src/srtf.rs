@@ -229,6 +229,7 @@ mod tests {
             resumed_step: None,
             usage: None,
             beside: None,
+            gpus: Vec::new(),
         });
         assert_eq!(remaining_ms(&job, 1_000), 1_000);
         job.checkpoints.push(checkpoint());

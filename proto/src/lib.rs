@@ -34,3 +34,6 @@ pub const CHUNK_BYTES: usize = 1 << 20;
 pub use channel::connect;
 pub use convert::DecodeError;
 pub use status::{from_status, to_status};
+
+/// The header in which a page names the person for whom it calls.
+pub const FOR_HEADER: &str = "berth-for";

@@ -20,7 +20,7 @@ use crate::{Config, StartError};
 /// Lines that may wait for the disk. Calls never do.
 const WAITING: usize = 65_536;
 /// Calls that change nothing and show nothing private to others, and traffic of daemons: written only if they are refused.
-const QUIET: [&str; 21] = [
+const QUIET: [&str; 26] = [
     "Get",
     "List",
     "Why",
@@ -42,6 +42,11 @@ const QUIET: [&str; 21] = [
     "Locate",
     "Route",
     "ListKeys",
+    "GetSubscription",
+    "GetCaller",
+    "GetOverview",
+    "GetCurves",
+    "ListHoldings",
 ];
 /// Of what a caller can choose.
 const MAX_TEXT_BYTES: usize = 300;

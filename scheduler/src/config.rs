@@ -2,6 +2,7 @@
 //!
 //! `deploy/debian/scheduler.toml` shows every key with its default.
 
+mod messages;
 mod people;
 mod pools;
 
@@ -18,6 +19,7 @@ use berth_types::api::MasterInfo;
 use berth_types::{Fault, MasterId};
 use thiserror::Error;
 
+pub use messages::Messages;
 pub use people::People;
 pub use pools::PoolSettings;
 
@@ -118,6 +120,8 @@ pub struct Config {
     pub pools: Vec<PoolSettings>,
     /// Accounts, secrets, uploads and the audit log.
     pub people: People,
+    /// Where messages may go.
+    pub messages: Messages,
 }
 
 /// Why there is no configuration.
@@ -262,6 +266,7 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
         masters: read_masters(top.tables("masters"), tls),
         pools: pools::read(top.tables("pools")),
         people: people::read(top),
+        messages: messages::read(top.table("messages")),
         train_at: top
             .filled("train_at")
             .and_then(|text| top.checked("train_at", time_of_day(&text))),

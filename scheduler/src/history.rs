@@ -220,6 +220,10 @@ impl Worker {
             Task::LookUp { token, lookup } => {
                 let jobs = match lookup {
                     HistoryLookup::Job(job) => self.job(job.0).into_iter().collect(),
+                    HistoryLookup::Newest { before, limit } if before > 1 && limit > 0 => {
+                        self.read(before.saturating_sub(limit.into()).max(1), before - 1)
+                    }
+                    HistoryLookup::Newest { .. } => Vec::new(),
                     HistoryLookup::List {
                         filter,
                         before,

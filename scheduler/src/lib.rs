@@ -23,6 +23,7 @@ mod history_index;
 mod imports;
 mod inbox;
 mod master;
+mod messages;
 mod metrics;
 mod peers;
 mod planning;

@@ -433,6 +433,7 @@ fn share(
         acceptor,
         data_dir: Arc::from(config.data_dir.as_path()),
         people: Arc::new(config.people.clone()),
+        messages: Arc::new(config.messages.clone()),
         depot: Arc::new(Depot::new(config)),
         stores: Arc::default(),
     }
@@ -466,6 +467,7 @@ async fn look_after(shared: Shared, config: Config) {
     tokio::select! {
         _ = leader.wait_for(|_| false) => {}
         () = imports::run(&shared) => {}
+        () = crate::messages::run(&shared) => {}
         () = depot::tend(&shared) => {}
         () = crate::training::every_day(&shared, config.train_at, &config.policy) => {}
     }

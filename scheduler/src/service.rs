@@ -10,6 +10,7 @@ pub(crate) mod guard;
 mod job_certificates;
 mod jobs;
 mod logs;
+mod messages;
 mod nodes;
 mod peers;
 pub(crate) mod policies;
@@ -18,9 +19,11 @@ mod queues;
 mod secrets;
 mod security;
 mod services;
+mod signed_in;
 pub(crate) mod socket;
 mod submission;
 mod supplies;
+mod views;
 mod watch;
 mod workflow_size;
 
@@ -33,6 +36,7 @@ use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::jobs_server::JobsServer;
+use berth_proto::v1::messages_server::MessagesServer;
 use berth_proto::v1::nodes_server::NodesServer;
 use berth_proto::v1::peers_server::PeersServer;
 use berth_proto::v1::policies_server::PoliciesServer;
@@ -41,6 +45,7 @@ use berth_proto::v1::secrets_server::SecretsServer;
 use berth_proto::v1::security_server::SecurityServer;
 use berth_proto::v1::services_server::ServicesServer;
 use berth_proto::v1::supplies_server::SuppliesServer;
+use berth_proto::v1::views_server::ViewsServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_tls::Leaf;
 use berth_types::api::{ApiError, ErrorKind, MasterInfo, Request, Response as Answer};
@@ -74,6 +79,8 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let secrets = SecretsServer::new(secrets::Secrets(shared.clone()));
     let services = ServicesServer::new(services::Services(shared.clone()));
     let supplies = SuppliesServer::new(supplies::Supplies(shared.clone()));
+    let messages = MessagesServer::new(messages::Messages(shared.clone()));
+    let views = ViewsServer::new(views::Views(shared.clone()));
     let large = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
     let large = post_service(large).layer(from_fn(workflow_size::limit));
     let workflows = Routes::default().into_axum_router();
@@ -88,6 +95,8 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
         .add_service(agents.max_decoding_message_size(MAX_ANSWER_BYTES))
         .add_service(peers.max_decoding_message_size(MAX_ANSWER_BYTES))
         .add_service(services.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(messages.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(views.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(secrets.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(supplies.max_decoding_message_size(MAX_PUT_BYTES + MAX_REQUEST_BYTES))
         .add_service(security.max_decoding_message_size(MAX_JOIN_BYTES))

@@ -57,6 +57,7 @@ pub(crate) struct Shared {
     /// Where files that are only needed for a while may be put.
     pub(crate) data_dir: Arc<std::path::Path>,
     pub(crate) people: Arc<People>,
+    pub(crate) messages: Arc<crate::config::Messages>,
     pub(crate) depot: Arc<Depot>,
     pub(crate) stores: Arc<Stores>,
 }

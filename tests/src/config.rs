@@ -25,6 +25,8 @@ pub struct Settings {
     pub snapshot_entries: Option<u64>,
     /// Keys of `[timeouts]`, as they stand in the file.
     pub timeouts: Vec<(&'static str, &'static str)>,
+    /// Further tables of the file.
+    pub tables: String,
 }
 
 impl Default for Settings {
@@ -34,6 +36,7 @@ impl Default for Settings {
             policy: None,
             snapshot_entries: None,
             timeouts: Vec::new(),
+            tables: String::new(),
         }
     }
 }
@@ -60,6 +63,7 @@ impl MasterFile<'_> {
                 let _ = writeln!(text, "{key} = {value:?}");
             }
         }
+        text.push_str(&settings.tables);
         for (id, address) in self.masters {
             let _ = write!(text, "[[masters]]\nid = {id}\naddress = {address:?}\n");
         }

@@ -6,15 +6,17 @@
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use berth_proto::v1::jobs_client::JobsClient;
-use berth_proto::{MAX_ANSWER_BYTES, channel, from_status};
+use berth_proto::{FOR_HEADER, MAX_ANSWER_BYTES, channel, from_status};
 use berth_tls::Dialler;
 use berth_types::ErrorKind;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tonic::transport::Channel;
+use tonic::codegen::{Service, http};
+use tonic::transport::Channel as Connection;
 use tonic::{Response, Status};
 
 use crate::error::Error;
@@ -34,11 +36,36 @@ pub(crate) const PAUSE: (Duration, Duration) =
 /// No master takes a connection, for this reason.
 struct NoConnection(String);
 
+/// A connection, and for whom calls on it are made.
+#[derive(Clone)]
+pub(crate) struct Channel(Connection, Option<http::HeaderValue>);
+
+type Call = http::Request<tonic::body::Body>;
+
+impl Service<Call> for Channel {
+    type Response = <Connection as Service<Call>>::Response;
+    type Error = <Connection as Service<Call>>::Error;
+    type Future = <Connection as Service<Call>>::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Call) -> Self::Future {
+        if let Some(person) = &self.1 {
+            request.headers_mut().insert(FOR_HEADER, person.clone());
+        }
+        self.0.call(request)
+    }
+}
+
 /// A client of one cluster. Tasks and threads may share it.
 pub struct Client {
     addresses: Vec<String>,
     dialler: Dialler,
-    channels: Mutex<Vec<Option<Channel>>>,
+    channels: Mutex<Vec<Option<Connection>>>,
+    /// For whom it calls, if it is a page's.
+    person: Option<http::HeaderValue>,
     /// The master that answered last.
     current: AtomicUsize,
     timeout: Duration,
@@ -53,6 +80,7 @@ impl Client {
             channels: Mutex::new(vec![None; addresses.len()]),
             addresses,
             dialler: Dialler::plain(),
+            person: None,
             current: AtomicUsize::new(0),
             timeout,
             version: AtomicU32::new(1),
@@ -65,6 +93,19 @@ impl Client {
         self
     }
 
+    /// One like it that calls for this person, which only a page may do.
+    pub fn for_person(&self, name: &str) -> Result<Self, Error> {
+        let person = name
+            .parse()
+            .map_err(|_| Error::invalid("this is no name", "sign in as somebody else"))?;
+        Ok(Self {
+            channels: Mutex::new(self.channels().clone()),
+            current: AtomicUsize::new(self.current.load(Ordering::Relaxed)),
+            person: Some(person),
+            ..Self::new(self.addresses.clone(), self.timeout).with(self.dialler())
+        })
+    }
+
     /// How it dials.
     pub fn dialler(&self) -> Dialler {
         self.dialler.clone()
@@ -72,7 +113,7 @@ impl Client {
 
     /// A connection to the current master or, if there is none yet, to the first that takes one. Nothing is remembered of
     /// those that do not: they may be back for the next command.
-    async fn connect(&self, within: Duration) -> Result<(usize, Channel), NoConnection> {
+    async fn connect(&self, within: Duration) -> Result<(usize, Connection), NoConnection> {
         let first = self.current.load(Ordering::Relaxed);
         if let Some(channel) = self.channels()[first].clone() {
             return Ok((first, channel));
@@ -123,7 +164,7 @@ impl Client {
             .compare_exchange(master, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    fn channels(&self) -> MutexGuard<'_, Vec<Option<Channel>>> {
+    fn channels(&self) -> MutexGuard<'_, Vec<Option<Connection>>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -163,7 +204,8 @@ impl Client {
                     }
                 };
                 let turn = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
-                match tokio::time::timeout(turn, make(channel)).await {
+                match tokio::time::timeout(turn, make(Channel(channel, self.person.clone()))).await
+                {
                     Ok(Ok(answer)) => return Ok(answer.into_inner()),
                     Ok(Err(status)) => {
                         let error = from_status(&status);

@@ -272,6 +272,7 @@ mod tests {
             resumed_step: None,
             usage: None,
             beside: None,
+            gpus: Vec::new(),
         };
         let job = JobView {
             past: vec![past(1), past(2)],

@@ -13,6 +13,7 @@ pub mod attach;
 mod calls;
 pub mod cause;
 mod client;
+pub mod ends;
 mod error;
 pub mod events;
 pub mod fetch;
@@ -24,6 +25,7 @@ pub mod rerun;
 mod submit;
 #[cfg(test)]
 mod tests;
+pub mod tiles;
 pub mod upload;
 pub mod workers;
 

@@ -25,9 +25,12 @@ pub(crate) struct Up {
     /// Let these accounts of this machine in, with commas between; their jobs run as you
     #[arg(long, value_name = "ACCOUNTS", value_delimiter = ',')]
     pub(crate) invite: Option<Vec<String>>,
+    /// Hosts that messages may be sent to, with commas between, such as hooks.slack.com
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    pub(crate) webhooks: Option<Vec<String>>,
     /// As root: start the installed services instead, now and at every boot. Everybody's jobs run under their own accounts
     #[arg(long, conflicts_with_all = [
-        "masters", "agents", "gpus_per_agent", "gpu_model", "gpu_memory", "invite", "cpus_per_agent", "memory_per_agent", "policy", "storage",
+        "masters", "agents", "gpus_per_agent", "gpu_model", "gpu_memory", "invite", "webhooks", "cpus_per_agent", "memory_per_agent", "policy", "storage",
     ])]
     pub(crate) team: bool,
     /// CPUs that each node offers [default: what the machine has]

@@ -45,6 +45,7 @@ pub(super) fn own_cluster(args: &BenchRun) -> Plan {
             memory: None,
         },
         invited: None,
+        settings: Vec::new(),
     }
 }
 

@@ -39,6 +39,7 @@ pub(super) fn own_cluster(args: &BenchSubmit) -> Plan {
             memory: None,
         },
         invited: None,
+        settings: Vec::new(),
     }
 }
 

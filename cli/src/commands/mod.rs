@@ -11,7 +11,9 @@ use berth_proto::v1::change_job_request::Change;
 
 use self::admin::{backup, certificates, events, masters, policy, queues, status, whatif};
 use self::in_task::{pmi, pmix, rsh};
-use self::jobs::{change, fetch, launchers, list, logs, secrets, steps, submit, validate};
+use self::jobs::{
+    change, fetch, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
+};
 use self::local::{cluster, help};
 use self::nodes::{drain, node};
 use crate::args::{Cli, Command};
@@ -19,6 +21,9 @@ use crate::bench;
 use crate::context::Context;
 use crate::failure::Outcome;
 
+pub(crate) use admin::whatif::simulator;
+pub(crate) use jobs::change::{hold, release, requeue};
+pub(crate) use jobs::read::read_document;
 pub(crate) use jobs::submit::spec_of;
 
 /// Runs a command.
@@ -45,6 +50,12 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Logs(args) => logs::show(context, &args).await,
         Command::Fetch(args) => fetch::run(context, &args).await,
         Command::Secret(args) => secrets::run(context, args).await,
+        Command::Wait(args) => wait::run(context, &args).await,
+        Command::Metrics { id } => wait::metrics(context, &id).await,
+        Command::Notify { action } => notify::run(context, action).await,
+        Command::Ui(args) => crate::page::run(context, &args).await,
+        Command::Top => crate::top::run(context).await,
+        Command::Demo(args) => local::demo::run(context, &args).await,
         Command::Services => services::list(context).await,
         Command::Key(args) => services::keys::run(context, args).await,
         Command::Gateway(args) => services::gateway::run(context, args).await,

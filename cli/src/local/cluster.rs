@@ -40,6 +40,8 @@ pub(crate) struct Plan {
     pub(crate) agent: AgentSettings,
     /// Other accounts that may call; those that a cluster has already if `None`.
     pub(crate) invited: Option<Vec<String>>,
+    /// Keys of tables of the masters' configuration that are set, also in a cluster that exists.
+    pub(crate) settings: Vec<(&'static str, &'static str, toml::Value)>,
 }
 
 /// Daemons that this process started.
@@ -68,6 +70,7 @@ pub(crate) fn start(dir: &Path, plan: &Plan) -> Result<Started, Failure> {
         write_new(&dir, plan)?
     };
     daemons::upgrade(&dir, &cluster, plan.invited.as_deref())?;
+    daemons::set(&dir, &cluster, &plan.settings)?;
     let mut started = Started {
         dir: dir.clone(),
         cluster: cluster.clone(),

@@ -82,6 +82,13 @@ pub(crate) fn write_master(
             .map(|m| json!({ "id": m.id, "address": m.address }))
             .collect::<Vec<_>>(),
     });
+    if let Some(messages) = setting(
+        place.dir.parent().unwrap_or(&place.dir),
+        masters,
+        "messages",
+    ) {
+        config["messages"] = messages;
+    }
     if let Some(policy) = &settings.policy {
         config["policy"] = policy.as_str().into();
     }
@@ -153,6 +160,27 @@ pub(crate) fn upgrade(
             config.entry("private").or_insert(true.into());
         })
     })
+}
+
+/// Sets keys of tables in the configuration of every master.
+pub(crate) fn set(
+    dir: &Path,
+    cluster: &Cluster,
+    keys: &[(&str, &str, toml::Value)],
+) -> Result<(), Failure> {
+    for (master, (table, key, value)) in cluster
+        .masters
+        .iter()
+        .flat_map(|own| keys.iter().map(move |key| (own, key)))
+    {
+        amend(&layout::master(dir, master.id), |config| {
+            let table = config.entry(*table).or_insert(toml::Table::new().into());
+            if let Some(table) = table.as_table_mut() {
+                table.insert((*key).to_owned(), value.clone());
+            }
+        })?;
+    }
+    Ok(())
 }
 
 /// Closes a daemon's directory to others, and changes its configuration. One that cannot be read is for the daemon to explain.

@@ -32,9 +32,15 @@ pub(crate) fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms:
     headings.push("NODELIST(REASON)");
     let has_values = jobs.iter().any(|job| !job.parameters.is_empty());
     headings.extend(has_values.then_some("PARAMETERS"));
+    let figures = super::curves::columns(screen, jobs);
+    headings.extend(&figures);
     let rows = jobs.iter().map(|job| {
         let mut row = row(job, screen.wide(), now_ms);
         row.extend(has_values.then(|| parameters_text(job)));
+        let values = figures.iter().map(|name| job.figures.get(*name));
+        row.extend(
+            values.map(|own| own.map_or("-".into(), |own| super::curves::number(own.value()))),
+        );
         row
     });
     let right = [

@@ -1,12 +1,16 @@
 //! Where answers go, and in which form.
 
 use std::io::{IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 
 use crate::console::{may_colour, printable};
 use crate::failure::Failure;
+
+/// A stream of CSV has one line of headings.
+static HAS_HEADING: AtomicBool = AtomicBool::new(false);
 
 /// How to write an answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -22,6 +26,8 @@ pub(crate) enum Format {
     Yaml,
     /// Ids or names only, one per line.
     Name,
+    /// The keys of the JSON as columns, for a spreadsheet.
+    Csv,
 }
 
 /// An answer in every form that it has.
@@ -78,6 +84,10 @@ impl Screen {
         let text = match self.format {
             Format::Json => format!("{}\n", view.value),
             Format::Yaml => format!("---\n{}", self.render(view)),
+            Format::Csv => {
+                let is_first = !HAS_HEADING.swap(true, Ordering::Relaxed);
+                super::csv::render(&view.value, self.heading && is_first)
+            }
             _ => self.render(view),
         };
         let mut out = std::io::stdout().lock();
@@ -109,6 +119,7 @@ impl Screen {
             Format::Table | Format::Wide => view.text.clone(),
             Format::Json => format!("{:#}\n", view.value),
             Format::Yaml => berth_job::yaml::to_string(&view.value),
+            Format::Csv => super::csv::render(&view.value, self.heading),
             Format::Name => view.names.iter().map(|n| format!("{n}\n")).collect(),
         }
     }
@@ -123,7 +134,7 @@ impl Screen {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         if self.heading {
-            table.set_header(headings.to_vec());
+            table.set_header(headings.iter().map(|heading| printable(heading)));
         }
         for row in rows {
             table.add_row(row.into_iter().map(|cell| printable(&cell)));

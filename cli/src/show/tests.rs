@@ -95,6 +95,7 @@ pub(crate) fn running(id: u64) -> JobView {
         resumed_step: None,
         usage: None,
         beside: None,
+        gpus: Vec::new(),
     };
     JobView {
         state: JobState::Running,
@@ -225,6 +226,8 @@ fn json_has_the_promised_keys_and_types() {
     let promised = [
         "attempt",
         "ended_at",
+        "expected_start_at",
+        "figures",
         "gpus",
         "id",
         "name",
@@ -242,6 +245,7 @@ fn json_has_the_promised_keys_and_types() {
         "usage",
         "user",
         "workers",
+        "workflow",
     ];
     assert_eq!(keys, promised);
     assert_eq!(job["id"], "7");

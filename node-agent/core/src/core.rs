@@ -163,6 +163,7 @@ impl AgentCore {
             Input::TaskExited { key, exit } => self.on_task_exited(key, exit, effects),
             Input::Greeted { key } => self.on_greeted(key, effects),
             Input::NotResumed { key } => self.events.push(TaskEvent::NotResumed(key)),
+            Input::Figures(key, report) => self.on_figures(key, &report),
             Input::Progress { key, progress } => self.on_progress(key, progress),
             Input::CheckpointReported { key, checkpoint } => {
                 self.on_checkpoint_reported(key, checkpoint, effects)

@@ -243,6 +243,8 @@ impl AgentCore {
             .reduce(HostUsage::at_least);
         task.phase = Phase::Ended(exit);
         let last_words = task.progress.is_some_and(|p| p.fresh);
+        let figures = task.figures.news(0).into_iter();
+        (self.events).extend(figures.map(|report| TaskEvent::Figures(key, report)));
         if last_words {
             self.report_progress();
         }
@@ -275,6 +277,16 @@ impl AgentCore {
     pub(crate) fn tell_end(&mut self, key: TaskKey) {
         if let Some(task) = self.tasks.get(&key) {
             self.events.push(TaskEvent::State(key, task.inventory()));
+        }
+    }
+
+    pub(crate) fn on_figures(&mut self, key: TaskKey, report: &berth_types::curves::FigureReport) {
+        if let Some(task) = self.tasks.get_mut(&key)
+            && matches!(task.phase, Phase::Spawning(..) | Phase::Running { .. })
+        {
+            for (name, points) in &report.points {
+                task.figures.hear(report.rank, name, points);
+            }
         }
     }
 

@@ -72,6 +72,8 @@ pub enum Input {
         /// Which task.
         key: TaskKey,
     },
+    /// A process of a task reported figures.
+    Figures(TaskKey, berth_types::curves::FigureReport),
     /// A task reported progress.
     Progress {
         /// Which task.

@@ -8,6 +8,8 @@ use crate::task::{Progress, Task};
 
 /// Longest reason in an inventory.
 const INVENTORY_REASON_BYTES: usize = 180;
+/// Of each curve: the leader before may have died with them.
+const INVENTORY_POINTS: usize = 16;
 
 impl AgentCore {
     /// The state of every task, and everything else that a leader must know and has not acknowledged.
@@ -22,6 +24,8 @@ impl AgentCore {
         for (key, task) in &mut self.tasks {
             events.extend(damaged_events(*key, task));
             events.extend(task.progress.as_mut().map(|p| progress_event(*key, p)));
+            let figures = task.figures.news(INVENTORY_POINTS).into_iter();
+            events.extend(figures.map(|report| TaskEvent::Figures(*key, report)));
             events.push(TaskEvent::State(*key, shortened(task.inventory())));
         }
         events.extend(self.gpu_events());
@@ -32,6 +36,8 @@ impl AgentCore {
     /// Queues the progress that is not reported yet.
     pub(crate) fn report_progress(&mut self) {
         for (key, task) in &mut self.tasks {
+            let figures = task.figures.news(0).into_iter();
+            (self.events).extend(figures.map(|report| TaskEvent::Figures(*key, report)));
             if let Task {
                 progress: Some(progress),
                 ..

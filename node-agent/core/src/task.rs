@@ -126,6 +126,7 @@ pub(crate) struct Task {
     /// How long it is to work between two checkpoints, once a leader has said so.
     pub(crate) save_every_ms: Option<u64>,
     pub(crate) progress: Option<Progress>,
+    pub(crate) figures: berth_types::curves::Gathered,
     pub(crate) damaged: Vec<DamagedCheckpoint>,
     /// It has had the signal before its time limit.
     pub(crate) warned: bool,
@@ -145,6 +146,7 @@ impl Task {
             save_by_ms: None,
             save_every_ms: None,
             progress: None,
+            figures: Default::default(),
             damaged: Vec::new(),
             warned: false,
             gpu_wait_since_ms: None,

@@ -3,9 +3,11 @@
 //! Which task speaks is told by the peer's environment (`BERTH_TASK_DIR`, read from `/proc` by the peer's process id),
 //! else by what it says in its hello. Both only choose among the tasks of the account that the kernel names for the peer.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
+use berth_types::curves::{Figure, FigureReport};
 use berth_types::{BatchReport, CheckpointFile, StepTimes, TaskKey, TaskProgress};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
@@ -75,6 +77,10 @@ enum FromTask {
         shard: u32,
         #[serde(default = "one")]
         shards: u32,
+    },
+    Figures {
+        /// Steps and values by name. JSON has `null` for what is not finite.
+        points: BTreeMap<String, Vec<(u64, Option<f64>)>>,
     },
     NotResumed,
     #[serde(other)]
@@ -217,7 +223,7 @@ async fn converse(
     outbox: &Outbox,
     out: &EventSender,
 ) -> Result<(), String> {
-    let mut key: Option<TaskKey> = None;
+    let (mut key, mut process) = (None::<TaskKey>, None);
     let most = |known: bool| match known {
         true => MAX_LINE_BYTES,
         false => MAX_HELLO_BYTES,
@@ -265,14 +271,14 @@ async fn converse(
                     epoch,
                     rank,
                 };
-                key = Some(welcome(claim, outbox, out).await?);
+                (key, process) = (Some(welcome(claim, outbox, out).await?), rank);
             }
             (FromTask::Unknown, _) => {}
             (_, None) => return Err("say hello first".into()),
             (said, Some(key)) => {
-                if let Some(fact) = fact(key, said) {
-                    out.send(Event::Fact(fact));
-                }
+                let fact = fact(key, process.unwrap_or(key.rank.0), said);
+                fact.into_iter()
+                    .for_each(|fact| out.send(Event::Fact(fact)));
             }
         }
     }
@@ -291,9 +297,10 @@ async fn welcome(claim: Claim, outbox: &Outbox, out: &EventSender) -> Result<Tas
 }
 
 /// What a task that has said who it is tells the core.
-fn fact(key: TaskKey, said: FromTask) -> Option<Input> {
+fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
     match said {
         FromTask::Hello { .. } | FromTask::Unknown => None,
+        FromTask::Figures { points } => Some(Input::Figures(key, figures(rank, points))),
         FromTask::NotResumed => Some(Input::NotResumed { key }),
         FromTask::Progress {
             step,
@@ -341,6 +348,16 @@ fn fact(key: TaskKey, said: FromTask) -> Option<Input> {
             };
             Some(Input::CheckpointReported { key, checkpoint })
         }
+    }
+}
+
+fn figures(rank: u32, points: BTreeMap<String, Vec<(u64, Option<f64>)>>) -> FigureReport {
+    let point = |(step, value): (u64, Option<f64>)| (step, Figure::new(value.unwrap_or(f64::NAN)));
+    let all = points.into_iter();
+    let points = all.map(|(name, own)| (name, own.into_iter().map(point).collect()));
+    FigureReport {
+        rank,
+        points: points.collect(),
     }
 }
 
@@ -561,6 +578,7 @@ mod tests {
             r#"{"type":"progress","step":9,"batch":{"local":64,"first":512,"most":4096,"noise_scale":9000}}"#,
             r#"{"type":"checkpoint","step":1,"path":"/d","files":[{"path":"r","bytes":1,"sha256":"h"}],"seconds":0.2}"#,
             r#"{"type":"checkpoint","step":1,"path":"/d","shard":2,"shards":4,"files":[],"seconds":1}"#,
+            r#"{"type":"figures","points":{"val/accuracy":[[9,0.5],[10,null]]}}"#,
             r#"{"type":"from_the_future","x":1}"#,
         ] {
             assert!(parse(good).is_ok(), "{good}: {:?}", parse(good));

@@ -253,6 +253,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 usage: Some(report.usage.into()),
                 idle_ms: report.idle_ms,
             }),
+            TaskEvent::Figures(key, said) => Kind::Figures(super::views::figures_to(key, said)),
             TaskEvent::Readiness(key, said) => {
                 Kind::Readiness(super::service::readiness_to(key, said))
             }
@@ -301,6 +302,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                     reason: c.reason,
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
+                Kind::Figures(said) => super::views::figures_from(said)?,
                 Kind::Readiness(said) => super::service::readiness_from(said)?,
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {

@@ -195,6 +195,8 @@ impl From<&PastAttempt> for v1::PastAttempt {
             ended_ms: p.ended_ms,
             end: Some((&p.end).into()),
             nodes: p.nodes.iter().map(|n| n.0).collect(),
+            gpu_nodes: p.gpus.iter().map(|gpu| gpu.0.0).collect(),
+            gpus: p.gpus.iter().map(|gpu| gpu.1.into()).collect(),
             usage: p.usage.as_deref().map(|usage| (*usage).into()),
             beside: p.beside.map(|job| job.0),
             resumed_step: p.resumed_step,
@@ -212,6 +214,9 @@ impl TryFrom<v1::PastAttempt> for PastAttempt {
             ended_ms: p.ended_ms,
             end: required(p.end, "end")?,
             nodes: p.nodes.into_iter().map(NodeId).collect(),
+            gpus: (p.gpu_nodes.into_iter().zip(p.gpus))
+                .map(|(node, gpu)| Ok((NodeId(node), narrow(gpu, "gpus")?)))
+                .collect::<Result<_, DecodeError>>()?,
             usage: p.usage.map(|usage| Box::new(usage.into())),
             beside: p.beside.map(JobId),
             resumed_step: p.resumed_step,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use berth_types::api::{ArrayView, ExpectedStart, JobView, Progress, WhyView};
+use berth_types::curves::Figure;
 use berth_types::{Element, JobId, JobSpec, JobState, NodeId, Outcome};
 
 use super::{DecodeError, list, optional, required, wire};
@@ -98,6 +99,28 @@ impl From<v1::Progress> for Progress {
     }
 }
 
+impl From<ExpectedStart> for v1::ExpectedStart {
+    fn from(e: ExpectedStart) -> Self {
+        let (earliest_ms, latest_ms) = e.between_ms.unzip();
+        Self {
+            at_ms: e.at_ms,
+            earliest_ms,
+            latest_ms,
+            measured: e.measured,
+        }
+    }
+}
+
+impl From<v1::ExpectedStart> for ExpectedStart {
+    fn from(e: v1::ExpectedStart) -> Self {
+        Self {
+            at_ms: e.at_ms,
+            between_ms: e.earliest_ms.zip(e.latest_ms),
+            measured: e.measured,
+        }
+    }
+}
+
 impl From<&JobView> for v1::Job {
     fn from(j: &JobView) -> Self {
         Self {
@@ -132,6 +155,10 @@ impl From<&JobView> for v1::Job {
             parameters: j.parameters.clone(),
             service: j.service.as_deref().map(Into::into),
             replica_of: j.replica_of.map(|job| job.0),
+            figures: (j.figures.iter())
+                .map(|(name, figure)| (name.clone(), figure.value()))
+                .collect(),
+            expected: j.expected.map(Into::into),
         }
     }
 }
@@ -203,6 +230,10 @@ impl TryFrom<v1::Job> for JobView {
             parameters: j.parameters,
             service: j.service.map(|service| Box::new(service.into())),
             replica_of: j.replica_of.map(JobId),
+            figures: (j.figures.into_iter())
+                .map(|(name, value)| (name, Figure::new(value)))
+                .collect(),
+            expected: j.expected.map(Into::into),
         })
     }
 }
@@ -213,12 +244,7 @@ impl From<WhyView> for v1::WhyResponse {
             job: w.job.0,
             state: v1::JobState::from(w.state).into(),
             turn: w.turn,
-            expected: w.expected.map(|e| v1::ExpectedStart {
-                at_ms: e.at_ms,
-                earliest_ms: e.between_ms.map(|(earliest_ms, _)| earliest_ms),
-                latest_ms: e.between_ms.map(|(_, latest_ms)| latest_ms),
-                measured: e.measured,
-            }),
+            expected: w.expected.map(Into::into),
             reason: w.reason,
             text: w.text,
             unblock: w.unblock,
@@ -236,11 +262,7 @@ impl TryFrom<v1::WhyResponse> for WhyView {
             job: JobId(w.job),
             state: job_state(w.state, "state")?,
             turn: w.turn,
-            expected: w.expected.map(|e| ExpectedStart {
-                at_ms: e.at_ms,
-                between_ms: e.earliest_ms.zip(e.latest_ms),
-                measured: e.measured,
-            }),
+            expected: w.expected.map(Into::into),
             reason: w.reason,
             text: w.text,
             unblock: w.unblock,

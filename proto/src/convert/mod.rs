@@ -15,6 +15,7 @@ mod job_view;
 mod launch;
 mod ledger;
 pub mod lower;
+mod messages;
 mod node;
 mod pace;
 mod planning;
@@ -28,6 +29,7 @@ mod service;
 mod setup;
 mod start;
 mod usage;
+mod views;
 mod workflow;
 
 use berth_types::Fault;

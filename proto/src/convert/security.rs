@@ -16,6 +16,7 @@ impl From<Role> for v1::Role {
             Role::Node => v1::Role::Node,
             Role::Master => v1::Role::Master,
             Role::Gateway => v1::Role::Gateway,
+            Role::Page => v1::Role::Page,
         }
     }
 }
@@ -32,6 +33,7 @@ pub fn role(number: i32) -> Result<Role, DecodeError> {
         Ok(v1::Role::Node) => Ok(Role::Node),
         Ok(v1::Role::Master) => Ok(Role::Master),
         Ok(v1::Role::Gateway) => Ok(Role::Gateway),
+        Ok(v1::Role::Page) => Ok(Role::Page),
         Ok(v1::Role::Unspecified) => Err(DecodeError::new(
             "role",
             "missing",

@@ -207,7 +207,12 @@ fn load(dir: &Path) -> Result<Loaded, TlsError> {
     let roots = roots(&authorities)?;
     let served = match leaf.identity.role {
         Role::Node => Some(Served::new(roots.clone(), &certificate, &key)?),
-        Role::Master | Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway => None,
+        Role::Master
+        | Role::Admin
+        | Role::Submitter
+        | Role::Viewer
+        | Role::Gateway
+        | Role::Page => None,
     };
     Ok(Loaded {
         config: client_config(roots, certificate, key)?,

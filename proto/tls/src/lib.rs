@@ -33,6 +33,7 @@ mod public;
 mod renew;
 mod sealing;
 mod token;
+mod webhooks;
 
 pub use accept::{Acceptor, Connection, Incoming, Peer, Remote, incoming};
 pub use authority::{Authority, Signed};
@@ -48,6 +49,7 @@ pub use public::PublicAcceptor;
 pub use renew::{keep_fresh, renew, renew_if_due};
 pub use sealing::{SealingKeys, add_sealing_key};
 pub use token::{Claims, MAX_TOKEN_MS, MAX_USES, Names};
+pub use webhooks::{SigningKey, connect_public};
 
 /// How long a person's certificate is good: 30 days.
 pub const PERSON_MS: u64 = 30 * 24 * 3_600_000;
@@ -58,7 +60,7 @@ pub const DAEMON_MS: u64 = 7 * 24 * 3_600_000;
 pub const fn lifetime_ms(role: berth_types::Role) -> u64 {
     use berth_types::Role;
     match role {
-        Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway => PERSON_MS,
+        Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway | Role::Page => PERSON_MS,
         Role::Node | Role::Master => DAEMON_MS,
     }
 }

@@ -12,14 +12,14 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::{Authority, TlsError, files};
+use crate::{Authority, SigningKey, TlsError, files};
 
 const VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
 
 /// Keys, newest first.
 #[derive(Debug)]
-pub struct SealingKeys(Vec<LessSafeKey>);
+pub struct SealingKeys(Vec<LessSafeKey>, Option<hmac::Key>);
 
 fn key(bytes: &[u8]) -> Option<LessSafeKey> {
     UnboundKey::new(&CHACHA20_POLY1305, bytes)
@@ -57,15 +57,16 @@ impl SealingKeys {
     /// # Errors
     /// If the file cannot be read, others may read it, or a line is no key.
     pub fn load(file: Option<&Path>, authority: Option<&Authority>) -> Result<Self, TlsError> {
-        let mut keys = Vec::new();
+        let (mut keys, mut root) = (Vec::new(), None);
         if let Some(file) = file {
             let text = files::read_secret(file)?;
             let lines = (1..).zip(text.lines().map(str::trim));
             for (number, line) in
                 lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
             {
-                let found = STANDARD.decode(line).ok().and_then(|bytes| key(&bytes));
-                keys.push(found.ok_or_else(|| TlsError::Content {
+                let bytes = STANDARD.decode(line).unwrap_or_default();
+                root.get_or_insert_with(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes));
+                keys.push(key(&bytes).ok_or_else(|| TlsError::Content {
                     path: file.to_owned(),
                     what: format!("line {number} is no key"),
                     hint: "`berth secret new-key FILE` makes one",
@@ -73,10 +74,17 @@ impl SealingKeys {
             }
         }
         if let Some(authority) = authority {
-            let root = hmac::Key::new(hmac::HMAC_SHA256, &authority.key_der());
-            keys.extend(key(hmac::sign(&root, b"berth secrets 1").as_ref()));
+            let root = root.insert(hmac::Key::new(hmac::HMAC_SHA256, &authority.key_der()));
+            keys.extend(key(hmac::sign(root, b"berth secrets 1").as_ref()));
         }
-        Ok(Self(keys))
+        Ok(Self(keys, root))
+    }
+
+    /// The key of a user's webhooks: derived from the authority's key, or else from the first. `None` if there is neither.
+    pub fn signing_key(&self, user: &str) -> Option<SigningKey> {
+        let about = format!("berth webhooks 1 {user}");
+        let derived = hmac::sign(self.1.as_ref()?, about.as_bytes());
+        Some(SigningKey(derived.as_ref().to_vec()))
     }
 
     /// `None` if there is no key.
@@ -92,7 +100,7 @@ impl SealingKeys {
 
     /// True if the key that seals now has sealed this.
     pub fn is_under_first(&self, user: &str, name: &str, sealed: &SecretValue) -> bool {
-        Self(self.0.first().cloned().into_iter().collect())
+        Self(self.0.first().cloned().into_iter().collect(), None)
             .open(user, name, sealed)
             .is_some()
     }

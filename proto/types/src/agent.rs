@@ -391,6 +391,8 @@ pub enum TaskEvent {
     Usage(TaskKey, Box<UsageReport>),
     /// What the checks of a replica say: when that changes, and after each order to check it.
     Readiness(TaskKey, crate::Readiness),
+    /// Figures that a process of a task has reported.
+    Figures(TaskKey, crate::curves::FigureReport),
 }
 
 /// What an agent tells the leader.

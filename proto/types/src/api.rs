@@ -224,6 +224,32 @@ pub enum Request {
         /// Whose.
         user: String,
     },
+    /// The cluster's GPUs.
+    Overview(crate::views::OverviewRequest),
+    /// How a job does over time.
+    GetCurves {
+        /// The job.
+        job: JobId,
+    },
+    /// Who held which GPU.
+    ListHoldings(crate::views::HoldingsRequest),
+    /// From a master itself: the certificates on record of the people with this name.
+    FindPerson {
+        /// The name.
+        name: String,
+    },
+    /// Something about messages.
+    OrderMessages(crate::messages::MessageOrder),
+    /// What a user has asked to be told of.
+    GetSubscription {
+        /// Who.
+        user: String,
+    },
+    /// From a master itself: messages that wait, oldest first.
+    ListMessages {
+        /// Only those with a larger id.
+        after: u64,
+    },
 }
 
 /// Which jobs to list.
@@ -359,6 +385,16 @@ pub enum Response {
     Routes(crate::Routes),
     /// To [`Request::ListKeys`].
     Keys(Vec<crate::AccessKey>),
+    /// To [`Request::Overview`].
+    Overview(Box<crate::views::Overview>),
+    /// To [`Request::GetCurves`].
+    Curves(Box<crate::views::JobCurves>),
+    /// To [`Request::ListHoldings`].
+    Holdings(crate::views::Holdings),
+    /// To [`Request::GetSubscription`].
+    Subscription(crate::messages::Subscription),
+    /// To [`Request::ListMessages`].
+    Messages(Vec<crate::messages::Message>),
 }
 
 /// A workflow that the cluster has.
@@ -533,6 +569,12 @@ pub struct JobView {
     /// The service that it is a replica of.
     #[serde(default)]
     pub replica_of: Option<JobId>,
+    /// The newest value of each figure that it has reported.
+    #[serde(default)]
+    pub figures: BTreeMap<String, crate::curves::Figure>,
+    /// When the policy expects it to start.
+    #[serde(default)]
+    pub expected: Option<ExpectedStart>,
 }
 
 impl JobView {
@@ -563,6 +605,8 @@ impl JobView {
             parameters: BTreeMap::new(),
             service: None,
             replica_of: None,
+            figures: BTreeMap::new(),
+            expected: None,
         }
     }
 }

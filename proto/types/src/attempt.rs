@@ -163,6 +163,19 @@ pub struct PastAttempt {
     /// The last job that had the same GPUs at the same time.
     #[serde(default)]
     pub beside: Option<JobId>,
+    /// The GPUs that it held, each by node and index.
+    #[serde(default)]
+    pub gpus: Vec<(NodeId, u16)>,
+}
+
+impl Attempt {
+    /// The GPUs that its tasks were given, each by node and index.
+    pub fn gpus(&self) -> Vec<(NodeId, u16)> {
+        let places = self.tasks.iter().map(|task| &task.placement);
+        places
+            .flat_map(|place| place.gpus.iter().map(|share| (place.node, share.gpu)))
+            .collect()
+    }
 }
 
 impl TaskPlacement {

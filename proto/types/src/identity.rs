@@ -23,20 +23,23 @@ pub enum Role {
     Master,
     /// Is told where services are, and tells their load.
     Gateway,
+    /// A team's page. Calls for the people who have signed in there, each with their own role.
+    Page,
 }
 
 impl Role {
     /// All of them.
-    pub const ALL: [Role; 6] = [
+    pub const ALL: [Role; 7] = [
         Role::Admin,
         Role::Submitter,
         Role::Viewer,
         Role::Node,
         Role::Master,
         Role::Gateway,
+        Role::Page,
     ];
     /// Those who may see the queue, the nodes and the metrics.
-    pub const MAY_SEE: &'static [Role] = &[Role::Admin, Role::Submitter, Role::Viewer];
+    pub const MAY_SEE: &'static [Role] = &[Role::Admin, Role::Submitter, Role::Viewer, Role::Page];
 
     /// As certificates and people write it.
     pub const fn as_str(self) -> &'static str {
@@ -47,6 +50,16 @@ impl Role {
             Role::Node => "node",
             Role::Master => "master",
             Role::Gateway => "gateway",
+            Role::Page => "page",
+        }
+    }
+
+    /// The first cluster version whose masters know it.
+    pub const fn since(self) -> u32 {
+        match self {
+            Role::Gateway => crate::service::SERVICES_SINCE,
+            Role::Page => crate::curves::CURVES_SINCE,
+            _ => 1,
         }
     }
 }
@@ -63,7 +76,9 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Role::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
-            format!("`{text}` is no role; one of admin, submitter, viewer, node, master, gateway")
+            format!(
+                "`{text}` is no role; one of admin, submitter, viewer, node, master, gateway, page"
+            )
         })
     }
 }

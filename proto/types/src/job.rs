@@ -229,6 +229,9 @@ pub struct JobSpec {
     /// Makes it a service. Its replicas have it, too.
     #[serde(default)]
     pub service: Option<Arc<crate::ServiceSpec>>,
+    /// What its owner is told of it; what they have asked for all their jobs if `None`.
+    #[serde(default)]
+    pub notify: Option<Arc<crate::messages::Notify>>,
 }
 
 impl Default for JobSpec {
@@ -259,6 +262,7 @@ impl Default for JobSpec {
             dashboard: None,
             share_gpus: None,
             service: None,
+            notify: None,
         }
     }
 }
@@ -369,6 +373,8 @@ impl JobSpec {
         if let Some(service) = &self.service {
             service.faults(self, &mut faults);
         }
+        let of_notify = self.notify.iter().flat_map(|notify| notify.faults(true));
+        faults.extend(of_notify.map(|fault| fault.within("notify")));
         if let Some(setup) = &self.setup {
             setup.faults(self, as_written, &mut faults);
         }

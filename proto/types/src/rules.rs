@@ -19,6 +19,9 @@ pub const TERMS_SINCE: u32 = 9;
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.notify.is_some() {
+            return crate::curves::CURVES_SINCE;
+        }
         if self.service.is_some() {
             return crate::service::SERVICES_SINCE;
         }

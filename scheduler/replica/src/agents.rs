@@ -18,6 +18,7 @@
 
 mod copies;
 mod directives;
+mod figures;
 mod health;
 mod host;
 mod intervals;
@@ -70,6 +71,7 @@ pub(super) struct Agents {
     progress: BTreeMap<JobId, (berth_types::Epoch, Progress)>,
     progress_changed: BTreeSet<JobId>,
     meters: BTreeMap<JobId, usage::Meter>,
+    figures: BTreeMap<JobId, (berth_types::Epoch, berth_types::curves::Gathered)>,
     /// What GPUs showed before, to see what changes.
     watches: BTreeMap<NodeId, Watch>,
     telemetry: Telemetry,

@@ -1,15 +1,17 @@
 //! From calls to commands, from results to answers, and reads answered from the state.
 
 mod logs;
+mod status;
+mod views;
 
 use berth_types::api::{
-    ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, MasterView, NodeCounts, Request, Response,
-    StatusView, WhyView,
+    ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, Request, Response, WhyView,
 };
 use berth_types::units::exact_duration;
-use berth_types::{AttemptPhase, JobChange, JobId, JobState, MasterId, NodeId, NodeState, Outcome};
+use berth_types::{AttemptPhase, JobChange, JobId, JobState, NodeId, Outcome};
 
 use self::logs::locate;
+pub(super) use self::views::Changes;
 use super::agents::{by_operator, saves_first};
 use super::calls::Origin;
 use super::leader::Leader;
@@ -167,6 +169,7 @@ fn done_text(request: &Request) -> String {
             format!("master {id} joins as a learner and votes once it has caught up")
         }
         Request::RemoveMaster { id } => format!("master {id} is removed"),
+        Request::OrderMessages(order) => crate::messages::done_text(order),
         Request::SetQueue { name, .. } => format!("the rules of queue {name} hold from now on"),
         Request::DeleteQueue { name } => {
             format!("queue {name} has no rules any more; its jobs go by those of `default`")
@@ -179,10 +182,32 @@ fn done_text(request: &Request) -> String {
     }
 }
 
+fn about_certificates(request: &Request) -> Option<Command> {
+    match request {
+        Request::IssueCertificate {
+            identity,
+            lifetime_ms,
+            grant,
+        } => Some(Command::IssueCertificate {
+            identity: identity.clone(),
+            lifetime_ms: *lifetime_ms,
+            grant: *grant,
+        }),
+        Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {
+            identity: identity.clone(),
+        }),
+        _ => None,
+    }
+}
+
 impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
     pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
+        if let Err(error) = self.check_addresses(request) {
+            return Some(Err(error));
+        }
         Some(match request {
+            Request::OrderMessages(order) => Ok(Command::OrderMessages(order.clone())),
             Request::Submit { key, spec } => self.submission(*key, spec),
             Request::SubmitWorkflow {
                 key,
@@ -216,18 +241,6 @@ impl Leader<'_> {
                 node,
                 by_operator: true,
             }),
-            Request::IssueCertificate {
-                identity,
-                lifetime_ms,
-                grant,
-            } => Ok(Command::IssueCertificate {
-                identity: identity.clone(),
-                lifetime_ms: *lifetime_ms,
-                grant: *grant,
-            }),
-            Request::RevokeCertificates { identity } => Ok(Command::RevokeCertificates {
-                identity: identity.clone(),
-            }),
             Request::SetHealth { name, gpu, order } => {
                 self.health_order(name, gpu.as_deref(), order)
             }
@@ -248,7 +261,7 @@ impl Leader<'_> {
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
             Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
-            _ => return None,
+            _ => return about_certificates(request).map(Ok),
         })
     }
 
@@ -295,6 +308,16 @@ impl Leader<'_> {
             Request::LocateLogs { job, epoch, rank } => match self.state.job(*job) {
                 Some(record) => locate(self.state, record, *epoch, *rank),
                 None => return self.look_up_job(*job, origin, request, out),
+            },
+            Request::GetCurves { job } => match self.state.job(*job) {
+                Some(record) => self.job_curves(record),
+                None if self.state.is_to_come(*job) => Response::Curves(Box::default()),
+                None => return self.look_up_job(*job, origin, request, out),
+            },
+            Request::Overview(wanted) => self.overview(wanted),
+            Request::ListHoldings(wanted) => match self.holdings(wanted) {
+                Ok(page) => page,
+                Err(lookup) => return self.look_up(lookup, origin, request, out),
             },
             Request::Route(report) => self.on_gateway_report(report),
             Request::ListJobs(filter) => match self.list(filter, out, origin, &request) {
@@ -355,6 +378,18 @@ impl Leader<'_> {
             Request::ListKeys { user } => {
                 Response::Keys(self.state.keys_of(user).cloned().collect())
             }
+            Request::FindPerson { name } => {
+                Response::Certificates(self.state.certificates.of_person(name, self.state.time_ms))
+            }
+            Request::GetSubscription { user } => Response::Subscription(
+                self.state
+                    .outbox
+                    .users
+                    .get(user)
+                    .cloned()
+                    .unwrap_or_default(),
+            ),
+            Request::ListMessages { after } => self.messages_after(*after),
             Request::ListImports => Response::Imports(query::imports(self.state)),
             Request::ListUploads => Response::Uploads(query::uploads(self.state)),
             Request::GetPolicy => Response::Policy(Box::new(self.policy_view())),
@@ -405,7 +440,7 @@ impl Leader<'_> {
         view
     }
 
-    fn view_of(&self, job: &Job) -> JobView {
+    pub(super) fn view_of(&self, job: &Job) -> JobView {
         let reason = self.rounds.waiting.get(&job.id);
         let reason = reason.map(|r| (r.code.as_str(), &*r.text));
         let mut view = query::job_view(self.state, job, reason);
@@ -413,6 +448,11 @@ impl Leader<'_> {
             let next = self.view_of(next);
             (view.reason, view.reason_text) = (next.reason, next.reason_text);
         }
+        let heard = self.heard_curves(job);
+        (view.figures).extend(heard.filter_map(|(name, own)| Some((name.clone(), own.last()?.1))));
+        let waits = query::next_element(self.state, job).map_or(job, |next| next);
+        let standing = self.rounds.foreseen.get(&waits.id);
+        view.expected = (standing.filter(|_| waits.is_pending())).and_then(|own| own.expected);
         if let Some(service) = &mut view.service {
             self.complete_service(job, service);
         }
@@ -491,13 +531,23 @@ impl Leader<'_> {
         request: &Request,
         out: &mut Vec<Effect>,
     ) {
-        let token = self.calls.token();
-        self.calls.lookups.insert(token, (origin, request.clone()));
         let lookup = HistoryLookup::List {
             filter: filter.clone(),
             before,
             limit,
         };
+        self.look_up(lookup, origin, request.clone(), out);
+    }
+
+    fn look_up(
+        &mut self,
+        lookup: HistoryLookup,
+        origin: Origin,
+        request: Request,
+        out: &mut Vec<Effect>,
+    ) {
+        let token = self.calls.token();
+        self.calls.lookups.insert(token, (origin, request));
         out.push(Effect::LookUpHistory { token, lookup });
     }
 
@@ -506,12 +556,7 @@ impl Leader<'_> {
             origin.respond(Response::Error(no_such_job(job)), out);
             return;
         }
-        let token = self.calls.token();
-        self.calls.lookups.insert(token, (origin, request));
-        out.push(Effect::LookUpHistory {
-            token,
-            lookup: HistoryLookup::Job(job),
-        });
+        self.look_up(HistoryLookup::Job(job), origin, request, out);
     }
 }
 
@@ -548,6 +593,10 @@ impl Replica {
             (Request::GetJob { .. }, Some(found)) => {
                 Response::Job(Box::new(with_values(query::finished_view(found))))
             }
+            (Request::GetCurves { .. }, Some(found)) => views::finished_curves(found),
+            (Request::ListHoldings(wanted), _) => {
+                views::finished_holdings(wanted, &jobs, self.state.finished)
+            }
             (Request::Why { .. }, Some(found)) => Response::Why(why_finished(found)),
             (Request::GetLedger { job }, Some(found)) => match query::finished_ledger(found) {
                 Some(ledger) => Response::Ledger(ledger),
@@ -563,6 +612,7 @@ impl Replica {
             (
                 Request::GetJob { job }
                 | Request::Why { job }
+                | Request::GetCurves { job }
                 | Request::GetLedger { job }
                 | Request::LocateLogs { job, .. },
                 None,
@@ -649,76 +699,6 @@ impl Leader<'_> {
                 .map(|standing| standing.text.clone())
                 .unwrap_or_default(),
             expected: standing.and_then(|standing| standing.expected),
-        }
-    }
-
-    fn status_view(&self) -> StatusView {
-        let raft = self.raft.status();
-        let masters = self
-            .state
-            .masters
-            .iter()
-            .map(|(id, info)| self.master_view(&raft, *id, info.clone()))
-            .collect();
-        let mut nodes = NodeCounts::default();
-        let (mut used, mut usable) = (0u64, 0u64);
-        for node in self.state.nodes.values() {
-            match node.state() {
-                NodeState::Ready if node.resting => nodes.quarantined += 1,
-                NodeState::Ready => nodes.ready += 1,
-                NodeState::Draining => nodes.draining += 1,
-                NodeState::Lost => nodes.lost += 1,
-            }
-            used += node
-                .gpus
-                .iter()
-                .map(|gpu| u64::from(gpu.milligpu.min(berth_types::MILLI)))
-                .sum::<u64>();
-            if node.state() != NodeState::Lost {
-                usable += node.usable_gpus() as u64 * u64::from(berth_types::MILLI);
-            }
-        }
-        StatusView {
-            cluster_id: self.state.cluster_id,
-            cluster_version: self.state.cluster_version,
-            term: raft.term,
-            applied: self.applied,
-            masters,
-            jobs: query::jobs_by_state(self.state),
-            nodes,
-            milligpu: (used, usable),
-            policy: self.config.policy.clone(),
-            rounds: (self.rounds.count, self.rounds.last_took_ms * 1000),
-            time_ms: self.now_ms.max(self.state.time_ms),
-            alarm: self
-                .state
-                .alarm
-                .clone()
-                .or_else(|| self.alarm.map(str::to_owned))
-                .unwrap_or_default(),
-        }
-    }
-
-    fn master_view(
-        &self,
-        raft: &berth_raft::Status,
-        id: MasterId,
-        info: berth_types::api::MasterInfo,
-    ) -> MasterView {
-        let peer = raft.peers.iter().find(|p| p.id == id.0);
-        let own = id == self.config.id;
-        MasterView {
-            id,
-            info,
-            leader: own,
-            voter: raft.membership.voters.contains(&id.0),
-            matched: if own {
-                raft.last_index
-            } else {
-                peer.map_or(0, |p| p.matched)
-            },
-            reachable: own || peer.is_some_and(|p| p.recent_active),
-            clock_ahead_ms: None,
         }
     }
 }

@@ -277,10 +277,17 @@ fn since(request: &Request) -> u32 {
         | Request::Route(_)
         | Request::ChangeKey(_)
         | Request::ListKeys { .. } => SERVICES_SINCE,
+        Request::Overview(_)
+        | Request::GetCurves { .. }
+        | Request::ListHoldings(_)
+        | Request::FindPerson { .. }
+        | Request::OrderMessages(_)
+        | Request::GetSubscription { .. }
+        | Request::ListMessages { .. } => berth_state::command::CURVES_SINCE,
         Request::IssueCertificate { identity, .. } | Request::RevokeCertificates { identity }
-            if identity.role == berth_types::Role::Gateway =>
+            if identity.role.since() > 1 =>
         {
-            SERVICES_SINCE
+            identity.role.since()
         }
         _ => 0,
     }

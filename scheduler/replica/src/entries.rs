@@ -67,6 +67,7 @@ impl Replica {
             let layout = codec::layout(self.state.cluster_version);
             out.push(Effect::AppendHistory(finished, layout));
         }
+        self.if_leading(|leader| leader.changes.note(&touched, &events));
         if !events.is_empty() {
             out.push(Effect::Publish(events));
         }

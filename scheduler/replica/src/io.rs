@@ -219,4 +219,11 @@ pub enum HistoryLookup {
         /// At most so many.
         limit: u32,
     },
+    /// All jobs, also elements of arrays, newest first.
+    Newest {
+        /// Only those with a smaller sequence number.
+        before: u64,
+        /// At most so many.
+        limit: u32,
+    },
 }

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use berth_raft::Raft;
-use berth_types::{AttemptPhase, MasterId};
+use berth_types::{AttemptPhase, JobId, MasterId};
 
 use super::agents::Agents;
+use super::answers::Changes;
 use super::calls::Calls;
 use super::clock::Clock;
 use super::leadership::Told;
@@ -32,6 +33,9 @@ pub(super) struct Memory {
     findings: Findings,
     pools: Pools,
     services: Services,
+    changes: Changes,
+    /// The next job whose wait is looked at.
+    next_looked_at: JobId,
     /// New master -> the one it replaces.
     replacing: BTreeMap<MasterId, MasterId>,
     last_slow_ms: u64,
@@ -46,6 +50,8 @@ impl Memory {
             findings: Findings::default(),
             pools: Pools::new(now_ms),
             services: Services::default(),
+            changes: Changes::default(),
+            next_looked_at: JobId(0),
             replacing: BTreeMap::new(),
             last_slow_ms: now_ms,
             last_progress_ms: now_ms,
@@ -71,6 +77,8 @@ pub(super) struct Leader<'r> {
     pub(super) findings: &'r mut Findings,
     pub(super) pools: &'r mut Pools,
     pub(super) services: &'r mut Services,
+    pub(super) changes: &'r mut Changes,
+    pub(super) next_looked_at: &'r mut JobId,
     pub(super) replacing: &'r mut BTreeMap<MasterId, MasterId>,
     last_slow_ms: &'r mut u64,
     last_progress_ms: &'r mut u64,
@@ -85,6 +93,8 @@ impl Replica {
             findings,
             pools,
             services,
+            changes,
+            next_looked_at,
             replacing,
             last_slow_ms,
             last_progress_ms,
@@ -106,6 +116,8 @@ impl Replica {
             findings,
             pools,
             services,
+            changes,
+            next_looked_at,
             replacing,
             last_slow_ms,
             last_progress_ms,
@@ -131,6 +143,7 @@ impl Leader<'_> {
         if *self.last_progress_ms + self.config.progress_every_ms <= now_ms {
             *self.last_progress_ms = now_ms;
             self.propose_progress();
+            self.propose_figures();
             self.propose_usage();
             self.compare_all_copies();
         }
@@ -142,6 +155,7 @@ impl Leader<'_> {
         self.watch_health();
         self.watch_pace();
         self.watch_notices();
+        self.watch_waits();
         self.tend_services();
         self.watch_stragglers();
         self.replace_lost_tasks();

@@ -29,6 +29,7 @@ mod launch;
 mod leader;
 mod leadership;
 mod members;
+mod messages;
 mod misspelt;
 mod orders;
 mod peer;

@@ -4,6 +4,7 @@
 
 mod gateways;
 mod load;
+mod minutes;
 mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,13 +93,14 @@ impl Leader<'_> {
         let (name, gateways) = (ServiceName::of(&job.spec), &self.services.gateways);
         view.urls = gateways
             .urls()
+            .filter(|url| !url.is_empty())
             .map(|url| format!("{url}/services/{name}"))
             .collect();
         let load = self
             .services
             .loads
             .get(&name)
-            .filter(|_| !view.urls.is_empty());
+            .filter(|_| gateways.urls().next().is_some());
         view.traffic = load.map(|load| load.traffic(gateways.held(&name)));
         for replica in &mut view.replicas {
             replica.open = gateways.open(replica.job);

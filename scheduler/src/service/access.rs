@@ -61,6 +61,14 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     // Submitters: their own.
     ("/berth.v1.Services/ChangeKey", SUBMITTER),
     ("/berth.v1.Services/ListKeys", SUBMITTER),
+    // Submitters: their own.
+    ("/berth.v1.Messages/Subscribe", SUBMITTER),
+    ("/berth.v1.Messages/GetSubscription", SUBMITTER),
+    ("/berth.v1.Messages/Test", SUBMITTER),
+    ("/berth.v1.Views/GetCaller", VIEWER),
+    ("/berth.v1.Views/GetOverview", VIEWER),
+    ("/berth.v1.Views/GetCurves", VIEWER),
+    ("/berth.v1.Views/ListHoldings", VIEWER),
     ("/berth.v1.Nodes/List", VIEWER),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
@@ -97,6 +105,7 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
             Role::Viewer,
             Role::Node,
             Role::Gateway,
+            Role::Page,
         ]),
     ),
     ("/berth.v1.Security/CreateToken", ADMIN),

@@ -9,7 +9,7 @@ use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
-use berth_proto::to_status;
+use berth_proto::{FOR_HEADER, to_status};
 use berth_tls::{Acceptor, Leaf, Peer, Remote, now_ms};
 use berth_types::api::{ApiError, ErrorKind};
 use berth_types::{Identity, Role};
@@ -20,12 +20,14 @@ use tower::Service;
 use tower::layer::layer_fn;
 
 use super::access::{check, denied};
-use super::job_certificates;
+use super::{job_certificates, signed_in};
 use crate::audit::Audit;
 use crate::shared::Shared;
 
 /// Needs the certificate that it renews.
 const RENEW: &str = "/berth.v1.Security/Renew";
+/// Open to everybody who may see anything.
+const GET_CALLER: &str = "/berth.v1.Views/GetCaller";
 
 /// Who calls, unless it is an admin of this host, and whether they may.
 type Admission = (Option<Arc<Leaf>>, Result<(), ApiError>);
@@ -36,6 +38,7 @@ struct Guard {
     users: Option<Vec<String>>,
     own_uid: u32,
     audit: Option<Audit>,
+    shared: Shared,
 }
 
 /// Lets through what is allowed.
@@ -46,6 +49,7 @@ pub(crate) fn guarded(routes: Routes, shared: &Shared, audit: Option<Audit>) -> 
         users: shared.people.users.clone(),
         own_uid: rustix::process::geteuid().as_raw(),
         audit,
+        shared: shared.clone(),
     });
     let layer = layer_fn(move |route| Guarded {
         guard: Arc::clone(&guard),
@@ -72,7 +76,9 @@ impl Service<Request> for Guarded {
 
     /// Most calls need neither the name service nor a line in the log, and so no future of their own.
     fn call(&mut self, mut request: Request) -> Self::Future {
-        let is_plain = self.guard.audit.is_none() && request.version() == Version::HTTP_2;
+        let is_plain = self.guard.audit.is_none()
+            && request.version() == Version::HTTP_2
+            && !request.headers().contains_key(FOR_HEADER);
         let remote = request.extensions().get::<Remote>().filter(|_| is_plain);
         match remote.and_then(|remote| self.guard.admit_known(remote, request.uri().path())) {
             Some((caller, Ok(()))) => {
@@ -100,7 +106,12 @@ impl Guard {
             return tonic::Status::internal("the connection is not known").into_http();
         };
         let uri = request.uri().clone();
-        let (caller, allowed) = self.admit(&remote, uri.path()).await;
+        let person = request.headers().get(FOR_HEADER);
+        let person = person.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
+        let (caller, allowed) = match person {
+            Some(name) => self.admit_for(&remote, &name, uri.path()).await,
+            None => self.admit(&remote, uri.path()).await,
+        };
         if let Some(leaf) = &caller {
             request.extensions_mut().insert(Arc::clone(leaf));
         }
@@ -152,6 +163,17 @@ impl Guard {
                 (Some(Arc::new(leaf)), allowed)
             }
             other => (None, other.map(drop)),
+        }
+    }
+
+    async fn admit_for(&self, remote: &Remote, name: &str, path: &str) -> Admission {
+        let (page, allowed) = self.admit(remote, GET_CALLER).await;
+        if allowed.is_err() {
+            return (page, allowed);
+        }
+        match signed_in::person(&self.shared, page.as_deref(), name, path).await {
+            Ok(leaf) => (Some(Arc::clone(&leaf)), check(path, Some(&leaf))),
+            Err(error) => (page, Err(error)),
         }
     }
 

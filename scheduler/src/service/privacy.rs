@@ -73,7 +73,11 @@ impl Onlooker {
     pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
         let leaf = caller(request).filter(|leaf| leaf.identity.role != Role::Admin)?;
         Some(Self {
-            name: leaf.identity.name.clone(),
+            // A page has no jobs, whatever it is called.
+            name: match leaf.identity.role {
+                Role::Page => "\0".to_owned(),
+                _ => leaf.identity.name.clone(),
+            },
             owns: BTreeMap::new(),
         })
     }
@@ -82,6 +86,10 @@ impl Onlooker {
         match answer {
             Answer::Job(job) => self.hide_in_job(job),
             Answer::Jobs { jobs, .. } => jobs.iter_mut().for_each(|job| self.hide_in_job(job)),
+            Answer::Curves(job) if job.user != self.name => {
+                job.curves.figures.clear();
+                job.ranks.clear();
+            }
             Answer::Events { events, .. } => self.hide_in_events(shared, events).await,
             Answer::Why(why)
                 if may_quote(why.state, &why.reason)
@@ -136,6 +144,7 @@ impl Onlooker {
         job.places.clear();
         job.progress = None;
         job.parameters.clear();
+        job.figures.clear();
         let stopping = job
             .attempt
             .iter_mut()

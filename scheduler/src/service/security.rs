@@ -69,9 +69,12 @@ impl Security {
             expires_ms,
             authority_key: match identity.role {
                 Role::Master => authority.key_der().into(),
-                Role::Admin | Role::Submitter | Role::Viewer | Role::Node | Role::Gateway => {
-                    Default::default()
-                }
+                Role::Admin
+                | Role::Submitter
+                | Role::Viewer
+                | Role::Node
+                | Role::Gateway
+                | Role::Page => Default::default(),
             },
             masters: masters.iter().map(|(_, m)| m.address.clone()).collect(),
         }))

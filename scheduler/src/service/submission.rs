@@ -34,7 +34,7 @@ pub(super) async fn job(
             let faults = faults.into_iter().map(|fault| fault.within("spec"));
             return Err(ApiError::faults("INVALID_JOB", faults.collect()));
         }
-        if spec.setup.is_some() || shared.people.sends_accounts.is_some() {
+        if spec.setup.is_some() || spec.notify.is_some() || shared.people.sends_accounts.is_some() {
             // Boxed, or every call would carry room for fetching from other masters.
             Box::pin(Vouched::default().complete(shared, spec)).await?;
         }
@@ -140,8 +140,17 @@ struct Vouched {
 }
 
 impl Vouched {
-    /// Sets the account, unpins the image, and makes sure that the upload has arrived.
+    /// Sets the account, unpins the image, and makes sure that the upload has arrived and that messages may be sent.
     async fn complete(&mut self, shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
+        let wish = spec
+            .notify
+            .iter()
+            .filter(|wish| wish.faults(true).is_empty());
+        let faults = wish.flat_map(|wish| shared.messages.faults(wish));
+        let faults = Vec::from_iter(faults.map(|fault| fault.within("spec")));
+        if !faults.is_empty() {
+            return Err(ApiError::faults("INVALID_JOB", faults));
+        }
         let setup = spec.setup.take().map(Arc::unwrap_or_clone);
         let mut setup = setup.unwrap_or_default();
         if let (None, Some(rules)) = (&self.account, &shared.people.sends_accounts) {

@@ -171,9 +171,8 @@ impl Transition<'_> {
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
             Command::SetMaster { id, info } => self.set_master(*id, info.as_ref()).into(),
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
-            Command::IssueCertificate { .. } | Command::RevokeCertificates { .. } => {
-                self.about_certificate(command)
-            }
+            Command::IssueCertificate { .. } => self.about_certificate(command),
+            Command::RevokeCertificates { .. } => self.about_certificate(command),
             Command::RecordHealth { node, findings } => self.record_health(*node, findings).into(),
             Command::OrderHealth { node, gpu, order } => {
                 self.order_health(*node, *gpu, order).into()
@@ -209,6 +208,8 @@ impl Transition<'_> {
             Command::RecordSupply(note) => self.record_supply(note).into(),
             Command::RecordUsage(reports) => self.record_usage(reports),
             Command::Serve(order) => self.serve(order).into(),
+            Command::RecordFigures(all) => self.record_figures(all),
+            Command::OrderMessages(order) => self.order_messages(order).into(),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }

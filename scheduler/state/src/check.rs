@@ -17,6 +17,7 @@ mod keys;
 mod ledger;
 mod nodes;
 mod order;
+mod outbox;
 mod ports;
 mod queues;
 mod reservations;
@@ -61,6 +62,7 @@ impl State {
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);
         order::check(self, &mut report);
+        outbox::check(self, &mut report);
         health::check(self, &mut report);
         events::check(self, &mut report);
         finished::check(self, &mut report);

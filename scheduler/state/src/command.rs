@@ -41,9 +41,10 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
 /// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
-/// and 11 what [`SERVICES_SINCE`] does.
+/// 11 what [`SERVICES_SINCE`] does, and 12 what [`CURVES_SINCE`] does.
 /// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 11;
+pub const CLUSTER_VERSION: u32 = 12;
+pub use berth_types::curves::CURVES_SINCE;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
 pub use berth_types::service::SERVICES_SINCE;
 pub use berth_types::setup::SETUP_SINCE;
@@ -298,6 +299,10 @@ pub enum Command {
     },
     /// Something about services.
     Serve(ServiceOrder),
+    /// Figures that the newest attempts of jobs have reported.
+    RecordFigures(Vec<(JobId, Epoch, berth_types::curves::Points)>),
+    /// Something about messages.
+    OrderMessages(berth_types::messages::MessageOrder),
 }
 
 /// About services. Written to the log: the list is append-only.
@@ -429,12 +434,9 @@ impl Command {
         match self {
             Command::Bootstrap { .. } => 0,
             Command::Serve(_) => SERVICES_SINCE,
+            Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
             Command::IssueCertificate { identity, .. }
-            | Command::RevokeCertificates { identity }
-                if identity.role == berth_types::Role::Gateway =>
-            {
-                SERVICES_SINCE
-            }
+            | Command::RevokeCertificates { identity } => identity.role.since(),
             Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
             Command::ChangeJob(order) => order.change.since(),
@@ -459,9 +461,7 @@ impl Command {
             | Command::ExpireAttempt { .. }
             | Command::RejectJob { .. }
             | Command::SetMaster { .. }
-            | Command::SetClusterVersion { .. }
-            | Command::IssueCertificate { .. }
-            | Command::RevokeCertificates { .. } => 1,
+            | Command::SetClusterVersion { .. } => 1,
             // A GPU that will fail rests longer since then.
             Command::RecordHealth { findings, .. }
                 if findings.iter().any(|finding| finding.evidence.is_trend()) =>

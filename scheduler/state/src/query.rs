@@ -1,6 +1,7 @@
 //! Reads: jobs, nodes and counts as callers see them. Pure functions of the state; who may read when is the replica's.
 
 mod fit;
+mod holdings;
 mod ledger;
 mod models;
 mod queues;
@@ -8,6 +9,7 @@ mod reason;
 mod services;
 mod short;
 mod supplies;
+mod tiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +23,14 @@ use crate::records::order::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
+pub use holdings::holdings;
 pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
 pub use queues::queue_views;
 pub use reason::{of_order, of_wait};
 pub use services::routes;
 pub use supplies::{importers, imports, uploads};
+pub use tiles::node_tiles;
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
@@ -66,6 +70,8 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         parameters: (job.element).map_or_else(BTreeMap::new, |of| state.parameters_of(of)),
         service: (job.service.as_ref()).map(|own| Box::new(services::view(state, own))),
         replica_of: job.replica.as_ref().map(|of| of.service),
+        figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
+        expected: None,
     }
 }
 
@@ -150,6 +156,8 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         parameters: job.parameters.as_deref().cloned().unwrap_or_default(),
         service: (job.service.as_ref()).map(|own| Box::new(services::outline(own))),
         replica_of: job.replica.as_ref().map(|of| of.service),
+        figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
+        expected: None,
     }
 }
 
@@ -262,21 +270,24 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
         && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }
 
-/// A node; `connected` is what the leader knows, and how it isolates tasks is for the leader to add.
-pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Telemetry) -> NodeView {
+fn node_reason(state: &State, node: &Node, connected: bool) -> String {
     let machine = || Some(state.health.get(&node.id)?.machine.why_now(state.time_ms));
-    let reason = match (node.lost, &node.drain) {
+    match (node.lost, &node.drain) {
         (true, _) => node.reason.clone(),
         (false, Some(drain)) => drain.reason.clone(),
         (false, None) if node.resting => machine().unwrap_or_default(),
         (false, None) if !connected => node.reason.clone(),
         (false, None) => String::new(),
-    };
+    }
+}
+
+/// A node; `connected` is what the leader knows, and how it isolates tasks is for the leader to add.
+pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Telemetry) -> NodeView {
     NodeView {
         id: node.id,
         spec: Arc::clone(&node.spec),
         state: node.state(),
-        reason,
+        reason: node_reason(state, node, connected),
         since_ms: node.since_ms,
         used_milligpu: node
             .gpus
@@ -294,6 +305,14 @@ pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Teleme
     }
 }
 
+/// Jobs without a place, with the elements that are no jobs yet.
+pub fn waiting(state: &State) -> u64 {
+    let arrays = (state.arrays.iter()).filter_map(|id| state.jobs.get(id)?.array.as_ref());
+    let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
+    let services: usize = state.served.values().map(|ids| ids.len()).sum();
+    (state.jobs.len() - state.active.len() - state.arrays.len() - services) as u64 + to_come
+}
+
 /// Number of jobs in each state; finished ones since the cluster's start.
 pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
     let mut counts = BTreeMap::new();
@@ -302,11 +321,7 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
             *counts.entry(state).or_insert(0) += count;
         }
     };
-    let arrays = (state.arrays.iter()).filter_map(|id| state.jobs.get(id)?.array.as_ref());
-    let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
-    let services: usize = state.served.values().map(|ids| ids.len()).sum();
-    let waiting = state.jobs.len() - state.active.len() - state.arrays.len() - services;
-    add(JobState::Pending, waiting as u64 + to_come);
+    add(JobState::Pending, waiting(state));
     for job in state.active.iter().filter_map(|id| state.jobs.get(id)) {
         add(job.state(), 1);
     }

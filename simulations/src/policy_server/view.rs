@@ -81,6 +81,7 @@ fn job(known: KnownJob) -> Job {
             resumed_step: None,
             usage: None,
             beside: None,
+            gpus: Vec::new(),
         });
         job.checkpoints.push(CheckpointRecord {
             epoch: job.epoch,

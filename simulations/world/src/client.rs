@@ -34,6 +34,8 @@ pub(crate) enum Purpose {
     Look,
     /// An operator's change.
     Operate(Operation),
+    /// A call of the sender of messages.
+    Send,
     /// The gateway's report.
     Route,
 }

@@ -7,8 +7,8 @@ use berth_proto::v1::security_client::SecurityClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
 use berth_types::{CertificateView, ErrorKind, Event, Identity, MasterView, Report, StatusView};
 use tonic::Streaming;
-use tonic::transport::Channel;
 
+use crate::client::Channel;
 use crate::client::Client;
 use crate::error::Error;
 

@@ -6,3 +6,4 @@ mod nodes;
 mod scheduling;
 mod services;
 mod setup;
+mod views;

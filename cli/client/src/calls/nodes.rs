@@ -3,8 +3,8 @@
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
 use berth_types::NodeView;
-use tonic::transport::Channel;
 
+use crate::client::Channel;
 use crate::client::Client;
 use crate::error::Error;
 

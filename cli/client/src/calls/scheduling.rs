@@ -4,8 +4,8 @@ use berth_proto::v1::policies_client::PoliciesClient;
 use berth_proto::v1::queues_client::QueuesClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
 use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView};
-use tonic::transport::Channel;
 
+use crate::client::Channel;
 use crate::client::Client;
 use crate::error::Error;
 

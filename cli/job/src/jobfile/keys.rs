@@ -60,7 +60,12 @@ pub struct Key {
     pub doc: &'static str,
 }
 
-const fn key(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Key {
+pub(super) const fn key(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+    doc: &'static str,
+) -> Key {
     Key {
         name,
         kind,
@@ -605,6 +610,12 @@ pub static JOB: &[Key] = &[
         Kind::Flag,
         "as the queue says",
         "While others wait, let another job of yours run on the same GPUs if both were measured to leave them mostly idle",
+    ),
+    key(
+        "notify",
+        Kind::Table(super::notify::KEYS),
+        "as `berth notify` shows",
+        "What you are told of this job, and where",
     ),
     key(
         "dashboard",

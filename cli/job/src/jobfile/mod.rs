@@ -8,6 +8,7 @@ mod document;
 #[cfg(test)]
 mod habits;
 pub mod keys;
+mod notify;
 mod order;
 mod paths;
 #[cfg(test)]
@@ -154,6 +155,7 @@ pub(crate) fn read_keys(
         dashboard: table.integer("dashboard", faults),
         array: array.map(Box::new),
         service: service::read(&table, faults).map(Arc::new),
+        notify: notify::read(&table, faults).map(Arc::new),
         launcher: None,
         origin: None,
     };

@@ -404,6 +404,7 @@ fn sample(key: &Key) -> Value {
         Kind::Check(_) => "/health".into(),
         Kind::Texts if key.name == "env_from_submitter" => json!(["WANDB_MODE"]),
         Kind::Texts if key.name == "secrets" => json!(["KEY"]),
+        Kind::Texts if key.name == "on" => json!(["Failure"]),
         Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
         Kind::Jobs => json!({ "only": {} }),
         Kind::Texts => json!(["text"]),

@@ -76,6 +76,9 @@ fn plain_summary(job: &JobView) -> Value {
         "nodes": current_nodes(job).into_iter().map(|n| node_name(job, n)).collect::<Vec<_>>(),
         "step": job.progress.map(|p| p.step),
         "usage": usage_value(usage::total(job).as_ref()),
+        "figures": Value::from_iter(job.figures.iter().map(|(name, figure)| (name.clone(), figure.value()))),
+        "workflow": job.spec.starts.workflow,
+        "expected_start_at": job.expected.map(|expected| rfc3339(expected.at_ms)),
     })
 }
 

@@ -7,6 +7,6 @@ mod units;
 mod usage;
 
 pub use job::{full, summary};
-pub use spec::{job_value, spec_value};
+pub use spec::{job_value, notify_value, spec_value};
 pub use units::seconds;
 pub use usage::usage_value;

@@ -1,5 +1,6 @@
 //! What was submitted.
 
+use berth_types::messages::{Notify, origin_of};
 use berth_types::{
     ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Origin, Unmet, Within, WorkflowJob,
 };
@@ -50,6 +51,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "labels": labels_value(spec),
         "speculation": spec.speculation,
         "share_gpus": spec.share_gpus,
+        "notify": spec.notify.as_deref().map(notify_value),
         "service": spec.service.as_deref().map(super::service::spec_value),
         "array": spec.array.as_deref().map(array_value),
         "after": spec.starts.after.iter().map(|d| format!("{}:{}", d.job, d.when.name())).collect::<Vec<_>>(),
@@ -87,6 +89,17 @@ pub fn job_value(job: &WorkflowJob) -> Value {
         after.extend(named.map(|d| format!("{}:{}", d.name, d.when.name()).into()));
     }
     value
+}
+
+/// A webhook's path is a secret, and left out.
+pub fn notify_value(notify: &Notify) -> Value {
+    let to = notify.to.iter().map(|to| origin_of(to).unwrap_or(to));
+    json!({
+        "on": Vec::from_iter(notify.on.iter().map(|one| one.name())),
+        "to": Vec::from_iter(to),
+        "wait_seconds": seconds(notify.wait_ms),
+        "idle_seconds": seconds(notify.idle_ms),
+    })
 }
 
 fn array_value(array: &ArraySpec) -> Value {

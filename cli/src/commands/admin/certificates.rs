@@ -158,10 +158,15 @@ fn told(context: &Context, joined: &Joined, dir: &Path) -> String {
     let config = match identity.role {
         Role::Node => "the agent's file",
         Role::Master => "the master's file",
-        Role::Gateway => {
+        Role::Gateway | Role::Page => {
             return text
                 + &format!(
-                    "start it with: berth gateway --addr {} --tls-dir {}\n",
+                    "start it with: berth {} --addr {} --tls-dir {}\n",
+                    if identity.role == Role::Page {
+                        "ui --proxy-secret FILE"
+                    } else {
+                        "gateway"
+                    },
                     joined.masters.join(","),
                     dir.display()
                 );

@@ -1,7 +1,9 @@
 //! `berth what-if`: the simulator answers from a snapshot of the cluster.
 
-use std::path::Path;
-use std::process::Command;
+use berth_client::Client;
+use berth_types::JobSpec;
+use tempfile::TempDir;
+use tokio::process::Command;
 
 use super::backup;
 use crate::args::WhatIf;
@@ -20,13 +22,35 @@ pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
     let output = match context.global.output {
         Format::Table | Format::Wide => "table",
         Format::Json => "json",
-        Format::Yaml | Format::Name => {
+        Format::Yaml | Format::Name | Format::Csv => {
             return Err(Failure::usage(
                 "what-if answers with a table or JSON",
                 "use -o table or -o json",
             ));
         }
     };
+    let client = args
+        .backup
+        .is_none()
+        .then(|| context.client())
+        .transpose()?;
+    let jobs = args.submit.iter().map(|path| read_file(path, &[]));
+    let jobs: Vec<JobSpec> = jobs.collect::<Result<_, _>>()?;
+    let (mut command, _scratch) = simulator(client.as_ref(), args, &jobs, output).await?;
+    let status = command.status().await;
+    let code = status.map_err(|e| Failure::file(SIMULATOR, e))?.code();
+    Ok(code
+        .and_then(|c| u8::try_from(c).ok())
+        .unwrap_or(exit::FAILED))
+}
+
+/// The simulator's command, and the directory with the files that it reads.
+pub(crate) async fn simulator(
+    client: Option<&Client>,
+    args: &WhatIf,
+    jobs: &[JobSpec],
+    output: &str,
+) -> Result<(Command, TempDir), Failure> {
     let program = find_program(SIMULATOR)?;
     // Only its owner reads it: a snapshot holds the environment of every job.
     let scratch = tempfile::Builder::new()
@@ -36,27 +60,25 @@ pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
     let mut command = Command::new(&program);
     command.arg("what-if").args(["--output", output]);
     command.arg("--limit").arg(args.limit.to_string());
-    match &args.backup {
-        Some(file) => command.arg("--snapshot").arg(file),
-        None => {
-            let client = context.client()?;
-            let file = scratch.path().join("snapshot");
-            backup::save(&client, &file).await?;
-            let policy = client.status().await?.policy;
-            if !policy.is_empty() {
-                command.args(["--current-policy", &policy]);
-            }
-            command.arg("--snapshot").arg(file)
+    let own = scratch.path().join("snapshot");
+    command
+        .arg("--snapshot")
+        .arg(args.backup.as_ref().unwrap_or(&own));
+    if let Some(client) = client {
+        backup::save(client, &own).await?;
+        let policy = client.policy().await?.configured;
+        if !policy.is_empty() {
+            command.args(["--current-policy", &policy]);
         }
-    };
+    }
     for value in &args.add_nodes {
-        command.args(["--add-nodes", value]);
+        command.arg(format!("--add-nodes={value}"));
     }
     for value in &args.replicas {
         command.args(["--replicas", value]);
     }
     for name in names_in(&args.drain)? {
-        command.args(["--drain", &name]);
+        command.arg(format!("--drain={name}"));
     }
     let options = [
         ("--policy", &args.policy),
@@ -66,27 +88,15 @@ pub(crate) async fn ask(context: &Context, args: &WhatIf) -> Outcome {
     ];
     for (name, value) in options {
         if let Some(value) = value {
-            command.args([name, value]);
+            command.arg(format!("{name}={value}"));
         }
     }
-    for (number, path) in args.submit.iter().enumerate() {
-        let spec = scratch.path().join(format!("job-{number}.json"));
-        write_spec(path, &spec)?;
-        command.arg("--submit-spec").arg(spec);
+    for (number, job) in jobs.iter().enumerate() {
+        let file = scratch.path().join(format!("job-{number}.json"));
+        let text = serde_json::to_vec(job).map_err(std::io::Error::other)?;
+        std::fs::write(&file, text).map_err(|e| Failure::file(&file, e))?;
+        command.arg("--submit-spec").arg(file);
     }
-    let status = tokio::task::spawn_blocking(move || command.status())
-        .await
-        .map_err(|e| Failure::local(format!("{SIMULATOR}: {e}"), "try again"))?;
-    let code = status.map_err(|e| Failure::file(&program, e))?.code();
-    Ok(code
-        .and_then(|c| u8::try_from(c).ok())
-        .unwrap_or(exit::FAILED))
-}
-
-/// Checks a job file as `berth submit` does, and writes what it would submit.
-fn write_spec(job_file: &Path, to: &Path) -> Result<(), Failure> {
-    let spec = read_file(job_file, &[])?;
-    let text = serde_json::to_vec(&spec)
-        .map_err(|e| Failure::local(format!("{}: {e}", job_file.display()), "report it"))?;
-    std::fs::write(to, text).map_err(|e| Failure::file(to, e))
+    command.kill_on_drop(true);
+    Ok((command, scratch))
 }

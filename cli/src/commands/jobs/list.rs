@@ -29,7 +29,11 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 /// `berth jobs`.
 pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
     let client = context.client()?;
-    let filter = filter(context, args)?;
+    let mut filter = filter(context, args)?;
+    if context.screen.format == Format::Csv && args.limit.is_none() {
+        // A table has no place to say that there is more.
+        filter.limit = u32::MAX;
+    }
     if context.screen.format == Format::Name && args.limit.is_none() && !args.watch {
         return names(context, &client, filter).await;
     }

@@ -105,7 +105,7 @@ fn read_limited(input: impl Read) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn read_document(
+pub(crate) fn read_document(
     mut document: Document,
     set: &[String],
     file: &str,

@@ -51,6 +51,10 @@ fn plan_of(args: &Up, dir: &Path) -> Result<Plan, Failure> {
             memory: args.memory_per_agent.clone(),
         },
         invited: args.invite.clone(),
+        settings: Vec::from_iter(args.webhooks.iter().map(|hosts| {
+            let hosts = hosts.iter().filter(|host| !host.is_empty()).cloned();
+            ("messages", "hosts", Vec::from_iter(hosts).into())
+        })),
     })
 }
 
@@ -92,7 +96,10 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
     let value = json!({ "dir": dir, "addresses": addresses, "agents": started.cluster.agents.len(), "gateway": started.gateway });
     context.screen.say(&sentence, value, &dir)?;
     if context.screen.for_people() {
-        note(&format!("the cluster has {}", gpus::told(&nodes)));
+        note(&format!(
+            "the cluster has {}; `berth ui` shows it in a browser",
+            gpus::told(&nodes)
+        ));
     }
     gpus::tell_if_narrowed(&nodes);
     tell_guests(&started, &addresses.join(","));
@@ -164,6 +171,7 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
             memory: None,
         },
         invited: args.invite.clone(),
+        settings: Vec::new(),
     };
     let mut started = cluster::start(dir, &plan)?;
     let running = async {

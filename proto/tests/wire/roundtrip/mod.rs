@@ -163,6 +163,7 @@ fn spec() -> JobSpec {
             }),
         },
         share_gpus: Some(false),
+        notify: None,
     }
 }
 
@@ -282,6 +283,8 @@ fn job(state: JobState) -> JobView {
         waits_for: after(),
         service: Some(service::view().into()),
         replica_of: Some(JobId(3)),
+        figures: [("loss".to_owned(), berth_types::curves::Figure::new(0.5))].into(),
+        expected: None,
     }
 }
 
@@ -363,6 +366,7 @@ fn attempts_in_every_phase_and_with_every_end() {
             resumed_step: None,
             usage: Some(Box::new(usage::measured())),
             beside: Some(JobId(9)),
+            gpus: Vec::new(),
         });
     }
 }

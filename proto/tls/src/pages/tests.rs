@@ -110,7 +110,7 @@ async fn whoever_may_see_the_cluster_reads_pages_and_nobody_else() {
     assert!(status.contains("403"), "{status}");
     assert_eq!(
         why,
-        "node n2 may not read this: it is for admin, submitter, viewer"
+        "node n2 may not read this: it is for admin, submitter, viewer, page"
     );
     let (status, why) = node.read(None, "").await;
     assert!(

@@ -13,6 +13,7 @@ mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_types::views::RankPace;
 use berth_types::{
     Epoch, Evidence, Finding, HostLoad, JobId, NodeId, Rank, Sign, TaskKey, TaskProgress,
 };
@@ -54,6 +55,8 @@ struct Pace {
     epoch: Epoch,
     gang: Gang,
     beat: Beat,
+    /// Each rank's newest step, and how long that took.
+    steps: BTreeMap<Rank, (u64, Option<u64>)>,
     /// When its first step was heard of.
     first_ms: u64,
     /// What was told of a hang that lasts.
@@ -83,6 +86,7 @@ impl Paces {
             epoch: key.epoch,
             gang: Gang::new(ranks, Thresholds::default()),
             beat: Beat::expecting(job.progress.as_ref().and_then(|p| p.step_us)),
+            steps: BTreeMap::new(),
             first_ms: now_ms,
             hang: None,
             balancing: BTreeSet::new(),
@@ -95,6 +99,7 @@ impl Paces {
             *pace = new();
         }
         pace.beat.hear(now_ms, key.rank, said);
+        pace.steps.insert(key.rank, (said.step, said.step_us));
         if said.balances {
             pace.balancing.insert(key.rank);
         }
@@ -124,6 +129,23 @@ impl Paces {
 }
 
 impl Leader<'_> {
+    /// The ranks of a job's current attempt that have reported steps.
+    pub(crate) fn rank_paces(&self, job: &Job) -> Vec<RankPace> {
+        let pace = self.agents.paces.attempts.get(&job.id);
+        let Some(pace) = pace.filter(|pace| is_current(self.state, job.id, pace.epoch)) else {
+            return Vec::new();
+        };
+        let slow = pace.gang.slow();
+        let slow = BTreeMap::from_iter(slow.filter_map(|slow| Some((slow.rank?, slow.cause))));
+        let one = |(rank, (step, step_us)): (&Rank, &(u64, Option<u64>))| RankPace {
+            rank: rank.0,
+            step: *step,
+            step_us: *step_us,
+            slow: (slow.get(&(rank.0 as usize))).map_or_else(String::new, ToString::to_string),
+        };
+        pace.steps.iter().map(one).collect()
+    }
+
     /// Looks at the pace of every attempt, and does what there is to do about it.
     pub(crate) fn watch_pace(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);

@@ -110,6 +110,7 @@ impl Leader<'_> {
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
                 TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
+                TaskEvent::Figures(key, report) => self.on_figures(id, key, &report),
                 TaskEvent::Readiness(key, said) => self.on_readiness(id, key, said),
                 TaskEvent::HostLoad(load) => self.on_host_load(id, load),
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
@@ -216,6 +217,7 @@ impl Leader<'_> {
         }
         let reported = &mut self.agents.reported;
         reported.hear(self.now_ms, self.state, job, key.rank, said);
+        self.on_loss(key, said);
         let progress = Progress {
             step: said.step,
             samples: said.samples,
@@ -253,6 +255,7 @@ impl Leader<'_> {
             .filter_map(|key| agents.progress_changed.take(&key.job));
         let changed: Vec<JobId> = changed.collect();
         self.propose_progress_of(changed);
+        self.propose_figures_of(ended.iter().map(|key| key.job));
         self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         for (node, tasks) in std::mem::take(&mut self.agents.reports) {
             for part in tasks.chunks(MAX_TASKS_PER_COMMAND) {

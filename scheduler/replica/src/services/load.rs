@@ -1,13 +1,13 @@
 //! From what gateways count to a number of replicas. What is learned on the way goes into the log as notes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use berth_codec::Layout;
 use berth_scaling::capacity::{Capacity, Measure};
 use berth_scaling::history::{DAYS, History};
 use berth_scaling::network::{Network, PREFIX};
 use berth_scaling::observer::Observer;
-use berth_scaling::scaler::{Decision, Margin, Scaler, Situation, Terms};
+use berth_scaling::scaler::{Basis, Decision, Margin, Scaler, Situation, Terms};
 use berth_scaling::{DAY, MINUTE, TICK_S};
 use berth_state::command::{Command, ServiceOrder};
 use berth_state::{Job, ServiceProgress, State};
@@ -16,6 +16,7 @@ use berth_types::service::Traffic;
 use berth_types::{JobId, PolicyMode, PolicyStage, ServiceName};
 use serde::{Deserialize, Serialize};
 
+use super::minutes::Minutes;
 use super::words;
 use crate::leader::Leader;
 
@@ -72,6 +73,7 @@ pub(super) struct Load {
     observer: Observer,
     scaler: Scaler,
     learnt: Learnt,
+    by_minute: Minutes,
     /// The artifact that decides, and its weights for this service.
     weights: Option<(String, Network)>,
     /// The tick that is being counted, since 1970.
@@ -91,6 +93,7 @@ impl Load {
             observer: Observer::new(history_of(state, name)),
             scaler,
             learnt,
+            by_minute: Minutes::read(state, name),
             weights: None,
             tick: now_ms / TICK_MS,
             counts: VecDeque::from([(0, 0)]),
@@ -110,6 +113,21 @@ impl Load {
 
     pub(super) fn minutes(&self) -> usize {
         self.observer.history().counts().len()
+    }
+
+    fn end_tick(
+        &mut self,
+        tick: u64,
+        counts: (u64, u64),
+        ready: u32,
+        last: (Decision, Terms, Measure),
+    ) {
+        let (decision, terms, _) = *self.last.insert(last);
+        self.by_minute.count(tick / MINUTE as u64, counts, ready);
+        if decision.basis == Basis::Learned {
+            let ahead = (tick + terms.start_s as u64 / TICK_S) / MINUTE as u64 + 1;
+            (self.by_minute).expect(ahead, (decision.expected * terms.each) as u64);
+        }
     }
 
     /// By the same rollout as the policy for jobs.
@@ -148,9 +166,11 @@ impl Load {
             format!("{SCALERS}/{name}"),
             berth_codec::to_vec(Layout::Growing, &self.learnt),
         );
-        std::collections::BTreeSet::from(days)
-            .into_iter()
-            .map(day)
+        let hours = [2 * NOTE_EVERY / MINUTE as u64, 0]
+            .map(|back| (self.tick / MINUTE as u64).saturating_sub(back) / 60);
+        let hours = BTreeSet::from(hours).into_iter();
+        (BTreeSet::from(days).into_iter().map(day))
+            .chain(hours.map(|hour| self.by_minute.note(name, hour * 60)))
             .chain([learnt])
             .collect()
     }
@@ -178,6 +198,11 @@ impl Leader<'_> {
             load.woken_ms = now_ms;
             self.set_replicas(job.id, 1, "a request waits".to_owned());
         }
+    }
+
+    pub(crate) fn minutes_of(&self, name: &ServiceName) -> Vec<berth_types::views::ServiceMinute> {
+        let load = self.services.loads.get(name);
+        load.map_or_else(Vec::new, |load| load.by_minute.before(self.now_ms / 60_000))
     }
 
     fn set_replicas(&mut self, job: JobId, wanted: u32, because: String) {
@@ -259,7 +284,7 @@ impl Leader<'_> {
         };
         let network = load.weights.as_ref().map(|(_, network)| network);
         let decision = load.scaler.decide(network, &terms, &sight, &now);
-        load.last = Some((decision, terms, measure));
+        load.end_tick(tick, (requests, missed), ready, (decision, terms, measure));
         // The first replica has yet to show that it works.
         if decision.replicas != service.wanted
             && (start_ms.is_some() || decision.replicas > service.wanted)

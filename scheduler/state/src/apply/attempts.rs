@@ -2,6 +2,7 @@
 
 pub(super) mod checkpoints;
 pub(super) mod copies;
+mod curves;
 pub(super) mod fencing;
 pub(super) mod ledger;
 pub(super) mod lifecycle;

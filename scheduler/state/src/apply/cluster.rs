@@ -1,7 +1,8 @@
-//! What belongs to no job and no node: masters, time, certificates, queues, secrets, the learned policy.
+//! What belongs to no job and no node: masters, time, certificates, queues, secrets, messages, the learned policy.
 
 pub(super) mod certificates;
 pub(super) mod masters;
+pub(super) mod messages;
 pub(super) mod queues;
 pub(super) mod rollout;
 pub(super) mod secrets;

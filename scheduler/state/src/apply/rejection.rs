@@ -171,6 +171,9 @@ pub enum Rejection {
     /// It is for services.
     #[error("job {0} is no service")]
     NoService(JobId),
+    /// The wish for messages cannot be kept.
+    #[error("the wish for messages has faults")]
+    BadNotify(Vec<Fault>),
     /// The key cannot be kept.
     #[error("{0}")]
     BadKey(Fault),
@@ -203,20 +206,16 @@ impl Rejection {
         use ErrorKind::{
             AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted,
         };
+        let listed = |reason, faults: &[Fault]| ApiError::faults(reason, faults.to_vec());
         let (kind, reason, hint) = match self {
-            Rejection::BadSpec(faults) => return ApiError::faults("JOB_INVALID", faults.clone()),
+            Rejection::BadSpec(faults) => return listed("JOB_INVALID", faults),
+            Rejection::BadNotify(faults) => return listed("NOTIFY_INVALID", faults),
             Rejection::BadSecret(fault) => {
                 return ApiError::faults("SECRET_INVALID", vec![fault.clone()]);
             }
-            Rejection::BadNode(faults) => {
-                return ApiError::faults("NODE_INVALID", faults.clone());
-            }
-            Rejection::BadQueue(faults) => {
-                return ApiError::faults("QUEUE_INVALID", faults.clone());
-            }
-            Rejection::BadPolicy(faults) => {
-                return ApiError::faults("POLICY_INVALID", faults.clone());
-            }
+            Rejection::BadNode(faults) => return listed("NODE_INVALID", faults),
+            Rejection::BadQueue(faults) => return listed("QUEUE_INVALID", faults),
+            Rejection::BadPolicy(faults) => return listed("POLICY_INVALID", faults),
             Rejection::AlreadyBootstrapped => (AlreadyExists, "ALREADY_BOOTSTRAPPED", ""),
             Rejection::BadBootstrap => (InvalidArgument, "BOOTSTRAP_INVALID", ""),
             Rejection::KeyMalformed(_) => (

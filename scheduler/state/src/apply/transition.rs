@@ -82,6 +82,9 @@ impl<'a> Transition<'a> {
         node: Option<NodeId>,
         text: String,
     ) {
+        if job.is_none() && !self.state.outbox.users.is_empty() {
+            self.tell_operators(kind, &text);
+        }
         let event = Arc::new(Event {
             seq: self.state.next_event,
             at_ms: self.state.time_ms,

@@ -85,6 +85,27 @@ impl Certificates {
         people.map(|(identity, revoked)| (Identity::clone(identity), revoked.through))
     }
 
+    /// Those of people with this name that have not expired or are revoked, the role that may do most first.
+    pub fn of_person(&self, name: &str, now_ms: u64) -> Vec<CertificateView> {
+        let view = |role| {
+            let name = name.to_owned();
+            let identity = Identity { role, name };
+            let newest = self.newest.get(&identity);
+            let serial = newest.map_or(0, |own| own.serial);
+            let revoked = self.is_revoked(&identity, serial);
+            let expires_ms = newest.map_or(0, |own| own.expires_ms);
+            (revoked || expires_ms > now_ms).then(|| CertificateView {
+                identity,
+                serial,
+                issued_ms: newest.map_or(0, |own| own.issued_ms),
+                expires_ms,
+                revoked,
+            })
+        };
+        let roles = [Role::Admin, Role::Submitter, Role::Viewer];
+        roles.into_iter().filter_map(view).collect()
+    }
+
     /// Certificates that have not expired, and revocations of identities that have none on record.
     pub fn views(&self, now_ms: u64) -> Vec<CertificateView> {
         let newest = self.newest.iter().filter(|(_, c)| c.expires_ms > now_ms);

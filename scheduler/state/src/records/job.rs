@@ -90,6 +90,15 @@ pub struct Job {
     /// Whose replica it is.
     #[serde(default)]
     pub replica: Option<Box<super::ReplicaOf>>,
+    /// What it has reported, and what was measured of its GPUs.
+    #[serde(default)]
+    pub curves: Option<Arc<berth_types::curves::Curves>>,
+    /// Its owner was sent a message about its wait.
+    #[serde(default)]
+    pub wait_sent: bool,
+    /// The last attempt about whose idle GPUs they were sent one.
+    #[serde(default)]
+    pub idle_sent: Epoch,
 }
 
 /// How many tasks of an attempt are how far.
@@ -213,6 +222,9 @@ impl Job {
             idle_told_ms: None,
             service: None,
             replica: None,
+            curves: None,
+            wait_sent: false,
+            idle_sent: Epoch(0),
         }
     }
 

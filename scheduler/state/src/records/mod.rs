@@ -14,6 +14,7 @@ mod marks;
 mod node;
 mod notes;
 pub(crate) mod order;
+mod outbox;
 pub(crate) mod persistent;
 mod ports;
 mod queue;
@@ -50,6 +51,7 @@ pub use marks::KeyMarks;
 pub use node::{GpuUse, Node};
 pub use notes::{MAX_NOTE_BYTES, Notes};
 pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
+pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
 pub use ports::ports_of;
 pub use queue::{Queue, held_milligpu, milligpu_of};
 pub use rollout::Rollout;
@@ -227,6 +229,9 @@ pub struct State {
     /// Services that are not over. Derived from `jobs`.
     #[serde(skip)]
     pub served: OrdMap<berth_types::ServiceName, OrdSet<JobId>>,
+    /// Who is to be told of what, and what has yet to be sent.
+    #[serde(default)]
+    pub outbox: Outbox,
 }
 
 /// Index into [`State::finished_by_class`].

@@ -132,6 +132,7 @@ const CASES: &[Case] = &[
             resumed_step: None,
             usage: None,
             beside: None,
+            gpus: Vec::new(),
         };
         job(s, 1).past.push(past);
     }),

@@ -10,6 +10,7 @@ mod keys;
 mod laws;
 mod limits;
 mod make;
+mod messages;
 mod random;
 mod reads;
 mod samples;

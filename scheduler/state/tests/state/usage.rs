@@ -55,7 +55,7 @@ pub(crate) fn used(job: JobId, epoch: Epoch, idle_ms: u64) -> Command {
     Command::RecordUsage(vec![(job, epoch, UsageReport { usage, idle_ms })])
 }
 
-fn ended(at_ms: u64) -> Command {
+pub(crate) fn ended(at_ms: u64) -> Command {
     let key = TaskKey {
         job: JobId(1),
         epoch: Epoch(1),

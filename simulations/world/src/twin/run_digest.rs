@@ -78,6 +78,8 @@ impl RunDigest {
             | Command::RecordUsage(_)
             | Command::RecordNotes(_)
             | Command::Serve(_)
+            | Command::RecordFigures(_)
+            | Command::OrderMessages(_)
             | Command::AdvanceTrial { .. }
             | Command::SetTime { .. } => {}
         }

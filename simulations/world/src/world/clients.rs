@@ -51,7 +51,7 @@ impl World<'_> {
             let request = request_of(&operation);
             return Some((Purpose::Operate(operation), request));
         }
-        if let Some(call) = self.about_services(number) {
+        if let Some(call) = (self.about_messages(number)).or_else(|| self.about_services(number)) {
             return call;
         }
         if self.clients[number].prompt {
@@ -339,6 +339,7 @@ impl World<'_> {
                     false => wrong("with a job twice", &answer),
                 }
             }
+            (Purpose::Send, _) => self.on_messages(answer),
             (Purpose::Route, _) => self.on_routes(answer),
             (Purpose::Operate(operation), _) => self.on_operated(operation.clone(), &answer),
             (Purpose::Look, Response::Error(error)) if error.kind == ErrorKind::Internal => {

@@ -410,6 +410,7 @@ impl World<'_> {
     fn last_verdicts(&self) -> Result<(), Violation> {
         leaks::check(&self.newest.1, &self.machines)?;
         self.checkers.exits.check_truth(&self.machines)?;
+        self.check_messages()?;
         (self.checkers.workflows).check(self.checkers.finished.all())?;
         let submissions = &self.checkers.submissions;
         for (job, known) in &submissions.jobs {

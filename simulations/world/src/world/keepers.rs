@@ -86,7 +86,7 @@ impl World<'_> {
         }
     }
 
-    fn tell_agent(&mut self, machine: usize, input: Input) {
+    pub(super) fn tell_agent(&mut self, machine: usize, input: Input) {
         let at = self.agent_of(machine);
         let delay = (self.fates.machine).between(0, self.options.local.answer_ms);
         self.agent_later(at, delay, input);
@@ -235,6 +235,7 @@ impl World<'_> {
                 step_us: Some(STEP_MS * 1_000),
                 ..TaskProgress::default()
             };
+            self.report_figures(at.machine, key, step);
             Input::Progress { key, progress }
         };
         self.tell_agent(at.machine, input);

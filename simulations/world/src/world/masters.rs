@@ -421,6 +421,10 @@ fn history_of(host: &Host, lookup: &HistoryLookup) -> Vec<FinishedJob> {
             .filter(|job| job.job.id == *id)
             .map(|job| (*job).clone())
             .collect(),
+        HistoryLookup::Newest { before, limit } => (history.range(..before).rev())
+            .take(*limit as usize)
+            .map(|(_, job)| (*job).clone())
+            .collect(),
         HistoryLookup::List {
             filter,
             before,

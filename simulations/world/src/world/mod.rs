@@ -5,7 +5,7 @@
 //!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
 //!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
 //!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
-//!                     services.rs (services and their gateway)
+//!                     services.rs (services and their gateway), messages.rs (messages and figures)
 //! ```
 
 pub(crate) mod agents;
@@ -15,6 +15,7 @@ mod event;
 mod heal;
 mod keepers;
 mod masters;
+mod messages;
 mod nemesis;
 mod peers;
 mod replay;
@@ -107,6 +108,7 @@ pub(crate) struct World<'p> {
     pub(crate) replay: Option<replay::Replay>,
     /// In front of the services, if there are any.
     pub(crate) gateway: services::Gateway,
+    pub(crate) sender: messages::Sender,
     /// The first broken promise.
     pub(crate) violation: Option<Violation>,
     /// The run is over.

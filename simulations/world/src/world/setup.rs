@@ -42,6 +42,7 @@ impl<'p> World<'p> {
         world.add_machines(nodes, &mut plan);
         world.add_clients();
         world.add_services();
+        world.add_sender();
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
             world
@@ -88,6 +89,7 @@ impl<'p> World<'p> {
             healing: None,
             replay: None,
             gateway: Default::default(),
+            sender: Default::default(),
             violation: None,
             done: false,
             load,

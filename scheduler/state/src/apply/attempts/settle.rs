@@ -119,6 +119,7 @@ impl Transition<'_> {
             state.speculations.remove(&(id, rank));
         }
         let counts = state.cluster_version >= LEDGER_COUNTS_SINCE;
+        let keeps_gpus = state.cluster_version >= crate::command::CURVES_SINCE;
         let heeds_signals = state.cluster_version >= TERMS_SINCE;
         let account = state.accounts.get(&id).filter(|_| counts);
         let least_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
@@ -145,7 +146,7 @@ impl Transition<'_> {
             .max(least_gpu_ms);
         let has_served = job.replica.as_ref().is_some_and(|of| of.was_ready);
         let epoch = attempt.epoch;
-        remember(job, &attempt, end.clone(), now);
+        remember(job, &attempt, end.clone(), (now, keeps_gpus));
         self.of_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
@@ -271,7 +272,9 @@ impl Transition<'_> {
     pub(in crate::apply) fn finish(&mut self, id: JobId, outcome: Outcome, reason: String) {
         self.drop_reservation(id);
         let (kind, verb) = outcome.event();
-        self.job_event(kind, id, &format!("{verb}: {reason}"));
+        let text = format!("{verb}: {reason}");
+        self.job_event(kind, id, &text);
+        self.tell_end(id, outcome, &text);
         self.state.leave_pending(id);
         let ledger = self.close_account(id);
         self.state.next_specs.remove(&id);
@@ -423,7 +426,12 @@ fn doubled(first_ms: u64, times: u32) -> u64 {
     first_ms.saturating_mul(1 << times.min(MAX_DOUBLINGS))
 }
 
-fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, now_ms: u64) {
+fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, (now_ms, keeps_gpus): (u64, bool)) {
+    let gpus = if keeps_gpus {
+        attempt.gpus()
+    } else {
+        Vec::new()
+    };
     if job.past.len() >= MAX_PAST {
         let surplus = job.past.len() + 1 - MAX_PAST;
         job.past.drain(..surplus);
@@ -438,6 +446,7 @@ fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, now_ms: u64) {
         resumed_step: attempt.resumed_step,
         usage: attempt.usage.clone(),
         beside: attempt.beside,
+        gpus,
     });
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::messages::Occasion;
 use berth_types::units::exact_duration;
 use berth_types::{
     AttemptEnd, AttemptPhase, Epoch, HostUsage, JobId, MILLI, Rank, TaskPhase, Usage, UsageReport,
@@ -21,7 +22,9 @@ impl Transition<'_> {
             let attempt = self.state.job(*id).and_then(|job| job.attempt.as_ref());
             if attempt.is_some_and(|attempt| attempt.epoch == *epoch) {
                 self.add_usage(*id, &report.usage);
+                self.record_gpu_use(*id, &report.usage);
                 self.limit_idle(*id, report.idle_ms);
+                self.tell_idle(*id, report.idle_ms);
             }
         }
         CommandResult::Done
@@ -120,7 +123,9 @@ impl Transition<'_> {
             }
         }
         if is_over {
-            self.job_event("job.evicted", id, &format!("is evicted and held: {seen}"));
+            let text = format!("is evicted and held: {seen}");
+            self.job_event("job.evicted", id, &text);
+            self.tell_owner(id, &[Occasion::Failure, Occasion::Idle], "job.held", &text);
             self.stop(id, AttemptEnd::Evicted { reason: seen });
             self.review(id);
         } else if is_long && before_ms.is_none() {

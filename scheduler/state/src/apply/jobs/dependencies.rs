@@ -3,6 +3,7 @@
 //! A job waits for what has yet to happen, and is looked at again when one of those that it waits for starts or ends. One that
 //! waits for what can never be ends or is held, as it says.
 
+use berth_types::messages::Occasion;
 use berth_types::{Dependency, JobId, JobSpec, Outcome, Unmet, When};
 
 use crate::apply::Rejection;
@@ -145,6 +146,9 @@ impl Transition<'_> {
             HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle => format!("is held: {text}"),
         };
         self.job_event("job.held", id, &told);
+        if cause != HoldCause::User {
+            self.tell_owner(id, &[Occasion::Failure], "job.held", &told);
+        }
         if let Some(job) = self.state.job_mut(id) {
             job.hold = Some(Box::new(Hold { cause, text }));
         }

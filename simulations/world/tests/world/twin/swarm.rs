@@ -202,7 +202,7 @@ fn whatever_a_policy_does_every_promise_holds() {
 
 #[test]
 fn the_same_seed_gives_the_same_run_whatever_goes_wrong() {
-    for seed in 0..20 {
+    for seed in 0..8 {
         let setting = drawn(seed);
         let run = || outcome(&setting, &mut Whim { left: 300 }).unwrap();
         let (first, second) = (run(), run());

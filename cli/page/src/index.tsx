@@ -1,0 +1,128 @@
+// The frame around every view.
+
+import { type JSX, render } from "preact";
+import { useEffect, useState } from "preact/hooks";
+import { get, type Refusal, refusal, signIn, withQuery } from "./api";
+import { type Cluster, useCluster } from "./cluster";
+import { SLOW_MS, useLive } from "./live";
+import { Empty, Problem } from "./parts/basics";
+import { link, words } from "./route";
+import { applyTheme, switchTheme, theme } from "./theme";
+import type { Session, Summary } from "./types";
+import { Group, Groups } from "./views/groups";
+import { History } from "./views/history";
+import { JobView } from "./views/job";
+import { Jobs } from "./views/jobs";
+import { Now } from "./views/now";
+import { Policy } from "./views/policy";
+import { Services } from "./views/services";
+import { WhatIf } from "./views/whatif";
+
+const VIEWS = new Map([
+  ["", "Now"],
+  ["jobs", "Jobs"],
+  ["groups", "Sweeps"],
+  ["services", "Services"],
+  ["history", "History"],
+  ["policy", "Policy"],
+  ["what-if", "What if"],
+]);
+
+function View({ session, cluster }: { session: Session; cluster?: Cluster }): JSX.Element {
+  const [view, id = ""] = words();
+  const isOne = /^\d+$/.test(id);
+  if (view === "") return <Now cluster={cluster} session={session} />;
+  if (view === "jobs")
+    return isOne ? <JobView key={id} id={id} session={session} cluster={cluster} /> : <Jobs session={session} />;
+  if (view === "groups") return isOne ? <Group key={id} id={id} /> : <Groups />;
+  if (view === "services") return <Services />;
+  if (view === "history") return <History />;
+  if (view === "policy") return <Policy session={session} />;
+  if (view === "what-if") return <WhatIf cluster={cluster} />;
+  return <Empty>There is no such view. Choose one above.</Empty>;
+}
+
+function Find({ onError }: { onError: (error?: Refusal) => void }): JSX.Element {
+  const find = async (event: Event): Promise<void> => {
+    event.preventDefault();
+    const form = event.currentTarget as HTMLFormElement;
+    try {
+      const job = await get<Summary>(withQuery("find", { text: String(new FormData(form).get("job")).trim() }));
+      location.hash = link(`jobs/${job.id}`);
+      form.reset();
+    } catch (thrown) {
+      onError(refusal(thrown));
+    }
+  };
+  return (
+    <form onSubmit={find} onInput={() => onError()}>
+      <input id="find" name="job" type="search" required aria-label="Go to a job" placeholder="Job id or name  /" />
+    </form>
+  );
+}
+
+/** `/` finds a job, and digits choose a view. */
+function onKey(event: KeyboardEvent): void {
+  const isTyping = (event.target as Element).closest("input, select, textarea, dialog");
+  if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
+  const view = [...VIEWS.keys()][Number(event.key) - 1];
+  if (view !== undefined) location.hash = link(view);
+  if (event.key === "/") {
+    event.preventDefault();
+    document.getElementById("find")?.focus();
+  }
+}
+
+function App(): JSX.Element {
+  const [, redraw] = useState({});
+  const [notFound, setNotFound] = useState<Refusal>();
+  const [session, cluster] = [useLive<Session>("session", SLOW_MS), useCluster()];
+  const [view = "", id] = words();
+  useEffect(() => {
+    addEventListener("hashchange", () => void takeToken().then(() => redraw({})));
+    addEventListener("keydown", onKey);
+  }, []);
+  useEffect(() => {
+    document.title = `${id ? `Job ${id}` : (VIEWS.get(view) ?? "")} · Berth`;
+    setNotFound(undefined);
+    scrollTo(0, 0);
+  }, [view, id]);
+  const error = cluster.error ?? session.error;
+  return (
+    <>
+      <header>
+        <span class="brand">Berth</span>
+        <nav aria-label="Views">
+          {[...VIEWS].map(([path, name]) => (
+            <a key={path} href={link(path)} aria-current={path === view ? "page" : undefined}>
+              {name}
+            </a>
+          ))}
+        </nav>
+        <Find onError={setNotFound} />
+        <span class="who">{session.data && `${session.data.name} · ${session.data.role}`}</span>
+        <button type="button" onClick={() => redraw([switchTheme()])}>
+          {theme() === "dark" ? "Light" : "Dark"}
+        </button>
+      </header>
+      <main class={error ? "stale" : ""}>
+        <h1 class="unseen">{VIEWS.get(view) ?? "Berth"}</h1>
+        <Problem error={error} after={error?.passes ? "What is shown may be old. The page keeps trying." : ""} />
+        <Problem error={notFound} />
+        {cluster.data?.alarm && <p class="problem">{cluster.data.alarm}</p>}
+        {session.data && <View session={session.data} cluster={cluster.data} />}
+      </main>
+    </>
+  );
+}
+
+async function takeToken(): Promise<void> {
+  const token = location.hash.match(/^#token=(.+)/)?.[1];
+  if (!token) return;
+  history.replaceState(null, "", "#/");
+  await signIn(token);
+}
+
+applyTheme();
+await takeToken();
+render(<App />, document.body.appendChild(document.createElement("div")));

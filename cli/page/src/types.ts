@@ -1,0 +1,107 @@
+// What the page reads of the JSON of `berth`.
+
+export interface Session {
+  name: string;
+  role: "admin" | "submitter" | "viewer";
+}
+
+export interface Usage {
+  gpu_utilisation: number | null;
+  gpu_memory_peak_bytes: number | null;
+  gpu_memory_total_bytes: number | null;
+  gpu_energy_joules: number | null;
+}
+
+export interface Service {
+  ready: number;
+  wanted: number;
+  urls: string[];
+  models: string[];
+  traffic: { held: number; missed: number; requests: number; seconds: number } | null;
+  replicas: { id: string; node: string | null; open: number; state: string; reason_text: string }[];
+}
+
+export interface Summary {
+  id: string;
+  name: string;
+  user: string;
+  queue: string;
+  priority: number;
+  state: string;
+  reason: string;
+  reason_text: string;
+  submitted_at: string;
+  started_at: string | null;
+  ended_at: string | null;
+  expected_start_at: string | null;
+  gpus: number;
+  workers: number;
+  restarts: number;
+  nodes: string[];
+  step: number | null;
+  usage: Usage | null;
+  /** `null` stands for what is not finite. */
+  figures: Record<string, number | null>;
+  workflow: string;
+  array?: string;
+  index?: number;
+  parameters?: Record<string, string>;
+  elements?: Record<string, number>;
+  service?: Service;
+  replica_of?: string;
+}
+
+export interface Curve {
+  steps: number[];
+  values: (number | null)[];
+}
+
+export interface Curves {
+  figures: Record<string, Curve>;
+  gpu_use: Curve | null;
+  ranks: { rank: number; step: number | null; step_seconds: number | null; slow: string }[];
+  minutes: { at: string; requests: number; missed: number; ready: number; forecast: number | null }[];
+}
+
+export interface Ledger {
+  gpu_seconds: Record<string, number>;
+  held_gpu_seconds: number;
+}
+
+export interface Task {
+  rank: number;
+  group: string;
+  node: string;
+  state: string;
+  gpus: { index: number }[];
+}
+
+export interface Job extends Summary {
+  /** Its command and figures are not for this person. */
+  hidden: boolean;
+  labels: Record<string, string>;
+  spec: {
+    groups: { name: string; command: string[]; min_workers: number; max_workers: number }[];
+    service: { min_replicas: number; max_replicas: number; target: string } | null;
+  };
+  current_attempt: { attempt: number; phase: string; started_at: string; tasks: Task[] } | null;
+  past_attempts: {
+    attempt: number;
+    started_at: string;
+    ended_at: string;
+    end: { kind: string };
+    end_text: string;
+    nodes: string[];
+  }[];
+  checkpoints: { step: number; path: string; bytes: number; save_seconds: number }[];
+  better_request: { key: string; value: string; because: string }[];
+  curves: Curves;
+  ledger: Ledger | null;
+  why: {
+    text: string;
+    turn: string;
+    unblock: string;
+    evidence: string[];
+    expected_start: { at: string; earliest: string | null; latest: string | null } | null;
+  };
+}

@@ -1,0 +1,184 @@
+// One job.
+
+import type { JSX } from "preact";
+import type { Cluster } from "../cluster";
+import { useLive } from "../live";
+import { Card, Empty, Facts, JobLink, Pending, Said, State, Table } from "../parts/basics";
+import { Chart } from "../parts/chart";
+import { LedgerBar } from "../parts/ledger";
+import { link, param } from "../route";
+import type { Job, Session } from "../types";
+import { between, bytes, count, due, duration, figure, isOver, own, percent } from "../words";
+import { Attempts, Ranks } from "./attempts";
+import { Controls } from "./controls";
+import { Logs } from "./logs";
+import { ServiceView } from "./services";
+import { Shell } from "./shell";
+
+const quoted = (word: string): string =>
+  /^[\w@%+=:,./{}-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+
+const pairs = (all: Record<string, string> = {}): string =>
+  Object.entries(all)
+    .map(([name, value]) => `${name}=${value}`)
+    .join("  ");
+
+function Cause({ id }: { id: string }): JSX.Element | null {
+  const { data } = useLive<{ attempt: number; rank: number; lines: string[] } | null>(`jobs/${id}/cause`, 60_000);
+  if (!data) return null;
+  return (
+    <figure>
+      <figcaption>
+        The last words of rank {data.rank} in attempt {data.attempt}
+      </figcaption>
+      <pre class="output">{data.lines.join("\n")}</pre>
+    </figure>
+  );
+}
+
+function Why({ job }: { job: Job }): JSX.Element {
+  const { text, turn, unblock, evidence, expected_start: start } = job.why;
+  const range = start?.earliest && start.latest ? ` (${due(start.earliest)} to ${due(start.latest)})` : "";
+  const commands = job.spec.groups.map(({ command }) => command.map(quoted).join(" ")).filter(Boolean);
+  return (
+    <Facts
+      of={[
+        ["Why", <Said text={text} />],
+        ["Expected start", start && due(start.at) + range],
+        ["Waits for", unblock && <Said text={unblock} />],
+        ["Its turn", turn],
+        [
+          "Seen",
+          evidence.length > 0 &&
+            evidence.map((line) => (
+              <div key={line}>
+                <Said text={line} />
+              </div>
+            )),
+        ],
+        ["Command", !job.hidden && <code>{commands.join("\n")}</code>],
+        ["Parameters", pairs(job.parameters)],
+        ["Labels", pairs(job.labels)],
+        [
+          "Better request",
+          job.better_request.map(({ key, value, because }) => `${key} = ${value}: ${because}`).join("\n"),
+        ],
+      ]}
+    />
+  );
+}
+
+function Head({ job, isOwn }: { job: Job; isOwn: boolean }): JSX.Element {
+  const group = job.array ?? (job.elements || job.workflow ? job.id : "");
+  const tools = (
+    <>
+      <State state={job.state} />
+      <span class="dim grow">
+        job {job.id} of {job.user} in {job.queue}
+      </span>
+      {group && <a href={link(`groups/${group}`)}>{job.array || job.elements ? "Its sweep" : "Its workflow"}</a>}
+      {job.replica_of && <JobLink id={job.replica_of} name="its service" />}
+      {!isOver(job.state) && <a href={link("policy", { job: job.id })}>The policy's view</a>}
+      {isOwn && <Controls job={job} />}
+    </>
+  );
+  return (
+    <Card title={job.name} tools={tools}>
+      <Why job={job} />
+      {job.state === "failed" && isOwn && <Cause id={job.id} />}
+    </Card>
+  );
+}
+
+function Curves({ job }: { job: Job }): JSX.Element {
+  const [{ figures, gpu_use: use }, submitted] = [job.curves, Date.parse(job.submitted_at) / 1000];
+  const none = job.hidden
+    ? "Only its owner and admins see its figures."
+    : "It has reported no figure. In Python, `berth.init().progress(step, loss=loss, accuracy=accuracy)` draws curves here.";
+  return (
+    <Card title="Curves">
+      <div class="charts">
+        {Object.entries(figures).map(([name, curve]) => (
+          <Chart key={name} title={`${name}: ${figure(own(job.figures, name))}`} lines={[{ name, ...curve }]} />
+        ))}
+        {use && use.steps.length > 0 && (
+          <Chart
+            title="GPU use, %"
+            overTime
+            top={100}
+            lines={[{ name: "use", ...use, steps: use.steps.map((at) => submitted + at) }]}
+          />
+        )}
+      </div>
+      {!Object.keys(figures).length && (
+        <Empty>
+          <Said text={none} />
+        </Empty>
+      )}
+    </Card>
+  );
+}
+
+function Accounts({ job }: { job: Job }): JSX.Element {
+  return (
+    <div class="pair">
+      <Card title="Where its GPU time went">
+        {job.ledger?.held_gpu_seconds ? <LedgerBar ledger={job.ledger} /> : <Empty>It has held no GPU.</Empty>}
+      </Card>
+      <Card title="Checkpoints">
+        {job.checkpoints.length ? (
+          <Table
+            name="Checkpoints that are kept"
+            rows={job.checkpoints}
+            keyOf={(one) => one.path}
+            columns={[
+              { name: "Step", kind: "number", cell: (one) => count(one.step) },
+              { name: "Size", kind: "number", cell: (one) => bytes(one.bytes) },
+              { name: "Saving", kind: "number", cell: (one) => `${figure(one.save_seconds)} s` },
+              { name: "Path", kind: "prose", cell: (one) => one.path },
+            ]}
+          />
+        ) : (
+          <Empty>Berth has seen none.</Empty>
+        )}
+      </Card>
+    </div>
+  );
+}
+
+export function JobView({ id, session, cluster }: { id: string; session: Session; cluster?: Cluster }): JSX.Element {
+  const live = useLive<Job>(`jobs/${id}`);
+  const job = live.data;
+  if (!job) return <Pending live={live} />;
+  const isOwn = session.role === "admin" || (session.role === "submitter" && session.name === job.user);
+  const [hasRun, usage] = [job.current_attempt !== null || job.past_attempts.length > 0, job.usage];
+  const attempts = [...job.past_attempts, ...(job.current_attempt ? [{ ...job.current_attempt, ended_at: null }] : [])];
+  const ran = attempts.reduce((sum, one) => sum + between(one.started_at, one.ended_at), 0);
+  return (
+    <>
+      <Head job={job} isOwn={isOwn} />
+      {job.service && <ServiceView job={job} />}
+      {hasRun && (
+        <>
+          <Facts
+            large
+            of={[
+              ["GPUs", count(job.gpus)],
+              ["Use of those", percent(usage?.gpu_utilisation)],
+              ["GPU memory", bytes(usage?.gpu_memory_peak_bytes)],
+              ["Ran for", duration(ran)],
+              ["Step", job.step !== null && count(job.step)],
+              ["Restarts", job.restarts],
+            ]}
+          />
+          <Curves job={job} />
+          {job.current_attempt && <Ranks job={job} cluster={cluster} isOwn={isOwn} />}
+          {param("shell") && <Shell id={id} rank={param("shell")} />}
+          <Attempts job={job} />
+          <Accounts job={job} />
+          <Logs job={job} />
+        </>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,229 @@
+// Every view and action of `berth ui`, in a browser and on a real cluster.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { resolve } from "node:path";
+import { after, before, test } from "node:test";
+import axe from "axe-core";
+import { berth, json, killMasters, reaches, startCluster, submit } from "./cluster.js";
+import { endAll, firstLine, launchBrowser, run, start, until } from "./processes.js";
+
+const MARKUP = "<img src=x onerror=alert(1)><b>bold";
+const TRAINING = `
+import berth, os, sys, time
+task = berth.init()
+print("rank", task.rank, "says", os.environ["TEXT"], flush=True)
+print("a needle", file=sys.stderr, flush=True)
+for step in range(1, 30):
+    task.progress(step, loss=1 / step, **{os.environ["TEXT"]: step, "constructor": 7})
+time.sleep(float(sys.argv[1]))`;
+const training = (seconds, keys) => ({
+  command: ["python3", "-c", TRAINING, String(seconds)],
+  checkpoint: { grace: "0s" },
+  env: { PYTHONPATH: resolve("../../sdk/python"), ...(keys.parameters ? {} : { TEXT: MARKUP }) },
+  ...keys,
+});
+
+let [browser, page, link, base] = [];
+const [ids, faults, hosts] = [{}, [], new Set()];
+
+const sees = (text) => page.getByText(text).first().waitFor();
+const open = (path) => page.goto(`${base}#/${path}`);
+
+async function press(name, fields = {}) {
+  await page.getByRole("button", { name, exact: true }).click();
+  const dialog = page.getByRole("dialog");
+  for (const [label, value] of Object.entries(fields)) await dialog.getByLabel(label).fill(value);
+  await dialog.getByRole("button", { name, exact: true }).click();
+  await dialog.waitFor({ state: "detached" });
+}
+
+/** Each with what shows that it has come. */
+const views = () => [
+  ["?node=gpu-01", MARKUP],
+  ["jobs", MARKUP],
+  ["jobs?state=failed", "exited 3"],
+  [`jobs/${ids.gang}`, `rank 1 says ${MARKUP}`],
+  [`jobs/${ids.failed}`, "The last words of rank 0"],
+  ["groups", "a sweep: 2 completed"],
+  [`groups?jobs=${ids.gang}`, `job ${ids.gang}`],
+  [`groups/${ids.sweep}`, MARKUP],
+  [`groups/${ids.workflow}`, "prepare"],
+  ["services", "1 ready of 1 wanted"],
+  ["history", "Goodput"],
+  ["policy", "Weights and their tests"],
+  ["what-if?add=1&like=gpu-01", "With the change"],
+];
+
+before(async () => {
+  await startCluster();
+  ids.gang = await submit(training(900, { name: MARKUP, labels: { note: MARKUP }, workers: 2, gpus: 1 }));
+  ids.sweep = await submit(training(0, { gpus: 1, parameters: { TEXT: [MARKUP, "plain"] } }));
+  ids.failed = await submit({ command: "echo 'ValueError: no' >&2; exit 3", restart: { max_restarts: 0 } });
+  ids.workflow = await submit({
+    jobs: { prepare: { command: "true" }, train: { command: "true", after: ["prepare"] } },
+  });
+  ids.service = await submit({ kind: "service", replicas: 1, command: "exec python3 -m http.server $BERTH_PORT" });
+  await reaches(ids.sweep, "completed");
+  link = await firstLine(start("ui", "berth", ["ui", "--no-open", "--listen", "127.0.0.1:0", "--prefix", "/a/b"]));
+  base = link.split("#")[0];
+  browser = await launchBrowser();
+  page = await browser.newPage();
+  page.on("pageerror", (error) => faults.push(error.message));
+  page.on("dialog", (dialog) => faults.push(dialog.type()));
+  page.on("request", (request) => hosts.add(new URL(request.url()).host));
+});
+
+after(async () => {
+  await browser?.close();
+  await endAll();
+});
+
+test("the first view is small, and its link leaves the address", async () => {
+  await page.goto(link);
+  await sees("GPUs allocated");
+  const sizes = await page.evaluate(() => performance.getEntries().map((entry) => entry.transferSize ?? 0));
+  const size = sizes.reduce((sum, one) => sum + one);
+  assert.ok(size > 20_000 && size < 250_000, `${size} bytes`);
+  assert.equal(page.url(), `${base}#/`);
+});
+
+test("every view shows markup as text, has no finding of axe, and fits a phone", async () => {
+  await page.evaluate(axe.source);
+  for (const [colorScheme, width] of [
+    ["light", 1280],
+    ["dark", 360],
+  ]) {
+    await page.emulateMedia({ colorScheme });
+    await page.setViewportSize({ width, height: 800 });
+    for (const [path, text] of views()) {
+      await open(path);
+      await page
+        .getByText(text)
+        .filter({ visible: true })
+        .or(page.locator(`[data-name="${text}"]`))
+        .first()
+        .waitFor();
+      assert.equal(await page.locator("main img, main b").count(), 0, path);
+      const { violations } = await page.evaluate(() => globalThis.axe.run());
+      const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`);
+      assert.deepEqual(found, [], `${path}, ${colorScheme}`);
+      assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= width, path);
+    }
+  }
+  await page.setViewportSize({ width: 1280, height: 800 });
+});
+
+test("filters are in the address, and keys reach a job", async () => {
+  await open(`jobs/${ids.gang}`);
+  await sees(`${MARKUP}: 29`);
+  await page.getByLabel("Search the output").fill("NEEDLE");
+  await page.waitForURL(/search=NEEDLE/);
+  await page.reload();
+  await until("both ranks are found", async () => (await page.getByRole("log").innerText()) === "a needle\na needle");
+  await page.keyboard.press("1");
+  await page.locator("canvas").focus();
+  await page.keyboard.press("ArrowDown");
+  await sees("gpu-01 GPU 0");
+  const [task] = (await json("job", ids.gang)).current_attempt.tasks;
+  for (let at = 0; at < task.gpus[0].index; at++) await page.keyboard.press("ArrowRight");
+  await page.keyboard.press("Enter");
+  await page.waitForURL(`${base}#/jobs/${ids.gang}`);
+  await page.keyboard.press("/");
+  await page.keyboard.type("nothing-like-it\n");
+  await page.getByRole("alert").getByText("nothing-like-it").waitFor();
+});
+
+test("a shell runs beside a rank", async () => {
+  await open(`jobs/${ids.gang}`);
+  await page.getByRole("link", { name: "Shell" }).last().click();
+  await page.locator(".xterm-helper-textarea:focus").waitFor({ state: "attached" });
+  await page.keyboard.type("echo $((6 * 7))-$RANK; exit\n");
+  await sees("42-1");
+  await sees("ended with 0");
+});
+
+test("views and actions go on when the leader is killed", async () => {
+  const waiting = await submit({ name: "waits", command: "sleep 900", gpus: 4, priority: -5 });
+  await open("");
+  await sees("needs 4 GPUs");
+  const startAgain = await killMasters();
+  for (const [path, text] of views()) {
+    await open(path);
+    await sees(text);
+  }
+  await open(`jobs/${waiting}`);
+  await press("Hold");
+  assert.equal((await json("job", waiting)).reason, "JobHeldUser");
+  await press("Release");
+  await press("Cancel job");
+  await reaches(waiting, "cancelled");
+  await open(`jobs/${ids.gang}`);
+  await press("Scale", { "At least": "1", "At most": "1" });
+  await page.locator("li", { hasText: "Attempt 2" }).waitFor();
+  await press("Requeue");
+  await page.locator("li", { hasText: "Attempt 3" }).waitFor();
+  await open("?node=gpu-01");
+  await press("Drain");
+  assert.equal((await json("nodes")).nodes[0].state, "draining");
+  await press("Undrain");
+  await open("policy");
+  await press("Shadow");
+  assert.equal((await json("policy")).mode, "shadow");
+  await press("Roll back");
+  assert.equal((await json("policy")).mode, "live");
+  startAgain();
+});
+
+test("without any master the page says so, and recovers by itself", async () => {
+  await open("jobs");
+  await sees(MARKUP);
+  const startAgain = await killMasters({ all: true });
+  await sees("The page keeps trying");
+  await sees(MARKUP);
+  startAgain();
+  await page.getByRole("alert").first().waitFor({ state: "detached" });
+  await berth("cancel", ids.gang);
+  await page.getByText(MARKUP).waitFor({ state: "detached" });
+});
+
+test("a used link, a missing key and another origin get nothing", async () => {
+  const stranger = await browser.newPage();
+  await stranger.goto(link);
+  await stranger.getByText("A link works only once").waitFor();
+  assert.equal(await stranger.locator(".card").count(), 0);
+  const key = await page.evaluate(() => localStorage.getItem("berth-key"));
+  const status = async (headers) => (await fetch(`${base}api/jobs`, { headers })).status;
+  assert.equal(await status({ "berth-key": key }), 200);
+  assert.equal(await status({}), 403);
+  assert.equal(await status({ "berth-key": key, origin: "http://other.example" }), 403);
+
+  const other = createServer((_, answer) => answer.end()).listen(0, "127.0.0.1");
+  await once(other, "listening");
+  await stranger.goto(`http://127.0.0.1:${other.address().port}`);
+  await stranger.evaluate(
+    ([url, key]) =>
+      Promise.allSettled([
+        fetch(url, { method: "POST", body: "{}", mode: "no-cors" }),
+        fetch(url, { method: "POST", body: "{}", headers: { "berth-key": key } }),
+      ]),
+    [`${base}api/jobs/${ids.service}/cancel`, key],
+  );
+  other.close();
+  assert.equal((await json("job", ids.service)).state, "running");
+});
+
+test("another account cannot use a link that it has seen", {
+  skip: process.getuid() !== 0 && "needs root",
+}, async () => {
+  const [url, token] = (await firstLine(start("second", "berth", ["ui", "--no-open"]))).split("#token=");
+  const ask = `fetch("${url}api/session", { method: "POST", body: '{"token":"${token}"}', headers: { "berth-key": "-" } })
+    .then((answer) => console.log(String(answer.status)))`;
+  assert.equal(await run(process.execPath, ["-e", ask], { uid: 65_534, cwd: "/" }), "403");
+  assert.equal(await run(process.execPath, ["-e", ask]), "200");
+});
+
+test("no script has failed, and no other host was asked", () => {
+  assert.deepEqual([faults, [...hosts]], [[], [new URL(base).host]]);
+});

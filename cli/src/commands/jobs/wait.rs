@@ -1,0 +1,95 @@
+//! What became of jobs: `wait` and `metrics`.
+
+use berth_client::Client;
+use berth_client::ends::Ends;
+use berth_client::fetch::{Options, fetch};
+use berth_client::follow::{Whose, to_the_end};
+use berth_client::lookup::{find, is_hidden};
+use berth_job::summary::{label, state_word};
+use berth_types::JobView;
+
+use super::list::exit_code;
+use crate::args::Wait;
+use crate::commands::services;
+use crate::console::{note, printable};
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
+use crate::show::{View, curves};
+
+/// `berth wait`.
+pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
+    let (client, mut jobs, mut code) = (context.client()?, Vec::new(), 0);
+    for id in &args.ids {
+        jobs.push(find(&client, id).await?);
+    }
+    for job in jobs {
+        if job.service.is_some() && !job.state.is_final() {
+            code = code.max(services::wait(&client, job.id, false).await?);
+            continue;
+        }
+        let mut elements = job
+            .array
+            .as_ref()
+            .filter(|_| args.each)
+            .map(|_| Ends::of(&job));
+        while let Some(ends) = &mut elements
+            && let Some(element) = ends.next(&client).await?
+        {
+            tell(context, &client, &element, args).await?;
+        }
+        let job = to_the_end(&client, job.id, None::<&mut Vec<u8>>, Whose::First).await?;
+        tell(context, &client, &job, args).await?;
+        code = if code == 0 { exit_code(&job) } else { code };
+    }
+    Ok(code)
+}
+
+async fn tell(
+    context: &Context,
+    client: &Client,
+    job: &JobView,
+    args: &Wait,
+) -> Result<(), Failure> {
+    let mut value = berth_job::json::summary(job);
+    if let Some(folder) = args
+        .fetch
+        .as_ref()
+        .filter(|_| !(args.each && job.array.is_some()))
+    {
+        let options = Options {
+            to: folder.join(label(job)),
+            rank: None,
+            force: true,
+        };
+        value["fetched_to"] = options.to.display().to_string().into();
+        if let Err(error) = fetch(client, job, &options, drop).await {
+            note(&format!("job {}: {error}", label(job)));
+            value["fetch_error"] = error.to_string().into();
+        }
+    }
+    let (state, why) = (state_word(job.state), printable(&job.reason_text));
+    context.screen.print_item(&View {
+        text: format!("job {} {state}: {why}\n", label(job)),
+        value,
+        names: vec![job.id.to_string()],
+    })
+}
+
+/// `berth metrics`.
+pub(crate) async fn metrics(context: &Context, id: &str) -> Outcome {
+    let client = context.client()?;
+    let job = find(&client, id).await?;
+    let all = client.curves(job.id).await?;
+    context
+        .screen
+        .print(&curves::table(&context.screen, &all))?;
+    if all.figures.is_empty() && context.screen.for_people() {
+        note(&match (is_hidden(&job), &job.array) {
+            (true, _) => "only its owner and admins see its figures".to_owned(),
+            (_, Some(_)) => format!("`berth jobs --array {}` has those of its elements", job.id),
+            _ => "it has reported none; `task.progress(step, accuracy=0.9)` in Python does"
+                .to_owned(),
+        });
+    }
+    Ok(0)
+}

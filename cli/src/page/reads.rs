@@ -1,0 +1,210 @@
+//! What the page shows: mostly the JSON of the command line.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_client::lookup::{find, is_hidden, page as job_page};
+use berth_client::{Client, cause};
+use berth_job::json::{full, summary};
+use berth_proto::v1::Role;
+use berth_types::api::MAX_PAGE;
+use berth_types::{JobFilter, JobId, JobState, JobView};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+
+use super::door::Person;
+use super::reply::{Asked, Refusal, job_id};
+use super::{Page, history};
+use crate::show::{Format, Screen, curves, ledger, other, policy};
+
+const JSON: &Screen = &Screen {
+    format: Format::Json,
+    heading: false,
+    colour: false,
+};
+/// Rows of a list, and curves over each other.
+const MOST: (u32, usize) = (30, 24);
+const PLACED: [JobState; 4] = [
+    JobState::Starting,
+    JobState::Running,
+    JobState::Stopping,
+    JobState::Fencing,
+];
+const OVER: [JobState; 4] = [
+    JobState::Completed,
+    JobState::Failed,
+    JobState::Cancelled,
+    JobState::TimedOut,
+];
+
+pub(super) async fn answer(
+    page: &Page,
+    person: &Person,
+    words: &[&str],
+    asked: &Asked,
+) -> Result<Value, Refusal> {
+    let client = &*person.client;
+    Ok(match words {
+        ["session"] => {
+            let role = match person.role {
+                Role::Admin => "admin",
+                Role::Submitter => "submitter",
+                _ => "viewer",
+            };
+            json!({ "name": person.name, "role": role })
+        }
+        ["jobs"] => jobs(client, asked).await?,
+        ["find"] => summary(&find(client, asked.text("text").unwrap_or_default()).await?),
+        ["jobs", id] => job(client, job_id(id)?).await?,
+        ["jobs", id, "cause"] => {
+            let found = cause::of(client, &client.job(job_id(id)?).await?, None).await;
+            json!(
+                found.map(
+                    |own| json!({ "attempt": own.epoch.0, "rank": own.rank, "lines": own.lines })
+                )
+            )
+        }
+        ["jobs", id, "explanation"] => {
+            policy::explanation(JSON, &client.explain_policy(job_id(id)?).await?).value
+        }
+        ["curves"] => {
+            let ids = asked
+                .text("jobs")
+                .into_iter()
+                .flat_map(|ids| ids.split(','));
+            let one = async |id: &str| {
+                Ok::<_, Refusal>((
+                    id.to_owned(),
+                    curves::value(&client.curves(job_id(id)?).await?),
+                ))
+            };
+            Value::from_iter(try_join_all(Vec::from_iter(ids.take(MOST.1).map(one))).await?)
+        }
+        ["groups"] => groups(client, asked).await?,
+        ["groups", id] => group(client, job_id(id)?).await?,
+        ["services"] => client.services().await?.iter().map(summary).collect(),
+        ["history"] => history::answer(page, asked).await?,
+        ["report"] => {
+            let hours: u32 = asked.number("hours")?.unwrap_or(24);
+            ledger::report(
+                JSON,
+                &client.report(Duration::from_hours(hours.into())).await?,
+            )
+            .value
+        }
+        ["policy"] => {
+            let view = client.policy().await?;
+            let mut value = policy::rollout(JSON, &view).value;
+            value["artifacts"] = policy::artifacts(JSON, &view).value["artifacts"].take();
+            value
+        }
+        _ => return Err(Refusal::unknown()),
+    })
+}
+
+fn filter(asked: &Asked, states: &[JobState], limit: u32) -> JobFilter {
+    JobFilter {
+        states: states.to_vec(),
+        user: asked.owned("user"),
+        queue: asked.owned("queue"),
+        name_prefix: asked.owned("name"),
+        limit,
+        ..JobFilter::default()
+    }
+}
+
+async fn jobs(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
+    let states: &[JobState] = match asked.text("state") {
+        Some("running") => &PLACED,
+        Some("finished") => &OVER,
+        Some("failed") => &[JobState::Failed, JobState::TimedOut],
+        _ => &[JobState::Pending],
+    };
+    let filter = JobFilter {
+        in_turn: states == [JobState::Pending],
+        page_token: asked.number("page")?,
+        ..filter(asked, states, MOST.0)
+    };
+    let (jobs, next) = client.list(&filter).await?;
+    let jobs = Vec::from_iter(jobs.iter().map(summary));
+    Ok(json!({ "jobs": jobs, "next": next.map(|token| token.to_string()) }))
+}
+
+async fn job(client: &Client, id: JobId) -> Result<Value, Refusal> {
+    let (job, over_time, held, why) = tokio::join!(
+        client.job(id),
+        client.curves(id),
+        client.ledger(id),
+        client.why(id)
+    );
+    let job = job?;
+    let mut value = full(&job);
+    value["hidden"] = is_hidden(&job).into();
+    value["curves"] = curves::value(&over_time?);
+    // An element that has yet to become a job has none.
+    value["ledger"] = held.map_or(Value::Null, |held| ledger::of_job(JSON, &held).value);
+    value["why"] = other::why(&why?).value;
+    Ok(value)
+}
+
+/// Arrays and workflows among the newest jobs.
+async fn groups(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
+    let mut jobs = client.list(&filter(asked, &[], MAX_PAGE)).await?.0;
+    jobs.extend(client.list(&filter(asked, &OVER, MAX_PAGE)).await?.0);
+    let mut seen = BTreeSet::new();
+    let is_listed = |job: &&JobView| {
+        let workflow = &job.spec.starts.workflow;
+        job.array.is_some() | (!workflow.is_empty() && seen.insert(workflow.clone()))
+    };
+    Ok(jobs.iter().filter(is_listed).map(summary).collect())
+}
+
+/// The elements of an array, and the jobs of the workflow that it is in.
+async fn group(client: &Client, id: JobId) -> Result<Value, Refusal> {
+    let job = client.job(id).await?;
+    let members = async |filter: JobFilter| {
+        let (mut jobs, _) = job_page(
+            client,
+            &JobFilter {
+                finished: true,
+                ..filter
+            },
+        )
+        .await?;
+        jobs.sort_by_key(|job| job.id);
+        let with_edges = |job: &JobView| {
+            let mut value = summary(job);
+            value["after"] = (job
+                .spec
+                .starts
+                .after
+                .iter()
+                .map(|before| before.job.to_string()))
+            .collect();
+            value
+        };
+        Ok::<_, Refusal>(Vec::from_iter(jobs.iter().map(with_edges)))
+    };
+    let (mut elements, mut workflow) = (Vec::new(), Vec::new());
+    // With the number that there is, a list need not search all the history for more.
+    if let Some(array) = job.array.as_ref().filter(|array| array.jobs > 0) {
+        let limit = array.jobs.min(MAX_PAGE);
+        elements = members(JobFilter {
+            array: Some(id),
+            limit,
+            ..JobFilter::default()
+        })
+        .await?;
+    }
+    if let Some(name) = Some(job.spec.starts.workflow.clone()).filter(|name| !name.is_empty()) {
+        let (user, limit) = (Some(job.spec.user.clone()), MAX_PAGE);
+        workflow = members(JobFilter {
+            workflow: Some(name),
+            user,
+            limit,
+            ..JobFilter::default()
+        })
+        .await?;
+    }
+    Ok(json!({ "job": summary(&job), "members": elements, "workflow": workflow }))
+}

@@ -1,0 +1,107 @@
+//! A list as CSV: the keys of its JSON are the columns.
+
+use serde_json::{Map, Value};
+
+/// Keys under which answers have their list, where they have more than one.
+const LISTS: [&str; 2] = ["jobs", "rows"];
+
+/// A spreadsheet would compute a text that begins so (OWASP, CSV Injection). A number stays one.
+fn text_cell(text: &str) -> String {
+    let signs = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+    let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(signs);
+    let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
+    let mark = if is_formula && !is_number { "'" } else { "" };
+    format!("{mark}{text}")
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text_cell(text),
+        Value::Array(all) if all.iter().all(Value::is_string) => {
+            text_cell(&Vec::from_iter(all.iter().filter_map(Value::as_str)).join(" "))
+        }
+        other => other.to_string(),
+    }
+}
+
+fn flatten(prefix: &str, value: &Value, row: &mut Map<String, Value>) {
+    let Some(keys) = value.as_object() else {
+        row.insert(prefix.to_owned(), value.clone());
+        return;
+    };
+    for (key, value) in keys {
+        let dot = if prefix.is_empty() { "" } else { "." };
+        flatten(&format!("{prefix}{dot}{key}"), value, row);
+    }
+}
+
+/// Of an answer that is no list, one row.
+fn items(value: &Value) -> &[Value] {
+    let own = value.as_object().into_iter().flatten();
+    let mut lists = own.clone().filter(|(key, _)| *key != "next_page_token");
+    let only = lists.next().filter(|_| lists.next().is_none());
+    let named = LISTS
+        .iter()
+        .map(|key| &value[key])
+        .filter_map(Value::as_array);
+    let named = { named }.find(|list| list.iter().all(Value::is_object) && value["name"].is_null());
+    let list = value
+        .as_array()
+        .or(only.and_then(|(_, list)| list.as_array()));
+    (list.or(named)).map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+pub(super) fn render(value: &Value, heading: bool) -> String {
+    let rows = Vec::from_iter(items(value).iter().map(|item| {
+        let mut row = Map::new();
+        flatten("", item, &mut row);
+        row
+    }));
+    let all = Map::from_iter(
+        rows.iter()
+            .flat_map(Map::keys)
+            .map(|key| (key.clone(), Value::Null)),
+    );
+    // What is null in one row may have keys of its own in another.
+    let has_parts = |key: &&String| {
+        all.keys()
+            .any(|other| other.starts_with(&format!("{key}.")))
+    };
+    let is_empty = |key: &&String| {
+        rows.iter()
+            .all(|row| row.get(*key).is_none_or(Value::is_null))
+    };
+    let columns = Vec::from_iter(all.keys().filter(|key| !(has_parts(key) && is_empty(key))));
+    // Quotes keep a cell whole also where `;` or a tab divides cells.
+    let mut out = csv::WriterBuilder::new()
+        .quote_style(csv::QuoteStyle::NonNumeric)
+        .from_writer(Vec::new());
+    if heading && !columns.is_empty() {
+        let _ = out.write_record(columns.iter().map(|key| text_cell(key)));
+    }
+    for row in &rows {
+        let _ = out.write_record(
+            columns
+                .iter()
+                .map(|key| row.get(*key).map(cell).unwrap_or_default()),
+        );
+    }
+    String::from_utf8_lossy(&out.into_inner().unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn no_cell_is_a_formula_and_numbers_stay_numbers() {
+        let jobs = json!({ "jobs": [
+            { "a": "=1+1", "b": -2.5, "c": null, "d": ["@x", "y"] },
+            { "a": " +cmd;=A1\n\"", "b": "-3", "c": { "=e": "-1+1" }, "d": [] },
+        ], "next_page_token": null });
+        let expected = "\"a\",\"b\",\"c.=e\",\"d\"\n\"'=1+1\",-2.5,\"\",\"'@x y\"\n\"' +cmd;=A1\n\"\"\",-3,\"'-1+1\",\"\"\n";
+        assert_eq!(super::render(&jobs, true), expected);
+        assert_eq!(super::render(&json!({ "nodes": [] }), true), "");
+    }
+}

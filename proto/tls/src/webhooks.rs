@@ -1,0 +1,82 @@
+//! Calls to receivers outside the cluster: TLS by the system's authorities, and signatures as Standard Webhooks has them.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+/// Where Debian, Red Hat and SUSE keep the authorities that they trust.
+const BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
+
+/// Signs the webhooks of one user.
+pub struct SigningKey(pub(crate) Vec<u8>);
+
+impl SigningKey {
+    /// As receivers are given it.
+    pub fn text(&self) -> String {
+        format!("whsec_{}", STANDARD.encode(&self.0))
+    }
+
+    /// The value of the header `webhook-signature`.
+    pub fn sign(&self, id: &str, timestamp: u64, body: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        let tag = hmac::sign(&key, format!("{id}.{timestamp}.{body}").as_bytes());
+        format!("v1,{}", STANDARD.encode(tag))
+    }
+}
+
+/// TLS to a host that the system trusts, or an authority in this file.
+///
+/// # Errors
+/// If there are no authorities, or the handshake fails.
+pub async fn connect_public(
+    stream: TcpStream,
+    host: &str,
+    authorities: Option<&Path>,
+) -> io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>> {
+    let mut roots = RootCertStore::empty();
+    for file in BUNDLES.map(Path::new).into_iter().chain(authorities) {
+        let found = CertificateDer::pem_file_iter(file).into_iter().flatten();
+        roots.add_parsable_certificates(found.flatten());
+    }
+    if roots.is_empty() {
+        let what = "this master trusts no authority; install the package ca-certificates";
+        return Err(io::Error::other(what));
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    (TlsConnector::from(Arc::new(config)).connect(name, stream)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_example_of_the_standards_libraries_has_its_signature() {
+        let key = SigningKey(STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap());
+        let body = r#"{"test": 2432232314}"#;
+        assert_eq!(
+            key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, body),
+            "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
+        );
+    }
+}

@@ -1,0 +1,129 @@
+//! Reads for those who watch all the time. They cost what has changed, not what there is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use berth_state::{FinishedJob, Job, query};
+use berth_types::NodeId;
+use berth_types::api::{Event, MAX_PAGE, Response};
+use berth_types::views::{Holdings, HoldingsRequest, JobCurves, Overview, OverviewRequest};
+use berth_types::{JobId, ServiceName};
+
+use super::HISTORY_PAGE;
+use crate::HistoryLookup;
+use crate::leader::Leader;
+
+/// A version has its leader's term above so many bits.
+const COUNT_BITS: u32 = 40;
+
+/// When nodes have changed. Nothing is kept until somebody asks.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// The first version, and the newest.
+    versions: Option<(u64, u64)>,
+    nodes: BTreeMap<NodeId, u64>,
+}
+
+impl Changes {
+    pub(crate) fn note(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<Event>]) {
+        if let Some((_, newest)) = &mut self.versions {
+            *newest += 1;
+            let named = events.iter().filter_map(|event| event.node);
+            let nodes = touched.iter().copied().chain(named);
+            self.nodes.extend(nodes.map(|node| (node, *newest)));
+        }
+    }
+}
+
+impl Leader<'_> {
+    pub(super) fn overview(&mut self, request: &OverviewRequest) -> Response {
+        let (state, after, (from, more)) = (self.state, request.changed_after, request.more);
+        let begin = self.raft.status().term << COUNT_BITS;
+        let (first, version) = *self.changes.versions.get_or_insert((begin, begin));
+        let is_whole = !(first..=version).contains(&after);
+        let nodes = if is_whole {
+            Vec::from_iter(state.nodes.values())
+        } else {
+            let changed = self.changes.nodes.iter().filter(|(_, at)| **at > after);
+            let more = state.nodes.range(from..).take(more as usize);
+            let ids = (changed.map(|(id, _)| id)).chain(more.map(|(id, _)| id));
+            let ids = BTreeSet::from_iter(ids).into_iter();
+            Vec::from_iter(ids.filter_map(|id| state.nodes.get(id)))
+        };
+        let mut jobs = BTreeMap::new();
+        let nodes = nodes.into_iter().map(|node| {
+            // What a silent node has said last is not what its GPUs do now.
+            let readings = self.agents.telemetry().get(&node.id);
+            let readings = readings.filter(|_| self.agents.is_connected(node.id));
+            query::node_tiles(state, node, readings.map_or(&[], |own| own), &mut jobs)
+        });
+        Response::Overview(Box::new(Overview {
+            version,
+            is_whole,
+            nodes: nodes.collect(),
+            jobs,
+            counts: (query::waiting(state), state.active.len() as u64),
+            next_event: state.next_event,
+            time_ms: self.now_ms.max(state.time_ms),
+            alarm: self.alarm_text(),
+        }))
+    }
+
+    pub(super) fn job_curves(&self, job: &Job) -> Response {
+        let service = job.service.as_ref().map(|_| ServiceName::of(&job.spec));
+        Response::Curves(Box::new(JobCurves {
+            user: job.spec.user.clone(),
+            curves: self.curves_of(job),
+            ranks: self.rank_paces(job),
+            minutes: service.map_or_else(Vec::new, |name| self.minutes_of(&name)),
+        }))
+    }
+
+    /// A page of unfinished jobs, or what to ask the history for.
+    #[expect(clippy::result_large_err, reason = "an answer is as large")]
+    pub(super) fn holdings(&self, request: &HoldingsRequest) -> Result<Response, HistoryLookup> {
+        let (state, token) = (self.state, request.page_token.unwrap_or(0));
+        if token & HISTORY_PAGE != 0 {
+            let before = token & !HISTORY_PAGE;
+            let left = before.saturating_sub(request.after_finished.saturating_add(1));
+            let limit = left.min(MAX_PAGE.into()) as u32;
+            return Err(HistoryLookup::Newest { before, limit });
+        }
+        // Every job that was ever placed has an account.
+        let ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);
+        let mut ids = Vec::from_iter(ids.take(MAX_PAGE as usize + 1));
+        let more = ids.drain(ids.len().min(MAX_PAGE as usize)..).next();
+        let finished = (state.finished > request.after_finished).then_some(state.finished + 1);
+        let jobs = ids.iter().filter_map(|id| state.job(*id));
+        Ok(Response::Holdings(Holdings {
+            attempts: jobs.flat_map(|job| query::holdings(job)).collect(),
+            next: (more.map(|id| id.0)).or(finished.map(|before| HISTORY_PAGE | before)),
+            finished: state.finished,
+        }))
+    }
+}
+
+pub(super) fn finished_curves(found: &FinishedJob) -> Response {
+    Response::Curves(Box::new(JobCurves {
+        user: found.job.spec.user.clone(),
+        curves: found.job.curves.as_deref().cloned().unwrap_or_default(),
+        ..JobCurves::default()
+    }))
+}
+
+pub(super) fn finished_holdings(
+    request: &HoldingsRequest,
+    found: &[FinishedJob],
+    finished: u64,
+) -> Response {
+    let is_wanted =
+        |one: &&FinishedJob| one.ended_ms >= request.from_ms && one.seq > request.after_finished;
+    let last = found.last().filter(is_wanted);
+    let last = last.filter(|last| last.seq - 1 > request.after_finished);
+    let wanted = found.iter().filter(is_wanted);
+    Response::Holdings(Holdings {
+        attempts: wanted.flat_map(|one| query::holdings(&one.job)).collect(),
+        next: last.map(|last| HISTORY_PAGE | last.seq),
+        finished,
+    })
+}

@@ -1,0 +1,82 @@
+//! A message through a program that is called as sendmail is.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use super::{Failed, Letter, for_now};
+
+/// `EX_DATAERR`, `EX_NOUSER` and `EX_NOHOST` of sysexits.h.
+const FOR_GOOD: [i32; 3] = [65, 67, 68];
+/// Characters of the text that are the subject.
+const SUBJECT: usize = 100;
+
+/// As encoded words (RFC 2047), unless it is plain. A line break of the user's begins no header.
+fn subject(text: &str) -> String {
+    let flat = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    let flat = Vec::from_iter("Berth: ".chars().chain(flat.take(SUBJECT)));
+    let whole = String::from_iter(&flat);
+    if whole.is_ascii() && !whole.contains("=?") {
+        return whole;
+    }
+    let words = flat.chunks(4).map(|some| {
+        let bytes = String::from_iter(some).into_bytes().into_iter();
+        format!(
+            "=?UTF-8?Q?{}?=",
+            String::from_iter(bytes.map(|byte| format!("={byte:02X}")))
+        )
+    });
+    Vec::from_iter(words).join("\n ")
+}
+
+fn text(letter: &Letter<'_>) -> String {
+    let message = letter.message;
+    format!(
+        "To: {}\nSubject: {}\nMessage-ID: <{}@berth>\nAuto-Submitted: auto-generated\nMIME-Version: 1.0\n\
+         Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n{}\n{}\n",
+        message.to,
+        subject(&message.text),
+        letter.id,
+        message.text,
+        letter.link.as_deref().unwrap_or_default()
+    )
+}
+
+pub(super) async fn send(program: &Path, letter: &Letter<'_>) -> Result<(), Failed> {
+    let failed = |error| for_now(format!("{}: {error}", program.display()));
+    let mut command = Command::new(program);
+    command
+        .args(["-i", "--", &letter.message.to])
+        .kill_on_drop(true);
+    (command.stdin(Stdio::piped()).stdout(Stdio::null())).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(failed)?;
+    if let Some(mut input) = child.stdin.take() {
+        // If it does not read, its exit code tells why.
+        let _ = input.write_all(text(letter).as_bytes()).await;
+    }
+    let ended = child.wait_with_output().await.map_err(failed)?;
+    let why = format!(
+        "{}: {}",
+        ended.status,
+        String::from_utf8_lossy(&ended.stderr).trim()
+    );
+    match ended.status.code() {
+        Some(0) => Ok(()),
+        Some(code) if FOR_GOOD.contains(&code) => Err(Failed::ForGood(why)),
+        _ => Err(for_now(why)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::subject;
+
+    #[test]
+    fn a_name_begins_no_header() {
+        assert_eq!(subject("a\r\nBcc: b"), "Berth: a  Bcc: b");
+        let encoded = subject("größe\nBcc: b");
+        assert!(encoded.is_ascii() && encoded.lines().skip(1).all(|line| line.starts_with(" =?")));
+    }
+}

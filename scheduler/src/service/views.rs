@@ -1,0 +1,44 @@
+//! `berth.v1.Views`.
+
+use berth_proto::v1;
+use berth_types::Role;
+use tonic::{Request, Response, Status};
+
+use super::access::caller;
+use crate::shared::Shared;
+
+pub(super) struct Views(pub(super) Shared);
+
+#[tonic::async_trait]
+impl v1::views_server::Views for Views {
+    async fn get_caller(
+        &self,
+        request: Request<v1::GetCallerRequest>,
+    ) -> Result<Response<v1::Caller>, Status> {
+        let known = caller(&request).map(|leaf| (leaf.identity.role, leaf.identity.name.clone()));
+        let (role, name) = known.unwrap_or((Role::Admin, String::new()));
+        let role = v1::Role::from(role).into();
+        Ok(Response::new(v1::Caller { role, name }))
+    }
+
+    async fn get_overview(
+        &self,
+        request: Request<v1::GetOverviewRequest>,
+    ) -> Result<Response<v1::Overview>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn get_curves(
+        &self,
+        request: Request<v1::GetCurvesRequest>,
+    ) -> Result<Response<v1::JobCurves>, Status> {
+        self.0.show(request).await
+    }
+
+    async fn list_holdings(
+        &self,
+        request: Request<v1::ListHoldingsRequest>,
+    ) -> Result<Response<v1::ListHoldingsResponse>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+}
