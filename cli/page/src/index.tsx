@@ -5,7 +5,7 @@ import { useEffect, useState } from "preact/hooks";
 import { get, type Refusal, refusal, signIn, withQuery } from "./api";
 import { type Cluster, useCluster } from "./cluster";
 import { SLOW_MS, useLive } from "./live";
-import { Empty, Problem } from "./parts/basics";
+import { Empty, Pending, Problem } from "./parts/basics";
 import { link, words } from "./route";
 import { applyTheme, switchTheme, theme } from "./theme";
 import type { Session, Summary } from "./types";
@@ -28,9 +28,17 @@ const VIEWS = new Map([
   ["what-if", "What if"],
 ]);
 
+/** A job by its name, or as an element. */
+function Named({ text }: { text: string }): JSX.Element {
+  const live = useLive<Summary>(`find?text=${text}`, SLOW_MS);
+  if (live.data) location.replace(link(`jobs/${live.data.id}`));
+  return <Pending live={live} />;
+}
+
 function View({ session, cluster }: { session: Session; cluster?: Cluster }): JSX.Element {
   const [view, id = ""] = words();
   const isOne = /^\d+$/.test(id);
+  if (view === "jobs" && id && !isOne) return <Named text={id} />;
   if (view === "") return <Now cluster={cluster} session={session} />;
   if (view === "jobs")
     return isOne ? <JobView key={id} id={id} session={session} cluster={cluster} /> : <Jobs session={session} />;

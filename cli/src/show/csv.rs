@@ -52,7 +52,8 @@ fn items(value: &Value) -> &[Value] {
     (list.or(named)).map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
-pub(super) fn render(value: &Value, heading: bool) -> String {
+/// `columns` are those of what came before in a stream; they are set if there are none.
+pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) -> String {
     let rows = Vec::from_iter(items(value).iter().map(|item| {
         let mut row = Map::new();
         flatten("", item, &mut row);
@@ -72,7 +73,11 @@ pub(super) fn render(value: &Value, heading: bool) -> String {
         rows.iter()
             .all(|row| row.get(*key).is_none_or(Value::is_null))
     };
-    let columns = Vec::from_iter(all.keys().filter(|key| !(has_parts(key) && is_empty(key))));
+    let heading = heading && columns.is_empty();
+    if columns.is_empty() {
+        let wanted = all.keys().filter(|key| !(has_parts(key) && is_empty(key)));
+        columns.extend(wanted.cloned());
+    }
     // Quotes keep a cell whole also where `;` or a tab divides cells.
     let mut out = csv::WriterBuilder::new()
         .quote_style(csv::QuoteStyle::NonNumeric)
@@ -84,7 +89,7 @@ pub(super) fn render(value: &Value, heading: bool) -> String {
         let _ = out.write_record(
             columns
                 .iter()
-                .map(|key| row.get(*key).map(cell).unwrap_or_default()),
+                .map(|key| row.get(key).map(cell).unwrap_or_default()),
         );
     }
     String::from_utf8_lossy(&out.into_inner().unwrap_or_default()).into_owned()
@@ -101,7 +106,16 @@ mod tests {
             { "a": " +cmd;=A1\n\"", "b": "-3", "c": { "=e": "-1+1" }, "d": [] },
         ], "next_page_token": null });
         let expected = "\"a\",\"b\",\"c.=e\",\"d\"\n\"'=1+1\",-2.5,\"\",\"'@x y\"\n\"' +cmd;=A1\n\"\"\",-3,\"'-1+1\",\"\"\n";
-        assert_eq!(super::render(&jobs, true), expected);
-        assert_eq!(super::render(&json!({ "nodes": [] }), true), "");
+        let mut columns = Vec::new();
+        assert_eq!(
+            super::render(&json!({ "nodes": [] }), true, &mut columns),
+            ""
+        );
+        assert_eq!(super::render(&jobs, true, &mut columns), expected);
+        let later = json!({ "b": 1, "z": 2 });
+        assert_eq!(
+            super::render(&later, true, &mut columns),
+            "\"\",1,\"\",\"\"\n"
+        );
     }
 }

@@ -34,6 +34,16 @@ pub(super) fn columns<'j>(screen: &Screen, jobs: &'j [JobView]) -> Vec<&'j str> 
     names.into_iter().take(most).map(String::as_str).collect()
 }
 
+/// True if a list leaves figures out.
+pub(crate) fn has_more(screen: &Screen, jobs: &[JobView]) -> bool {
+    let (shown, elements) = (
+        columns(screen, jobs),
+        jobs.iter().filter(|job| job.element.is_some()),
+    );
+    let mut names = elements.flat_map(|job| job.figures.keys());
+    names.any(|name| !shown.contains(&name.as_str()))
+}
+
 /// All that there is of a job over time.
 pub(crate) fn value(job: &JobCurves) -> Value {
     let curve = |one: &Curve| json!({ "steps": one.steps, "values": one.values });

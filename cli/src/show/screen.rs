@@ -1,7 +1,7 @@
 //! Where answers go, and in which form.
 
 use std::io::{IsTerminal, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::console::{may_colour, printable};
 use crate::failure::Failure;
 
-/// A stream of CSV has one line of headings.
-static HAS_HEADING: AtomicBool = AtomicBool::new(false);
+/// Of a stream of CSV.
+static COLUMNS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// How to write an answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -85,8 +85,8 @@ impl Screen {
             Format::Json => format!("{}\n", view.value),
             Format::Yaml => format!("---\n{}", self.render(view)),
             Format::Csv => {
-                let is_first = !HAS_HEADING.swap(true, Ordering::Relaxed);
-                super::csv::render(&view.value, self.heading && is_first)
+                let mut columns = COLUMNS.lock().unwrap_or_else(PoisonError::into_inner);
+                super::csv::render(&view.value, self.heading, &mut columns)
             }
             _ => self.render(view),
         };
@@ -119,7 +119,7 @@ impl Screen {
             Format::Table | Format::Wide => view.text.clone(),
             Format::Json => format!("{:#}\n", view.value),
             Format::Yaml => berth_job::yaml::to_string(&view.value),
-            Format::Csv => super::csv::render(&view.value, self.heading),
+            Format::Csv => super::csv::render(&view.value, self.heading, &mut Vec::new()),
             Format::Name => view.names.iter().map(|n| format!("{n}\n")).collect(),
         }
     }

@@ -6,7 +6,6 @@ import concurrent.futures
 import contextlib
 import functools
 import itertools
-import os
 import sys
 import tempfile
 import threading
@@ -25,6 +24,8 @@ T = TypeVar("T")
 
 #: Calls that come closer together than this are submitted as one array.
 GATHER_SECONDS = 0.01
+#: So often it looks whether the program has been interrupted.
+LOOK_SECONDS = 0.2
 #: Of one array. Every element gets a copy of all its arguments.
 MOST_CHUNKS = 1000
 MOST_BYTES = 4 << 20
@@ -52,18 +53,21 @@ class Executor(concurrent.futures.Executor):
         self._client = client or Client()
         self._python = python or ("python3" if "image" in keys else sys.executable)
         self._keys = keys
-        self._limit = f"%{max_workers}" if max_workers else ""
+        self._most = max_workers
         self._numbers = itertools.count()
         self._lock = threading.Lock()
         self._new: list[Chunk] = []
         self._unwanted: list[Job] = []
-        self._open: set[Future[Any]] = set()
+        self._open: dict[concurrent.futures.Future[Any], Call] = {}
         self._sender: threading.Thread | None = None
-        self._last: Job | None = None
+        self._news = threading.Event()
         self._is_shut = False
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:  # type: ignore[override,unused-ignore]
-        """The function and its arguments are copied now. What keeps the job from being submitted is in the future."""
+        """The function and its arguments are copied now, and the caller's own modules when its job is submitted.
+
+        What keeps the job from being submitted is in the future.
+        """
         calls = self._calls(fn, [(args, kwargs)])
         self._add([Chunk(calls)])
         return calls[0].future
@@ -120,8 +124,11 @@ class Executor(concurrent.futures.Executor):
             if self._is_shut:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             for call in calls:
-                self._open.add(call.future)
+                self._open[call.future] = call
                 call.future.add_done_callback(functools.partial(self._on_done, call))
+            if self._sender is None:
+                self._sender = threading.Thread(target=self._send, name="berth-executor")
+                self._sender.start()
         return calls
 
     def _try_first(self, calls: list[Call]) -> None:
@@ -138,35 +145,44 @@ class Executor(concurrent.futures.Executor):
                 for call in chunk.calls:
                     call.chunk = chunk
                 self._new.append(chunk)
-                self._wake()
+                self._news.set()
 
     def _on_done(self, call: Call, future: concurrent.futures.Future[Any]) -> None:
         if future.cancelled():
             future.set_running_or_notify_cancel()
         with self._lock:
-            self._open.discard(future)
+            del self._open[future]
             call.packed = (call.packed[0], b"", b"") if call.chunk and call.chunk.job else call.packed
             if future.cancelled() and call.chunk and call.chunk.job and call.chunk.is_cancelled():
                 self._unwanted.append(call.chunk.job)
-                self._wake()
+            self._news.set()
 
-    def _wake(self) -> None:
-        if self._sender is None:
-            self._sender = threading.Thread(target=self._send, name="berth-executor")
-            self._sender.start()
+    def _take_new(self) -> list[Chunk]:
+        """Those for which there is room. The masters keep the limit within an array, and this among several."""
+        count = len(self._new)
+        if self._most is not None and self._new:
+            running = {call.chunk for call in self._open.values() if call.chunk and call.chunk.job}
+            count = max(0, self._most - len(running)) if running else len(next(_arrays(self._new))[1])
+        taken, self._new = self._new[:count], self._new[count:]
+        return taken
 
     def _send(self) -> None:
-        seen = -1
+        """Lasts while a call is open, so that the program does too."""
         while True:
-            time.sleep(GATHER_SECONDS)
+            self._news.wait(LOOK_SECONDS)
+            self._news.clear()
+            has_ended = not threading.main_thread().is_alive()
+            if has_ended and isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+                self.shutdown(wait=False, cancel_futures=True)
+            seen = 0
+            while seen != (seen := len(self._new)) and seen < MOST_CHUNKS:
+                time.sleep(GATHER_SECONDS)
             with self._lock:
-                if not self._new and not self._unwanted:
+                if not self._open and not self._unwanted:
                     self._sender = None
                     return
-                seen, before = len(self._new), seen
-                if 0 < seen < MOST_CHUNKS and seen != before:
-                    continue
-                new, unwanted, self._new, self._unwanted = self._new, self._unwanted, [], []
+                self._new = [chunk for chunk in self._new if not chunk.is_cancelled()]
+                new, unwanted, self._unwanted = self._take_new(), self._unwanted, []
             if unwanted:
                 with contextlib.suppress(BerthError):  # some may have ended meanwhile
                     self._client.command.text("cancel", *unwanted)
@@ -181,13 +197,11 @@ class Executor(concurrent.futures.Executor):
         # An exception is an answer, and no reason to call again.
         job = {"name": name, **self._keys, "restart": {"max_restarts": 0, **self._keys.get("restart", {})}}
         job.update(command=[self._python, "calling.py"], download=["result-*"])
-        job["array"] = f"0-{len(chunks) - 1}{self._limit}"
-        if self._limit and self._last:
-            job["after"] = [*job.get("after", ()), f"{self._last}:any"]
+        job["array"] = f"0-{len(chunks) - 1}" + (f"%{self._most}" if self._most else "")
         with tempfile.TemporaryDirectory(prefix="berth-calls-") as folder:
             calls = [(chunk.is_loose, [call.packed for call in chunk.calls]) for chunk in chunks]
-            pack(Path(folder), calls, os.path.abspath(job.pop("work_dir", ".")))
-            self._last = array = self._client.submit({**job, "upload": folder}, "--yes")
+            pack(Path(folder), calls, job.pop("work_dir", None))
+            array = self._client.submit({**job, "upload": folder}, "--yes")
         with self._lock:
             for index, chunk in enumerate(chunks):
                 chunk.job = self._client.get(f"{array}_{index}")
@@ -195,6 +209,7 @@ class Executor(concurrent.futures.Executor):
                     call.future.job = chunk.job
                 if chunk.is_cancelled():
                     self._unwanted.append(chunk.job)
+            self._news.set()
         Collector(self._client, array, chunks, self._add).start()
 
 
@@ -207,7 +222,7 @@ def _arrays(new: list[Chunk]) -> Iterator[tuple[str, list[Chunk]]]:
     for name, group in itertools.groupby(new, key=lambda chunk: chunk.calls[0].name):
         chunks: list[Chunk] = []
         size = 0
-        for chunk in (chunk for chunk in group if not chunk.is_cancelled()):
+        for chunk in group:
             if chunks and (len(chunks) == MOST_CHUNKS or size + chunk.size > MOST_BYTES):
                 yield name, chunks
                 chunks, size = [], 0

@@ -101,19 +101,25 @@ class Job(str):
         return [Job(element["id"], self._command) for element in self._elements()]
 
     def results(self) -> list[dict[str, Any]]:
-        """A row for each of these, with `job`, `state`, its parameters and the last value of each figure."""
-        return [
-            {
-                **element["parameters"],
-                **{name: _number(value) for name, value in element["figures"].items()},
-                "job": Job(element["id"], self._command),
-                "state": element["state"],
-            }
-            for element in self._elements()
-        ]
+        """A row for each of these, with `job`, `state`, its parameters as texts and the last value of each figure.
+
+        A name that is taken gets `parameters.` or `figures.` before it.
+        """
+        elements = self._elements()
+        taken = {"job", "state", *(name for element in elements for name in element["parameters"])}
+        rows = []
+        for element in elements:
+            row = {"job": Job(element["id"], self._command), "state": element["state"]}
+            for name, value in element["parameters"].items():
+                row[f"parameters.{name}" if name in ("job", "state") else name] = value
+            for name, value in element["figures"].items():
+                row[f"figures.{name}" if name in taken else name] = _number(value)
+            rows.append(row)
+        return rows
 
     def _elements(self) -> list[Details]:
-        listed = self._command.json("jobs", "--all", f"--array={self}", f"--limit={2**31}")
+        array = self if self.isdigit() else self.details()["id"]
+        listed = self._command.json("jobs", "--all", f"--array={array}", f"--limit={2**31}")
         return sorted((job for job in listed["jobs"] if "index" in job), key=lambda job: int(job["id"]))
 
 

@@ -7,8 +7,7 @@ import os
 import pickle
 import shutil
 import sys
-import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from . import calling
@@ -46,31 +45,32 @@ def _own_paths() -> list[str]:
     return [path for path in paths if not path.startswith(installed) and not path.endswith("-packages")]
 
 
-def _sources(paths: Sequence[str]) -> Iterator[tuple[Path, Path]]:
-    """The files of modules from these paths that have been imported, and of those that calls need; each with its name."""
+def _modules(paths: Sequence[str]) -> tuple[calling.Modules, calling.Modules]:
+    """The caller's own modules that it has imported, and those that calls need and a node may lack."""
+    own: calling.Modules = {}
+    spare: calling.Modules = {}
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__dict__", {}).get("__file__")
-        if not isinstance(file, str) or not file.endswith(".py") or name.startswith("__"):
+        if not isinstance(file, str) or not file.endswith(".py") or name.startswith("__") or not os.path.isfile(file):
             continue
-        root = list(Path(file).parents)[name.count(".") + file.endswith("__init__.py") :][:1]
-        if root and (str(root[0]) in paths or name.partition(".")[0] in ("berth", "cloudpickle")):
-            yield Path(file), Path(file).relative_to(root[0])
+        folders = [str(folder) for folder in Path(file).parents][file.endswith("__init__.py") :]
+        depth, is_needed = name.count("."), name.partition(".")[0] in ("berth", "cloudpickle")
+        if depth < len(folders) and (is_needed or folders[depth] in paths):
+            (spare if is_needed else own)[name] = (file, Path(file).read_bytes())
+            # Packages without an `__init__.py`.
+            for up in range(depth):
+                spare.setdefault(name.rsplit(".", up + 1)[0], (os.path.join(folders[up], "__init__.py"), b""))
+    return own, spare
 
 
-def pack(folder: Path, chunks: Sequence[tuple[bool, Sequence[Packed]]], directory: str) -> None:
-    """Element N of the array makes the calls of chunk N, in `directory` if its node has that."""
+def pack(folder: Path, chunks: Sequence[tuple[bool, Sequence[Packed]]], work_dir: str | None) -> None:
+    """Element N of the array makes the calls of chunk N. Without `work_dir` they run here, if their node has this directory."""
     functions: dict[bytes, int] = {}
     calls = [
         (is_loose, [(number, functions.setdefault(code, len(functions)), given) for number, code, given in own])
         for is_loose, own in chunks
     ]
-    paths = _own_paths()
-    (folder / "calls").write_bytes(pickle.dumps((sys.version_info[:2], directory, paths, list(functions), calls), 4))
+    paths, directory = _own_paths(), os.path.abspath(os.path.expanduser(work_dir or "."))
+    setting = (sys.version_info[:2], directory, work_dir is not None, paths, *_modules(paths))
+    (folder / "calls").write_bytes(pickle.dumps((setting, list(functions), calls), protocol=4))
     shutil.copyfile(calling.__file__, folder / "calling.py")
-    with zipfile.ZipFile(folder / "code.zip", "w", strict_timestamps=False) as code:
-        named = {name: file for file, name in _sources(paths) if file.is_file()}
-        # Python finds a package without `__init__.py` only by its entry.
-        for package in sorted({parent for name in named for parent in name.parents} - {Path()}):
-            code.writestr(zipfile.ZipInfo(f"{package}/"), "")
-        for name, file in sorted(named.items()):
-            code.write(file, name)

@@ -81,6 +81,9 @@ class Task:
             }
             self._channel = Channel(socket_path, hello, self._on_message)
             atexit.register(self.close)
+            # Its processes end without `atexit`.
+            if "multiprocessing.util" in sys.modules:
+                sys.modules["multiprocessing.util"].Finalize(None, self.close, exitpriority=0)
 
     @property
     def under_berth(self) -> bool:
@@ -130,7 +133,7 @@ class Task:
 
         `batch` is how many samples of this step were this rank's own; it tells a slow rank from one with more to do.
         `figures`, such as `accuracy=0.9`, become curves that stay with the job, and so does the loss.
-        Never waits and never fails. Call it each step; only the newest progress is sent, a few times a second.
+        Never waits, and no figure makes it fail. Call it each step; only the newest progress is sent, a few times a second.
         """
         # A second call for a step only adds figures.
         if step != self._step or not figures:
@@ -144,8 +147,9 @@ class Task:
         if samples is not None:
             message["samples"] = int(samples)
         # JSON has no NaN and no infinity; a loss that is neither is simply not reported.
-        if loss is not None and math.isfinite(loss):
-            message["loss"] = float(loss)
+        with contextlib.suppress(TypeError, ValueError, RuntimeError):  # it is told of as a figure
+            if loss is not None and math.isfinite(loss := float(loss)):
+                message["loss"] = loss
         if step_ms is not None and math.isfinite(step_ms):
             message["step_ms"] = float(step_ms)
         if self._since_start:

@@ -27,6 +27,10 @@ interface Props {
 
 const HEIGHT = 190;
 
+/** Fits beside an axis. */
+const short = (value: number): string =>
+  Math.abs(value) >= 1e6 ? Number(value.toPrecision(4)).toExponential().replace("+", "") : figure(value);
+
 function clock(_: uPlot, ticks: number[], __: number, ___: number, everySeconds: number): string[] {
   const time: Intl.DateTimeFormatOptions = { timeStyle: everySeconds < 60 ? "medium" : "short", hourCycle: "h23" };
   const style = everySeconds < 86_400 ? time : ({ month: "short", day: "numeric" } as const);
@@ -47,7 +51,7 @@ function options({ lines, overTime, top, noLegend }: Props, width: number): uPlo
     scales: { x: { time: overTime === true }, y: top === undefined ? {} : { range } },
     axes: [
       { ...axis, size: 26, space: 56, values: overTime ? clock : undefined, grid: { show: false } },
-      { ...axis, size: 54, values: (_, ticks) => ticks.map(figure) },
+      { ...axis, size: 54, values: (_, ticks) => ticks.map(short) },
     ],
     series: [
       { label: overTime ? "time" : "step", value: at },

@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::job::detail;
 use crate::show::time::now_ms;
-use crate::show::{Format, View, job, ledger, other, workflow};
+use crate::show::{Format, View, curves, job, ledger, other, workflow};
 
 /// Most jobs in a list, unless something is said.
 const DEFAULT_LIMIT: u32 = 100;
@@ -38,6 +38,9 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
         return names(context, &client, filter).await;
     }
     let for_people = context.screen.for_people();
+    // People come for a sweep's results. Scripts may wait for its list to be empty.
+    let is_table = for_people || context.screen.format == Format::Csv;
+    filter.finished |= is_table && filter.array.is_some() && filter.states.is_empty();
     loop {
         // People look for what runs first; scripts sort for themselves, and get the newest first as ever.
         let (mut jobs, next) = match for_people && filter.states.is_empty() {
@@ -54,6 +57,9 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
         context.screen.print_item_or_page(&view, args.watch)?;
         if for_people && !args.watch {
             tell_what_is_left_out(&client, &filter, jobs.len(), next).await?;
+        }
+        if for_people && !args.watch && curves::has_more(&context.screen, &jobs) {
+            note("there are more figures: add -o wide");
         }
         if !args.watch {
             return Ok(0);

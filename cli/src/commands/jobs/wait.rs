@@ -13,8 +13,8 @@ use crate::args::Wait;
 use crate::commands::services;
 use crate::console::{note, printable};
 use crate::context::Context;
-use crate::failure::{Failure, Outcome};
-use crate::show::{View, curves};
+use crate::failure::Outcome;
+use crate::show::{Format, View, curves};
 
 /// `berth wait`.
 pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
@@ -22,6 +22,15 @@ pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
     for id in &args.ids {
         jobs.push(find(&client, id).await?);
     }
+    // The columns of a table are known only at the end.
+    let mut rows = Vec::new();
+    let mut print = |view: View| match context.screen.format {
+        Format::Csv => {
+            rows.push(view.value);
+            Ok(())
+        }
+        _ => context.screen.print_item(&view),
+    };
     for job in jobs {
         if job.service.is_some() && !job.state.is_final() {
             code = code.max(services::wait(&client, job.id, false).await?);
@@ -35,21 +44,19 @@ pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
         while let Some(ends) = &mut elements
             && let Some(element) = ends.next(&client).await?
         {
-            tell(context, &client, &element, args).await?;
+            print(end_of(&client, &element, args).await)?;
         }
         let job = to_the_end(&client, job.id, None::<&mut Vec<u8>>, Whose::First).await?;
-        tell(context, &client, &job, args).await?;
+        print(end_of(&client, &job, args).await)?;
         code = if code == 0 { exit_code(&job) } else { code };
+    }
+    if !rows.is_empty() {
+        context.screen.say("", rows.into(), "")?;
     }
     Ok(code)
 }
 
-async fn tell(
-    context: &Context,
-    client: &Client,
-    job: &JobView,
-    args: &Wait,
-) -> Result<(), Failure> {
+async fn end_of(client: &Client, job: &JobView, args: &Wait) -> View {
     let mut value = berth_job::json::summary(job);
     if let Some(folder) = args
         .fetch
@@ -68,11 +75,11 @@ async fn tell(
         }
     }
     let (state, why) = (state_word(job.state), printable(&job.reason_text));
-    context.screen.print_item(&View {
+    View {
         text: format!("job {} {state}: {why}\n", label(job)),
         value,
         names: vec![job.id.to_string()],
-    })
+    }
 }
 
 /// `berth metrics`.

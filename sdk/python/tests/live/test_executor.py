@@ -16,6 +16,26 @@ from pathlib import Path
 import berth
 
 EXAMPLE = Path(__file__).parents[4] / "examples/notebook/squares.py"
+INTERRUPTED = """
+import berth, multiprocessing, time
+def square(number):
+    return number * number
+def pooled():
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.map(square, [2])
+executor = berth.Executor()
+print(executor.submit(pooled).result())
+long = executor.submit(time.sleep, 600)
+while long.job is None:
+    time.sleep(0.05)
+print(long.job)
+raise KeyboardInterrupt
+"""
+
+
+def submitted(future):
+    while future.job is None and not future.done():
+        time.sleep(0.05)
 
 
 class ExecutorTest(unittest.TestCase):
@@ -85,9 +105,28 @@ class ExecutorTest(unittest.TestCase):
             futures = [executor.submit(span), executor.submit(span), executor.submit(time.sleep, 600)]
             first, second = sorted(future.result() for future in futures[:2])
             self.assertLess(first[1], second[0])
+            submitted(futures[2])
             self.assertTrue(futures[2].cancel())
             self.assertEqual(len(concurrent.futures.wait(futures).done), 3)
         self.assertEqual(futures[2].job.wait()["state"], "cancelled")
+
+    def test_a_free_place_is_used_while_an_earlier_call_runs(self):
+        with berth.Executor(max_workers=2) as executor:
+            long = executor.submit(time.sleep, 600)
+            submitted(long)
+            self.assertEqual(executor.submit(abs, -1).result(), 1)
+            long.cancel()
+
+    def test_calls_that_share_a_job_share_no_state(self):
+        seen = []
+        with berth.Executor() as executor:
+            lengths = executor.map(lambda number: seen.append(number) or len(seen), range(6), chunksize=3)
+            self.assertEqual(list(lengths), [1] * 6)
+
+    def test_a_script_has_a_pool_in_its_call_and_leaves_no_job_when_interrupted(self):
+        done = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, check=False)
+        squares, job = done.stdout.splitlines()
+        self.assertEqual((squares, berth.Client().get(job).wait()["state"]), ("[4]", "cancelled"))
 
     def test_a_gang_raises_the_exception_of_any_rank(self):
         with berth.Executor(workers=2) as executor:
@@ -103,10 +142,11 @@ class ExecutorTest(unittest.TestCase):
         sys.path.append(str(folder))
         from project.model import answer
 
+        with berth.Executor(work_dir=folder / "absent") as executor, self.assertRaisesRegex(berth.JobError, "absent"):
+            executor.submit(answer).result()
         with berth.Executor(hold=True) as executor:
             future = executor.submit(answer)
-            while future.job is None and not future.done():
-                time.sleep(0.05)
+            submitted(future)
             shutil.rmtree(folder)
             subprocess.check_output([os.environ["BERTH_CLI"], "release", future.job.split("_")[0]])
         self.assertEqual(future.result(), 42)

@@ -22,7 +22,7 @@ import berth, os
 task = berth.init()
 for step in range(1, 1001):
     task.progress(step, loss=float(os.environ["LR"]) / step)
-task.progress(1000, **{"val/accuracy": 0.75, "diverged": float("inf")})
+task.progress(1000, **{"val/accuracy": 0.75, "diverged": float("inf"), "LR": 0})
 print("done with", os.environ["LR"])
 open("model", "w").write(os.environ["LR"])
 """
@@ -42,8 +42,8 @@ class ObjectsTest(unittest.TestCase):
         keys = {"command": [sys.executable, "train.py"], "upload": ".", "download": ["model"], "name": "=1+1"}
         sweep = self.client.submit({**keys, "env_from_submitter": ["PYTHONPATH"], "parameters": {"LR": range(1, 3)}})
         self.assertEqual(sweep.wait(check=True)["state"], "completed")
-        rows = [(row["LR"], row["loss"], row["val/accuracy"]) for row in sweep.results()]
-        self.assertEqual(rows, [("1", 0.001, 0.75), ("2", 0.002, 0.75)])
+        rows = [(row["LR"], row["loss"], row["val/accuracy"], row["figures.LR"]) for row in sweep.results()]
+        self.assertEqual(rows, [("1", 0.001, 0.75, 0), ("2", 0.002, 0.75, 0)])
         job = sweep.elements()[1]
         curves = job.metrics()
         self.assertTrue(64 <= len(curves["loss"]) <= 256 and math.isnan(curves["diverged"][1000]), curves)
