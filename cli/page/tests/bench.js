@@ -6,7 +6,7 @@ import { startDemo } from "./demo.js";
 import { endAll, env, launchBrowser, run, until } from "./processes.js";
 
 const [nodes = 10_000, jobs = 10 * nodes] = process.argv.slice(2).map(Number);
-const [VIEWERS, TURNS, TURN_SECONDS] = [20, 6, 15];
+const [VIEWERS, TURNS, TURN_SECONDS] = [20, 20, 4];
 const median = (all) => all.toSorted((one, other) => one - other)[all.length >> 1];
 const spread = (all) =>
   `${Math.round(median(all))} (${Math.round(Math.min(...all))} to ${Math.round(Math.max(...all))})`;
@@ -24,11 +24,12 @@ function cpuMs(pid) {
 }
 
 /** Asks what the first view asks, as often. Twenty browsers would take all cores of a small machine. */
-async function view(base, key, seconds) {
-  const get = async (path) => (await fetch(`${base}api/${path}`, { headers: { "berth-key": key } })).json();
-  let { serial } = await get("tiles");
+async function view(base, key, viewer, seconds) {
+  const get = async (path) => (await fetch(`${base}api/${path}`, { headers: { "berth-key": key } })).text();
+  await sleep(viewer.lateMs);
   for (const end = Date.now() + seconds * 1000; Date.now() < end; await sleep(400)) {
-    [{ serial }] = await Promise.all([get(`tiles?since=${serial}`), get("jobs?state=waiting"), get("session")]);
+    const [tiles] = await Promise.all([get(`tiles?since=${viewer.serial}`), get("jobs?state=waiting"), get("session")]);
+    viewer.serial = tiles.match(/\d+/)[0];
   }
 }
 
@@ -69,15 +70,23 @@ try {
     const took = await timed(work);
     return (100 * (cpuMs(pid) - before)) / took;
   };
-  const [alone, watched] = [[], []];
+  const [alone, more, viewers] = [
+    [],
+    [],
+    Array.from({ length: VIEWERS }, (_, at) => ({ serial: 0, lateMs: (400 * at) / VIEWERS })),
+  ];
+  const watch = () => Promise.all(viewers.map((viewer) => view(base, key, viewer, TURN_SECONDS)));
+  await watch();
   for (let turn = 0; turn < TURNS; turn++) {
     alone.push(await share(() => sleep(TURN_SECONDS * 1000)));
-    watched.push(await share(() => Promise.all(Array.from({ length: VIEWERS }, () => view(base, key, TURN_SECONDS)))));
+    more.push((await share(watch)) - alone.at(-1));
   }
+  const mean = more.reduce((sum, one) => sum + one) / TURNS;
+  const error = (2 * Math.hypot(...more.map((one) => one - mean))) / TURNS;
   console.log(`${nodes} nodes, ${jobs} jobs; medians, and the range
 first view, ms              ${spread(firsts)}; ${Math.round(cold)} for the server's first
 a change on the screen, ms  ${spread(changes)}
-leader, % of a core         ${spread(alone)} alone, ${spread(watched)} with ${VIEWERS} viewers`);
+leader, % of a core         ${spread(alone)} alone, ${mean.toFixed(1)} ± ${error.toFixed(1)} more with ${VIEWERS} viewers`);
 } finally {
   await browser.close();
   await endAll();

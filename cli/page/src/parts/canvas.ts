@@ -37,3 +37,41 @@ export function fitted(pen: CanvasRenderingContext2D, text: string, width: numbe
   const needs = pen.measureText(text).width;
   return needs <= width ? text : `${text.slice(0, Math.max(0, Math.floor((text.length * width) / needs) - 2))}…`;
 }
+
+/** Rectangles written straight into a canvas's pixels. For a hundred thousand, its own calls take half a second. */
+export class Pixels {
+  private readonly image: ImageData;
+  private readonly words: Uint32Array;
+  private readonly scale: number;
+  private readonly inks = new Map<string, number>();
+
+  constructor(private readonly pen: CanvasRenderingContext2D) {
+    this.image = pen.createImageData(pen.canvas.width || 1, pen.canvas.height || 1);
+    this.words = new Uint32Array(this.image.data.buffer);
+    this.scale = pen.getTransform().a;
+  }
+
+  /** Blue, green and red, as a little-endian word has them. */
+  private channels(ink: string): number {
+    this.pen.fillStyle = ink;
+    const [, red = "", green = "", blue = ""] = String(this.pen.fillStyle).match(/#(..)(..)(..)/) ?? [];
+    const channels = Number.parseInt(blue + green + red, 16);
+    this.inks.set(ink, channels);
+    return channels;
+  }
+
+  fill(ink: string, opacity: number, x: number, y: number, width: number, height: number): void {
+    if (!height) return;
+    const word = (this.inks.get(ink) ?? this.channels(ink)) | ((255 * opacity) << 24);
+    const left = Math.round(x * this.scale);
+    const right = Math.min(this.image.width, Math.round((x + width) * this.scale));
+    const bottom = Math.round((y + height) * this.scale);
+    for (let row = Math.round(y * this.scale); row < bottom; row++) {
+      for (let at = left; at < right; at++) this.words[row * this.image.width + at] = word;
+    }
+  }
+
+  show(): void {
+    this.pen.putImageData(this.image, 0, 0);
+  }
+}

@@ -67,11 +67,10 @@ function Legend({ by }: { by: string }): JSX.Element {
   );
 }
 
-export function Now({ cluster, session }: { cluster?: Cluster; session: Session }): JSX.Element {
+function Gpus({ cluster, session }: { cluster: Cluster; session: Session }): JSX.Element {
   const text = param("find").trim().toLowerCase();
-  const nodes = useMemo(() => (cluster ? matching(cluster, text) : []), [cluster?.nodes, text]);
-  const total = useMemo(() => sum(cluster?.nodes ?? []), [cluster?.nodes]);
-  if (!cluster) return <Empty>Loading…</Empty>;
+  const nodes = useMemo(() => matching(cluster, text), [cluster.nodes, text]);
+  const total = useMemo(() => sum(cluster.nodes), [cluster.nodes]);
   const chosen = param("node");
   const node = cluster.nodes.find((node) => node.name === chosen);
   const tools = (
@@ -110,6 +109,14 @@ export function Now({ cluster, session }: { cluster?: Cluster; session: Session 
         <Legend by={param("by")} />
       </Card>
       {node && <NodeView cluster={cluster} node={node} session={session} />}
+    </>
+  );
+}
+
+export function Now({ cluster, session }: { cluster?: Cluster; session: Session }): JSX.Element {
+  return (
+    <>
+      {cluster ? <Gpus cluster={cluster} session={session} /> : <Empty>Loading…</Empty>}
       <JobList title="Queue" state="waiting" session={session} />
     </>
   );

@@ -3,7 +3,7 @@
 import type { JSX } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { Cluster, Gpu, Node } from "../cluster";
-import { blank, fitted, useWidth } from "../parts/canvas";
+import { blank, fitted, Pixels, useWidth } from "../parts/canvas";
 import { change, link, param } from "../route";
 import { colour, colourOfName, theme } from "../theme";
 import { percent, plural } from "../words";
@@ -12,6 +12,8 @@ import { percent, plural } from "../words";
 export const IDLE_PERCENT = 10;
 const HOT = 85;
 const GPUS_IN_A_ROW = 8;
+/** The opacity of what is held and not used. */
+const PALE = 0.3;
 
 interface Layout {
   /** From one tile to the next, and the space between two. */
@@ -63,39 +65,22 @@ function painter(cluster: Cluster, by: string): (gpu: Gpu) => [string, number] {
 }
 
 function draw(pen: CanvasRenderingContext2D, layout: Layout, cluster: Cluster, nodes: Node[], by: string): void {
-  const [paint, size] = [painter(cluster, by), layout.pitch - layout.gap];
+  const [paint, size, pixels] = [painter(cluster, by), layout.pitch - layout.gap, new Pixels(pen)];
   const [free, dim, warn, bad] = [colour("free"), colour("dim"), colour("warn"), colour("bad")];
-  // One path for each colour: changing the pen costs more than a tile.
-  const paths = new Map<string, [pale: Path2D, full: Path2D]>();
-  const of = (ink: string): [Path2D, Path2D] => {
-    const found = paths.get(ink) ?? [new Path2D(), new Path2D()];
-    paths.set(ink, found);
-    return found;
-  };
   nodes.forEach((node, at) => {
-    const isLost = node.state === "lost";
     node.gpus.forEach((gpu, index) => {
-      const [[x, y], [ink, share]] = [corner(layout, at, index), isLost ? [bad, 0] : paint(gpu)];
-      const height = Math.round(size * Math.min(share, 1));
-      if (!ink) of(node.state === "ready" ? free : dim)[1].rect(x, y, size, size);
-      if (ink && height < size) of(ink)[0].rect(x, y, size, size);
-      if (height) of(ink)[1].rect(x, y + size - height, size, height);
+      const place = corner(layout, at, index);
+      const [ink, share] = node.state === "lost" ? [bad, 0] : paint(gpu);
+      const empty = ink ? size - Math.round(size * Math.min(share, 1)) : 0;
+      pixels.fill(ink, PALE, place[0], place[1], size, empty);
+      pixels.fill(ink || (node.state === "ready" ? free : dim), 1, place[0], place[1] + empty, size, size - empty);
     });
-    if (layout.label) {
-      const [x, y] = corner(layout, at, 0);
-      pen.fillStyle = isLost ? bad : node.state === "ready" ? dim : warn;
-      pen.fillText(
-        fitted(pen, node.state === "ready" ? node.name : `${node.name} ${node.state}`, layout.cell[0] - 8),
-        x,
-        y - 5,
-      );
-    }
   });
-  for (const [ink, [pale, full]] of paths) {
-    [pen.fillStyle, pen.globalAlpha] = [ink, 0.3];
-    pen.fill(pale);
-    pen.globalAlpha = 1;
-    pen.fill(full);
+  pixels.show();
+  for (const [at, { name, state }] of layout.label ? nodes.entries() : []) {
+    const [x, y] = corner(layout, at, 0);
+    pen.fillStyle = state === "lost" ? bad : state === "ready" ? dim : warn;
+    pen.fillText(fitted(pen, state === "ready" ? name : `${name} ${state}`, layout.cell[0] - 8), x, y - 5);
   }
 }
 
