@@ -49,7 +49,8 @@ class OneNode(Scenario):
         ways.update({hook: Path(f"/dev/shm/{hook}-{job}").read_text() for hook in ("prolog", "epilog")})
         for way, told in ways.items():
             with self.subTest(way):
-                self.assertIn(" ".join(login.split()), " ".join(told.split()))
+                # The end of input that `script` types becomes a NUL if the terminal turns raw before it is read.
+                self.assertIn(" ".join(login.split()), " ".join(told.replace("^@", "").split()))
 
     def test_files_have_their_owner_and_umask(self):
         for person, umask, mode in ((self.ada, "077", "600"), (self.bob, "002", "664"), (self.bob, "022", "644")):
