@@ -6,12 +6,14 @@ import type { Cluster, Node } from "../cluster";
 import { Card, Empty, Facts } from "../parts/basics";
 import { Filter, Tabs } from "../parts/filters";
 import { link, param } from "../route";
+import { colourOfName } from "../theme";
 import type { Session } from "../types";
 import { count, percent } from "../words";
 import { JobList } from "./jobs";
 import { NodeView } from "./node";
 import { IDLE_PERCENT, Tiles } from "./tiles";
 
+const MOST_USERS = 40;
 const COLOURS: [string, string][] = [
   ["", "Use"],
   ["memory", "Memory"],
@@ -44,8 +46,22 @@ function matching(cluster: Cluster, text: string): Node[] {
   return text ? cluster.nodes.filter(is) : cluster.nodes;
 }
 
+function Users({ cluster }: { cluster: Cluster }): JSX.Element {
+  const jobs = cluster.nodes.flatMap((node) => node.gpus.flatMap((gpu) => gpu[0]));
+  const users = [...new Set(jobs.map((id) => cluster.jobs.get(id)?.[1] ?? ""))].sort();
+  return (
+    <ul class="legend">
+      {users.slice(0, MOST_USERS).map((user) => (
+        <li key={user}>
+          <i style={{ background: colourOfName(user) }} /> {user}
+        </li>
+      ))}
+    </ul>
+  );
+}
+
 function Legend({ by }: { by: string }): JSX.Element {
-  const filled = { memory: "filled as its memory is", heat: "filled up to 100 °C", user: "a colour for each user" }[by];
+  const filled = { memory: "filled as its memory is", heat: "filled up to 100 °C" }[by];
   const warned = { "": "held and idle", heat: "hot" }[by];
   return (
     <ul class="legend">
@@ -106,7 +122,7 @@ function Gpus({ cluster, session }: { cluster: Cluster; session: Session }): JSX
             {text ? "No node matches. Clear the filter." : "No node has joined yet. Start berth-agent on one."}
           </Empty>
         )}
-        <Legend by={param("by")} />
+        {param("by") === "user" ? <Users cluster={cluster} /> : <Legend by={param("by")} />}
       </Card>
       {node && <NodeView cluster={cluster} node={node} session={session} />}
     </>
