@@ -61,13 +61,7 @@ impl Top {
             limit: MOST_JOBS,
             ..JobFilter::default()
         };
-        let placed = [
-            JobState::Starting,
-            JobState::Running,
-            JobState::Stopping,
-            JobState::Fencing,
-        ];
-        let (placed, waiting) = (filter(&placed), filter(&[JobState::Pending]));
+        let (placed, waiting) = (filter(&JobState::PLACED), filter(&[JobState::Pending]));
         self.jobs = client.list(&placed).await?.0;
         self.jobs.extend(client.list(&waiting).await?.0);
         self.chosen = self.chosen.or(self.jobs.first().map(|job| job.id));

@@ -24,18 +24,6 @@ const JSON: &Screen = &Screen {
 };
 /// Rows of a list, and curves over each other.
 const MOST: (u32, usize) = (30, 24);
-const PLACED: [JobState; 4] = [
-    JobState::Starting,
-    JobState::Running,
-    JobState::Stopping,
-    JobState::Fencing,
-];
-const OVER: [JobState; 4] = [
-    JobState::Completed,
-    JobState::Failed,
-    JobState::Cancelled,
-    JobState::TimedOut,
-];
 
 pub(super) async fn answer(
     page: &Page,
@@ -115,8 +103,8 @@ fn filter(asked: &Asked, states: &[JobState], limit: u32) -> JobFilter {
 
 async fn jobs(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
     let states: &[JobState] = match asked.text("state") {
-        Some("running") => &PLACED,
-        Some("finished") => &OVER,
+        Some("running") => &JobState::PLACED,
+        Some("finished") => &JobState::OVER,
         Some("failed") => &[JobState::Failed, JobState::TimedOut],
         _ => &[JobState::Pending],
     };
@@ -150,7 +138,7 @@ async fn job(client: &Client, id: JobId) -> Result<Value, Refusal> {
 /// Arrays and workflows among the newest jobs.
 async fn groups(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
     let mut jobs = client.list(&filter(asked, &[], MAX_PAGE)).await?.0;
-    jobs.extend(client.list(&filter(asked, &OVER, MAX_PAGE)).await?.0);
+    jobs.extend(client.list(&filter(asked, &JobState::OVER, MAX_PAGE)).await?.0);
     let mut seen = BTreeSet::new();
     let is_listed = |job: &&JobView| {
         let workflow = &job.spec.starts.workflow;

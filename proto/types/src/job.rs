@@ -325,12 +325,19 @@ pub enum JobState {
 }
 
 impl JobState {
+    /// Those of jobs that hold something.
+    pub const PLACED: [Self; 4] = [Self::Running, Self::Starting, Self::Stopping, Self::Fencing];
+    /// Those of jobs that are over.
+    pub const OVER: [Self; 4] = [
+        Self::Completed,
+        Self::Failed,
+        Self::Cancelled,
+        Self::TimedOut,
+    ];
+
     /// True if nothing can change any more.
     pub fn is_final(self) -> bool {
-        matches!(
-            self,
-            JobState::Completed | JobState::Failed | JobState::Cancelled | JobState::TimedOut
-        )
+        Self::OVER.contains(&self)
     }
 }
 

@@ -17,7 +17,7 @@ Outside Berth the same script runs unchanged: nothing is sent and nothing is wri
 
 From anywhere else::
 
-    job = berth.Client().submit("job.toml")
+    job = berth.Client().start("job.toml")
     job.wait()
     print(job.metrics())
 

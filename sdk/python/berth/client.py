@@ -10,11 +10,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Union
 
+from . import job as objects
 from .command import BerthError, Command
-from .job import Details, Job, Workflow
+from .job import Details, Workflow
 
 __all__ = ["FINAL_STATES", "BerthError", "Client", "Job"]
 
+#: What `Client.job` returns. The object is `berth.Job`.
+Job = Details
 #: A job file, or a mapping with its keys.
 JobFile = Union[str, "os.PathLike[str]", Mapping[str, Any]]
 
@@ -34,7 +37,11 @@ class Client:
     def __init__(self, binary: str | None = None, arguments: Sequence[str] = ()) -> None:
         self.command = Command(binary, arguments)
 
-    def submit(self, job: JobFile, *options: str) -> Job:
+    def submit(self, job: JobFile, *options: str) -> str:
+        """As `start`, but returns the id as a plain text."""
+        return str(self.start(job, *options))
+
+    def start(self, job: JobFile, *options: str) -> objects.Job:
         """Submits a job, a sweep or a service. `options` are those of `berth submit`, such as `"--set=gpus=2"`.
 
         Of a workflow it returns the last job; `submit_workflow` returns all.
@@ -55,9 +62,9 @@ class Client:
         except (AttributeError, LookupError, TypeError) as error:
             raise BerthError(f"`berth submit` answered without an id: {answer!r}", 0) from error
 
-    def get(self, job_id: str | int) -> Job:
+    def get(self, job_id: str | int) -> objects.Job:
         """The job with this id or name, as an object. The cluster is not asked yet."""
-        return Job(str(job_id), self.command)
+        return objects.Job(str(job_id), self.command)
 
     def job(self, job_id: str) -> Details:
         """One job, finished ones too."""

@@ -201,7 +201,7 @@ class Executor(concurrent.futures.Executor):
         with tempfile.TemporaryDirectory(prefix="berth-calls-") as folder:
             calls = [(chunk.is_loose, [call.packed for call in chunk.calls]) for chunk in chunks]
             pack(Path(folder), calls, job.pop("work_dir", None))
-            array = self._client.submit({**job, "upload": folder}, "--yes")
+            array = self._client.start({**job, "upload": folder}, "--yes")
         with self._lock:
             for index, chunk in enumerate(chunks):
                 chunk.job = self._client.get(f"{array}_{index}")

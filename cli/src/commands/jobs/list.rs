@@ -117,7 +117,7 @@ async fn tell_what_is_left_out(
     }
     if is_plain(filter) && !filter.finished && std::io::stdout().is_terminal() {
         let counts = client.status().await?.jobs;
-        let finished: u64 = OVER.iter().filter_map(|state| counts.get(state)).sum();
+        let finished: u64 = JobState::OVER.iter().filter_map(|state| counts.get(state)).sum();
         match finished {
             0 => {}
             1 => note("1 finished job is left out: add --all"),
@@ -193,20 +193,6 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
     })
 }
 
-/// States of jobs that hold something.
-const PLACED: [JobState; 4] = [
-    JobState::Running,
-    JobState::Starting,
-    JobState::Stopping,
-    JobState::Fencing,
-];
-/// States of those that are over.
-const OVER: [JobState; 4] = [
-    JobState::Completed,
-    JobState::Failed,
-    JobState::Cancelled,
-    JobState::TimedOut,
-];
 
 /// Jobs that are placed, then those that wait in the order of their turn, then finished ones if they are wanted. A page after the
 /// first has none that are placed.
@@ -215,7 +201,7 @@ async fn page_for_people(
     filter: &JobFilter,
 ) -> Result<(Vec<JobView>, Option<u64>), Failure> {
     let placed = JobFilter {
-        states: PLACED.into(),
+        states: JobState::PLACED.into(),
         finished: false,
         in_turn: false,
         ..filter.clone()
@@ -242,7 +228,7 @@ async fn page_for_people(
         return Ok((all, None));
     };
     let mut states = vec![JobState::Pending];
-    states.extend(OVER.into_iter().filter(|_| filter.finished));
+    states.extend(JobState::OVER.into_iter().filter(|_| filter.finished));
     let others = JobFilter {
         states,
         limit: left,

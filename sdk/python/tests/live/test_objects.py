@@ -40,7 +40,7 @@ class ObjectsTest(unittest.TestCase):
     def test_a_sweep_with_an_upload_keeps_its_figures(self):
         Path("train.py").write_text(TRAINING)
         keys = {"command": [sys.executable, "train.py"], "upload": ".", "download": ["model"], "name": "=1+1"}
-        sweep = self.client.submit({**keys, "env_from_submitter": ["PYTHONPATH"], "parameters": {"LR": range(1, 3)}})
+        sweep = self.client.start({**keys, "env_from_submitter": ["PYTHONPATH"], "parameters": {"LR": range(1, 3)}})
         self.assertEqual(sweep.wait(check=True)["state"], "completed")
         rows = [(row["LR"], row["loss"], row["val/accuracy"], row["figures.LR"]) for row in sweep.results()]
         self.assertEqual(rows, [("1", 0.001, 0.75, 0), ("2", 0.002, 0.75, 0)])
@@ -78,14 +78,14 @@ class ObjectsTest(unittest.TestCase):
         self.addCleanup(gateway.wait)
         self.addCleanup(gateway.terminate)
         Path("index.html").write_text("served")
-        service = self.client.submit({"kind": "service", "command": f"exec {sys.executable} -m http.server $BERTH_PORT"})
+        service = self.client.start({"kind": "service", "command": f"exec {sys.executable} -m http.server $BERTH_PORT"})
         self.addCleanup(service.cancel)
         self.assertEqual(service.wait()["service"]["ready"], 1)
         with urllib.request.urlopen(service.url() + "/") as answer:
             self.assertEqual(answer.read(), b"served")
 
     def test_top_shows_why_and_logs_and_cancels(self):
-        job = self.client.submit({"name": "watched", "command": "echo line-$((6 * 7)); exec sleep 600", "gpus": 1})
+        job = self.client.start({"name": "watched", "command": "echo line-$((6 * 7)); exec sleep 600", "gpus": 1})
         outer, inner = pty.openpty()
         with subprocess.Popen([BERTH, "top"], stdin=inner, stdout=inner) as top, contextlib.ExitStack() as stack:
             stack.callback(os.close, outer)
