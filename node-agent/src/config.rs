@@ -77,6 +77,8 @@ pub struct Config {
     pub copies: CopyKeys,
     /// Room without which the node takes no new tasks.
     pub disk: Disk,
+    /// Most memory of all standbys together; 0 for none.
+    pub standby_bytes: u64,
     /// Under which account tasks run.
     pub accounts: RunAs,
     /// Without certificates: masters and other nodes must run under the agent's own account.
@@ -188,6 +190,7 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         copies: copies::read(root, &data_dir, tls_dir.is_some()),
         data_dir,
         tls_dir,
+        standby_bytes: host::read_standby(root, node.mem_bytes),
         node,
         heartbeat: root.duration("heartbeat").unwrap_or(Duration::from_secs(1)),
         lease: root.duration("lease").unwrap_or(Duration::from_secs(8)),

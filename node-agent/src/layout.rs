@@ -9,6 +9,7 @@
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper
 //! D/keeper/ward                        the guard of `fence` tasks
 //! D/s/[UID/]ID{,.gpus}                 steps: programs beside running tasks
+//! D/s/[UID/]_JOB                       standbys
 //! D/tasks/JOB/EPOCH/RANK/{stdout.log,stderr.log,.input.sock}
 //! D/tasks/JOB/EPOCH/RANK.json          what was set up for the task
 //! D/tasks/JOB/work-HASH/               the upload
@@ -97,6 +98,11 @@ impl Layout {
     /// Where one step listens. Without an account no longer than the keeper's, whose length is checked.
     pub fn step_socket(&self, uid: Option<u32>, id: &str) -> PathBuf {
         self.steps(uid).join(id)
+    }
+
+    /// Where a job's standby listens. No longer than a step's, and of a name that none has.
+    pub fn standby_socket(&self, uid: Option<u32>, job: JobId) -> PathBuf {
+        self.steps(uid).join(format!("_{:x}", job.0))
     }
 
     /// Locked while a keeper runs.

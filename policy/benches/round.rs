@@ -169,6 +169,7 @@ fn running(id: u64, node: u32, gpu: u16) -> Job {
         ports: Vec::new(),
         usage: None,
         beside: None,
+        generation: None,
     }));
     job
 }

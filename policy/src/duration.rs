@@ -32,7 +32,7 @@ pub fn asked_milligpu(job: &Job) -> u64 {
 
 /// Thousandths of GPUs that the job holds; 0 while it waits.
 pub fn held_milligpu(job: &Job) -> u64 {
-    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let shares = tasks.flat_map(|task| &task.placement.gpus);
     shares.map(|share| u64::from(share.milligpu)).sum()
 }

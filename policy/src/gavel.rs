@@ -149,6 +149,7 @@ impl Policy for Gavel {
         let mut proposal = Proposal {
             bundles: Vec::new(),
             backfill: Backfill::Greedy,
+            sizes_jobs: true,
             ..Proposal::default()
         };
         let due = self.cadence.is_due(view.now_ms);

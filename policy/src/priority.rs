@@ -238,7 +238,7 @@ impl<'v> Round<'v> {
 
 fn sum_by_node(victims: &mut [Victim<'_>]) {
     let nodes = |job: &Job| -> BTreeSet<NodeId> {
-        let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
         tasks.map(|task| task.placement.node).collect()
     };
     let mut sums: BTreeMap<NodeId, u64> = BTreeMap::new();

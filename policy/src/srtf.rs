@@ -230,6 +230,7 @@ mod tests {
             usage: None,
             beside: None,
             gpus: Vec::new(),
+            workers: 0,
         });
         assert_eq!(remaining_ms(&job, 1_000), 1_000);
         job.checkpoints.push(checkpoint());

@@ -273,6 +273,7 @@ mod tests {
             usage: None,
             beside: None,
             gpus: Vec::new(),
+            workers: 0,
         };
         let job = JobView {
             past: vec![past(1), past(2)],

@@ -64,7 +64,7 @@ pub fn label(job: &JobView) -> String {
 
 /// Nodes of the current attempt.
 pub fn current_nodes(job: &JobView) -> BTreeSet<NodeId> {
-    let tasks = job.attempt.iter().flat_map(|a| &a.tasks);
+    let tasks = job.attempt.iter().flat_map(|a| a.workers());
     tasks.map(|t| t.placement.node).collect()
 }
 
@@ -94,7 +94,7 @@ pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
 pub fn milligpu(job: &JobView) -> u64 {
     match &job.attempt {
         Some(attempt) => {
-            let shares = attempt.tasks.iter().flat_map(|t| &t.placement.gpus);
+            let shares = attempt.workers().flat_map(|t| &t.placement.gpus);
             shares.map(|s| u64::from(s.milligpu)).sum()
         }
         None => {
@@ -109,7 +109,7 @@ pub fn milligpu(job: &JobView) -> u64 {
 /// Tasks of the current attempt, or the least that are asked for.
 pub fn workers(job: &JobView) -> usize {
     match &job.attempt {
-        Some(attempt) => attempt.tasks.len(),
+        Some(attempt) => attempt.size(),
         None => job.spec.min_workers() as usize,
     }
 }

@@ -9,6 +9,8 @@ const HEADROOM: f64 = 1.25;
 /// Below this, GPUs count as mostly idle.
 const MOSTLY_IDLE: f64 = 0.5;
 const GIB: f64 = (1u64 << 30) as f64;
+/// The figure in which the Python package tells how much of a step DistributedDataParallel waits for other ranks.
+const NETWORK_SHARE: &str = "ddp_network_share";
 
 /// A key of the job file that should have had another value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +39,25 @@ fn gib(bytes: u64) -> String {
 
 /// For a job of one group that has done its work, or part of it. What has failed may not have come to its peak.
 pub fn advice(job: &JobView) -> Vec<Advice> {
+    let mut all = for_resources(job);
+    all.extend(for_network(job));
+    all
+}
+
+/// Also for one that still runs.
+fn for_network(job: &JobView) -> Option<Advice> {
+    let share = job.figures.get(NETWORK_SHARE)?.value();
+    (share > 0.5 && job.spec.gradient_compression.is_none()).then(|| Advice {
+        key: "gradient_compression",
+        value: "\"fp16\"".to_owned(),
+        because: format!(
+            "{:.0} % of a step was waiting for gradients; it changes the arithmetic",
+            100.0 * share
+        ),
+    })
+}
+
+fn for_resources(job: &JobView) -> Vec<Advice> {
     let has_worked = matches!(job.outcome, Some(Outcome::Completed | Outcome::TimedOut));
     let ([group], Some(last), Some(used), true) = (
         job.spec.groups.as_slice(),

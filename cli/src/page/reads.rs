@@ -138,7 +138,12 @@ async fn job(client: &Client, id: JobId) -> Result<Value, Refusal> {
 /// Arrays and workflows among the newest jobs.
 async fn groups(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
     let mut jobs = client.list(&filter(asked, &[], MAX_PAGE)).await?.0;
-    jobs.extend(client.list(&filter(asked, &JobState::OVER, MAX_PAGE)).await?.0);
+    jobs.extend(
+        client
+            .list(&filter(asked, &JobState::OVER, MAX_PAGE))
+            .await?
+            .0,
+    );
     let mut seen = BTreeSet::new();
     let is_listed = |job: &&JobView| {
         let workflow = &job.spec.starts.workflow;

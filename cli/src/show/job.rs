@@ -294,6 +294,15 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
                 .map(|other| format!("its GPUs, last with job {other}"))
                 .unwrap_or_default(),
         ),
+        ("on loan", loan_text(job)),
+        (
+            "generation",
+            attempt
+                .generation
+                .as_deref()
+                .map(generation_text)
+                .unwrap_or_default(),
+        ),
     ]));
     let rows = attempt.tasks.iter().map(|t| {
         let p = &t.placement;
@@ -319,6 +328,30 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
     });
     text.push_str(&screen.table(&["RANK", "NODE", "GPUS", "STATE"], rows, &["RANK"]));
     text
+}
+
+/// Empty without a loan.
+pub(crate) fn loan_text(job: &JobView) -> String {
+    match job.lent_milligpu {
+        0 => String::new(),
+        lent => format!("{} of its GPUs, until others wait for them", milli(lent)),
+    }
+}
+
+fn generation_text(own: &berth_types::Generation) -> String {
+    let list = |ranks: &[berth_types::Rank]| {
+        Vec::from_iter(ranks.iter().map(ToString::to_string)).join(", ")
+    };
+    let does = match (own.is_forming, &own.loss) {
+        (true, _) => "regroup",
+        (false, Some(_)) => "wait for a replacement",
+        (false, None) => "train",
+    };
+    let text = format!("{}: tasks {} {does}", own.number, list(&own.members));
+    match own.joining.as_slice() {
+        [] => text,
+        joining => format!("{text}, and {} will join", list(joining)),
+    }
 }
 
 fn past_text(screen: &Screen, job: &JobView) -> String {

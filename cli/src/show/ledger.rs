@@ -47,6 +47,12 @@ pub(crate) fn of_job(screen: &Screen, ledger: &JobLedger) -> View {
         rows.chain([sum]),
         &["GPU-HOURS", "SHARE"],
     );
+    if ledger.lent > 0 {
+        let lent = hours(ledger.lent);
+        text.push_str(&format!(
+            "\n{lent} GPU-hours were on loan, and count for no quota or share\n"
+        ));
+    }
     if ledger.unsaved > 0 {
         let unsaved = hours(ledger.unsaved);
         text.push_str(&format!(
@@ -59,6 +65,7 @@ pub(crate) fn of_job(screen: &Screen, ledger: &JobLedger) -> View {
             "job": ledger.job.to_string(),
             "held_gpu_seconds": gpu_seconds(held),
             "gpu_seconds": by_class(&ledger.classes),
+            "lent_gpu_seconds": gpu_seconds(ledger.lent),
             "unsaved_gpu_seconds": gpu_seconds(ledger.unsaved),
         }),
         names: vec![ledger.job.to_string()],

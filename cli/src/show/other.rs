@@ -275,8 +275,7 @@ fn would_start(w: &WhyView) -> String {
 pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
     let attempt = job.attempt.as_ref()?;
     let names: Vec<&str> = attempt
-        .tasks
-        .iter()
+        .workers()
         .filter_map(|t| job.node_names.get(&t.placement.node))
         .map(String::as_str)
         .collect();
@@ -286,6 +285,7 @@ pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
         ("attempt", attempt.epoch.to_string()),
         ("nodes", nodes.clone()),
         ("because", attempt.placed_because.clone()),
+        ("on loan", super::job::loan_text(job)),
     ]);
     Some(View {
         text,
@@ -295,6 +295,7 @@ pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
             "attempt": attempt.epoch.0,
             "nodelist": nodes,
             "placed_because": attempt.placed_because,
+            "lent_gpus": job.lent_milligpu as f64 / 1000.0,
         }),
         names: vec![nodes],
     })

@@ -96,6 +96,7 @@ pub(crate) fn running(id: u64) -> JobView {
         usage: None,
         beside: None,
         gpus: Vec::new(),
+        workers: 0,
     };
     JobView {
         state: JobState::Running,
@@ -113,6 +114,7 @@ pub(crate) fn running(id: u64) -> JobView {
             ports: Vec::new(),
             usage: None,
             beside: None,
+            generation: None,
         }),
         past: vec![past],
         restarts: 1,

@@ -59,7 +59,7 @@ fn node(node: &NodeTiles) -> String {
 
 /// A line for each task of a job's attempt.
 pub(super) fn ranks(job: &JobView, paces: &JobCurves, tiles: &Tiles) -> String {
-    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let mut rows = Vec::from_iter(tasks.map(|task| {
         let (place, or_none) = (&task.placement, |text: Option<String>| {
             text.unwrap_or("-".into())

@@ -47,6 +47,8 @@ pub struct AgentConfig {
     pub max_tasks: u32,
     /// Which hooks run around attempts.
     pub hooks: Hooks,
+    /// Most memory of all standbys together.
+    pub standby_bytes: u64,
 }
 
 impl Default for AgentConfig {
@@ -59,6 +61,7 @@ impl Default for AgentConfig {
             lease_ms: 8_000,
             max_tasks: MAX_TASKS,
             hooks: Hooks::default(),
+            standby_bytes: 1 << 30,
         }
     }
 }
@@ -74,6 +77,9 @@ pub struct AgentCore {
     pub(crate) registered: bool,
     /// The newest stream on which a leader has asked for what tasks use.
     pub(crate) usage_session: Option<u64>,
+    /// The newest stream whose leader knows generations and standbys.
+    pub(crate) resizing_session: Option<u64>,
+    pub(crate) standbys: crate::standby::Standbys,
     pub(crate) lease: Lease,
     pub(crate) tasks: BTreeMap<TaskKey, Task>,
     /// Jobs that may have tasks which wait to be started.
@@ -113,6 +119,8 @@ impl AgentCore {
             session: None,
             registered: false,
             usage_session: None,
+            resizing_session: None,
+            standbys: Default::default(),
             lease: Lease::new(now_ms, config.lease_ms),
             tasks: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -196,6 +204,9 @@ impl AgentCore {
             Input::CopyFailed { checkpoint, reason } => self.on_copy_failed(checkpoint, reason),
             Input::WallClock { ahead_ms } => self.wall_ahead_ms = ahead_ms,
             Input::Probed { key, ready, live } => self.on_probed(now_ms, key, ready, live),
+            Input::Membership(key, said) => self.on_membership(key, said),
+            Input::Imports(key, said) => self.on_imports(key, said),
+            Input::Standby { key, result } => self.on_standby(key, result, effects),
             Input::Tick => self.on_tick(now_ms, effects),
         }
         self.flush(now_ms, effects);

@@ -50,6 +50,9 @@ impl AgentCore {
         }
         self.lease.renew(now_ms, directive.lease_ms);
         self.usage_session = directive.wants_usage.then_some(session);
+        if directive.knows_resizing && self.resizing_session.replace(session) != Some(session) {
+            self.events.extend(self.resizing_events());
+        }
         if let Some(learned) = self.masters.after(directive.cluster_id, directive.masters) {
             self.masters = learned.clone();
             effects.push(Effect::SaveMasters(learned));
@@ -62,7 +65,9 @@ impl AgentCore {
         for key in directive.forget {
             self.on_forget(key, effects);
         }
+        self.on_standby_orders(directive.standbys, &directive.drop_standbys, effects);
         self.on_launches(now_ms, session, directive.launch, effects);
+        (directive.generations.into_iter()).for_each(|order| self.on_generation(order, effects));
         for interval in directive.intervals {
             self.on_interval(interval, effects);
         }
@@ -116,16 +121,14 @@ impl AgentCore {
         }
     }
 
-    /// Stops one task: another copy of it has its result.
+    /// Stops one task: another copy of it has its result, or its attempt has let it go.
     fn on_stop_task(&mut self, now_ms: u64, key: TaskKey, effects: &mut Vec<Effect>) {
         let Some(task) = self.tasks.get(&key) else {
             return;
         };
         let stop = Stop {
             kill_at_ms: now_ms.saturating_add(task.memo.grace_ms),
-            reason:
-                "stopped by the scheduler: its task runs elsewhere, too, and is not needed here"
-                    .to_owned(),
+            reason: format!("{}: its attempt goes on without it", TaskExit::STOPPED),
             by_node: false,
             asked_ms: now_ms,
         };

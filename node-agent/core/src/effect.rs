@@ -197,6 +197,20 @@ pub enum Effect {
     },
     /// Check a replica. Answered by [`Input::Probed`](crate::Input::Probed), also if that takes too long.
     Probe(crate::Probe),
+    /// Fetch a job's files, and have its libraries imported. Answered by [`Input::Standby`](crate::Input::Standby).
+    StartStandby {
+        /// For the keeper.
+        key: TaskKey,
+        /// For which job.
+        order: Arc<berth_types::StandbyOrder>,
+        /// False if it is to have no process.
+        runs: bool,
+    },
+    /// End it, if it has a process. Programs that it has started go on.
+    EndStandby {
+        /// Which.
+        key: TaskKey,
+    },
     /// Give up this stream and look for a master anew; [`Input::Disconnected`](crate::Input::Disconnected) may follow
     /// or not.
     Disconnect {
@@ -258,5 +272,12 @@ pub enum TaskMessage {
         deadline_ms: u64,
         /// Why.
         reason: String,
+    },
+    /// Who trains together.
+    Generation {
+        /// The task's rank among them, if it is one of them.
+        rank: Option<usize>,
+        /// All else.
+        order: Arc<berth_types::GenerationOrder>,
     },
 }

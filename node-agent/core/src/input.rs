@@ -181,6 +181,17 @@ pub enum Input {
     },
     /// Time passed; due at least every 100 ms for timely kills.
     Tick,
+    /// A task can regroup, and is so far.
+    Membership(TaskKey, berth_types::Membership),
+    /// A task has told what it has imported.
+    Imports(TaskKey, std::sync::Arc<berth_types::Imports>),
+    /// A standby is ready, or it is over.
+    Standby {
+        /// As in [`Effect::StartStandby`](crate::Effect::StartStandby).
+        key: TaskKey,
+        /// The memory of its process, or why there is none.
+        result: Result<u64, String>,
+    },
 }
 
 /// A checkpoint, or one shard of it, as a task reported it.

@@ -28,6 +28,7 @@ impl AgentCore {
             events.extend(figures.map(|report| TaskEvent::Figures(*key, report)));
             events.push(TaskEvent::State(*key, shortened(task.inventory())));
         }
+        events.extend(self.resizing_events());
         events.extend(self.gpu_events());
         events.extend(self.copy_store.clone().map(TaskEvent::CopyStore));
         events

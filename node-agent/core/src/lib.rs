@@ -34,7 +34,9 @@ mod notice;
 mod pace;
 pub mod prepare;
 mod readiness;
+mod regroup;
 pub mod roster;
+mod standby;
 pub mod task;
 mod usage;
 
@@ -47,4 +49,5 @@ pub use input::{Input, KeptPhase, KeptTask, ReportedCheckpoint};
 pub use masters::{KnownMasters, Route};
 pub use prepare::{DamagedCheckpoint, PrepareFault, Prepared};
 pub use readiness::{Answer, Probe};
+pub use standby::is_standby;
 pub use task::TaskMemo;

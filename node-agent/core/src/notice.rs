@@ -65,6 +65,11 @@ impl AgentCore {
             return;
         };
         effects.extend(task.save_every_ms.map(|ms| tell_interval(key, ms)));
+        let generation = task
+            .standing
+            .as_ref()
+            .and_then(|own| own.generation.as_ref());
+        effects.extend(generation.map(|order| crate::regroup::tell(key, order)));
         let save_by_ms = task.save_by_ms.filter(|_| task.stop.is_none());
         effects.extend(save_by_ms.map(|ms| ask_to_save(key, ms)));
     }

@@ -135,6 +135,7 @@ pub(crate) struct Task {
     pub(crate) meter: Meter,
     /// Of the first task of a replica.
     pub(crate) checking: Option<Box<crate::readiness::Checking>>,
+    pub(crate) standing: Option<Box<crate::regroup::Standing>>,
 }
 
 impl Task {
@@ -152,6 +153,7 @@ impl Task {
             gpu_wait_since_ms: None,
             meter: Meter::default(),
             checking: None,
+            standing: None,
         }
     }
 

@@ -130,3 +130,9 @@ pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
         run_as: RunAs::read(&mut table, "run_as"),
     }
 }
+
+/// `[standby]`: the memory of all together, on a node that offers so much.
+pub(super) fn read_standby(root: &mut Section<'_>, mem_bytes: u64) -> u64 {
+    let memory = root.table("standby").bytes_or_count("memory");
+    memory.unwrap_or((mem_bytes / 10).min(16 << 30))
+}

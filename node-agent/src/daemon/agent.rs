@@ -98,6 +98,7 @@ pub(crate) struct Agent {
     pub(crate) gpus: Option<Gpus>,
     pub(crate) counts: Counts,
     pub(super) sampler: Sampler,
+    pub(super) standbys: super::standby::Standbys,
     /// Most processes of one task.
     pub(crate) task_pids: u64,
     hooks: crate::config::Hooks,
@@ -165,6 +166,7 @@ impl Agent {
             gpus,
             counts: Counts::default(),
             sampler: Sampler::default(),
+            standbys: super::standby::Standbys::within(config.standby_bytes),
             task_pids: config.isolation.pids,
             hooks: config.hooks,
             disk: config.disk,
@@ -228,7 +230,8 @@ impl Agent {
         std::mem::take(&mut self.keeper_requests)
     }
 
-    pub(crate) fn on_keeper_state(&mut self, incarnation: u64, tasks: Vec<KeptTask>) {
+    pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<KeptTask>) {
+        self.sweep_standbys(&mut tasks);
         for task in &tasks {
             self.starts.remove(&task.key);
             self.writers
@@ -276,6 +279,7 @@ impl Agent {
         tokio::task::spawn_blocking(move || steps::sweep(&layout));
         tracing::info!(%isolation, "tasks are held together by");
         self.sampler.set_group(&group);
+        self.standbys.group.clone_from(&group);
         if let Some(gpus) = &mut self.gpus {
             gpus.set_group(group);
         }
@@ -372,7 +376,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn node_facts(&self) -> NodeFacts {
+    pub(super) fn node_facts(&self, job: JobId) -> NodeFacts {
         let gpus = self.gpus.as_ref();
         let minors = |gpus: &Gpus| {
             (0..)
@@ -390,6 +394,7 @@ impl Agent {
             gpu_minors: self.hiding.and(gpus).map(minors),
             gives_own_dev: self.hiding == Some(devices::Hiding::OwnDev),
             terminal_idle: self.idle,
+            standby: self.core.standby(job),
         }
     }
 
@@ -442,6 +447,9 @@ impl Agent {
             )
         };
         let key = claim.resolve(self.core.live(), uid_of)?;
+        if let Some(pid) = claim.copy_of_standby() {
+            return self.adopt(pid, key).map(|()| key);
+        }
         if let Some(by_itself) = claim.stacks() {
             self.stacks.insert(key, by_itself);
         }
@@ -564,6 +572,7 @@ fn core_config(config: &Config) -> AgentConfig {
     AgentConfig {
         heartbeat_ms: millis(config.heartbeat),
         lease_ms: millis(config.lease),
+        standby_bytes: config.standby_bytes,
         hooks: Hooks {
             prolog: config.hooks.prolog.is_some(),
             epilog: config.hooks.epilog.is_some(),

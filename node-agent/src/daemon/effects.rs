@@ -57,6 +57,8 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
             start_ticks,
             gpu,
         } => end_process(agent, key, pid, start_ticks, gpu),
+        Effect::StartStandby { key, order, runs } => agent.start_standby(key, order, runs),
+        Effect::EndStandby { key } => agent.end_standby(key),
         Effect::Probe(probe) => agent.probe(probe),
         Effect::RunCheck { check } => agent.run_check(check),
         Effect::TellTask { key, message } => agent.tell_task(key, &message),
@@ -163,7 +165,7 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
     let key = launch.key;
     tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, name = launch.job_name, "task accepted");
     agent.writers.set(key, true);
-    let node = agent.node_facts();
+    let node = agent.node_facts(key.job);
     let (preparer, writers) = (Arc::clone(&agent.preparer), agent.writers.clone());
     let is_short = launch.setup.is_none() && launch.resume_from.is_empty();
     let prepare = move || {

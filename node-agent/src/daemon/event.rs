@@ -67,6 +67,11 @@ pub(crate) enum Event {
         key: TaskKey,
         result: Result<(Prepared, Start), PrepareFault>,
     },
+    /// A standby's files are there, or cannot be had.
+    StandbyPrepared {
+        key: TaskKey,
+        result: super::standby::Prepared,
+    },
     /// Several, which are taken together.
     Batch(Vec<Event>),
     /// A caller wants a step that is not there yet.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use berth_agent_core::{Input, KeptPhase, KeptTask};
+use berth_agent_core::{Input, KeptPhase, KeptTask, is_standby};
 use berth_host::service::{self, Watchdog};
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
@@ -139,6 +139,7 @@ impl EventLoop {
         self.watchdog.turned();
         self.agent.feed(Input::Tick);
         self.agent.retire_directories();
+        self.agent.look_at_standbys();
         self.agent.sampler.tick(&self.agent.core, &self.out);
         if started.elapsed() >= READY_AFTER {
             self.agent.tell_ready("looking for a master");
@@ -166,6 +167,7 @@ impl EventLoop {
             Event::Said { session, message } => self.on_said(session, *message),
             Event::Gone { session } => self.agent.on_gone(session),
             Event::Prepared { key, result } => self.agent.on_prepared(key, result),
+            Event::StandbyPrepared { key, result } => self.agent.on_standby_prepared(key, result),
             Event::Batch(events) => events.into_iter().for_each(|event| self.on_event(event)),
             Event::StartStep(step) => self.agent.keeper_requests.push(Request::SpawnBeside(step)),
             Event::Stored => self.agent.tell_stored(),
@@ -222,6 +224,12 @@ impl EventLoop {
         self.agent.feed(Input::WallClock { ahead_ms });
         for reply in replies {
             match reply {
+                Reply::Spawned { key, pid, .. } if is_standby(key) => {
+                    self.agent.on_standby_spawned(key, pid)
+                }
+                Reply::Exited { key, exit } if is_standby(key) => {
+                    self.agent.on_standby_exited(key, &exit.into())
+                }
                 Reply::Spawned { key, pid, at_ms } => {
                     self.agent.starts.remove(&key);
                     self.agent.feed(Input::Spawned { key, pid, at_ms });

@@ -9,6 +9,7 @@ mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;
 mod session;
+pub(crate) mod standby;
 mod startup;
 
 pub use startup::{DaemonError, run};

@@ -90,7 +90,8 @@ fn savers(first: Pid) -> Found {
             found.handle.clear();
             return found;
         }
-        let children = children(pid);
+        let mut children = children(pid);
+        children.extend(stands_for(pid));
         let waits = !children.is_empty();
         left.extend(children);
         if !lives_in(pid, first) {
@@ -104,6 +105,19 @@ fn savers(first: Pid) -> Found {
         }
     }
     found
+}
+
+/// A program that has left its work to a copy of a standby has that one's id in its name.
+fn stands_for(pid: Pid) -> Option<Pid> {
+    let name = std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).ok()?;
+    Pid::from_raw(
+        name.trim_end()
+            .strip_prefix("berth:")?
+            .parse::<u32>()
+            .ok()?
+            .try_into()
+            .ok()?,
+    )
 }
 
 #[cfg(test)]

@@ -47,6 +47,8 @@ pub(crate) struct NodeFacts {
     pub(crate) gives_own_dev: bool,
     /// A terminal is closed after so long without use.
     pub(crate) terminal_idle: Duration,
+    /// Whether the task's job has a standby here, or why not; `None` if none was asked for.
+    pub(crate) standby: Option<Result<(), String>>,
 }
 
 /// What preparation has made and found for one task.
@@ -271,6 +273,10 @@ fn environment(
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);
     run::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
+    if node.standby == Some(Ok(())) {
+        let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
+        env.insert(python::STANDBY.into(), socket.display().to_string());
+    }
     python::offer(&node.layout.python(), &mut env);
     // Whatever `PATH` a job brings, `berth` works in it where the node has it.
     let programs = match in_image {

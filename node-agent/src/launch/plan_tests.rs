@@ -42,6 +42,7 @@ fn case(changes: &[Change]) -> Case {
             gpu_minors: None,
             gives_own_dev: false,
             terminal_idle: Duration::from_secs(60),
+            standby: None,
         },
         found: Found::default(),
     };

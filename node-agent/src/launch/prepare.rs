@@ -85,6 +85,13 @@ impl Preparer {
         if node.gpu_minors.is_some() {
             found.device_minors = devices::minors();
         }
+        if let Some(Err(why)) = &node.standby {
+            manifest::tell(
+                &self.layout,
+                launch.key,
+                &format!("this is a cold start: {why}"),
+            );
+        }
         let prepared = found.prepared.clone();
         let mut plan = Plan::new(launch, node, found)?;
         let of_node = |error| PrepareFault::of_node(format!("the node cannot start it: {error}"));

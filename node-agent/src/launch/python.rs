@@ -19,7 +19,13 @@ const FILES: &[(&str, &str)] = files![
     "berth/channel.py",
     "berth/checkpoint.py",
     "berth/client.py",
+    "berth/compression.py",
+    "berth/elastic.py",
     "berth/formats.py",
+    "berth/group.py",
+    "berth/imports.py",
+    "berth/membership.py",
+    "berth/replicas.py",
     "berth/launching.py",
     "berth/pace.py",
     "berth/pattern.py",
@@ -39,11 +45,19 @@ const FILES: &[(&str, &str)] = files![
     "berth/task.py",
     "berth/trainers.py",
     "berth/watch.py",
+    "watch/berth_become.py",
+    "watch/berth_hooks.py",
+    "watch/berth_preload.py",
+    "watch/berth_program.py",
+    "watch/berth_proxy.py",
+    "watch/berth_standby.py",
     "watch/berth_supervisor.py",
     "watch/sitecustomize.py",
 ];
 /// Python runs the `sitecustomize` that it finds here.
 const WATCH: &str = "watch";
+/// Tells it where the job's standby listens.
+pub(super) const STANDBY: &str = "BERTH_STANDBY";
 
 /// Writes the files that are not there yet, or are of another version.
 pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
@@ -65,7 +79,10 @@ pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
 
 /// Lets Python find them if the task wants that.
 pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
-    if env.get(PROGRESS).is_none_or(|value| value != "auto") {
+    let has_hooks = [STANDBY, "BERTH_GRADIENT_COMPRESSION"]
+        .iter()
+        .any(|name| env.contains_key(*name));
+    if !has_hooks && env.get(PROGRESS).is_none_or(|value| value != "auto") {
         return;
     }
     let watch = directory.join(WATCH).display().to_string();
@@ -88,6 +105,16 @@ pub(super) fn supervisor(directory: &Path, watch: &Watch, command: &[String]) ->
     words.push("--".to_owned());
     words.extend_from_slice(command);
     words
+}
+
+/// The command of a standby, but for its socket.
+pub(crate) fn standby(directory: &Path, python: &str, recipe: &Path) -> Vec<String> {
+    let script = directory.join(WATCH).join("berth_standby.py");
+    vec![
+        python.to_owned(),
+        script.display().to_string(),
+        recipe.display().to_string(),
+    ]
 }
 
 #[cfg(test)]
@@ -129,6 +156,6 @@ mod tests {
             .output();
         let run = run.unwrap();
         let told = String::from_utf8_lossy(&run.stdout).into_owned();
-        assert_eq!(told, "own\n5\n", "{}", String::from_utf8_lossy(&run.stderr));
+        assert_eq!(told, "own\n6\n", "{}", String::from_utf8_lossy(&run.stderr));
     }
 }

@@ -8,7 +8,10 @@ use std::path::PathBuf;
 
 use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
 use berth_types::curves::{Figure, FigureReport};
-use berth_types::{BatchReport, CheckpointFile, StepTimes, TaskKey, TaskProgress};
+use berth_types::standby::MAX_RECIPE_BYTES;
+use berth_types::{
+    BatchReport, CheckpointFile, Imports, Membership, StepTimes, TaskKey, TaskProgress,
+};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -49,6 +52,20 @@ enum FromTask {
         stack_signal: Option<i32>,
         #[serde(default)]
         shows_stacks: bool,
+        #[serde(default)]
+        from_standby: bool,
+    },
+    Membership {
+        generation: u32,
+        port: u16,
+        #[serde(default)]
+        survives: bool,
+        #[serde(default)]
+        pause_ms: u64,
+    },
+    Imports {
+        python: String,
+        recipe: String,
     },
     Progress {
         step: u64,
@@ -131,6 +148,15 @@ enum ToTask<'a> {
     CheckpointRequest {
         deadline_ms: u64,
     },
+    Generation {
+        number: u32,
+        rank: Option<usize>,
+        world_size: usize,
+        address: &'a str,
+        port: u16,
+        has_loss: bool,
+        is_broken: bool,
+    },
     ShowStacks,
     Stop {
         deadline_ms: u64,
@@ -168,6 +194,15 @@ pub(crate) fn message_line(message: &TaskMessage, now_ms: u64) -> String {
         }),
         TaskMessage::SaveCheckpoint { deadline_ms } => line(&ToTask::CheckpointRequest {
             deadline_ms: deadline_ms.saturating_sub(now_ms),
+        }),
+        TaskMessage::Generation { rank, order } => line(&ToTask::Generation {
+            number: order.number,
+            rank: *rank,
+            world_size: order.members.len(),
+            address: &order.address,
+            port: order.port,
+            has_loss: order.has_loss,
+            is_broken: order.is_broken,
         }),
         TaskMessage::ShowStacks => line(&ToTask::ShowStacks),
         TaskMessage::Stop {
@@ -255,6 +290,7 @@ async fn converse(
                     rank,
                     stack_signal,
                     shows_stacks,
+                    from_standby,
                 },
                 _,
             ) => {
@@ -267,6 +303,7 @@ async fn converse(
                     speaker,
                     stack_signal,
                     shows_stacks,
+                    from_standby,
                     job,
                     epoch,
                     rank,
@@ -301,6 +338,22 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
     match said {
         FromTask::Hello { .. } | FromTask::Unknown => None,
         FromTask::Figures { points } => Some(Input::Figures(key, figures(rank, points))),
+        FromTask::Membership {
+            generation,
+            port,
+            survives,
+            pause_ms,
+        } => Some(Input::Membership(
+            key,
+            Membership {
+                generation,
+                port,
+                survives,
+                pause_ms,
+            },
+        )),
+        FromTask::Imports { python, recipe } => (python.len() + recipe.len() <= MAX_RECIPE_BYTES)
+            .then(|| Input::Imports(key, Imports { python, recipe }.into())),
         FromTask::NotResumed => Some(Input::NotResumed { key }),
         FromTask::Progress {
             step,
@@ -448,12 +501,18 @@ pub(crate) struct Claim {
     speaker: Speaker,
     stack_signal: Option<i32>,
     shows_stacks: bool,
+    from_standby: bool,
     job: Option<Number>,
     epoch: Option<u32>,
     rank: Option<u32>,
 }
 
 impl Claim {
+    /// The speaker, if it wants to become a process of the task.
+    pub(crate) fn copy_of_standby(&self) -> Option<Pid> {
+        self.speaker.pid.filter(|_| self.from_standby)
+    }
+
     /// How the task shows its stacks itself, if it does.
     pub(crate) fn stacks(&self) -> Option<ByItself> {
         if self.shows_stacks {
@@ -532,6 +591,7 @@ mod tests {
             job: job.map(|j| Number::Text(j.into())),
             epoch: Some(epoch),
             rank: Some(rank),
+            from_standby: false,
         }
     }
 

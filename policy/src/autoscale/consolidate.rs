@@ -86,7 +86,7 @@ fn candidates(view: &View) -> impl Iterator<Item = &Node> {
 fn is_movable(node: &Node, view: &View) -> bool {
     let saves = |job: &Job| !job.checkpoints.is_empty() && job.spec.checkpoint.grace_ms != Some(0);
     let is_here = |attempt: &Attempt| {
-        let mut places = attempt.tasks.iter().map(|task| &task.placement);
+        let mut places = attempt.workers().map(|task| &task.placement);
         matches!(attempt.phase, AttemptPhase::Running)
             && attempt.held_milligpu() > 0
             && places.all(|place| place.node == node.id)

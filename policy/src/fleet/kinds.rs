@@ -610,7 +610,7 @@ fn places<'a>(job: &'a Job, view: &'a View) -> impl Iterator<Item = (NodeId, u16
 
 /// Where a job's tasks are, or are to be.
 fn placements<'a>(job: &'a Job, view: &'a View) -> impl Iterator<Item = &'a TaskPlacement> + 'a {
-    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
     let held = tasks.map(|task| &task.placement);
     let reserved = view.state.reservations.get(&job.id);
     // A job that moves to a reserved place holds both until it is gone from the first.

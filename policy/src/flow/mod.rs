@@ -140,6 +140,7 @@ impl Flow {
             backfill: Backfill::Greedy,
             bundles: bundles.unwrap_or_default(),
             wake_ms: self.wake_ms(),
+            sizes_jobs: true,
             ..Proposal::default()
         }
     }

@@ -33,6 +33,7 @@ const TRIAL: PlanLimits = PlanLimits {
     explain: false,
     patience_ms: 600_000,
     keep_notes: false,
+    lends: false,
 };
 
 /// What the learned policy is asked.

@@ -31,6 +31,7 @@ pub(super) fn merged(
     Proposal {
         bundles: interleaved(others, learned.collect()),
         rest: Rest::Nothing,
+        sizes_jobs: true,
         ..configured
     }
 }

@@ -297,6 +297,7 @@ impl Learned {
         if self.backlog.has_only_sized() {
             return Proposal {
                 bundles: sizes,
+                sizes_jobs: true,
                 backfill: Backfill::Greedy,
                 ..Proposal::default()
             };
@@ -318,6 +319,7 @@ impl Learned {
             },
             backfill: Backfill::BehindReservation,
             wake_ms: order.wake_ms,
+            sizes_jobs: !sized.is_empty(),
             ..Proposal::default()
         }
     }

@@ -10,6 +10,7 @@ use v1::task_state::{Inventory, Preparing, Running};
 use super::host::{hook_from, hook_to, short};
 use super::launch;
 use super::pace::{progress_from, progress_to};
+use super::resizing;
 use super::security::role;
 use super::{DecodeError, list, required, wire};
 use crate::v1;
@@ -121,6 +122,10 @@ impl From<&Directive> for v1::Directive {
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
             check_orders: wire(&d.check_orders),
+            knows_resizing: d.knows_resizing,
+            generations: wire(&d.generations),
+            standbys: wire(&d.standbys),
+            drop_standbys: d.drop_standbys.iter().map(|job| job.0).collect(),
             masters: d.masters.clone(),
             checks: wire(&d.checks),
             show_stacks: wire(&d.show_stacks),
@@ -156,6 +161,10 @@ impl TryFrom<v1::Directive> for Directive {
             lease_ms: d.lease_ms,
             wants_usage: d.wants_usage,
             check_orders: list(d.check_orders, "check_orders")?,
+            knows_resizing: d.knows_resizing,
+            generations: list(d.generations, "generations")?,
+            standbys: list(d.standbys, "standbys")?,
+            drop_standbys: d.drop_standbys.into_iter().map(JobId).collect(),
             masters: d.masters,
             checks: list(d.checks, "checks")?,
             show_stacks: list(d.show_stacks, "show_stacks")?,
@@ -257,6 +266,13 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::Readiness(key, said) => {
                 Kind::Readiness(super::service::readiness_to(key, said))
             }
+            TaskEvent::Membership(key, said) => {
+                Kind::Membership(resizing::membership_to(key, said))
+            }
+            TaskEvent::Imports(key, said) => Kind::Imports(resizing::imports_to(key, said)),
+            TaskEvent::Standbys(jobs) => Kind::Standbys(v1::Standbys {
+                jobs: jobs.iter().map(|job| job.0).collect(),
+            }),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -303,6 +319,11 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 },
                 Kind::Host(host) => TaskEvent::Host(host.try_into()?),
                 Kind::Figures(said) => super::views::figures_from(said)?,
+                Kind::Membership(said) => resizing::membership_from(said)?,
+                Kind::Imports(said) => resizing::imports_from(said)?,
+                Kind::Standbys(said) => {
+                    TaskEvent::Standbys(said.jobs.into_iter().map(JobId).collect())
+                }
                 Kind::Readiness(said) => super::service::readiness_from(said)?,
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {

@@ -154,6 +154,7 @@ impl From<&Attempt> for v1::Attempt {
             ports: a.ports.iter().copied().map(u32::from).collect(),
             usage: a.usage.as_deref().map(|usage| (*usage).into()),
             beside: a.beside.map(|job| job.0),
+            generation: a.generation.as_deref().map(Into::into),
         }
     }
 }
@@ -183,6 +184,7 @@ impl TryFrom<v1::Attempt> for Attempt {
                 .collect::<Result<_, _>>()?,
             usage: a.usage.map(|usage| Box::new(usage.into())),
             beside: a.beside.map(JobId),
+            generation: super::optional(a.generation, "generation")?.map(Box::new),
         })
     }
 }
@@ -200,6 +202,7 @@ impl From<&PastAttempt> for v1::PastAttempt {
             usage: p.usage.as_deref().map(|usage| (*usage).into()),
             beside: p.beside.map(|job| job.0),
             resumed_step: p.resumed_step,
+            workers: p.workers,
         }
     }
 }
@@ -220,6 +223,7 @@ impl TryFrom<v1::PastAttempt> for PastAttempt {
             usage: p.usage.map(|usage| Box::new(usage.into())),
             beside: p.beside.map(JobId),
             resumed_step: p.resumed_step,
+            workers: p.workers,
         })
     }
 }

@@ -133,6 +133,7 @@ impl From<&RestartSpec> for v1::RestartSpec {
             hang_timeout_ms: r.hang_timeout_ms,
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
+            standby: r.standby,
         }
     }
 }
@@ -149,6 +150,7 @@ impl TryFrom<v1::RestartSpec> for RestartSpec {
             hang_timeout_ms: r.hang_timeout_ms,
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
+            standby: r.standby,
         })
     }
 }
@@ -173,6 +175,8 @@ impl From<&JobSpec> for v1::JobSpec {
             speculation: s.speculation,
             share_gpus: s.share_gpus,
             service: s.service.as_deref().map(Into::into),
+            borrow: s.borrow,
+            gradient_compression: super::resizing::compression_to(s.gradient_compression),
             notify: s.notify.as_deref().map(Into::into),
             array: s.array.as_deref().map(Into::into),
             starts: (s.starts != StartRules::default()).then(|| (&s.starts).into()),
@@ -214,6 +218,8 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             speculation: s.speculation,
             share_gpus: s.share_gpus,
             service: s.service.map(|service| Arc::new(service.into())),
+            borrow: s.borrow,
+            gradient_compression: super::resizing::compression_from(s.gradient_compression)?,
             notify: optional(s.notify, "notify")?.map(Arc::new),
             array: optional(s.array, "array")?.map(Box::new),
             starts: optional(s.starts, "starts")?.unwrap_or_default(),

@@ -155,6 +155,7 @@ impl From<&JobView> for v1::Job {
             parameters: j.parameters.clone(),
             service: j.service.as_deref().map(Into::into),
             replica_of: j.replica_of.map(|job| job.0),
+            lent_milligpu: j.lent_milligpu,
             figures: (j.figures.iter())
                 .map(|(name, figure)| (name.clone(), figure.value()))
                 .collect(),
@@ -230,6 +231,7 @@ impl TryFrom<v1::Job> for JobView {
             parameters: j.parameters,
             service: j.service.map(|service| Box::new(service.into())),
             replica_of: j.replica_of.map(JobId),
+            lent_milligpu: j.lent_milligpu,
             figures: (j.figures.into_iter())
                 .map(|(name, value)| (name, Figure::new(value)))
                 .collect(),

@@ -117,6 +117,7 @@ fn marks(directive: &v1::Directive) -> v1::Directive {
         applied: directive.applied,
         lease_ms: directive.lease_ms,
         wants_usage: directive.wants_usage,
+        knows_resizing: directive.knows_resizing,
         ..v1::Directive::default()
     }
 }
@@ -261,6 +262,8 @@ impl From<&LaunchTask> for v1::LaunchTask {
             watch: t.watch.as_deref().map(Into::into),
             usable_millicpu: t.usable_millicpu,
             queue: t.queue.clone(),
+            joins: t.joins,
+            gradient_compression: super::resizing::compression_to(t.gradient_compression),
         }
     }
 }
@@ -363,6 +366,8 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             watch: t.watch.map(|watch| Arc::new(watch.into())),
             usable_millicpu: t.usable_millicpu,
             queue: t.queue,
+            joins: t.joins,
+            gradient_compression: super::resizing::compression_from(t.gradient_compression)?,
             peers: (t.peers.into_iter())
                 .map(peers_from)
                 .collect::<Result<_, _>>()?,

@@ -63,6 +63,7 @@ impl From<&JobLedger> for v1::JobLedger {
             job: l.job.0,
             classes: Some((&l.classes).into()),
             unsaved_milligpu_ms: l.unsaved,
+            lent_milligpu_ms: l.lent,
         }
     }
 }
@@ -75,6 +76,7 @@ impl TryFrom<v1::JobLedger> for JobLedger {
             job: JobId(l.job),
             classes: required(l.classes, "classes")?,
             unsaved: l.unsaved_milligpu_ms,
+            lent: l.lent_milligpu_ms,
         })
     }
 }

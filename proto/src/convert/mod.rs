@@ -21,6 +21,7 @@ mod pace;
 mod planning;
 mod queue;
 mod request;
+mod resizing;
 mod response;
 mod rollout;
 mod rules;

@@ -134,6 +134,12 @@ pub struct LaunchTask {
     /// Its job's queue; empty from masters that do not tell.
     #[serde(default)]
     pub queue: String,
+    /// The others train already, and it gets its state from them.
+    #[serde(default)]
+    pub joins: bool,
+    /// What its gradients are compressed with.
+    #[serde(default)]
+    pub gradient_compression: Option<crate::Compression>,
 }
 
 impl LaunchTask {
@@ -293,6 +299,18 @@ pub struct Directive {
     /// Replicas to check.
     #[serde(default)]
     pub check_orders: Vec<crate::CheckOrder>,
+    /// The leader knows [`TaskEvent::Membership`], [`TaskEvent::Imports`] and [`TaskEvent::Standbys`].
+    #[serde(default)]
+    pub knows_resizing: bool,
+    /// Of attempts that regroup.
+    #[serde(default)]
+    pub generations: Vec<crate::GenerationOrder>,
+    /// Jobs to get ready for.
+    #[serde(default)]
+    pub standbys: Vec<crate::StandbyOrder>,
+    /// Jobs that need no standby any more.
+    #[serde(default)]
+    pub drop_standbys: Vec<JobId>,
 }
 
 /// How a task ended.
@@ -393,6 +411,12 @@ pub enum TaskEvent {
     Readiness(TaskKey, crate::Readiness),
     /// Figures that a process of a task has reported.
     Figures(TaskKey, crate::curves::FigureReport),
+    /// A task can regroup: when it says so, and in each inventory.
+    Membership(TaskKey, crate::Membership),
+    /// What a task has imported: the same.
+    Imports(TaskKey, Arc<crate::Imports>),
+    /// The jobs for which the node is as ready as it will get: all of them, when that changes, and in each inventory.
+    Standbys(Vec<JobId>),
 }
 
 /// What an agent tells the leader.

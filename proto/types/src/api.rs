@@ -575,6 +575,9 @@ pub struct JobView {
     /// When the policy expects it to start.
     #[serde(default)]
     pub expected: Option<ExpectedStart>,
+    /// Thousandths of GPUs that it holds on loan.
+    #[serde(default)]
+    pub lent_milligpu: u64,
 }
 
 impl JobView {
@@ -605,6 +608,7 @@ impl JobView {
             parameters: BTreeMap::new(),
             service: None,
             replica_of: None,
+            lent_milligpu: 0,
             figures: BTreeMap::new(),
             expected: None,
         }

@@ -140,6 +140,9 @@ pub struct Attempt {
     /// The last job that had the same GPUs at the same time.
     #[serde(default)]
     pub beside: Option<JobId>,
+    /// Who trains together, once its tasks have said that they can regroup.
+    #[serde(default)]
+    pub generation: Option<Box<crate::Generation>>,
 }
 
 /// An attempt that is over, kept short.
@@ -166,6 +169,9 @@ pub struct PastAttempt {
     /// The GPUs that it held, each by node and index.
     #[serde(default)]
     pub gpus: Vec<(NodeId, u16)>,
+    /// How many workers it had at its end, if they have regrouped; else 0.
+    #[serde(default)]
+    pub workers: u32,
 }
 
 impl Attempt {
@@ -175,6 +181,16 @@ impl Attempt {
         places
             .flat_map(|place| place.gpus.iter().map(|share| (place.node, share.gpu)))
             .collect()
+    }
+}
+
+impl PastAttempt {
+    /// How many workers it had at its end.
+    pub fn size(&self) -> usize {
+        match self.workers {
+            0 => self.nodes.len(),
+            workers => workers as usize,
+        }
     }
 }
 

@@ -112,6 +112,9 @@ pub struct RestartSpec {
     /// True starts the job again after its time limit, from what it has saved meanwhile.
     #[serde(default)]
     pub after_time_limit: Option<bool>,
+    /// False starts every attempt cold: no process imports its libraries beforehand.
+    #[serde(default)]
+    pub standby: Option<bool>,
 }
 
 impl Default for RestartSpec {
@@ -123,6 +126,7 @@ impl Default for RestartSpec {
             hang_timeout_ms: None,
             cure_slow: None,
             after_time_limit: None,
+            standby: None,
         }
     }
 }
@@ -232,6 +236,12 @@ pub struct JobSpec {
     /// What its owner is told of it; what they have asked for all their jobs if `None`.
     #[serde(default)]
     pub notify: Option<Arc<crate::messages::Notify>>,
+    /// Whether it grows into idle GPUs and gives them back; once it has saved or can regroup if `None`.
+    #[serde(default)]
+    pub borrow: Option<bool>,
+    /// What its gradients are compressed with.
+    #[serde(default)]
+    pub gradient_compression: Option<crate::Compression>,
 }
 
 impl Default for JobSpec {
@@ -263,6 +273,8 @@ impl Default for JobSpec {
             share_gpus: None,
             service: None,
             notify: None,
+            borrow: None,
+            gradient_compression: None,
         }
     }
 }

@@ -75,6 +75,9 @@ pub struct JobLedger {
     pub classes: Ledger,
     /// Of the productive time, what no checkpoint has kept: stopping the job would throw it away.
     pub unsaved: u64,
+    /// Of all classes, what it has held on loan.
+    #[serde(default)]
+    pub lent: u64,
 }
 
 /// What the GPU time of the cluster was for.

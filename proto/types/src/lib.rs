@@ -15,10 +15,12 @@ pub mod array;
 pub mod attempt;
 pub mod batch;
 pub mod checkpoint;
+pub mod compression;
 pub mod curves;
 pub mod diagnosis;
 pub mod fault;
 pub mod gateway;
+pub mod generation;
 pub mod gpu_model;
 pub mod health;
 pub mod host;
@@ -43,6 +45,7 @@ pub mod rules;
 pub mod secret;
 pub mod service;
 pub mod setup;
+pub mod standby;
 pub mod suitability;
 pub mod supply;
 pub mod telemetry;
@@ -72,8 +75,10 @@ pub use checkpoint::{
     CheckpointFile, CheckpointHolder, CheckpointKey, CheckpointPlaces, CheckpointRecord, CopyOrder,
     CopyStore,
 };
+pub use compression::Compression;
 pub use fault::Fault;
 pub use gateway::{AccessKey, GatewayReport, Routes, ServiceName};
+pub use generation::{Generation, GenerationOrder, Loan, Membership};
 pub use health::{
     Evidence, Finding, GpuDigest, GpuEvent, HealthCheck, HealthNote, HealthOrder, HealthStage,
     HealthView, Outage, Sign,
@@ -102,6 +107,7 @@ pub use service::{
     Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
 };
 pub use setup::{Setup, Upload};
+pub use standby::{Imports, StandbyOrder};
 pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
 pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};

@@ -19,6 +19,10 @@ pub const TERMS_SINCE: u32 = 9;
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        let resizes = self.borrow.or(self.restart.standby).is_some();
+        if resizes || self.gradient_compression.is_some() {
+            return crate::generation::RESIZE_SINCE;
+        }
         if self.notify.is_some() {
             return crate::curves::CURVES_SINCE;
         }

@@ -53,6 +53,11 @@ pub struct Upload {
 }
 
 impl Setup {
+    /// True if a node has something to fetch for it.
+    pub fn has_inputs(&self) -> bool {
+        self.image.is_some() || self.upload.is_some() || !self.datasets.is_empty()
+    }
+
     /// What a node must be able to do for it.
     pub fn abilities(&self) -> Abilities {
         let only_account = Self {

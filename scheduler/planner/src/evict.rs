@@ -9,9 +9,12 @@ use std::collections::BTreeMap;
 use berth_types::{AttemptPhase, JobId, TaskPhase, TaskPlacement};
 
 use crate::capacity::Leeway;
+use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::place::Placed;
 use crate::policy::Action;
+use crate::queues::own_milligpu;
+use crate::resize::in_place::{self, overlap};
 use crate::round::{Refused, Round, StartRequest};
 use berth_state::apply::MAX_RESERVATIONS;
 use berth_state::command::{Bundle, Eviction, Start};
@@ -102,13 +105,16 @@ impl<'a> Round<'a> {
 
     /// Gives jobs the number of workers that was asked for while they ran, as soon as they can restart with it and not before.
     pub(crate) fn resize_scaled(&mut self) {
-        let why = "restarts with the number of workers that was asked for";
         for id in self.view.state.next_specs.keys() {
             if self.is_spent() {
                 return;
             }
             let Some(job) = self.evictable(*id) else {
                 continue;
+            };
+            let why = match job.can_regroup(true) {
+                true => "gets the number of workers that was asked for",
+                false => "restarts with the number of workers that was asked for",
             };
             let request = StartRequest {
                 job: *id,
@@ -201,8 +207,8 @@ impl<'a> Round<'a> {
         for job in evicted {
             let mut restarts = requests.iter().filter(|(other, _)| other.id == job.id);
             let spec = self.view.state.next_spec(job);
-            // Who restarts with as much leaves the queue what it has.
-            if restarts.any(|(_, request)| request.milligpu(spec) >= held_milligpu(job)) {
+            // Who restarts with as much, loans aside, leaves the queue what it has.
+            if restarts.any(|(_, request)| request.milligpu(spec) >= own_milligpu(job)) {
                 continue;
             }
             let serves_own = (requests.iter()).all(|(other, _)| {
@@ -212,7 +218,7 @@ impl<'a> Round<'a> {
             if !serves_own && *lost >= self.queues.borrowed(&job.spec) {
                 return true;
             }
-            *lost += held_milligpu(job);
+            *lost += own_milligpu(job);
         }
         false
     }
@@ -240,7 +246,12 @@ impl<'a> Round<'a> {
         for (job, tasks) in &held {
             self.give(job, tasks);
         }
-        let found = self.place_all(requests);
+        let mut found = self.place_all(requests);
+        let mut keeps = BTreeMap::new();
+        for ((job, _), (placed, _)) in requests.iter().zip(found.iter_mut().flatten()) {
+            let least = self.view.state.next_spec(job).min_workers();
+            keeps.insert(job.id, in_place::keep(job, least, &mut placed.tasks));
+        }
         let starts = found.as_ref().ok().and_then(|found| {
             let starts = (requests.iter().zip(found))
                 .map(|((job, request), (placed, _))| self.start(job, placed, request.why));
@@ -260,14 +271,17 @@ impl<'a> Round<'a> {
             }
         }
         for ((job, _), (placed, leeway)) in requests.iter().zip(&found) {
-            self.take(job, &placed.tasks, *leeway);
+            let kept = keeps.get(&job.id).map_or(0, Vec::len);
+            self.take(job, &placed.tasks[kept..], *leeway);
         }
-        evicted.iter().for_each(|job| self.queues.evict(job));
+        let ends = |job: &&&Job| keeps.get(&job.id).is_none_or(Vec::is_empty);
+        (evicted.iter().filter(ends)).for_each(|job| self.queues.evict(job));
         let evictions: Vec<Eviction> = (evicted.iter())
             .map(|job| Eviction {
                 job: job.id,
                 epoch: job.epoch,
                 reason: eviction_reason(job.id, requests, why),
+                keeps: keeps.remove(&job.id).unwrap_or_default(),
             })
             .collect();
         self.reserved += if evictions.is_empty() {
@@ -279,6 +293,26 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
+    /// For a job that can regroup: places that keep its tasks where they are.
+    fn own_slots(
+        &mut self,
+        job: &Job,
+        shape: ShapeId,
+        request: &StartRequest<'_>,
+        all: &[(&'a Job, StartRequest<'_>)],
+    ) -> Option<Vec<TaskPlacement>> {
+        if !job.can_regroup(false) {
+            return None;
+        }
+        let Some(slots) = request.slots else {
+            return self.around_workers(job, shape, request);
+        };
+        let others = all.iter().filter(|(other, _)| other.id != job.id);
+        let wanted = others.flat_map(|(_, other)| other.slots).flatten();
+        let is_taken = |own: &TaskPlacement| wanted.clone().any(|slot| overlap(slot, own));
+        Some(in_place::with_own_gpus(job, slots, is_taken))
+    }
+
     /// Places for all requests beside each other. Leaves the capacity as it was.
     fn place_all(
         &mut self,
@@ -288,7 +322,22 @@ impl<'a> Round<'a> {
         let mut refused = false;
         for (job, request) in requests {
             let shape = self.shape_of(job);
-            let leeway = self.leeway(job);
+            let own = self.own_slots(job, shape, request, requests);
+            let request = &StartRequest {
+                slots: own.as_deref().or(request.slots),
+                ..*request
+            };
+            // Where it sits already, it delays nobody more than before.
+            let held = held(job);
+            let stays = |slot: &TaskPlacement| {
+                held.iter()
+                    .any(|own| (own.node, &own.gpus) == (slot.node, &slot.gpus))
+            };
+            let shrinks = job.lent_milligpu() > 0 || own.is_some();
+            let leeway = match request.slots {
+                Some(slots) if shrinks && slots.iter().all(stays) => Leeway::ALL,
+                _ => self.leeway(job),
+            };
             if request.milligpu(self.view.state.next_spec(job)) > self.queues.headroom(&job.spec) {
                 refused = true;
                 break;
@@ -337,6 +386,7 @@ pub fn is_evictable(state: &State, job: &Job) -> bool {
     let attempt = job.attempt.as_ref();
     attempt.is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))
         && job.fencing.is_none()
+        && job.generation().is_none_or(|own| !own.is_forming)
         && !state.reservations.contains_key(&job.id)
         && !state.has_result(job)
 }

@@ -6,7 +6,7 @@
 //! that matters: the same view and proposal give the same plan, whatever a [`Planner`] has seen before.
 //!
 //! ```text
-//! reservations that are ready -> drains, sizes asked for -> the proposal in order -> Plan
+//! reservations that are ready -> drains, sizes asked for -> the proposal in order -> loans -> Plan
 //!                                                             |  fits: a bundle
 //!                                                             |  first that does not: a promise (see `backfill/promise.rs`)
 //!                                                             `  behind it: only what does not delay the promise
@@ -25,6 +25,7 @@ mod evict;
 mod explain;
 mod place;
 mod queues;
+mod resize;
 mod round;
 mod share;
 
@@ -43,7 +44,7 @@ pub use capacity::cache::CapacityCache;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
 pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
-pub use evict::price::{lost_gpu_ms, start_ms};
+pub use evict::price::{lost_gpu_ms, resize_ms, start_ms};
 pub use evict::{held, is_evictable};
 pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{WhyParts, why};
@@ -83,6 +84,8 @@ pub struct PlanLimits {
     pub patience_ms: u64,
     /// True if plans have what the policy has learned.
     pub keep_notes: bool,
+    /// True if idle GPUs are lent to jobs that can grow, and taken back for those that wait.
+    pub lends: bool,
 }
 
 impl Default for PlanLimits {
@@ -94,6 +97,7 @@ impl Default for PlanLimits {
             patience_ms: 600_000,
             explain: true,
             keep_notes: false,
+            lends: true,
         }
     }
 }

@@ -141,6 +141,8 @@ pub struct Proposal {
     pub wake_ms: Option<u64>,
     /// What came of the learned policy, if it was asked.
     pub verdict: Option<Box<Verdict>>,
+    /// The policy chooses the sizes of jobs, so the planner lends nothing, and takes back only what a quota is owed.
+    pub sizes_jobs: bool,
 }
 
 /// What a proposal says of pending jobs that are in none of its bundles.

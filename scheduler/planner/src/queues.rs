@@ -27,6 +27,8 @@ struct Standing<'a> {
     /// What this round gives to its jobs, and takes back: places are tried out with what jobs hold given back for a while.
     given: u64,
     returned: u64,
+    /// What of `held` is on loan.
+    lent: u64,
     /// What of it is on its way out: attempts that were being stopped when the round began.
     leaving: u64,
     /// What of it this round stops. It counts for who may be stopped further, and not yet for whose turn it is.
@@ -56,6 +58,7 @@ impl<'a> Queues<'a> {
             rules: queue.rules,
             average: queue.average_milligpu(now_ms),
             held: queue.held_milligpu(),
+            lent: queue.lent_milligpu,
             given: 0,
             returned: 0,
             leaving: 0,
@@ -70,7 +73,7 @@ impl<'a> Queues<'a> {
             };
             for job in active.filter(is_stopping) {
                 if let Some(queue) = queues.standing_mut(&job.spec) {
-                    queue.leaving += held_milligpu(job);
+                    queue.leaving += own_milligpu(job);
                 }
             }
         }
@@ -126,7 +129,7 @@ impl<'a> Queues<'a> {
     /// A job that runs is stopped in this round.
     pub(crate) fn evict(&mut self, job: &Job) {
         if let Some(queue) = self.standing_mut(&job.spec) {
-            queue.evicted += held_milligpu(job);
+            queue.evicted += own_milligpu(job);
         }
     }
 
@@ -139,9 +142,16 @@ impl<'a> Queues<'a> {
     /// What a job's queue has held beyond its quota. What this round starts is no reason to stop what ran before.
     pub(crate) fn borrowed(&self, spec: &JobSpec) -> u64 {
         self.standing(spec).map_or(0, |queue| {
-            let stays = queue.held.saturating_sub(queue.leaving + queue.evicted);
+            let stays = queue
+                .held
+                .saturating_sub(queue.lent + queue.leaving + queue.evicted);
             stays.saturating_sub(queue.rules.quota_milligpu)
         })
+    }
+
+    /// What the jobs of a job's queue have on loan.
+    pub(crate) fn lent(&self, spec: &JobSpec) -> u64 {
+        self.standing(spec).map_or(0, |queue| queue.lent)
     }
 
     /// True if a queue's quota covers so much more.
@@ -189,6 +199,9 @@ impl<'a> Queues<'a> {
                 quota => format!("{} guaranteed by its quota", reason::milli(quota)),
             }
         );
+        if queue.lent > 0 {
+            text = format!("{text}, {} on loan", reason::milli(queue.lent));
+        }
         if queue.rules.limit_milligpu != NO_LIMIT {
             let limit = reason::milli(queue.rules.limit_milligpu);
             text = format!("{text}, a limit of {limit}");
@@ -216,14 +229,19 @@ impl Standing<'_> {
         (self.held + self.given).saturating_sub(self.returned)
     }
 
-    /// What of that it will go on holding.
+    /// What of that it will go on holding, and is no loan.
     fn lasting(&self) -> u64 {
-        self.taken().saturating_sub(self.leaving)
+        self.taken().saturating_sub(self.lent + self.leaving)
     }
 
     fn covers(&self, milligpu: u64) -> bool {
         self.lasting().saturating_add(milligpu) <= self.rules.quota_milligpu
     }
+}
+
+/// What a job holds that is no loan.
+pub(crate) fn own_milligpu(job: &Job) -> u64 {
+    held_milligpu(job).saturating_sub(job.lent_milligpu())
 }
 
 /// Such as `queue night is at its limit of 64 GPUs: 60 are in use, and it needs 8`.

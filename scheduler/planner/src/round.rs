@@ -29,6 +29,8 @@ pub(crate) struct Memo {
     pub(crate) reason: Option<WaitReason>,
     /// True once nobody who borrows could make room for it.
     pub(crate) unreclaimable: bool,
+    /// True once loans alone could not.
+    pub(crate) loans_are_no_help: bool,
     /// True once a job of this shape waits for what is promised; those behind it are promised nothing more.
     pub(crate) deferred: bool,
 }
@@ -41,6 +43,8 @@ pub(crate) struct Round<'a> {
     pub(crate) queues: Queues<'a>,
     /// Jobs of queues that hold more than their quota, the cheapest to stop first; found when first needed.
     pub(crate) borrowers: Option<Vec<&'a Job>>,
+    /// True if loans are made, and taken back for any job that waits.
+    pub(crate) lends: bool,
     /// What is kept between rounds, without what is in `capacity`.
     pub(crate) cache: CapacityCache,
     pub(crate) shapes: Shapes<'a>,
@@ -71,6 +75,7 @@ impl<'a> Round<'a> {
             capacity: cache.take(&view.state),
             queues: Queues::of(&view.state, view.now_ms),
             borrowers: None,
+            lends: false,
             cache,
             view,
             limits,
@@ -92,13 +97,18 @@ impl<'a> Round<'a> {
     /// The plan, and what is kept for the next round.
     pub(crate) fn run(mut self, proposal: &Proposal) -> (Plan, CapacityCache) {
         if self.view.state.alarm.is_none() {
+            self.lends = self.limits.lends && !proposal.sizes_jobs;
             self.start_reserved();
             self.evict_drained();
             self.resize_scaled();
+            self.replace_workers();
             if self.queues.is_empty() {
                 self.take_as_proposed(proposal);
             } else {
                 self.take_turns(proposal);
+            }
+            if self.lends && !self.plan.stats.cut {
+                self.lend();
             }
         }
         self.set_targets(proposal);
@@ -247,6 +257,9 @@ impl<'a> Round<'a> {
         let request = if is_too_large { &within_limit } else { request };
         let wanted = request.milligpu(spec);
         if wanted > headroom {
+            if self.reclaim_within_limit(job, wanted - headroom) {
+                return;
+            }
             let reason = self.queues.why_at_limit(&job.spec, wanted);
             self.turn_away(job, reason);
             return;
@@ -390,7 +403,19 @@ impl<'a> Round<'a> {
         }
         let Some(workers) = request.workers else {
             let spec = self.view.state.next_spec(job);
-            let most = most_workers(spec, self.queues.headroom(spec));
+            // What it took beyond its fewest workers would be taken back at once.
+            let yields = self.lends
+                && spec.borrow == Some(true)
+                && job.is_pending()
+                && self.view.state.pending.len() > 1;
+            let most = most_workers(
+                spec,
+                if yields {
+                    0
+                } else {
+                    self.queues.headroom(spec)
+                },
+            );
             return Ok(largest_of(capacity, shape, most, leeway, checks));
         };
         let groups = shape.groups.iter();

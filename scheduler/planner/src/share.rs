@@ -70,6 +70,7 @@ impl Round<'_> {
         self.decided.insert(stays.id);
         self.push(Bundle {
             evictions: vec![Eviction {
+                keeps: Vec::new(),
                 job,
                 epoch: leaves.epoch,
                 reason: why.to_owned(),

@@ -14,11 +14,13 @@
 //! `directives` (what they are told), `notices` (evictions that wait for a checkpoint), `intervals` (how often to save),
 //! `copies` (who keeps a copy of that),
 //! `health` (what they say of their GPUs), `silence` (nodes that say nothing), `host` (what nodes say of themselves), `pace`
-//! (how their tasks get on), `usage` (what they use), `readiness` (whether replicas serve), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
+//! (how their tasks get on), `usage` (what they use), `readiness` (whether replicas serve), `generations` (attempts that regroup),
+//! `standbys` (what nodes make ready), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
 
 mod copies;
 mod directives;
 mod figures;
+mod generations;
 mod health;
 mod host;
 mod intervals;
@@ -29,6 +31,7 @@ mod reports;
 mod session;
 mod silence;
 mod speculation;
+mod standbys;
 mod standing;
 mod usage;
 
@@ -81,6 +84,8 @@ pub(super) struct Agents {
     intervals: Intervals,
     copying: Copying,
     patience: Patience,
+    generations: generations::Generations,
+    standbys: standbys::Standbys,
 }
 
 impl Agents {
@@ -168,6 +173,7 @@ impl Agents {
                     session.on_notice.remove(&attempt);
                     session.checking.remove(&attempt);
                     session.launched.remove(&attempt);
+                    session.generations.remove(&key.job);
                 }
             }
         }
@@ -180,7 +186,9 @@ impl Agents {
             Command::RecordTasks { node, tasks } => {
                 self.on_recorded(state, *node, tasks);
                 for (key, inventory) in tasks {
-                    if matches!(inventory, TaskInventory::Ended(_)) {
+                    let own = state.job(key.job).and_then(|job| job.generation());
+                    let was_let_go = own.is_some_and(|own| own.position(key.rank).is_none());
+                    if matches!(inventory, TaskInventory::Ended(_)) && !was_let_go {
                         self.end_notice(state, key.job, key.epoch);
                     }
                 }
@@ -209,6 +217,8 @@ impl Agents {
                 note: CopyNote::Written(key) | CopyNote::Copied(key) | CopyNote::Lost(key),
                 ..
             } => self.copying.look_at(key.job),
+            Command::ApplyPlan { bundles, .. } => self.on_plan(state, bundles, now_ms),
+            Command::Regroup(order) => self.generations.look_at(order.job),
             Command::RegisterNode { spec, .. } => self.trim_readings(state, &spec.name),
             Command::MarkNodeLost { node, .. } | Command::FenceNode { node, .. } => {
                 self.marking.remove(node);

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{
-    Attempt, Check, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask, GroupSpec,
-    JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskRecord, TaskSecret,
+    Attempt, AttemptPhase, Check, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask,
+    GroupSpec, JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskPhase,
+    TaskRecord, TaskSecret,
 };
 
 use berth_template::{Filled, Instance};
@@ -288,12 +289,21 @@ fn together(spec: &JobSpec, attempt: &Attempt) -> Attempt {
             tasks.push(task.clone());
         }
     }
+    Attempt {
+        ports,
+        ..numbered(attempt, tasks.into_iter())
+    }
+}
+
+/// An attempt with these tasks alone, numbered from 0.
+fn numbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Attempt {
+    let mut tasks: Vec<TaskRecord> = tasks.collect();
     for (task, rank) in tasks.iter_mut().zip(0u32..) {
         task.placement.rank = Rank(rank);
     }
     Attempt {
         tasks,
-        ports,
+        generation: None,
         ..attempt.clone()
     }
 }
@@ -341,6 +351,9 @@ impl<'a> Launcher<'a> {
     /// The order to run one task of a job's current attempt.
     pub(super) fn task(&mut self, job: &Job, attempt: &Attempt, task: &TaskRecord) -> LaunchTask {
         let state = self.state;
+        if attempt.generation.is_some() {
+            return self.newcomer(job, attempt, task);
+        }
         let in_world = has_both(&job.spec) && is_of_gang(&job.spec, task);
         let new = || match in_world {
             true => Gang::of(state, job, &together(&job.spec, attempt)),
@@ -355,6 +368,73 @@ impl<'a> Launcher<'a> {
             (job.id, reader, holders.into())
         }));
         order(state, gang, (job, attempt), task, Arc::clone(holders))
+    }
+
+    /// The order to run a task that joins those that train. It is told the place that it will have among them.
+    fn newcomer(&mut self, job: &Job, attempt: &Attempt, task: &TaskRecord) -> LaunchTask {
+        let seen = numbered(attempt, attempt.workers().cloned());
+        let rank = task.placement.rank;
+        let at = job
+            .generation()
+            .and_then(|own| own.position(rank))
+            .unwrap_or(0);
+        let gang = self
+            .gangs
+            .entry((job.id, false))
+            .or_insert_with(|| Gang::of(self.state, job, &seen));
+        let mut launch = order(
+            self.state,
+            gang,
+            (job, &seen),
+            &seen.tasks[at],
+            Arc::default(),
+        );
+        launch.group.outsiders = rank.0 - launch.key.rank.0;
+        (launch.key.rank, launch.joins, launch.master_port) = (rank, true, 0);
+        launch.resume_from = Arc::default();
+        launch
+    }
+
+    /// The order to run a task that a job has on this node, or will have.
+    pub(super) fn any_task(&self, job: &Job, node: NodeId) -> Option<LaunchTask> {
+        let kept = self
+            .state
+            .reservations
+            .get(&job.id)
+            .into_iter()
+            .flat_map(|kept| &kept.placements);
+        let held = self.state.tasks_on(job, node).map(|task| &task.placement);
+        let place = kept.filter(|place| place.node == node).chain(held).next()?;
+        let attempt = Attempt {
+            epoch: job.epoch,
+            phase: AttemptPhase::Starting,
+            tasks: Vec::new(),
+            master_port: 0,
+            started_ms: 0,
+            resumed_step: None,
+            placed_because: String::new(),
+            ports: Vec::new(),
+            usage: None,
+            beside: None,
+            generation: None,
+        };
+        let task = TaskRecord {
+            placement: place.clone(),
+            phase: TaskPhase::Assigned,
+        };
+        let seen = numbered(&attempt, [task].into_iter());
+        let gang = Gang::of(self.state, job, &seen);
+        let launch = order(
+            self.state,
+            &gang,
+            (job, &seen),
+            &seen.tasks[0],
+            Arc::default(),
+        );
+        Some(LaunchTask {
+            resume_from: Arc::default(),
+            ..launch
+        })
     }
 
     /// The order to run a second copy of a task. It has the rank of the original, and nothing that both could write to but
@@ -455,5 +535,7 @@ fn order(
         watch: gang.filled.watch.clone(),
         usable_millicpu: usable_millicpu(state, spec, task),
         queue: spec.queue.clone(),
+        joins: false,
+        gradient_compression: spec.gradient_compression,
     }
 }

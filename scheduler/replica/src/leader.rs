@@ -155,6 +155,8 @@ impl Leader<'_> {
         self.watch_health();
         self.watch_pace();
         self.watch_notices();
+        self.watch_generations();
+        self.watch_standbys();
         self.watch_waits();
         self.tend_services();
         self.watch_stragglers();

@@ -135,10 +135,20 @@ impl Leader<'_> {
                 .values()
                 .any(|n| n.drain.as_ref().is_some_and(|d| d.evict) && !n.jobs.is_empty())
         };
+        let may_grow = |id: &JobId| {
+            self.state.job(*id).is_some_and(|job| {
+                let size = job.attempt.as_ref().map_or(0, |attempt| attempt.size());
+                job.borrows()
+                    && job
+                        .only_gang()
+                        .is_some_and(|group| size < group.max_workers as usize)
+            })
+        };
         let work = || {
             !self.state.pending.is_empty()
                 || !self.state.reservations.is_empty()
                 || !self.state.next_specs.is_empty()
+                || self.state.resizable.iter().any(may_grow)
                 || evicting()
                 || is_woken && !self.state.active.is_empty()
                 || is_pool_due

@@ -194,6 +194,8 @@ fn outline(spec: &JobSpec) -> JobSpec {
         expected_ms: spec.expected_ms,
         grace_ms: spec.grace_ms,
         share_gpus: spec.share_gpus,
+        borrow: spec.borrow,
+        gradient_compression: spec.gradient_compression,
         service: spec.service.as_deref().map(|service| {
             Arc::new(berth_types::ServiceSpec {
                 ready: berth_types::Check::Port,

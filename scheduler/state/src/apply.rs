@@ -210,6 +210,7 @@ impl Transition<'_> {
             Command::Serve(order) => self.serve(order).into(),
             Command::RecordFigures(all) => self.record_figures(all),
             Command::OrderMessages(order) => self.order_messages(order).into(),
+            Command::Regroup(order) => self.regroup(order).into(),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }

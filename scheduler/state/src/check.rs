@@ -12,6 +12,7 @@ mod events;
 mod fencing;
 mod finished;
 mod gang;
+mod generations;
 mod health;
 mod keys;
 mod ledger;
@@ -51,6 +52,7 @@ impl State {
         derived::check(self, &mut report);
         capacity::check(self, &mut report);
         gang::check(self, &mut report);
+        generations::check(self, &mut report);
         epochs::check(self, &mut report);
         fencing::check(self, &mut report);
         ports::check(self, &mut report);

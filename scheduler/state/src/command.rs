@@ -41,10 +41,11 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
 /// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
-/// 11 what [`SERVICES_SINCE`] does, and 12 what [`CURVES_SINCE`] does.
+/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, and 13 what [`RESIZE_SINCE`] does.
 /// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 12;
+pub const CLUSTER_VERSION: u32 = 13;
 pub use berth_types::curves::CURVES_SINCE;
+pub use berth_types::generation::RESIZE_SINCE;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
 pub use berth_types::service::SERVICES_SINCE;
 pub use berth_types::setup::SETUP_SINCE;
@@ -303,6 +304,40 @@ pub enum Command {
     RecordFigures(Vec<(JobId, Epoch, berth_types::curves::Points)>),
     /// Something about messages.
     OrderMessages(berth_types::messages::MessageOrder),
+    /// The next step of an attempt that regroups.
+    Regroup(RegroupOrder),
+}
+
+/// A leader's order about an attempt that regroups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegroupOrder {
+    /// The job.
+    pub job: JobId,
+    /// The attempt.
+    pub epoch: Epoch,
+    /// The generation that the leader has seen; 0 before the first.
+    pub generation: u32,
+    /// What to do.
+    pub step: RegroupStep,
+}
+
+/// Written to the log: the list is append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RegroupStep {
+    /// All tasks have said that they can regroup.
+    Open {
+        /// See [`Generation::survives`](berth_types::Generation::survives).
+        survives: bool,
+    },
+    /// These tasks are ready, and become members of the next generation.
+    Admit(Vec<Rank>),
+    /// All members have entered it.
+    Settle {
+        /// For how long that has kept them from training.
+        pause_ms: u64,
+    },
+    /// What was under way will not come to an end, for this reason.
+    GiveUp(String),
 }
 
 /// About services. Written to the log: the list is append-only.
@@ -434,6 +469,7 @@ impl Command {
         match self {
             Command::Bootstrap { .. } => 0,
             Command::Serve(_) => SERVICES_SINCE,
+            Command::Regroup(_) => RESIZE_SINCE,
             Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.since(),
@@ -514,6 +550,9 @@ pub struct Eviction {
     pub epoch: Epoch,
     /// Why.
     pub reason: String,
+    /// Tasks that go on, so that the attempt regroups instead. They are the first places of the job's start in the same bundle.
+    #[serde(default)]
+    pub keeps: Vec<Rank>,
 }
 
 /// A job to start in these places.

@@ -69,6 +69,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         waits_for: job.waits_for.clone(),
         parameters: (job.element).map_or_else(BTreeMap::new, |of| state.parameters_of(of)),
         service: (job.service.as_ref()).map(|own| Box::new(services::view(state, own))),
+        lent_milligpu: job.lent_milligpu(),
         replica_of: job.replica.as_ref().map(|of| of.service),
         figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
         expected: None,
@@ -158,6 +159,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         replica_of: job.replica.as_ref().map(|of| of.service),
         figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
         expected: None,
+        lent_milligpu: 0,
     }
 }
 

@@ -29,6 +29,7 @@ The protocol is in docs/reference/task-socket.md; this package has no dependenci
 
 from typing import TYPE_CHECKING
 
+from . import imports
 from .checkpoint import CheckpointFile, Saved
 from .client import Client
 from .command import BerthError
@@ -36,6 +37,7 @@ from .job import Job, JobError, Workflow
 from .task import Task, init
 
 if TYPE_CHECKING:
+    from .elastic import Gang
     from .executor import Executor
     from .results import Future
 
@@ -45,6 +47,7 @@ __all__ = [
     "Client",
     "Executor",
     "Future",
+    "Gang",
     "Job",
     "JobError",
     "Saved",
@@ -54,9 +57,15 @@ __all__ = [
 ]
 __version__ = "0.1.0"
 
+imports.listen()
+
 
 def __getattr__(name: str) -> object:
-    """The executor is loaded on demand, since every rank of a training imports this package."""
+    """The executor is loaded on demand, since every rank of a training imports this package; `Gang` needs PyTorch."""
+    if name == "Gang":
+        from .elastic import Gang
+
+        return Gang
     if name not in ("Executor", "Future"):
         raise AttributeError(f"module 'berth' has no attribute {name!r}")
     from . import executor, results

@@ -20,6 +20,9 @@ Message = dict[str, Any]
 # A checkpoint report is known by its step and shard; a report without shards has shard -1.
 ReportKey = tuple[int, int]
 
+#: Keys of reports that are no checkpoints, and stand until they are replaced.
+MEMBERSHIP, IMPORTS, NEW_RANK = (-2, -1), (-3, -1), (-4, -1)
+
 #: Longest line that either side accepts.
 MAX_LINE_BYTES = 1 << 20
 #: Progress messages are at least this far apart; the newest one wins.
@@ -182,7 +185,8 @@ class Channel:
             if report is not None:
                 _send(connection, report)
             with self._changed:
-                self._unsent = [other for other in self._unsent if other != key]
+                if self._reports.get(key, report) is report:
+                    self._unsent = [other for other in self._unsent if other != key]
                 self._changed.notify_all()
         with self._changed:
             message = self._progress

@@ -119,7 +119,10 @@ def _take_sigterm(handler: Any) -> None:
 
 def _is_asked_by_agent(pid: int) -> bool:
     """It signals the processes of the task's group that handle SIGTERM. A second time would begin their saving anew."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, ValueError):
+        name = Path(f"/proc/{pid}/comm").read_text()
+        # A copy of a standby runs in its place.
+        pid = int(name.removeprefix("berth:")) if name.startswith("berth:") else pid
         caught = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
         return os.getpgid(pid) == os.getpgrp() and bool(int(caught, 16) >> (signal.SIGTERM - 1) & 1)
     return False

@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-from .channel import Channel, Message, ReportKey
+from .channel import IMPORTS, MEMBERSHIP, Channel, Message, ReportKey
 from .checkpoint import Saved
 from .figures import MOST_FIGURES, Points
 from .resume import Resumption
@@ -100,6 +100,8 @@ class Relay:
             self._on_figures(int(self._hellos[connection].get("rank", 0)), message["points"])
         elif message["type"] == "checkpoint":
             self._report(message, None)
+        elif message["type"] in ("imports", "membership"):
+            self._channel.report(IMPORTS if message["type"] == "imports" else MEMBERSHIP, message)
 
     def _on_progress(self, message: Message) -> None:
         step = int(message["step"])
@@ -149,7 +151,7 @@ class Relay:
         if kind == "welcome":
             return
         with self._lock:
-            if kind in ("checkpoint_interval", "checkpoint_request", "stop"):
+            if kind in ("checkpoint_interval", "checkpoint_request", "stop", "generation"):
                 self._standing[kind] = (message, time.monotonic())
             for key in [key for key in self._reports if kind == "ack" and key[0] == message.get("step")]:
                 self._channel.settle(key)

@@ -12,9 +12,10 @@ import time
 import traceback
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import SupportsFloat
+from typing import Callable, SupportsFloat
 
-from .channel import Channel, Message, ReportKey
+from . import compression, imports
+from .channel import IMPORTS, Channel, Message, ReportKey
 from .checkpoint import Saved, Writer, write
 from .figures import Figures
 from .pace import Pace
@@ -29,6 +30,8 @@ INTERVAL_SECONDS = 1800.0
 CLOSE_SECONDS = 2.0
 #: Longest that saving a checkpoint may take before the job may count as hung.
 SAVE_SECONDS = 3600.0
+#: How often it is looked at how much of a step is network.
+NETWORK_SECONDS = 30.0
 
 
 class Task:
@@ -68,6 +71,10 @@ class Task:
         self._shares: list[tuple[int, list[int]]] = []
         self._balances = False
         self._batch: Message | None = None
+        # When the network's share was looked at, and at which step.
+        self._looked: tuple[float, int] | None = None
+        self._generation: Message | None = None
+        self._on_generation: Callable[[], None] | None = None
         socket_path = environ.get("BERTH_SOCKET", "")
         self._channel: Channel | None = None
         if socket_path:
@@ -165,7 +172,27 @@ class Task:
         # One loss is kept. If this rank has none, masters take it from the progress of another.
         if self.rank == 0:
             figures["loss"] = loss
+            figures["ddp_network_share"] = self._look_around(int(step))
         self._channel.progress(message, self._figures.points(max(0, int(step)), figures))
+
+    def _look_around(self, step: int) -> float | None:
+        """Tells the program's imports after its first step, and now and then returns the network's share of a step."""
+        now = time.monotonic()
+        if self._looked is None:
+            self._looked = (now, step)
+            compression.complain_if_unused()
+            if message := imports.message():
+                self._declare(IMPORTS, message)
+        then, first = self._looked
+        if now - then < NETWORK_SECONDS or step <= first:
+            return None
+        self._looked = (now, step)
+        return compression.network_share((now - then) * 1000 / (step - first))
+
+    def _declare(self, key: ReportKey, message: Message) -> None:
+        """Says something now, and again to each new agent."""
+        if self._channel is not None:
+            self._channel.report(key, message)
 
     def describe_batch(
         self,
@@ -324,6 +351,10 @@ class Task:
                 self._interval = interval_ms / 1000
         elif kind == "shares":
             self._on_shares(message)
+        elif kind == "generation":
+            self._generation = message
+            if self._on_generation is not None:
+                self._on_generation()
         elif kind == "show_stacks":
             _show_stacks()
         elif kind == "stop":

@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Callable
 
-from . import trainers
+from . import compression, trainers
 
 
 class After(MetaPathFinder):
@@ -23,6 +23,20 @@ class After(MetaPathFinder):
     def __init__(self, name: str, then: Callable[[ModuleType], None]) -> None:
         self._name = name
         self._then = then
+
+    def install(self) -> None:
+        """At once if a standby has imported the module."""
+        if self._name in sys.modules:
+            self.call(sys.modules[self._name])
+        else:
+            sys.meta_path.insert(0, self)
+
+    def call(self, module: ModuleType) -> None:
+        """Does it now."""
+        try:
+            self._then(module)
+        except (AttributeError, LookupError) as error:
+            print(f"berth: this version of {self._name} reports nothing: {error!r}", file=sys.stderr)
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -39,10 +53,7 @@ class After(MetaPathFinder):
 
         def exec_module(module: ModuleType) -> None:
             run(module)
-            try:
-                self._then(module)
-            except (AttributeError, LookupError) as error:
-                print(f"berth: this version of {fullname} reports nothing: {error!r}", file=sys.stderr)
+            self.call(module)
 
         loader.exec_module = exec_module
         return spec
@@ -52,14 +63,18 @@ def install(environ: os._Environ[str] = os.environ) -> None:
     """Waits for a framework to be imported."""
     if not environ.get("BERTH_SOCKET"):
         return
+    After("torch.nn.parallel.distributed", compression.hook).install()
+    if environ.get("BERTH_PROGRESS") != "auto":
+        return
     if "BERTH_LAUNCHER_GRACE" in environ:
         from . import launching
 
         launching.install(environ)
-    sys.meta_path[:0] = [
+    for hook in (
         After("torch.optim.optimizer", trainers.hook_torch),
         After("transformers.trainer", trainers.hook_transformers),
         After("lightning.pytorch.trainer.trainer", trainers.hook_lightning),
         After("pytorch_lightning.trainer.trainer", trainers.hook_lightning),
         After("accelerate.accelerator", trainers.hook_accelerate),
-    ]
+    ):
+        hook.install()

@@ -1,9 +1,11 @@
-"""Python runs this at its start in tasks with BERTH_PROGRESS=auto: their training reports its steps without a line of code."""
+"""Python runs this at its start in tasks that have a standby or Berth's hooks: a training gets both without a line of code."""
 
 import os
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
+
+import berth_hooks
 
 
 def run_hidden() -> None:
@@ -14,17 +16,17 @@ def run_hidden() -> None:
         spec.loader.exec_module(module_from_spec(spec))
 
 
-def watch() -> None:
-    """Progress is a help: without it the training runs on."""
-    # Behind a package that the environment has itself.
-    sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+def hand_over() -> None:
+    """Does not return if a copy of the job's standby runs the program."""
     try:
-        from berth import watch
+        import berth_proxy
 
-        watch.install()
-    except Exception as error:  # noqa: BLE001 - whatever it is, the program must start
-        print(f"berth: no progress is reported: {error}", file=sys.stderr)
+        berth_proxy.hand_over(os.environ["BERTH_STANDBY"])
+    except (OSError, ImportError, SyntaxError) as error:
+        print(f"berth: this is a cold start: {error}", file=sys.stderr)
 
 
 run_hidden()
-watch()
+if os.environ.get("BERTH_STANDBY"):
+    hand_over()
+berth_hooks.install()

@@ -277,7 +277,7 @@ fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None,
+        beside: None, generation: None,
     }));
     job
 }

@@ -58,6 +58,8 @@ pub struct JobCounts {
     pub spawned: u64,
     /// Attempts beyond each job's first.
     pub restarts: u64,
+    /// Generations beyond each attempt's first.
+    pub regroups: u64,
 }
 
 /// One seed's run.

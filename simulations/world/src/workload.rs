@@ -58,6 +58,10 @@ pub(crate) struct Behaviour {
     pub(crate) damaged_per_mille: u32,
     /// How much longer the last rank works, but for its copy.
     pub(crate) late_ms: u64,
+    /// It tells what it has imported.
+    pub(crate) has_imports: bool,
+    /// If it can regroup: whether it survives the loss of a member.
+    pub(crate) regroups: Option<bool>,
 }
 
 /// A job to submit, and what must become of it.
@@ -190,6 +194,8 @@ fn large_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob {
         progress_ms: Some(500),
         damaged_per_mille: 0,
         late_ms: 0,
+        has_imports: false,
+        regroups: None,
     };
     PlannedJob {
         spec: Arc::new(spec),
@@ -355,6 +361,8 @@ fn draw_behaviour(dice: &mut Dice) -> Behaviour {
         progress_ms: often(dice),
         damaged_per_mille: if dice.chance(200) { 300 } else { 0 },
         late_ms: 0,
+        has_imports: false,
+        regroups: None,
     }
 }
 

@@ -370,6 +370,12 @@ pub static RESTART: &[Key] = &[
         "An attempt that reports steps and then makes none for so long has failed",
     ),
     key(
+        "standby",
+        Kind::Flag,
+        "true",
+        "Have the libraries of a Python program imported before its next attempt starts",
+    ),
+    key(
         "cure_slow",
         Kind::Flag,
         "true",
@@ -610,6 +616,18 @@ pub static JOB: &[Key] = &[
         Kind::Flag,
         "as the queue says",
         "While others wait, let another job of yours run on the same GPUs if both were measured to leave them mostly idle",
+    ),
+    key(
+        "borrow",
+        Kind::Flag,
+        "once it has saved, or can regroup",
+        "With a range of workers: grow into idle GPUs, and give them back when others wait",
+    ),
+    key(
+        "gradient_compression",
+        Kind::Choice(&["fp16", "bf16", "powersgd"]),
+        "none",
+        "PyTorch's hook for DistributedDataParallel that sends less, and changes the arithmetic",
     ),
     key(
         "notify",

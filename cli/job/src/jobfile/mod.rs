@@ -147,6 +147,9 @@ pub(crate) fn read_keys(
         start_now: table.flag("start_now", faults).unwrap_or(false),
         labels: table.map("labels", faults).unwrap_or_default().into(),
         speculation: table.flag("speculation", faults),
+        borrow: table.flag("borrow", faults),
+        gradient_compression: (table.text("gradient_compression", faults))
+            .and_then(|name| berth_types::Compression::named(&name)),
         share_gpus: table.flag("share_gpus", faults),
         starts: order::read_starts(&table, submitter, faults),
         ends_with: table.text("ends_with", faults),
@@ -332,6 +335,7 @@ fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
             _ => LostNodeRule::Restart,
         },
         hang_timeout_ms: table.duration_ms("hang_timeout", faults),
+        standby: table.flag("standby", faults),
         cure_slow: table.flag("cure_slow", faults),
         after_time_limit: table.flag("after_time_limit", faults),
     }

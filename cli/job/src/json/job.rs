@@ -123,6 +123,13 @@ fn attempt_value(job: &JobView, a: &Attempt) -> Value {
         "master_port": a.master_port,
         "usage": usage_value(a.usage.as_deref()),
         "beside": a.beside.map(|job| job.to_string()),
+        "lent_gpus": job.lent_milligpu as f64 / 1000.0,
+        "generation": a.generation.as_ref().map(|own| json!({
+            "number": own.number,
+            "members": own.members.iter().map(|rank| rank.0).collect::<Vec<_>>(),
+            "joining": own.joining.iter().map(|rank| rank.0).collect::<Vec<_>>(),
+            "trains": !own.is_forming && own.loss.is_none(),
+        })),
         "tasks": a.tasks.iter().map(|t| task_value(job, t)).collect::<Vec<_>>(),
     })
 }

@@ -117,7 +117,10 @@ async fn tell_what_is_left_out(
     }
     if is_plain(filter) && !filter.finished && std::io::stdout().is_terminal() {
         let counts = client.status().await?.jobs;
-        let finished: u64 = JobState::OVER.iter().filter_map(|state| counts.get(state)).sum();
+        let finished: u64 = JobState::OVER
+            .iter()
+            .filter_map(|state| counts.get(state))
+            .sum();
         match finished {
             0 => {}
             1 => note("1 finished job is left out: add --all"),
@@ -192,7 +195,6 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
         in_turn: context.screen.for_people(),
     })
 }
-
 
 /// Jobs that are placed, then those that wait in the order of their turn, then finished ones if they are wanted. A page after the
 /// first has none that are placed.

@@ -77,6 +77,12 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     if launch.rules.allocation {
         set("BERTH_ALLOCATION", launch.world_size.to_string());
     }
+    if launch.joins {
+        set("BERTH_JOINS", "1".to_owned());
+    }
+    if let Some(compression) = launch.gradient_compression {
+        set("BERTH_GRADIENT_COMPRESSION", compression.name().to_owned());
+    }
     set("BERTH_JOB_ID", launch.key.job.to_string());
     set("BERTH_JOB_NAME", launch.job_name.clone());
     set("BERTH_USER", launch.user.clone());

@@ -58,7 +58,7 @@ impl<'v> Round<'v, '_> {
                 && (self.is_free)(job)
         };
         for job in state.active_jobs().filter(|job| is_open(job)) {
-            let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+            let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
             let gpus = tasks.flat_map(|task| {
                 let node = state.nodes.get(&task.placement.node);
                 (task.placement.gpus.iter())

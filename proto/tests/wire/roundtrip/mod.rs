@@ -1,5 +1,6 @@
 //! Everything that goes onto the wire comes back the same.
 
+mod agents;
 mod policy;
 mod service;
 mod setup;
@@ -122,6 +123,7 @@ fn spec() -> JobSpec {
             hang_timeout_ms: Some(1_000),
             cure_slow: Some(false),
             after_time_limit: Some(true),
+            standby: Some(false),
         },
         time_limit_ms: 1,
         expected_ms: 2,
@@ -164,6 +166,8 @@ fn spec() -> JobSpec {
         },
         share_gpus: Some(false),
         notify: None,
+        borrow: Some(true),
+        gradient_compression: Some(berth_types::Compression::PowerSgd),
     }
 }
 
@@ -234,6 +238,7 @@ fn attempt(phase: AttemptPhase) -> Attempt {
         ports: vec![1, 65_535],
         usage: Some(Box::new(usage::measured())),
         beside: Some(JobId(9)),
+        generation: Some(agents::generation()),
     }
 }
 
@@ -285,6 +290,7 @@ fn job(state: JobState) -> JobView {
         replica_of: Some(JobId(3)),
         figures: [("loss".to_owned(), berth_types::curves::Figure::new(0.5))].into(),
         expected: None,
+        lent_milligpu: 2_000,
     }
 }
 
@@ -367,6 +373,7 @@ fn attempts_in_every_phase_and_with_every_end() {
             usage: Some(Box::new(usage::measured())),
             beside: Some(JobId(9)),
             gpus: Vec::new(),
+            workers: 3,
         });
     }
 }
@@ -573,6 +580,8 @@ fn launch(key: TaskKey) -> LaunchTask {
         }),
         usable_millicpu: 0,
         queue: String::new(),
+        gradient_compression: Some(berth_types::Compression::PowerSgd),
+        joins: true,
     }
 }
 
@@ -583,69 +592,6 @@ fn holder() -> CheckpointHolder {
         node: "n1".into(),
         address: "127.0.0.1:7601".into(),
     }
-}
-
-#[test]
-fn directives() {
-    let key = TaskKey {
-        job: JobId(1),
-        epoch: Epoch(2),
-        rank: Rank(3),
-    };
-    survives::<v1::Directive, _>(&Directive {
-        cluster_id: 1,
-        term: 2,
-        applied: 3,
-        launch: vec![launch(key)],
-        stop: vec![Tombstone {
-            job: JobId(4),
-            through: Epoch(5),
-        }],
-        forget: vec![key],
-        checkpoints_recorded: vec![(JobId(6), Epoch(7), 8)],
-        lease_ms: 9,
-        masters: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()],
-        checks: vec![
-            HealthCheck {
-                gpu: Some(7),
-                number: 2,
-            },
-            HealthCheck {
-                gpu: None,
-                number: 1,
-            },
-        ],
-        show_stacks: vec![key],
-        shares: vec![Shares {
-            job: JobId(1),
-            epoch: Epoch(2),
-            from_step: 3,
-            parts: vec![1_250, 750],
-        }],
-        notices: vec![Notice {
-            job: JobId(7),
-            epoch: Epoch(2),
-            save_ms: 30_000,
-        }],
-        intervals: vec![CheckpointInterval {
-            job: JobId(7),
-            epoch: Epoch(2),
-            interval_ms: 754_000,
-        }],
-        copy: vec![CopyOrder {
-            job: JobId(7),
-            record: checkpoint(),
-            holders: vec![holder()],
-        }],
-        drop_copies: vec![checkpoint().key(JobId(8))],
-        stop_tasks: vec![key],
-        revoked: [("gpu-07".to_owned(), 12)].into(),
-        revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
-        signals: Vec::new(),
-        wants_usage: true,
-        check_orders: service::orders(key),
-    });
-    survives::<v1::Directive, _>(&Directive::default());
 }
 
 #[test]

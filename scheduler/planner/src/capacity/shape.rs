@@ -98,6 +98,14 @@ impl Shape<'_> {
         Within::of(self.groups)
     }
 
+    /// The same for groups that differ in their numbers of workers alone.
+    pub(crate) fn with<'b>(&self, groups: &'b [GroupSpec]) -> Shape<'b> {
+        Shape {
+            groups,
+            matches: Arc::clone(&self.matches),
+        }
+    }
+
     /// Fewest workers by group.
     pub fn least(&self) -> Vec<u32> {
         self.groups.iter().map(|group| group.min_workers).collect()

@@ -26,3 +26,14 @@ pub fn start_ms(job: &Job, view: &View) -> u64 {
     let told_ms = view.insights.get(&job.id).map_or(0, |i| i.restart_ms);
     account.map_or(0, |account| account.start_ms()).max(told_ms)
 }
+
+/// What a change in place is taken to cost a job that has had none.
+const USUAL_PAUSE_MS: u64 = 1_000;
+
+/// For how long another number of workers keeps a job from working.
+pub fn resize_ms(job: &Job, view: &View) -> u64 {
+    match job.generation() {
+        Some(own) => own.pause_ms.unwrap_or(USUAL_PAUSE_MS),
+        None => start_ms(job, view),
+    }
+}

@@ -5,6 +5,8 @@
 //! of a bundle that is proven to start the job, and the place is kept for it meanwhile. So nobody is stopped in vain, and
 //! who was stopped does not come back before the owner has had its turn.
 //!
+//! What was [lent](crate::resize::lend) is taken back first, and for any job that waits.
+//!
 //! Nobody is stopped for the sake of weights: they only say who goes first.
 
 use std::collections::BTreeMap;
@@ -14,44 +16,156 @@ use crate::capacity::{Capacity, Leeway};
 use crate::evict::price::lost_gpu_ms;
 use crate::evict::{held, is_evictable};
 use crate::place::{Placed, place};
+use crate::queues::own_milligpu;
+use crate::resize::in_place::{numbered, workers_of};
 use crate::round::{Round, StartRequest};
-use berth_state::{Job, held_milligpu};
+use berth_state::{Job, milligpu_of};
+use berth_types::TaskPlacement;
 
 /// Most borrowers considered for one start, the cheapest ones. A start that needs more of them gone waits.
 const MAX_BORROWERS: usize = 4_096;
 
+/// Tasks of a job that go together or not at all.
+type Part<'a> = (&'a Job, Vec<TaskPlacement>);
+
 impl<'a> Round<'a> {
     /// True if others may have to make room for this job, as far as is known.
     pub(crate) fn may_reclaim(&self, job: &Job, shape: ShapeId) -> bool {
-        let needs = self.view.state.next_spec(job).min_milligpu();
-        needs > 0
-            && !job.spec.start_now
-            && !self.memos[shape.0 as usize].unreclaimable
-            && self.queues.is_covered(&job.spec, needs)
+        let has_loans = self.lends && !self.view.state.resizable.is_empty();
+        let memo = &self.memos[shape.0 as usize];
+        (has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable)
     }
 
-    /// Starts a job that does not fit in the place of borrowers. False if that cannot be, or is not due to it.
+    /// True if its queue's quota covers it.
+    fn is_owed(&self, job: &Job) -> bool {
+        let needs = self.view.state.next_spec(job).min_milligpu();
+        needs > 0 && !job.spec.start_now && self.queues.is_covered(&job.spec, needs)
+    }
+
+    /// Starts a job that does not fit in the place of loans and borrowers. False if that cannot be, or is not due to it.
     pub(crate) fn reclaim(&mut self, job: &'a Job, shape: ShapeId) -> bool {
         if !self.may_reclaim(job, shape) {
             return false;
         }
-        self.promise_deferred();
-        let borrowers = self.borrowers_for(shape);
-        let leeway = self.leeway(job);
-        let (capacity, checks) = (&mut self.capacity, &mut self.checks);
-        let found = make_room(capacity, self.shapes.get(shape), &borrowers, leeway, checks);
-        let started = found.is_some_and(|(evicted, placed)| {
-            let why = format!("queue {} needs its quota", self.queues.name_of(&job.spec));
-            let request = StartRequest {
-                job: job.id,
-                workers: Some(&placed.sizes),
-                slots: Some(&placed.tasks),
-                why: &why,
-            };
-            self.try_bundle(&evicted, &[(job, request)], &why).is_ok()
-        });
-        self.memos[shape.0 as usize].unreclaimable = !started;
+        let is_owed = self.is_owed(job);
+        let mut parts = if self.limits.lends {
+            self.loans()
+        } else {
+            Vec::new()
+        };
+        let loans = parts.len();
+        if is_owed {
+            for borrower in self.borrowers_for(shape) {
+                let lent = parts[..loans]
+                    .iter()
+                    .filter(|(job, _)| job.id == borrower.id);
+                let lent: Vec<&TaskPlacement> = lent.flat_map(|(_, tasks)| tasks).collect();
+                let mut rest = held(borrower);
+                rest.retain(|task| !lent.contains(&task));
+                parts.push((borrower, rest));
+            }
+        }
+        let mut started = false;
+        if is_owed || loans > 0 {
+            self.promise_deferred();
+            let leeway = self.leeway(job);
+            let (capacity, checks) = (&mut self.capacity, &mut self.checks);
+            if let Some((gone, placed)) =
+                make_room(capacity, self.shapes.get(shape), &parts, leeway, checks)
+            {
+                let why = match gone.iter().any(|at| *at >= loans) {
+                    true => format!("queue {} needs its quota", self.queues.name_of(&job.spec)),
+                    false => loan_reason(job),
+                };
+                let gone: Vec<Part<'a>> = gone.into_iter().map(|at| parts[at].clone()).collect();
+                started = self.start_instead_of(job, Some(&placed), &gone, &why);
+            }
+        }
+        let memo = &mut self.memos[shape.0 as usize];
+        memo.loans_are_no_help = !started;
+        memo.unreclaimable = !started && (is_owed || memo.unreclaimable);
         started
+    }
+
+    /// Starts a job for which its queue's limit lacks so much, in the place of that queue's loans.
+    pub(crate) fn reclaim_within_limit(&mut self, job: &'a Job, lacks: u64) -> bool {
+        if !self.limits.lends || self.queues.lent(&job.spec) < lacks {
+            return false;
+        }
+        self.promise_deferred();
+        let mut parts = self.loans();
+        parts.retain(|(other, _)| {
+            self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
+        });
+        let mut freed = 0;
+        let enough = parts.iter().position(|(_, tasks)| {
+            freed += milligpu_of(tasks);
+            freed >= lacks
+        });
+        let why = loan_reason(job);
+        enough.is_some_and(|last| {
+            self.start_instead_of(job, None, &parts[..=last], &why)
+                || self.start_instead_of(job, None, &parts, &why)
+        })
+    }
+
+    /// Jobs that lose no more than their loans go on with the rest.
+    fn start_instead_of(
+        &mut self,
+        job: &'a Job,
+        placed: Option<&Placed>,
+        gone: &[Part<'a>],
+        why: &str,
+    ) -> bool {
+        let mut left: Vec<Part<'a>> = Vec::new();
+        for (other, tasks) in gone {
+            let at = left.iter().position(|(known, _)| known.id == other.id);
+            let at = at.unwrap_or_else(|| {
+                left.push((other, workers_of(other)));
+                left.len() - 1
+            });
+            left[at].1.retain(|task| !tasks.contains(task));
+        }
+        let evicted: Vec<&Job> = left.iter().map(|(job, _)| *job).collect();
+        left.retain(|(job, tasks)| {
+            job.lent_milligpu() > 0
+                && tasks
+                    .first()
+                    .is_some_and(|first| workers_of(job).first() == Some(first))
+        });
+        let left: Vec<_> = (left.into_iter())
+            .map(|(job, tasks)| {
+                (
+                    job,
+                    [u32::try_from(tasks.len()).unwrap_or(u32::MAX)],
+                    numbered(tasks),
+                )
+            })
+            .collect();
+        let least = [job.spec.min_workers()];
+        let mut requests: Vec<_> = (left.iter())
+            .map(|(job, workers, slots)| {
+                (
+                    *job,
+                    StartRequest {
+                        job: job.id,
+                        workers: Some(workers),
+                        slots: Some(slots),
+                        why,
+                    },
+                )
+            })
+            .collect();
+        let request = StartRequest {
+            job: job.id,
+            workers: placed
+                .map(|placed| &placed.sizes[..])
+                .or(job.only_gang().map(|_| &least[..])),
+            slots: placed.map(|placed| &placed.tasks[..]),
+            why,
+        };
+        requests.push((job, request));
+        self.try_bundle(&evicted, &requests, why).is_ok()
     }
 
     /// Jobs that may be stopped for one of this shape, the cheapest first, each as long as its queue still borrows without
@@ -74,7 +188,7 @@ impl<'a> Round<'a> {
                 .entry(queue)
                 .or_insert_with(|| self.queues.borrowed(&job.spec));
             if *left > 0 {
-                *left = left.saturating_sub(held_milligpu(job));
+                *left = left.saturating_sub(own_milligpu(job));
                 chosen.push(*job);
             }
         }
@@ -86,7 +200,7 @@ impl<'a> Round<'a> {
         let active = state.active.iter().filter_map(|id| state.jobs.get(id));
         let mut borrowers: Vec<&Job> = active
             .map(|job| &**job)
-            .filter(|job| self.queues.borrowed(&job.spec) > 0 && held_milligpu(job) > 0)
+            .filter(|job| self.queues.borrowed(&job.spec) > 0 && own_milligpu(job) > 0)
             .filter(|job| is_evictable(state, job))
             .collect();
         borrowers.sort_by_cached_key(|job| (lost_gpu_ms(job, self.view), job.id));
@@ -94,23 +208,28 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Who has to go for a shape to fit, and where it fits then: the first of these jobs, and of them only those that are in the
+fn loan_reason(job: &Job) -> String {
+    format!("lent GPUs go back for job {}", job.id)
+}
+
+/// Which parts have to go for a shape to fit, and where it fits then: the first of them, and of those only what is in the
 /// way. Leaves the capacity as it was.
-fn make_room<'j>(
+fn make_room(
     capacity: &mut Capacity<'_>,
     shape: &Shape<'_>,
-    jobs: &[&'j Job],
+    parts: &[Part<'_>],
     leeway: Leeway,
     checks: &mut u64,
-) -> Option<(Vec<&'j Job>, Placed)> {
-    let places: Vec<_> = jobs.iter().map(|job| held(job)).collect();
+) -> Option<(Vec<usize>, Placed)> {
+    let (jobs, places): (Vec<&Job>, Vec<&[TaskPlacement]>) =
+        parts.iter().map(|(job, tasks)| (*job, &tasks[..])).unzip();
     let mut gone = 0;
     let mut vacate = |capacity: &mut Capacity<'_>, wanted: usize| {
         for at in gone.min(wanted)..gone.max(wanted) {
             let groups = &jobs[at].spec.groups;
             match wanted > gone {
-                true => capacity.give(groups, &places[at]),
-                false => capacity.take(groups, &places[at], Leeway::ALL),
+                true => capacity.give(groups, places[at]),
+                false => capacity.take(groups, places[at], Leeway::ALL),
             }
         }
         gone = wanted;
@@ -141,16 +260,16 @@ fn make_room<'j>(
     let mut evicted = Vec::new();
     for at in (0..fits).rev() {
         let groups = &jobs[at].spec.groups;
-        capacity.take(groups, &places[at], Leeway::ALL);
-        if !capacity.is_sound(groups, &places[at]) {
-            capacity.give(groups, &places[at]);
+        capacity.take(groups, places[at], Leeway::ALL);
+        if !capacity.is_sound(groups, places[at]) {
+            capacity.give(groups, places[at]);
             evicted.push(at);
         }
     }
     capacity.give(shape.groups, &placed.tasks);
     for &at in &evicted {
-        capacity.take(&jobs[at].spec.groups, &places[at], Leeway::ALL);
+        capacity.take(&jobs[at].spec.groups, places[at], Leeway::ALL);
     }
     evicted.reverse();
-    Some((evicted.into_iter().map(|at| jobs[at]).collect(), placed))
+    Some((evicted, placed))
 }

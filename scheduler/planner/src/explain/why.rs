@@ -36,7 +36,7 @@ pub struct WhyParts {
 pub fn why(state: &State, job: &Job, told: Option<&WaitReason>, now_ms: u64) -> WhyParts {
     match (job.state(), &job.attempt) {
         (JobState::Fencing, _) => fencing(state, job, now_ms),
-        (job_state, Some(attempt)) => placed(state, job_state, attempt),
+        (job_state, Some(attempt)) => placed(state, job, job_state, attempt),
         (_, None) => Pending {
             state,
             now_ms,
@@ -47,8 +47,8 @@ pub fn why(state: &State, job: &Job, told: Option<&WaitReason>, now_ms: u64) -> 
     }
 }
 
-fn placed(state: &State, job_state: JobState, attempt: &Attempt) -> WhyParts {
-    let mut nodes: Vec<&str> = (attempt.tasks.iter())
+fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> WhyParts {
+    let mut nodes: Vec<&str> = (attempt.workers())
         .filter_map(|task| state.nodes.get(&task.placement.node))
         .map(|node| node.spec.name.as_str())
         .collect();
@@ -61,6 +61,12 @@ fn placed(state: &State, job_state: JobState, attempt: &Attempt) -> WhyParts {
     let mut text = format!("{does} {}", reason::names(nodes.into_iter()));
     if !attempt.placed_because.is_empty() {
         text = format!("{text}; {}", attempt.placed_because);
+    }
+    if job.lent_milligpu() > 0 {
+        text = format!(
+            "{text}; {} of its GPUs are on loan",
+            reason::milli(job.lent_milligpu())
+        );
     }
     WhyParts {
         reason: "None".to_owned(),

@@ -40,6 +40,8 @@ pub struct Reported {
 /// What is known of one.
 #[derive(Debug, Default)]
 struct Known {
+    /// The generation of the attempt in `epoch`.
+    generation: u32,
     /// The attempt that was heard of last.
     epoch: Epoch,
     place: Option<Place>,
@@ -90,7 +92,11 @@ impl Reported {
 
     /// A rank of a job's current attempt said how far it is.
     pub fn hear(&mut self, now_ms: u64, state: &State, job: &Job, rank: Rank, said: &TaskProgress) {
-        let Some(attempt) = job.attempt.as_deref().filter(|_| rank == Rank(0)) else {
+        let Some(attempt) = job
+            .attempt
+            .as_deref()
+            .filter(|attempt| attempt.member(rank) == Some(0))
+        else {
             return;
         };
         if said.samples == 0 && said.batch.is_none() {
@@ -102,6 +108,9 @@ impl Reported {
             if attempt.started_ms >= self.since_ms {
                 known.start_ms = Some(now_ms.saturating_sub(attempt.started_ms));
             }
+        }
+        if known.generation != attempt.training().0 {
+            known.begin(attempt, Place::of(attempt, state));
         }
         let Some((gpu_model, observation)) = known.hear(now_ms, said) else {
             return;
@@ -149,7 +158,8 @@ impl Place {
     fn of(attempt: &Attempt, state: &State) -> Option<Self> {
         let mut nodes = Vec::new();
         let mut gpu_model: Option<&str> = None;
-        for task in &attempt.tasks {
+        let (_, workers) = attempt.training();
+        for task in attempt.workers().take(workers) {
             let [share] = task.placement.gpus.as_slice() else {
                 return None;
             };
@@ -165,14 +175,14 @@ impl Place {
         Some(Self {
             gpu_model: gpu_model?.into(),
             nodes: u32::try_from(nodes.len()).ok()?,
-            workers: u32::try_from(attempt.tasks.len()).ok()?,
+            workers: u32::try_from(workers).ok()?,
         })
     }
 }
 
 impl Known {
     fn begin(&mut self, attempt: &Attempt, place: Option<Place>) {
-        self.epoch = attempt.epoch;
+        (self.epoch, self.generation) = (attempt.epoch, attempt.training().0);
         self.place = place;
         (self.mark, self.is_warm) = (None, false);
     }

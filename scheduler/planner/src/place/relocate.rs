@@ -16,7 +16,7 @@ pub fn relocate(state: &State, job: &Job, away: &[NodeId], why: &str) -> Option<
     }
     let attempt = job.attempt.as_ref()?;
     let mut sizes = vec![0; job.spec.groups.len()];
-    for task in &attempt.tasks {
+    for task in attempt.workers() {
         *sizes.get_mut(usize::from(task.placement.group))? += 1;
     }
     let held: Vec<TaskPlacement> = held(job);
@@ -30,6 +30,7 @@ pub fn relocate(state: &State, job: &Job, away: &[NodeId], why: &str) -> Option<
         job: job.id,
         epoch: attempt.epoch,
         reason: why.to_owned(),
+        keeps: Vec::new(),
     };
     let start = Start {
         job: job.id,

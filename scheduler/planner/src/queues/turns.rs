@@ -189,7 +189,11 @@ impl<'a> Round<'a> {
         };
         let needs = self.view.state.next_spec(job).min_milligpu();
         if needs > self.queues.headroom(&job.spec) {
-            return true;
+            return needs
+                > self
+                    .queues
+                    .headroom(&job.spec)
+                    .saturating_add(self.queues.lent(&job.spec));
         }
         let shape = self.shape_of(job);
         if self.may_reclaim(job, shape) {

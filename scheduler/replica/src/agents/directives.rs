@@ -18,6 +18,7 @@ use crate::Effect;
 use crate::launch;
 use crate::launch::Launcher;
 use crate::leader::Leader;
+use berth_state::command::RESIZE_SINCE;
 use berth_state::{Job, Node, State};
 
 impl Leader<'_> {
@@ -29,6 +30,8 @@ impl Leader<'_> {
             notices: &mut agents.notices,
             intervals: &mut agents.intervals,
             progress: &agents.progress,
+            generations: &agents.generations,
+            standbys: &mut agents.standbys,
             gateways: &mut self.services.gateways,
             now_ms: now,
             steady_ms: self.clock.steady_ms,
@@ -80,6 +83,7 @@ impl Leader<'_> {
                 applied,
                 lease_ms,
                 wants_usage: true,
+                knows_resizing: self.state.cluster_version >= RESIZE_SINCE,
                 masters,
                 revoked,
                 revoked_people,
@@ -108,6 +112,9 @@ fn says_nothing(directive: &Directive) -> bool {
         && directive.copy.is_empty()
         && directive.drop_copies.is_empty()
         && directive.stop_tasks.is_empty()
+        && directive.generations.is_empty()
+        && directive.standbys.is_empty()
+        && directive.drop_standbys.is_empty()
 }
 
 /// When tasks are to save and to stop, from the leader's memory.
@@ -115,6 +122,8 @@ struct Advice<'a> {
     notices: &'a mut Notices,
     intervals: &'a mut Intervals,
     progress: &'a BTreeMap<JobId, (Epoch, Progress)>,
+    generations: &'a super::generations::Generations,
+    standbys: &'a mut super::standbys::Standbys,
     gateways: &'a mut crate::services::Gateways,
     now_ms: u64,
     steady_ms: u64,
@@ -150,11 +159,15 @@ fn never_started(
     let stopping = launch::attempts_on(state, record).filter(|(job, attempt)| {
         let is_launched = session.launched.contains(&(job.id, attempt.epoch));
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        is_stopping && job.tally.assigned > 0 && !is_launched
+        job.tally.assigned > 0 && (attempt.generation.is_some() || (is_stopping && !is_launched))
     });
     let stopping = stopping.flat_map(|(job, attempt)| {
         let tasks = state.tasks_on(job, node);
-        let assigned = tasks.filter(|task| task.phase == TaskPhase::Assigned);
+        let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
+        let goes =
+            move |rank| is_stopping || job.generation().is_some_and(|own| own.is_rid_of(rank));
+        let assigned = tasks
+            .filter(move |task| task.phase == TaskPhase::Assigned && goes(task.placement.rank));
         assigned.map(move |task| (job, attempt, task))
     });
     let copies = speculation::copies_on(state, record)
@@ -203,12 +216,20 @@ fn refresh(
     };
     let may_launch = may_launch(state, record, session);
     let mut added = speculation::refresh(launcher, record, session, may_launch);
+    added |= advice
+        .standbys
+        .refresh(launcher, record, session, advice.now_ms);
     for (job, attempt) in launch::attempts_on(state, record) {
         // Only the copy of a task may be here, which is told by itself.
         if state.tasks_on(job, node).next().is_none() {
             continue;
         }
+        let now_ms = advice.now_ms.max(state.time_ms);
+        added |= advice
+            .generations
+            .refresh(state, record, job, session, now_ms);
         added |= match attempt.phase {
+            AttemptPhase::Stopping(_) if advice.standbys.holds_back(job) => false,
             AttemptPhase::Stopping(_) if advice.gateways.keeps(job, advice.steady_ms) => false,
             AttemptPhase::Stopping(_) => stop(job, attempt, session, advice),
             AttemptPhase::Starting | AttemptPhase::Running => {
@@ -242,7 +263,7 @@ fn stop(job: &Job, attempt: &Attempt, session: &mut Session, advice: &mut Advice
 }
 
 /// Has the tasks of an attempt started that have not been seen to run. All of them are known when it begins, so once is
-/// enough.
+/// enough, unless it regroups.
 fn start(
     launcher: &mut Launcher<'_>,
     node: &Node,
@@ -251,7 +272,8 @@ fn start(
 ) -> bool {
     let state = launcher.state();
     let key = (job.id, attempt.epoch);
-    if !session.launched.insert(key) || job.tally.assigned == 0 {
+    let own = job.generation();
+    if !(session.launched.insert(key) || own.is_some()) || job.tally.assigned == 0 {
         return false;
     }
     let before = session.out.launch.len();
@@ -263,7 +285,8 @@ fn start(
             rank: task.placement.rank,
         };
         // An agent that cannot stop one task by itself is told to stop the attempt, once that stops.
-        if speculation::is_superseded(state, key) || session.known.contains(&key) {
+        let is_let_go = own.is_some_and(|own| own.is_rid_of(key.rank));
+        if speculation::is_superseded(state, key) || is_let_go || session.known.contains(&key) {
             continue;
         }
         if session.known.len() >= session.most_tasks as usize {
@@ -273,6 +296,10 @@ fn start(
         session.known.insert(key);
         let launch = launcher.task(job, attempt, task);
         session.out.launch.push(launch);
+        // What the attempt's other tasks here were told, this one was not.
+        if own.is_some() {
+            session.intervals.remove(&(job.id, attempt.epoch));
+        }
     }
     session.out.launch.len() > before
 }

@@ -129,6 +129,10 @@ pub(super) fn is_evicted(attempt: &Attempt) -> bool {
     )
 }
 
+pub(super) fn is_evicted_job(job: &Job) -> bool {
+    job.attempt.as_deref().is_some_and(is_evicted)
+}
+
 /// True if the log has a word of this attempt on its work. One that says nothing would not hear a request either.
 fn has_spoken(job: &Job, attempt: &Attempt) -> bool {
     let saved = job.checkpoints.first();
@@ -145,7 +149,7 @@ pub(crate) fn saves_first(job: &Job) -> bool {
 
 fn has_lost_tasks(attempt: &Attempt) -> bool {
     let is_over = |phase| matches!(phase, TaskPhase::Ended { .. });
-    attempt.tasks.iter().any(|task| is_over(task.phase))
+    attempt.workers().any(|task| is_over(task.phase))
 }
 
 /// A gang that has lost a task cannot save any more, and a checkpoint must not cost more than what it saves.

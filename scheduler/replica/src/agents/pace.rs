@@ -53,6 +53,7 @@ pub(super) struct Paces {
 /// The pace of one attempt.
 struct Pace {
     epoch: Epoch,
+    generation: u32,
     gang: Gang,
     beat: Beat,
     /// Each rank's newest step, and how long that took.
@@ -77,13 +78,17 @@ type Note = (PaceNote, String);
 impl Paces {
     /// A rank of a job's current attempt said how far it is.
     pub(super) fn hear(&mut self, now_ms: u64, job: &Job, key: TaskKey, said: &TaskProgress) {
-        let ranks = job.attempt.as_ref().map_or(0, |a| a.tasks.len());
-        let rank = usize::try_from(key.rank.0).unwrap_or(usize::MAX);
-        if rank >= ranks {
+        let Some((attempt, rank)) = job
+            .attempt
+            .as_ref()
+            .and_then(|a| Some((a, a.member(key.rank)?)))
+        else {
             return;
-        }
+        };
+        let (generation, ranks) = attempt.training();
         let new = || Pace {
             epoch: key.epoch,
+            generation,
             gang: Gang::new(ranks, Thresholds::default()),
             beat: Beat::expecting(job.progress.as_ref().and_then(|p| p.step_us)),
             steps: BTreeMap::new(),
@@ -95,7 +100,7 @@ impl Paces {
             booked_ms: now_ms,
         };
         let pace = self.attempts.entry(key.job).or_insert_with(new);
-        if pace.epoch != key.epoch {
+        if (pace.epoch, pace.generation) != (key.epoch, generation) {
             *pace = new();
         }
         pace.beat.hear(now_ms, key.rank, said);
@@ -141,7 +146,11 @@ impl Leader<'_> {
             rank: rank.0,
             step: *step,
             step_us: *step_us,
-            slow: (slow.get(&(rank.0 as usize))).map_or_else(String::new, ToString::to_string),
+            slow: (job
+                .attempt
+                .as_ref()
+                .and_then(|attempt| slow.get(&attempt.member(*rank)?)))
+            .map_or_else(String::new, ToString::to_string),
         };
         pace.steps.iter().map(one).collect()
     }
@@ -151,9 +160,9 @@ impl Leader<'_> {
         let (state, now_ms) = (self.state, self.now_ms);
         let mut paces = std::mem::take(&mut self.agents.paces);
         paces.care.retain(|id, _| state.jobs.contains_key(id));
-        paces
-            .attempts
-            .retain(|id, pace| is_current(state, *id, pace.epoch));
+        paces.attempts.retain(|id, pace| {
+            is_current(state, *id, pace.epoch) && is_steady(state, *id, pace.generation)
+        });
         for (id, pace) in &mut paces.attempts {
             let Some(job) = state.jobs.get(id) else {
                 continue;
@@ -264,7 +273,7 @@ impl Agents {
             let heard_ms = self.heard_ms.get(node).copied().unwrap_or(0);
             self.is_connected(*node) && heard_ms + HEARD_MS >= now_ms
         };
-        let mut tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        let mut tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
         tasks.all(|task| heard(&task.placement.node))
     }
 
@@ -273,7 +282,7 @@ impl Agents {
         let Some(attempt) = &job.attempt else {
             return;
         };
-        for task in &attempt.tasks {
+        for task in attempt.workers() {
             let key = TaskKey {
                 job: job.id,
                 epoch: attempt.epoch,
@@ -292,7 +301,13 @@ fn is_current(state: &State, job: JobId, epoch: Epoch) -> bool {
     attempt.is_some_and(|attempt| attempt.epoch == epoch)
 }
 
+/// False once its members are others, or wait for one.
+fn is_steady(state: &State, job: JobId, generation: u32) -> bool {
+    let own = state.job(job).and_then(|job| job.generation());
+    own.is_none_or(|own| own.number == generation && own.loss.is_none())
+}
+
 fn node_of(job: &Job, rank: usize) -> Option<NodeId> {
     let attempt = job.attempt.as_ref()?;
-    attempt.tasks.get(rank).map(|task| task.placement.node)
+    attempt.workers().nth(rank).map(|task| task.placement.node)
 }

@@ -34,6 +34,14 @@ impl Leader<'_> {
             }
             if let Standing::Stale = judge(self.state, session.node, *key) {
                 session.stale.insert(*key);
+                // A tombstone would bar the tasks that its attempt starts here later.
+                let job = self.state.job(key.job).filter(|job| job.epoch == key.epoch);
+                if job.is_some_and(|job| {
+                    job.generation().is_some() && job.state() != berth_types::JobState::Stopping
+                }) {
+                    session.out.stop_tasks.push(*key);
+                    continue;
+                }
                 let tombstone = Tombstone {
                     job: key.job,
                     through: key.epoch,
@@ -114,6 +122,11 @@ impl Leader<'_> {
                 TaskEvent::Readiness(key, said) => self.on_readiness(id, key, said),
                 TaskEvent::HostLoad(load) => self.on_host_load(id, load),
                 TaskEvent::Gpu(event) => self.on_gpu_event(id, event),
+                TaskEvent::Membership(key, said) => self.on_membership(id, key, said),
+                TaskEvent::Imports(key, imports) => self.on_imports(id, key, imports),
+                TaskEvent::Standbys(ready) => self.on_standbys(id, ready),
+                TaskEvent::CheckpointVerified { job, record }
+                    if self.is_left_behind(id, job, record.epoch) => {}
                 TaskEvent::CheckpointVerified { job, record } => {
                     let checkpoint = record.key(job);
                     self.proposals
@@ -153,6 +166,18 @@ impl Leader<'_> {
                 }
             }
         }
+    }
+
+    /// True if an attempt has regrouped without this session's node. What its tasks there have done since does not count.
+    fn is_left_behind(&self, id: u64, job: JobId, epoch: berth_types::Epoch) -> bool {
+        let job = self
+            .state
+            .job(job)
+            .filter(|job| job.epoch == epoch && job.generation().is_some());
+        let node = self.agents.node_of(id);
+        job.is_some_and(|job| {
+            node.is_none_or(|node| self.state.tasks_on(job, node).next().is_none())
+        })
     }
 
     fn on_task_state(&mut self, id: u64, key: TaskKey, mut task: TaskInventory) {
@@ -206,6 +231,12 @@ impl Leader<'_> {
         let Some(job) = job.filter(is_current) else {
             return;
         };
+        if job
+            .generation()
+            .is_some_and(|own| !own.members.contains(&key.rank))
+        {
+            return;
+        }
         // Two copies of a task would be taken for one that goes back and forth.
         let node = self.agents.node_of(id);
         let copy = self.state.speculation(key.job, key.rank);
@@ -245,6 +276,7 @@ impl Leader<'_> {
 
     /// Proposes what agents reported, as one command per node.
     pub(crate) fn propose_reports(&mut self) {
+        self.propose_regroups();
         // The last step of an attempt counts only before its end, and so do its last readings.
         let agents = &mut *self.agents;
         let tasks = agents.reports.values().flatten();

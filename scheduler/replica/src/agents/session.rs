@@ -46,6 +46,12 @@ pub(super) struct Session {
     pub(super) signals: BTreeMap<(JobId, Epoch), u64>,
     /// Replicas that it was told to check.
     pub(super) checking: BTreeSet<(JobId, Epoch)>,
+    /// The newest generations that it was told.
+    pub(super) generations: BTreeMap<JobId, berth_types::GenerationOrder>,
+    /// Jobs that it has a standby for, or was told to.
+    pub(super) standbys: BTreeMap<JobId, super::standbys::Told>,
+    /// Those for which it is ready. An agent that knows no standbys says nothing.
+    pub(super) ready_for: Option<BTreeSet<JobId>>,
     pub(super) told_checks: BTreeSet<HealthCheck>,
     /// The agent has not been told where the masters are and which nodes are revoked, or that has changed since.
     pub(super) peers_due: bool,
@@ -158,6 +164,9 @@ impl Leader<'_> {
             host: None,
             copy_store: None,
             checking: BTreeSet::new(),
+            generations: BTreeMap::new(),
+            standbys: BTreeMap::new(),
+            ready_for: None,
         };
         self.agents.add_session(id, session);
         self.agents.dirty.insert(id);

@@ -26,7 +26,11 @@ impl Transition<'_> {
     fn apply_bundle(&mut self, bundle: &Bundle) -> Result<(), Rejection> {
         check_bundle(self.state, bundle)?;
         for eviction in &bundle.evictions {
-            self.evict(eviction);
+            let start = bundle.starts.iter().find(|start| start.job == eviction.job);
+            match start.filter(|_| !eviction.keeps.is_empty()) {
+                Some(start) => self.keep_only(eviction, start),
+                None => self.evict(eviction),
+            }
         }
         for start in &bundle.starts {
             if bundle.evictions.is_empty() {
@@ -35,6 +39,9 @@ impl Transition<'_> {
             } else {
                 self.reserve(start, &bundle.evictions);
             }
+        }
+        for eviction in bundle.evictions.iter().filter(|e| !e.keeps.is_empty()) {
+            self.review(eviction.job);
         }
         Ok(())
     }
@@ -48,6 +55,7 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         if !evicted.insert(job.id) {
             return Err(PlanFault::EvictedTwice(job.id));
         }
+        check_keeps(state, job, eviction, bundle)?;
         room.free_queue(job);
         let tasks = job.attempt.iter().flat_map(|a| a.tasks.iter());
         for task in tasks.filter(|t| !room::is_ended(t.phase)) {
@@ -93,6 +101,55 @@ pub fn check_place(state: &State, job: &Job, placement: &TaskPlacement) -> Resul
     room.check_node(job, placement)?;
     room.take_queue(job, placement.milligpu(), false)?;
     room.take(job, placement, false)
+}
+
+/// More tasks of a job that runs fit the places that are kept for them.
+pub(super) fn check_kept_places(
+    state: &State,
+    job: &Job,
+    places: &[TaskPlacement],
+) -> Result<(), PlanFault> {
+    let mut room = Room::new(state);
+    room.take_queue(job, milligpu_of(places), true)?;
+    places.iter().try_for_each(|place| {
+        room.check_node(job, place)?;
+        room.take(job, place, true)
+    })
+}
+
+/// The tasks that go on are workers in their order, rank 0 among them, and sit where the job's start begins. Members leave only
+/// if enough stay.
+fn check_keeps(
+    state: &State,
+    job: &Job,
+    eviction: &Eviction,
+    bundle: &Bundle,
+) -> Result<(), PlanFault> {
+    if eviction.keeps.is_empty() {
+        return Ok(());
+    }
+    let fault = PlanFault::CannotRegroup(job.id);
+    let start = bundle.starts.iter().find(|start| start.job == job.id);
+    let (Some(start), Some(attempt), Some(own)) = (start, &job.attempt, job.generation()) else {
+        return Err(fault);
+    };
+    let workers = attempt.workers().map(|task| &task.placement);
+    let kept = Vec::from_iter(workers.filter(|place| eviction.keeps.contains(&place.rank)));
+    let stays = |(old, new): (&&TaskPlacement, &TaskPlacement)| {
+        (old.node, &old.gpus) == (new.node, &new.gpus)
+    };
+    let members = own
+        .members
+        .iter()
+        .filter(|rank| eviction.keeps.contains(rank))
+        .count();
+    let is_sound = job.can_regroup(start.placements.len() > kept.len())
+        && kept.iter().map(|place| &place.rank).eq(&eviction.keeps)
+        && own.members.first() == eviction.keeps.first()
+        && kept.len() <= start.placements.len()
+        && kept.iter().zip(&start.placements).all(stays)
+        && (members == own.members.len() || members >= state.next_spec(job).min_workers() as usize);
+    is_sound.then_some(()).ok_or(fault)
 }
 
 fn check_eviction<'a>(state: &'a State, eviction: &Eviction) -> Result<&'a Arc<Job>, PlanFault> {

@@ -98,7 +98,7 @@ fn lasting_use(state: &State) -> BTreeMap<NodeId, Lasting> {
     for job in state.jobs.values() {
         let attempt = job.attempt.iter();
         let lasting = attempt.filter(|a| !matches!(a.phase, AttemptPhase::Stopping(_)));
-        for task in lasting.flat_map(|a| a.tasks.iter()) {
+        for task in lasting.flat_map(|a| a.workers()) {
             if !matches!(task.phase, TaskPhase::Ended { .. }) {
                 add(Claim::of(job, &task.placement));
             }

@@ -18,6 +18,11 @@ pub(super) fn check(state: &State, report: &mut Report) {
         let (is, should) = (state.active.len(), derived.active.len());
         format!("{is} jobs in the active index, {should} have an attempt")
     });
+    report.expect(
+        derived.resizable == state.resizable,
+        "RESIZABLE_INDEX",
+        || format!("{:?} are not {:?}", state.resizable, derived.resizable),
+    );
     for (job, should) in state.jobs.values().zip(derived.jobs.values()) {
         report.expect(job.tally == should.tally, "TASK_COUNT", || {
             let (id, is, should) = (job.id, job.tally, should.tally);

@@ -17,14 +17,16 @@ pub(super) fn check(state: &State, report: &mut Report) {
         report.expect(ordered, "RANKS", || format!("ranks of job {id} have gaps"));
         for (index, group) in job.spec.groups.iter().enumerate() {
             let in_group = |t: &&berth_types::TaskRecord| usize::from(t.placement.group) == index;
-            let workers = attempt.tasks.iter().filter(in_group).count() as u64;
-            let sizes = u64::from(group.min_workers)..=u64::from(group.max_workers);
+            let workers = attempt.workers().filter(in_group).count() as u64;
+            // One that regroups may wait for more.
+            let least = attempt.generation.as_ref().map_or(group.min_workers, |_| 1);
+            let sizes = u64::from(least)..=u64::from(group.max_workers);
             report.expect(sizes.contains(&workers), "GROUP_SIZE", || {
                 format!("group {} of job {id} has {workers} workers", group.name)
             });
             let most = group.resources.per_node;
             let mut on_node = BTreeMap::<_, u32>::new();
-            for task in attempt.tasks.iter().filter(|_| most > 0).filter(in_group) {
+            for task in attempt.workers().filter(|_| most > 0).filter(in_group) {
                 *on_node.entry(task.placement.node).or_default() += 1;
             }
             report.expect(on_node.values().all(|n| *n <= most), "PER_NODE", || {
@@ -43,7 +45,7 @@ pub(super) fn check(state: &State, report: &mut Report) {
         let waits = attempt.tasks.iter().any(|t| assigned(t.phase));
         let phase_holds = match attempt.phase {
             AttemptPhase::Starting => waits,
-            AttemptPhase::Running => !waits,
+            AttemptPhase::Running => !waits || attempt.generation.is_some(),
             AttemptPhase::Stopping(_) => true,
         };
         report.expect(phase_holds, "ATTEMPT_PHASE", || {

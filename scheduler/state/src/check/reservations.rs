@@ -1,7 +1,7 @@
 //! What is kept is kept for a job that can use it: one that waits or is being evicted itself, on nodes that take work,
-//! and every attempt waited for is being stopped.
+//! and every attempt waited for is being stopped or lets tasks go.
 
-use berth_types::AttemptPhase;
+use berth_types::{AttemptPhase, JobState};
 
 use super::Report;
 use crate::State;
@@ -9,8 +9,12 @@ use crate::State;
 pub(super) fn check(state: &State, report: &mut Report) {
     for (id, reservation) in &state.reservations {
         let job = state.jobs.get(id);
-        let usable =
-            job.is_some_and(|j| j.is_pending() || reservation.waits_for.contains(&(j.id, j.epoch)));
+        let usable = job.is_some_and(|j| match reservation.joins {
+            true => {
+                j.generation().is_some_and(|own| !own.is_final) && j.state() != JobState::Stopping
+            }
+            false => j.is_pending() || reservation.waits_for.contains(&(j.id, j.epoch)),
+        });
         report.expect(usable && reservation.job == *id, "RESERVATION_JOB", || {
             format!("a place is kept for job {id}, which cannot start")
         });
@@ -18,7 +22,11 @@ pub(super) fn check(state: &State, report: &mut Report) {
             let attempt = state.jobs.get(waited).and_then(|j| j.attempt.as_ref());
             let stopping = attempt
                 .is_some_and(|a| a.epoch == *epoch && matches!(a.phase, AttemptPhase::Stopping(_)));
-            report.expect(stopping, "RESERVATION_WAITS", || {
+            let sheds = state
+                .jobs
+                .get(waited)
+                .is_some_and(|j| j.epoch == *epoch && j.has_outsiders());
+            report.expect(stopping || sheds, "RESERVATION_WAITS", || {
                 format!("the place of job {id} waits for job {waited}, which does not stop")
             });
         }

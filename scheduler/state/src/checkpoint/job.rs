@@ -36,7 +36,7 @@ pub fn interval_ms(state: &State, rates: &FailureRates, job: &Job, attempt: &Att
 
 /// Failures a second of any node of an attempt, which end it.
 fn of_nodes(state: &State, rates: &FailureRates, attempt: &Attempt) -> f64 {
-    let nodes = attempt.tasks.iter().map(|task| task.placement.node);
+    let nodes = attempt.workers().map(|task| task.placement.node);
     let nodes: BTreeSet<NodeId> = nodes.collect();
     let unknown = Service::default();
     let service = |node| state.services.get(node).unwrap_or(&unknown);

@@ -210,6 +210,14 @@ impl Account {
         self.settle(work, TimeClass::Straggling)
     }
 
+    /// Newcomers with so many GPUs have been starting since then.
+    pub fn on_joined(&mut self, now_ms: u64, from_ms: u64, milligpu: u64) -> Vec<Settled> {
+        let mut settled = self.catch_up(now_ms);
+        let work = self.open.take(from_ms, now_ms, milligpu);
+        settled.extend(self.settle(work, TimeClass::Startup));
+        settled
+    }
+
     /// The attempt is over, and has given back everything. `counts` if nobody will do its work again.
     pub fn end(&mut self, counts: bool) -> Vec<Settled> {
         self.held = None;

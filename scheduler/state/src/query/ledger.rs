@@ -17,6 +17,8 @@ pub fn job_ledger(state: &State, job: JobId, now_ms: u64) -> JobLedger {
         classes: account.so_far(now_ms).0,
         // Of a job that waits, that much is lost already.
         unsaved: account.held.map_or(0, |_| account.unsaved(now_ms)),
+        lent: (state.job(job).and_then(|job| job.loan.as_ref()))
+            .map_or(0, |loan| loan.until(now_ms)),
     }
 }
 
@@ -26,6 +28,7 @@ pub fn finished_ledger(finished: &FinishedJob) -> Option<JobLedger> {
         job: finished.job.id,
         classes,
         unsaved: 0,
+        lent: finished.job.loan.as_ref().map_or(0, |loan| loan.before),
     })
 }
 

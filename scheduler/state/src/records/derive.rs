@@ -32,6 +32,7 @@ impl State {
         self.pending.clear();
         self.lines.clear();
         self.active.clear();
+        self.resizable.clear();
         self.arrays.clear();
         self.importing.clear();
         self.followers.clear();
@@ -81,6 +82,9 @@ impl State {
             return;
         };
         self.active.insert(job.id);
+        if self.is_resizable(job) {
+            self.resizable.insert(job.id);
+        }
         for task in &attempt.tasks {
             if matches!(task.phase, TaskPhase::Ended { .. }) {
                 continue;
@@ -111,6 +115,12 @@ impl State {
                 node.ports.extend(ports.iter().map(|port| (*port, job.id)));
             }
         }
+    }
+
+    pub(crate) fn is_resizable(&self, job: &Job) -> bool {
+        job.attempt.is_some()
+            && self.cluster_version >= crate::command::RESIZE_SINCE
+            && (job.may_borrow() || job.generation().is_some())
     }
 
     /// Who goes before whom.

@@ -99,6 +99,12 @@ pub struct Job {
     /// The last attempt about whose idle GPUs they were sent one.
     #[serde(default)]
     pub idle_sent: Epoch,
+    /// What it was lent.
+    #[serde(default)]
+    pub loan: Option<Box<berth_types::Loan>>,
+    /// Planned changes in place that have ended in a restart.
+    #[serde(default)]
+    pub failed_regroups: u32,
 }
 
 /// How many tasks of an attempt are how far.
@@ -142,6 +148,9 @@ pub struct Reservation {
     pub since_ms: u64,
     /// Why, in the policy's words.
     pub because: String,
+    /// The places are for more tasks of its present attempt.
+    #[serde(default)]
+    pub joins: bool,
 }
 
 /// A job that is over, as kept in the history.
@@ -225,6 +234,8 @@ impl Job {
             curves: None,
             wait_sent: false,
             idle_sent: Epoch(0),
+            loan: None,
+            failed_regroups: 0,
         }
     }
 

@@ -18,6 +18,7 @@ mod outbox;
 pub(crate) mod persistent;
 mod ports;
 mod queue;
+mod resizing;
 mod rollout;
 mod service;
 mod shape;
@@ -232,6 +233,9 @@ pub struct State {
     /// Who is to be told of what, and what has yet to be sent.
     #[serde(default)]
     pub outbox: Outbox,
+    /// Jobs with an attempt that regroups, or that may borrow GPUs. Derived from `jobs`.
+    #[serde(skip)]
+    pub resizable: OrdSet<JobId>,
 }
 
 /// Index into [`State::finished_by_class`].

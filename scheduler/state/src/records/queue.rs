@@ -40,6 +40,9 @@ pub struct Queue {
     /// What reservations keep for its jobs. Derived from reservations.
     #[serde(skip)]
     pub reserved_milligpu: u64,
+    /// What of `used_milligpu` is on loan, and counts for neither its quota nor its share. Derived from jobs.
+    #[serde(skip)]
+    pub lent_milligpu: u64,
 }
 
 impl Queue {
@@ -64,7 +67,8 @@ impl Queue {
     /// What decides whose turn it is, before weights: what it holds now, and what it has held on average.
     pub fn served_milligpu(&self, now_ms: u64) -> u64 {
         let average = self.average_milligpu(now_ms);
-        self.held_milligpu().saturating_add(average)
+        let held = self.held_milligpu().saturating_sub(self.lent_milligpu);
+        held.saturating_add(average)
     }
 
     /// Takes note of what it had until now, before that changes.
@@ -75,19 +79,20 @@ impl Queue {
 
     fn had_by(&self, now_ms: u64) -> u64 {
         let (mut had, mut at_ms) = (self.had, self.had_until_ms);
+        let own = self.used_milligpu.saturating_sub(self.lent_milligpu);
         let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);
         if hours > FORGOTTEN_HOURS {
             (had, at_ms) = (0, (now_ms / HOUR_MS - FORGOTTEN_HOURS) * HOUR_MS);
         }
         while at_ms / HOUR_MS < now_ms / HOUR_MS {
             let next_ms = (at_ms / HOUR_MS + 1) * HOUR_MS;
-            let whole = had.saturating_add(self.used_milligpu.saturating_mul(next_ms - at_ms));
+            let whole = had.saturating_add(own.saturating_mul(next_ms - at_ms));
             had = u64::try_from((u128::from(whole) * u128::from(LEFT_PER_HOUR)) >> 32)
                 .unwrap_or(u64::MAX);
             at_ms = next_ms;
         }
         let since_ms = now_ms.saturating_sub(at_ms);
-        had.saturating_add(self.used_milligpu.saturating_mul(since_ms))
+        had.saturating_add(own.saturating_mul(since_ms))
     }
 }
 
@@ -130,6 +135,48 @@ impl State {
         }
     }
 
+    /// A job has saved, so it loses nothing by giving GPUs back.
+    pub(crate) fn open_loan(&mut self, id: JobId) {
+        let is_new =
+            |job: &&Arc<Job>| job.loan.is_none() && job.may_borrow() && self.is_resizable(job);
+        if self.jobs.get(&id).filter(is_new).is_some()
+            && let Some(job) = self.job_mut(id)
+        {
+            job.loan = Some(Box::default());
+            self.review_loan(id);
+        }
+    }
+
+    /// Brings up to date what a job has on loan, and whether it is among [`resizable`](Self::resizable).
+    pub(crate) fn review_loan(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
+        let (before, is_resizable) = (job.lent_milligpu(), self.is_resizable(job));
+        let milligpu = if is_resizable {
+            job.surplus_milligpu()
+        } else {
+            0
+        };
+        if is_resizable {
+            self.resizable.insert(id);
+        } else if self.resizable.contains(&id) {
+            self.resizable.remove(&id);
+        }
+        if milligpu == before {
+            return;
+        }
+        let now_ms = self.time_ms;
+        if let Some(queue) = self.queue_mut(id) {
+            queue.settle(now_ms);
+            queue.lent_milligpu = (queue.lent_milligpu + milligpu).saturating_sub(before);
+        }
+        if let Some(job) = self.job_mut(id) {
+            let loan = job.loan.get_or_insert_default();
+            (loan.before, loan.since_ms, loan.milligpu) = (loan.until(now_ms), now_ms, milligpu);
+        }
+    }
+
     /// So much more and so much less is kept for a job.
     pub(crate) fn queue_reserves(&mut self, job: JobId, kept: u64, dropped: u64) {
         if let Some(queue) = self.queue_mut(job) {
@@ -165,7 +212,13 @@ impl State {
     }
 
     pub(super) fn clear_queues(&mut self) {
-        self.each_queue(|queue| (queue.used_milligpu, queue.reserved_milligpu) = (0, 0));
+        self.each_queue(|queue| {
+            (
+                queue.used_milligpu,
+                queue.reserved_milligpu,
+                queue.lent_milligpu,
+            ) = (0, 0, 0);
+        });
     }
 
     /// Adds what attempts and reservations hold to queues that are known to hold nothing.
@@ -183,7 +236,9 @@ impl State {
             .map(|(id, reservation)| (*id, milligpu_of(&reservation.placements)))
             .collect();
         for (job, held) in active {
+            let lent = self.job(job).map_or(0, |job| job.lent_milligpu());
             if let Some(queue) = self.queue_mut(job) {
+                queue.lent_milligpu += lent;
                 queue.used_milligpu = queue.used_milligpu.saturating_add(held);
             }
         }

@@ -43,6 +43,9 @@ impl State {
         let Some(attempt) = host.attempt.as_ref().filter(|_| is_allowed) else {
             return false;
         };
+        if attempt.generation.is_some() {
+            return false;
+        }
         let each = |job: &Job| {
             (
                 job.spec.groups[0].min_workers,

@@ -144,11 +144,18 @@ impl State {
                 shift.apply(&mut past.started_ms);
                 shift.apply(&mut past.ended_ms);
             }
+            if let Some(loan) = &mut job.loan {
+                shift.apply(&mut loan.since_ms);
+            }
             if let Some(progress) = &mut job.progress {
                 shift.apply(&mut progress.at_ms);
             }
             if let Some(attempt) = &mut job.attempt {
                 shift.apply_to_start(&mut attempt.started_ms);
+                if let Some(own) = &mut attempt.generation {
+                    shift.apply(&mut own.since_ms);
+                    shift.apply(&mut own.joining_ms);
+                }
                 let tasks = attempt.tasks.iter_mut();
                 tasks.for_each(|task| shift.apply_to_phase(&mut task.phase));
             }

@@ -133,6 +133,7 @@ const CASES: &[Case] = &[
             usage: None,
             beside: None,
             gpus: Vec::new(),
+            workers: 0,
         };
         job(s, 1).past.push(past);
     }),

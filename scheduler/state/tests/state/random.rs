@@ -434,6 +434,7 @@ fn evicting(state: &State, job: &Job, dice: Dice) -> Bundle {
             job: victim.id,
             epoch: victim.epoch,
             reason: "random".into(),
+            keeps: Vec::new(),
         }],
         starts,
     }

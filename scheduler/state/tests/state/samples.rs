@@ -410,6 +410,7 @@ pub(crate) fn plan() -> Command {
                 job: JobId(300),
                 epoch: Epoch(2),
                 reason: "room".into(),
+                keeps: Vec::new(),
             }],
             starts: vec![Start {
                 job: JobId(301),

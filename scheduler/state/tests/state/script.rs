@@ -390,7 +390,12 @@ impl Script {
     fn eviction(&self, words: &Words<'_>) -> Eviction {
         let (job, epoch) = self.job(words.words[1], 0);
         let reason = words.rest(2);
-        Eviction { job, epoch, reason }
+        Eviction {
+            job,
+            epoch,
+            reason,
+            keeps: Vec::new(),
+        }
     }
 
     fn start(&self, words: &Words<'_>) -> Start {

@@ -96,6 +96,19 @@ fn completed_truly(done: &FinishedJob, machines: &[Machine]) -> Checked {
         return Err(Violation::new(PROMISE, text));
     };
     let epoch: Epoch = last.epoch;
+    if last.workers > 0 {
+        let ends = machines.iter().flat_map(|machine| &machine.ends);
+        let own = ends.filter(|(key, _)| (key.job, key.epoch) == (done.job.id, epoch));
+        let well = own
+            .filter(|(_, end)| end.code == 0 && end.by_itself)
+            .count();
+        return Violation::unless(well >= last.size(), PROMISE, || {
+            format!(
+                "job {} is completed, but only {well} of {} workers are",
+                done.job.id, last.workers
+            )
+        });
+    }
     let spec = &done.job.spec;
     let ranks = match spec.ends_with.is_some() {
         // The first group, in simulations.

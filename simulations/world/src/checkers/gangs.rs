@@ -23,11 +23,15 @@ pub(crate) fn check(state: &State) -> Checked {
         })?;
         for (number, group) in job.spec.groups.iter().enumerate() {
             let workers = attempt
-                .tasks
-                .iter()
+                .workers()
                 .filter(|task| usize::from(task.placement.group) == number)
                 .count() as u32;
-            let allowed = (group.min_workers..=group.max_workers).contains(&workers);
+            // Fewer only wait for a replacement.
+            let waits = job
+                .generation()
+                .is_some_and(|own| own.loss.is_some() || own.is_final);
+            let least = if waits { 1 } else { group.min_workers };
+            let allowed = (least..=group.max_workers).contains(&workers);
             Violation::unless(allowed, PROMISE, || {
                 format!(
                     "group {number} of job {id} has {workers} workers, {} to {} allowed",

@@ -10,6 +10,7 @@
 //! | [`epochs`] | epochs only grow, a finished job stays finished, a cancelled one never starts again |
 //! | [`exits`] | an exit is recorded once and truly, and forgotten only then |
 //! | [`gangs`] | a gang is placed whole |
+//! | [`generations`] | two generations never both count |
 //! | [`copies`] | a task starts once; two copies only across isolation; `fence` and `wait` jobs never |
 //! | [`devices`] | no GPU and no port is used twice |
 //! | [`tombstones`] | only a committed decision, or the lease, stops a task |
@@ -25,6 +26,7 @@ pub(crate) mod events;
 pub(crate) mod exits;
 pub(crate) mod finished;
 pub(crate) mod gangs;
+pub(crate) mod generations;
 pub(crate) mod invariants;
 pub(crate) mod leaders;
 pub(crate) mod leaks;
@@ -52,6 +54,7 @@ pub(crate) struct Checkers {
     pub(crate) events: events::Events,
     pub(crate) epochs: epochs::Epochs,
     pub(crate) exits: exits::Exits,
+    pub(crate) generations: generations::Generations,
     pub(crate) copies: copies::Copies,
     pub(crate) tombstones: tombstones::Tombstones,
     pub(crate) finished: finished::Finished,

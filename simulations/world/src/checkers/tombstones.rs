@@ -74,5 +74,8 @@ fn wants(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
     }
     let task = attempt.tasks.get(key.rank.0 as usize);
     let ended = task.is_none_or(|t| matches!(t.phase, TaskPhase::Ended { .. }));
-    !ended && !matches!(attempt.phase, AttemptPhase::Stopping(_))
+    let goes = |own: &berth_types::Generation| own.position(key.rank).is_none();
+    !ended
+        && !job.generation().is_some_and(goes)
+        && !matches!(attempt.phase, AttemptPhase::Stopping(_))
 }

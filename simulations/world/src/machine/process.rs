@@ -7,6 +7,7 @@ use berth_types::{CheckpointFile, LaunchTask, TaskKey};
 
 use crate::dice::Dice;
 use crate::workload::{Behaviour, Ending, STEP_MS};
+use crate::world::resizing::Part;
 
 /// Exit code after SIGTERM.
 const TERMINATED: i32 = 143;
@@ -40,6 +41,8 @@ pub(crate) struct Process {
     pub(crate) dying: bool,
     /// Its node stops it because the lease is over.
     pub(crate) by_lease: bool,
+    /// Its generation.
+    pub(crate) part: Part,
 }
 
 impl Process {
@@ -61,6 +64,7 @@ impl Process {
         let code_of = |code| if unlucky { code } else { 0 };
         let (ends_ms, code) = match behaviour.ending {
             Ending::NoProgram => return None,
+            _ if launch.joins => (None, 0),
             Ending::Never => (None, 0),
             Ending::Well => (Some(now_ms + left_ms), 0),
             Ending::Always(code) => (Some(now_ms + left_ms), code_of(code)),
@@ -68,6 +72,10 @@ impl Process {
                 (Some(now_ms + left_ms), code_of(code))
             }
             Ending::Until(..) => (Some(now_ms + left_ms), 0),
+        };
+        let part = Part {
+            entered: u32::from(!launch.joins),
+            told: None,
         };
         Some(Self {
             key,
@@ -81,6 +89,7 @@ impl Process {
             version: 0,
             dying: false,
             by_lease: false,
+            part,
         })
     }
 

@@ -79,6 +79,7 @@ impl RunDigest {
             | Command::RecordNotes(_)
             | Command::Serve(_)
             | Command::RecordFigures(_)
+            | Command::Regroup(_)
             | Command::OrderMessages(_)
             | Command::AdvanceTrial { .. }
             | Command::SetTime { .. } => {}

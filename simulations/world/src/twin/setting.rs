@@ -81,6 +81,7 @@ impl Setting {
             seed: 0,
             limits: PlanLimits {
                 explain: false,
+                lends: false,
                 ..PlanLimits::default()
             },
             foresight: Foresight::default(),

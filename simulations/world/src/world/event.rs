@@ -168,6 +168,13 @@ pub(crate) enum Event {
         /// Only if this still is its end.
         version: u64,
     },
+    /// A process of a job that borrows GPUs looks at what it was told.
+    ProcessLooks {
+        /// Where.
+        machine: PowerOn,
+        /// Which.
+        key: TaskKey,
+    },
     /// A process tells its agent something.
     ProcessSpeaks {
         /// Where.

@@ -22,7 +22,7 @@ impl World<'_> {
     }
 
     /// True if this start of a machine still runs.
-    fn has_power(&self, at: PowerOn) -> bool {
+    pub(super) fn has_power(&self, at: PowerOn) -> bool {
         self.machines
             .get(at.machine)
             .is_some_and(|m| m.power && m.boot == at.boot)
@@ -121,6 +121,12 @@ impl World<'_> {
                     key,
                     version,
                 },
+            );
+        }
+        if behaviour.has_imports {
+            self.calendar.after(
+                super::resizing::LOOK_MS,
+                Event::ProcessLooks { machine: at, key },
             );
         }
         let speaks = [
@@ -254,6 +260,11 @@ impl World<'_> {
 
     /// A task is told something. It answers only if it is asked for a checkpoint and saves any.
     pub(crate) fn tell_task(&mut self, number: usize, key: TaskKey, message: &TaskMessage) {
+        if let TaskMessage::Generation { order, .. } = message
+            && let Some(process) = self.machines[number].keeper.processes.get_mut(&key)
+        {
+            process.part.told = Some(std::sync::Arc::clone(order));
+        }
         if !matches!(message, TaskMessage::SaveCheckpoint { .. }) {
             return;
         }

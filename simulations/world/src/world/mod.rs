@@ -19,6 +19,7 @@ mod messages;
 mod nemesis;
 mod peers;
 mod replay;
+pub(crate) mod resizing;
 mod services;
 mod setup;
 mod streams;
@@ -74,6 +75,8 @@ pub(crate) struct Counts {
     pub(crate) lost_writes: u64,
     pub(crate) calls: u64,
     pub(crate) refused: u64,
+    /// Generations that were entered.
+    pub(crate) regroups: u64,
 }
 
 /// Everything.
@@ -207,6 +210,7 @@ impl World<'_> {
                 key,
                 checkpoint,
             } => self.on_process_speaks(machine, key, checkpoint),
+            Event::ProcessLooks { machine, key } => self.on_process_looks(machine, key),
             Event::KeeperLease(machine) => self.on_keeper_lease(machine),
             Event::ClientActs(client) => self.on_client_acts(client),
             Event::CallArrives {
@@ -233,6 +237,7 @@ impl World<'_> {
             timed_out: state.finished_by_class[3],
             spawned: self.counts.spawned,
             restarts: self.checkers.restarts(),
+            regroups: self.counts.regroups,
         };
         SeedReport {
             seed: self.options.seed,

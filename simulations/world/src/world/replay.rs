@@ -198,6 +198,8 @@ fn planned(number: usize, job: &TraceJob, stops_within_ms: u64) -> Result<Planne
             progress_ms: None,
             damaged_per_mille: 0,
             late_ms: 0,
+            has_imports: false,
+            regroups: None,
         },
         fits: true,
     })

@@ -86,6 +86,8 @@ fn draw_version(number: usize, dice: &mut Dice) -> PlannedJob {
         progress_ms: None,
         damaged_per_mille: 0,
         late_ms: 0,
+        has_imports: false,
+        regroups: None,
     };
     PlannedJob {
         spec: Arc::new(spec),

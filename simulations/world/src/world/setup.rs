@@ -31,6 +31,7 @@ impl<'p> World<'p> {
             .map(|number| workload::draw_node(number, &mut plan))
             .collect();
         let mut load = Workload::draw(options.jobs, &nodes, &mut plan);
+        super::resizing::vary(&mut load, &nodes, seed);
         if options.gang > 0 {
             load.add_gang(options.gang, &mut nodes);
         }

@@ -78,7 +78,7 @@ impl Pace {
             Cure::Restart => job
                 .attempt
                 .iter()
-                .flat_map(|a| &a.tasks)
+                .flat_map(|a| a.workers())
                 .map(|t| t.placement.node)
                 .collect(),
             _ => slow

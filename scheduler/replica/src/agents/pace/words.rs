@@ -53,7 +53,7 @@ pub(super) fn who(state: &State, job: &Job, slow: &Slow) -> String {
 /// What a slow rank's GPU says of it, if it computes slowly.
 fn held_down(telemetry: &Telemetry, job: &Job, slow: &Slow) -> Option<String> {
     let rank = slow.rank.filter(|_| slow.cause == Cause::Compute)?;
-    let place = &job.attempt.as_ref()?.tasks.get(rank)?.placement;
+    let place = &job.attempt.as_ref()?.workers().nth(rank)?.placement;
     let digests = telemetry.get(&place.node)?;
     let mut its = digests
         .iter()

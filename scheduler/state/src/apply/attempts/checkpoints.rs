@@ -61,6 +61,7 @@ impl Transition<'_> {
         self.account(job, |account, now| {
             account.on_checkpoint(now, record, progress.as_ref())
         });
+        self.state.open_loan(job);
         self.move_at_checkpoint(job);
         Ok(())
     }

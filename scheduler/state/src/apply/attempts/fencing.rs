@@ -227,7 +227,8 @@ fn patience(state: &State, job: &Job, node: NodeId) -> Option<Wait> {
     let attempt = job.attempt.as_ref()?;
     let runs = attempt.phase == AttemptPhase::Running && job.failure.is_none();
     let has_copies = state.speculations_of(job.id).next().is_some();
-    if state.cluster_version < PATIENT_SINCE || !runs || has_copies {
+    let goes_on = job.generation().is_some_and(|own| own.survives);
+    if state.cluster_version < PATIENT_SINCE || !runs || has_copies || goes_on {
         return None;
     }
     let now = state.time_ms;

@@ -33,7 +33,7 @@ impl Transition<'_> {
         if let Some(of) = &mut job.replica {
             (of.was_ready, of.unready, of.is_outdated) = (false, None, false);
         }
-        let before = job.past.last().map(|past| past.nodes.len());
+        let before = job.past.last().map(berth_types::PastAttempt::size);
         let is_one_gang = matches!(job.spec.groups.as_slice(), [group] if group.gang);
         let before = before.filter(|before| is_one_gang && *before != start.placements.len());
         for placement in &start.placements {
@@ -80,6 +80,7 @@ impl Transition<'_> {
             self.job_event("job.resized", start.job, &format!("is resized: {sizes}"));
         }
         self.pair(start);
+        self.state.review_loan(start.job);
         self.open_account(start.job);
         self.ended.push(start.job);
         self.array_starts(start.job);
@@ -91,6 +92,7 @@ impl Transition<'_> {
             attempt.beside = Some(start.job);
         }
         if let Some(host) = start.beside {
+            self.state.review_loan(host);
             for (job, other) in [(start.job, host), (host, start.job)] {
                 self.job_event(
                     "job.shares",
@@ -141,6 +143,7 @@ impl Transition<'_> {
             .iter()
             .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
         self.touched.extend(live.map(|t| t.placement.node));
+        self.drop_joins(job);
         self.drop_copies(job);
         self.look_at_service(job);
         let over = match self.state.jobs.get(&job) {
@@ -270,5 +273,6 @@ fn attempt(start: &Start, now_ms: u64, resumed_step: Option<u64>) -> Attempt {
         ports: Vec::new(),
         usage: None,
         beside: start.beside,
+        generation: None,
     }
 }

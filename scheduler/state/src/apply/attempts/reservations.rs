@@ -17,12 +17,22 @@ pub const MAX_RESERVATIONS: usize = 1_024;
 
 impl Transition<'_> {
     pub(in crate::apply) fn reserve(&mut self, start: &Start, evictions: &[Eviction]) {
+        let own = evictions.iter().find(|eviction| eviction.job == start.job);
+        let kept = own.map_or(0, |own| own.keeps.len());
+        if kept == start.placements.len() {
+            return;
+        }
+        let vacates = |eviction: &&Eviction| {
+            let job = self.state.job(eviction.job);
+            eviction.keeps.is_empty() || job.is_some_and(|job| job.has_outsiders())
+        };
         let reservation = Arc::new(Reservation {
             job: start.job,
-            placements: start.placements.clone(),
-            waits_for: evictions.iter().map(|e| (e.job, e.epoch)).collect(),
+            placements: start.placements[kept..].to_vec(),
+            waits_for: (evictions.iter().filter(vacates).map(|e| (e.job, e.epoch))).collect(),
             since_ms: self.now(),
             because: short(&start.because),
+            joins: kept > 0,
         });
         let state = &mut *self.state;
         let Some(job) = state.jobs.get(&start.job) else {
@@ -36,6 +46,9 @@ impl Transition<'_> {
         }
         state.queue_reserves(start.job, milligpu_of(&reservation.placements), 0);
         state.reservations.insert(start.job, reservation);
+        if kept > 0 {
+            return self.join_reserved(start.job);
+        }
         let text = format!(
             "has its place kept until {} evicted attempts are gone",
             evictions.len()
@@ -83,7 +96,7 @@ impl Transition<'_> {
         }
     }
 
-    /// An attempt is gone: reservations no longer wait for it.
+    /// An attempt is gone, or the tasks that it has let go are: reservations no longer wait for it.
     pub(in crate::apply) fn vacated(&mut self, job: JobId, epoch: Epoch) {
         let waits = |r: &Reservation| r.waits_for.contains(&(job, epoch));
         let jobs: Vec<JobId> = self
@@ -97,6 +110,7 @@ impl Transition<'_> {
             if let Some(reservation) = self.state.reservations.get_mut(&reserved) {
                 Arc::make_mut(reservation).waits_for.remove(&(job, epoch));
             }
+            self.join_reserved(reserved);
         }
     }
 }

@@ -112,6 +112,7 @@ impl Transition<'_> {
         let job_spec = Arc::clone(&job.spec);
         job.tally = Tally::default();
         state.active.remove(&id);
+        state.review_loan(id);
         free_ports(state, &job_spec, &attempt);
         let attempt = state.with_results(id, *attempt);
         let copies: Vec<Rank> = state.speculations_of(id).map(|(rank, _)| rank).collect();
@@ -320,7 +321,7 @@ impl Transition<'_> {
     }
 
     /// The attempt's end, for people.
-    fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
+    pub(super) fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
         match end {
             AttemptEnd::Completed => {
                 let job = self.state.jobs.get(&id);
@@ -447,10 +448,15 @@ fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, (now_ms, keeps_gp
         usage: attempt.usage.clone(),
         beside: attempt.beside,
         gpus,
+        workers: (attempt.generation.as_ref()).map_or(0, |own| own.members.len() as u32),
     });
 }
 
+/// Nothing where tasks have joined later: the ledger's count is taken then.
 fn attained_gpu_ms(attempt: &Attempt) -> u64 {
+    if attempt.generation.is_some() {
+        return 0;
+    }
     attempt.tasks.iter().fold(0u64, |sum, task| {
         let TaskPhase::Ended { at_ms, .. } = task.phase else {
             return sum;

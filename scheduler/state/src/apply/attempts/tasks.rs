@@ -88,12 +88,21 @@ impl Transition<'_> {
                 // A task that its node stopped may have answered with 0: that is no success.
                 if exit.code == 0 && !exit.node_fault {
                     self.original_done(key.job, key.rank);
-                } else if !self.is_up_to_copy(key.job, key.rank) {
+                    self.member_done(key.job, key.rank);
+                } else if !self.is_up_to_copy(key.job, key.rank) && !self.is_let_go(key) {
                     self.task_failed(key.job, key.rank, exit, lost);
                 }
                 true
             }
         }
+    }
+
+    /// True if its attempt goes on without it, so that its end says nothing of the job or the node.
+    fn is_let_go(&self, key: TaskKey) -> bool {
+        let own = self.state.job(key.job).and_then(|job| job.generation());
+        own.is_some_and(|own| {
+            own.is_rid_of(key.rank) || (own.survives && own.leaving.contains(&key.rank))
+        })
     }
 
     /// True if a task ran before its node was lost, and the node has ended it for that. It may be back since.
@@ -207,7 +216,9 @@ impl Transition<'_> {
             return;
         }
         if in_gang(known, rank) {
-            self.stop(job, end);
+            if !self.regroup_without(job, rank, &end) {
+                self.stop(job, end);
+            }
             return;
         }
         let may_move = known.spec.restart.on_lost_node == LostNodeRule::Restart
@@ -244,6 +255,8 @@ impl Transition<'_> {
 
     /// What follows for the attempt from its tasks' phases.
     pub(in crate::apply) fn review(&mut self, job: JobId) {
+        self.review_generation(job);
+        self.state.review_loan(job);
         let known = self.state.jobs.get(&job);
         if let Some(end) = known.and_then(|job| ended_with(self.state, job)) {
             self.stop(job, end);

@@ -79,6 +79,9 @@ impl Transition<'_> {
             if !had_ledger && self.state.keeps_ledger() {
                 self.open_accounts();
             }
+            for job in self.state.active.clone() {
+                self.state.review_loan(job);
+            }
             let text = format!("every master can apply version {version} now");
             self.event("cluster.version", None, None, text);
             let nodes = self.state.nodes.values().filter(|node| !node.lost);

@@ -55,6 +55,7 @@ impl Transition<'_> {
         if is_pending {
             self.state.join_pending(id);
         }
+        self.state.review_loan(id);
     }
 }
 
@@ -102,7 +103,7 @@ pub fn resized_text(before: usize, now: usize) -> String {
 fn has_size_of(attempt: &Attempt, spec: &JobSpec) -> bool {
     let mut groups = (0u16..).zip(&spec.groups);
     groups.all(|(index, group)| {
-        let tasks = attempt.tasks.iter();
+        let tasks = attempt.workers();
         let workers = tasks.filter(|task| task.placement.group == index).count();
         let bounds = u64::from(group.min_workers)..=u64::from(group.max_workers);
         bounds.contains(&(workers as u64))

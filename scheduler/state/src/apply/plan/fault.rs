@@ -163,4 +163,7 @@ pub enum PlanFault {
     /// Too many places are kept.
     #[error("{0} reservations are the limit")]
     TooManyReservations(usize),
+    /// The tasks that are to go on cannot.
+    #[error("job {0} cannot change its workers in place like this")]
+    CannotRegroup(JobId),
 }

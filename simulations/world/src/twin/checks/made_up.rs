@@ -83,6 +83,7 @@ pub(super) fn placed(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])])
         ports: Vec::new(),
         usage: None,
         beside: None,
+        generation: None,
     }));
     state.active.insert(job.id);
     state.jobs.insert(job.id, Arc::new(job));

@@ -1,0 +1,132 @@
+//! What leaders tell agents, and what they hear of resizing.
+
+use std::sync::Arc;
+
+use berth_types::{Generation, GenerationOrder, Imports, Membership, StandbyOrder};
+
+use super::*;
+
+fn imports() -> Arc<Imports> {
+    Arc::new(Imports {
+        python: "/usr/bin/python3".into(),
+        recipe: "{}".into(),
+    })
+}
+
+pub(super) fn generation() -> Box<Generation> {
+    Box::new(Generation {
+        number: 2,
+        members: vec![Rank(0), Rank(3)],
+        newcomers: 1,
+        joining: vec![Rank(4)],
+        leaving: vec![Rank(1)],
+        is_forming: true,
+        loss: Some(AttemptEnd::NodeLost { node: NodeId(1) }),
+        survives: true,
+        is_full: false,
+        is_final: true,
+        since_ms: 5,
+        joining_ms: 6,
+        pause_ms: Some(7),
+    })
+}
+
+#[test]
+fn reports_of_resizing() {
+    let key = TaskKey::default();
+    let said = Membership {
+        generation: 1,
+        port: 2,
+        survives: true,
+        pause_ms: 3,
+    };
+    let events = vec![
+        TaskEvent::Membership(key, said),
+        TaskEvent::Imports(key, imports()),
+        TaskEvent::Standbys(vec![JobId(4)]),
+    ];
+    survives::<v1::AgentReport, _>(&AgentReport {
+        full_inventory: false,
+        events,
+    });
+}
+
+#[test]
+fn directives() {
+    let key = TaskKey {
+        job: JobId(1),
+        epoch: Epoch(2),
+        rank: Rank(3),
+    };
+    survives::<v1::Directive, _>(&Directive {
+        cluster_id: 1,
+        term: 2,
+        applied: 3,
+        launch: vec![launch(key)],
+        stop: vec![Tombstone {
+            job: JobId(4),
+            through: Epoch(5),
+        }],
+        forget: vec![key],
+        checkpoints_recorded: vec![(JobId(6), Epoch(7), 8)],
+        lease_ms: 9,
+        masters: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()],
+        checks: vec![
+            HealthCheck {
+                gpu: Some(7),
+                number: 2,
+            },
+            HealthCheck {
+                gpu: None,
+                number: 1,
+            },
+        ],
+        show_stacks: vec![key],
+        shares: vec![Shares {
+            job: JobId(1),
+            epoch: Epoch(2),
+            from_step: 3,
+            parts: vec![1_250, 750],
+        }],
+        notices: vec![Notice {
+            job: JobId(7),
+            epoch: Epoch(2),
+            save_ms: 30_000,
+        }],
+        intervals: vec![CheckpointInterval {
+            job: JobId(7),
+            epoch: Epoch(2),
+            interval_ms: 754_000,
+        }],
+        copy: vec![CopyOrder {
+            job: JobId(7),
+            record: checkpoint(),
+            holders: vec![holder()],
+        }],
+        drop_copies: vec![checkpoint().key(JobId(8))],
+        stop_tasks: vec![key],
+        revoked: [("gpu-07".to_owned(), 12)].into(),
+        revoked_people: [(Identity::new(Role::Viewer, "ada").unwrap(), 13)].into(),
+        signals: Vec::new(),
+        wants_usage: true,
+        knows_resizing: true,
+        generations: vec![GenerationOrder {
+            job: JobId(1),
+            epoch: Epoch(2),
+            number: 3,
+            members: vec![Rank(4), Rank(5)],
+            address: "n1".into(),
+            port: 6,
+            has_loss: true,
+            is_broken: false,
+        }],
+        standbys: vec![StandbyOrder {
+            launch: launch(key),
+            imports: Some(imports()),
+            is_planned: true,
+        }],
+        drop_standbys: vec![JobId(9)],
+        check_orders: service::orders(key),
+    });
+    survives::<v1::Directive, _>(&Directive::default());
+}

@@ -1,0 +1,264 @@
+"""A training loop that gets more or fewer workers, and loses one, without ending its processes: docs/jobs/resizing.md."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Any, SupportsFloat
+
+from .group import Group, dist, is_of_peer, torch
+from .membership import Generation, Membership
+from .replicas import NONE, Replicated, Sharded
+from .task import init
+
+#: Time between two votes on whether to regroup or save, unless a step takes longer.
+VOTE_SECONDS = 0.5
+#: After an error of the network Berth has so long to say that a worker is gone.
+LOSS_SECONDS = 60.0
+#: In a checkpoint.
+FILE = "gang.pt"
+
+
+class Step:
+    """One step of all workers. Do all of its work in `with step:`, which ends early if a worker is lost; it then comes again."""
+
+    def __init__(self, number: int, epoch: int, batch: Any) -> None:
+        #: Steps done before it.
+        self.number = number
+        #: Passes over the data before it.
+        self.epoch = epoch
+        #: This worker's part of the batch, as a `DataLoader` gives it.
+        self.batch = batch
+        self._figures: dict[str, Any] = {}
+        self._error: BaseException | None = None
+
+    def report(self, **figures: SupportsFloat) -> None:
+        """Figures such as `loss`, as for `Task.progress`. They count if the step does."""
+        self._figures.update({name: own.detach() if torch.is_tensor(own) else own for name, own in figures.items()})  # type: ignore[attr-defined]
+
+    def __enter__(self) -> Step:  # noqa: PYI034 (`Self` needs Python 3.11)
+        return self
+
+    def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _trace: TracebackType | None) -> bool:
+        self._error = error if error is not None and is_of_peer(error) else None
+        return self._error is not None
+
+
+class Gang:
+    """The workers of one training. It makes the process group, wraps the model, and saves and resumes checkpoints.
+
+    `Gang(model, optimizer, scheduler, ...)` takes a plain model on its device, and all else that has a `state_dict`; keywords go to
+    `DistributedDataParallel`. For FSDP2, `Gang(build)` takes a function that returns them sharded, and calls it for each size.
+    """
+
+    def __init__(self, model: Any, *others: Any, seed: int = 0, **options: Any) -> None:
+        if dist.is_initialized():
+            raise ValueError("berth.Gang makes the process group itself; remove the call of init_process_group")
+        if wrong := [type(part).__name__ for part in others if not hasattr(part, "load_state_dict")]:
+            raise TypeError(f"berth.Gang cannot carry a {wrong[0]} to other workers; give it a state_dict and a load_state_dict")
+        self._state: Replicated | Sharded
+        if isinstance(model, torch.nn.Module):
+            self._state, device = Replicated([model, *others], options), next(model.parameters()).device
+        else:
+            self._state, device = Sharded(model), torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self._task, self._seed, self._device = init(), seed, device
+        #: Steps done, in all attempts.
+        self.step = 0
+        self._group = Group(device)
+        self._membership = Membership(self._task, self._group.abort)
+        # torchrun ends all its processes when one fails, and a task is one member.
+        self._regroups = self._task.under_berth and not ({"TORCHELASTIC_RUN_ID", "BERTH_ALLOCATION"} & set(os.environ))
+        # An optimizer has begun to change the state in this step.
+        self._is_torn = False
+        self._optimizers: list[Any] = []
+        self._saved = NONE
+        self._vote = _Vote()
+        if os.environ.get("BERTH_JOINS"):
+            self.step = NONE
+            self._tell()
+            self._enter(self._membership.next(None, lambda _: None), None)
+        else:
+            self._begin()
+
+    @property
+    def model(self) -> Any:
+        """What to call in a step. It is another object after each change, so do not keep it."""
+        return self._state.model
+
+    @property
+    def parts(self) -> list[Any]:
+        """The model, the optimizer and the others, as they were given or built last."""
+        return self._state.parts
+
+    @property
+    def rank(self) -> int:
+        """From 0. It may change between two steps."""
+        return self._task.rank
+
+    @property
+    def world_size(self) -> int:
+        """How many workers there are now."""
+        return self._task.world_size
+
+    def steps(self, data: Any, batch: int, *, epochs: int | None = None, steps: int | None = None, shuffle: bool = True, **loader: Any) -> Iterator[Step]:
+        """Goes over a dataset, `batch` samples of all workers together in each step, until `epochs` or `steps` are done in all.
+
+        The order of samples is the same at any size, and those that do not fill an epoch's last batch are left out. Other keywords go
+        to `DataLoader`. A worker that is no longer needed exits here, with 0.
+        """
+        if not hasattr(data, "__len__") or not 0 < batch <= len(data):
+            raise ValueError(f"batch = {batch} needs a dataset with a length of at least that; one that only iterates has no position")
+        if (epochs is None) == (steps is None):
+            raise ValueError("give either epochs or steps")
+        each = len(data) // batch
+        last = steps if steps is not None else each * (epochs or 0)
+        while self.step < last:
+            if batch < self.world_size:
+                raise ValueError(f"batch = {batch} has fewer samples than there are workers ({self.world_size}); ask for fewer workers")
+            own = range(batch * self.rank // self.world_size, batch * (self.rank + 1) // self.world_size)
+            self._state.weigh(len(own) * self.world_size / batch)
+            order = _order(len(data), batch, own, range(self.step, last), self._seed if shuffle else None)
+            generator = torch.Generator().manual_seed(self._seed + self.step)
+            batches = iter(torch.utils.data.DataLoader(data, batch_sampler=order, generator=generator, **loader))
+            is_steady = True
+            while is_steady and self.step < last:
+                began = time.monotonic()
+                self._seed_step()
+                step = Step(self.step, self.step // each, next(batches))
+                yield step
+                if step._error is None:
+                    self.step, self._is_torn = self.step + 1, False
+                    step_ms = (time.monotonic() - began) * 1000
+                    self._task.progress(self.step, self.step * batch, step_ms=step_ms, batch=len(own), **step._figures)
+                is_steady = self._between(step._error, self.step == last)
+
+    def _begin(self) -> None:
+        if os.environ.get("MASTER_PORT") == "0" and self.world_size > 1:
+            sys.exit("berth: this node's agent is too old for a worker that joins a running job")
+        file = self._task.resume_from / FILE if self._task.resume_from else None
+        if file is not None and self.rank == 0:
+            # It is the job's own, and Berth has verified it.
+            saved = torch.load(file, map_location="cpu", weights_only=False)
+            self._state.load(saved["state"])
+            self.step = self._saved = saved["step"]
+        self.step = self.step if self.rank == 0 else NONE
+        self._membership.entered = 1
+        self._enter(None, None)
+
+    def _enter(self, generation: Generation | None, paused: float | None) -> None:
+        """`paused` is since when this process has made no steps, if it had made any."""
+        if generation is not None and generation.rank is None:
+            sys.exit(0)
+        self._group.form(generation)
+        self._membership.take_rank(dist.get_rank(), dist.get_world_size())
+        self.step, self._is_torn = self._state.enter(NONE if self._is_torn else self.step), False
+        if self.step == NONE:
+            raise RuntimeError("a worker was lost after the optimizer's step, so none has a whole state; the job goes back to its checkpoint")
+        optimizers = [part for part in self.parts if isinstance(part, torch.optim.Optimizer)]
+        for optimizer in (own for own in optimizers if own not in self._optimizers):
+            optimizer.register_step_pre_hook(self._before_update)
+        self._optimizers, self._vote = optimizers, _Vote()
+        self._tell(0.0 if paused is None else time.monotonic() - paused)
+
+    def _tell(self, pause_seconds: float = 0.0) -> None:
+        if self._regroups:
+            self._membership.tell(self._group.port, self._state.survives, pause_seconds)
+
+    def _before_update(self, *_args: object) -> None:
+        self._group.check()
+        self._is_torn = True
+
+    def _seed_step(self) -> None:
+        """A step that is done again, or by another process, draws the same numbers."""
+        seed = hash((self._seed, self.step, self.rank)) % 2**63
+        torch.default_generator.manual_seed(seed)
+        if self._device.type == "cuda":
+            torch.cuda.manual_seed(seed)
+
+    def _between(self, error: BaseException | None, is_last: bool) -> bool:
+        """Saves or regroups, if all agree or a worker is lost. True if the workers are still the same."""
+        paused = time.monotonic()
+        try:
+            if error is not None:
+                raise error
+            newest, saves = self._vote.count()
+            if saves and not is_last:
+                self._save(self._state.state())
+            if is_last:
+                return True
+            if newest <= self._membership.entered:
+                self._vote.cast(self._membership.newest, self.rank == 0 and self._task.checkpoint_due)
+                return True
+            self._state.leave()
+        except RuntimeError as lost:
+            if not (self._regroups and self._state.survives and is_of_peer(lost)):
+                raise
+            # Only its neighbours in a ring have noticed.
+            self._group.abort()
+            self._state.leave()
+            error = lost
+        self._vote = _Vote()
+        self._group.close()
+        with self._task.pause(LOSS_SECONDS):
+            generation = self._membership.next(LOSS_SECONDS, self._save_meanwhile)
+            if generation is None:
+                raise error or RuntimeError("Berth has not told the next generation")
+            self._enter(generation, paused)
+        return False
+
+    def _save_meanwhile(self, generation: Generation) -> None:
+        """If no replacement comes, the next attempt has all the work."""
+        if generation.rank == 0 and self._task.checkpoint_requested and not self._is_torn:
+            self._membership.take_rank(0, generation.world_size)
+            self._save(self._state.state())
+
+    def _save(self, state: Any) -> None:
+        def write(directory: Path) -> None:
+            torch.save({"step": self.step, "state": state}, directory / FILE)
+
+        if self.rank == 0 and (self._saved != self.step or self._task.checkpoint_requested):
+            self._saved = self.step
+            self._task.save_checkpoint(self.step, write, wait=0)
+
+
+class _Vote:
+    """What all workers know alike. A vote travels during a step, so that nobody waits for it."""
+
+    def __init__(self) -> None:
+        self._left, self._steps, self._cast = 1, 1, time.monotonic()
+        self._coming: tuple[Any, Any] | None = None
+
+    def count(self) -> tuple[int, bool]:
+        """After each step: the newest generation that all have heard of, and whether to save now."""
+        if self._coming is None:
+            return 0, False
+        (work, word), self._coming = self._coming, None
+        work.wait()
+        newest, goes_on, self._steps = word.tolist()
+        self._left = self._steps
+        return newest, not goes_on
+
+    def cast(self, newest: int, saves: bool) -> None:
+        """Before each further step."""
+        self._left -= 1
+        if self._left <= 0:
+            now = time.monotonic()
+            fitting = int(self._steps * VOTE_SECONDS / max(now - self._cast, 1e-6))
+            # A few quick steps say little about the next thousand.
+            word = torch.tensor([newest, int(not saves), max(1, min(fitting, 2 * self._steps))])
+            self._coming, self._cast = (dist.all_reduce(word, dist.ReduceOp.MIN, async_op=True), word), now
+
+
+def _order(samples: int, batch: int, own: range, steps: range, seed: int | None) -> Iterator[list[int]]:
+    """This worker's samples in each step."""
+    each, epoch, order = samples // batch, NONE, torch.zeros(0)
+    for step in steps:
+        if step // each != epoch:
+            epoch = step // each
+            order = torch.arange(samples) if seed is None else torch.randperm(samples, generator=torch.Generator().manual_seed(seed + epoch))
+        first = step % each * batch
+        yield order[first + own.start : first + own.stop].tolist()

@@ -1,0 +1,116 @@
+"""A Python program that has only just started asks its job's standby for a copy, which has the libraries imported and runs in its place.
+
+This process stays, for whoever has started it: it passes signals on, and ends as the copy does. It imports only modules that are
+built in, since every Python program of the task comes here.
+"""
+
+import _signal
+import _socket
+import fcntl
+import marshal
+import os
+import sys
+
+from berth_program import command, surroundings
+
+#: What one message can carry.
+MOST_FILES = 200
+#: A standby looks at thousands of files before it answers, perhaps over a network.
+ANSWER_SECONDS = 20
+
+
+def hand_over(path):
+    """Returns only if this process has to run the program itself."""
+    with open("/proc/self/cmdline", "rb") as file:
+        arguments = [os.fsdecode(word) for word in file.read()[:-1].split(b"\0")]
+    files = [int(name) for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
+    kind, what, _, _ = command(arguments)
+    if kind is None or (kind == "script" and not os.path.isfile(what)) or len(files) > MOST_FILES or os.isatty(0):
+        return
+    connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+    # From here on none is lost: it waits until it is passed on, or until this process goes on by itself.
+    mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+    try:
+        answer = _ask(connection, path, _request(arguments, files, mask), files)
+        if answer.get("say"):
+            os.write(2, f"berth: {answer['say']}\n".encode(errors="replace"))
+        if "pid" in answer:
+            connection.sendall(b"!")
+            _stand_in(connection, answer["pid"], answer["group"])
+    finally:
+        connection.close()
+        _signal.pthread_sigmask(_signal.SIG_SETMASK, mask)
+
+
+def _request(arguments, files, mask):
+    umask = os.umask(0o077)
+    os.umask(umask)
+    return {
+        "arguments": arguments,
+        "executable": sys.executable,
+        "path": sys.path,
+        "env": dict(os.environ),
+        "files": files,
+        "directory": os.getcwd(),
+        "umask": umask,
+        "nice": os.nice(0),
+        "pid": os.getpid(),
+        "group": os.getpgrp(),
+        "blocked": list(mask),
+        "ignored": [number for number in _signal.valid_signals() if _signal.getsignal(number) == _signal.SIG_IGN],
+        "surroundings": surroundings(),
+    }
+
+
+def _ask(connection, path, request, files):
+    body = marshal.dumps(request)
+    rights = b"".join(number.to_bytes(4, sys.byteorder) for number in files)
+    connection.settimeout(ANSWER_SECONDS)
+    try:
+        connection.connect(path)
+        connection.sendmsg([len(body).to_bytes(4, "little")], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
+        connection.sendall(body)
+        return marshal.loads(connection.recv(1 << 16))
+    except (OSError, EOFError, ValueError):
+        is_first = os.environ.get("LOCAL_RANK", "0") == "0"
+        return {"say": is_first and f"{command(request['arguments'])[2]} starts cold: the job's standby was not ready"}
+
+
+def _stand_in(connection, pid, group):
+    """`group` is the copy's if that is not the one of this process."""
+    # The keeper finds the program by it.
+    with open("/proc/self/comm", "w") as name:
+        name.write(f"berth:{pid}")
+    # Whoever reads a pipe of the program waits until all have closed it.
+    os.closerange(0, connection.fileno())
+    os.closerange(connection.fileno() + 1, 1 << 16)
+    connection.setblocking(False)
+    fcntl.fcntl(connection.fileno(), fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(connection.fileno(), fcntl.F_SETFL, os.O_NONBLOCK | os.O_ASYNC)
+    while True:
+        try:
+            word = connection.recv(16)
+            _end(int(word) if word else -_signal.SIGKILL)
+        except BlockingIOError:
+            pass
+        except OSError:
+            _end(-_signal.SIGKILL)
+        sent = _signal.sigwaitinfo(_signal.valid_signals())
+        # The keeper leads the session, and reaches a copy in the task's group by itself.
+        if sent.si_signo != _signal.SIGIO and (group or sent.si_pid != os.getsid(0)):
+            try:  # noqa: SIM105 - contextlib is not built in
+                os.kill(-group if group else pid, sent.si_signo)
+            except OSError:
+                pass
+
+
+def _end(code):
+    if code < 0:
+        import resource
+
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if -code != _signal.SIGKILL:
+            _signal.signal(-code, _signal.SIG_DFL)
+        _signal.pthread_sigmask(_signal.SIG_UNBLOCK, [-code])
+        os.kill(os.getpid(), -code)
+    os._exit(code if code >= 0 else 128 - code)
