@@ -8,13 +8,14 @@
 //! Sources: the throughput model is that of Pollux (Qiao et al., OSDI 2021, section 3.2); that what recurs is worth
 //! remembering, Hu et al., SC 2021, section 3.3 (users submit like jobs over and over).
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use berth_planner::Job;
 use berth_planner::Notes;
 use berth_planner::goodput::{GpuSpeedModel, GradientNoise, Observation, SpeedModel, fit};
-use berth_planner::insight::{Configuration, Insight, Record, Speed};
+use berth_planner::insight::{Change, Configuration, Insight, Record, Speed};
 use berth_planner::policy::{Note, View};
 use berth_types::{JobId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,9 @@ pub struct Family {
     /// How fast its jobs are, by the noise of their gradient in steps.
     #[serde(skip)]
     speeds: BTreeMap<i64, Arc<Remembered>>,
+    /// What it costs a job that runs to get fewer, as many other, and more GPUs, in seconds.
+    #[serde(default)]
+    change_s: [Option<f64>; 3],
 }
 
 /// What was seen on one GPU model.
@@ -124,6 +128,8 @@ struct Open {
     running: Option<Shape>,
     /// The attempt whose start is not measured yet: when it began, and the progress until then.
     start: Option<(u64, f64)>,
+    /// Its last change that was learned from.
+    change: Option<Change>,
 }
 
 /// GPU model, nodes, GPUs.
@@ -144,6 +150,8 @@ pub struct Outlook {
     pub start_s: Option<f64>,
     /// Two outlooks of a job with the same version have the same speed.
     pub version: (u64, i64),
+    /// What it costs to get fewer, as many other, and more GPUs while it runs, in seconds.
+    pub change_s: [Option<f64>; 3],
 }
 
 /// Where a job runs, if it does, on GPUs of one model.
@@ -233,9 +241,19 @@ impl Priors {
             rate: 0.0,
             running: None,
             start: None,
+            // It may have been learned from already, by another leader.
+            change: insight.change,
         });
         let family = self.families.entry(open.family.clone()).or_default();
         family.met = self.met;
+        if let Some(change) = insight
+            .change
+            .filter(|change| open.change.replace(*change) != Some(*change))
+        {
+            let seconds = (change.ms as f64 / 1000.0).min(LONGEST_START_S);
+            let known = family.change_s[slot(change.direction)].get_or_insert(seconds);
+            *known += NEWEST_START * (seconds - *known);
+        }
         let began_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
         if insight.starting {
             open.start = began_ms.map(|began_ms| (began_ms, record.done));
@@ -299,6 +317,7 @@ impl Priors {
                 log_sd: 0.0,
                 pace: 1.0,
                 start_s: None,
+                change_s: [None; 3],
                 version: (u64::MAX, done.to_bits() as i64),
             };
         }
@@ -309,6 +328,7 @@ impl Priors {
                 log_sd: UNKNOWN_LOG_SD,
                 pace: 1.0,
                 start_s: None,
+                change_s: [None; 3],
                 version: (0, 0),
             };
         };
@@ -320,6 +340,7 @@ impl Priors {
             log_sd,
             pace: family.pace.unwrap_or(1.0),
             start_s: family.start_s,
+            change_s: family.change_s,
             version: (family.version, noise.map_or(0, step)),
         }
     }
@@ -358,6 +379,18 @@ impl Priors {
 fn step(noise: GradientNoise) -> i64 {
     let ratio = noise.variance / noise.squared_norm.max(1e-300);
     (ratio.clamp(1e-9, 1e15).ln() * NOISE_STEPS).round() as i64
+}
+
+impl Outlook {
+    /// What a change in this direction costs. One that no job of the family has had is taken to cost as much as the dearest.
+    pub fn price_s(&self, direction: Ordering) -> Option<f64> {
+        let dearest = || self.change_s.into_iter().flatten().reduce(f64::max);
+        self.change_s[slot(direction)].or_else(dearest)
+    }
+}
+
+fn slot(direction: Ordering) -> usize {
+    (direction as i8 + 1) as usize
 }
 
 impl Family {

@@ -51,6 +51,8 @@ pub struct Totals {
     pub jobs_timed_out: u64,
     /// Attempts beyond each job's first.
     pub jobs_restarted: u64,
+    /// Generations beyond each attempt's first.
+    pub jobs_regrouped: u64,
     /// Processes started.
     pub processes: u64,
     /// Broken promises.
@@ -104,6 +106,7 @@ impl Totals {
             totals.jobs_failed += report.jobs.failed;
             totals.jobs_cancelled += report.jobs.cancelled;
             totals.jobs_timed_out += report.jobs.timed_out;
+            totals.jobs_regrouped += report.jobs.regroups;
             totals.jobs_restarted += report.jobs.restarts;
             totals.processes += report.jobs.spawned;
             hashes.push((report.seed, report.hash));
@@ -221,6 +224,7 @@ fn table(totals: &Totals) -> Table {
         ("  cancelled", totals.jobs_cancelled.to_string()),
         ("  timed out", totals.jobs_timed_out.to_string()),
         ("restarts", totals.jobs_restarted.to_string()),
+        ("changes in place", totals.jobs_regrouped.to_string()),
         ("processes", totals.processes.to_string()),
         ("violations", totals.violations.to_string()),
         ("hash of hashes", totals.hash.clone()),

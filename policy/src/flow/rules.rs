@@ -24,7 +24,9 @@ pub(crate) fn would_lose(job: &Job, view: &View) -> bool {
     let (Some(account), Some(attempt)) = (view.state.accounts.get(&job.id), &job.attempt) else {
         return false;
     };
-    let saves = saves || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0);
+    let saves = saves
+        || job.generation().is_some()
+        || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0);
     let unsaved_ms = account.unsaved(view.now_ms) / attempt.held_milligpu().max(1);
     !saves && job.replica.is_none() && unsaved_ms > MOST_LOST_MS
 }

@@ -99,6 +99,9 @@ pub fn crowd(fleet: &Fleet<'_>) -> f64 {
     fleet.jobs.len() as f64 * ROOMY_GPUS / f64::from(gpus.max(1))
 }
 
+/// The speed that such a job is taken to keep without what it was lent: so much that whoever waits comes first.
+const WITHOUT_LOAN: f64 = 0.9;
+
 /// The same speed on GPUs of each kind, at the size that the job has, or at its least size while it has none.
 fn alike(fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<(usize, u32, f64)> {
     let held = job.share();
@@ -109,7 +112,12 @@ fn alike(fleet: &Fleet<'_>, job: &Managed<'_>) -> Vec<(usize, u32, f64)> {
     };
     let kinds = fleet.kinds.iter().enumerate();
     let kinds = kinds.filter(|(index, kind)| fleet.suits(job, *index) && has_room(*index, kind));
-    kinds.map(|(index, _)| (index, gpus, 1.0)).collect()
+    let own = held.filter(|_| job.job.lent_milligpu() > 0 && gpus > job.bounds.0);
+    let without_loan = own.map(|(index, _)| (index, job.bounds.0, WITHOUT_LOAN));
+    kinds
+        .map(|(index, _)| (index, gpus, 1.0))
+        .chain(without_loan)
+        .collect()
 }
 
 impl Worth {
@@ -185,9 +193,11 @@ impl Worth {
         let option = |&(kind, gpus, speed): &(usize, u32, f64), keeps: bool| {
             let speed = speed / fastest * if keeps { pace } else { 1.0 };
             let pays_s = config.horizon_s.min(left_s / speed).max(1.0);
-            let kept = match keeps || held.is_none() {
-                true => 1.0,
-                false => pays_s / (pays_s + start_s),
+            let kept = match held.filter(|_| !keeps) {
+                None => 1.0,
+                Some((_, has)) => {
+                    pays_s / (pays_s + outlook.price_s(gpus.cmp(&has)).unwrap_or(start_s))
+                }
             };
             let bonus = if keeps { config.keep } else { 0.0 };
             Option_ {

@@ -37,6 +37,19 @@ pub struct Insight {
     pub starting: bool,
     /// What it was seen to do, for whoever learns across jobs.
     pub record: Option<Arc<Record>>,
+    /// Its last change while it ran.
+    pub change: Option<Change>,
+}
+
+/// What it has cost a job that ran to get other GPUs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// Whether it had more workers afterwards, as many, or fewer.
+    pub direction: std::cmp::Ordering,
+    /// In milliseconds of its new allocation.
+    pub ms: u64,
+    /// When; tells one change from the next.
+    pub at_ms: u64,
 }
 
 /// What a job was seen to do up to now.

@@ -141,7 +141,7 @@ pub struct Proposal {
     pub wake_ms: Option<u64>,
     /// What came of the learned policy, if it was asked.
     pub verdict: Option<Box<Verdict>>,
-    /// The policy chooses the sizes of jobs, so the planner lends nothing, and takes back only what a quota is owed.
+    /// The policy chooses the sizes of jobs that tell their speed, so the planner lends only to the others.
     pub sizes_jobs: bool,
 }
 

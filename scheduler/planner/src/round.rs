@@ -43,8 +43,6 @@ pub(crate) struct Round<'a> {
     pub(crate) queues: Queues<'a>,
     /// Jobs of queues that hold more than their quota, the cheapest to stop first; found when first needed.
     pub(crate) borrowers: Option<Vec<&'a Job>>,
-    /// True if loans are made, and taken back for any job that waits.
-    pub(crate) lends: bool,
     /// What is kept between rounds, without what is in `capacity`.
     pub(crate) cache: CapacityCache,
     pub(crate) shapes: Shapes<'a>,
@@ -75,7 +73,6 @@ impl<'a> Round<'a> {
             capacity: cache.take(&view.state),
             queues: Queues::of(&view.state, view.now_ms),
             borrowers: None,
-            lends: false,
             cache,
             view,
             limits,
@@ -97,7 +94,6 @@ impl<'a> Round<'a> {
     /// The plan, and what is kept for the next round.
     pub(crate) fn run(mut self, proposal: &Proposal) -> (Plan, CapacityCache) {
         if self.view.state.alarm.is_none() {
-            self.lends = self.limits.lends && !proposal.sizes_jobs;
             self.start_reserved();
             self.evict_drained();
             self.resize_scaled();
@@ -107,8 +103,8 @@ impl<'a> Round<'a> {
             } else {
                 self.take_turns(proposal);
             }
-            if self.lends && !self.plan.stats.cut {
-                self.lend();
+            if self.limits.lends && !self.plan.stats.cut {
+                self.lend(proposal.sizes_jobs);
             }
         }
         self.set_targets(proposal);
@@ -404,7 +400,7 @@ impl<'a> Round<'a> {
         let Some(workers) = request.workers else {
             let spec = self.view.state.next_spec(job);
             // What it took beyond its fewest workers would be taken back at once.
-            let yields = self.lends
+            let yields = self.limits.lends
                 && spec.borrow == Some(true)
                 && job.is_pending()
                 && self.view.state.pending.len() > 1;

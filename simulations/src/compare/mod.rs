@@ -71,8 +71,11 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     output::check_writable(&options.report)?;
     let first = Workload::open(&options.workload, &policies[0])?;
     tell(&first.notes)?;
-    // Only jobs of Sia's workloads are read differently for different policies.
-    let differ = format == Format::Sia;
+    // Only jobs of Sia's workloads, and those that borrow, are read differently for different policies.
+    let differ = format == Format::Sia
+        || policies
+            .iter()
+            .any(|policy| policy.starts_with(crate::experiment::lending::LEND));
     let mut workloads = vec![first];
     for policy in &policies[1..] {
         let next = match differ {

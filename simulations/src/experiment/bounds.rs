@@ -45,7 +45,7 @@ impl Bound {
 pub fn check(name: &str, format: Format) -> anyhow::Result<()> {
     match Bound::of(name) {
         None => {
-            by_name(name)?;
+            by_name(name.strip_prefix(super::lending::LEND).unwrap_or(name))?;
         }
         Some(Bound::Alone) => {}
         Some(Bound::Knowing { policy }) => {

@@ -70,6 +70,7 @@ pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
             round: None,
             durations: options.durations,
             costs: options.costs,
+            resizing: Default::default(),
         },
         policy: options.policy.clone(),
         seed: options.seed,

@@ -14,6 +14,7 @@ use clap::{Args, ValueEnum};
 
 use super::bounds::Bound;
 use super::costs::StopCosts;
+use super::lending::LEND;
 use super::steps::Steps;
 use crate::cluster;
 use crate::input::Source;
@@ -81,6 +82,9 @@ pub struct WorkloadOptions {
     /// What being stopped costs recorded jobs.
     #[command(flatten)]
     pub costs: StopCosts,
+    /// What they can do about their size.
+    #[command(flatten)]
+    pub resizing: super::lending::Resizing,
 }
 
 fn sharing(text: &str) -> Result<Sharing, String> {
@@ -214,6 +218,7 @@ impl Workload {
             workload.setting.rounds = Rounds::Every { ms };
         }
         workload.treat_jobs(options)?;
+        options.resizing.apply(&mut workload.setting, policy);
         Ok(workload)
     }
 
@@ -264,6 +269,7 @@ impl Workload {
     /// # Errors
     /// If there is none of this name.
     pub fn policy(&self, name: &str) -> Result<Box<dyn Policy>, NameError> {
+        let name = name.strip_prefix(LEND).unwrap_or(name);
         match Bound::of(name) {
             Some(Bound::Knowing { policy }) => by_name(&policy),
             Some(Bound::Alone) => Ok(Box::new(Fifo::default())),

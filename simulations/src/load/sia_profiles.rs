@@ -86,6 +86,19 @@ const APPLICATIONS: [Constants; 6] = [
     constants("ncf", 10, 15, 30, 1.5),
 ];
 
+/// From the models' usual numbers of parameters, at four bytes each, twice with momentum and three times with Adam.
+fn state_bytes(application: &str) -> u64 {
+    let (millions, copies) = match application {
+        "cifar10" => (11, 2),
+        "bert" => (110, 3),
+        "deepspeech2" => (87, 2),
+        "yolov3" => (62, 2),
+        "imagenet" => (26, 2),
+        _ => (2, 3),
+    };
+    millions * copies * 4_000_000
+}
+
 const fn constants(
     name: &'static str,
     epochs: usize,
@@ -216,6 +229,7 @@ fn application(
         epochs,
         noise,
         restart_ms: constants.restart_s * 1000,
+        state_bytes: state_bytes(constants.name),
         believed_restart_ms: constants.believed_restart_s * 1000,
         slowdown: constants.slowdown,
         profiles,

@@ -81,7 +81,8 @@ fn job(known: KnownJob) -> Job {
             resumed_step: None,
             usage: None,
             beside: None,
-            gpus: Vec::new(), workers: 0,
+            gpus: Vec::new(),
+            workers: 0,
         });
         job.checkpoints.push(CheckpointRecord {
             epoch: job.epoch,
@@ -113,7 +114,8 @@ fn job(known: KnownJob) -> Job {
             placed_because: String::new(),
             ports: Vec::new(),
             usage: None,
-            beside: None, generation: None,
+            beside: None,
+            generation: None,
         }));
     }
     job

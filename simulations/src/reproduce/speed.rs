@@ -277,7 +277,8 @@ fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
         placed_because: String::new(),
         ports: Vec::new(),
         usage: None,
-        beside: None, generation: None,
+        beside: None,
+        generation: None,
     }));
     job
 }

@@ -39,6 +39,9 @@ pub struct EvaluateOptions {
     /// Artifacts of one recipe with different seeds, in place of the one that comes with the program.
     #[arg(long, value_name = "FILE")]
     pub artifact: Vec<PathBuf>,
+    /// How elastic jobs get other GPUs under `flow` and `learned`. Under `sia` they restart cold, as published.
+    #[arg(long, value_enum, default_value = "cold")]
+    pub changes: berth_sim::experiment::lending::Changes,
     /// Threads, one per core if 0; the result does not depend on them.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
@@ -336,6 +339,7 @@ struct Bench {
     past: Priors,
     past_without: Priors,
     networks: Vec<Network>,
+    mechanism: twin::Mechanism,
 }
 
 impl Bench {
@@ -348,7 +352,10 @@ impl Bench {
             knowledge,
             ..Reading::default()
         };
-        let setting = self.library.setting(case, &reading)?;
+        let mut setting = self.library.setting(case, &reading)?;
+        if matches!(row.kind, Kind::Flow(_) | Kind::Learned(_)) {
+            setting.mechanism = self.mechanism;
+        }
         let priors = |memory: Memory| match memory {
             Memory::Nothing => Priors::default(),
             Memory::Most => self.past_without.clone(),
@@ -434,6 +441,7 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
     let networks = networks.collect();
     let library = Library::open()?;
     let bench = Bench {
+        mechanism: options.changes.into(),
         past: library.past(true)?,
         past_without: library.past(false)?,
         library,

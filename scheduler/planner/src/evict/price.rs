@@ -32,8 +32,13 @@ const USUAL_PAUSE_MS: u64 = 1_000;
 
 /// For how long another number of workers keeps a job from working.
 pub fn resize_ms(job: &Job, view: &View) -> u64 {
-    match job.generation() {
-        Some(own) => own.pause_ms.unwrap_or(USUAL_PAUSE_MS),
-        None => start_ms(job, view),
+    let last = view
+        .insights
+        .get(&job.id)
+        .and_then(|insight| insight.change);
+    match (job.generation(), last) {
+        (Some(own), _) => own.pause_ms.unwrap_or(USUAL_PAUSE_MS),
+        (None, Some(change)) => change.ms,
+        (None, None) => start_ms(job, view),
     }
 }

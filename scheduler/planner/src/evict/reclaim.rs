@@ -31,7 +31,7 @@ type Part<'a> = (&'a Job, Vec<TaskPlacement>);
 impl<'a> Round<'a> {
     /// True if others may have to make room for this job, as far as is known.
     pub(crate) fn may_reclaim(&self, job: &Job, shape: ShapeId) -> bool {
-        let has_loans = self.lends && !self.view.state.resizable.is_empty();
+        let has_loans = self.limits.lends && !self.view.state.resizable.is_empty();
         let memo = &self.memos[shape.0 as usize];
         (has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable)
     }

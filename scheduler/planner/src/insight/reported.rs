@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use berth_types::{Attempt, BatchReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress};
 
+use super::Change;
 use super::speeds::Speeds;
 use super::{Insight, Insights, Record, Speed};
 use crate::goodput::{
@@ -26,6 +27,8 @@ const MEASURED_STEPS: u64 = 10;
 const USUAL_START_MS: u64 = 30_000;
 /// A start that lasts longer is no longer waited for: the job may have stopped reporting.
 const LONGEST_START_MS: u64 = 600_000;
+/// An attempt that begins so soon after the last one has not waited for room.
+const AT_ONCE_MS: u64 = 2_000;
 
 /// What is known of all jobs that report.
 #[derive(Debug, Default)]
@@ -42,6 +45,9 @@ pub struct Reported {
 struct Known {
     /// The generation of the attempt in `epoch`.
     generation: u32,
+    /// Its workers.
+    size: usize,
+    change: Option<Change>,
     /// The attempt that was heard of last.
     epoch: Epoch,
     place: Option<Place>,
@@ -103,6 +109,10 @@ impl Reported {
             return;
         }
         let known = self.jobs.entry(job.id).or_default();
+        if job.generation().is_some_and(|own| own.is_forming) {
+            return;
+        }
+        known.change = known.changed(job, attempt, now_ms).or(known.change);
         if known.epoch != attempt.epoch {
             known.begin(attempt, Place::of(attempt, state));
             if attempt.started_ms >= self.since_ms {
@@ -184,7 +194,29 @@ impl Known {
     fn begin(&mut self, attempt: &Attempt, place: Option<Place>) {
         (self.epoch, self.generation) = (attempt.epoch, attempt.training().0);
         self.place = place;
+        self.size = attempt.training().1;
         (self.mark, self.is_warm) = (None, false);
+    }
+
+    /// The change that lies between the last word of a job and this one, if it has not waited in between.
+    fn changed(&self, job: &Job, attempt: &Attempt, at_ms: u64) -> Option<Change> {
+        let (generation, size) = attempt.training();
+        let ms = if self.epoch == attempt.epoch {
+            job.generation()
+                .filter(|_| generation != self.generation)?
+                .pause_ms?
+        } else {
+            let before = job.past.last().filter(|past| past.epoch == self.epoch)?;
+            let has_waited = attempt.started_ms > before.ended_ms + AT_ONCE_MS;
+            let was_planned = matches!(before.end, berth_types::AttemptEnd::Evicted { .. });
+            (was_planned && !has_waited).then(|| at_ms.saturating_sub(before.ended_ms))?
+        };
+        let direction = size.cmp(&self.size);
+        Some(Change {
+            direction,
+            ms,
+            at_ms,
+        })
     }
 
     /// Takes a report down. An observation and its GPU model, if a measurement of a new shape is complete.
@@ -361,6 +393,7 @@ impl Known {
             max_workers: largest.saturating_mul(2).min(limits.most),
             restarts: job.epoch.0.saturating_sub(1),
             starting: self.is_starting,
+            change: self.change,
             record: Some(Arc::new(Record {
                 done: self.done,
                 total: None,

@@ -19,12 +19,19 @@ const LEAST_RUN_MS: (u64, u64) = (3_000, 10_000);
 const LEAST_GAIN: f64 = 1.05;
 
 impl<'a> Round<'a> {
-    /// The smallest jobs first, which gain most by a GPU.
-    pub(crate) fn lend(&mut self) {
+    /// The smallest jobs first, which gain most by a GPU. `is_policys` if the policy sizes those that tell their speed.
+    pub(crate) fn lend(&mut self, is_policys: bool) {
         let state = &self.view.state;
         let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
         let mut jobs: Vec<&Job> = jobs.filter(|job| can_grow(job)).collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
+        let tells = |job: &Job| {
+            self.view
+                .insights
+                .get(&job.id)
+                .is_some_and(|insight| insight.record.is_some() || insight.speed.is_some())
+        };
+        jobs.retain(|job| !(is_policys && tells(job)));
         jobs.sort_by_cached_key(|job| (held_milligpu(job), job.id));
         let mut hopeless = BTreeSet::new();
         for job in jobs {

@@ -1,6 +1,6 @@
 //! Which nodes get ready for which jobs: those where a place is kept for one, and those where one runs that has told what it imports.
 //!
-//! A job that moves or changes its size trains on until its new nodes are ready, unless others wait for its GPUs. All of this is the
+//! A job that moves or changes its size trains on until its new nodes are ready, unless a job that does not run waits for its GPUs. All of this is the
 //! leader's memory, since nothing is lost without it but time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,8 +175,9 @@ impl Agents {
         let (Some(job), Some(kept)) = (state.job(id), state.reservations.get(&id)) else {
             return false;
         };
-        let is_wanted = (state.reservations.values())
-            .any(|other| other.job != id && other.waits_for.contains(&(id, job.epoch)));
+        let is_wanted = (state.reservations.values()).any(|other| {
+            !state.active.contains(&other.job) && other.waits_for.contains(&(id, job.epoch))
+        });
         let gets_ready = |node: NodeId| {
             let session = self.by_node.get(&node).and_then(|id| self.sessions.get(id));
             let lacks = |session: &Session| {

@@ -49,6 +49,11 @@ pub trait Behaviour: Debug + Send {
     /// making progress for a while.
     fn on_start(&mut self, held: &Held, now_ms: u64);
 
+    /// Right after `on_start`: the attempt follows on the one before at once, which may cost less than a start. Ignored by default.
+    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
+        let _ = (succession, now_ms);
+    }
+
     /// Right after `on_start`: its nodes fetch datasets for so long first. Ignored by default.
     fn on_fetch(&mut self, fetch_ms: u64) {
         let _ = fetch_ms;

@@ -158,6 +158,10 @@ impl Behaviour for ElasticJob {
         self.work_progress.start(self.elastic.rate_of(held), now_ms);
     }
 
+    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
+        self.work_progress.succeed(succession, now_ms);
+    }
+
     fn due_ms(&self) -> Option<u64> {
         self.work_progress.due_ms()
     }

@@ -13,6 +13,7 @@ mod pools;
 mod reports;
 mod round;
 mod stores;
+mod succession;
 mod usage;
 mod watching;
 
@@ -166,6 +167,8 @@ struct Entry {
     version: u32,
     /// Attempts so far.
     starts: u32,
+    /// What its last attempt held, if that can matter to the next.
+    before: Option<Box<succession::Before>>,
     outcome: JobOutcome,
 }
 
@@ -253,6 +256,7 @@ impl<'a> Run<'a> {
             attempt: None,
             version: 0,
             starts: 0,
+            before: None,
             outcome: JobOutcome {
                 key: job.key.clone(),
                 submit_ms: job.submit_ms,
@@ -376,6 +380,10 @@ impl<'a> Run<'a> {
         self.telling.remove(&index);
         self.reporting.remove(&index);
         self.trouble.idle_faults = 0;
+        let why = entry
+            .before
+            .as_mut()
+            .map_or(why, |before| before.end(why, now_ms));
         let spent = behaviour.on_stop(now_ms, why);
         let held_ms = now_ms - attempt.since_ms;
         if spent.held() != held_ms {

@@ -31,6 +31,7 @@ pub mod generate;
 mod gpu_needs;
 pub(crate) mod lane;
 mod outcome;
+mod prices;
 pub mod readings;
 mod rigid;
 pub(crate) mod run_digest;
@@ -51,6 +52,7 @@ pub use faults::{Faults, Interference, Neighbours, NodeFaults, Readings, Straggl
 pub use figures::Figures;
 pub use gpu_needs::{GpuNeed, GpuNeeds, family};
 pub use outcome::{JobOutcome, NodeUse, Outcome, Packed, Span};
+pub use prices::{Mechanism, Succession, USUAL_STATE_BYTES};
 pub use scaling::Scaling;
 pub use series::{Point, Series};
 pub use service::{Service, ServiceModel};

@@ -17,7 +17,11 @@ pub(super) struct RigidJob {
     work_progress: WorkProgress,
     /// If more workers make it faster: by how much.
     known: Option<Arc<Known>>,
+    /// What is to be told next, and what was told first.
     insight: Option<Arc<Insight>>,
+    told: Option<Arc<Insight>>,
+    /// Its fewest workers, if it gains from more as [`Scaling::Doubling`] says.
+    least: Option<u32>,
 }
 
 impl RigidJob {
@@ -38,17 +42,20 @@ impl RigidJob {
         });
         let speed = known.clone().map(|known| known as Arc<dyn Speed>);
         let is_told = duration.is_some() || overhead.restart_ms > 0 || speed.is_some();
+        let insight = is_told.then(|| {
+            Arc::new(Insight {
+                duration,
+                speed,
+                restart_ms: overhead.restart_ms,
+                saves: !overhead.eviction_loses,
+                ..Insight::default()
+            })
+        });
         Self {
             work_progress: WorkProgress::new(rigid.run_ms, rigid.end, overhead),
-            insight: is_told.then(|| {
-                Arc::new(Insight {
-                    duration,
-                    speed,
-                    restart_ms: overhead.restart_ms,
-                    saves: !overhead.eviction_loses,
-                    ..Insight::default()
-                })
-            }),
+            told: insight.clone(),
+            insight,
+            least: (setting.scaling == Scaling::Doubling).then(|| job.spec.min_workers()),
             known,
         }
     }
@@ -61,7 +68,20 @@ impl Behaviour for RigidJob {
             .known
             .as_ref()
             .map_or(1.0, |known| gain_over(&known.spec, workers, held.detour));
+        let gain = self
+            .least
+            .map_or(gain, |least| super::scaling::doubling(least, workers));
         self.work_progress.start(held.speed() * gain, now_ms);
+    }
+
+    fn on_succession(&mut self, succession: super::Succession, now_ms: u64) {
+        let change = Some(self.work_progress.succeed(succession, now_ms));
+        self.insight = (self.told.as_deref()).map(|told| {
+            Arc::new(Insight {
+                change,
+                ..told.clone()
+            })
+        });
     }
 
     fn on_fetch(&mut self, fetch_ms: u64) {

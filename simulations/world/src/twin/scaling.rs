@@ -22,6 +22,13 @@ pub enum Scaling {
     /// that the job asks for, and policies know its speed in every shape and on every GPU model, as masters learn it from
     /// jobs that report.
     Usual,
+    /// Twice the fewest workers are 1.6 times as fast, and policies are told nothing of it.
+    Doubling,
+}
+
+/// The speed of so many workers under [`Scaling::Doubling`].
+pub(super) fn doubling(least: u32, workers: u32) -> f64 {
+    1.6f64.powf((f64::from(workers.max(1)) / f64::from(least.max(1))).log2())
 }
 
 /// Throughput of so many data-parallel workers with a fixed batch each, as a multiple of one: 1.94 for 2, 6.7 for 8, 11.2

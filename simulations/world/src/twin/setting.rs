@@ -27,6 +27,8 @@ pub struct Setting {
     pub overheads: Overheads,
     /// What more workers do for rigid jobs that take some.
     pub scaling: Scaling,
+    /// How jobs get other GPUs.
+    pub mechanism: super::Mechanism,
     /// What goes wrong.
     pub faults: Faults,
     /// Checks every invariant after every round; a broken one ends the run. For tests: it looks at everything.
@@ -87,6 +89,7 @@ impl Setting {
             foresight: Foresight::default(),
             overheads: Overheads::default(),
             scaling: Scaling::default(),
+            mechanism: super::Mechanism::default(),
             faults: Faults::default(),
             checks: false,
             timeline: false,

@@ -5,6 +5,7 @@
 //! [`checkpoint_every_ms`](Overhead::checkpoint_every_ms) of work it saves, except right at the end. What it has to do
 //! again after a stop is the work since the last complete save.
 
+use berth_planner::insight::Change;
 use berth_types::{Ledger, TimeClass};
 
 use super::behaviour::{Ended, Stop, Told};
@@ -149,6 +150,14 @@ impl WorkProgress {
             speed,
             ..Attempt::default()
         };
+    }
+
+    /// The attempt that has just started follows on the last one.
+    pub(super) fn succeed(&mut self, succession: super::Succession, now_ms: u64) -> Change {
+        let change =
+            succession.change(self.attempt.start_left_ms, super::USUAL_STATE_BYTES, now_ms);
+        self.attempt.start_left_ms = change.ms;
+        change
     }
 
     /// The attempt that has just started begins its work so much later.

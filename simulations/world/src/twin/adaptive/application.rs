@@ -20,6 +20,8 @@ pub struct Application {
     pub restart_ms: u64,
     /// What the scheduler believes that it costs.
     pub believed_restart_ms: u64,
+    /// Its parameters and those of its optimizer.
+    pub state_bytes: u64,
     /// How much slower it is than its profile says.
     pub slowdown: f64,
     /// How fast it is, by GPU model.

@@ -58,6 +58,7 @@ pub(super) struct AdaptiveJob {
     noise: Option<GradientNoise>,
     speed: Option<Arc<dyn Speed>>,
     is_news: bool,
+    change: Option<berth_planner::insight::Change>,
 }
 
 impl AdaptiveJob {
@@ -90,6 +91,7 @@ impl AdaptiveJob {
             speed: None,
             is_news: true,
             job,
+            change: None,
         }
     }
 
@@ -276,6 +278,14 @@ impl Behaviour for AdaptiveJob {
         self.is_news = true;
     }
 
+    fn on_succession(&mut self, succession: crate::twin::Succession, now_ms: u64) {
+        if self.loading_ms > 0 {
+            let change =
+                succession.change(self.loading_ms, self.job.application.state_bytes, now_ms);
+            (self.loading_ms, self.change) = (change.ms, Some(change));
+        }
+    }
+
     fn due_ms(&self) -> Option<u64> {
         if !self.running || self.ended {
             return None;
@@ -343,6 +353,7 @@ impl Behaviour for AdaptiveJob {
             saves: true,
             max_workers: self.ramp(),
             restarts: self.restarts.unwrap_or(0),
+            change: self.change,
             starting: self.running && self.loading_ms > 0,
             record: Some(Arc::new(record)),
         }))

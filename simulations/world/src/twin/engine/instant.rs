@@ -5,6 +5,7 @@ use berth_state::apply::Applied;
 use berth_state::command::Command;
 use berth_types::{JobId, TaskInventory};
 
+use super::succession::Before;
 use super::{Event, Run, Running, TwinError, job_id};
 use crate::twin::behaviour::{Ended, Held, Stop};
 use crate::twin::lane::{self, EXIT_STOPPED};
@@ -296,6 +297,11 @@ impl Run<'_> {
         }
         if let Some(behaviour) = &mut entry.behaviour {
             behaviour.on_start(held, now_ms);
+            let before =
+                std::mem::replace(&mut entry.before, Before::of(held, self.setting.mechanism));
+            if let Some(succession) = before.and_then(|before| before.followed_by(held, now_ms)) {
+                behaviour.on_succession(succession, now_ms);
+            }
             behaviour.on_fetch(fetch_ms);
             if behaviour.told(now_ms).is_some() {
                 self.telling.insert(index, now_ms);

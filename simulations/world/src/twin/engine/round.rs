@@ -89,6 +89,7 @@ impl Run<'_> {
                 self.pools.is_elastic
                     || !state.pending.is_empty()
                     || !state.reservations.is_empty()
+                    || self.setting.limits.lends && !state.resizable.is_empty()
                     || !state.active.is_empty() && is_woken()
             }
             Rounds::Every { .. } => !state.jobs.is_empty(),
@@ -168,7 +169,16 @@ impl Run<'_> {
         self.follow(&applied, now_ms, None)?;
         let mut commands = Vec::with_capacity(plan.bundles.len() + rejects);
         for bundle in &plan.bundles {
+            let runs = |start: &berth_state::command::Start| {
+                bundle.evictions.iter().any(|own| own.job == start.job)
+            };
+            let has_time = bundle.starts.iter().all(runs);
             for eviction in &bundle.evictions {
+                if let Some(before) =
+                    &mut self.entries[crate::twin::lane::index_of(eviction.job)].before
+                {
+                    before.has_time = has_time;
+                }
                 self.vacate(eviction.job, now_ms, &mut commands)?;
             }
             if !bundle.evictions.is_empty() {

@@ -1,0 +1,69 @@
+//! Recorded jobs that can grow, and how jobs get other GPUs.
+
+use std::sync::Arc;
+
+use berth_world::twin::{Mechanism, Scaling, Setting, Truth};
+use clap::{Args, ValueEnum};
+
+/// Before a policy's name: idle GPUs are lent, as masters do it.
+pub const LEND: &str = "lend+";
+
+/// What jobs can do about their size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
+pub struct Resizing {
+    /// How jobs get other GPUs while they run.
+    #[arg(long, value_enum, default_value = "cold")]
+    pub changes: Changes,
+    /// Under a policy such as `lend+fifo`, so many percent of the recorded jobs can borrow up to twice their GPUs, and are then 1.6
+    /// times as fast.
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
+    pub growing: u32,
+}
+
+/// See [`Mechanism`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Changes {
+    /// By a restart that costs as much as a start.
+    #[default]
+    Cold,
+    /// By a restart from processes that have imported their libraries.
+    Standby,
+    /// By regrouping, where some workers stay.
+    InPlace,
+}
+
+impl From<Changes> for Mechanism {
+    fn from(changes: Changes) -> Self {
+        match changes {
+            Changes::Cold => Self::Cold,
+            Changes::Standby => Self::Standby,
+            Changes::InPlace => Self::InPlace,
+        }
+    }
+}
+
+impl Resizing {
+    /// For a run under this policy.
+    pub(crate) fn apply(self, setting: &mut Setting, policy: &str) {
+        setting.mechanism = self.changes.into();
+        setting.limits.lends = policy.starts_with(LEND);
+        if !setting.limits.lends || self.growing == 0 {
+            return;
+        }
+        setting.scaling = Scaling::Doubling;
+        let jobs = Arc::make_mut(&mut setting.trace).jobs.iter_mut();
+        // Spread evenly, and the same in every run.
+        let chosen = (0u64..)
+            .zip(jobs)
+            .filter(|(index, _)| index * 37 % 100 < u64::from(self.growing));
+        for (_, job) in chosen.filter(|(_, job)| matches!(job.truth, Truth::Rigid(_))) {
+            let spec = Arc::make_mut(&mut job.spec);
+            if let [group] = spec.groups.as_mut_slice()
+                && group.resources.milligpu > 0
+            {
+                group.max_workers = group.max_workers.max(2 * group.min_workers);
+                spec.borrow = Some(true);
+            }
+        }
+    }
+}
