@@ -71,8 +71,17 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
         work.mkdir()
         env = {"CONDA_PREFIX": sys.prefix, "PYTHONPATH": str(ROOT / "sdk/python"), "PYTHONDONTWRITEBYTECODE": "", **keys.pop("env", {})}
         command = command.replace("{log}", str(work / "steps")).replace("{out}", str(work / "out"))
-        (work / "job.json").write_text(json.dumps({"command": command, "gpus": 1, "work_dir": str(work), "env": env, **keys}))
+        (work / "job.json").write_text(json.dumps({"command": command, "gpus": 1, "cpus": 1, "work_dir": str(work), "env": env, **keys}))
         return Job(self, json.loads(self.berth("submit", work / "job.json", "-o", "json"))["id"], work)
+
+    def leader(self) -> int:
+        """Its process id."""
+        rows = self.berth("masters").splitlines()
+        return self.daemon("master-" + next(row for row in rows if "leader" in row).split()[0])
+
+    @staticmethod
+    def is_alive(pid: int) -> bool:
+        return Path(f"/proc/{pid}").exists()
 
     def daemon(self, name: str) -> int:
         """The process id of one such as `master-1` or `agent-n2`."""
@@ -110,7 +119,7 @@ class Job:
 
     def settled(self) -> None:
         """Waits until the log has its generation."""
-        until("it has regrouped", lambda: ((self.details()["attempt"] or {}).get("generation") or {}).get("trains"))
+        until("it has regrouped", lambda: ((self.details()["current_attempt"] or {}).get("generation") or {}).get("trains"))
 
     def scale(self, workers: object) -> None:
         self.cluster.berth("scale", self.id, workers)

@@ -317,6 +317,9 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
         let state = match t.phase {
             TaskPhase::Assigned => "assigned".into(),
             TaskPhase::Running { since_ms } => format!("running since {}", rfc3339(since_ms)),
+            TaskPhase::Ended { code, .. } if attempt.member(p.rank).is_none() => {
+                format!("has left, with {code}")
+            }
             TaskPhase::Ended { code, .. } => format!("ended with {code}"),
         };
         vec![

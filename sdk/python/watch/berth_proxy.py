@@ -10,13 +10,16 @@ import fcntl
 import marshal
 import os
 import sys
+import time
 
 from berth_program import command, surroundings
 
 #: What one message can carry.
 MOST_FILES = 200
-#: A standby looks at thousands of files before it answers, perhaps over a network.
-ANSWER_SECONDS = 20
+#: A standby may still be importing, perhaps over a network.
+ANSWER_SECONDS = 120
+#: One that was ordered with this task may not listen yet.
+START_SECONDS = 2
 
 
 def hand_over(path):
@@ -28,13 +31,14 @@ def hand_over(path):
     if kind is None or (kind == "script" and not os.path.isfile(what)) or len(files) > MOST_FILES or os.isatty(0):
         return
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
-    # From here on none is lost: it waits until it is passed on, or until this process goes on by itself.
-    mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+    mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, [])
     try:
         answer = _ask(connection, path, _request(arguments, files, mask), files)
         if answer.get("say"):
             os.write(2, f"berth: {answer['say']}\n".encode(errors="replace"))
         if "pid" in answer:
+            # From here on a signal waits until it is passed on.
+            _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
             connection.sendall(b"!")
             _stand_in(connection, answer["pid"], answer["group"])
     finally:
@@ -62,12 +66,20 @@ def _request(arguments, files, mask):
     }
 
 
+def _connect(connection, path):
+    deadline = time.monotonic() + START_SECONDS
+    while connection.connect_ex(path) and connection.connect_ex(path + "+"):
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        time.sleep(0.02)
+
+
 def _ask(connection, path, request, files):
     body = marshal.dumps(request)
     rights = b"".join(number.to_bytes(4, sys.byteorder) for number in files)
     connection.settimeout(ANSWER_SECONDS)
     try:
-        connection.connect(path)
+        _connect(connection, path)
         connection.sendmsg([len(body).to_bytes(4, "little")], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
         connection.sendall(body)
         return marshal.loads(connection.recv(1 << 16))

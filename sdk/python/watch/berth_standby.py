@@ -65,17 +65,22 @@ class Standby:
 
     def serve(self) -> list[str]:
         """Returns only in a program, with its command line."""
+        listener = socket.socket(socket.AF_UNIX)
+        # Programs wait here for its imports, which costs less than each making its own.
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self._path + "+")
+        listener.bind(self._path + "+")
+        listener.listen(128)
         os.putenv("CUDA_VISIBLE_DEVICES", "")
         self._surroundings = surroundings()
         self._libraries = Libraries(self._recipe, self._memory["left_out"], self._leave_out)
-        self._libraries.load()
+        self._changed = changed_code(self._recipe["files"])
+        if self._changed is None:
+            self._libraries.load()
         # Collections would touch, and so copy, the pages of all that is imported.
         gc.freeze()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        listener = socket.socket(socket.AF_UNIX)
-        # The agent takes the name for the sign that it is ready.
-        listener.bind(self._path + "+")
-        listener.listen(128)
+        # The agent takes this name for the sign that it is ready.
         os.rename(self._path + "+", self._path)
         while True:
             connection, _ = listener.accept()
@@ -129,7 +134,7 @@ class Standby:
         libraries, name = self._libraries, _name(request)
         if what := next((what for what, mine in self._surroundings.items() if request["surroundings"][what] != mine), None):
             return f"its {what} is not the standby's"
-        if file := changed_code(self._recipe["files"]):
+        if file := self._changed or changed_code(self._recipe["files"]):
             return f"{file} has changed"
         if file := libraries.changed_file():
             _refuse(connection, name, f"{file} has changed")

@@ -68,7 +68,11 @@ impl Standbys {
             .planned
             .range((node.id, JobId(0))..=(node.id, JobId(u64::MAX)));
         let is_due = |id: &&JobId| {
-            let is_old = !self.young.contains_key(id) || session.standbys.contains_key(id);
+            let grows = state
+                .job(**id)
+                .and_then(|job| job.generation())
+                .is_some_and(|own| !own.joining.is_empty());
+            let is_old = !self.young.contains_key(id) || grows || session.standbys.contains_key(id);
             self.imports.contains_key(id) && is_old
         };
         let mut wanted =
