@@ -222,7 +222,7 @@ pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Fault
 
 fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Fault> {
     let handle = open_file(dir, file)?;
-    let found = digest(&handle).map_err(io(format!("read `{}`", file.path)))?;
+    let found = super::hashed::sha256(&handle).map_err(io(format!("read `{}`", file.path)))?;
     if found != file.sha256 {
         return Err(Fault::Content {
             path: file.path.clone(),

@@ -2,4 +2,5 @@
 
 pub(crate) mod copies;
 pub(crate) mod files;
+mod hashed;
 pub(crate) mod shards;
