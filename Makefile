@@ -19,7 +19,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page page picture soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts page picture soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -58,7 +58,7 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 test-release: release-prerequisites ## packages, installs, accounts, frameworks, the page, the trainer, licences; on Debian, 3 GB
 	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests page-tests torch-tests
 
-test-long: release-prerequisites nextest ## slow ranks on real processes, launchers across hosts, more frameworks
+test-long: release-prerequisites nextest ## slow ranks on real processes, launchers across hosts, more frameworks, many resizes
 	@$(PHASES) 'make test-long' tools build long-tests
 
 test-install: prerequisites nextest ## cargo install from git gives a working cluster; builds everything once more
@@ -86,6 +86,11 @@ frameworks: prerequisites ## real frameworks over several agents, with a table; 
 bench-against: prerequisites ## speed and memory against COMMIT=..., in turns; ROUNDS=5
 	@test -n "$(COMMIT)" || { echo "error: no commit to compare with. hint: make bench-against COMMIT=HEAD~1" >&2; exit 1; }
 	@$(CARGO) xtask bench-against $(if $(ROUNDS),--rounds "$(ROUNDS)") "$(COMMIT)"
+
+restarts: prerequisites ## what restarts and changes in place cost, with and without standbys; micromamba, the Hugging Face hub
+	@$(PYTHON) tests/frameworks/environment.py torch .deps/frameworks/torch
+	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" .deps/frameworks/torch/bin/python tests/resizing/bench.py $(PARTS)
 
 bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx
 	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx

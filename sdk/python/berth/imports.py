@@ -76,8 +76,8 @@ def _recipe(names: list[str]) -> dict[str, Any]:
     root = str(Path(os.environ["BERTH_TASK_DIR"]).parents[3])
     entries = (os.fsdecode(entry).partition("=") for entry in Path("/proc/self/environ").read_bytes().split(b"\0"))
     first = {name: value for name, _, value in entries if name}
-    files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
-    files = {name: file for name, file in files.items() if isinstance(file, str) and os.path.isabs(file)}
+    found = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
+    files = {name: file for name, file in found.items() if isinstance(file, str) and os.path.isabs(file)}
     ours = [name for name in files if re.match(r"(berth|berth_\w+|sitecustomize)(\.|$)", name)]
     own = {name: file for name, file in files.items() if not _is_installed(file) and name not in ours}
     main = getattr(sys.modules["__main__"], "__file__", None)

@@ -102,7 +102,7 @@ class Sharded:
         self.parts = list(self._build())
         self.model = self.parts[0]
         whole, self._whole = self._whole if dist.get_rank() == 0 else None, None
-        told = [step, whole and whole[2:]]
+        told: list[Any] = [step, whole and whole[2:]]
         dist.broadcast_object_list(told, device=torch.device("cpu"))
         step, others = told
         if others is not None:
@@ -111,7 +111,7 @@ class Sharded:
             self._states.set_state_dict(*self.parts[:2], model_state_dict=model, optim_state_dict=optimizer, options=options)
             for part, own in zip(self.parts[2:], others):
                 part.load_state_dict(own)
-        return step
+        return int(step)
 
     def weigh(self, weight: float) -> None:
         """Every rank counts the same."""

@@ -6,7 +6,7 @@ import sys
 SPAWNED = "from multiprocessing.spawn import spawn_main"
 
 
-def command(arguments):
+def command(arguments: "list[str]") -> "tuple[str | None, str, str, list[str]]":
     """Of Python's command line: how it runs something (none if options stand in the way), what, its name, and `sys.argv`."""
     words = arguments[1:]
     while words[:1] == ["-u"]:
@@ -20,7 +20,7 @@ def command(arguments):
     return None, "", "", words
 
 
-def surroundings():
+def surroundings() -> "dict[str, object]":
     """What a copy of a standby cannot change, by the words for it."""
     ours = os.path.dirname(os.path.abspath(__file__))
     return {

@@ -14,6 +14,10 @@ import time
 
 from berth_program import command, surroundings
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 #: What one message can carry.
 MOST_FILES = 200
 #: A standby may still be importing, perhaps over a network.
@@ -22,7 +26,7 @@ ANSWER_SECONDS = 120
 START_SECONDS = 2
 
 
-def hand_over(path):
+def hand_over(path: str) -> None:
     """Returns only if this process has to run the program itself."""
     with open("/proc/self/cmdline", "rb") as file:
         arguments = [os.fsdecode(word) for word in file.read()[:-1].split(b"\0")]
@@ -46,7 +50,7 @@ def hand_over(path):
         _signal.pthread_sigmask(_signal.SIG_SETMASK, mask)
 
 
-def _request(arguments, files, mask):
+def _request(arguments: "list[str]", files: "list[int]", mask: "set[int]") -> "dict[str, object]":
     umask = os.umask(0o077)
     os.umask(umask)
     return {
@@ -66,7 +70,7 @@ def _request(arguments, files, mask):
     }
 
 
-def _connect(connection, path):
+def _connect(connection: _socket.socket, path: str) -> None:
     deadline = time.monotonic() + START_SECONDS
     while connection.connect_ex(path) and connection.connect_ex(path + "+"):
         if time.monotonic() > deadline:
@@ -74,7 +78,7 @@ def _connect(connection, path):
         time.sleep(0.02)
 
 
-def _ask(connection, path, request, files):
+def _ask(connection: _socket.socket, path: str, request: "dict[str, Any]", files: "list[int]") -> "dict[str, Any]":
     body = marshal.dumps(request)
     rights = b"".join(number.to_bytes(4, sys.byteorder) for number in files)
     connection.settimeout(ANSWER_SECONDS)
@@ -88,7 +92,7 @@ def _ask(connection, path, request, files):
         return {"say": is_first and f"{command(request['arguments'])[2]} starts cold: the job's standby was not ready"}
 
 
-def _stand_in(connection, pid, group):
+def _stand_in(connection: _socket.socket, pid: int, group: int) -> None:
     """`group` is the copy's if that is not the one of this process."""
     # The keeper finds the program by it.
     with open("/proc/self/comm", "w") as name:
@@ -110,13 +114,13 @@ def _stand_in(connection, pid, group):
         sent = _signal.sigwaitinfo(_signal.valid_signals())
         # The keeper leads the session, and reaches a copy in the task's group by itself.
         if sent.si_signo != _signal.SIGIO and (group or sent.si_pid != os.getsid(0)):
-            try:  # noqa: SIM105 - contextlib is not built in
+            try:
                 os.kill(-group if group else pid, sent.si_signo)
             except OSError:
                 pass
 
 
-def _end(code):
+def _end(code: int) -> None:
     if code < 0:
         import resource
 

@@ -9,4 +9,5 @@ mod laws;
 mod model;
 mod notice;
 mod scripts;
+mod standby;
 mod usage;

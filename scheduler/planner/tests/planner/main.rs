@@ -5,6 +5,7 @@ mod idle;
 mod lab;
 mod laws;
 mod queues;
+mod resizing;
 mod script;
 mod scripts;
 mod starvation;

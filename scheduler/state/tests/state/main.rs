@@ -13,6 +13,7 @@ mod make;
 mod messages;
 mod random;
 mod reads;
+mod regrouping;
 mod samples;
 mod script;
 mod scripts;

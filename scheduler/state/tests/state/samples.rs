@@ -36,6 +36,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::usage::commands());
     all.extend(crate::trials::commands());
     all.extend(crate::services::commands());
+    all.extend(crate::regrouping::commands());
     all.extend(crate::messages::commands());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));

@@ -7,5 +7,6 @@ mod launchers;
 mod monitoring;
 mod pack;
 mod packages;
+mod resizing;
 mod second_host;
 mod units;

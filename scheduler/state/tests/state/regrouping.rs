@@ -1,0 +1,48 @@
+//! The commands of attempts that regroup. What they do is tested with the planner, which makes their plans.
+
+use berth_state::Command;
+use berth_state::command::{RegroupOrder, RegroupStep};
+use berth_types::{Compression, Epoch, JobId, JobSpec, Rank};
+
+pub(crate) fn commands() -> [(&'static str, Command); 5] {
+    let regroup = |step| {
+        Command::Regroup(RegroupOrder {
+            job: JobId(300),
+            epoch: Epoch(2),
+            generation: 3,
+            step,
+        })
+    };
+    let mut spec = JobSpec {
+        borrow: Some(true),
+        gradient_compression: Some(Compression::PowerSgd),
+        ..crate::make::job("gang", 2)
+    };
+    spec.restart.standby = Some(false);
+    [
+        (
+            "Regroup open",
+            regroup(RegroupStep::Open { survives: true }),
+        ),
+        (
+            "Regroup admit",
+            regroup(RegroupStep::Admit(vec![Rank(4), Rank(5)])),
+        ),
+        (
+            "Regroup settle",
+            regroup(RegroupStep::Settle { pause_ms: 250 }),
+        ),
+        (
+            "Regroup give up",
+            regroup(RegroupStep::GiveUp("late".into())),
+        ),
+        (
+            "SubmitJob borrows",
+            Command::SubmitJob {
+                key: 1,
+                hash: 2,
+                spec: spec.into(),
+            },
+        ),
+    ]
+}
