@@ -36,6 +36,8 @@ pub enum Command {
     ///
     /// Exit codes: 0 if every run came to its end, 1 if one did not, 130 after Ctrl-C (the report has what is finished).
     Compare(CompareOptions),
+    /// Measure what Berth wins over plain first come, first served, and write a report with plots.
+    Gains(crate::gains::GainsOptions),
     /// Replay a cluster's own history under another policy or on another cluster.
     Replay(ReplayOptions),
     /// Measure published results again and tell which of them hold.

@@ -14,6 +14,7 @@ pub mod compare;
 pub mod describe;
 pub mod experiment;
 pub mod forecast;
+pub mod gains;
 pub mod generate;
 pub mod input;
 pub mod load;

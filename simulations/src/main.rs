@@ -40,6 +40,7 @@ fn command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Run(options) => experiment::run::run(&options),
         Command::Replay(options) => experiment::replay::run(&options),
         Command::Compare(options) => compare::run(&options),
+        Command::Gains(options) => berth_sim::gains::run(&options),
         Command::Reproduce(options) => reproduce::command::run(&options),
         Command::Checkpoints(options) => checkpoints::run(&options),
         Command::Scale(options) => berth_sim::scale::run(&options),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{anyhow, ensure};
@@ -17,7 +18,6 @@ use berth_scaling::{MINUTE, TICK_S};
 use berth_types::{GroupSpec, JobSpec, MILLI, Resources, TimeClass};
 use berth_world::twin::{Service, ServiceModel, Span, TraceJob, Truth};
 
-use super::CompareOptions;
 use crate::experiment::{Workload, measure};
 use crate::load::requests;
 use crate::output::{Bar, Interrupt};
@@ -109,6 +109,10 @@ impl Demand {
     }
 }
 
+pub(crate) fn is_replica(job: &TraceJob) -> bool {
+    job.spec.user == USER
+}
+
 /// What came of one run.
 struct Figures {
     service_hours: f64,
@@ -117,26 +121,27 @@ struct Figures {
 }
 
 /// Those of `--service`.
-pub(super) struct Services {
+pub(crate) struct Services {
     all: Vec<Demand>,
     /// The time that all of them and the jobs have in common.
-    span_ms: Range<u64>,
+    pub(crate) span_ms: Range<u64>,
 }
 
 impl Services {
     /// `None` if there are none.
-    pub(super) fn open(
-        options: &CompareOptions,
+    pub(crate) fn open(
+        files: &[PathBuf],
+        replicas: u32,
         workload: &Workload,
     ) -> anyhow::Result<Option<Self>> {
         let mut loads = Vec::new();
-        for file in &options.service {
+        for file in files {
             let series = requests::load(file, None, 60.0)?;
             crate::experiment::run::tell(&series.notes)?;
             let ticks = spread(&series.counts, series.step_s, 0);
             loads.push(Load::for_replicas(
                 ticks,
-                options.service_replicas.into(),
+                replicas.into(),
                 START_MS as f64 / 1e3,
                 BUDGET,
             ));
@@ -164,7 +169,7 @@ impl Services {
     }
 
     /// Replicas first, so that those of the first moment have their place.
-    fn with_replicas(&self, jobs: &[TraceJob], split: usize) -> Vec<TraceJob> {
+    pub(crate) fn with_replicas(&self, jobs: &[TraceJob], split: usize) -> Vec<TraceJob> {
         let mut queues = BTreeMap::<&str, usize>::new();
         jobs.iter()
             .for_each(|job| *queues.entry(&job.spec.queue).or_default() += 1);
@@ -218,6 +223,27 @@ impl Services {
         all
     }
 
+    /// The GPU-hours that replicas have held, and the share of requests that they have missed.
+    pub(crate) fn outcome(&self, jobs: &[TraceJob], timeline: &[Span]) -> (f64, f64) {
+        let (mut requests, mut missed, mut held_ms) = (0.0, 0.0, 0);
+        for (number, demand) in self.all.iter().enumerate() {
+            let key = number.to_string();
+            let spans = timeline
+                .iter()
+                .filter(|span| is_replica(&jobs[span.job]) && jobs[span.job].key == key);
+            held_ms += spans
+                .clone()
+                .map(|span| span.end_ms - span.start_ms)
+                .sum::<u64>();
+            let served = demand.served(self.span_ms.start, spans);
+            (requests, missed) = (requests + served.0, missed + served.1);
+        }
+        (
+            held_ms as f64 / HOUR_MS,
+            missed / f64::max(requests, f64::MIN_POSITIVE),
+        )
+    }
+
     fn one(
         &self,
         workload: &Workload,
@@ -234,21 +260,7 @@ impl Services {
         })?
         .outcome;
         let jobs = &workload.setting.trace.jobs;
-        let is_replica = |job: &TraceJob| job.spec.user == USER;
-        let (mut requests, mut missed, mut held_ms) = (0.0, 0.0, 0);
-        for (number, demand) in self.all.iter().enumerate() {
-            let key = number.to_string();
-            let spans = outcome
-                .timeline
-                .iter()
-                .filter(|span| is_replica(&jobs[span.job]) && jobs[span.job].key == key);
-            held_ms += spans
-                .clone()
-                .map(|span| span.end_ms - span.start_ms)
-                .sum::<u64>();
-            let served = demand.served(self.span_ms.start, spans);
-            (requests, missed) = (requests + served.0, missed + served.1);
-        }
+        let (service_hours, missed) = self.outcome(jobs, &outcome.timeline);
         let of_jobs = outcome
             .jobs
             .iter()
@@ -258,8 +270,8 @@ impl Services {
             .map(|(job, _)| job.ledger[TimeClass::Productive] as f64)
             .sum();
         Ok(Figures {
-            service_hours: held_ms as f64 / HOUR_MS,
-            missed: missed / f64::max(requests, f64::MIN_POSITIVE),
+            service_hours,
+            missed,
             job_hours: worked / f64::from(MILLI) / HOUR_MS,
         })
     }

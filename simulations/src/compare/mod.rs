@@ -4,7 +4,7 @@
 //! writes the report and `plots` the pictures beside it. Ctrl-C ends with a report of what is finished.
 
 mod markdown;
-mod mixed;
+pub(crate) mod mixed;
 pub(crate) mod plots;
 pub mod runs;
 pub mod statistics;
@@ -85,7 +85,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         workloads.push(next);
     }
     let workload = &workloads[0];
-    let services = mixed::Services::open(options, workload)?;
+    let services = mixed::Services::open(&options.service, options.service_replicas, workload)?;
     let interrupt = Interrupt::listen();
     let wanted = runs::Plan {
         workloads: &workloads,

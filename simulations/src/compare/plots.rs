@@ -202,7 +202,7 @@ pub(crate) fn by_magnitude(
     chart(title, axes, across, top, curves)
 }
 
-fn lines(title: &str, x: &str, y: &str, curves: &[Curve]) -> anyhow::Result<String> {
+pub(crate) fn lines(title: &str, x: &str, y: &str, curves: &[Curve]) -> anyhow::Result<String> {
     let points = || curves.iter().flat_map(|(_, points)| points.iter());
     let (left, right) = range(points().map(|point| point.0), (0.0, 1.0));
     let (_, top) = range(points().map(|point| point.1), (0.0, 1.0));

@@ -4,6 +4,7 @@ mod autoscale;
 mod bad_rows;
 mod chaos;
 mod clusters;
+mod gains;
 mod guard;
 mod imports;
 mod interference;

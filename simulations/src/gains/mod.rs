@@ -1,0 +1,107 @@
+//! `berth-sim gains`: what Berth wins over plain first come, first served, held against the gains that are claimed for optimised
+//! training pipelines.
+//!
+//! `trials` has the runs, `limit` searches among them, and `report` makes figures and pictures of them.
+
+mod limit;
+mod report;
+mod trials;
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::Args;
+
+use crate::experiment::WorkloadOptions;
+use crate::output::{self, Bar, INTERRUPTED, Interrupt};
+use crate::parallel::in_parallel;
+use limit::{Pressure, TOLERANCE};
+use trials::{Bench, Side, Trial};
+
+/// What to measure on.
+#[derive(Clone, Debug, Args)]
+#[command(
+    mut_arg("changes", |arg| arg.default_value("standby")),
+    mut_arg("growing", |arg| arg.default_value("30"))
+)]
+pub struct GainsOptions {
+    /// What runs on what.
+    #[command(flatten)]
+    pub workload: WorkloadOptions,
+    /// Berth's policy. It lends idle GPUs.
+    #[arg(long, default_value = "learned")]
+    pub policy: String,
+    /// A service beside the jobs, with these requests, as `scale` reads them. Jobs that come after its end are left out.
+    #[arg(long, value_name = "FILE")]
+    pub service: Vec<PathBuf>,
+    /// Replicas of one GPU that each such service keeps busy on average.
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub service_replicas: u32,
+    /// Of the faults, which both sides meet alike.
+    #[arg(long, default_value_t = 0)]
+    pub seed: u64,
+    /// The report, in Markdown. Pictures go beside it, as SVG.
+    #[arg(long, value_name = "OUT.md")]
+    pub report: PathBuf,
+    /// Threads; one per core if 0.
+    #[arg(long, short = 'j', default_value_t = 0)]
+    pub jobs: usize,
+}
+
+/// Runs all of it and writes the report.
+///
+/// # Errors
+/// If an input is not sound, a run breaks off, or an output cannot be written.
+pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
+    ensure!(
+        options.report.as_os_str() != "-",
+        "--report -: pictures lie beside the report; hint: name a file, such as report.md"
+    );
+    output::check_writable(&options.report)?;
+    let bench = Bench::open(options)?;
+    let interrupt = Interrupt::listen();
+    let run = |trial| bench.run(trial, &interrupt);
+    let Some(runs) = each(&Trial::first(), options.jobs, &interrupt, run)? else {
+        return Ok(ExitCode::from(INTERRUPTED));
+    };
+    let plain = runs[&Trial::Recorded(Side::Plain)].completion;
+    let most = TOLERANCE
+        * plain.context(
+            "some jobs never end under fifo; hint: --skip-oversized, or another --cluster",
+        )?;
+    let searches =
+        [Side::Berth, Side::Plain].map(|side| [(side, Pressure::Load), (side, Pressure::Nodes)]);
+    let search = |(side, pressure): (Side, Pressure)| {
+        pressure.limit(side, most, |trial| Ok(run(trial)?.completion))
+    };
+    let Some(limits) = each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
+        return Ok(ExitCode::from(INTERRUPTED));
+    };
+    let table = report::write(&bench, &runs, &limits)?;
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{table}\nreport: {}", options.report.display())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What came of each; none after Ctrl-C.
+fn each<K: Copy + Ord + Sync, T: Send>(
+    keys: &[K],
+    threads: usize,
+    interrupt: &Interrupt,
+    work: impl Fn(K) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Option<BTreeMap<K, T>>> {
+    let mut bar = Bar::new(keys.len() as u64, "runs");
+    let found = in_parallel(threads, keys.len(), interrupt, &mut bar, |turn, _| {
+        work(keys[turn])
+    });
+    if interrupt.pressed() {
+        return Ok(None);
+    }
+    let found = found
+        .into_iter()
+        .map(|(turn, one)| Ok((keys[turn], one.map_err(|why| anyhow!(why))??)));
+    found.collect::<anyhow::Result<_>>().map(Some)
+}
