@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -45,17 +46,23 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
         self._temporary = tempfile.TemporaryDirectory(prefix="resizing-")
         self.dir = Path(self._temporary.name)
         self._env = {**os.environ, "BERTH_DIR": str(self.dir / "c"), "XDG_CONFIG_HOME": str(self.dir)}
-        self._options = [f"--masters={masters}", f"--agents={agents}", f"--gpus-per-agent={gpus}", f"--policy={policy}"]
         self._jobs = 0
-        self.up()
+        self.berth("up", f"--masters={masters}", f"--agents={agents}", f"--gpus-per-agent={gpus}", f"--policy={policy}", "--cpus-per-agent=16")
 
     def __exit__(self, *_error: object) -> None:
         self.berth("down", check=False)
         self._temporary.cleanup()
 
-    def up(self) -> None:
-        """Starts the daemons that do not run."""
-        self.berth("up", *self._options, "--cpus-per-agent=16")
+    def crash(self, name: str) -> None:
+        """Kills a daemon, and starts it again a second later where `berth down` finds it."""
+        pid = self.daemon(name)
+        words = Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")
+        send(signal.SIGKILL, pid)
+        time.sleep(1)
+        again = subprocess.Popen(words, env=self._env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
+        began = Path(f"/proc/{again.pid}/stat").read_text().rpartition(")")[2].split()[19]
+        (self.dir / "c" / name / "pid").write_text(f"{again.pid} {began}\n")
+        threading.Thread(target=again.wait, daemon=True).start()
 
     def berth(self, *words: object, check: bool = True) -> str:
         """What a command prints."""
@@ -74,10 +81,10 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
         (work / "job.json").write_text(json.dumps({"command": command, "gpus": 1, "cpus": 1, "work_dir": str(work), "env": env, **keys}))
         return Job(self, json.loads(self.berth("submit", work / "job.json", "-o", "json"))["id"], work)
 
-    def leader(self) -> int:
-        """Its process id."""
+    def leader(self) -> str:
+        """Its name as a daemon."""
         rows = self.berth("masters").splitlines()
-        return self.daemon("master-" + next(row for row in rows if "leader" in row).split()[0])
+        return "master-" + next(row for row in rows if "leader" in row).split()[0]
 
     @staticmethod
     def is_alive(pid: int) -> bool:
@@ -85,7 +92,7 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
 
     def daemon(self, name: str) -> int:
         """The process id of one such as `master-1` or `agent-n2`."""
-        return int((self.dir / "c" / name / "pid").read_text())
+        return int((self.dir / "c" / name / "pid").read_text().split()[0])
 
 
 class Job:

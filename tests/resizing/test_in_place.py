@@ -49,7 +49,7 @@ class Long(unittest.TestCase):
                 send(signal.SIGKILL, pids[turn % 2])
                 pids = job.trains(2, without=pids[turn % 2])
             self.assertEqual(result(job), calm)
-            self.assertEqual(job.details()["attempt"], 1)
+            self.assertEqual(len(job.details()["past_attempts"]), 1)
 
     def test_ten_resizes_are_within_the_spread_of_five_seeds(self):
         with Cluster() as cluster:
@@ -60,11 +60,26 @@ class Long(unittest.TestCase):
                 job.trains(size)
                 job.settled()
             self.assertLessEqual(abs(float(result(job)[0]) - calm[0]), max(calm) - min(calm), calm)
-            self.assertEqual(job.details()["attempt"], 1)
+            self.assertEqual(len(job.details()["past_attempts"]), 1)
+
+    def test_scalers_and_gradients_that_accumulate_come_through(self):
+        command = f"python {ROOT}/tests/resizing/programs/habits.py {{log}}"
+        with Cluster() as cluster:
+            calm = result(cluster.submit(f"{command} 0"))
+            job = cluster.submit(f"{command} 0.3", workers=2, restart=MANY)
+            for size in (2, 3, 2):
+                job.scale(size)
+                pids = job.trains(size)
+                job.settled()
+                send(signal.SIGKILL, pids[size - 1])
+                job.trains(size, without=pids[size - 1])
+                job.settled()
+            self.assertEqual(result(job), calm)
+            self.assertEqual(len(job.details()["past_attempts"]), 1)
 
     def test_fsdp_is_resharded_and_restarts_after_a_loss(self):
         with Cluster() as cluster:
-            job = cluster.submit(f"{TRAIN} {SLOW} --sharded --steps 600", workers=2, checkpoint={"every": "2s"})
+            job = cluster.submit(f"{TRAIN} {SLOW} --sharded --steps 400", workers=2, checkpoint={"every": "2s"})
             for size in (2, 3, 1, 2):
                 job.scale(size)
                 pids = job.trains(size)
@@ -82,12 +97,14 @@ class Long(unittest.TestCase):
             for turn in range(30):
                 job.settled()
                 size = dice.choice([size for size in (1, 2, 3) if size != len(pids)])
-                agent = cluster.daemon(f"agent-n{dice.randint(1, 2)}")
+                agent = f"agent-n{dice.randint(1, 2)}"
                 victim = [dice.choice(list(pids.values())), cluster.leader(), agent][turn % 3]
                 job.scale(size)
                 time.sleep(dice.uniform(0, 0.8))
-                send(signal.SIGKILL, victim)
-                cluster.up()
+                if isinstance(victim, str):
+                    cluster.crash(victim)
+                else:
+                    send(signal.SIGKILL, victim)
                 pids = job.trains(size, without=victim)
                 tasks = [task for task in job.details()["current_attempt"]["tasks"] if task["state"] != "ended"]
                 self.assertEqual(len({(task["node"], str(task["gpus"])) for task in tasks}), len(tasks))

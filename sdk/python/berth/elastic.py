@@ -60,6 +60,8 @@ class Gang:
             raise ValueError("berth.Gang makes the process group itself; remove the call of init_process_group")
         if wrong := [type(part).__name__ for part in others if not hasattr(part, "load_state_dict")]:
             raise TypeError(f"berth.Gang cannot carry a {wrong[0]} to other workers; give it a state_dict and a load_state_dict")
+        if isinstance(model, torch.nn.Module) and not any(hasattr(part, "param_groups") for part in others):
+            raise TypeError("berth.Gang needs the optimizer too, or new workers would train with another state: Gang(model, optimizer)")
         self._state: Replicated | Sharded
         if isinstance(model, torch.nn.Module):
             self._state, device = Replicated([model, *others], options), next(model.parameters()).device
@@ -75,6 +77,8 @@ class Gang:
         # An optimizer has begun to change the state in this step.
         self._is_torn = False
         self._optimizers: list[Any] = []
+        # Steps done by the last update. Later ones are only in gradients, which no change carries over.
+        self._updated = self._reported = NONE
         self._saved = NONE
         self._vote = _Vote()
         if os.environ.get("BERTH_JOINS"):
@@ -131,10 +135,16 @@ class Gang:
                 step = Step(self.step, self.step // each, next(batches))
                 yield step
                 if step._error is None:
-                    self.step, self._is_torn = self.step + 1, False
-                    step_ms = (time.monotonic() - began) * 1000
-                    self._task.progress(self.step, self.step * batch, step_ms=step_ms, batch=len(own), **step._figures)
+                    self._count(batch, step_ms=(time.monotonic() - began) * 1000, batch=len(own), **step._figures)
                 is_steady = self._between(step._error, self.step == last)
+
+    def _count(self, samples_each: int, **figures: Any) -> None:
+        self.step += 1
+        if self._is_torn or not self._optimizers:
+            self._updated, self._is_torn = self.step, False
+        if self.step > self._reported:
+            self._reported = self.step
+            self._task.progress(self.step, self.step * samples_each, **figures)
 
     def _begin(self) -> None:
         if os.environ.get("MASTER_PORT") == "0" and self.world_size > 1:
@@ -161,7 +171,7 @@ class Gang:
         optimizers = [part for part in self.parts if isinstance(part, torch.optim.Optimizer)]
         for optimizer in (own for own in optimizers if own not in self._optimizers):
             optimizer.register_step_pre_hook(self._before_update)
-        self._optimizers, self._vote = optimizers, _Vote()
+        self._optimizers, self._vote, self._updated = optimizers, _Vote(), self.step
         self._tell(0.0 if paused is None else time.monotonic() - paused)
 
     def _tell(self, pause_seconds: float = 0.0) -> None:
@@ -185,6 +195,8 @@ class Gang:
         try:
             if error is not None:
                 raise error
+            if self._updated != self.step and not is_last:
+                return True
             newest, saves = self._vote.count()
             if saves and not is_last:
                 self._save(self._state.state())
@@ -200,7 +212,7 @@ class Gang:
             # Only its neighbours in a ring have noticed.
             self._group.abort()
             self._state.leave()
-            error = lost
+            self.step, error = self._updated, lost
         self._vote = _Vote()
         self._group.close()
         with self._task.pause(LOSS_SECONDS):

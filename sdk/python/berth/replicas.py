@@ -44,6 +44,8 @@ class Replicated:
         for part in self.parts:
             if hasattr(part, "zero_grad"):
                 part.zero_grad()
+            # A `GradScaler` whose step was cut short would take the next gradients for unscaled.
+            getattr(part, "_per_optimizer_states", {}).clear()
 
     def enter(self, step: int) -> int:
         """Whoever is behind gets the state of the newest. Returns that one's step."""
@@ -108,7 +110,9 @@ class Sharded:
         if others is not None:
             model, optimizer = whole[:2] if whole else ({}, {})
             options = self._states.StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
-            self._states.set_state_dict(*self.parts[:2], model_state_dict=model, optim_state_dict=optimizer, options=options)
+            # `set_state_dict` leaves the model out on ranks that bring none.
+            self._states.set_model_state_dict(self.model, model, options=options)
+            self._states.set_optimizer_state_dict(*self.parts[:2], optimizer, options=options)
             for part, own in zip(self.parts[2:], others):
                 part.load_state_dict(own)
         return int(step)
