@@ -296,7 +296,7 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
         ),
         ("on loan", loan_text(job)),
         (
-            "generation",
+            "gang",
             attempt
                 .generation
                 .as_deref()
@@ -350,7 +350,11 @@ fn generation_text(own: &berth_types::Generation) -> String {
         (false, Some(_)) => "wait for a replacement",
         (false, None) => "train",
     };
-    let text = format!("{}: tasks {} {does}", own.number, list(&own.members));
+    let text = format!(
+        "generation {}: tasks {} {does}",
+        own.number,
+        list(&own.members)
+    );
     match own.joining.as_slice() {
         [] => text,
         joining => format!("{text}, and {} will join", list(joining)),

@@ -39,14 +39,16 @@ fn a_job_that_reports_is_known_as_in_the_twin() {
 
 #[test]
 fn flow_gives_a_job_that_reports_the_gpus_that_help_it() {
-    for reports in [true, false] {
+    // What the policy cannot judge is left to loans.
+    for (reports, borrow, expected) in [(true, false, 4), (false, false, 1), (false, true, 4)] {
         let mut master = under("flow", &[4]);
         master.reports = reports;
-        let job = master.submit(gang("bert-1", 1, 4));
+        let mut spec = gang("bert-1", 1, 4);
+        spec.borrow = Some(borrow);
+        let job = master.submit(spec);
         master.run(5_000);
         assert_eq!(master.workers(job), 1, "nobody knows it yet");
         master.run(180_000);
-        let expected = if reports { 4 } else { 1 };
         assert_eq!(master.workers(job), expected, "reports: {reports}");
     }
 }

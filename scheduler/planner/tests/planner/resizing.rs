@@ -196,6 +196,7 @@ fn a_newcomer_that_fails_costs_nothing_and_is_the_last() {
         max_workers,
         user,
     });
+    lab.now_ms += 60_000;
     round(&mut lab);
     assert_eq!(size(&lab, job), 4);
     exit(&mut lab, job, 2, 1);

@@ -44,6 +44,12 @@ fn figures(epoch: u32, step: u64) -> Command {
 pub(crate) fn commands() -> [(&'static str, Command); 6] {
     let mut spec = make::job("told", 1);
     spec.notify = wish(&[Occasion::Failure]);
+    let submitted = Command::SubmitJob {
+        key: make::key(1, 1),
+        // As it was stored, whatever fields specs have gained since.
+        hash: 102_754_724_373_597_782_739_058_733_664_263_438_066,
+        spec: spec.into(),
+    };
     let test = MessageOrder::Test { user: "ann".into() };
     [
         ("RecordFigures", figures(2, 300)),
@@ -51,7 +57,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 6] {
         ("OrderMessages test", Command::OrderMessages(test)),
         ("OrderMessages wait", waited(300)),
         ("OrderMessages settle", settle(300, "gone")),
-        ("SubmitJob notify", make::submit(make::key(1, 1), spec)),
+        ("SubmitJob notify", submitted),
     ]
 }
 
