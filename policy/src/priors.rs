@@ -246,14 +246,7 @@ impl Priors {
         });
         let family = self.families.entry(open.family.clone()).or_default();
         family.met = self.met;
-        if let Some(change) = insight
-            .change
-            .filter(|change| open.change.replace(*change) != Some(*change))
-        {
-            let seconds = (change.ms as f64 / 1000.0).min(LONGEST_START_S);
-            let known = family.change_s[slot(change.direction)].get_or_insert(seconds);
-            *known += NEWEST_START * (seconds - *known);
-        }
+        family.learn_change(&mut open.change, insight.change);
         let began_ms = job.attempt.as_ref().map(|attempt| attempt.started_ms);
         if insight.starting {
             open.start = began_ms.map(|began_ms| (began_ms, record.done));
@@ -277,16 +270,7 @@ impl Priors {
         family.longest = family.longest.max(record.done);
         let mut is_news = record.most_batch > family.most_batch;
         family.most_batch = family.most_batch.max(record.most_batch);
-        if let Some(noise) = record.noise
-            && open.noise.last().is_none_or(|last| last.1 != noise)
-            && open.noise.len() < MAX_POINTS
-        {
-            open.noise.push((record.done, noise));
-        }
-        let reach = |noise: &[(f64, GradientNoise)]| noise.last().map_or(-1.0, |last| last.0);
-        if reach(&open.noise) > reach(&family.noise) {
-            family.noise.clone_from(&open.noise);
-        }
+        family.learn_noise(&mut open.noise, record.done, record.noise);
         for (model, observations) in &record.models {
             let seen = open.seen.entry(model.gpu_model.clone()).or_default();
             if observations.len() > *seen || *seen == 0 {
@@ -450,6 +434,34 @@ impl Family {
             let pace = rate / goodput;
             let known = self.pace.get_or_insert(pace);
             *known += NEWEST * (pace - *known);
+        }
+    }
+
+    /// Adds a point to a job's `own` curve, and keeps the curve that reaches furthest.
+    fn learn_noise(
+        &mut self,
+        own: &mut Vec<(f64, GradientNoise)>,
+        done: f64,
+        noise: Option<GradientNoise>,
+    ) {
+        if let Some(noise) = noise
+            && own.last().is_none_or(|last| last.1 != noise)
+            && own.len() < MAX_POINTS
+        {
+            own.push((done, noise));
+        }
+        let reach = |noise: &[(f64, GradientNoise)]| noise.last().map_or(-1.0, |last| last.0);
+        if reach(own) > reach(&self.noise) {
+            self.noise.clone_from(own);
+        }
+    }
+
+    /// From a job's `newest` change, unless that is the `last` one that was learned from.
+    fn learn_change(&mut self, last: &mut Option<Change>, newest: Option<Change>) {
+        if let Some(change) = newest.filter(|change| last.replace(*change) != Some(*change)) {
+            let seconds = (change.ms as f64 / 1000.0).min(LONGEST_START_S);
+            let known = self.change_s[slot(change.direction)].get_or_insert(seconds);
+            *known += NEWEST_START * (seconds - *known);
         }
     }
 

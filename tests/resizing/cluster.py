@@ -119,14 +119,18 @@ class Job:
             is_steady = len(newest) == 3 * size and all(step.size == size for step in newest)
             return pids if is_steady and len(pids) == size and without not in pids.values() else None
 
+        return self.until(f"{size} ranks train", find)
+
+    def until(self, what: str, find: Callable[[], T | None]) -> T:
+        """Tells its story if that does not come."""
         try:
-            return until(f"{size} ranks train", find)
+            return until(what, find, 60)
         except TimeoutError as error:
             raise TimeoutError(f"{error}\n{self.story()}") from None
 
     def settled(self) -> None:
         """Waits until the log has its generation."""
-        until("it has regrouped", lambda: ((self.details()["current_attempt"] or {}).get("generation") or {}).get("trains"))
+        self.until("it has regrouped", lambda: ((self.details()["current_attempt"] or {}).get("generation") or {}).get("trains"))
 
     def scale(self, workers: object) -> None:
         self.cluster.berth("scale", self.id, workers)
@@ -139,7 +143,7 @@ class Job:
 
     def story(self) -> str:
         """For the message of a failure."""
-        return self.events() + self.logs("--all", "--tail", 25)
+        return self.cluster.berth("job", self.id, check=False) + self.events()[-4000:] + self.logs("--all", "--tail", 25)
 
     def wait(self) -> dict[str, Any]:
         """For its end, which must be a good one."""

@@ -86,7 +86,7 @@ class Long(unittest.TestCase):
                 job.settled()
             self.assertEqual(job.details()["attempt"], 1)
             send(signal.SIGKILL, pids[1])
-            self.assertGreater(float(result(job)[0]), 0.7)
+            self.assertGreater(float(result(job)[0]), 0.55, "undisturbed it reaches 0.58")
             self.assertGreater(job.details()["past_attempts"][-1]["resumed_step"], 0)
 
     def test_anybody_may_die_in_the_middle_of_a_change(self):

@@ -98,10 +98,11 @@ class Long(unittest.TestCase):
             with self.subTest(name), Cluster() as cluster:
                 text = (ROOT / "examples" / name / "job.toml").read_text()
                 launcher, command, watch = (re.search(f'{key} = "(.*)"', text)[1] for key in ("launcher", "command", "checkpoint.watch"))
-                command = command.replace("train.py", f"{ROOT}/examples/{name}/train.py")
-                env = {"STEPS": "400", "PAUSE": "0.1"}
+                command = command.replace("train.py", f"{ROOT}/examples/{name}/train.py" + " --nodes 1" * (name == "lightning"))
+                # Accelerate would call the device `cpu:0`, onto which `torch.load` cannot load.
+                env = {"STEPS": "200", "PAUSE": "0.1", "ACCELERATE_USE_CPU": "true", "ACCELERATE_TORCH_DEVICE": "cpu"}
                 job = cluster.submit(command, launcher=launcher, gpus=2, checkpoint={"watch": watch}, env=env)
-                until("a checkpoint", lambda job=job: job.details()["checkpoints"])
+                job.until("a checkpoint", lambda job=job: job.details()["checkpoints"])
                 cluster.berth("drain", job.details()["current_attempt"]["tasks"][0]["node"], "--evict")
                 self.assertGreater(job.wait()["past_attempts"][-1]["resumed_step"], 0)
                 self.assertEqual(job.logs().count("train.py starts from a standby"), 2, job.story())

@@ -33,20 +33,8 @@ impl AgentCore {
         if self.session != Some(session) || !self.registered {
             return;
         }
-        match self
-            .fence
-            .advance(directive.cluster_id, directive.term, directive.applied)
-        {
-            Ok(fence) if fence != self.fence => {
-                self.fence = fence;
-                effects.push(Effect::SaveFence(fence));
-            }
-            Ok(_) => {}
-            Err(refusal) => {
-                effects.push(Effect::Refused { session, refusal });
-                self.disconnect(effects);
-                return;
-            }
+        if !self.passes_fence(session, &directive, effects) {
+            return;
         }
         self.lease.renew(now_ms, directive.lease_ms);
         self.usage_session = directive.wants_usage.then_some(session);
@@ -96,6 +84,31 @@ impl AgentCore {
                 lease_ms: self.lease.left_ms(now_ms),
             });
         }
+    }
+
+    /// Ends the session if the directive is of an older term or another cluster.
+    fn passes_fence(
+        &mut self,
+        session: u64,
+        directive: &Directive,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        match self
+            .fence
+            .advance(directive.cluster_id, directive.term, directive.applied)
+        {
+            Ok(fence) if fence != self.fence => {
+                self.fence = fence;
+                effects.push(Effect::SaveFence(fence));
+            }
+            Ok(_) => {}
+            Err(refusal) => {
+                effects.push(Effect::Refused { session, refusal });
+                self.disconnect(effects);
+                return false;
+            }
+        }
+        true
     }
 
     fn on_stops(

@@ -115,6 +115,10 @@ pub enum Input {
 
 /// What a shell is to do.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for each directive"
+)]
 pub enum Effect {
     /// Make this durable, then feed [`Input::Persisted`]. Several may be in flight; they are in order.
     Persist(Persist),

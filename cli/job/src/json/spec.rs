@@ -32,19 +32,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
             "resume": spec.checkpoint.resume,
         },
-        "restart": {
-            "max_restarts": spec.restart.max_restarts,
-            "backoff_seconds": seconds(spec.restart.backoff_ms),
-            "on_lost_node": match spec.restart.on_lost_node {
-                LostNodeRule::Restart => "restart",
-                LostNodeRule::Fence => "fence",
-                LostNodeRule::Wait => "wait",
-            },
-            "hang_timeout_seconds": spec.restart.hang_timeout_ms.map(seconds),
-            "standby": spec.restart.standby,
-            "cure_slow": spec.restart.cure_slow,
-            "after_time_limit": spec.restart.after_time_limit,
-        },
+        "restart": restart_value(&spec.restart),
         "time_limit_seconds": limit,
         "expected_seconds": (spec.expected_ms > 0).then(|| seconds(spec.expected_ms)),
         "grace_seconds": seconds(spec.grace_ms),
@@ -81,6 +69,22 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "number": signal.signal,
             "before_seconds": seconds(signal.before_ms),
         })),
+    })
+}
+
+fn restart_value(restart: &berth_types::RestartSpec) -> Value {
+    json!({
+        "max_restarts": restart.max_restarts,
+        "backoff_seconds": seconds(restart.backoff_ms),
+        "on_lost_node": match restart.on_lost_node {
+            LostNodeRule::Restart => "restart",
+            LostNodeRule::Fence => "fence",
+            LostNodeRule::Wait => "wait",
+        },
+        "hang_timeout_seconds": restart.hang_timeout_ms.map(seconds),
+        "standby": restart.standby,
+        "cure_slow": restart.cure_slow,
+        "after_time_limit": restart.after_time_limit,
     })
 }
 

@@ -110,16 +110,7 @@ fn directives() {
         signals: Vec::new(),
         wants_usage: true,
         knows_resizing: true,
-        generations: vec![GenerationOrder {
-            job: JobId(1),
-            epoch: Epoch(2),
-            number: 3,
-            members: vec![Rank(4), Rank(5)],
-            address: "n1".into(),
-            port: 6,
-            has_loss: true,
-            is_broken: false,
-        }],
+        generations: vec![generation()],
         standbys: vec![StandbyOrder {
             launch: launch(key),
             imports: Some(imports()),
@@ -129,4 +120,17 @@ fn directives() {
         check_orders: service::orders(key),
     });
     survives::<v1::Directive, _>(&Directive::default());
+}
+
+fn generation() -> GenerationOrder {
+    GenerationOrder {
+        job: JobId(1),
+        epoch: Epoch(2),
+        number: 3,
+        members: vec![Rank(4), Rank(5)],
+        address: "n1".into(),
+        port: 6,
+        has_loss: true,
+        is_broken: false,
+    }
 }

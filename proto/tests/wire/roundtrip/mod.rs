@@ -98,6 +98,18 @@ fn group() -> GroupSpec {
     }
 }
 
+fn restart() -> RestartSpec {
+    RestartSpec {
+        max_restarts: 0,
+        backoff_ms: 0,
+        on_lost_node: LostNodeRule::Fence,
+        hang_timeout_ms: Some(1_000),
+        cure_slow: Some(false),
+        after_time_limit: Some(true),
+        standby: Some(false),
+    }
+}
+
 fn spec() -> JobSpec {
     JobSpec {
         name: "digits".into(),
@@ -116,15 +128,7 @@ fn spec() -> JobSpec {
             watch: Some(start::watch()),
             resume: Vec::new(),
         },
-        restart: RestartSpec {
-            max_restarts: 0,
-            backoff_ms: 0,
-            on_lost_node: LostNodeRule::Fence,
-            hang_timeout_ms: Some(1_000),
-            cure_slow: Some(false),
-            after_time_limit: Some(true),
-            standby: Some(false),
-        },
+        restart: restart(),
         time_limit_ms: 1,
         expected_ms: 2,
         grace_ms: 0,

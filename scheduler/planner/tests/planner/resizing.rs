@@ -19,7 +19,7 @@ fn running(least: u32, most: u32, change: impl FnOnce(&mut JobSpec)) -> (Lab, Jo
     let mut spec = lab::job(least, 1_000);
     spec.groups[0].max_workers = most;
     change(&mut spec);
-    let job = lab.submit(spec).unwrap();
+    let job = lab.submit(spec).expect("it is sound");
     round(&mut lab);
     lab.run(job);
     lab.now_ms += 60_000;
@@ -59,7 +59,7 @@ fn settle(lab: &mut Lab, job: JobId) {
 }
 
 fn exit(lab: &mut Lab, job: JobId, rank: u32, code: i32) {
-    let attempt = lab.state.jobs[&job].attempt.as_ref().unwrap();
+    let attempt = lab.state.jobs[&job].attempt.as_ref().expect("it runs");
     let node = attempt.tasks[rank as usize].placement.node;
     let key = TaskKey {
         job,

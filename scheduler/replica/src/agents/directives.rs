@@ -50,11 +50,8 @@ impl Leader<'_> {
             }
             never_started.extend(surplus(session, now));
             if !never_started.is_empty() {
-                agents
-                    .reports
-                    .entry(node)
-                    .or_default()
-                    .extend(never_started);
+                let reports = agents.reports.entry(node).or_default();
+                reports.extend(never_started);
             }
         }
         for id in std::mem::take(&mut agents.dirty) {

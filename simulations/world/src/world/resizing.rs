@@ -31,7 +31,7 @@ pub(crate) struct Part {
 /// Every other job of a third of the seeds becomes one that borrows GPUs, most of them in place.
 pub(super) fn vary(load: &mut Workload, nodes: &[NodeSpec], seed: u64) {
     let gpus: usize = nodes.iter().map(|node| node.gpus.len()).sum();
-    if seed % 3 != 0 || gpus < 4 {
+    if !seed.is_multiple_of(3) || gpus < 4 {
         return;
     }
     let mut dice = Dice::new(seed, 32);
