@@ -50,6 +50,8 @@ class Libraries:
         #: Variables that libraries have set.
         self.set: dict[str, str] = {}
         self._first = dict(os.environ)
+        # What a library would have set itself. A launcher that imports it hands that down, and a copy of one does not.
+        self._defaults: set[str] = set()
         self._sought: set[str] = set()
         self._sweepers: set[str] = set()
         self._stamps: dict[str, tuple[int, ...] | None] = {}
@@ -72,7 +74,7 @@ class Libraries:
                 # PyTorch's ways to the driver are watched, and its libraries may load it without a call.
                 if _has_driver() and not had_driver and package != "torch":
                     self._leave_out([package], "its import loads the driver of GPUs")
-        self.set = {name: value for name, value in os.environ.items() if self._first.get(name) != value}
+        self.set = {name: value for name, value in os.environ.items() if self._first.get(name) != value or name in self._defaults}
         for name, value in self._recipe["changed"].items():
             if name in self.read and self.set.get(name, self._first.get(name)) != value:
                 self._leave_out(self.read[name][1], f"its import reads {name}, which the program sets")
@@ -90,6 +92,8 @@ class Libraries:
         for name in sorted({*env, *self._first, *self.read}):
             matters = UNSEEN.match(name) if not is_launcher else name.startswith(("LD_", "PYTHON")) and UNSEEN.match(name)
             is_read = name in self.read and not is_launcher and not VOLATILE.match(name)
+            if name in self._defaults and name not in env:
+                continue
             if (matters or is_read) and env.get(name) not in (self._first.get(name), self.set.get(name, self._first.get(name))):
                 return name
         return None
@@ -129,7 +133,7 @@ class Libraries:
     @contextlib.contextmanager
     def _watching(self) -> Iterator[None]:
         kind: Any = type(os.environ)
-        get, sweep, self._cuda = kind.__getitem__, kind.__iter__, {}
+        get, sweep, default, self._cuda = kind.__getitem__, kind.__iter__, kind.setdefault, {}
 
         def getting(environ: Any, name: Any) -> Any:
             self._note(os.fsdecode(name))
@@ -139,11 +143,16 @@ class Libraries:
             self._sweepers.update(_modules()[:1])
             return sweep(environ)
 
-        kind.__getitem__, kind.__iter__ = getting, sweeping
+        def defaulting(environ: Any, name: Any, value: Any) -> Any:
+            if name not in self.read and self._first.get(name) == value:
+                self._defaults.add(name)
+            return default(environ, name, value)
+
+        kind.__getitem__, kind.__iter__, kind.setdefault = getting, sweeping, defaulting
         sys.meta_path.insert(0, self)
         yield
         sys.meta_path.remove(self)
-        kind.__getitem__, kind.__iter__ = get, sweep
+        kind.__getitem__, kind.__iter__, kind.setdefault = get, sweep, default
         for name, function in self._cuda.items():
             setattr(sys.modules["torch._C"], name, function)
 

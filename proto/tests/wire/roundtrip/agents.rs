@@ -110,7 +110,7 @@ fn directives() {
         signals: Vec::new(),
         wants_usage: true,
         knows_resizing: true,
-        generations: vec![generation()],
+        generations: vec![order()],
         standbys: vec![StandbyOrder {
             launch: launch(key),
             imports: Some(imports()),
@@ -122,7 +122,7 @@ fn directives() {
     survives::<v1::Directive, _>(&Directive::default());
 }
 
-fn generation() -> GenerationOrder {
+fn order() -> GenerationOrder {
     GenerationOrder {
         job: JobId(1),
         epoch: Epoch(2),

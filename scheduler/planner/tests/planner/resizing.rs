@@ -205,3 +205,33 @@ fn a_newcomer_that_fails_costs_nothing_and_is_the_last() {
     round(&mut lab);
     assert_eq!((size(&lab, job), lab.state.jobs[&job].restarts), (2, 0));
 }
+
+#[test]
+fn only_failed_changes_in_a_row_end_changes_in_place() {
+    let (mut lab, job) = regrouping(4, 4);
+    let mut shrink = |to: u32, fails: bool| {
+        lab.commit(Command::ScaleJob {
+            job,
+            group: 0,
+            min_workers: to,
+            max_workers: to,
+            user: String::new(),
+        });
+        round(&mut lab);
+        if fails {
+            step(&mut lab, job, RegroupStep::GiveUp("late".into()));
+            lab.end(job, 143);
+            round(&mut lab);
+            lab.run(job);
+            step(&mut lab, job, RegroupStep::Open { survives: true });
+        } else {
+            exit(&mut lab, job, to, 0);
+            settle(&mut lab, job);
+        }
+        lab.state.jobs[&job].failed_regroups
+    };
+    assert_eq!(
+        [shrink(3, true), shrink(2, false), shrink(1, true)],
+        [1, 0, 1]
+    );
+}

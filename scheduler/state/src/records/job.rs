@@ -102,7 +102,7 @@ pub struct Job {
     /// What it was lent.
     #[serde(default)]
     pub loan: Option<Box<berth_types::Loan>>,
-    /// Planned changes in place that have ended in a restart.
+    /// Planned changes in a row that have ended in a restart.
     #[serde(default)]
     pub failed_regroups: u32,
 }

@@ -5,7 +5,7 @@ use berth_types::{Attempt, AttemptPhase, Generation, GroupSpec, TaskPhase, TaskR
 
 use super::{Job, held_milligpu};
 
-/// After so many planned changes that have ended in a restart, a job only restarts.
+/// After so many planned changes in a row that have ended in a restart, a job only restarts.
 const MAX_FAILED_REGROUPS: u32 = 2;
 
 impl Job {
@@ -54,6 +54,10 @@ impl Job {
         self.attempt.as_ref()?.generation.as_deref()
     }
 
+    pub(crate) fn only_restarts(&self) -> bool {
+        self.failed_regroups >= MAX_FAILED_REGROUPS
+    }
+
     /// True if its attempt may begin to regroup once its tasks say that they can. A newcomer could not be told the others' ports.
     pub fn may_regroup(&self) -> bool {
         let is_plain = |attempt: &Attempt| {
@@ -65,7 +69,7 @@ impl Job {
                 && attempt.tasks.iter().all(runs)
         };
         self.only_gang().is_some()
-            && self.failed_regroups < MAX_FAILED_REGROUPS
+            && !self.only_restarts()
             && self.attempt.as_deref().is_some_and(is_plain)
     }
 

@@ -208,6 +208,9 @@ impl Transition<'_> {
                 own.number
             );
         });
+        if let Some(job) = self.state.job_mut(id) {
+            job.failed_regroups = 0;
+        }
         self.job_event("job.regrouped", id, &text);
         self.account(id, |account, now| {
             account.spend(now, now.saturating_sub(pause_ms), TimeClass::Startup)
@@ -237,6 +240,10 @@ impl Transition<'_> {
             Some(_) => job.node_faults = job.node_faults.saturating_sub(1),
             None if matches!(end, AttemptEnd::NodeLost { .. }) => {}
             None => job.failed_regroups = job.failed_regroups.saturating_add(1),
+        }
+        if job.only_restarts() {
+            let text = "restarts for every change from now on: two in a row have failed in place";
+            self.job_event("job.not_regrouped", id, text);
         }
         self.stop(id, loss.unwrap_or(end));
     }
