@@ -28,6 +28,8 @@ UNSEEN = re.compile(
 )
 #: Importing them joins a job's other processes, or changes what is imported after them.
 NEVER = ("mpi4py", "horovod", "gevent", "eventlet", "unsloth", "pycuda")
+#: Libraries set them if they are missing, and not with `setdefault`.
+DEFAULTS = ("TORCHINDUCTOR_CACHE_DIR",)
 #: Their owners start them again after a fork.
 SAFE_THREADS = ("jemalloc_bg_thd",)
 #: Modules that note the process's rank at their import, and how they find it.
@@ -51,7 +53,7 @@ class Libraries:
         self.set: dict[str, str] = {}
         self._first = dict(os.environ)
         # What a library would have set itself. A launcher that imports it hands that down, and a copy of one does not.
-        self._defaults: set[str] = set()
+        self._defaults = {name for name in DEFAULTS if name in self._first}
         self._sought: set[str] = set()
         self._sweepers: set[str] = set()
         self._stamps: dict[str, tuple[int, ...] | None] = {}
