@@ -57,7 +57,7 @@ class ClientTest(unittest.TestCase):
         path.write_text('name = "a"\n')
         self.assertEqual(self.client.submit(path), "12")
         self.assertIs(type(self.client.submit(path)), str, "writers of YAML refuse subclasses")
-        self.assertEqual(self.calls(), [["--masters", "127.0.0.1:1", "submit", str(path), "-o", "json"]])
+        self.assertEqual(self.calls(), [["--masters", "127.0.0.1:1", "submit", str(path), "-o", "json"]] * 2)
 
     def test_a_mapping_becomes_a_job_file_of_this_directory(self) -> None:
         self.answer("submit", {"id": 5})
