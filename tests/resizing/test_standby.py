@@ -63,6 +63,10 @@ class Quick(unittest.TestCase):
         self.job.scale(self.size)
         return self.next()
 
+    def warm_up(self):
+        """A cold start tells a new recipe, and the standby may be replaced just when it is needed."""
+        self.assertTrue(any(self.restart()["warm"] for _ in range(5)), self.job.story())
+
     def test_a_copy_is_the_program_in_all_that_it_can_see(self):
         facts = self.restart()
         wanted = {"warm": True, "attempt": "2", "thread": True, "home": "one", "argv": ["a b"], "name": "__main__"}
@@ -80,13 +84,15 @@ class Quick(unittest.TestCase):
         until("nothing is left", lambda: subprocess.run(["pgrep", "-f", f"{self.cluster.dir}/venv"], capture_output=True, check=False).returncode)
 
     def test_nothing_is_run_stale(self):
-        self.assertTrue(self.restart()["warm"])
+        self.warm_up()
         (self.packages / "heavy.py").write_text(LIBRARIES["heavy"].replace("VERSION = 1", "VERSION = 22"))
         self.assertEqual(self.restart()["version"], 22)
         self.assertIn("heavy.py has changed", self.job.logs())
+        self.warm_up()
         self.program.write_text(PROGRAM.replace('"own": 1', '"own": 2'))
         self.assertEqual(self.restart()["own"], 2)
         self.assertIn("train.py has changed", self.job.logs())
+        self.warm_up()
         (self.cluster.dir / "home").write_text("two")
         self.assertEqual(self.restart()["home"], "two")
         self.assertIn("HEAVY_HOME is not what it was", self.job.logs())
