@@ -51,7 +51,7 @@ pub struct FlowConfig {
     pub crowding: f64,
     /// Time over which a change has to pay for its restart, in seconds, if the job runs that long.
     pub horizon_s: f64,
-    /// What staying is worth beyond its speed, as a share of the speed alone on the cluster.
+    /// What staying is worth beyond its speed, as a share of the speed alone on the cluster, if a change costs a whole start.
     pub keep: f64,
     /// Longest time between two decisions while there are jobs, in milliseconds.
     pub interval_ms: u64,

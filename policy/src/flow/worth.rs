@@ -1,5 +1,6 @@
 //! What each configuration of each job is worth.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use berth_planner::insight::{Configuration, Speed};
@@ -37,8 +38,6 @@ pub struct Prospect {
     pub left_s: f64,
     /// Standard deviation of the logarithm of all its work.
     pub log_sd: f64,
-    /// What a start costs it before work goes on, in seconds.
-    pub start_s: f64,
     /// What it is worth to have any GPUs at all, beyond what an option is worth.
     pub precedence: f64,
     /// GPUs that it has of a quota, beyond its least size.
@@ -68,6 +67,8 @@ pub struct Option_ {
     pub speed: f64,
     /// True if it is what the job has.
     pub keeps: bool,
+    /// For how long getting it keeps the job from working, in seconds.
+    pub price_s: f64,
     /// What it is worth; more is better, and 0 is going without.
     pub worth: f64,
 }
@@ -190,21 +191,28 @@ impl Worth {
         // Of a job whose speed is unknown, nobody knows what it would lose by a move.
         let is_held_up = known && job.spared > 0;
         let pace = if is_held_up { fleet.pace(job) } else { 1.0 };
+        let price_s = |direction| outlook.price_s(direction).unwrap_or(start_s);
+        // Staying is worth the less, the less a change costs beside a start.
+        let dearness = (price_s(Ordering::Greater) + price_s(Ordering::Less)) / (2.0 * start_s);
+        let keep = config.keep * dearness.min(1.0);
         let option = |&(kind, gpus, speed): &(usize, u32, f64), keeps: bool| {
             let speed = speed / fastest * if keeps { pace } else { 1.0 };
             let pays_s = config.horizon_s.min(left_s / speed).max(1.0);
-            let kept = match held.filter(|_| !keeps) {
-                None => 1.0,
+            let (price_s, kept) = match held {
+                None => (start_s, 1.0),
+                Some(_) if keeps => (0.0, 1.0),
                 Some((_, has)) => {
-                    pays_s / (pays_s + outlook.price_s(gpus.cmp(&has)).unwrap_or(start_s))
+                    let price_s = price_s(gpus.cmp(&has));
+                    (price_s, pays_s / (pays_s + price_s))
                 }
             };
-            let bonus = if keeps { config.keep } else { 0.0 };
+            let bonus = if keeps { keep } else { 0.0 };
             Option_ {
                 kind,
                 gpus,
                 speed,
                 keeps,
+                price_s,
                 worth: weight * (speed * kept + bonus),
             }
         };
@@ -220,7 +228,6 @@ impl Worth {
             job: index,
             left_s,
             log_sd: outlook.log_sd,
-            start_s,
             precedence: FIRST * f64::from(claim.first),
             kept: claim.kept,
             is_owed: claim.is_owed,

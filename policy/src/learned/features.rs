@@ -88,10 +88,7 @@ fn row(fleet: &Fleet<'_>, prospect: &Prospect, option: &Option_, all: &Common) -
     let thrift = (thrift(option) / all.thriftiest).max(1e-9).ln();
     let begins = job.held.is_none();
     let rest_s = prospect.left_s / option.speed.max(1e-9);
-    let toil = match option.keeps {
-        true => 0.0,
-        false => prospect.start_s / (prospect.start_s + rest_s).max(1e-9),
-    };
+    let toil = option.price_s / (option.price_s + rest_s).max(1e-9);
     let pace = if option.keeps { fleet.pace(job) } else { 1.0 };
     [
         speed,

@@ -43,6 +43,9 @@ pub struct PpoOptions {
     /// Artifact to begin with, such as one that `train` has found; else networks that leave all to the rules.
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
+    /// Trains only the network for sizes, on elastic jobs whose changes cost from under a second to a cold restart.
+    #[arg(long)]
+    pub prices: bool,
     /// Where all randomness comes from.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
@@ -171,7 +174,10 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     std::fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
     let newest = out.join(format!("newest-{seed}.safetensors"));
     let chosen = out.join(format!("weights-{seed}.safetensors"));
-    let queues = Queues::gather(options.jobs)?.with_every_kind(options.jobs)?;
+    let queues = match Queues::gather(options.jobs)? {
+        elastic if options.prices => elastic.with_prices(options.jobs)?,
+        elastic => elastic.with_every_kind(options.jobs)?,
+    };
     let (mut networks, done) = match &options.from {
         _ if newest.exists() => {
             let artifact = read_file(&newest, Artifact::read)?;
@@ -205,16 +211,15 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             .skip(first % queues.lessons.len());
         let lessons: Vec<&Measured> = lessons.take(LESSONS).collect();
         let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
-        let acts = explore(&lessons, RUNS, &networks, drawn, options.jobs)?;
+        let mut acts = explore(&lessons, RUNS, &networks, drawn, options.jobs)?;
+        acts.retain(|act| act.part == 0 || !options.prices);
         learn(&mut networks, acts, device)?;
         if generation.is_multiple_of(EVERY) {
             let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
             bar.tell(format!("({cost:.4} of what the rules cost)"));
-            let from = options.from.as_ref();
-            let from = from.map_or(String::new(), |from| format!(" --from {}", from.display()));
-            let recipe = format!("berth-train ppo{from} --seed {seed} --generations {generation}");
+            let recipe = recipe(options, generation);
             if cost < best {
                 best = cost;
                 let artifact = queues.artifact_of(networks.clone(), recipe, &costs);
@@ -226,6 +231,13 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
         bar.at(generation);
     }
     Ok(())
+}
+
+fn recipe(options: &PpoOptions, generations: u64) -> String {
+    let from = options.from.as_ref();
+    let from = from.map_or(String::new(), |from| format!(" --from {}", from.display()));
+    let (prices, seed) = (if options.prices { " --prices" } else { "" }, options.seed);
+    format!("berth-train ppo{from}{prices} --seed {seed} --generations {generations}")
 }
 
 fn learn(artifact: &mut Artifact, acts: Vec<Act>, device: Device) -> anyhow::Result<()> {

@@ -4,6 +4,7 @@ use berth_policy::Priors;
 use berth_policy::learned::features::SCHEMA;
 use berth_policy::learned::{Artifact, Learned, Usual};
 use berth_sim::load::sia::Reading;
+use berth_world::twin::Mechanism;
 
 use crate::lessons::{Course, Lesson};
 use crate::mix;
@@ -128,6 +129,22 @@ impl Queues {
             .zip(more)
             .flat_map(<[Measured; 2]>::from)
             .collect();
+        Ok(self)
+    }
+
+    /// The same elastic lessons, with changes that cost anything from a moment in place to a cold restart.
+    ///
+    /// # Errors
+    /// If a run breaks off.
+    pub fn with_prices(mut self, threads: usize) -> anyhow::Result<Self> {
+        const IN_TURN: [Mechanism; 3] = [Mechanism::InPlace, Mechanism::Cold, Mechanism::Standby];
+        for lessons in [&mut self.lessons, &mut self.choice] {
+            *lessons = in_parallel(threads, lessons.len(), &|turn| {
+                let mut lesson = lessons[turn].lesson.clone();
+                lesson.setting.mechanism = IN_TURN[turn % IN_TURN.len()];
+                Measured::new(lesson)
+            })?;
+        }
         Ok(self)
     }
 
