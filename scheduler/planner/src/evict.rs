@@ -371,7 +371,7 @@ fn eviction_reason(job: JobId, requests: &[(&Job, StartRequest<'_>)], why: &str)
         .filter(|other| *other != job);
     match others.next() {
         Some(other) => format!("makes room for job {other}"),
-        None => "restarts with another number of workers".to_owned(),
+        None => "gets another number of workers".to_owned(),
     }
 }
 

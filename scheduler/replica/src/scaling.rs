@@ -97,7 +97,7 @@ fn group_index(spec: &JobSpec, name: Option<&str>) -> Result<u16, ApiError> {
 pub(super) fn done_text(job: JobId, workers: &RangeInclusive<u32>) -> String {
     let workers = workers_text(workers);
     format!(
-        "job {job} is to run with {workers}; if it runs, it saves and restarts so once there is room. A training that \
+        "job {job} is to run with {workers}; if it runs, it changes once there is room. A training that restarts for that and \
          sets its batch for each worker then has another global batch"
     )
 }

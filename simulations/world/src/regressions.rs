@@ -111,4 +111,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         8005163,
         "a lost task went to a node that had stopped another rank's copy, and never started there",
     ),
+    (
+        100077,
+        "a single worker, which has no port, grew in place and passed for a gang that had lost its own",
+    ),
 ];

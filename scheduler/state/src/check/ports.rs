@@ -15,8 +15,9 @@ pub(super) fn check(state: &State, report: &mut Report) {
             continue;
         };
         let port = attempt.master_port;
+        // Workers that regroup meet at a port of their own choice.
         report.expect(
-            port != 0 || attempt.tasks.len() == 1,
+            port != 0 || attempt.tasks.len() == 1 || attempt.generation.is_some(),
             "PORT_MISSING",
             || format!("the gang of job {id} has no port"),
         );

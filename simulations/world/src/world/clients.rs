@@ -119,7 +119,10 @@ impl World<'_> {
                 (Purpose::Nonsense, Request::Submit { key, spec })
             }
             (70..=72, _) => (Purpose::Missing, Request::GetJob { job: NO_JOB }),
-            (73..=80, _) => (Purpose::Look, Request::Status),
+            (73..=80, _) => (
+                Purpose::Look,
+                self.scaling(number).unwrap_or(Request::Status),
+            ),
             (81..=86, _) => (Purpose::Look, Request::ListNodes),
             (87..=90, _) => {
                 let (since_seq, limit) = (0, 100);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use berth_agent_core::Input;
+use berth_types::api::Request;
 use berth_types::{
     GenerationOrder, GroupSpec, Imports, JobSpec, MILLI, Membership, NodeSpec, Resources,
     RestartSpec, TaskKey,
@@ -89,6 +90,29 @@ fn borrower(number: usize, before: &PlannedJob, dice: &mut Dice) -> PlannedJob {
 }
 
 impl World<'_> {
+    /// A client gives one of its jobs that resize another range.
+    pub(super) fn scaling(&mut self, client: usize) -> Option<Request> {
+        let resizing = self.clients[client].jobs.iter().filter_map(|job| {
+            let planned = &self.load.jobs[self.checkers.submissions.jobs.get(job)?.planned];
+            let group = planned.spec.groups.first()?;
+            (planned.behaviour.has_imports).then_some((*job, group.min_workers, group.max_workers))
+        });
+        let resizing: Vec<_> = resizing.collect();
+        if resizing.is_empty() {
+            return None;
+        }
+        let dice = &mut self.fates.client;
+        let (job, least, most) = dice.pick(&resizing)?;
+        let min_workers = dice.between(1, u64::from(least) + 1) as u32;
+        Some(Request::Scale {
+            job,
+            group: None,
+            min_workers,
+            max_workers: dice.pick(&[min_workers, most.max(min_workers)])?,
+            user: "tester".to_owned(),
+        })
+    }
+
     pub(super) fn start_standby(&mut self, at: MachineBoot, key: TaskKey) {
         let dice = &mut self.fates.machine;
         let result = match dice.chance(100) {
