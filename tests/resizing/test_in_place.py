@@ -3,6 +3,7 @@
 import random
 import re
 import signal
+import tempfile
 import time
 import unittest
 
@@ -76,6 +77,30 @@ class Long(unittest.TestCase):
                 job.settled()
             self.assertEqual(result(job), calm)
             self.assertEqual(len(job.details()["past_attempts"]), 1)
+
+    def test_epochs_thawed_layers_and_random_loaders_come_through(self):
+        command = f"python {ROOT}/tests/resizing/programs/epochs.py {{log}}"
+        with Cluster(gpus=1) as cluster:
+            calm = result(cluster.submit(f"{command} 0", workers=2))
+            job = cluster.submit(f"{command} 0.1", workers=2, restart=MANY)
+            pids = job.trains(2)
+            until("two epochs", lambda: job.steps()[-1].number > 25)
+            send(signal.SIGKILL, pids[1])
+            self.assertEqual(result(job), calm)
+            self.assertEqual(len(job.details()["past_attempts"]), 1)
+            drifting = cluster.submit(f"{command} 0.02 unwrapped", workers=2, restart={"max_restarts": 0})
+            drifting.until("the drift is told", lambda: "the workers have different weights" in drifting.logs("--all"))
+
+    def test_workers_never_run_different_code(self):
+        with Cluster(gpus=1) as cluster, tempfile.NamedTemporaryFile("w", suffix=".py") as script:
+            print((ROOT / "tests/resizing/programs/epochs.py").read_text(), file=script, flush=True)
+            job = cluster.submit(f"python {script.name} {{log}} 0.15", workers=1, restart={"max_restarts": 0})
+            job.trains(1)
+            print("print('edited')", file=script, flush=True)
+            job.scale(2)
+            job.wait()
+            self.assertEqual(job.logs("--all").count("edited\n"), 2)
+            self.assertGreater(job.details()["past_attempts"][-1]["resumed_step"], 0)
 
     def test_fsdp_is_resharded_and_restarts_after_a_loss(self):
         with Cluster() as cluster:

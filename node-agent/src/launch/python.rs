@@ -25,6 +25,8 @@ const FILES: &[(&str, &str)] = files![
     "berth/group.py",
     "berth/imports.py",
     "berth/membership.py",
+    "berth/sampling.py",
+    "berth/vote.py",
     "berth/replicas.py",
     "berth/launching.py",
     "berth/pace.py",

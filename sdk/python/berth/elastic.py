@@ -10,23 +10,25 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, SupportsFloat
 
+from . import imports, sampling
 from .group import Group, dist, is_of_peer, torch
 from .membership import Generation, Membership
 from .replicas import NONE, Replicated, Sharded
 from .task import init
+from .vote import Vote
 
-#: Time between two votes on whether to regroup or save, unless a step takes longer.
-VOTE_SECONDS = 0.5
 #: After an error of the network Berth has so long to say that a worker is gone.
 LOSS_SECONDS = 60.0
 #: In a checkpoint.
 FILE = "gang.pt"
+#: The exit code that asks for another attempt.
+AGAIN = 75
 
 
 class Step:
     """One step of all workers. Do all of its work in `with step:`, which ends early if a worker is lost; it then comes again."""
 
-    def __init__(self, number: int, epoch: int, batch: Any) -> None:
+    def __init__(self, number: int, epoch: int, batch: Any, ends_epoch: bool = False) -> None:
         #: Steps done before it.
         self.number = number
         #: Passes over the data before it.
@@ -35,6 +37,12 @@ class Step:
         self.batch = batch
         self._figures: dict[str, Any] = {}
         self._error: BaseException | None = None
+        self._ends_epoch = ends_epoch
+
+    @property
+    def ends_epoch(self) -> bool:
+        """After `with step:`, true once for each epoch: the place to evaluate, or to step a scheduler."""
+        return self._ends_epoch and self._error is None
 
     def report(self, **figures: SupportsFloat) -> None:
         """Figures such as `loss`, as for `Task.progress`. They count if the step does."""
@@ -53,9 +61,10 @@ class Gang:
 
     `Gang(model, optimizer, scheduler, ...)` takes a plain model on its device, and all else that has a `state_dict`; keywords go to
     `DistributedDataParallel`. For FSDP2, `Gang(build)` takes a function that returns them sharded, and calls it for each size.
+    `seed` decides the order of samples and torch's random numbers in steps; without it, the seed that torch has on rank 0 does.
     """
 
-    def __init__(self, model: Any, *others: Any, seed: int = 0, **options: Any) -> None:
+    def __init__(self, model: Any, *others: Any, seed: int | None = None, **options: Any) -> None:
         if dist.is_initialized():
             raise ValueError("berth.Gang makes the process group itself; remove the call of init_process_group")
         if wrong := [type(part).__name__ for part in others if not hasattr(part, "load_state_dict")]:
@@ -67,7 +76,9 @@ class Gang:
             self._state, device = Replicated([model, *others], options), next(model.parameters()).device
         else:
             self._state, device = Sharded(model), torch.device("cuda" if torch.cuda.is_available() else "cpu")
-        self._task, self._seed, self._device = init(), seed, device
+        self._task, self._device = init(), device
+        self._seed = torch.initial_seed() % 2**62 if seed is None else seed
+        self._code, self._has_looped = imports.own_code(), False
         #: Steps done, in all attempts.
         self.step = 0
         self._group = Group(device)
@@ -79,8 +90,8 @@ class Gang:
         self._optimizers: list[Any] = []
         # Steps done by the last update. Later ones are only in gradients, which no change carries over.
         self._updated = self._reported = NONE
-        self._saved = NONE
-        self._vote = _Vote()
+        self._saved, self._is_checked = NONE, True
+        self._vote = Vote()
         if os.environ.get("BERTH_JOINS"):
             self.step = NONE
             self._tell()
@@ -91,6 +102,9 @@ class Gang:
     @property
     def model(self) -> Any:
         """What to call in a step. It is another object after each change, so do not keep it."""
+        if not self._is_checked:
+            self._is_checked = True
+            self._state.follow_freezing()
         return self._state.model
 
     @property
@@ -118,21 +132,24 @@ class Gang:
             raise ValueError(f"batch = {batch} needs a dataset with a length of at least that; one that only iterates has no position")
         if (epochs is None) == (steps is None):
             raise ValueError("give either epochs or steps")
-        each = len(data) // batch
+        if self._has_looped:
+            raise RuntimeError("gang.steps() is one loop over all epochs, since newcomers would repeat what stands between two; use `if step.ends_epoch:` in it")
+        each, self._has_looped = len(data) // batch, True
         last = steps if steps is not None else each * (epochs or 0)
         while self.step < last:
             if batch < self.world_size:
                 raise ValueError(f"batch = {batch} has fewer samples than there are workers ({self.world_size}); ask for fewer workers")
             own = range(batch * self.rank // self.world_size, batch * (self.rank + 1) // self.world_size)
             self._state.weigh(len(own) * self.world_size / batch)
-            order = _order(len(data), batch, own, range(self.step, last), self._seed if shuffle else None)
-            generator = torch.Generator().manual_seed(self._seed + self.step)
-            batches = iter(torch.utils.data.DataLoader(data, batch_sampler=order, generator=generator, **loader))
+            order = sampling.order(len(data), batch, own, range(self.step, last), self._seed, shuffle)
+            # With a generator of its own, the loader draws nothing from torch's.
+            batches = iter(torch.utils.data.DataLoader(data, batch_sampler=order, generator=torch.Generator(), **loader))
             is_steady = True
             while is_steady and self.step < last:
                 began = time.monotonic()
                 self._seed_step()
-                step = Step(self.step, self.step // each, next(batches))
+                step = Step(self.step, self.step // each, next(batches), (self.step + 1) % each == 0)
+                self._is_checked = False
                 yield step
                 if step._error is None:
                     self._count(batch, step_ms=(time.monotonic() - began) * 1000, batch=len(own), **step._figures)
@@ -155,6 +172,8 @@ class Gang:
             saved = torch.load(file, map_location="cpu", weights_only=False)
             self._state.load(saved["state"])
             self.step = self._saved = saved["step"]
+            self._seed = saved.get("seed", 0)
+            self._state.trained = saved.get("trained", self._state.trained)
         self.step = self.step if self.rank == 0 else NONE
         self._membership.entered = 1
         self._enter(None, None)
@@ -165,14 +184,33 @@ class Gang:
             sys.exit(0)
         self._group.form(generation)
         self._membership.take_rank(dist.get_rank(), dist.get_world_size())
-        self.step, self._is_torn = self._state.enter(NONE if self._is_torn else self.step), False
+        self.step, self._is_torn = NONE if self._is_torn else self.step, False
+        edited = self._compare()
+        self.step = self._state.enter(self.step)
         if self.step == NONE:
             raise RuntimeError("a worker was lost after the optimizer's step, so none has a whole state; the job goes back to its checkpoint")
+        if edited and generation is not None:
+            self._begin_anew(edited)
         optimizers = [part for part in self.parts if isinstance(part, torch.optim.Optimizer)]
         for optimizer in (own for own in optimizers if own not in self._optimizers):
             optimizer.register_step_pre_hook(self._before_update)
-        self._optimizers, self._vote, self._updated = optimizers, _Vote(), self.step
+        self._optimizers, self._vote, self._updated = optimizers, Vote(), self.step
         self._tell(0.0 if paused is None else time.monotonic() - paused)
+
+    def _compare(self) -> str | None:
+        """Takes over what no `state_dict` has from the worker that is furthest. Returns a module that is not the same for all."""
+        told: list[Any] = [None] * dist.get_world_size()
+        dist.all_gather_object(told, (self.step, self._seed, self._state.trained, self._code))
+        _, self._seed, self._state.trained, code = max(told, key=lambda own: own[0])
+        return next((name for *_, own in told for name in own if code.get(name, own[name]) != own[name]), None)
+
+    def _begin_anew(self, edited: str) -> None:
+        """Workers with different code would train different models."""
+        self._save(self._state.state(), wait=LOSS_SECONDS)
+        dist.barrier()
+        if self.rank == 0:
+            print(f"berth: {edited} has changed since the job began, so all workers restart with it from step {self.step}", file=sys.stderr)
+        sys.exit(AGAIN)
 
     def _tell(self, pause_seconds: float = 0.0) -> None:
         if self._regroups:
@@ -198,12 +236,13 @@ class Gang:
             if self._updated != self.step and not is_last:
                 return True
             newest, saves = self._vote.count()
-            if saves and not is_last:
+            # What comes after the loop may fail, too.
+            if saves or is_last:
                 self._save(self._state.state())
             if is_last:
                 return True
             if newest <= self._membership.entered:
-                self._vote.cast(self._membership.newest, self.rank == 0 and self._task.checkpoint_due)
+                self._vote.cast(self._membership.newest, self.rank == 0 and self._task.checkpoint_due, self._state.probe)
                 return True
             self._state.leave()
         except RuntimeError as lost:
@@ -213,7 +252,7 @@ class Gang:
             self._group.abort()
             self._state.leave()
             self.step, error = self._updated, lost
-        self._vote = _Vote()
+        self._vote = Vote()
         self._group.close()
         with self._task.pause(LOSS_SECONDS):
             generation = self._membership.next(LOSS_SECONDS, self._save_meanwhile)
@@ -228,49 +267,10 @@ class Gang:
             self._membership.take_rank(0, generation.world_size)
             self._save(self._state.state())
 
-    def _save(self, state: Any) -> None:
+    def _save(self, state: Any, wait: float = 0) -> None:
         def write(directory: Path) -> None:
-            torch.save({"step": self.step, "state": state}, directory / FILE)
+            torch.save({"step": self.step, "state": state, "seed": self._seed, "trained": self._state.trained}, directory / FILE)
 
         if self.rank == 0 and (self._saved != self.step or self._task.checkpoint_requested):
             self._saved = self.step
-            self._task.save_checkpoint(self.step, write, wait=0)
-
-
-class _Vote:
-    """What all workers know alike. A vote travels during a step, so that nobody waits for it."""
-
-    def __init__(self) -> None:
-        self._left, self._steps, self._cast = 1, 1, time.monotonic()
-        self._coming: tuple[Any, Any] | None = None
-
-    def count(self) -> tuple[int, bool]:
-        """After each step: the newest generation that all have heard of, and whether to save now."""
-        if self._coming is None:
-            return 0, False
-        (work, word), self._coming = self._coming, None
-        work.wait()
-        newest, goes_on, self._steps = word.tolist()
-        self._left = self._steps
-        return newest, not goes_on
-
-    def cast(self, newest: int, saves: bool) -> None:
-        """Before each further step."""
-        self._left -= 1
-        if self._left <= 0:
-            now = time.monotonic()
-            fitting = int(self._steps * VOTE_SECONDS / max(now - self._cast, 1e-6))
-            # A few quick steps say little about the next thousand.
-            word = torch.tensor([newest, int(not saves), max(1, min(fitting, 2 * self._steps))])
-            self._coming, self._cast = (dist.all_reduce(word, dist.ReduceOp.MIN, async_op=True), word), now
-
-
-def _order(samples: int, batch: int, own: range, steps: range, seed: int | None) -> Iterator[list[int]]:
-    """This worker's samples in each step."""
-    each, epoch, order = samples // batch, NONE, torch.zeros(0)
-    for step in steps:
-        if step // each != epoch:
-            epoch = step // each
-            order = torch.arange(samples) if seed is None else torch.randperm(samples, generator=torch.Generator().manual_seed(seed + epoch))
-        first = step % each * batch
-        yield order[first + own.start : first + own.stop].tolist()
+            self._task.save_checkpoint(self.step, write, wait=wait)

@@ -42,7 +42,9 @@ class _Listener:
         while frame is not None and frame.f_code.co_name != "<module>":
             frame = frame.f_back
         importer = str(frame.f_globals.get("__name__")) if frame is not None else ""
-        if importer.partition(".")[0] != name.partition(".")[0]:
+        # What binds a stream at its import would keep the standby's.
+        is_redirected = sys.stdout is not sys.__stdout__ or sys.stderr is not sys.__stderr__
+        if importer.partition(".")[0] != name.partition(".")[0] and not is_redirected:
             self.names[name] = None
 
 
@@ -76,8 +78,7 @@ def _recipe(names: list[str]) -> dict[str, Any]:
     root = str(Path(os.environ["BERTH_TASK_DIR"]).parents[3])
     entries = (os.fsdecode(entry).partition("=") for entry in Path("/proc/self/environ").read_bytes().split(b"\0"))
     first = {name: value for name, _, value in entries if name}
-    found = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
-    files = {name: file for name, file in found.items() if isinstance(file, str) and os.path.isabs(file)}
+    files = _files()
     ours = [name for name in files if re.match(r"(berth|berth_\w+|sitecustomize)(\.|$)", name)]
     own = {name: file for name, file in files.items() if not _is_installed(file) and name not in ours}
     main = getattr(sys.modules["__main__"], "__file__", None)
@@ -98,6 +99,18 @@ def _recipe(names: list[str]) -> dict[str, Any]:
         "changed": {name: None if SECRET.search(name) else os.environ.get(name) for name in changed},
         "directory": os.getcwd().replace(root, ROOT),
     }
+
+
+def _files() -> dict[str, str]:
+    found = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
+    return {name: file for name, file in found.items() if isinstance(file, str) and os.path.isabs(file)}
+
+
+def own_code() -> dict[str, int]:
+    """Checksums of the modules that are loaded and not installed, by name."""
+    own = {name: file for name, file in _files().items() if not _is_installed(file) and not re.match(r"berth|sitecustomize|__mp_", name)}
+    files = [(os.path.basename(file) if name == "__main__" else name, Path(file)) for name, file in own.items()]
+    return {name: zlib.crc32(file.read_bytes()) for name, file in files[:MOST_FILES] if file.suffix == ".py" and file.is_file()}
 
 
 def _is_installed(file: str) -> bool:

@@ -14,6 +14,8 @@ from .group import dist, torch
 
 #: The step of a process that has no state to give.
 NONE = -1
+#: So many tensors are compared between workers, each by so many of its numbers.
+PROBED = (16, 256)
 
 
 class Replicated:
@@ -25,7 +27,39 @@ class Replicated:
         self.parts, self._options = list(parts), options
         self.model: Any = None
         self._hooks: list[Any] = []
+        self._weight, self._wrapped, self._parameters = 1.0, self.trained, list(parts[0].parameters())
+        own = {id(tensor) for tensor in parts[0].parameters()}
+        groups = [group for part in parts for group in getattr(part, "param_groups", [])]
+        if any(tensor.requires_grad and id(tensor) not in own for group in groups for tensor in group["params"]):
+            raise TypeError("berth.Gang keeps only its first argument alike on all workers, and an optimizer has other weights; put all into one module")
         compression.hook(torch.nn.parallel.distributed)
+
+    @property
+    def trained(self) -> list[bool]:
+        """Which parameters are not frozen."""
+        return [own.requires_grad for own in self.parts[0].parameters()]
+
+    @trained.setter
+    def trained(self, flags: list[bool]) -> None:
+        for own, flag in zip(self.parts[0].parameters(), flags):
+            own.requires_grad = flag
+
+    def follow_freezing(self) -> None:
+        """Before a step: `DistributedDataParallel` would leave out what was frozen when it was made."""
+        if [own.requires_grad for own in self._parameters] != self._wrapped:
+            self.model._remove_autograd_hooks()
+            self._wrap()
+            self.weigh(self._weight)
+
+    def _wrap(self) -> None:
+        self.model = torch.nn.parallel.DistributedDataParallel(self.parts[0], init_sync=False, **self._options)
+        self._parameters, self._wrapped = list(self.parts[0].parameters()), self.trained
+
+    def probe(self) -> list[float]:
+        """Numbers that are the same on all workers if their weights are."""
+        trained = [own.detach() for own in self._parameters if own.requires_grad]
+        some = trained[:: -(-len(trained) // PROBED[0])]
+        return [float(own.flatten()[: PROBED[1]].abs().sum(dtype=torch.float32)) for own in some]
 
     def state(self) -> Any:
         """For a checkpoint, on rank 0. All ranks call it."""
@@ -60,11 +94,12 @@ class Replicated:
                 _send(self.state(), taker)
             elif dist.get_rank() == taker:
                 self.load(_receive(giver, next(self.parts[0].parameters()).device))
-        self.model = torch.nn.parallel.DistributedDataParallel(self.parts[0], init_sync=False, **self._options)
+        self._wrap()
         return newest
 
     def weigh(self, weight: float) -> None:
         """This rank's gradients count so many times, since it has more or fewer samples than the others."""
+        self._weight = weight
         for hook in self._hooks:
             hook.remove()
         trained = [own for own in self.parts[0].parameters() if own.requires_grad and weight != 1]
@@ -82,6 +117,15 @@ class Sharded:
         self._whole: Any = None
         self.parts: list[Any] = []
         self.model: Any = None
+        #: The function decides what is frozen.
+        self.trained: list[bool] = []
+
+    def follow_freezing(self) -> None:
+        """FSDP2 does so itself."""
+
+    def probe(self) -> list[float]:
+        """No two workers have the same weights."""
+        return []
 
     def state(self) -> Any:
         """For a checkpoint, on rank 0. All ranks call it."""

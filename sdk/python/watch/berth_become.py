@@ -161,6 +161,11 @@ def run(arguments: list[str]) -> None:
         sys.path.insert(0, "" if kind == "-c" else first_path(arguments, os.getcwd()))
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     main.__dict__["__builtins__"] = builtins
+    # Libraries that pickle have noted the standby's.
+    if "__mp_main__" in sys.modules:
+        sys.modules["__mp_main__"] = main
+    for name in {"dill._dill", "dill.session"} & set(sys.modules):
+        sys.modules[name].__dict__["_main_module"] = main
     try:
         if kind == "-m":
             sys.modules.pop(what, None)

@@ -176,7 +176,11 @@ def main() -> None:
     sys.path.remove(HERE)
     arguments = Standby(recipe, path, json.loads(rest[0])).serve()
     berth_hooks.install()
-    berth_become.run(arguments)
+    try:
+        berth_become.run(arguments)
+    finally:
+        # Or libraries would keep the program's globals alive to the end, and its open files would never be written.
+        gc.unfreeze()
 
 
 if __name__ == "__main__":

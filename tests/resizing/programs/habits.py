@@ -1,4 +1,4 @@
-"""A loop as people write it: no seed of its own, a scaler, clipping, gradients that accumulate, and processes that load data."""
+"""A loop as people write it: a model that is not seeded, a scaler, clipping, gradients that accumulate, and processes that load data."""
 
 import os
 import sys
@@ -14,7 +14,7 @@ for parameter in model.parameters():
     nn.init.constant_(parameter, 1.0 if os.environ["RANK"] == "0" else torch.rand(1).item())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.002, momentum=0.9)
 scaler = torch.amp.GradScaler("cpu")
-gang = berth.Gang(model, optimizer, scaler)
+gang = berth.Gang(model, optimizer, scaler, seed=0)
 for step in gang.steps(torch.utils.data.TensorDataset(inputs), batch=16, steps=420, num_workers=1):
     with step:
         (x,) = step.batch
