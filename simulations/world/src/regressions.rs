@@ -115,4 +115,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         100077,
         "a single worker, which has no port, grew in place and passed for a gang that had lost its own",
     ),
+    (
+        104166,
+        "the world gave a queue a limit below what one of its jobs had been scaled to",
+    ),
 ];

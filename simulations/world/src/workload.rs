@@ -114,7 +114,15 @@ impl Workload {
 pub(crate) fn draw_rules(name: &str, jobs: &[PlannedJob], dice: &mut Dice) -> QueueChange {
     // Any queue may lose its rules, and then its jobs go by those of `default`.
     let own = |job: &&PlannedJob| name == QUEUES[0] || job.spec.queue == name;
-    let needs = jobs.iter().filter(own).map(|job| job.spec.min_milligpu());
+    let needs = jobs.iter().filter(own).map(|job| {
+        // Clients scale jobs that have standbys to one worker more.
+        let worker = job
+            .spec
+            .groups
+            .first()
+            .filter(|_| job.behaviour.has_imports);
+        job.spec.min_milligpu() + worker.map_or(0, |group| u64::from(group.resources.milligpu))
+    });
     let largest = needs.max().unwrap_or(0);
     let limit_milligpu = match dice.chance(500) {
         true => largest + 1_000 * dice.between(0, 4),
