@@ -43,7 +43,8 @@ async fn start(address: &Address, nodes: u32, jobs: u32) -> Result<(), Failure> 
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    while client.status().await?.nodes.ready <= nodes / 10 * 9 {
+    // The first jobs would be refused as too large. One of those that are ready is the real node.
+    while client.status().await?.nodes.ready <= nodes - nodes / 10 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     jobs::keep_coming(&client, nodes, jobs).await

@@ -64,7 +64,7 @@ class Quick(unittest.TestCase):
         return self.next()
 
     def warm_up(self):
-        """A cold start tells a new recipe, and the standby may be replaced just when it is needed."""
+        """A cold start tells a new recipe, and the job may move on before its node has heard of it."""
         self.assertTrue(any(self.restart()["warm"] for _ in range(5)), self.job.story())
 
     def test_a_copy_is_the_program_in_all_that_it_can_see(self):

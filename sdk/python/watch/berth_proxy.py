@@ -24,6 +24,8 @@ MOST_FILES = 200
 ANSWER_SECONDS = 120
 #: One that was ordered with this task may not listen yet.
 START_SECONDS = 2
+#: A standby begins again for each package that it leaves out, and those who wait lose their connection.
+MOST_TRIES = 10
 
 
 def hand_over(path: str) -> None:
@@ -34,10 +36,23 @@ def hand_over(path: str) -> None:
     kind, what, _, _ = command(arguments)
     if kind is None or (kind == "script" and not os.path.isfile(what)) or len(files) > MOST_FILES or os.isatty(0):
         return
+    for left in reversed(range(MOST_TRIES)):
+        if _try(path, arguments, files, is_last=not left):
+            return
+
+
+def _try(path: str, arguments: "list[str]", files: "list[int]", is_last: bool) -> bool:
+    """False if the standby went away without an answer."""
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     mask = _signal.pthread_sigmask(_signal.SIG_BLOCK, [])
     try:
-        answer = _ask(connection, path, _request(arguments, files, mask), files)
+        try:
+            answer = _ask(connection, path, _request(arguments, files, mask), files)
+        except (OSError, EOFError, ValueError) as error:
+            if isinstance(error, (ConnectionError, EOFError)) and not is_last:
+                return False
+            is_first = os.environ.get("LOCAL_RANK", "0") == "0"
+            answer = {"say": is_first and f"{command(arguments)[2]} starts cold: the job's standby was not ready"}
         if answer.get("say"):
             os.write(2, f"berth: {answer['say']}\n".encode(errors="replace"))
         if "pid" in answer:
@@ -45,6 +60,7 @@ def hand_over(path: str) -> None:
             _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
             connection.sendall(b"!")
             _stand_in(connection, answer["pid"], answer["group"])
+        return True
     finally:
         connection.close()
         _signal.pthread_sigmask(_signal.SIG_SETMASK, mask)
@@ -82,14 +98,10 @@ def _ask(connection: _socket.socket, path: str, request: "dict[str, Any]", files
     body = marshal.dumps(request)
     rights = b"".join(number.to_bytes(4, sys.byteorder) for number in files)
     connection.settimeout(ANSWER_SECONDS)
-    try:
-        _connect(connection, path)
-        connection.sendmsg([len(body).to_bytes(4, "little")], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
-        connection.sendall(body)
-        return marshal.loads(connection.recv(1 << 16))
-    except (OSError, EOFError, ValueError):
-        is_first = os.environ.get("LOCAL_RANK", "0") == "0"
-        return {"say": is_first and f"{command(request['arguments'])[2]} starts cold: the job's standby was not ready"}
+    _connect(connection, path)
+    connection.sendmsg([len(body).to_bytes(4, "little")], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
+    connection.sendall(body)
+    return dict(marshal.loads(connection.recv(1 << 16)))
 
 
 def _stand_in(connection: _socket.socket, pid: int, group: int) -> None:

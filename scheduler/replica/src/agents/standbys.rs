@@ -185,10 +185,12 @@ impl Agents {
         let gets_ready = |node: NodeId| {
             let session = self.by_node.get(&node).and_then(|id| self.sessions.get(id));
             let lacks = |session: &Session| {
-                session
-                    .ready_for
-                    .as_ref()
-                    .is_some_and(|ready| !ready.contains(&id))
+                // What it has is replaced if the job has told other imports since.
+                let told = session.standbys.get(&id);
+                let is_stale = told
+                    .is_some_and(|told| told.imports.as_ref() != self.standbys.imports.get(&id));
+                let ready = session.ready_for.as_ref();
+                ready.is_some_and(|ready| is_stale || !ready.contains(&id))
             };
             self.standbys.planned.contains(&(node, id)) && session.is_some_and(lacks)
         };
@@ -220,6 +222,8 @@ impl Leader<'_> {
             standbys
                 .young
                 .insert(key.job, attempt.started_ms + SPARE_AFTER_MS);
+            let planned = standbys.planned.iter().filter(|(_, job)| *job == key.job);
+            self.agents.touched.extend(planned.map(|(node, _)| *node));
         }
     }
 
