@@ -19,7 +19,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts page picture soak frameworks packages clean
+.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -91,6 +91,16 @@ restarts: prerequisites ## what restarts and changes in place cost, with and wit
 	@$(PYTHON) tests/frameworks/environment.py torch .deps/frameworks/torch
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" .deps/frameworks/torch/bin/python tests/resizing/bench.py $(PARTS)
+
+slurm: prerequisites ## the same commands under Berth and a real Slurm, whose answers it records; root, debootstrap
+	@tests/slurm/install-real .deps/slurm
+	@$(CARGO) build --quiet --locked --bins --tests
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/debug" && pwd):$$PATH" $(PYTHON) tests/slurm/compare.py --record
+
+bench-slurm: prerequisites ## the speed of sbatch, srun and squeue beside a real Slurm; root, debootstrap
+	@tests/slurm/install-real .deps/slurm
+	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench.py $(ROUNDS)
 
 bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx
 	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx
@@ -218,7 +228,7 @@ prometheus: .deps/prometheus/usr/bin/promtool
 
 # A test installs one that is missing here, and its time runs meanwhile.
 environments:
-	@for name in training apptainer dask mpi mpich sign-in; do \
+	@for name in training apptainer dask mpi mpich slurm sign-in; do \
 	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
 	done
 

@@ -13,7 +13,7 @@ const FILES: [&str; 22] = [
 ];
 
 /// What no master serves, so that masters do not describe it either.
-const APART: &str = "berth/v1/input.proto";
+const APART: [&str; 2] = ["berth/v1/input.proto", "berth/v1/tasks.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=berth");
@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .btree_map(".")
         .compile_fds(protox::compile(
-            files.iter().map(String::as_str).chain([APART]),
+            files.iter().map(String::as_str).chain(APART),
             ["."],
         )?)?;
     Ok(())

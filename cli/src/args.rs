@@ -9,6 +9,7 @@ mod policy;
 mod queue;
 mod service;
 mod setup;
+mod slurm;
 mod values;
 mod watch;
 
@@ -26,6 +27,7 @@ pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
+pub(crate) use slurm::SlurmAction;
 pub(crate) use values::{NewLimit, is_unlimited};
 pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
 
@@ -82,10 +84,24 @@ pub(crate) struct Global {
     pub(crate) timeout: std::time::Duration,
 }
 
+impl Global {
+    /// For Slurm's commands, which have no such flags.
+    pub(crate) fn usual() -> Self {
+        Self {
+            addr: None,
+            dir: None,
+            tls_dir: None,
+            output: Format::default(),
+            no_heading: false,
+            timeout: std::time::Duration::from_secs(30),
+        }
+    }
+}
+
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Submit a job file, to run when there is room for it
+    /// Submit a job file or a script with #SBATCH lines, to run when there is room for it
     #[command(visible_alias = "sbatch")]
     Submit(Submit),
     /// Run a command on the cluster: show its output here, and exit with its exit code
@@ -228,6 +244,14 @@ pub(crate) enum Command {
         /// What to do.
         #[command(subcommand)]
         action: QueueAction,
+    },
+    /// List the times for which nodes are set aside
+    Reservations,
+    /// Install Slurm's commands, or take over a site's configuration
+    Slurm {
+        /// What to do.
+        #[command(subcommand)]
+        action: SlurmAction,
     },
     /// Show or change whether the learned policy decides where jobs run
     Policy {

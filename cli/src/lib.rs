@@ -1,7 +1,7 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
 //! Owns: what people and scripts see (tables, JSON, exit codes), the
-//! processes of a local cluster (`berth up`), the load generator (`berth bench`), and the server of the page (`berth ui`).
+//! processes of a local cluster (`berth up`), the load generator (`berth bench`), Slurm's commands, and the server of the page (`berth ui`).
 //! Job files are `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
@@ -19,6 +19,7 @@ mod local;
 mod made_up;
 mod page;
 mod show;
+mod slurm;
 mod step;
 mod submitter;
 mod top;
@@ -30,15 +31,20 @@ use clap::Parser;
 
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {
-    complete::answer_shell();
-    let cli = args::Cli::parse();
+    let command = slurm::called_as().ok_or_else(|| {
+        complete::answer_shell();
+        Box::new(args::Cli::parse())
+    });
     // One thread: a command waits for one thing at a time, and threads would only make it start later.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let result = match runtime {
         Ok(runtime) => {
-            let result = runtime.block_on(commands::run(cli));
+            let result = match command {
+                Ok(name) => Ok(runtime.block_on(slurm::run(name))),
+                Err(cli) => runtime.block_on(commands::run(*cli)),
+            };
             // Whatever still runs has no business left.
             runtime.shutdown_background();
             result

@@ -69,6 +69,12 @@ impl Layout {
         self.root.join("python")
     }
 
+    /// Slurm's commands, for tasks on the node or in an image.
+    pub fn slurm_commands(&self, in_image: bool) -> PathBuf {
+        self.root
+            .join(if in_image { "slurm/image" } else { "slurm/bin" })
+    }
+
     /// Where tasks report to.
     pub fn task_socket(&self) -> PathBuf {
         self.root.join("task.sock")

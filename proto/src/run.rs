@@ -60,5 +60,7 @@ pub fn name_caller(origin: &Origin, env: &mut BTreeMap<String, String>) {
 
 /// True for a worker of an allocation that runs no command of its job, and so no supervisor of checkpoints.
 pub fn only_waits(launch: &LaunchTask) -> bool {
-    launch.rules.allocation && launch.key.rank.0 > 0
+    let has_command = (launch.batch.as_ref())
+        .is_none_or(|own| own.spec.is_held_for(berth_types::HeldFor::Script));
+    launch.rules.allocation && (launch.key.rank.0 > 0 || !has_command)
 }

@@ -44,7 +44,8 @@ pub(crate) struct Wanted<'a> {
     id: Option<&'a str>,
     /// A bit for each state.
     states: u16,
-    elements: bool,
+    /// Both if `None`.
+    elements: Option<bool>,
 }
 
 impl Index {
@@ -159,7 +160,7 @@ impl<'a> Wanted<'a> {
                 [] => u16::MAX,
                 states => mask(states),
             },
-            elements: filter.array.is_some(),
+            elements: Some(filter.array.is_some()).filter(|only| *only || !filter.elements),
         }
     }
 
@@ -171,7 +172,7 @@ impl<'a> Wanted<'a> {
             row.name.starts_with(known) && prefix.len().min(255) <= row.name_bytes.into()
         });
         self.states & (1 << row.state) != 0
-            && self.elements == row.is_element
+            && self.elements.is_none_or(|wanted| wanted == row.is_element)
             && is(self.user, row.user)
             && is(self.queue, row.queue)
             && named

@@ -12,6 +12,7 @@ mod jobs;
 mod logs;
 mod messages;
 mod nodes;
+mod parcels;
 mod peers;
 pub(crate) mod policies;
 mod privacy;

@@ -78,6 +78,7 @@ def inside(programs, tests):
     else:
         for name in ("berth", "berth-agent", "berth-scheduler"):
             shutil.copy(programs / name, "/usr/bin")
+        subprocess.run(["berth", "slurm", "install", "/usr/bin"], check=True, stdout=subprocess.DEVNULL)
         os.makedirs("/usr/lib/berth-agent")
         shutil.copy(SOURCES / "deploy/fetch-dataset", "/usr/lib/berth-agent")
         for name in ("berth", "berth-pull"):

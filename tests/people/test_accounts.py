@@ -103,6 +103,18 @@ class OneNode(Scenario):
                 told = self.ada.refused(f"berth --tls-dir $BERTH_TASK_DIR/job-tls {line}", allocation=True)
                 self.assertIn("only starts programs in that job", told)
 
+    def test_a_script_of_slurm_s_kind_runs_as_its_user_and_asks_by_its_own_certificate(self):
+        own = "srun id -un; squeue -h -j $SLURM_JOB_ID -o %u; [ -n \"$SLURM_RESTART_COUNT\" ] || { scontrol requeue $SLURM_JOB_ID; sleep 60; }"
+        text = f"#!/bin/sh\nsbatch -QW -o next --wrap 'echo $PRIVATE'\nunset BERTH_TLS_DIR; export HOME=/none\n{own}\n"
+        job = self.ada("PRIVATE=private sbatch -W --parsable --open-mode=append -o batch", text)
+        self.assertEqual(self.ada("cat batch next").split(), [*["ada"] * 4, "private"])
+        self.assertEqual(owner(self.ada.dir / "batch").split()[0], "ada:ada")
+        self.assertEqual(self.bob(f"sacct -nXP -j {job} -o user,state"), "ada|COMPLETED")
+        self.assertNotIn("sbatch", self.bob(f"scontrol show job {job}; sacct -j {job} -o submitline"))
+        held = self.ada("sbatch -H --parsable --wrap true")
+        self.assertIn("Access/permission denied", self.bob.fails(f"scancel {held}"))
+        self.ada(f"scancel {held}")
+
     def test_who_has_no_home_can_join(self):
         self.cluster.join(Person("bob", **self.cluster.env, HOME="/none"), "viewer", "homeless", "tls")
 

@@ -19,6 +19,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-scaling", "policy/scaling"),
     ("berth-world", "simulations/world"),
     ("berth-job", "cli/job"),
+    ("berth-slurm", "cli/slurm"),
 ];
 
 /// Which crate of ours may depend on which others of ours, in normal and build dependencies.
@@ -112,6 +113,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         "berth-job",
         &["berth-config", "berth-template", "berth-types"],
     ),
+    ("berth-slurm", &["berth-job", "berth-types"]),
     (
         "berth-client",
         &[
@@ -128,6 +130,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         &[
             "berth-gateway",
             "berth-job",
+            "berth-slurm",
             "berth-client",
             "berth-template",
             "berth-proto",

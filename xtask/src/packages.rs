@@ -17,8 +17,13 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("berth-sim", "berth-sim"),
     ("berth-train", "berth-train"),
 ];
-/// Crates with a Debian package.
-const PACKAGED: [&str; 3] = ["berth-agent", "berth-scheduler", "berth-cli"];
+/// What selects each Debian package.
+const PACKAGED: [&[&str]; 4] = [
+    &["-p", "berth-agent"],
+    &["-p", "berth-scheduler"],
+    &["-p", "berth-cli"],
+    &["-p", "berth-cli", "--variant", "slurm"],
+];
 /// Cargo's profile for what is installed.
 const PROFILE: &str = "dist";
 /// Says which versions of the system's libraries a wheel needs, so that pip refuses it where they are older. It calls the other one.
@@ -32,11 +37,11 @@ pub(crate) fn all() -> anyhow::Result<()> {
     build.args(PROGRAMS.iter().flat_map(|(krate, _)| ["-p", krate]));
     must_succeed(build)?;
     let target = tools::target_dir()?;
-    for krate in PACKAGED {
+    for package in PACKAGED {
         let mut command = Command::new(&deb);
         command.current_dir(house::root());
         command.args(["deb", "--no-build", "--locked"]);
-        command.args(["--profile", PROFILE, "-p", krate]);
+        command.args(["--profile", PROFILE]).args(package);
         must_succeed(command)?;
     }
     let programs = target.join(PROFILE);

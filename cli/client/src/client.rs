@@ -74,6 +74,16 @@ pub struct Client {
 }
 
 impl Client {
+    /// True if its masters are on this machine.
+    pub fn is_on_loopback(&self) -> bool {
+        let starts = ["127.", "localhost", "[::1]"];
+        self.addresses.iter().any(|own| {
+            starts
+                .iter()
+                .any(|start| own.trim_start_matches("http://").starts_with(start))
+        })
+    }
+
     /// A client that dials on first use. A call gives up after `timeout`.
     pub fn new(addresses: Vec<String>, timeout: Duration) -> Self {
         Self {

@@ -1,6 +1,9 @@
 //! `berth queue`.
 
+use std::collections::BTreeMap;
+
 use berth_job::jobfile::thousandths;
+use berth_slurm::values;
 use berth_types::{NO_LIMIT, QueueChange, Sharing};
 use clap::{Args, Subcommand};
 
@@ -15,7 +18,7 @@ pub(crate) enum QueueAction {
     /// List queues, like `berth queues`
     List,
     /// Set a queue's rules; those that are not named stay as they are
-    Set(QueueSet),
+    Set(Box<QueueSet>),
     /// Remove a queue's rules: its jobs then count as jobs of `default`
     Delete {
         /// Its name
@@ -53,6 +56,36 @@ pub(crate) struct QueueSet {
     /// Let jobs that leave their GPUs mostly idle share them: `off`, among those of one `user`, or among `all`
     #[arg(long, value_name = "WITH", value_parser = sharing, group = "rules")]
     pub(crate) share_gpus: Option<Sharing>,
+    /// The only nodes that its jobs run on, such as `n[1-4]`; `*` is all
+    #[arg(long, value_name = "NODES", value_parser = nodes, group = "rules")]
+    pub(crate) nodes: Option<std::vec::Vec<String>>,
+    /// Labels that those nodes must have, as `NAME=VALUE` with commas between; `*` is none
+    #[arg(long, value_name = "LABELS", value_parser = labels, group = "rules")]
+    pub(crate) node_labels: Option<BTreeMap<String, String>>,
+    /// Whether it takes the jobs that name no queue
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
+    pub(crate) default: Option<bool>,
+    /// Time limit of jobs that name none, instead of the longest; or `none`
+    #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
+    pub(crate) default_time: Option<u64>,
+    /// Memory for each CPU of a script that names none, such as `4G`; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = memory, group = "rules")]
+    pub(crate) mem_per_cpu: Option<u64>,
+    /// The only accounts that it takes, with commas between; `*` is any
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
+    pub(crate) accounts: Option<Vec<String>>,
+    /// The only classes of service that it takes; `*` is any
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
+    pub(crate) qos: Option<Vec<String>>,
+    /// Most GPUs that the jobs of one user hold at a time, or `none`
+    #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
+    pub(crate) user_limit: Option<u64>,
+    /// Most jobs of one user that run at a time; 0 for no limit
+    #[arg(long, value_name = "NUMBER", group = "rules")]
+    pub(crate) user_jobs: Option<u32>,
+    /// Whether, among equal priorities, the user goes first who has had fewer GPUs
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
+    pub(crate) fair_share: Option<bool>,
 }
 
 impl QueueSet {
@@ -64,17 +97,51 @@ impl QueueSet {
             limit_milligpu: self.limit,
             time_limit_ms: self.time_limit,
             max_priority: self.max_priority,
-            users: self
-                .users
-                .as_ref()
-                .map(|users| match users.iter().any(|user| user == "*") {
-                    true => Vec::new(),
-                    false => users.iter().map(|user| user.trim().to_owned()).collect(),
-                }),
+            users: self.users.as_deref().map(names),
             idle_limit_ms: self.idle_limit,
             share_gpus: self.share_gpus,
+            nodes: self.nodes.clone(),
+            node_labels: self.node_labels.clone(),
+            is_default: self.default,
+            default_time_ms: self.default_time,
+            mem_per_cpu_bytes: self.mem_per_cpu,
+            accounts: self.accounts.as_deref().map(names),
+            qos: self.qos.as_deref().map(names),
+            user_limit_milligpu: self
+                .user_limit
+                .map(|limit| if limit == NO_LIMIT { 0 } else { limit }),
+            user_limit_jobs: self.user_jobs,
+            fair_share: self.fair_share,
         }
     }
+}
+
+/// None stands for all.
+fn names(given: &[String]) -> Vec<String> {
+    match given.iter().any(|name| name == "*") {
+        true => Vec::new(),
+        false => given.iter().map(|name| name.trim().to_owned()).collect(),
+    }
+}
+
+fn nodes(text: &str) -> Result<Vec<String>, String> {
+    let given = values::nodes(text).ok_or("names such as n[1-4],m")?;
+    Ok(names(&given))
+}
+
+fn labels(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let pair = |item: &str| {
+        item.split_once('=')
+            .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
+    };
+    let pairs = text.split(',').filter(|item| *item != "*").map(pair);
+    pairs
+        .collect::<Option<_>>()
+        .ok_or_else(|| "such as pool=gpu".to_owned())
+}
+
+fn memory(text: &str) -> Result<u64, String> {
+    values::memory(&text.replace("iB", "")).ok_or_else(|| "such as 500M or 4G".to_owned())
 }
 
 /// Thousandths of GPUs.

@@ -10,7 +10,7 @@ mod services;
 use berth_proto::v1::change_job_request::Change;
 
 use self::admin::{backup, certificates, events, masters, policy, queues, status, whatif};
-use self::in_task::{pmi, pmix, rsh};
+use self::in_task::{pmi, rsh};
 use self::jobs::{
     change, fetch, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
 };
@@ -22,9 +22,11 @@ use crate::context::Context;
 use crate::failure::Outcome;
 
 pub(crate) use admin::whatif::simulator;
+pub(crate) use in_task::pmix;
 pub(crate) use jobs::change::{hold, release, requeue};
 pub(crate) use jobs::read::read_document;
 pub(crate) use jobs::submit::spec_of;
+pub(crate) use jobs::upload::send as send_uploads;
 
 /// Runs a command.
 pub(crate) async fn run(cli: Cli) -> Outcome {
@@ -77,6 +79,8 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Undrain { nodes } => node::undrain(context, &nodes).await,
         Command::Queues => queues::list(context).await,
         Command::Queue { action } => queues::run(context, action).await,
+        Command::Reservations => queues::reservations(context).await,
+        Command::Slurm { action } => crate::slurm::site::run(context, action).await,
         Command::Policy { action } => policy::run(context, action).await,
         Command::Events(args) => events::show(context, &args).await,
         Command::Status => status::status(context).await,

@@ -1,7 +1,8 @@
 //! Queues: a line each, and the stable keys for scripts.
 
+use berth_job::moment::rfc3339;
 use berth_types::units::exact_duration;
-use berth_types::{NO_LIMIT, QueueTerms, QueueView};
+use berth_types::{NO_LIMIT, QueueTerms, QueueView, Window, hostlist};
 use serde_json::{Value, json};
 
 use super::screen::{Screen, View};
@@ -84,6 +85,59 @@ fn value(q: &QueueView) -> Value {
         "users": q.terms.users,
         "idle_limit_seconds": (q.terms.idle_limit_ms > 0).then(|| seconds(q.terms.idle_limit_ms)),
         "share_gpus": q.terms.share_gpus.name(),
+        "nodes": q.terms.nodes,
+        "node_labels": q.terms.node_labels,
+        "default": q.terms.is_default,
+        "default_time_seconds": (q.terms.default_time_ms > 0).then(|| seconds(q.terms.default_time_ms)),
+        "memory_per_cpu_bytes": (q.terms.mem_per_cpu_bytes > 0).then_some(q.terms.mem_per_cpu_bytes),
+        "accounts": q.terms.accounts,
+        "qos": q.terms.qos,
+        "user_limit_gpus": (q.terms.user_limit_milligpu > 0).then(|| gpus(q.terms.user_limit_milligpu)),
+        "user_limit_jobs": (q.terms.user_limit_jobs > 0).then_some(q.terms.user_limit_jobs),
+        "users_share_fairly": q.terms.fair_share,
         "fair_share": q.served_per_mille as f64 / 1000.0,
     })
+}
+
+/// All reservations.
+pub(crate) fn reservations(screen: &Screen, windows: &[Window]) -> View {
+    let row = |own: &Window| {
+        let nodes = if own.nodes.is_empty() {
+            "all".to_owned()
+        } else {
+            hostlist::fold(own.nodes.iter().map(String::as_str))
+        };
+        let whom = [&own.users[..], &own.accounts].concat().join(",");
+        vec![
+            own.name.clone(),
+            rfc3339(own.from_ms),
+            rfc3339(own.until_ms),
+            nodes,
+            if own.maintenance {
+                "maintenance".to_owned()
+            } else {
+                whom
+            },
+        ]
+    };
+    let value = |own: &Window| {
+        json!({
+            "name": own.name,
+            "from": rfc3339(own.from_ms),
+            "until": rfc3339(own.until_ms),
+            "nodes": own.nodes,
+            "users": own.users,
+            "accounts": own.accounts,
+            "maintenance": own.maintenance,
+        })
+    };
+    View {
+        text: screen.table(
+            &["NAME", "FROM", "UNTIL", "NODES", "FOR"],
+            windows.iter().map(row),
+            &[],
+        ),
+        value: json!({ "reservations": Vec::from_iter(windows.iter().map(value)) }),
+        names: windows.iter().map(|own| own.name.clone()).collect(),
+    }
 }

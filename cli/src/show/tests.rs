@@ -372,6 +372,7 @@ fn queues_are_listed() {
         pending: 3,
         served_per_mille: 1_255,
         terms: Default::default(),
+        averages: Default::default(),
     };
     let queues = [
         view("default", 0, NO_LIMIT, 500),

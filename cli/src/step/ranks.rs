@@ -109,6 +109,7 @@ impl Step {
             gpus: self.share.map(|share| share.gpus),
             millicpu: self.share.map(|share| share.millicpu),
             task_millicpu: self.share.map_or(0, |share| share.of_millicpu),
+            image: None,
         }
     }
 

@@ -262,6 +262,11 @@ impl AgentCore {
         self.tasks.len()
     }
 
+    /// The first process of a task that runs.
+    pub fn pid_of(&self, key: TaskKey) -> Option<u32> {
+        self.tasks.get(&key)?.pid()
+    }
+
     /// True if the agent has this task and its process may still write.
     pub fn may_write(&self, key: TaskKey) -> bool {
         self.tasks.get(&key).is_some_and(|task| match task.phase {

@@ -60,6 +60,7 @@ impl AgentCore {
             self.on_interval(interval, effects);
         }
         (directive.signals.into_iter()).for_each(|time| self.on_signal_time(time));
+        (directive.deliveries.into_iter()).for_each(|delivery| self.on_delivery(delivery, effects));
         (directive.check_orders.into_iter()).for_each(|order| self.on_check_order(order));
         for (job, epoch, step) in directive.checkpoints_recorded {
             self.on_checkpoint_recorded(job, epoch, step, effects);

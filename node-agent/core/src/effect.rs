@@ -78,6 +78,13 @@ pub enum Effect {
         /// The signal's number.
         signal: u8,
     },
+    /// Pass on a signal that somebody has sent to the task's job.
+    Deliver {
+        /// Which task.
+        key: TaskKey,
+        /// What, and for whom.
+        delivery: berth_types::Delivery,
+    },
     /// Have the keeper record the end of a task that has no process. Idempotent: the first record counts. Answered
     /// by [`Input::TaskExited`](crate::Input::TaskExited).
     PersistExit {

@@ -59,6 +59,26 @@ impl AgentCore {
         }
     }
 
+    /// A new leader repeats signals, and each is passed on once. A task that has no process yet misses it.
+    pub(crate) fn on_delivery(
+        &mut self,
+        delivery: berth_types::Delivery,
+        effects: &mut Vec<Effect>,
+    ) {
+        for (key, task) in self.tasks.range_mut(job_range(delivery.job)) {
+            if key.epoch == delivery.epoch
+                && task.delivered < delivery.serial
+                && task.pid().is_some()
+            {
+                task.delivered = delivery.serial;
+                effects.push(Effect::Deliver {
+                    key: *key,
+                    delivery,
+                });
+            }
+        }
+    }
+
     /// A task that connects, perhaps not for the first time, hears what it has missed.
     pub(crate) fn on_greeted(&mut self, key: TaskKey, effects: &mut Vec<Effect>) {
         let Some(task) = self.tasks.get(&key) else {

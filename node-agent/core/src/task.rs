@@ -130,6 +130,8 @@ pub(crate) struct Task {
     pub(crate) damaged: Vec<DamagedCheckpoint>,
     /// It has had the signal before its time limit.
     pub(crate) warned: bool,
+    /// The newest signal of people that it has had.
+    pub(crate) delivered: u32,
     /// It could start but for its GPUs, since then.
     pub(crate) gpu_wait_since_ms: Option<u64>,
     pub(crate) meter: Meter,
@@ -150,6 +152,7 @@ impl Task {
             figures: Default::default(),
             damaged: Vec::new(),
             warned: false,
+            delivered: 0,
             gpu_wait_since_ms: None,
             meter: Meter::default(),
             checking: None,

@@ -23,7 +23,7 @@ use crate::task::manifest::TaskManifest;
 /// One that does not listen yet is taken for alive for so long.
 const YOUNG: Duration = Duration::from_secs(5);
 /// The GPUs that a task sees.
-const GPUS: &str = "CUDA_VISIBLE_DEVICES";
+pub(super) const GPUS: &str = "CUDA_VISIBLE_DEVICES";
 /// Those of them that are its own.
 const OWN_GPUS: &str = "BERTH_GPUS";
 

@@ -98,15 +98,46 @@ impl Lookup {
             manifest,
             found: self.inherited(key, manifest),
         };
+        let image = step
+            .image
+            .as_ref()
+            .filter(|_| step.start && task.found.is_ok());
+        let container = image
+            .map(|image| self.container_of(key, image, manifest))
+            .transpose()?;
+        let visible = task
+            .found
+            .iter()
+            .flat_map(|(env, _)| env)
+            .find(|(name, _)| name == steps::GPUS);
+        let visible = visible.map(|(_, names)| names.clone()).unwrap_or_default();
         let order = || steps::order(layout, &self.program, self.terminal_idle, task, step);
-        let Some(order) = acting(account, order).map_err(of_node)?? else {
+        let Some(mut order) = acting(account, order).map_err(of_node)?? else {
             return Ok(());
         };
         if let Some(why) = self.refusal_of_step(manifest) {
             return Err(Refusal::new(PipeError::Node, why));
         }
+        if let Some(container) = container {
+            order.env = self
+                .preparer
+                .step_environment(&container, order.env, &visible);
+        }
         self.out.send(Event::StartStep(Box::new(order)));
         Ok(())
+    }
+
+    fn container_of(
+        &self,
+        key: TaskKey,
+        image: &v1::StepImage,
+        manifest: &TaskManifest,
+    ) -> Result<container::Container, Refusal> {
+        let found = self
+            .preparer
+            .step_container(key, image, manifest)
+            .map_err(|why| not_found(&why))?;
+        found.ok_or_else(|| Refusal::new(PipeError::Busy, "its image is being fetched"))
     }
 
     /// What a step inherits of a running task: environment and working directory.

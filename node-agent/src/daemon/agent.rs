@@ -47,10 +47,10 @@ use crate::task::logs::{Logs, Writers};
 use crate::task::manifest::TaskManifest;
 use crate::task::output;
 use crate::task::retention::{self, Retention};
+use crate::task::signals;
 use crate::task::socket::{self, Claim, Outbox};
 use crate::task::stacks::{self, ByItself};
 use crate::task::usage::Sampler;
-use crate::task::warn;
 
 /// Checkpoints verified at once: hashing takes a core each.
 const VERIFIERS: usize = 2;
@@ -521,8 +521,15 @@ impl Agent {
 
     /// Signals a task before its time limit.
     pub(crate) fn warn(&self, key: TaskKey, signal: u8) {
-        let layout = self.layout.clone();
-        tokio::task::spawn_blocking(move || warn::send(key, signal, &layout));
+        let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
+        tokio::task::spawn_blocking(move || signals::before_limit(key, first, signal, &layout));
+    }
+
+    pub(crate) fn deliver(&self, key: TaskKey, delivery: berth_types::Delivery) {
+        let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
+        tokio::task::spawn_blocking(move || {
+            signals::deliver(key, first, (delivery.signal, delivery.to), &layout)
+        });
     }
 
     pub(crate) fn forget(&mut self, key: TaskKey) {
@@ -587,6 +594,7 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
         images: config.store.runtime.is_some(),
         datasets: config.store.fetch_dataset.is_some(),
         services: true,
+        scripts: preparer.berth.is_some(),
     };
     NodeSpec {
         gpus: gpus.map_or(&config.node.gpus, |gpus| &gpus.offer).clone(),

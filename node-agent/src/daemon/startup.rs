@@ -159,15 +159,24 @@ fn preparer(
     if let Err(error) = crate::launch::python::unpack(&layout.python()) {
         tracing::warn!(%error, "tasks get no Python package, and report less");
     }
+    let berth = Some(program.with_file_name("berth")).filter(|berth| berth.exists());
+    let linked = |berth: &PathBuf| {
+        crate::launch::slurm::link_commands(&layout, berth)
+            .inspect_err(|error| tracing::warn!(%error, "tasks get none of Slurm's commands"))
+            .is_ok()
+    };
+    let berth = berth.filter(linked);
     let in_memory = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| is_service());
     Ok(Preparer {
+        step_images: items.task_mounts.of_steps(),
+        fetching: Default::default(),
         cache: NodeCache::new(config, items, Arc::clone(&copies), accounts.are_separate())
             .map_err(of_store())?,
         secrets: TaskMounts::below(
             &in_memory.map_or_else(|| layout.root().join("run"), PathBuf::from),
         ),
         has_driver: config.telemetry.is_some(),
-        berth: Some(program.with_file_name("berth")).filter(|berth| berth.exists()),
+        berth,
         layout,
         accounts,
         copies,

@@ -33,7 +33,7 @@ const SECONDS_TO_EXEC: u8 = 10;
 pub struct Entry {
     /// Who it becomes; it stays who it is if `None`.
     pub account: Option<Account>,
-    /// Counts with an account.
+    /// Counts with an account, and without one if it keeps more private than the usual one.
     pub umask: u32,
     /// Device files that it must not open.
     pub hidden: Vec<String>,
@@ -84,6 +84,7 @@ impl Entry {
             path(&self.work_dir)?
         };
         let umask = Mode::from_raw_mode(self.umask & 0o777);
+        let is_private = self.umask & !berth_proto::run::USUAL_UMASK != 0;
         let ids = self.account.as_ref().map(Ids::of).transpose()?;
         let needs_own_dev = !self.hidden.is_empty() && !self.cover.is_empty();
         let own_dev = needs_own_dev
@@ -97,6 +98,8 @@ impl Entry {
             if let Some(ids) = &ids {
                 bound_time_to_exec();
                 drop_privileges(ids).map_err(|_| NOT_DROPPED)?;
+            }
+            if ids.is_some() || is_private {
                 process::umask(umask);
             }
             redirect(&output).map_err(|_| NO_OUTPUT)?;

@@ -9,14 +9,14 @@ use std::time::Duration;
 use berth_agent_core::env::{LocalEnv, open_gpus, task_env};
 use berth_agent_core::{PrepareFault, Prepared};
 use berth_proto::{run, step};
-use berth_types::{LaunchTask, Origin, Rank, TaskKey, Terminal};
+use berth_types::{LaunchTask, Origin, Rank, Recipients, TaskKey, Terminal};
 
 use super::accounts::login_env;
 use super::bash::{self, Bash};
 use super::container::{Container, IMAGE_PATH};
 use super::program::{NOT_FOUND, NotRunnable};
 use super::setup::{BERTH_INSIDE, secret_variables};
-use super::{legacy, python};
+use super::{legacy, python, slurm};
 use crate::entry::relay;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::Layout;
@@ -62,6 +62,10 @@ pub(super) struct Found {
     pub(super) device_minors: Vec<u32>,
     /// The node's clock, in seconds since 1970.
     pub(super) now_s: u64,
+    /// See [`LocalEnv::ids`].
+    pub(super) ids: (u32, u32),
+    /// See [`LocalEnv::etc_hosts`].
+    pub(super) etc_hosts: String,
 }
 
 /// What a task's program reads.
@@ -96,32 +100,35 @@ impl Plan {
     pub(super) fn new(
         launch: &LaunchTask,
         node: &NodeFacts,
-        found: Found,
+        mut found: Found,
     ) -> Result<Self, PrepareFault> {
-        let (origin, mut manifest) = (legacy::origin(launch), found.manifest);
+        let (origin, mut manifest) = (legacy::origin(launch), std::mem::take(&mut found.manifest));
         if let Some(minors) = &node.gpu_minors {
             manifest.entry.hidden = hidden_devices(launch, minors, &found.device_minors)?;
             if node.gives_own_dev {
                 manifest.entry.cover = node.layout.cover().display().to_string();
             }
         }
+        let uuid = |gpu: u16| node.gpu_uuids.get(usize::from(gpu)).cloned();
+        if launch.batch.is_some() {
+            manifest.gpus = launch.gpus.iter().filter_map(|own| uuid(own.gpu)).collect();
+        }
         if let Some(container) = &mut manifest.container {
-            let uuid = |gpu: u16| node.gpu_uuids.get(usize::from(gpu)).cloned();
             container.gpus = open_gpus(launch).into_iter().filter_map(uuid).collect();
             container.umask = origin.umask;
         }
+        manifest.warned = (launch.batch.as_ref())
+            .and_then(|own| own.spec.batch.as_ref())
+            .map(|own| match own.signals_script {
+                true => Recipients::Script,
+                false => Recipients::Steps,
+            });
         let stdin = stdin(launch.key, &origin)?;
         if let Stdin::Step(id) = &stdin {
             let (id, secret) = (id.clone(), None);
             manifest.input = Some(InputStep { id, secret });
         }
-        let mut env = environment(
-            launch,
-            &origin,
-            node,
-            (&found.prepared, found.now_s),
-            &manifest,
-        )?;
+        let mut env = environment(launch, &origin, node, &found, &manifest)?;
         let (mut command, mut missing) = supervised(launch, &found.bash, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
         if let Some(container) = &manifest.container {
@@ -138,6 +145,7 @@ impl Plan {
             needs_manifest: manifest.account().is_some()
                 || manifest.input.is_some()
                 || node.gpu_minors.is_some()
+                || launch.batch.is_some()
                 || launch.setup.is_some(),
             manifest,
             missing,
@@ -227,7 +235,8 @@ fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) 
 
 /// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
 fn supervised(launch: &LaunchTask, bash: &Bash, layout: &Layout) -> (Vec<String>, Option<String>) {
-    let command = bash::command(&launch.command, bash);
+    let command =
+        slurm::command(launch, layout).unwrap_or_else(|| bash::command(&launch.command, bash));
     let Some(watch) = launch.watch.as_ref().filter(|_| !run::only_waits(launch)) else {
         return (command, None);
     };
@@ -243,15 +252,27 @@ fn environment(
     launch: &LaunchTask,
     origin: &Origin,
     node: &NodeFacts,
-    (prepared, now_s): (&Prepared, u64),
+    found: &Found,
     manifest: &TaskManifest,
 ) -> Result<Env, PrepareFault> {
-    let in_image = manifest.container.is_some();
+    let (in_image, prepared) = (manifest.container.is_some(), &found.prepared);
     let mut base = node.base_env.clone();
     base.extend(login_env(manifest.account()));
     if in_image {
         base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
         base.insert("PATH".into(), IMAGE_PATH.into());
+    }
+    // The image's programs are not where the submitter's are.
+    let sent = slurm::parcel(launch)
+        .into_iter()
+        .flat_map(|parcel| parcel.env);
+    base.extend(sent.filter(|(name, _)| !(in_image && name == "PATH")));
+    if launch.batch.is_some() {
+        base.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
+        for name in ["USER", "LOGNAME"] {
+            base.entry(name.into())
+                .or_insert_with(|| launch.user.clone());
+        }
     }
     if !node.masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
         base.insert("BERTH_ADDR".into(), node.masters.join(","));
@@ -268,7 +289,9 @@ fn environment(
         gpu_uuids: node.gpu_uuids.clone(),
         gpu_numbers: cuda_numbers(launch, node, manifest),
         work_dir: manifest.entry.work_dir.clone(),
-        now_s,
+        now_s: found.now_s,
+        ids: found.ids,
+        etc_hosts: found.etc_hosts.clone(),
     };
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);
@@ -287,6 +310,7 @@ fn environment(
         path.push(':');
         path.push_str(&dir.to_string_lossy());
     }
+    slurm::offer_commands(launch, &node.layout.slurm_commands(in_image), &mut env);
     Ok(env)
 }
 

@@ -151,7 +151,7 @@ fn serving(case: &mut Case) {
 fn variables_follow_from_job_account_and_node() {
     let named_directory: Change = |case| case.launch.work_dir = "/data".into();
     let rows: &[(&[Change], &str, Option<&str>)] = &[
-        (&[], "PATH", Some("/bin:/opt")),
+        (&[], "PATH", Some("/d/slurm/bin:/bin:/opt")),
         (&[], "BERTH_ADDR", Some("m1:7600")),
         (&[], "HOME", Some("/root")),
         (&[account], "HOME", Some("/home/ada")),
@@ -163,7 +163,7 @@ fn variables_follow_from_job_account_and_node() {
         (&[second_gpu], "CUDA_VISIBLE_DEVICES", Some("0")),
         (&[second_gpu, hiding], "CUDA_VISIBLE_DEVICES", Some("0")),
         (&[second_gpu, image], "CUDA_VISIBLE_DEVICES", Some("0")),
-        (&[image], "PATH", Some("{image}:/.berth")),
+        (&[image], "PATH", Some("/d/slurm/image:{image}:/.berth")),
         (&[image], "LANG", None),
         (&[], "PYTHONPATH", None),
         (&[watch], "PYTHONPATH", Some("/d/python/watch")),

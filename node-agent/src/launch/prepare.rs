@@ -24,7 +24,7 @@ use crate::launch::bash::{self, Bash};
 use crate::launch::job_certificate;
 use crate::launch::plan::{Env, Found, NodeFacts, Plan, Stdin};
 use crate::launch::program::{self, NotRunnable};
-use crate::launch::{devices, legacy};
+use crate::launch::{devices, legacy, slurm};
 use crate::layout::{INPUT_SOCKET, Layout};
 use crate::task::directories;
 use crate::task::manifest::{self, TaskManifest};
@@ -49,6 +49,9 @@ pub(crate) struct Preparer {
     pub(crate) has_driver: bool,
     /// The program `berth`, if the node has it.
     pub(crate) berth: Option<PathBuf>,
+    /// Where the images of steps are kept for their tasks.
+    pub(crate) step_images: TaskMounts,
+    pub(crate) fetching: super::step_image::Fetching,
 }
 
 pub(crate) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFault {
@@ -59,8 +62,9 @@ pub(crate) fn of_directory(dir: &Path) -> impl Fn(std::io::Error) -> PrepareFaul
 }
 
 impl Preparer {
-    pub(crate) fn task_mounts(&self) -> [&TaskMounts; 3] {
+    pub(crate) fn task_mounts(&self) -> [&TaskMounts; 4] {
         [
+            &self.step_images,
             &self.secrets,
             &self.cache.items.task_mounts,
             &self.copies.task_mounts,
@@ -151,7 +155,9 @@ impl Preparer {
                 std::fs::write(own.join(HOST_FILE), host_file(launch))
                     .map_err(of_directory(&own))?;
             }
-            job_certificate::write(launch, &own).map_err(of_directory(&own))?;
+            job_certificate::write(launch, &own)
+                .and_then(|()| slurm::write_script(launch, &self.layout))
+                .map_err(of_directory(&own))?;
             let work_dir = work_dir(launch, &mut remarks)?;
             let mode = if account.is_some() {
                 0o777 & !manifest.entry.umask
@@ -187,13 +193,7 @@ impl Preparer {
             .iter()
             .for_each(|remark| manifest::tell(&self.layout, key, remark));
         prepared.work_dir.clone_from(&manifest.entry.work_dir);
-        Ok(Found {
-            prepared,
-            bash: find_bash(launch, &manifest),
-            manifest,
-            device_minors: Vec::new(),
-            now_s: berth_tls::now_ms() / 1_000,
-        })
+        Ok(found(launch, prepared, manifest))
     }
 
     /// The task's directories on the agent's disk.
@@ -223,6 +223,30 @@ impl Preparer {
         }
         directories::give(&own, account)?;
         Ok(manifest)
+    }
+}
+
+fn found(launch: &LaunchTask, prepared: Prepared, manifest: TaskManifest) -> Found {
+    let own = || {
+        (
+            rustix::process::geteuid().as_raw(),
+            rustix::process::getegid().as_raw(),
+        )
+    };
+    let etc_hosts = launch
+        .batch
+        .as_ref()
+        .and_then(|_| std::fs::read_to_string("/etc/hosts").ok());
+    Found {
+        prepared,
+        bash: find_bash(launch, &manifest),
+        ids: manifest
+            .account()
+            .map_or_else(own, |account| (account.uid, account.gid)),
+        manifest,
+        device_minors: Vec::new(),
+        now_s: berth_tls::now_ms() / 1_000,
+        etc_hosts: etc_hosts.unwrap_or_default(),
     }
 }
 

@@ -87,8 +87,13 @@ impl Preparer {
                 self.mounts(image, prepared, manifest)
             })
             .map_err(PrepareFault::of_node)??;
-            manifest.container =
-                Some(self.container(launch, image, mounts, &task_mount, manifest)?);
+            manifest.container = Some(self.container(
+                !launch.gpus.is_empty(),
+                image,
+                mounts,
+                &task_mount,
+                manifest,
+            )?);
         }
         mounts::hand_over(&task_mount, manifest.account()).map_err(of_directory(&task_mount))
     }
@@ -126,9 +131,9 @@ impl Preparer {
         write().map_err(of_directory(&task_mount))
     }
 
-    fn container(
+    pub(super) fn container(
         &self,
-        launch: &LaunchTask,
+        has_gpus: bool,
         image: &Image,
         mounts: Vec<Mount>,
         task_mount: &Path,
@@ -157,7 +162,7 @@ impl Preparer {
             has_fuse: acting(account, || may("/dev/fuse", Access::WRITE_OK))
                 .flatten()
                 .is_ok(),
-            has_gpus: self.has_driver && !launch.gpus.is_empty(),
+            has_gpus: self.has_driver && has_gpus,
             has_infiniband: container::has_infiniband(),
             gpus: Vec::new(),
             umask: None,
@@ -165,7 +170,7 @@ impl Preparer {
     }
 
     /// What the job names, and all that its variables lead to, at the same paths as outside.
-    fn mounts(
+    pub(super) fn mounts(
         &self,
         image: &Image,
         prepared: &Prepared,
@@ -235,6 +240,9 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
             &secret.name,
             secret.value.clone().map_err(PrepareFault::of_job)?,
         );
+        if name == berth_types::script::PARCEL {
+            continue;
+        }
         if let Some(fault) = berth_types::secret::variable_fault("secrets", name) {
             return Err(PrepareFault::of_job(fault));
         }

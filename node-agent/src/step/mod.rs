@@ -15,7 +15,6 @@ mod program;
 mod readers;
 mod serve;
 mod talk;
-mod terminal;
 
 use std::collections::BTreeMap;
 use std::io;

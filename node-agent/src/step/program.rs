@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use berth_host::terminal;
 use berth_proto::step::CHUNK_BYTES;
 use berth_proto::v1::{Begin, TerminalSize};
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{environment, terminal};
+use super::environment;
 use crate::cgroup::enter::die_with_us;
 use crate::keeper::spawn::exit_record;
 use crate::launch::container::{self, Container};
@@ -74,6 +75,8 @@ impl Order {
             if command.is_empty() {
                 command = container::SHELL.map(String::from).into();
             }
+            let path = env.get("PATH").map_or("", String::as_str);
+            command = crate::launch::libc::command(command, &image.mounts, path);
             let is_inside = image
                 .mounts
                 .iter()
@@ -153,7 +156,7 @@ impl Program {
         let mut ours = None;
         match &order.terminal {
             Some(size) => {
-                let (this, theirs) = terminal::open(size)?;
+                let (this, theirs) = terminal::open((size.rows, size.columns))?;
                 terminal::attach(&mut command, theirs)?;
                 ours = Some(this);
             }
@@ -227,7 +230,7 @@ impl Program {
     pub(super) fn resize(&self, size: &TerminalSize) {
         if let Some(terminal) = &self.terminal {
             // The program then draws for another size.
-            let _ = terminal::resize(terminal, size);
+            let _ = terminal::resize(terminal, (size.rows, size.columns));
         }
     }
 

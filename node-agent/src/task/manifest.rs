@@ -30,6 +30,11 @@ pub(crate) struct TaskManifest {
     pub(crate) download: Vec<String>,
     pub(crate) container: Option<Container>,
     pub(crate) input: Option<InputStep>,
+    /// In a batch job: who gets the signal before the time limit.
+    pub(crate) warned: Option<berth_types::Recipients>,
+    /// UUIDs of the GPUs that the task of a batch job sees, for steps in images.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gpus: Vec<String>,
 }
 
 /// The step through which a task reads standard input.

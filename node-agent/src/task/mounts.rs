@@ -18,6 +18,11 @@ impl TaskMounts {
         Self(dir.join("lent"))
     }
 
+    /// Those for the steps of the same tasks, on the same disk.
+    pub(crate) fn of_steps(&self) -> Self {
+        Self(self.0.with_extension("steps"))
+    }
+
     pub(crate) fn of(&self, key: TaskKey) -> PathBuf {
         self.0
             .join(format!("{}.{}.{}", key.job, key.epoch, key.rank))

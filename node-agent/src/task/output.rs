@@ -27,6 +27,10 @@ pub(crate) fn open(
     base: &Path,
     manifest: &mut TaskManifest,
 ) -> Result<(), PrepareFault> {
+    // Only the script writes there.
+    if launch.batch.is_some() && berth_proto::run::only_waits(launch) {
+        return Ok(());
+    }
     let task = placeholders(launch);
     let error = if setup.error.is_empty() {
         &setup.output
@@ -122,6 +126,7 @@ fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
             .get(launch.node_rank as usize)
             .map_or("", String::as_str),
         restarts: launch.restart_count,
+        step: None,
     }
 }
 

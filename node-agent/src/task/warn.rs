@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 
 use berth_types::TaskKey;
+use berth_types::script::TASKS_COMMAND;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gpu::procfs::{handles, is_around_container};
@@ -39,11 +40,7 @@ pub(crate) fn send(key: TaskKey, number: u8, layout: &Layout) {
         let Some(process) = process.filter(|pid| marked_task(*pid, &tasks_dir) == Some(key)) else {
             continue;
         };
-        if handles(process, number.into())
-            && !is_around_container(process)
-            && is_for_it(pid, number)
-            && kill_process(process, signal).is_ok()
-        {
+        if is_handled_by(process, number) && kill_process(process, signal).is_ok() {
             count += 1;
         }
     }
@@ -57,13 +54,23 @@ pub(crate) fn send(key: TaskKey, number: u8, layout: &Layout) {
     }
 }
 
+pub(super) fn is_handled_by(process: Pid, number: u8) -> bool {
+    handles(process, number.into())
+        && !is_around_container(process)
+        && is_for_it(process.as_raw_nonzero().get().unsigned_abs(), number)
+}
+
 /// False for two that have a handler and must not get the signal: `berth run`, whose ranks get it by themselves, and a bash that
 /// has a trap for its exit alone. That catches all fatal signals, and then dies of them.
 fn is_for_it(pid: u32, number: u8) -> bool {
     let mut text = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-    if program.ends_with("berth") {
-        return text.split(|byte| *byte == 0).nth(1) != Some(b"run");
+    if program.ends_with("berth") || program.ends_with(TASKS_COMMAND) {
+        let mut words = text.split(|byte| *byte == 0);
+        let is_of_step = words.next().is_some_and(|name| {
+            name.ends_with(b"srun") || name.ends_with(TASKS_COMMAND.as_bytes())
+        });
+        return !is_of_step && words.next() != Some(b"run");
     }
     let catches = |signal: Signal| {
         let process = i32::try_from(pid).ok().and_then(Pid::from_raw);

@@ -28,7 +28,9 @@ pub(crate) fn would_lose(job: &Job, view: &View) -> bool {
         || job.generation().is_some()
         || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0);
     let unsaved_ms = account.unsaved(view.now_ms) / attempt.held_milligpu().max(1);
-    !saves && job.replica.is_none() && unsaved_ms > MOST_LOST_MS
+    // Slurm never stops a job of its own accord, so scripts are not written to run twice.
+    let is_fragile = job.spec.batch.is_some() || unsaved_ms > MOST_LOST_MS;
+    job.spec.runs_once() || (!saves && job.replica.is_none() && is_fragile)
 }
 
 /// True if others have had little left for so long that this one would starve, until it has had GPUs for as long: else the same

@@ -32,6 +32,10 @@ pub struct Ask {
     pub exclude_nodes: Vec<String>,
     /// What the node must admit.
     pub needs: Needs,
+    /// See [`Constraints::features`].
+    pub features: Vec<String>,
+    /// See [`Constraints::whole_millicpu`].
+    pub whole_millicpu: Option<u32>,
 }
 
 impl Ask {
@@ -50,6 +54,8 @@ impl Ask {
             nodes: group.nodes.clone(),
             exclude_nodes: group.exclude_nodes.clone(),
             needs: group.needs.clone(),
+            features: group.constraints().features.to_vec(),
+            whole_millicpu: group.constraints().whole_millicpu,
         }
     }
 
@@ -90,6 +96,8 @@ impl Ask {
             nodes: &self.nodes,
             exclude_nodes: &self.exclude_nodes,
             needs: &self.needs,
+            features: &self.features,
+            whole_millicpu: self.whole_millicpu,
             gpus: self.gpus,
             gpu_types: &self.gpu_types,
             gpu_mem_bytes: self.gpu_mem_bytes,

@@ -7,6 +7,7 @@ mod file;
 mod output;
 mod peer;
 pub mod service;
+pub mod terminal;
 
 pub use file::{NewFile, UNFINISHED, replace, sync_dir};
 pub use output::Output;

@@ -72,6 +72,7 @@ impl From<&GroupSpec> for v1::GroupSpec {
             nodes: g.nodes.clone(),
             exclude_nodes: g.exclude_nodes.clone(),
             within: rules::within_to(g.within),
+            layout: g.layout.as_deref().cloned().map(Into::into),
         }
     }
 }
@@ -92,6 +93,7 @@ impl TryFrom<v1::GroupSpec> for GroupSpec {
             exclude_nodes: g.exclude_nodes,
             within: rules::within_from(g.within)?,
             needs: Needs::default(),
+            layout: g.layout.map(|layout| Arc::new(layout.into())),
         })
     }
 }
@@ -134,6 +136,7 @@ impl From<&RestartSpec> for v1::RestartSpec {
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
             standby: r.standby,
+            requeue: r.requeue,
         }
     }
 }
@@ -151,6 +154,7 @@ impl TryFrom<v1::RestartSpec> for RestartSpec {
             cure_slow: r.cure_slow,
             after_time_limit: r.after_time_limit,
             standby: r.standby,
+            requeue: r.requeue,
         })
     }
 }
@@ -186,6 +190,8 @@ impl From<&JobSpec> for v1::JobSpec {
             launcher: s.launcher.as_deref().map(Into::into),
             origin: s.origin.as_deref().map(Into::into),
             dashboard: s.dashboard.map(Into::into),
+            batch: s.batch.as_deref().map(Into::into),
+            booking: s.booking.as_deref().cloned().map(Into::into),
         }
     }
 }
@@ -228,6 +234,8 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             setup: s.setup.map(|setup| Arc::new(setup.into())),
             launcher: optional(s.launcher, "launcher")?.map(Arc::new),
             origin: optional(s.origin, "origin")?.map(Arc::new),
+            batch: optional(s.batch, "batch")?.map(Arc::new),
+            booking: s.booking.map(|booking| Arc::new(booking.into())),
             dashboard: s
                 .dashboard
                 .map(|port| narrow(port, "dashboard"))

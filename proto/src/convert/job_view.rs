@@ -156,6 +156,8 @@ impl From<&JobView> for v1::Job {
             service: j.service.as_deref().map(Into::into),
             replica_of: j.replica_of.map(|job| job.0),
             lent_milligpu: j.lent_milligpu,
+            steps: wire(&j.steps),
+            cancelled_by: j.cancelled_by.clone(),
             figures: (j.figures.iter())
                 .map(|(name, figure)| (name.clone(), figure.value()))
                 .collect(),
@@ -175,6 +177,7 @@ impl From<&ArrayView> for v1::ArrayProgress {
             timed_out: a.timed_out,
             limit: a.limit,
             jobs: a.jobs,
+            skipped: wire(a.skipped.ranges()),
         }
     }
 }
@@ -190,6 +193,7 @@ impl From<v1::ArrayProgress> for ArrayView {
             timed_out: a.timed_out,
             limit: a.limit,
             jobs: a.jobs,
+            skipped: super::rules::indices_from(a.skipped),
         }
     }
 }
@@ -232,6 +236,8 @@ impl TryFrom<v1::Job> for JobView {
             service: j.service.map(|service| Box::new(service.into())),
             replica_of: j.replica_of.map(JobId),
             lent_milligpu: j.lent_milligpu,
+            steps: j.steps.into_iter().map(Into::into).collect(),
+            cancelled_by: j.cancelled_by,
             figures: (j.figures.into_iter())
                 .map(|(name, value)| (name, Figure::new(value)))
                 .collect(),

@@ -262,6 +262,7 @@ impl From<&LaunchTask> for v1::LaunchTask {
             watch: t.watch.as_deref().map(Into::into),
             usable_millicpu: t.usable_millicpu,
             queue: t.queue.clone(),
+            batch: t.batch.as_deref().map(Into::into),
             joins: t.joins,
             gradient_compression: super::resizing::compression_to(t.gradient_compression),
         }
@@ -366,6 +367,7 @@ impl TryFrom<v1::LaunchTask> for LaunchTask {
             watch: t.watch.map(|watch| Arc::new(watch.into())),
             usable_millicpu: t.usable_millicpu,
             queue: t.queue,
+            batch: optional(t.batch, "batch")?.map(Arc::new),
             joins: t.joins,
             gradient_compression: super::resizing::compression_from(t.gradient_compression)?,
             peers: (t.peers.into_iter())

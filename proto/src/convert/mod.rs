@@ -3,8 +3,26 @@
 //! Encoding is `From`, and cannot fail. Decoding is `TryFrom` with a [`DecodeError`] that names the field; whether a
 //! decoded job makes sense is [`JobSpec::faults`](berth_types::JobSpec::faults)' to say.
 
+/// Both conversions of a record whose fields are the same on the wire.
+macro_rules! alike {
+    ($name:ident { $($field:ident),* }) => {
+        impl From<$name> for v1::$name {
+            fn from(from: $name) -> Self {
+                Self { $($field: from.$field),* }
+            }
+        }
+
+        impl From<v1::$name> for $name {
+            fn from(from: v1::$name) -> Self {
+                Self { $($field: from.$field),* }
+            }
+        }
+    };
+}
+
 mod agent;
 mod attempt;
+mod batch;
 mod checkpoint;
 mod event;
 mod gateway;

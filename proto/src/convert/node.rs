@@ -54,6 +54,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_images: s.admission.abilities.images,
             takes_datasets: s.admission.abilities.datasets,
             takes_services: s.admission.abilities.services,
+            takes_scripts: s.admission.abilities.scripts,
         }
     }
 }
@@ -85,6 +86,7 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
                     images: s.takes_images,
                     datasets: s.takes_datasets,
                     services: s.takes_services,
+                    scripts: s.takes_scripts,
                 },
             },
         };

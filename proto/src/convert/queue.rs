@@ -1,7 +1,9 @@
-//! Queues.
+//! Queues and reservations.
 
 use berth_types::api::{Request, Response};
-use berth_types::{ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
+use berth_types::{
+    ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing, Window,
+};
 
 use super::response::unexpected;
 use super::{DecodeError, list, wire};
@@ -26,6 +28,10 @@ fn sharing_from(number: i32) -> Result<Sharing, DecodeError> {
 impl v1::SetQueueRequest {
     /// A change of a queue's rules.
     pub fn new(name: &str, change: &QueueChange) -> Self {
+        let names = |all: &Option<Vec<String>>| {
+            all.clone()
+                .map(|names| v1::set_queue_request::Users { names })
+        };
         Self {
             name: name.to_owned(),
             quota_milligpu: change.quota_milligpu,
@@ -36,7 +42,18 @@ impl v1::SetQueueRequest {
             max_priority: change.max_priority,
             idle_limit_ms: change.idle_limit_ms,
             share_gpus: change.share_gpus.map(|sharing| sharing as i32),
-            users: (change.users.clone()).map(|names| v1::set_queue_request::Users { names }),
+            users: names(&change.users),
+            nodes: names(&change.nodes),
+            node_labels: (change.node_labels.clone())
+                .map(|labels| v1::set_queue_request::Labels { labels }),
+            is_default: change.is_default,
+            default_time_ms: change.default_time_ms,
+            mem_per_cpu_bytes: change.mem_per_cpu_bytes,
+            accounts: names(&change.accounts),
+            qos: names(&change.qos),
+            user_limit_milligpu: change.user_limit_milligpu,
+            user_limit_jobs: change.user_limit_jobs,
+            fair_share: change.fair_share,
         }
     }
 }
@@ -59,6 +76,16 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 max_priority: r.max_priority,
                 users: r.users.map(|users| users.names),
                 idle_limit_ms: r.idle_limit_ms,
+                nodes: r.nodes.map(|all| all.names),
+                node_labels: r.node_labels.map(|all| all.labels),
+                is_default: r.is_default,
+                default_time_ms: r.default_time_ms,
+                mem_per_cpu_bytes: r.mem_per_cpu_bytes,
+                accounts: r.accounts.map(|all| all.names),
+                qos: r.qos.map(|all| all.names),
+                user_limit_milligpu: r.user_limit_milligpu,
+                user_limit_jobs: r.user_limit_jobs,
+                fair_share: r.fair_share,
                 share_gpus: r.share_gpus.map(sharing_from).transpose()?,
             },
         })
@@ -97,6 +124,17 @@ impl From<&QueueView> for v1::Queue {
             max_priority: q.terms.max_priority,
             users: q.terms.users.clone(),
             idle_limit_ms: q.terms.idle_limit_ms,
+            averages: q.averages.clone(),
+            nodes: q.terms.nodes.clone(),
+            node_labels: q.terms.node_labels.clone(),
+            is_default: q.terms.is_default,
+            default_time_ms: q.terms.default_time_ms,
+            mem_per_cpu_bytes: q.terms.mem_per_cpu_bytes,
+            accounts: q.terms.accounts.clone(),
+            qos: q.terms.qos.clone(),
+            user_limit_milligpu: q.terms.user_limit_milligpu,
+            user_limit_jobs: q.terms.user_limit_jobs,
+            fair_share: q.terms.fair_share,
             share_gpus: q.terms.share_gpus as i32,
         }
     }
@@ -116,11 +154,22 @@ impl TryFrom<v1::Queue> for QueueView {
             used_milligpu: q.used_milligpu,
             pending: q.pending,
             served_per_mille: q.served_per_mille,
+            averages: q.averages,
             terms: QueueTerms {
                 time_limit_ms: q.time_limit_ms,
                 max_priority: q.max_priority,
                 users: q.users,
                 idle_limit_ms: q.idle_limit_ms,
+                nodes: q.nodes,
+                node_labels: q.node_labels,
+                is_default: q.is_default,
+                default_time_ms: q.default_time_ms,
+                mem_per_cpu_bytes: q.mem_per_cpu_bytes,
+                accounts: q.accounts,
+                qos: q.qos,
+                user_limit_milligpu: q.user_limit_milligpu,
+                user_limit_jobs: q.user_limit_jobs,
+                fair_share: q.fair_share,
                 share_gpus: sharing_from(q.share_gpus)?,
             },
         })
@@ -142,6 +191,71 @@ impl TryFrom<Response> for v1::ListQueuesResponse {
         match response {
             Response::Queues(queues) => Ok(Self {
                 queues: wire(&queues),
+            }),
+            other => Err(unexpected(other)),
+        }
+    }
+}
+
+impl From<Window> for v1::Reservation {
+    fn from(w: Window) -> Self {
+        Self {
+            name: w.name,
+            from_ms: w.from_ms,
+            until_ms: w.until_ms,
+            nodes: w.nodes,
+            users: w.users,
+            accounts: w.accounts,
+            maintenance: w.maintenance,
+        }
+    }
+}
+
+impl From<v1::Reservation> for Window {
+    fn from(r: v1::Reservation) -> Self {
+        Self {
+            name: r.name,
+            from_ms: r.from_ms,
+            until_ms: r.until_ms,
+            nodes: r.nodes,
+            users: r.users,
+            accounts: r.accounts,
+            maintenance: r.maintenance,
+        }
+    }
+}
+
+impl TryFrom<v1::Reservation> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::Reservation) -> Result<Self, DecodeError> {
+        Ok(Request::SetWindow(std::sync::Arc::new(r.into())))
+    }
+}
+
+impl TryFrom<v1::DeleteReservationRequest> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::DeleteReservationRequest) -> Result<Self, DecodeError> {
+        Ok(Request::DeleteWindow(r.name))
+    }
+}
+
+impl TryFrom<v1::ListReservationsRequest> for Request {
+    type Error = DecodeError;
+
+    fn try_from(_: v1::ListReservationsRequest) -> Result<Self, DecodeError> {
+        Ok(Request::ListWindows)
+    }
+}
+
+impl TryFrom<Response> for v1::ListReservationsResponse {
+    type Error = ApiError;
+
+    fn try_from(response: Response) -> Result<Self, ApiError> {
+        match response {
+            Response::Windows(all) => Ok(Self {
+                reservations: all.into_iter().map(Into::into).collect(),
             }),
             other => Err(unexpected(other)),
         }

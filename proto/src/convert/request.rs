@@ -7,7 +7,6 @@ use berth_types::{Epoch, JobChange, JobId, JobSpec, MasterId, Rank};
 use uuid::Uuid;
 
 use super::job_view::job_state;
-use super::rules::indices_from;
 use super::{DecodeError, required};
 use crate::v1;
 
@@ -82,6 +81,8 @@ impl From<&JobFilter> for v1::ListJobsRequest {
             array: f.array.map(|array| array.0),
             workflow: f.workflow.clone(),
             in_turn: f.in_turn,
+            elements: f.elements,
+            steps: f.steps,
         }
     }
 }
@@ -108,6 +109,8 @@ impl TryFrom<v1::ListJobsRequest> for Request {
             array: r.array.map(JobId),
             workflow: r.workflow,
             in_turn: r.in_turn,
+            elements: r.elements,
+            steps: r.steps,
         }))
     }
 }
@@ -141,19 +144,7 @@ impl TryFrom<v1::ChangeJobRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(r: v1::ChangeJobRequest) -> Result<Self, DecodeError> {
-        use v1::change_job_request::Change;
-        let change = match r.change.ok_or_else(|| DecodeError::missing("change"))? {
-            Change::Hold(_) => JobChange::Hold,
-            Change::Release(_) => JobChange::Release,
-            Change::Requeue(requeue) => JobChange::Requeue { hold: requeue.hold },
-            Change::Limit(limit) => JobChange::Limit(limit),
-            Change::Step(text) => JobChange::Step(text),
-            Change::TimeLimitMs(limit_ms) => JobChange::TimeLimit {
-                limit_ms,
-                by_admin: false,
-            },
-            Change::Cancel(elements) => JobChange::CancelElements(indices_from(elements.indices)),
-        };
+        let change = JobChange::try_from(r.change.ok_or_else(|| DecodeError::missing("change"))?)?;
         Ok(Request::ChangeJob {
             job: JobId(r.job),
             change,

@@ -4,23 +4,6 @@ use berth_types::{Account, Image, Mount, SecretValue, Setup, TaskSecret, Upload}
 
 use crate::v1;
 
-/// Both conversions of a record whose fields are the same on the wire.
-macro_rules! alike {
-    ($name:ident { $($field:ident),* }) => {
-        impl From<$name> for v1::$name {
-            fn from(from: $name) -> Self {
-                Self { $($field: from.$field),* }
-            }
-        }
-
-        impl From<v1::$name> for $name {
-            fn from(from: v1::$name) -> Self {
-                Self { $($field: from.$field),* }
-            }
-        }
-    };
-}
-
 alike!(Account {
     name,
     uid,

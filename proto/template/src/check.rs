@@ -32,7 +32,7 @@ enum Use {
 pub fn faults(spec: &JobSpec) -> Vec<Fault> {
     let mut faults = spec.faults();
     faults.extend(crate::resume::fault(spec));
-    if !faults.is_empty() || is_plain(spec) {
+    if !faults.is_empty() || spec.batch.is_some() || is_plain(spec) {
         return faults;
     }
     let parameters = parameters(spec, &mut faults);

@@ -64,6 +64,10 @@ impl Filled {
 
 /// What the tasks of a sound job are given, with its groups at the sizes that the spec has now.
 pub fn fill(spec: &JobSpec, instance: Instance<'_>) -> Filled {
+    // Slurm knows no placeholders but those of output files.
+    if spec.batch.is_some() {
+        return pasted(spec, &[]);
+    }
     fill_with(spec, instance, &Values::new(spec, instance))
 }
 

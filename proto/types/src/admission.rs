@@ -17,6 +17,9 @@ pub struct Abilities {
     /// It checks whether replicas are ready.
     #[serde(default)]
     pub services: bool,
+    /// It runs batch jobs.
+    #[serde(default)]
+    pub scripts: bool,
 }
 
 /// A node's side.
@@ -52,6 +55,8 @@ impl Admission {
             Some("no program fetches datasets (`store.fetch_dataset` of the agent)")
         } else if wanted.services && !has.services {
             Some("the agent is too old for services")
+        } else if wanted.scripts && !has.scripts {
+            Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
         } else {
             None
         }

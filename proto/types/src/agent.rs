@@ -140,6 +140,9 @@ pub struct LaunchTask {
     /// What its gradients are compressed with.
     #[serde(default)]
     pub gradient_compression: Option<crate::Compression>,
+    /// What a task of a batch job is told besides.
+    #[serde(default)]
+    pub batch: Option<Arc<crate::BatchLaunch>>,
 }
 
 impl LaunchTask {
@@ -311,6 +314,9 @@ pub struct Directive {
     /// Jobs that need no standby any more.
     #[serde(default)]
     pub drop_standbys: Vec<JobId>,
+    /// Signals that people have sent.
+    #[serde(default)]
+    pub deliveries: Vec<crate::Delivery>,
 }
 
 /// How a task ended.

@@ -3,20 +3,23 @@
 //! Any master accepts any [`Request`]; followers pass it to the leader as it is, so these types are also what travels
 //! between masters.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::attempt::PastAttempt;
-use crate::host::Isolation;
 use crate::identity::{CertificateView, Grant, Identity};
 use crate::{
-    Attempt, CheckpointPlaces, CheckpointRecord, Dependency, Element, Epoch, Fault, GpuDigest,
-    HealthOrder, HealthView, Import, JobChange, JobId, JobLedger, JobSpec, JobState, MasterId,
-    NodeId, NodeSpec, NodeState, Outcome, PolicyChange, PolicyExplanation, PolicyView, QueueChange,
-    QueueView, Rank, Report, SealedSecret, SecretChange, SupplyNote, Workflow,
+    Attempt, CheckpointPlaces, CheckpointRecord, Dependency, Element, Epoch, Fault, HealthOrder,
+    Import, JobChange, JobId, JobLedger, JobSpec, JobState, MasterId, NodeId, Outcome,
+    PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView, Rank, Report,
+    SealedSecret, SecretChange, SupplyNote, Workflow,
 };
+
+pub use cluster::{MasterView, NodeCounts, NodeView, StatusView};
 
 /// Most jobs or events in one page of an answer.
 pub const MAX_PAGE: u32 = 1_000;
@@ -250,6 +253,12 @@ pub enum Request {
         /// Only those with a larger id.
         after: u64,
     },
+    /// Set nodes aside, or change the reservation of that name.
+    SetWindow(Arc<crate::Window>),
+    /// End the reservation of this name.
+    DeleteWindow(String),
+    /// Reservations that are not over.
+    ListWindows,
 }
 
 /// Which jobs to list.
@@ -280,6 +289,12 @@ pub struct JobFilter {
     /// Jobs that wait come in the order of their turn, instead of the newest first.
     #[serde(default)]
     pub in_turn: bool,
+    /// Elements of arrays too, without naming one.
+    #[serde(default)]
+    pub elements: bool,
+    /// With the records of steps, which lists leave out otherwise.
+    #[serde(default)]
+    pub steps: bool,
 }
 
 /// A node is to be taken out of service.
@@ -395,6 +410,8 @@ pub enum Response {
     Subscription(crate::messages::Subscription),
     /// To [`Request::ListMessages`].
     Messages(Vec<crate::messages::Message>),
+    /// To [`Request::ListWindows`].
+    Windows(Vec<crate::Window>),
 }
 
 /// A workflow that the cluster has.
@@ -578,6 +595,12 @@ pub struct JobView {
     /// Thousandths of GPUs that it holds on loan.
     #[serde(default)]
     pub lent_milligpu: u64,
+    /// Its newest steps, oldest first.
+    #[serde(default)]
+    pub steps: Vec<crate::StepRecord>,
+    /// Who has cancelled it, if it is a batch job.
+    #[serde(default)]
+    pub cancelled_by: String,
 }
 
 impl JobView {
@@ -611,6 +634,8 @@ impl JobView {
             lent_milligpu: 0,
             figures: BTreeMap::new(),
             expected: None,
+            steps: Vec::new(),
+            cancelled_by: String::new(),
         }
     }
 }
@@ -634,6 +659,9 @@ pub struct ArrayView {
     pub limit: u32,
     /// Positions below this one are of elements that have become jobs, with the array's id, 1 and the position as their ids.
     pub jobs: u32,
+    /// Positions from `jobs` on of elements that were cancelled.
+    #[serde(default)]
+    pub skipped: crate::Indices,
 }
 
 /// The answer to `why`.
@@ -670,101 +698,6 @@ pub struct ExpectedStart {
     pub between_ms: Option<(u64, u64)>,
     /// Estimates that were compared with the real start.
     pub measured: u64,
-}
-
-/// A node as shown to people and scripts.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeView {
-    /// Its id.
-    pub id: NodeId,
-    /// What it offers.
-    pub spec: Arc<NodeSpec>,
-    /// Whether it can be used.
-    pub state: NodeState,
-    /// Why it drains or is lost.
-    pub reason: String,
-    /// Since when it is in this state.
-    pub since_ms: u64,
-    /// Share used of each GPU in thousandths, by index.
-    pub used_milligpu: Vec<u32>,
-    /// CPUs in use, in thousandths.
-    pub used_millicpu: u32,
-    /// Memory in use.
-    pub used_mem_bytes: u64,
-    /// Tasks on it.
-    pub tasks: u32,
-    /// Jobs on it, ascending.
-    pub jobs: Vec<JobId>,
-    /// True if the leader hears it now.
-    pub connected: bool,
-    /// How it isolates tasks, while it is connected.
-    pub isolation: Isolation,
-    /// The node's own health first, then that of its GPUs; what was never unwell is not listed.
-    pub health: Vec<HealthView>,
-    /// Newest readings of its GPUs, as far as the leader has heard any.
-    pub telemetry: Vec<GpuDigest>,
-}
-
-/// A master as shown to people and scripts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MasterView {
-    /// Its id.
-    pub id: MasterId,
-    /// Where it listens.
-    pub info: MasterInfo,
-    /// True for the leader.
-    pub leader: bool,
-    /// True if it votes (a learner does not).
-    pub voter: bool,
-    /// Newest log index known to be on its disk.
-    pub matched: u64,
-    /// True if the leader heard it lately.
-    pub reachable: bool,
-    /// How far its clock is ahead of the middle one of all masters, if that is known. Added by the master that takes the call.
-    #[serde(default)]
-    pub clock_ahead_ms: Option<i64>,
-}
-
-/// How many nodes are in which state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeCounts {
-    /// In service.
-    pub ready: u32,
-    /// Out of service for their health.
-    pub quarantined: u32,
-    /// Out of service by hand, or given back.
-    pub draining: u32,
-    /// Out of contact.
-    pub lost: u32,
-}
-
-/// The cluster at a glance.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct StatusView {
-    /// The cluster.
-    pub cluster_id: u64,
-    /// Format that all masters can apply.
-    pub cluster_version: u32,
-    /// Term of the leader.
-    pub term: u64,
-    /// Newest committed and applied index.
-    pub applied: u64,
-    /// Masters.
-    pub masters: Vec<MasterView>,
-    /// Jobs by state; finished ones counted since the cluster's start.
-    pub jobs: BTreeMap<JobState, u64>,
-    /// Nodes by state.
-    pub nodes: NodeCounts,
-    /// GPUs in thousandths: used, usable.
-    pub milligpu: (u64, u64),
-    /// Name of the policy that plans.
-    pub policy: String,
-    /// Planning rounds of this leader, and how long the last took in microseconds.
-    pub rounds: (u64, u64),
-    /// State time.
-    pub time_ms: u64,
-    /// A broken invariant that stopped scheduling; empty if all is well.
-    pub alarm: String,
 }
 
 /// Something that happened, as committed.

@@ -19,6 +19,11 @@ impl Run {
     }
 }
 
+/// What names are sorted by, so that `n9` comes before `n10`.
+pub fn order(name: &str) -> (&str, u64) {
+    split_number(name).map_or((name, 0), |(prefix, number, _)| (prefix, number))
+}
+
 /// Writes names for people: sorted, each once, and those folded that differ only in a number at the end.
 pub fn fold<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     // Prefix and width of the number (0 without leading zeros) to the numbers; names without a number by themselves.

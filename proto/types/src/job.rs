@@ -73,6 +73,9 @@ pub struct GroupSpec {
     /// Which nodes take it at all.
     #[serde(default)]
     pub needs: Needs,
+    /// Nodes and tasks, from which the leader derives the workers and their resources.
+    #[serde(default)]
+    pub layout: Option<Arc<crate::Layout>>,
 }
 
 impl Default for GroupSpec {
@@ -90,6 +93,7 @@ impl Default for GroupSpec {
             exclude_nodes: Vec::new(),
             within: None,
             needs: Needs::default(),
+            layout: None,
         }
     }
 }
@@ -115,6 +119,9 @@ pub struct RestartSpec {
     /// False starts every attempt cold: no process imports its libraries beforehand.
     #[serde(default)]
     pub standby: Option<bool>,
+    /// False ends the job instead of queueing it again after an eviction or the loss of a node.
+    #[serde(default)]
+    pub requeue: Option<bool>,
 }
 
 impl Default for RestartSpec {
@@ -127,6 +134,7 @@ impl Default for RestartSpec {
             cure_slow: None,
             after_time_limit: None,
             standby: None,
+            requeue: None,
         }
     }
 }
@@ -242,6 +250,12 @@ pub struct JobSpec {
     /// What its gradients are compressed with.
     #[serde(default)]
     pub gradient_compression: Option<crate::Compression>,
+    /// Makes it a job of Slurm's kind.
+    #[serde(default)]
+    pub batch: Option<Arc<crate::Batch>>,
+    /// Account, reservation and other names.
+    #[serde(default)]
+    pub booking: Option<Arc<crate::Booking>>,
 }
 
 impl Default for JobSpec {
@@ -275,6 +289,8 @@ impl Default for JobSpec {
             notify: None,
             borrow: None,
             gradient_compression: None,
+            batch: None,
+            booking: None,
         }
     }
 }
@@ -378,7 +394,17 @@ impl JobSpec {
     /// limit only ever changes with a new version: a test holds what each one refuses.
     pub fn faults_at(&self, version: u32) -> Vec<Fault> {
         let mut faults = Vec::new();
-        name_faults("name", &self.name, &mut faults);
+        match &self.batch {
+            // Scripts name their jobs after models and directories.
+            Some(batch) => {
+                name_faults("name", &self.name.replace('/', "_"), &mut faults);
+                batch.faults(self, &mut faults);
+            }
+            None => name_faults("name", &self.name, &mut faults),
+        }
+        if let Some(booking) = &self.booking {
+            booking.faults(&mut faults);
+        }
         name_faults("queue", &self.queue, &mut faults);
         name_faults("user", &self.user, &mut faults);
         let as_written = version >= AS_WRITTEN_SINCE;
@@ -458,7 +484,8 @@ impl JobSpec {
             faults.push(Fault::new("ends_with", what, hint));
         }
         if self.tasks.allocation {
-            let several = self.groups.len() > 1 || self.ends_with.is_some();
+            let several =
+                (self.groups.len() > 1 && self.batch.is_none()) || self.ends_with.is_some();
             if several || self.groups.iter().any(|group| !group.gang) {
                 let what = "an allocation has one group of workers, which start together";
                 let hint = "drop `groups`, `ends_with` and `gang`, or `allocation`";
@@ -466,7 +493,9 @@ impl JobSpec {
             }
         }
         if let Some(signal) = self.tasks.signal {
-            if self.time_limit_ms == 0 {
+            if self.batch.is_some() {
+                // As under Slurm; the leader makes it fit the limit that the job gets.
+            } else if self.time_limit_ms == 0 {
                 let hint = "add time_limit";
                 faults.push(Fault::new("signal", "there is no time limit", hint));
             } else if signal.before_ms >= self.time_limit_ms {
@@ -647,6 +676,9 @@ impl GroupSpec {
             faults.push(Fault::new(format!("{at}.resources.ports"), what, hint));
         }
         self.size_faults(at, faults);
+        if let Some(layout) = &self.layout {
+            layout.faults(at, faults);
+        }
         let milligpu = self.resources.milligpu;
         if milligpu > MILLI && !milligpu.is_multiple_of(MILLI) {
             let what = format!("{} GPUs", f64::from(milligpu) / f64::from(MILLI));
@@ -657,6 +689,10 @@ impl GroupSpec {
             ));
         }
         if milligpu == 0
+            && self
+                .layout
+                .as_ref()
+                .is_none_or(|own| own.share(1).gpus == 0)
             && (!self.resources.gpu_types.is_empty() || self.resources.gpu_mem_bytes > 0)
         {
             let hint = "add gpus = 1, or drop gpu_types and gpu_memory";

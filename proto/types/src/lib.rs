@@ -10,6 +10,7 @@
 pub mod account;
 pub mod admission;
 pub mod agent;
+pub mod allotment;
 pub mod api;
 pub mod array;
 pub mod attempt;
@@ -30,6 +31,7 @@ pub mod identity;
 pub mod image;
 pub mod job;
 pub mod launcher;
+pub mod layout;
 pub mod ledger;
 pub mod messages;
 pub mod node;
@@ -42,6 +44,7 @@ pub mod queue;
 pub mod resources;
 pub mod rollout;
 pub mod rules;
+pub mod script;
 pub mod secret;
 pub mod service;
 pub mod setup;
@@ -54,6 +57,7 @@ pub mod units;
 pub mod usage;
 pub mod views;
 pub mod watch;
+pub mod window;
 pub mod workflow;
 
 pub use account::Account;
@@ -89,6 +93,7 @@ pub use identity::{CertificateView, Grant, Identity, JoinToken, Role};
 pub use image::{Image, ImageSource, Mount};
 pub use job::{CheckpointSpec, GroupSpec, JobSpec, JobState, LostNodeRule, Outcome, RestartSpec};
 pub use launcher::Launcher;
+pub use layout::{Layout, NodeShare};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
 pub use node::{GpuInfo, Layer, NodeSpec, NodeState};
 pub use origin::{Origin, Terminal};
@@ -102,6 +107,9 @@ pub use rollout::{
 pub use rules::{
     Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
 };
+pub use script::{
+    Amendment, Batch, BatchLaunch, Booking, Delivery, HeldFor, Recipients, StepExit, StepRecord,
+};
 pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
 pub use service::{
     Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
@@ -114,4 +122,5 @@ pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, Pcie
 pub use text_map::TextMap;
 pub use usage::{HostUsage, Usage, UsageReport};
 pub use watch::Watch;
+pub use window::Window;
 pub use workflow::{After, Workflow, WorkflowJob};

@@ -26,6 +26,8 @@ pub struct Placeholders<'a> {
     pub node: &'a str,
     /// `%r`.
     pub restarts: u32,
+    /// `%s`, in a step.
+    pub step: Option<u32>,
 }
 
 impl Placeholders<'_> {
@@ -49,6 +51,7 @@ impl Placeholders<'_> {
             let padded = |number: u64| format!("{number:0width$}");
             path.push_str(&match tail.next() {
                 Some('%') => "%".to_owned(),
+                Some('J') if let Some(step) = self.step => format!("{}.{step}", padded(self.job)),
                 Some('j' | 'J') => padded(self.job),
                 Some('A') => padded(self.array),
                 Some('a') => padded(self.index.into()),
@@ -56,7 +59,7 @@ impl Placeholders<'_> {
                 Some('t') => padded(self.rank.into()),
                 Some('n') => padded(self.node_rank.into()),
                 Some('r') => padded(self.restarts.into()),
-                Some('s') => padded(0),
+                Some('s') => padded(self.step.unwrap_or(0).into()),
                 Some('S') => format!("{}.0", self.job),
                 Some('x') => self.name.to_owned(),
                 Some('u') => self.user.to_owned(),

@@ -1,5 +1,7 @@
 //! Queues: how the cluster's GPUs are divided between those who submit.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
@@ -14,6 +16,8 @@ pub const NO_LIMIT: u64 = u64::MAX;
 pub const MAX_WEIGHT: u32 = 1_000_000;
 /// Most users that a queue names.
 pub const MAX_QUEUE_USERS: usize = 1_000;
+/// Most nodes that a queue names, since each of its jobs carries the names. Labels select any number.
+pub const MAX_QUEUE_NODES: usize = 128;
 
 /// What a queue may have. Amounts are thousandths of GPUs, whatever their model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +64,36 @@ pub struct QueueChange {
     /// See [`QueueTerms::share_gpus`].
     #[serde(default)]
     pub share_gpus: Option<Sharing>,
+    /// See [`QueueTerms::nodes`].
+    #[serde(default)]
+    pub nodes: Option<Vec<String>>,
+    /// See [`QueueTerms::node_labels`].
+    #[serde(default)]
+    pub node_labels: Option<BTreeMap<String, String>>,
+    /// See [`QueueTerms::is_default`].
+    #[serde(default)]
+    pub is_default: Option<bool>,
+    /// See [`QueueTerms::default_time_ms`].
+    #[serde(default)]
+    pub default_time_ms: Option<u64>,
+    /// See [`QueueTerms::mem_per_cpu_bytes`].
+    #[serde(default)]
+    pub mem_per_cpu_bytes: Option<u64>,
+    /// See [`QueueTerms::accounts`].
+    #[serde(default)]
+    pub accounts: Option<Vec<String>>,
+    /// See [`QueueTerms::qos`].
+    #[serde(default)]
+    pub qos: Option<Vec<String>>,
+    /// See [`QueueTerms::user_limit_milligpu`].
+    #[serde(default)]
+    pub user_limit_milligpu: Option<u64>,
+    /// See [`QueueTerms::user_limit_jobs`].
+    #[serde(default)]
+    pub user_limit_jobs: Option<u32>,
+    /// See [`QueueTerms::fair_share`].
+    #[serde(default)]
+    pub fair_share: Option<bool>,
 }
 
 impl From<QueueRules> for QueueChange {
@@ -76,7 +110,21 @@ impl From<QueueRules> for QueueChange {
 impl QueueChange {
     /// The first cluster version whose masters know all that it says.
     pub fn since(&self) -> u32 {
-        if self.idle_limit_ms.is_some() || self.share_gpus.is_some() {
+        let of_partitions = [
+            self.nodes.is_some(),
+            self.node_labels.is_some(),
+            self.is_default.is_some(),
+            self.default_time_ms.is_some(),
+            self.mem_per_cpu_bytes.is_some(),
+            self.accounts.is_some(),
+            self.qos.is_some(),
+            self.user_limit_milligpu.is_some(),
+            self.user_limit_jobs.is_some(),
+            self.fair_share.is_some(),
+        ];
+        if of_partitions.contains(&true) {
+            crate::script::BATCH_SINCE
+        } else if self.idle_limit_ms.is_some() || self.share_gpus.is_some() {
             crate::usage::USAGE_SINCE
         } else if self.time_limit_ms.is_some()
             || self.max_priority.is_some()
@@ -130,6 +178,36 @@ pub struct QueueTerms {
     /// With whom its jobs share GPUs, unless they say that they do not.
     #[serde(default)]
     pub share_gpus: Sharing,
+    /// Its jobs run on these nodes alone; on any if empty.
+    #[serde(default)]
+    pub nodes: Vec<String>,
+    /// And only on nodes with these labels.
+    #[serde(default)]
+    pub node_labels: BTreeMap<String, String>,
+    /// It takes the jobs that name no queue.
+    #[serde(default)]
+    pub is_default: bool,
+    /// The time limit of jobs that name none; the longest if 0.
+    #[serde(default)]
+    pub default_time_ms: u64,
+    /// For layouts that say nothing of memory; no limit if 0.
+    #[serde(default)]
+    pub mem_per_cpu_bytes: u64,
+    /// The only accounts that it takes; any if empty.
+    #[serde(default)]
+    pub accounts: Vec<String>,
+    /// The only classes of service that it takes; any if empty.
+    #[serde(default)]
+    pub qos: Vec<String>,
+    /// Most that the jobs of one user hold at a time; no limit if 0.
+    #[serde(default)]
+    pub user_limit_milligpu: u64,
+    /// Most jobs of one user that have places at a time; no limit if 0.
+    #[serde(default)]
+    pub user_limit_jobs: u32,
+    /// Among equal priorities, the user goes first who has had fewer GPUs.
+    #[serde(default)]
+    pub fair_share: bool,
 }
 
 impl QueueTerms {
@@ -142,19 +220,53 @@ impl QueueTerms {
             users: change.users.clone().unwrap_or(self.users),
             idle_limit_ms: change.idle_limit_ms.unwrap_or(self.idle_limit_ms),
             share_gpus: change.share_gpus.unwrap_or(self.share_gpus),
+            nodes: change.nodes.clone().unwrap_or(self.nodes),
+            node_labels: change.node_labels.clone().unwrap_or(self.node_labels),
+            is_default: change.is_default.unwrap_or(self.is_default),
+            default_time_ms: change.default_time_ms.unwrap_or(self.default_time_ms),
+            mem_per_cpu_bytes: change.mem_per_cpu_bytes.unwrap_or(self.mem_per_cpu_bytes),
+            accounts: change.accounts.clone().unwrap_or(self.accounts),
+            qos: change.qos.clone().unwrap_or(self.qos),
+            user_limit_milligpu: change
+                .user_limit_milligpu
+                .unwrap_or(self.user_limit_milligpu),
+            user_limit_jobs: change.user_limit_jobs.unwrap_or(self.user_limit_jobs),
+            fair_share: change.fair_share.unwrap_or(self.fair_share),
         }
     }
 
     /// What is wrong with them.
     pub fn faults(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
-        if self.users.len() > MAX_QUEUE_USERS {
-            let what = format!("{} names", self.users.len());
-            let hint = format!("at most {MAX_QUEUE_USERS}");
-            return vec![Fault::new("users", what, hint)];
+        for (field, names, most) in [
+            ("users", &self.users, MAX_QUEUE_USERS),
+            ("accounts", &self.accounts, MAX_QUEUE_USERS),
+            ("qos", &self.qos, MAX_QUEUE_USERS),
+            ("nodes", &self.nodes, MAX_QUEUE_NODES),
+        ] {
+            if names.len() > most {
+                let what = format!("{} names", names.len());
+                return vec![Fault::new(field, what, format!("at most {most}"))];
+            }
+            names
+                .iter()
+                .for_each(|name| name_faults(field, name, &mut faults));
         }
-        for user in &self.users {
-            name_faults("users", user, &mut faults);
+        let labels = self
+            .node_labels
+            .iter()
+            .map(|(name, value)| name.len() + value.len());
+        if labels.sum::<usize>() > crate::job::MAX_ITEMS {
+            let hint = format!("at most {} bytes", crate::job::MAX_ITEMS);
+            faults.push(Fault::new("node_labels", "too long", hint));
+        }
+        if self.time_limit_ms > 0 && self.default_time_ms > self.time_limit_ms {
+            let hint = "lower it, or raise the time limit";
+            faults.push(Fault::new(
+                "default_time",
+                "longer than the time limit",
+                hint,
+            ));
         }
         faults
     }
@@ -170,6 +282,21 @@ impl QueueTerms {
         if let Some(most) = self.max_priority.filter(|most| spec.priority > *most) {
             let what = format!("{} is more than queue `{name}` allows", spec.priority);
             faults.push(Fault::new("priority", what, format!("at most {most}")));
+        }
+        let qos = Some(spec.booked(|own| &own.qos)).filter(|qos| !qos.is_empty());
+        for (field, allowed, own) in [
+            ("account", &self.accounts, crate::allotment::account(spec)),
+            ("qos", &self.qos, qos.unwrap_or(crate::allotment::USUAL_QOS)),
+        ] {
+            if !allowed.is_empty() && !allowed.iter().any(|name| name == own) {
+                let what = format!("queue `{name}` does not take `{}`", own.escape_debug());
+                let some = Vec::from_iter(allowed.iter().take(8).map(String::as_str));
+                faults.push(Fault::new(
+                    field,
+                    what,
+                    format!("it takes {}", some.join(", ")),
+                ));
+            }
         }
         faults.extend(self.too_long(name, spec.time_limit_ms));
         faults
@@ -232,6 +359,9 @@ pub struct QueueView {
     /// Who may submit what.
     #[serde(default)]
     pub terms: QueueTerms,
+    /// Under fair share: the thousandths of GPUs that each user has held on average.
+    #[serde(default)]
+    pub averages: BTreeMap<String, u64>,
 }
 
 impl QueueView {

@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fault, GroupSpec, Indices, JobId, JobSpec};
+use crate::script::BATCH_SINCE;
+use crate::{
+    Amendment, Epoch, Fault, GroupSpec, Indices, JobId, JobSpec, Recipients, StepExit, StepRecord,
+};
 
 /// Most jobs that one job waits for.
 pub const MAX_DEPENDENCIES: usize = 1_024;
@@ -19,6 +22,13 @@ pub const TERMS_SINCE: u32 = 9;
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.batch.is_some()
+            || self.booking.is_some()
+            || self.restart.requeue.is_some()
+            || self.groups.iter().any(|group| group.layout.is_some())
+        {
+            return BATCH_SINCE;
+        }
         let resizes = self.borrow.or(self.restart.standby).is_some();
         if resizes || self.gradient_compression.is_some() {
             return crate::generation::RESIZE_SINCE;
@@ -167,6 +177,16 @@ pub enum JobChange {
         /// Masters vouch that an admin asks, who may give a running job more time and go beyond its queue's limit.
         by_admin: bool,
     },
+    /// A step begins. The log gives it its number and its time.
+    BeginStep(Box<StepRecord>),
+    /// The step with this key is over.
+    EndStep(String, StepExit),
+    /// The caller for whom the nodes of this attempt are held is done.
+    Finish(Epoch, StepExit),
+    /// A signal for what runs now.
+    Signal(u8, Recipients),
+    /// Another name, comment or priority.
+    Amend(Amendment),
 }
 
 impl JobChange {
@@ -174,6 +194,11 @@ impl JobChange {
     pub fn since(&self) -> u32 {
         match self {
             JobChange::TimeLimit { .. } => TERMS_SINCE,
+            JobChange::BeginStep(_)
+            | JobChange::EndStep(..)
+            | JobChange::Finish(..)
+            | JobChange::Signal(..)
+            | JobChange::Amend(_) => BATCH_SINCE,
             _ => RULES_SINCE,
         }
     }

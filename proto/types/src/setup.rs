@@ -68,7 +68,7 @@ impl Setup {
             files: *self != only_account,
             images: self.image.is_some(),
             datasets: !self.datasets.is_empty(),
-            services: false,
+            ..Abilities::default()
         }
     }
 

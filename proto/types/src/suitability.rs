@@ -26,6 +26,10 @@ pub struct Constraints<'a> {
     pub gpu_types: &'a [String],
     /// Least memory of each GPU.
     pub gpu_mem_bytes: u64,
+    /// See [`Layout::features`](crate::Layout::features).
+    pub features: &'a [String],
+    /// For a whole node: the thousandths of CPUs that it must have, and no more.
+    pub whole_millicpu: Option<u32>,
 }
 
 /// A node, or several equal ones. What it leaves open counts as suitable.
@@ -38,6 +42,10 @@ pub trait Offer {
     fn labels(&self) -> &BTreeMap<String, String>;
     /// The GPUs of one node: model, bytes of memory, and how many are like that.
     fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)>;
+    /// Thousandths of CPUs of one node.
+    fn millicpu(&self) -> Option<u32> {
+        None
+    }
 }
 
 /// Why a node does not suit. Of several reasons the first in this order is told.
@@ -65,6 +73,19 @@ impl<'a> Constraints<'a> {
         let mut labels = self.labels.iter();
         if let Some((name, value)) = labels.find(|(k, v)| node.labels().get(*k) != Some(*v)) {
             return Some(Mismatch::Label(name, value));
+        }
+        if !crate::layout::has_features(node, self.features) {
+            return Some(Mismatch::Admission(
+                "the node lacks the features that the job names",
+            ));
+        }
+        if let Some((wanted, has)) = self.whole_millicpu.zip(node.millicpu())
+            && (wanted != has
+                || (self.gpus > 0 && node.gpus().map(|own| own.2).sum::<u32>() > self.gpus))
+        {
+            return Some(Mismatch::Admission(
+                "the job takes whole nodes of another size",
+            ));
         }
         if self.gpus == 0 {
             return None;
@@ -109,7 +130,12 @@ pub fn accepts_model(gpu_types: &[String], model: &str) -> bool {
 impl GroupSpec {
     /// What each of its workers demands of a node.
     pub fn constraints(&self) -> Constraints<'_> {
+        let layout = self.layout.as_deref();
         Constraints {
+            features: layout.map_or(&[], |own| &own.features),
+            whole_millicpu: layout
+                .filter(|own| own.whole_nodes)
+                .map(|_| self.resources.millicpu),
             labels: &self.node_labels,
             nodes: &self.nodes,
             exclude_nodes: &self.exclude_nodes,
@@ -124,7 +150,9 @@ impl GroupSpec {
     pub fn selects_nodes(&self) -> bool {
         let names = !self.nodes.is_empty() || !self.exclude_nodes.is_empty();
         let is_bound = self.within.is_some() || self.resources.per_node > 0;
-        names || !self.node_labels.is_empty() || (is_bound && self.max_workers > 1)
+        let by_layout =
+            (self.layout.as_ref()).is_some_and(|own| own.whole_nodes || !own.features.is_empty());
+        names || by_layout || !self.node_labels.is_empty() || (is_bound && self.max_workers > 1)
     }
 
     /// How many of its workers fit on an empty node with so many thousandths of CPUs and bytes of memory; `u64::MAX` if they
@@ -195,6 +223,10 @@ impl Offer for NodeSpec {
 
     fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)> {
         self.gpus.iter().map(|gpu| (&*gpu.model, gpu.mem_bytes, 1))
+    }
+
+    fn millicpu(&self) -> Option<u32> {
+        Some(self.millicpu)
     }
 }
 

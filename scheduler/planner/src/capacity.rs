@@ -142,7 +142,7 @@ impl<'a> Capacity<'a> {
         let mut seats = self.seats.clone();
         for seat in &mut seats {
             seat.ports_left = PortRange::of(seat.node).count;
-            (seat.full, seat.closed) = (false, false);
+            (seat.full, seat.closed, seat.barred) = (false, false, false);
         }
         let room = kept.unwrap_or_else(|| {
             let mut amounts = Amounts::default();

@@ -28,6 +28,7 @@ mod queues;
 mod resize;
 mod round;
 mod share;
+mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 

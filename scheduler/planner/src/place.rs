@@ -73,7 +73,7 @@ pub fn place(
             let anywhere = within.is_none().then(|| trial.spread(sizes, None));
             anywhere.flatten().map(|s| (s, Spread::Wide))
         });
-    let (seated, spread) = match together {
+    let (mut seated, spread) = match together {
         Some(found) => found,
         None if sizes.len() < 2 || within.is_some() => return None,
         None => {
@@ -84,6 +84,16 @@ pub fn place(
             (seated, spread)
         }
     };
+    // Slurm's scripts take their nodes to be in the order of their names, with the script on the first.
+    for (workers, _) in seated
+        .iter_mut()
+        .zip(shape.groups)
+        .filter(|(_, group)| group.layout.is_some())
+    {
+        workers.sort_by_key(|(seat, _)| {
+            berth_types::hostlist::order(capacity.seats[*seat as usize].name())
+        });
+    }
     let tasks: Vec<TaskPlacement> = (0u16..)
         .zip(seated)
         .flat_map(|(group, workers)| workers.into_iter().map(move |worker| (group, worker)))

@@ -3,10 +3,12 @@
 //! - **Limit.** A start that would take a queue above it waits, whatever is free.
 //! - **Turn.** Queues whose next job stays within their quota go first. Among them, and among those that borrow, the one
 //!   goes first that has had least for its weight: what it holds now, and what it has held on average.
+//! - **Users.** A queue may limit each of its [`users`], and let the one go first who has had least.
 //!
 //! Without rules for any queue there is one turn for all, and nothing here has a say.
 
 pub(crate) mod turns;
+mod users;
 
 use berth_types::{
     AttemptPhase, DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement,
@@ -33,6 +35,8 @@ struct Standing<'a> {
     leaving: u64,
     /// What of it this round stops. It counts for who may be stopped further, and not yet for whose turn it is.
     evicted: u64,
+    /// If its terms say anything of single users.
+    users: Option<users::Users<'a>>,
 }
 
 /// All queues that have rules, by name.
@@ -63,6 +67,7 @@ impl<'a> Queues<'a> {
             returned: 0,
             leaving: 0,
             evicted: 0,
+            users: users::Users::of(state, name, now_ms),
         });
         let mut queues = Self(standing.collect());
         if !queues.0.is_empty() {
@@ -76,6 +81,7 @@ impl<'a> Queues<'a> {
                     queue.leaving += own_milligpu(job);
                 }
             }
+            queues.count_users(state);
         }
         queues
     }
@@ -105,8 +111,13 @@ impl<'a> Queues<'a> {
         Some(&mut self.0[index.0])
     }
 
-    /// What a job's queue may still take.
+    /// What a job may still take, by the limits of its queue and of its user there.
     pub(crate) fn headroom(&self, spec: &JobSpec) -> u64 {
+        self.queue_headroom(spec).min(self.user_headroom(spec))
+    }
+
+    /// What a job's queue may still take.
+    pub(crate) fn queue_headroom(&self, spec: &JobSpec) -> u64 {
         self.standing(spec).map_or(NO_LIMIT, |queue| {
             queue.rules.limit_milligpu.saturating_sub(queue.taken())
         })
@@ -116,6 +127,9 @@ impl<'a> Queues<'a> {
     pub(crate) fn take(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.standing_mut(spec) {
             queue.given += milligpu_of(tasks);
+            if let Some(users) = &mut queue.users {
+                users.change(&spec.user, milligpu_of(tasks), 0);
+            }
         }
     }
 
@@ -123,6 +137,9 @@ impl<'a> Queues<'a> {
     pub(crate) fn give(&mut self, spec: &JobSpec, tasks: &[TaskPlacement]) {
         if let Some(queue) = self.standing_mut(spec) {
             queue.returned += milligpu_of(tasks);
+            if let Some(users) = &mut queue.users {
+                users.change(&spec.user, 0, milligpu_of(tasks));
+            }
         }
     }
 

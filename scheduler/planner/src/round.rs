@@ -63,6 +63,8 @@ pub(crate) struct Round<'a> {
     pub(crate) told: usize,
     /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
     pub(crate) reserved: usize,
+    /// See [`search_for`](Self::search_for).
+    pub(crate) barring: u64,
     pub(crate) checks: u64,
     pub(crate) plan: Plan,
 }
@@ -86,6 +88,7 @@ impl<'a> Round<'a> {
             stopped: false,
             told: 0,
             reserved: view.state.reservations.len(),
+            barring: 0,
             checks: 0,
             plan: Plan::default(),
         }
@@ -108,6 +111,7 @@ impl<'a> Round<'a> {
             }
         }
         self.set_targets(proposal);
+        self.wake_for_windows();
         self.plan.stats.shapes = self.shapes.len();
         self.plan.stats.node_checks = self.checks;
         let mut told = self.promises.into_iter().map(|promise| promise.told);
@@ -222,6 +226,13 @@ impl<'a> Round<'a> {
             }
             return None;
         }
+        let spec = state.next_spec(record);
+        if let Some(reason) = crate::windows::awaited(state, spec, self.view.now_ms)
+            .or_else(|| self.queues.at_user_limit(spec))
+        {
+            self.turn_away(record, reason);
+            return None;
+        }
         Some(record)
     }
 
@@ -269,7 +280,8 @@ impl<'a> Round<'a> {
         match found {
             Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
             Ok(_) => {
-                if request.workers.is_none() {
+                // Another job of its shape may end before the reservation begins.
+                if request.workers.is_none() && !self.search_for(job) {
                     self.memos[shape.0 as usize].failed.push(leeway);
                 }
                 if self.reclaim(job, shape) {
@@ -320,6 +332,7 @@ impl<'a> Round<'a> {
         request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
+        self.search_for(job);
         for mut suspects in self.crowded(job).into_iter().chain([Vec::new()]) {
             suspects.extend(failed_on(job));
             if suspects.is_empty() {
@@ -501,6 +514,13 @@ impl<'a> Round<'a> {
     }
 
     pub(crate) fn push(&mut self, bundle: Bundle) {
+        for job in bundle
+            .starts
+            .iter()
+            .filter_map(|start| self.view.state.job(start.job))
+        {
+            self.queues.count_start(&self.view.state, job);
+        }
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();
         self.decided

@@ -42,6 +42,7 @@ impl Round<'_> {
         {
             return;
         }
+        self.search_for(guest);
         let shape = self.shape_of(guest);
         let placed = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks);
         let Some(start) = placed.and_then(|placed| self.start(guest, &placed, why)) else {

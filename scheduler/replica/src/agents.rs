@@ -170,6 +170,7 @@ impl Agents {
                     let attempt = (key.job, key.epoch);
                     session.intervals.remove(&attempt);
                     session.signals.remove(&attempt);
+                    session.delivered.remove(&attempt);
                     session.on_notice.remove(&attempt);
                     session.checking.remove(&attempt);
                     session.launched.remove(&attempt);

@@ -91,13 +91,21 @@ pub(super) fn response_to(
     }
 }
 
+/// A job as a list has it.
+fn listed(filter: &JobFilter, mut view: JobView) -> JobView {
+    if !filter.steps {
+        view.steps = Vec::new();
+    }
+    view
+}
+
 /// True for what has not come about if the job is over.
 fn needs_live_job(request: &Request) -> bool {
-    use JobChange::{Requeue, TimeLimit};
+    use JobChange::{Amend, BeginStep, Requeue, Signal, TimeLimit};
     matches!(
         request,
         Request::ChangeJob {
-            change: Requeue { .. } | TimeLimit { .. },
+            change: Requeue { .. } | TimeLimit { .. } | BeginStep(_) | Signal(..) | Amend(_),
             ..
         }
     )
@@ -122,7 +130,12 @@ fn change_text(job: JobId, change: &JobChange) -> String {
         JobChange::Limit(limit) => {
             format!("at most {limit} elements of array {job} have places at a time")
         }
-        JobChange::Step(_) => format!("noted for job {job}"),
+        JobChange::Step(_)
+        | JobChange::BeginStep(_)
+        | JobChange::EndStep(..)
+        | JobChange::Finish(..) => format!("noted for job {job}"),
+        JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
+        JobChange::Amend(_) => format!("job {job} is changed"),
         JobChange::CancelElements(indices) => {
             format!("elements {indices} of array {job} are cancelled")
         }
@@ -171,6 +184,8 @@ fn done_text(request: &Request) -> String {
         Request::RemoveMaster { id } => format!("master {id} is removed"),
         Request::OrderMessages(order) => crate::messages::done_text(order),
         Request::SetQueue { name, .. } => format!("the rules of queue {name} hold from now on"),
+        Request::SetWindow(window) => format!("reservation {} holds from now on", window.name),
+        Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
         Request::DeleteQueue { name } => {
             format!("queue {name} has no rules any more; its jobs go by those of `default`")
         }
@@ -193,6 +208,8 @@ fn about_certificates(request: &Request) -> Option<Command> {
             lifetime_ms: *lifetime_ms,
             grant: *grant,
         }),
+        Request::SetWindow(window) => Some(Command::SetWindow(std::sync::Arc::clone(window))),
+        Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
         Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {
             identity: identity.clone(),
         }),
@@ -363,6 +380,7 @@ impl Leader<'_> {
             Request::ListCertificates => {
                 Response::Certificates(self.state.certificates.views(self.state.time_ms))
             }
+            Request::ListWindows => Response::Windows(query::windows(self.state, self.now_ms)),
             Request::ListQueues => {
                 Response::Queues(query::queue_views(self.state, self.state.time_ms))
             }
@@ -506,7 +524,10 @@ impl Leader<'_> {
                 limit as usize,
             ),
         };
-        let jobs: Vec<JobView> = page.iter().map(|job| self.view_of(job)).collect();
+        let jobs: Vec<JobView> = page
+            .iter()
+            .map(|job| listed(filter, self.view_of(job)))
+            .collect();
         let next = match (more, jobs.last()) {
             (true, _) if let Some(skip) = skip => Some(TURN_PAGE | (skip + u64::from(limit))),
             (true, Some(last)) => Some(last.id.0),
@@ -585,7 +606,7 @@ impl Replica {
                     jobs: jobs
                         .iter()
                         .map(query::finished_view)
-                        .map(with_values)
+                        .map(|view| listed(filter, with_values(view)))
                         .collect(),
                     next,
                 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{
-    Attempt, AttemptPhase, Check, CheckpointHolder, CheckpointRecord, ElementOfTask, GroupOfTask,
-    GroupSpec, JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats, TaskKey, TaskPhase,
-    TaskRecord, TaskSecret,
+    Attempt, AttemptPhase, BatchLaunch, Check, CheckpointHolder, CheckpointRecord, ElementOfTask,
+    GroupOfTask, GroupSpec, HeldFor, JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats,
+    TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{Filled, Instance};
@@ -63,6 +63,7 @@ struct Gang {
     element: Option<ElementOfTask>,
     peers: Arc<[PeersOfGroup]>,
     secrets: Arc<[TaskSecret]>,
+    batch: Option<Arc<BatchLaunch>>,
 }
 
 /// A node of an attempt.
@@ -111,8 +112,7 @@ impl Gang {
         for here in nodes.values_mut() {
             here.shared_gpus = std::mem::take(&mut here.gpus).into();
         }
-        let mut tasks = attempt.tasks.iter();
-        let first = tasks.find(|task| is_of_gang(spec, task));
+        let first = attempt.tasks.iter().find(|task| is_of_gang(spec, task));
         let first = first.or(attempt.tasks.first()).map(|t| t.placement.node);
         let master = first.and_then(|node| state.nodes.get(&node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
@@ -121,8 +121,7 @@ impl Gang {
         if let Some((_, port)) = job.door() {
             filled.set_port(port);
         }
-        let ports = ports_of(spec, attempt).map(|(_, ports)| ports.to_vec());
-        let ports: Vec<Vec<u16>> = ports.collect();
+        let ports = Vec::from_iter(ports_of(spec, attempt).map(|(_, ports)| ports.to_vec()));
         let groups = groups_of(job, attempt);
         Self {
             nodes,
@@ -142,11 +141,25 @@ impl Gang {
             seats: seats.into(),
             peers: peers_of(&groups, &ports),
             secrets: super::secrets::of_job(state, spec),
+            batch: batch_launch(state, job, &groups),
             groups,
             ports,
             element,
         }
     }
+}
+
+fn batch_launch(state: &State, job: &Job, groups: &[GroupOfTask]) -> Option<Arc<BatchLaunch>> {
+    job.spec.batch.as_ref()?;
+    let array = job
+        .element
+        .and_then(|of| state.job(of.array)?.spec.array.as_ref());
+    let step = array.and_then(|own| own.indices.at(1)?.checked_sub(own.indices.at(0)?));
+    Some(Arc::new(BatchLaunch {
+        spec: Arc::clone(&job.spec),
+        sizes: groups.iter().map(|group| group.size).collect(),
+        array_step: step.unwrap_or(1),
+    }))
 }
 
 /// A check of the replica that listens on this port.
@@ -469,6 +482,11 @@ impl<'a> Launcher<'a> {
     }
 }
 
+fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
+    let has_command = spec.batch.is_none() || spec.is_held_for(HeldFor::Script);
+    spec.tasks.allocation && (task.placement.rank.0 > 0 || !has_command)
+}
+
 fn order(
     state: &State,
     gang: &Gang,
@@ -476,14 +494,15 @@ fn order(
     task: &TaskRecord,
     holders: Arc<[CheckpointHolder]>,
 ) -> LaunchTask {
-    let spec = &job.spec;
-    let placement = &task.placement;
+    let (spec, placement) = (&job.spec, &task.placement);
     let group = usize::from(placement.group);
-    let resources = &spec.groups[group].resources;
+    let (resources, own) = (&spec.groups[group].resources, &gang.filled.commands[group]);
     let count = |tasks: usize| u32::try_from(tasks).unwrap_or(u32::MAX);
     let outsiders = outsiders(spec, attempt, task);
     let rank = placement.rank.0 as usize - outsiders;
     let here = gang.nodes.get(&placement.node);
+    let waits = waits_for_steps(spec, task);
+    let parcel = state.parcel_of(job).filter(|_| !waits);
     LaunchTask {
         key: TaskKey {
             job: job.id,
@@ -492,10 +511,7 @@ fn order(
         },
         job_name: gang.filled.name.clone(),
         user: spec.user.clone(),
-        command: match spec.tasks.allocation && placement.rank.0 > 0 {
-            true => Arc::clone(&gang.waiter),
-            false => Arc::clone(&gang.filled.commands[group]),
-        },
+        command: Arc::clone(if waits { &gang.waiter } else { own }),
         env: Arc::clone(&gang.env),
         work_dir: gang.filled.work_dir.clone(),
         gpus: placement.gpus.clone(),
@@ -529,7 +545,8 @@ fn order(
         element: gang.element,
         peers: Arc::clone(&gang.peers),
         setup: gang.filled.setup.clone(),
-        secrets: Arc::clone(&gang.secrets),
+        secrets: super::secrets::with_parcel(&gang.secrets, parcel),
+        batch: gang.batch.clone(),
         submitted_ms: job.submitted_ms,
         origin: spec.origin.clone(),
         watch: gang.filled.watch.clone(),

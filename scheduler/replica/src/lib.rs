@@ -32,6 +32,7 @@ mod members;
 mod messages;
 mod misspelt;
 mod orders;
+mod partition;
 mod peer;
 mod pools;
 mod proposals;

@@ -43,3 +43,18 @@ pub(super) fn are_set(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
         false => Err(faults),
     }
 }
+
+/// For the task that runs a script.
+pub(super) fn with_parcel(
+    others: &Arc<[TaskSecret]>,
+    parcel: Option<&berth_types::SecretValue>,
+) -> Arc<[TaskSecret]> {
+    let Some(parcel) = parcel else {
+        return Arc::clone(others);
+    };
+    let parcel = TaskSecret {
+        name: berth_types::script::PARCEL.to_owned(),
+        value: Ok(parcel.clone()),
+    };
+    others.iter().cloned().chain([parcel]).collect()
+}

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_state::command::{Command, TERMS_SINCE, WorkflowOrder};
+use berth_state::command::{Command, WorkflowOrder};
 use berth_state::{State, codec, query};
 use berth_types::api::{Accepted, ApiError, Request, Response};
-use berth_types::{Fault, GroupSpec, JobId, JobSpec, Workflow};
+use berth_types::{Fault, JobId, JobSpec, Workflow};
 
 use super::leader::Leader;
-use super::{misspelt, secrets};
+use super::{misspelt, partition, secrets};
 
 /// Most faults in the answer to a workflow. An error travels in headers, of which gRPC clients take 8 KiB.
 pub const MAX_WORKFLOW_FAULTS: usize = 5;
@@ -52,10 +52,22 @@ impl Leader<'_> {
     }
 }
 
-/// The job as it goes into the log, if it is sound and the cluster could ever hold it.
+/// The job as it goes into the log, in the first of its queues that takes it.
 fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
+    let first = admitted_to(state, spec, &spec.queue);
+    let mut others = spec.booking.iter().flat_map(|own| &own.other_queues);
+    first.or_else(|refusal| {
+        others
+            .find_map(|queue| admitted_to(state, spec, queue).ok())
+            .ok_or(refusal)
+    })
+}
+
+/// If it is sound, and the queue's nodes could ever hold it.
+fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<JobSpec>, Refusal> {
     let invalid = |faults| ("JOB_INVALID", faults);
-    let spec = &on_terms(state, spec).map_err(|faults| ("QUEUE_REFUSES", faults))?;
+    let spec =
+        &partition::on_terms(state, spec, queue).map_err(|faults| ("QUEUE_REFUSES", faults))?;
     let faults = berth_template::faults(spec);
     if !faults.is_empty() {
         return Err(invalid(faults));
@@ -63,31 +75,10 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
     misspelt::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
     secrets::are_set(state, spec).map_err(invalid)?;
     let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
+    let spec = query::with_layouts(state, &spec).map_or(spec, Arc::new);
+    partition::within_user_limit(state, &spec).map_err(|fault| ("QUEUE_REFUSES", vec![fault]))?;
     query::can_ever_fit(state, &spec).map_err(|faults| ("JOB_NEVER_FITS", faults))?;
     Ok(spec)
-}
-
-/// The job with its queue's time limit if it names none, and without what some master would drop.
-fn on_terms(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Vec<Fault>> {
-    let mut spec = Arc::clone(spec);
-    let by_gpus = |group: &GroupSpec| group.resources.cpus_by_gpus;
-    if state.cluster_version < TERMS_SINCE && spec.groups.iter().any(by_gpus) {
-        for group in &mut Arc::make_mut(&mut spec).groups {
-            group.resources.cpus_by_gpus = false;
-        }
-    }
-    let Some((name, terms)) = state.terms_of(&spec) else {
-        return Ok(spec);
-    };
-    if spec.time_limit_ms == 0 {
-        Arc::make_mut(&mut spec).time_limit_ms = terms.time_limit_ms;
-    }
-    let faults = terms.refusals(name, &spec);
-    if faults.is_empty() {
-        Ok(spec)
-    } else {
-        Err(faults)
-    }
 }
 
 fn all_admitted(state: &State, workflow: &Workflow) -> Result<Workflow, ApiError> {

@@ -1,6 +1,7 @@
-//! Certificates of allocations. Their commands start programs through the masters, from nodes that have no certificate of the user's.
+//! Certificates of jobs. Their commands start programs and ask to be queued again, from nodes that have no certificate of the user's.
 
 use berth_proto::run::JOB_TLS;
+use berth_proto::v1::change_job_request::Change;
 use berth_tls::{Leaf, now_ms};
 use berth_types::api::ApiError;
 use berth_types::{Directive, Identity, JobId, LaunchTask, Role, SecretValue, TaskSecret};
@@ -8,14 +9,27 @@ use berth_types::{Directive, Identity, JobId, LaunchTask, Role, SecretValue, Tas
 use super::access::denied;
 use crate::shared::Shared;
 
-/// What `berth run` and `berth rsh` call. Each of them also checks that it is about the certificate's job.
-const CALLS: [&str; 3] = [
+/// What `berth run`, `berth rsh` and Slurm's commands call. Those about jobs also check that it is the certificate's.
+const CALLS: [&str; 7] = [
     "/berth.v1.Jobs/Get",
     "/berth.v1.Jobs/Attach",
     "/berth.v1.Jobs/Change",
+    "/berth.v1.Jobs/Cancel",
+    "/berth.v1.Nodes/List",
+    "/berth.v1.Queues/List",
+    "/berth.v1.Queues/ListReservations",
 ];
 
-/// Adds one to each task of an allocation, in a cluster with certificates.
+/// True for what a job may ask for itself.
+pub(super) fn may_ask(change: Option<&Change>) -> bool {
+    use Change::{BeginStep, EndStep, Requeue, Signal, Step};
+    matches!(
+        change,
+        Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_))
+    )
+}
+
+/// Adds one to each task of an allocation, or of a job that is warned of its time limit, in a cluster with certificates.
 pub(super) fn give(shared: &Shared, directive: &mut Directive) {
     let Some(acceptor) = &shared.acceptor else {
         return;
@@ -30,7 +44,7 @@ pub(super) fn give(shared: &Shared, directive: &mut Directive) {
     for launch in directive
         .launch
         .iter_mut()
-        .filter(|launch| launch.rules.allocation)
+        .filter(|launch| launch.rules.allocation || launch.rules.signal.is_some())
     {
         match issue(launch) {
             Ok(files) => {
@@ -55,7 +69,7 @@ pub(super) fn check(caller: Option<&Leaf>, may: impl Fn(JobId) -> bool) -> Resul
     match caller.and_then(|leaf| leaf.job) {
         Some(job) if !may(job) => Err(denied(
             "JOB_CERTIFICATE",
-            format!("the certificate of job {job} only starts programs in that job"),
+            format!("the certificate of job {job} only starts programs in that job, and ends it"),
             "for more, name your own with BERTH_TLS_DIR",
         )),
         _ => Ok(()),

@@ -55,6 +55,7 @@ impl v1::jobs_server::Jobs for Jobs {
         self.0
             .check_owner(caller.as_deref(), job, "cancel it")
             .await?;
+        job_certificates::check(caller.as_deref(), |own| own == job).map_err(|e| to_status(&e))?;
         if let Some(leaf) = caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -88,8 +89,8 @@ impl v1::jobs_server::Jobs for Jobs {
         self.0
             .check_owner(caller.as_deref(), job, "change it")
             .await?;
-        let is_step = matches!(request.change, Some(Change::Step(_)));
-        job_certificates::check(caller.as_deref(), |_| is_step).map_err(|e| to_status(&e))?;
+        let may = |own| own == job && job_certificates::may_ask(request.change.as_ref());
+        job_certificates::check(caller.as_deref(), may).map_err(|e| to_status(&e))?;
         if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
@@ -158,7 +159,10 @@ fn action_of(change: Option<&Change>) -> &'static str {
         Some(Change::Limit(_)) => "limit",
         Some(Change::TimeLimitMs(_)) => "limit time",
         Some(Change::Cancel(_)) => "cancel elements",
-        Some(Change::Step(_)) => "note a step",
+        Some(Change::Step(_) | Change::BeginStep(_) | Change::EndStep(_)) => "note a step",
+        Some(Change::Finish(_)) => "finish",
+        Some(Change::Signal(_)) => "signal",
+        Some(Change::Amend(_)) => "amend",
         None => "nothing",
     }
 }

@@ -18,7 +18,9 @@ use crate::shared::Shared;
 
 const HIDDEN: &str = "only its owner and admins see more";
 /// Events whose texts the scheduler writes from names and numbers alone.
-const PUBLIC: [&str; 20] = [
+const PUBLIC: [&str; 22] = [
+    "job.signalled",
+    "job.amended",
     "job.resized",
     "job.not_resumed",
     "job.submitted",
@@ -140,6 +142,9 @@ impl Onlooker {
                 (replica.address, replica.text) = Default::default();
             }
         }
+        for step in &mut job.steps {
+            (step.key, step.name) = Default::default();
+        }
         job.checkpoints.clear();
         job.places.clear();
         job.progress = None;
@@ -181,6 +186,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         gang: group.gang,
         resources: group.resources.clone(),
         node_labels: group.node_labels.clone(),
+        layout: group.layout.clone(),
         ..GroupSpec::default()
     };
     JobSpec {
@@ -204,6 +210,20 @@ fn outline(spec: &JobSpec) -> JobSpec {
             })
         }),
         starts: spec.starts.clone(),
+        batch: spec.batch.as_deref().map(|own| {
+            Arc::new(berth_types::Batch {
+                held_for: own.held_for,
+                ..Default::default()
+            })
+        }),
+        booking: spec.booking.as_deref().map(|own| {
+            Arc::new(berth_types::Booking {
+                account: own.account.clone(),
+                qos: own.qos.clone(),
+                reservation: own.reservation.clone(),
+                ..Default::default()
+            })
+        }),
         array: spec.array.as_ref().map(|array| {
             Box::new(ArraySpec {
                 indices: array.indices.clone(),

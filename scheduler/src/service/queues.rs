@@ -29,4 +29,25 @@ impl v1::queues_server::Queues for Queues {
     ) -> Result<Response<v1::Done>, Status> {
         self.0.serve(request.into_inner()).await
     }
+
+    async fn list_reservations(
+        &self,
+        request: Request<v1::ListReservationsRequest>,
+    ) -> Result<Response<v1::ListReservationsResponse>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn set_reservation(
+        &self,
+        request: Request<v1::Reservation>,
+    ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn delete_reservation(
+        &self,
+        request: Request<v1::DeleteReservationRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
 }

@@ -44,8 +44,11 @@ pub(super) fn open_for_tasks(shared: &Shared, directive: &mut Directive) {
         let open = |TaskSecret { name, value }: TaskSecret| {
             let value = value.and_then(|sealed| {
                 let keys = keys.as_ref().map_err(String::clone)?;
-                keys.open(&launch.user, &name, &sealed)
-                    .ok_or_else(|| unknown(&name))
+                match name == berth_types::script::PARCEL {
+                    true => super::parcels::open(keys, &launch.user, &sealed),
+                    false => keys.open(&launch.user, &name, &sealed),
+                }
+                .ok_or_else(|| unknown(&name))
             });
             TaskSecret { name, value }
         };

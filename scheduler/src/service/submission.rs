@@ -34,6 +34,7 @@ pub(super) async fn job(
             let faults = faults.into_iter().map(|fault| fault.within("spec"));
             return Err(ApiError::faults("INVALID_JOB", faults.collect()));
         }
+        super::parcels::seal(shared, spec)?;
         if spec.setup.is_some() || spec.notify.is_some() || shared.people.sends_accounts.is_some() {
             // Boxed, or every call would carry room for fetching from other masters.
             Box::pin(Vouched::default().complete(shared, spec)).await?;
@@ -58,6 +59,7 @@ pub(super) async fn workflow(
     let mut vouched = Vouched::default();
     for job in &mut workflow.jobs {
         let spec = Arc::make_mut(&mut job.spec);
+        super::parcels::seal(shared, spec)?;
         vouched.complete(shared, spec).await?;
     }
     let (earlier, missed) = earlier::find_all(shared, &workflow.jobs[0].spec.user, names).await;

@@ -51,6 +51,7 @@ pub use cluster::queues::MAX_QUEUES;
 pub use cluster::rollout::{MAX_ARTIFACTS, MAX_STAGES};
 pub use cluster::secrets::MAX_SECRETS;
 pub use cluster::time::EARLIEST_MS;
+pub use cluster::windows::MAX_WINDOWS;
 pub use jobs::keys::key_time_ms;
 pub use jobs::scale;
 pub use jobs::submit::MAX_UNFINISHED;
@@ -148,10 +149,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
 impl Transition<'_> {
     fn carry_out(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::Bootstrap {
-                cluster_id,
-                masters,
-            } => self.bootstrap(*cluster_id, masters).into(),
+            Command::Bootstrap { .. } => self.about_masters(command),
             Command::SubmitJob { key, hash, spec } => self.submit_job(*key, *hash, spec).into(),
             Command::SubmitWorkflow(order) => self.submit_workflow(order).into(),
             Command::CancelJob { job, user } => self.cancel_job(*job, user).into(),
@@ -169,7 +167,7 @@ impl Transition<'_> {
             Command::RecordProgress { progress } => self.record_progress(progress),
             Command::ExpireAttempt { job, epoch } => self.expire_attempt(*job, *epoch).into(),
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
-            Command::SetMaster { id, info } => self.set_master(*id, info.as_ref()).into(),
+            Command::SetMaster { .. } => self.about_masters(command),
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
             Command::IssueCertificate { .. } => self.about_certificate(command),
             Command::RevokeCertificates { .. } => self.about_certificate(command),
@@ -211,8 +209,21 @@ impl Transition<'_> {
             Command::RecordFigures(all) => self.record_figures(all),
             Command::OrderMessages(order) => self.order_messages(order).into(),
             Command::Regroup(order) => self.regroup(order).into(),
+            Command::SetWindow(window) => self.set_window(window).into(),
+            Command::DeleteWindow(name) => self.delete_window(name).into(),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn about_masters(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::Bootstrap {
+                cluster_id,
+                masters,
+            } => self.bootstrap(*cluster_id, masters).into(),
+            Command::SetMaster { id, info } => self.set_master(*id, info.as_ref()).into(),
+            _ => CommandResult::Done,
         }
     }
 

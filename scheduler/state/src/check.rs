@@ -27,6 +27,7 @@ mod scaling;
 mod services;
 mod setups;
 mod speculation;
+mod steps;
 
 use thiserror::Error;
 
@@ -60,6 +61,7 @@ impl State {
         scaling::check(self, &mut report);
         services::check(self, &mut report);
         setups::check(self, &mut report);
+        steps::check(self, &mut report);
         keys::check(self, &mut report);
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);

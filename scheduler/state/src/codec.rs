@@ -38,7 +38,7 @@ pub const MAX_COMMANDS: usize = 65_536;
 /// Holds most commands, so that their buffer need not grow.
 const USUAL_BYTES: usize = 512;
 /// Commands known to this binary.
-const COMMANDS: u32 = 43;
+const COMMANDS: u32 = 45;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]
@@ -212,6 +212,9 @@ pub fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
 /// First 16 bytes of the SHA-256 of a spec's encoding: tells whether a repeated key carries the same payload. The same with masters of
 /// 0.1.0, for a spec that they know.
 pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
+    // Sealed twice, a parcel is not the same.
+    let bare = spec.without_parcel();
+    let spec = bare.as_ref().unwrap_or(spec);
     let known = spec.without_settings();
     let known = known.as_ref().unwrap_or(spec);
     let (mut bytes, whole) = berth_codec::as_released(known);

@@ -41,12 +41,13 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
 /// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
-/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, and 13 what [`RESIZE_SINCE`] does.
+/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, 13 what [`RESIZE_SINCE`] does, and 14 what [`BATCH_SINCE`] does.
 /// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 13;
+pub const CLUSTER_VERSION: u32 = 14;
 pub use berth_types::curves::CURVES_SINCE;
 pub use berth_types::generation::RESIZE_SINCE;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
+pub use berth_types::script::BATCH_SINCE;
 pub use berth_types::service::SERVICES_SINCE;
 pub use berth_types::setup::SETUP_SINCE;
 pub use berth_types::usage::USAGE_SINCE;
@@ -306,6 +307,10 @@ pub enum Command {
     OrderMessages(berth_types::messages::MessageOrder),
     /// The next step of an attempt that regroups.
     Regroup(RegroupOrder),
+    /// Set nodes aside, or change the reservation of that name.
+    SetWindow(Arc<berth_types::Window>),
+    /// End the reservation of this name.
+    DeleteWindow(String),
 }
 
 /// A leader's order about an attempt that regroups.
@@ -470,6 +475,7 @@ impl Command {
             Command::Bootstrap { .. } => 0,
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
+            Command::SetWindow(_) | Command::DeleteWindow(_) => BATCH_SINCE,
             Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.since(),

@@ -2,6 +2,7 @@
 
 mod fit;
 mod holdings;
+mod layout;
 mod ledger;
 mod models;
 mod queues;
@@ -24,9 +25,10 @@ use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
 pub use holdings::holdings;
+pub use layout::with_layouts;
 pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
-pub use queues::queue_views;
+pub use queues::{queue_views, windows};
 pub use reason::{of_order, of_wait};
 pub use services::routes;
 pub use supplies::{importers, imports, uploads};
@@ -73,7 +75,16 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         replica_of: job.replica.as_ref().map(|of| of.service),
         figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
         expected: None,
+        steps: job.steps().cloned().collect(),
+        cancelled_by: cancelled_by(job),
     }
+}
+
+fn cancelled_by(job: &Job) -> String {
+    job.batch
+        .as_ref()
+        .map(|own| own.cancelled_by.clone())
+        .unwrap_or_default()
 }
 
 fn array_view(job: &Job) -> Option<ArrayView> {
@@ -88,6 +99,7 @@ fn array_view(job: &Job) -> Option<ArrayView> {
         timed_out,
         limit: progress.limit,
         jobs: progress.next,
+        skipped: progress.skipped.clone(),
     })
 }
 
@@ -160,6 +172,8 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         figures: (job.curves.as_ref()).map_or_else(BTreeMap::new, |curves| curves.newest()),
         expected: None,
         lent_milligpu: 0,
+        steps: job.steps().cloned().collect(),
+        cancelled_by: cancelled_by(job),
     }
 }
 
@@ -264,7 +278,7 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
     let name = filter.name_prefix.as_ref();
     let id = filter.id_prefix.as_ref();
     let workflow = filter.workflow.as_ref();
-    job.parent() == filter.array
+    (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
         && same(&filter.user, &job.spec.user)
         && same(&filter.queue, &job.spec.queue)

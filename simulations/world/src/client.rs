@@ -102,7 +102,7 @@ pub(crate) enum Operation {
         /// The queue.
         name: String,
         /// What is to be different; `None` drops them.
-        change: Option<QueueChange>,
+        change: Option<Box<QueueChange>>,
     },
     /// Ask why a job waits; it must say something.
     Why {

@@ -64,6 +64,20 @@ pub(crate) struct Behaviour {
     pub(crate) regroups: Option<bool>,
 }
 
+/// A worker of an allocation that waits for steps.
+const WAITING: Behaviour = Behaviour {
+    run_ms: 0,
+    ending: Ending::Never,
+    ignores_stop: false,
+    stops_within_ms: 1,
+    checkpoint_ms: None,
+    progress_ms: None,
+    damaged_per_mille: 0,
+    late_ms: 0,
+    has_imports: false,
+    regroups: None,
+};
+
 /// A job to submit, and what must become of it.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedJob {
@@ -105,6 +119,9 @@ impl Workload {
 
     /// Behaviour of the task that an agent is to start: its command names the planned job.
     pub(crate) fn behaviour(&self, task: &LaunchTask) -> Option<&Behaviour> {
+        if task.rules.allocation && task.key.rank.0 > 0 {
+            return Some(&WAITING);
+        }
         let number: usize = task.command.get(1)?.parse().ok()?;
         self.jobs.get(number).map(|job| &job.behaviour)
     }
@@ -132,11 +149,7 @@ pub(crate) fn draw_rules(name: &str, jobs: &[PlannedJob], dice: &mut Dice) -> Qu
         quota_milligpu: Some((1_000 * dice.between(0, 8)).min(limit_milligpu)),
         weight: dice.pick(&[1, 1, 2, 10]),
         limit_milligpu: Some(limit_milligpu),
-        time_limit_ms: None,
-        max_priority: None,
-        users: None,
-        idle_limit_ms: None,
-        share_gpus: None,
+        ..QueueChange::default()
     }
 }
 

@@ -16,4 +16,5 @@ mod released;
 mod scenarios;
 mod service;
 mod serving;
+mod slurm;
 mod upgrade;

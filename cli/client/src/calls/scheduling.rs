@@ -3,7 +3,9 @@
 use berth_proto::v1::policies_client::PoliciesClient;
 use berth_proto::v1::queues_client::QueuesClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView};
+use berth_types::{
+    JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView, Window,
+};
 
 use crate::client::Channel;
 use crate::client::Client;
@@ -34,6 +36,41 @@ impl Client {
         let call = self.call(|c| {
             let request = request.clone();
             async move { queues(c).delete(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Reservations that are not over.
+    pub async fn reservations(&self) -> Result<Vec<Window>, Error> {
+        let call = self.call(|c| async move {
+            queues(c)
+                .list_reservations(v1::ListReservationsRequest {})
+                .await
+        });
+        Ok(call
+            .await?
+            .reservations
+            .into_iter()
+            .map(Window::from)
+            .collect())
+    }
+
+    /// Sets nodes aside, or changes the reservation of that name.
+    pub async fn set_reservation(&self, window: &Window) -> Result<String, Error> {
+        let call = self.call(|c| {
+            let request = v1::Reservation::from(window.clone());
+            async move { queues(c).set_reservation(request).await }
+        });
+        Ok(call.await?.text)
+    }
+
+    /// Ends a reservation.
+    pub async fn delete_reservation(&self, name: &str) -> Result<String, Error> {
+        let call = self.call(|c| {
+            let request = v1::DeleteReservationRequest {
+                name: name.to_owned(),
+            };
+            async move { queues(c).delete_reservation(request).await }
         });
         Ok(call.await?.text)
     }

@@ -116,6 +116,11 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 impl Document {
+    /// True if it has the key at this path, such as `/restart/backoff`.
+    pub fn has(&self, path: &str) -> bool {
+        self.value.pointer(path).is_some()
+    }
+
     /// The same fault with the line of its field, if that is in the file.
     pub(super) fn located(&self, mut fault: Fault) -> Fault {
         let is_new = |path: &String| fault.field.starts_with(path.as_str());

@@ -280,6 +280,7 @@ pub static GROUP: &[Key] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
+    super::layout::LAYOUT,
 ];
 
 /// Keys of `[checkpoint]`.
@@ -387,6 +388,12 @@ pub static RESTART: &[Key] = &[
         "false",
         "Start the job again after its time limit, if it has saved a checkpoint meanwhile",
     ),
+    key(
+        "requeue",
+        Kind::Flag,
+        "true",
+        "Queue the job again after an eviction or the loss of a node; false ends it",
+    ),
 ];
 
 /// Words of `if_unmet`.
@@ -412,6 +419,7 @@ pub static SHORT: &[Key] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
+    super::layout::LAYOUT,
 ];
 
 /// Keys of the document itself, the short form's included.
@@ -424,6 +432,7 @@ pub static JOB: &[Key] = &[
     ),
     key("user", Kind::Text, "who runs `berth`", "Who submits"),
     key("queue", Kind::Text, "\"default\"", "Queue"),
+    super::layout::BOOKING,
     key(
         "priority",
         Kind::Integer {
@@ -461,6 +470,7 @@ pub static JOB: &[Key] = &[
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
+    super::layout::LAYOUT,
     key(
         "array",
         Kind::Text,

@@ -8,6 +8,7 @@ mod document;
 #[cfg(test)]
 mod habits;
 pub mod keys;
+mod layout;
 mod notify;
 mod order;
 mod paths;
@@ -159,6 +160,8 @@ pub(crate) fn read_keys(
         array: array.map(Box::new),
         service: service::read(&table, faults).map(Arc::new),
         notify: notify::read(&table, faults).map(Arc::new),
+        booking: layout::read_booking(&table, faults),
+        batch: None,
         launcher: None,
         origin: None,
     };
@@ -215,6 +218,7 @@ fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
         within: order::read_within(table, faults),
+        layout: layout::read(table, faults),
         ..GroupSpec::default()
     }
 }
@@ -237,6 +241,7 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         nodes: order::read_nodes(table, "nodes", faults),
         exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
         within: order::read_within(table, faults),
+        layout: layout::read(table, faults),
         ..GroupSpec::default()
     }
 }
@@ -338,6 +343,7 @@ fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
         standby: table.flag("standby", faults),
         cure_slow: table.flag("cure_slow", faults),
         after_time_limit: table.flag("after_time_limit", faults),
+        requeue: table.flag("requeue", faults),
     }
 }
 

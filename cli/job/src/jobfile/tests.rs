@@ -418,7 +418,7 @@ fn sample(key: &Key) -> Value {
 fn sample_table(keys: &[Key]) -> Value {
     let chosen = keys
         .iter()
-        .filter(|k| !["workers", "upload", "resume"].contains(&k.name));
+        .filter(|k| !["workers", "upload", "resume", "layout"].contains(&k.name));
     chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
 }
 
@@ -477,6 +477,9 @@ fn every_key_has_an_effect() {
         };
         let mut changed = base.clone();
         changed[key.name] = value;
+        if key.name == "layout" {
+            changed.as_object_mut().unwrap().remove("gpus");
+        }
         if key.name == "min_workers" {
             changed["max_workers"] = json!(9);
         }

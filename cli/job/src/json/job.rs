@@ -104,7 +104,26 @@ pub fn full(job: &JobView) -> Value {
         .map(|a| json!({ "key": a.key, "value": a.value, "because": a.because }))
         .collect();
     value["saves_first"] = json!(job.saves_first);
+    value["steps"] = job.steps.iter().map(step_value).collect();
     value
+}
+
+fn step_value(step: &berth_types::StepRecord) -> Value {
+    let usage = step.exit.and_then(|exit| exit.usage);
+    json!({
+        "number": (step.number != berth_types::script::SCRIPT_STEP).then_some(step.number),
+        "attempt": step.epoch.0,
+        "name": step.name,
+        "workers": step.workers,
+        "tasks": step.tasks,
+        "cpus": step.cpus,
+        "gpus": step.gpus,
+        "started_at": rfc3339(step.started_ms),
+        "ended_at": step.ended_ms.map(rfc3339),
+        "exit_code": step.exit.map(berth_types::StepExit::shell_code),
+        "cpu_seconds": usage.map(|own| seconds(own.cpu_ms)),
+        "memory_peak_bytes": usage.map(|own| own.mem_peak_bytes),
+    })
 }
 
 fn attempt_value(job: &JobView, a: &Attempt) -> Value {

@@ -2,7 +2,8 @@
 
 use berth_types::messages::{Notify, origin_of};
 use berth_types::{
-    ArraySpec, GpuBinding, GroupSpec, JobSpec, LostNodeRule, Origin, Unmet, Within, WorkflowJob,
+    ArraySpec, Batch, GpuBinding, GroupSpec, HeldFor, JobSpec, LostNodeRule, Origin, Unmet, Within,
+    WorkflowJob,
 };
 use serde_json::{Value, json};
 
@@ -62,6 +63,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         "slurm_env": !spec.tasks.without_slurm,
         "allocation": spec.tasks.allocation,
         "setup": setup_value(spec),
+        "booking": spec.booking,
+        "batch": spec.batch.as_deref().map(batch_value),
         "launcher": spec.launcher,
         "origin": spec.origin.as_deref().map(origin_value),
         "dashboard": spec.dashboard_port(),
@@ -85,6 +88,7 @@ fn restart_value(restart: &berth_types::RestartSpec) -> Value {
         "standby": restart.standby,
         "cure_slow": restart.cure_slow,
         "after_time_limit": restart.after_time_limit,
+        "requeue": restart.requeue,
     })
 }
 
@@ -117,6 +121,19 @@ fn array_value(array: &ArraySpec) -> Value {
         "max_failures": (array.max_failures > 0).then_some(array.max_failures),
         "parameters": array.axes.iter().flat_map(|axis| &axis.names).collect::<Vec<_>>(),
         "axes": array.axes,
+    })
+}
+
+/// The script and its variables are never shown.
+fn batch_value(batch: &Batch) -> Value {
+    json!({
+        "held_for": match batch.held_for {
+            HeldFor::Script => "script",
+            HeldFor::Step => "step",
+            HeldFor::Caller => "caller",
+        },
+        "submit_host": batch.submit_host,
+        "submit_line": batch.submit_line,
     })
 }
 
@@ -157,6 +174,7 @@ fn group_value(g: &GroupSpec) -> Value {
         "nodes": g.nodes,
         "exclude_nodes": g.exclude_nodes,
         "within": g.within.map(Within::name),
+        "layout": g.layout,
     })
 }
 

@@ -33,3 +33,12 @@ pub(crate) async fn run(context: &Context, action: QueueAction) -> Outcome {
     context.screen.say(&text, value, &name)?;
     Ok(0)
 }
+
+/// `berth reservations`.
+pub(crate) async fn reservations(context: &Context) -> Outcome {
+    let windows = context.client()?.reservations().await?;
+    context
+        .screen
+        .print(&queue::reservations(&context.screen, &windows))?;
+    Ok(0)
+}

@@ -1,5 +1,5 @@
 //! Commands that launchers run within a task.
 
 pub(super) mod pmi;
-pub(super) mod pmix;
+pub(crate) mod pmix;
 pub(super) mod rsh;

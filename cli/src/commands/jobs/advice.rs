@@ -114,12 +114,7 @@ fn of_scripts(spec: &JobSpec) -> Option<String> {
     let is_lightning = ["import lightning", "from lightning", "pytorch_lightning"]
         .into_iter()
         .any(has);
-    let text = if has("scontrol requeue")
-        || is_lightning && spec.tasks.signal.is_some() && !spec.tasks.without_slurm
-    {
-        "note: `scontrol requeue` does not reach this job, and where Slurm is installed it would requeue Slurm's job of that number. \
-         Exit with 75 instead, or set restart.after_time_limit"
-    } else if is_lightning && has_several && !has("torchrun") {
+    let text = if is_lightning && has_several && !has("torchrun") {
         "note: without launcher = \"lightning\", Lightning starts one process for each worker and leaves its other GPUs idle"
     } else {
         return None;
@@ -158,7 +153,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.toml");
         for (script, keys, said) in [
-            ("os.system('scontrol requeue 1')", "", Some("scontrol")),
             ("import lightning as L", "gpus = 2", Some("other GPUs")),
             (
                 "import lightning as L",

@@ -187,12 +187,11 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
             .or_else(|| args.me.then(|| context.user())),
         queue: args.queue.clone(),
         name_prefix: args.name.clone(),
-        id_prefix: None,
         page_token: args.page_token,
         limit: args.limit.unwrap_or(DEFAULT_LIMIT),
         array: args.array.map(JobId),
-        workflow: None,
         in_turn: context.screen.for_people(),
+        ..JobFilter::default()
     })
 }
 

@@ -14,6 +14,6 @@ pub(super) mod read;
 pub(super) mod secrets;
 pub(super) mod steps;
 pub(super) mod submit;
-mod upload;
+pub(super) mod upload;
 pub(super) mod validate;
 pub(super) mod wait;

@@ -71,17 +71,14 @@ pub(super) fn read_all_file(
         faults,
     };
     let format = match Format::of(path) {
+        None if bytes.starts_with(b"#!") => {
+            return crate::slurm::sbatch::workflow(path, bytes, set);
+        }
         Some(format) => format,
         None if from_stdin => Format::guess(&bytes),
-        None if bytes.starts_with(b"#!") => {
-            return Err(Failure::usage(
-                format!("{name} is a script, and no job file"),
-                "`berth run FILE` runs it; docs/jobs/slurm.md shows what its #SBATCH lines are called in a job file",
-            ));
-        }
         None => {
             return Err(Failure::usage(
-                format!("{name}: neither .toml nor .yaml"),
+                format!("{name}: neither .toml nor .yaml, and no script"),
                 "name it so, or give it as standard input: `berth submit - < FILE`",
             ));
         }

@@ -36,7 +36,7 @@ const SAME_KEY: &str = " before, under the same key";
 pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     let mut workflow = read_all_file(&args.file, &args.set, args.key)?;
     let here = current_dir()?;
-    for spec in specs(&mut workflow) {
+    for spec in specs(&mut workflow).filter(|spec| spec.batch.is_none()) {
         tell_where_called(spec, &here);
     }
     if args.dry_run {

@@ -35,7 +35,7 @@ pub(super) fn show<'a>(specs: impl Iterator<Item = &'a JobSpec>) -> Result<(), F
 }
 
 /// Sends the uploads of these jobs, and writes into them what was sent.
-pub(super) async fn send<'a>(
+pub(crate) async fn send<'a>(
     client: &Client,
     specs: impl IntoIterator<Item = &'a mut JobSpec>,
     yes: bool,

@@ -1,8 +1,9 @@
 //! The environment of a task: what frameworks look for, and what Berth adds.
 //!
 //! Nothing of the agent's own environment reaches a task but the few names of [`LocalEnv::base`]; nothing of the
-//! submitter's but what the job file names.
+//! submitter's but what the job file names, or what `sbatch` has taken along.
 
+mod batch;
 mod cast;
 mod slurm;
 
@@ -38,13 +39,19 @@ pub struct LocalEnv {
     pub work_dir: String,
     /// The node's clock, in seconds since 1970.
     pub now_s: u64,
+    /// The ids of the user and the group that the task runs as.
+    pub ids: (u32, u32),
+    /// The node's `/etc/hosts`, for a batch job.
+    pub etc_hosts: String,
 }
 
 /// All variables of a task. What Berth says of identity and rendezvous wins over the job file; `OMP_NUM_THREADS` and
 /// the inherited names are only defaults.
 pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, String> {
     let mut env = local.base.clone();
-    env.insert("OMP_NUM_THREADS".into(), threads(launch).to_string());
+    if launch.batch.is_none() {
+        env.insert("OMP_NUM_THREADS".into(), threads(launch).to_string());
+    }
     let asked = launch.env.iter();
     env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
     if !launch.env.contains_key("PATH") {
@@ -57,6 +64,7 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     rendezvous(launch, &cast, &mut set);
     slurm::variables(launch, &cast, &mut set);
     slurm::of_job(launch, local, &mut set);
+    batch::variables(launch, local, &mut set);
     peers(launch, local, &mut set);
     if !local.gpu_numbers.is_empty() {
         set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
@@ -92,6 +100,9 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     set("BERTH_RESUME_FROM", local.resume_from.clone());
     set("BERTH_SOCKET", local.socket.clone());
     set("BERTH_TASK_DIR", local.task_dir.clone());
+    if launch.batch.is_some() {
+        env.remove("SLURM_STEP_GPUS");
+    }
     env
 }
 

@@ -1,8 +1,7 @@
 //! Slurm's variables, by which frameworks find out where they are. All of them or none: half a set leads some astray.
 
-use std::fmt::Write;
-
 use berth_types::LaunchTask;
+use berth_types::allotment::{CLUSTER_NAME, runs};
 
 use super::cast::Cast;
 use super::{LocalEnv, MAX_VARIABLE_BYTES, cpus, open_gpus, seen_gpus};
@@ -101,7 +100,7 @@ pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut
         return;
     }
     set("SLURM_SUBMIT_DIR", local.work_dir.clone());
-    set("SLURM_CLUSTER_NAME", "berth".to_owned());
+    set("SLURM_CLUSTER_NAME", CLUSTER_NAME.to_owned());
     set("SLURM_JOB_START_TIME", local.now_s.to_string());
     if launch.time_limit_ms > 0 {
         let end_s = local.now_s.saturating_add(launch.time_limit_ms / 1_000);
@@ -110,7 +109,7 @@ pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut
     if !launch.queue.is_empty() {
         set("SLURM_JOB_PARTITION", launch.queue.clone());
     }
-    if launch.mem_bytes > 0 {
+    if launch.mem_bytes > 0 && launch.batch.is_none() {
         let on_node = launch
             .mem_bytes
             .saturating_mul(launch.local_world_size.into());
@@ -124,43 +123,6 @@ pub(super) fn of_job(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut
     }
 }
 
-fn listed(numbers: impl Iterator<Item = impl ToString>) -> String {
+pub(super) fn listed(numbers: impl Iterator<Item = impl ToString>) -> String {
     Vec::from_iter(numbers.map(|number| number.to_string())).join(",")
-}
-
-/// Slurm's notation for numbers by node: `2(x3),1`.
-fn runs(numbers: impl Iterator<Item = u32>) -> String {
-    let mut runs: Vec<(u32, u32)> = Vec::new();
-    for number in numbers {
-        match runs.last_mut() {
-            Some((last, times)) if *last == number => *times += 1,
-            _ => runs.push((number, 1)),
-        }
-    }
-    let mut text = String::new();
-    for (number, times) in runs {
-        let comma = if text.is_empty() { "" } else { "," };
-        let _ = match times {
-            1 => write!(text, "{comma}{number}"),
-            _ => write!(text, "{comma}{number}(x{times})"),
-        };
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_by_node_are_written_as_slurm_does() {
-        for (numbers, expected) in [
-            (&[][..], ""),
-            (&[4], "4"),
-            (&[2, 2, 2], "2(x3)"),
-            (&[2, 2, 1, 2], "2(x2),1,2"),
-        ] {
-            assert_eq!(runs(numbers.iter().copied()), expected);
-        }
-    }
 }

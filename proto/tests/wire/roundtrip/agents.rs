@@ -118,6 +118,7 @@ fn directives() {
         }],
         drop_standbys: vec![JobId(9)],
         check_orders: service::orders(key),
+        deliveries: super::batch::deliveries(),
     });
     survives::<v1::Directive, _>(&Directive::default());
 }

@@ -1,6 +1,7 @@
 //! Everything that goes onto the wire comes back the same.
 
 mod agents;
+mod batch;
 mod policy;
 mod service;
 mod setup;
@@ -95,6 +96,7 @@ fn group() -> GroupSpec {
         exclude_nodes: vec!["n2".into(), "n3".into()],
         within: Some(Within::Rack),
         needs: Default::default(),
+        layout: Some(batch::layout()),
     }
 }
 
@@ -107,6 +109,7 @@ fn restart() -> RestartSpec {
         cure_slow: Some(false),
         after_time_limit: Some(true),
         standby: Some(false),
+        requeue: Some(false),
     }
 }
 
@@ -172,6 +175,8 @@ fn spec() -> JobSpec {
         notify: None,
         borrow: Some(true),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
+        batch: Some(batch::batch()),
+        booking: Some(batch::booking()),
     }
 }
 
@@ -287,6 +292,7 @@ fn job(state: JobState) -> JobView {
             timed_out: 6,
             limit: 7,
             jobs: 8,
+            skipped: "3-4".parse().expect("indices"),
         }),
         element: Some(element()),
         waits_for: after(),
@@ -295,6 +301,8 @@ fn job(state: JobState) -> JobView {
         figures: [("loss".to_owned(), berth_types::curves::Figure::new(0.5))].into(),
         expected: None,
         lent_milligpu: 2_000,
+        steps: batch::steps(),
+        cancelled_by: "ada".into(),
     }
 }
 
@@ -586,6 +594,7 @@ fn launch(key: TaskKey) -> LaunchTask {
         queue: String::new(),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         joins: true,
+        batch: Some(batch::launch()),
     }
 }
 
@@ -734,6 +743,8 @@ fn filters_and_submissions() {
         array: Some(JobId(3)),
         workflow: Some("night".into()),
         in_turn: false,
+        elements: true,
+        steps: true,
     };
     let wire = v1::ListJobsRequest::from(&filter);
     assert_eq!(Request::try_from(wire), Ok(Request::ListJobs(filter)));

@@ -23,6 +23,7 @@ fn queues_and_what_changes_them() {
                 share_gpus: Sharing::All,
                 ..QueueTerms::default()
             },
+            averages: [("ada".to_owned(), 1_500)].into(),
         });
     }
     for limit_milligpu in [None, Some(0), Some(NO_LIMIT)] {
@@ -35,6 +36,7 @@ fn queues_and_what_changes_them() {
             users: None,
             idle_limit_ms: limit_milligpu,
             share_gpus: limit_milligpu.map(|_| Sharing::Off),
+            ..super::batch::partition()
         };
         let name = "night".to_owned();
         let wire = v1::SetQueueRequest::new(&name, &change);

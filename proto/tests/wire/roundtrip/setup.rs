@@ -58,6 +58,7 @@ pub(super) fn admission() -> Admission {
             images: false,
             datasets: true,
             services: true,
+            scripts: true,
         },
     }
 }

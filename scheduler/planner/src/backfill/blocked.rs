@@ -22,6 +22,9 @@ const MAX_TOLD: usize = 64;
 impl<'a> Round<'a> {
     /// A job that does not fit: rejected, promised a place, or left to wait.
     pub(crate) fn on_blocked(&mut self, job: &'a Job, shape: ShapeId, backfill: Backfill) {
+        if let Some(reason) = self.window_in_the_way(job, shape) {
+            return self.turn_away(job, reason);
+        }
         if self.is_for_now_only(job) {
             let reason = self.why_blocked(shape);
             self.turn_away(job, reason);
@@ -75,6 +78,19 @@ impl<'a> Round<'a> {
         }
     }
 
+    fn window_in_the_way(&mut self, job: &Job, shape: ShapeId) -> Option<WaitReason> {
+        if !self.search_for(job) || !self.fits_when_empty(shape) {
+            return None;
+        }
+        let asked = (&*job.spec, self.shapes.get(shape));
+        crate::windows::in_the_way(
+            self.emptied.as_mut()?,
+            &self.view.state,
+            asked,
+            self.view.now_ms,
+        )
+    }
+
     fn fits_when_empty(&mut self, shape: ShapeId) -> bool {
         if let Some(known) = self.memos[shape.0 as usize].fits_when_empty {
             return known;
@@ -106,6 +122,7 @@ impl<'a> Round<'a> {
         if is_covered || self.promises.len() >= MAX_PROMISES || !self.fits_when_empty(shape) {
             return None;
         }
+        self.search_for(job);
         let now_ms = self.view.now_ms;
         let state = &self.view.state;
         let waited_ms = now_ms.saturating_sub(job.submitted_ms);

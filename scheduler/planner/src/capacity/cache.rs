@@ -82,6 +82,7 @@ impl Layout {
             ports_left: 0,
             full: false,
             closed: false,
+            barred: false,
         });
         seats.collect()
     }

@@ -1,4 +1,4 @@
-//! Classes of nodes that are equal in the eyes of a request: same labels, same GPUs, same links between them.
+//! Classes of nodes that are equal in the eyes of a request: same labels, same CPUs and GPUs, same links between them.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -65,6 +65,7 @@ impl Ord for ClassKey<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         (self.0.gpus.len().cmp(&other.0.gpus.len()))
             .then_with(|| self.gpus().cmp(other.gpus()))
+            .then_with(|| self.0.millicpu.cmp(&other.0.millicpu))
             .then_with(|| self.0.labels.cmp(&other.0.labels))
             .then_with(|| self.0.admission.cmp(&other.0.admission))
             .then_with(|| self.1.cmp(&other.1))

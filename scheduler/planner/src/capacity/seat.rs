@@ -17,12 +17,14 @@ pub(crate) struct Seat<'a> {
     pub(crate) full: bool,
     /// True while it is left out of a search.
     pub(crate) closed: bool,
+    /// True while the search is for a job that a reservation keeps off it.
+    pub(crate) barred: bool,
 }
 
 impl Seat<'_> {
     /// True if it takes a job now, as far as ports and the number of tasks go.
     pub(crate) fn is_open(&self, needs_port: bool) -> bool {
-        !self.closed && !self.full && (self.ports_left > 0 || !needs_port)
+        !self.closed && !self.barred && !self.full && (self.ports_left > 0 || !needs_port)
     }
 
     pub(crate) fn gpu(&self, gpu: u16) -> usize {

@@ -68,6 +68,7 @@ impl<'a> Round<'a> {
         let mut started = false;
         if is_owed || loans > 0 {
             self.promise_deferred();
+            self.search_for(job);
             let leeway = self.leeway(job);
             let (capacity, checks) = (&mut self.capacity, &mut self.checks);
             if let Some((gone, placed)) =
@@ -80,6 +81,9 @@ impl<'a> Round<'a> {
                 let gone: Vec<Part<'a>> = gone.into_iter().map(|at| parts[at].clone()).collect();
                 started = self.start_instead_of(job, Some(&placed), &gone, &why);
             }
+        }
+        if self.search_for(job) {
+            return started;
         }
         let memo = &mut self.memos[shape.0 as usize];
         memo.loans_are_no_help = !started;

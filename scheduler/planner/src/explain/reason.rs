@@ -23,6 +23,12 @@ pub enum WaitCode {
     Priority,
     /// Its queue has as much as it may have.
     QosGrpGres,
+    /// Its user has as many GPUs as its queue allows one.
+    QosMaxGresPerUser,
+    /// Its user has as many jobs as its queue allows one.
+    QosMaxJobsPerUser,
+    /// The reservation that it names is not open.
+    Reservation,
     /// Not before a time: its back-off.
     BeginTime,
     /// Needs nodes that are lost or out of service.
@@ -44,6 +50,9 @@ impl WaitCode {
             WaitCode::Resources => "Resources",
             WaitCode::Priority => "Priority",
             WaitCode::QosGrpGres => "QOSGrpGRES",
+            WaitCode::QosMaxGresPerUser => "QOSMaxGRESPerUser",
+            WaitCode::QosMaxJobsPerUser => "QOSMaxJobsPerUserLimit",
+            WaitCode::Reservation => "Reservation",
             WaitCode::BeginTime => "BeginTime",
             WaitCode::ReqNodeNotAvail => "ReqNodeNotAvail",
             WaitCode::BadConstraints => "BadConstraints",

@@ -195,9 +195,41 @@ impl<'a> Pending<'a> {
                 "nothing but that time".to_owned(),
             );
         }
-        (self.at_queue_limit())
+        (self.set_aside())
+            .or_else(|| self.at_queue_limit())
             .or_else(|| self.unavailable())
             .unwrap_or_else(|| self.unplaced())
+    }
+
+    /// The reason, if it is a reservation or its user's limit.
+    fn set_aside(&self) -> Option<(WaitCode, String, String)> {
+        let (state, spec) = (self.state, &*self.job.spec);
+        let at_limit = Queues::of(state, self.now_ms).at_user_limit(spec);
+        if let Some(WaitReason { code, text }) = at_limit {
+            return Some((
+                code,
+                text.to_string(),
+                format!("the end of other jobs of {}", spec.user),
+            ));
+        }
+        let WaitReason { code, text } =
+            crate::windows::awaited(state, spec, self.now_ms).or_else(|| {
+                state.windows.get_min()?;
+                let capacity = Capacity::of(state);
+                let mut shapes = Shapes::new();
+                let shape = shapes.intern(spec, &capacity);
+                crate::windows::in_the_way(
+                    &mut capacity.emptied(None),
+                    state,
+                    (spec, shapes.get(shape)),
+                    self.now_ms,
+                )
+            })?;
+        Some((
+            code,
+            text.to_string(),
+            "time, or a change of the reservation (`berth reservations`)".to_owned(),
+        ))
     }
 
     /// The reason, if its queue may not have that much more.

@@ -8,7 +8,7 @@
 //! queue is due most (see [`queues`](crate::queues)). What cannot start in this round any more takes no turn.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use berth_types::JobId;
 
@@ -72,7 +72,8 @@ impl<'a> Round<'a> {
 
     /// Goes through a proposal in turns: after each job the queue goes on that is due most.
     pub(crate) fn take_turns(&mut self, proposal: &Proposal) {
-        let mut lanes = self.lanes(proposal);
+        let spelt_out = self.rest_of_fair_queues(proposal);
+        let mut lanes = self.lanes(proposal, &spelt_out);
         let mut due: BinaryHeap<Reverse<Turn>> = BinaryHeap::new();
         for (queue, lane) in lanes.iter_mut().enumerate() {
             due.extend(self.next_turn(QueueIndex(queue), lane, proposal.backfill));
@@ -86,7 +87,38 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn lanes<'p>(&self, proposal: &'p Proposal) -> Vec<Lane<'p>>
+    /// Where users take turns, jobs that ask for the same do not stand in one line: each gets a bundle.
+    fn rest_of_fair_queues(&self, proposal: &Proposal) -> Vec<ProposedBundle> {
+        let is_fair = |asked: &Asked| {
+            self.queues
+                .index_of(asked.spec())
+                .is_some_and(|queue| self.queues.is_fair(queue))
+        };
+        let lines = self
+            .view
+            .state
+            .lines
+            .iter()
+            .filter(|(asked, _)| proposal.rest == Rest::InTurn && is_fair(asked));
+        let mut keys = Vec::from_iter(lines.flat_map(|(_, line)| line));
+        if !keys.is_empty() {
+            let proposed = BTreeSet::from_iter(proposal.bundles.iter().filter_map(concerned));
+            keys.retain(|key| !proposed.contains(&key.job));
+            keys.sort_unstable();
+        }
+        let start = |key: &PendingKey| ProposedBundle {
+            actions: vec![Action::Start {
+                job: key.job,
+                workers: None,
+                slots: None,
+            }],
+            score: 0.0,
+            reason: String::new(),
+        };
+        keys.into_iter().map(start).collect()
+    }
+
+    fn lanes<'p>(&self, proposal: &'p Proposal, spelt_out: &'p [ProposedBundle]) -> Vec<Lane<'p>>
     where
         'a: 'p,
     {
@@ -94,8 +126,10 @@ impl<'a> Round<'a> {
         let mut lines = vec![Vec::new(); self.queues.len()];
         if proposal.rest == Rest::InTurn {
             for line in &state.lines {
-                let queue = self.queues.index_of(line.0.spec());
-                lines[queue.unwrap_or_default().0].push(line);
+                let queue = self.queues.index_of(line.0.spec()).unwrap_or_default();
+                if !self.queues.is_fair(queue) {
+                    lines[queue.0].push(line);
+                }
             }
         }
         let mut lanes: Vec<Lane<'p>> = (lines.into_iter())
@@ -104,10 +138,17 @@ impl<'a> Round<'a> {
                 rest: Turns::of(lines.into_iter(), None),
             })
             .collect();
-        for bundle in &proposal.bundles {
+        for bundle in proposal.bundles.iter().chain(spelt_out) {
             let job = concerned(bundle).and_then(|job| state.jobs.get(&job));
             let queue = job.and_then(|job| self.queues.index_of(&job.spec));
             lanes[queue.unwrap_or_default().0].bundles.push_back(bundle);
+        }
+        for (queue, lane) in lanes.iter_mut().enumerate() {
+            if self.queues.is_fair(QueueIndex(queue)) {
+                (self.queues).sort_fairly(lane.bundles.make_contiguous(), |bundle| {
+                    state.job(concerned(bundle)?).map(|job| &**job)
+                });
+            }
         }
         lanes
     }
@@ -188,11 +229,11 @@ impl<'a> Round<'a> {
             return false;
         };
         let needs = self.view.state.next_spec(job).min_milligpu();
-        if needs > self.queues.headroom(&job.spec) {
+        if needs > self.queues.queue_headroom(&job.spec) {
             return needs
                 > self
                     .queues
-                    .headroom(&job.spec)
+                    .queue_headroom(&job.spec)
                     .saturating_add(self.queues.lent(&job.spec));
         }
         let shape = self.shape_of(job);

@@ -118,6 +118,7 @@ impl Round<'_> {
         has: &[TaskPlacement],
         most: u32,
     ) -> Vec<TaskPlacement> {
+        self.search_for(job);
         let leeway = self.leeway(job);
         let shape = self.shapes.get(shape);
         let mut groups = shape.groups.to_vec();

@@ -204,6 +204,7 @@ fn happen(lab: &mut Lab, what: &Happening) {
                 users: None,
                 idle_limit_ms: None,
                 share_gpus: None,
+                ..Default::default()
             };
             let name = QUEUES[usize::from(*queue)].to_owned();
             // Some are refused: a weight of 0, a quota above the limit.

@@ -4,6 +4,7 @@
 mod idle;
 mod lab;
 mod laws;
+mod partitions;
 mod queues;
 mod resizing;
 mod script;

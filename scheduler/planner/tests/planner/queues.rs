@@ -24,6 +24,7 @@ fn set(lab: &mut Lab, name: &str, quota: u64, weight: u32) {
         users: None,
         idle_limit_ms: None,
         share_gpus: None,
+        ..Default::default()
     };
     let name = name.to_owned();
     let result = lab.commit(Command::SetQueue { name, change });

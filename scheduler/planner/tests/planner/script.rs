@@ -179,6 +179,7 @@ impl Script {
             users: None,
             idle_limit_ms: None,
             share_gpus: None,
+            ..Default::default()
         };
         let name = words[0].to_owned();
         match self.lab.commit(Command::SetQueue { name, change }) {

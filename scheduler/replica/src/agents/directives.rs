@@ -112,6 +112,7 @@ fn says_nothing(directive: &Directive) -> bool {
         && directive.generations.is_empty()
         && directive.standbys.is_empty()
         && directive.drop_standbys.is_empty()
+        && directive.deliveries.is_empty()
 }
 
 /// When tasks are to save and to stop, from the leader's memory.
@@ -225,6 +226,7 @@ fn refresh(
         added |= advice
             .generations
             .refresh(state, record, job, session, now_ms);
+        added |= deliver(job, attempt, session, now_ms);
         added |= match attempt.phase {
             AttemptPhase::Stopping(_) if advice.standbys.holds_back(job) => false,
             AttemptPhase::Stopping(_) if advice.gateways.keeps(job, advice.steady_ms) => false,
@@ -315,6 +317,22 @@ fn time_signal(job: &Job, attempt: &Attempt, session: &mut Session) -> bool {
     };
     session.out.signals.extend(is_news.then_some(time));
     is_news
+}
+
+/// Passes on the signals that people have sent, if they are new.
+fn deliver(job: &Job, attempt: &Attempt, session: &mut Session, now_ms: u64) -> bool {
+    let before = session.out.deliveries.len();
+    for delivery in job.deliveries(attempt.epoch, now_ms) {
+        let told = session
+            .delivered
+            .entry((job.id, attempt.epoch))
+            .or_default();
+        if delivery.serial > *told {
+            *told = delivery.serial;
+            session.out.deliveries.push(delivery);
+        }
+    }
+    session.out.deliveries.len() > before
 }
 
 /// Says how often to save, if that is new.

@@ -23,6 +23,9 @@ const SAVES: u64 = 3;
 /// Nobody's place is kept for longer.
 const MOST_SAVE_MS: u64 = 600_000;
 
+/// A job may have asked to be queued again itself, and its `scontrol requeue` must return before it is stopped.
+const RETURN_MS: u64 = 1_000;
+
 /// What a leader remembers of jobs that save.
 #[derive(Default)]
 pub(super) struct Notices {
@@ -53,6 +56,8 @@ impl Notices {
                 && is_worth_saving(job, attempt, saved_ms, now_ms)
             {
                 now_ms.saturating_add(time_to_save_ms(job))
+            } else if job.spec.batch.is_some() || job.spec.tasks.signal.is_some() {
+                now_ms.saturating_add(RETURN_MS)
             } else {
                 0
             }

@@ -44,6 +44,8 @@ pub(super) struct Session {
     pub(super) intervals: BTreeMap<(JobId, Epoch), u64>,
     /// When signals are due, as it was told.
     pub(super) signals: BTreeMap<(JobId, Epoch), u64>,
+    /// The newest signal of people that it was told.
+    pub(super) delivered: BTreeMap<(JobId, Epoch), u32>,
     /// Replicas that it was told to check.
     pub(super) checking: BTreeSet<(JobId, Epoch)>,
     /// The newest generations that it was told.
@@ -155,6 +157,7 @@ impl Leader<'_> {
             on_notice: BTreeSet::new(),
             intervals: BTreeMap::new(),
             signals: BTreeMap::new(),
+            delivered: BTreeMap::new(),
             told_checks: BTreeSet::new(),
             peers_due: true,
             out: Directive::default(),
@@ -213,6 +216,11 @@ impl Leader<'_> {
         }
         if self.state.cluster_version < SERVICES_SINCE && spec.admission.abilities.services {
             Arc::make_mut(&mut spec).admission.abilities.services = false;
+        }
+        if self.state.cluster_version < berth_state::command::BATCH_SINCE
+            && spec.admission.abilities.scripts
+        {
+            Arc::make_mut(&mut spec).admission.abilities.scripts = false;
         }
         let same = |node: &Arc<Node>| {
             let is_kept = node.spec == spec || !keeps_all && *node.spec == as_0_1_0_keeps_it(&spec);

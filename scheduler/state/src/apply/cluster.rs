@@ -8,3 +8,4 @@ pub(super) mod rollout;
 pub(super) mod secrets;
 pub(super) mod time;
 pub(super) mod trial;
+pub(super) mod windows;

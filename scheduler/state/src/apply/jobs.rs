@@ -7,5 +7,6 @@ pub(super) mod inputs;
 pub(super) mod keys;
 pub(super) mod orders;
 pub mod scale;
+pub(super) mod steps;
 pub(super) mod submit;
 pub(super) mod workflow;

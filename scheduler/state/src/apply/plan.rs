@@ -86,6 +86,10 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         for placement in &start.placements {
             room.check_node(job, placement)?;
             room.take(job, placement, kept)?;
+            // A job that moves or shrinks has been there before.
+            if !kept && job.attempt.is_none() {
+                check_windows(state, job, placement)?;
+            }
         }
         if !reserves {
             room.take_port(start)?;
@@ -99,8 +103,27 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
 pub fn check_place(state: &State, job: &Job, placement: &TaskPlacement) -> Result<(), PlanFault> {
     let mut room = Room::new(state);
     room.check_node(job, placement)?;
+    check_windows(state, job, placement)?;
     room.take_queue(job, placement.milligpu(), false)?;
     room.take(job, placement, false)
+}
+
+/// No reservation keeps the job off this node.
+fn check_windows(state: &State, job: &Job, placement: &TaskPlacement) -> Result<(), PlanFault> {
+    let mut barring = state
+        .windows
+        .values()
+        .filter(|own| own.bars(&job.spec, state.time_ms));
+    let node = placement.node;
+    match barring.any(|own| {
+        state
+            .nodes
+            .get(&node)
+            .is_some_and(|node| own.covers(node.name()))
+    }) {
+        true => Err(PlanFault::NodeUnavailable(node)),
+        false => Ok(()),
+    }
 }
 
 /// More tasks of a job that runs fit the places that are kept for them.

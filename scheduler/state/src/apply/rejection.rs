@@ -137,6 +137,18 @@ pub enum Rejection {
     /// No queue of this name has rules.
     #[error("queue {0} has no rules")]
     NoSuchQueue(String),
+    /// A reservation that cannot be.
+    #[error("the reservation is not valid")]
+    BadWindow(Vec<Fault>),
+    /// No reservation has this name.
+    #[error("there is no reservation {0}")]
+    NoSuchWindow(String),
+    /// What is asked needs a job that runs.
+    #[error("job {0} does not run")]
+    NotRunning(JobId),
+    /// The job has asked never to be queued again.
+    #[error("job {0} runs only once")]
+    RunsOnce(JobId),
     /// Too many queues.
     #[error("{0} queues are the limit")]
     TooManyQueues(usize),
@@ -214,6 +226,7 @@ impl Rejection {
                 return ApiError::faults("SECRET_INVALID", vec![fault.clone()]);
             }
             Rejection::BadNode(faults) => return listed("NODE_INVALID", faults),
+            Rejection::BadWindow(faults) => return listed("RESERVATION_INVALID", faults),
             Rejection::BadQueue(faults) => return listed("QUEUE_INVALID", faults),
             Rejection::BadPolicy(faults) => return listed("POLICY_INVALID", faults),
             Rejection::AlreadyBootstrapped => (AlreadyExists, "ALREADY_BOOTSTRAPPED", ""),
@@ -332,6 +345,13 @@ impl Rejection {
                 "only a lost node can be fenced; use `berth drain` to empty one",
             ),
             Rejection::TooManyNodes(_) => (ResourceExhausted, "TOO_MANY_NODES", ""),
+            Rejection::NoSuchWindow(_) => (
+                NotFound,
+                "RESERVATION_NOT_FOUND",
+                "see `berth reservations`",
+            ),
+            Rejection::NotRunning(_) => (FailedPrecondition, "JOB_NOT_RUNNING", "see `berth why`"),
+            Rejection::RunsOnce(_) => (FailedPrecondition, "JOB_RUNS_ONCE", "submit it again"),
             Rejection::NoSuchQueue(_) => (
                 NotFound,
                 "QUEUE_NOT_FOUND",

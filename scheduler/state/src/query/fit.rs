@@ -21,7 +21,10 @@ pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
     }
     let mut faults = Vec::new();
     for (i, group) in spec.groups.iter().enumerate() {
-        if let Some(fault) = unknown_node(state, i, group) {
+        let of_queue = state
+            .terms_of(spec)
+            .map_or(&[][..], |(_, terms)| &terms.nodes);
+        if let Some(fault) = unknown_node(state, (i, group), of_queue) {
             faults.push(fault);
             continue;
         }
@@ -61,13 +64,19 @@ fn above_limit(state: &State, spec: &JobSpec) -> Option<Fault> {
 }
 
 /// A name among those that a group asks for or will not have that is no node's.
-fn unknown_node(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
+/// A queue may name nodes that have yet to join.
+fn unknown_node(
+    state: &State,
+    (i, group): (usize, &GroupSpec),
+    of_queue: &[String],
+) -> Option<Fault> {
     let both = [
         ("nodes", &group.nodes),
         ("exclude_nodes", &group.exclude_nodes),
     ];
     both.iter().find_map(|(field, names)| {
-        let is_unknown = |name: &&String| !state.node_ids.contains_key(*name);
+        let is_unknown =
+            |name: &&String| !state.node_ids.contains_key(*name) && !of_queue.contains(name);
         let name = names.iter().find(is_unknown)?;
         let what = format!("no node is called `{name}`");
         let field = format!("groups[{i}].{field}");

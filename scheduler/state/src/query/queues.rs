@@ -1,5 +1,7 @@
 //! Queues as callers see them.
 
+use std::collections::BTreeMap;
+
 use berth_types::{DEFAULT_QUEUE, QueueRules, QueueTerms, QueueView};
 
 use crate::{Queue, State};
@@ -15,6 +17,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             pending: state.pending.len() as u64,
             served_per_mille: 1_000,
             terms: QueueTerms::default(),
+            averages: BTreeMap::new(),
         }];
     }
     let pending = |name: &str| -> u64 {
@@ -36,6 +39,10 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
         QueueView {
             name: name.to_string(),
             rules: queue.rules,
+            averages: state
+                .averages(name, now_ms)
+                .map(|(user, had)| (user.to_owned(), had))
+                .collect(),
             used_milligpu: queue.used_milligpu,
             pending: pending(name),
             served_per_mille: u64::try_from(had.checked_div(due).unwrap_or(1_000))
@@ -45,4 +52,10 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
         }
     });
     views.collect()
+}
+
+/// Reservations that are not over, by name.
+pub fn windows(state: &State, now_ms: u64) -> Vec<berth_types::Window> {
+    let open = state.windows.values().filter(|own| own.until_ms > now_ms);
+    open.map(|own| (**own).clone()).collect()
 }

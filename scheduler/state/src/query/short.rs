@@ -167,6 +167,19 @@ fn no_labels(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
         let mut nodes = shapes.iter();
         nodes.any(|shape| shape.labels.get(*key) == Some(*value))
     };
+    let features = group.constraints().features;
+    if !features.is_empty()
+        && !shapes
+            .iter()
+            .any(|shape| berth_types::layout::has_features(*shape, features))
+    {
+        let what = format!("no node has `{}`", features.join("|").escape_debug());
+        return (
+            "layout.features",
+            what,
+            "`sinfo -o '%N %f'` shows the features of nodes".to_owned(),
+        );
+    }
     let told =
         |(key, value): (&String, &String)| format!("`{key}={value}`").escape_debug().to_string();
     let missing = group.node_labels.iter().find(|label| !is_there(label));

@@ -81,6 +81,10 @@ impl Eq for Asked {}
 pub struct Request<'a>(pub &'a [GroupSpec]);
 
 impl Request<'_> {
+    fn selects(group: &GroupSpec) -> (bool, &[String]) {
+        (group.layout.as_deref()).map_or((false, &[]), |own| (own.whole_nodes, &own.features))
+    }
+
     fn cmp_group(a: &GroupSpec, b: &GroupSpec) -> Ordering {
         let numbers = |g: &GroupSpec| {
             let r = &g.resources;
@@ -98,6 +102,7 @@ impl Request<'_> {
             .then_with(|| a.resources.gpu_types.cmp(&b.resources.gpu_types))
             .then_with(|| a.node_labels.cmp(&b.node_labels))
             .then_with(|| a.needs.cmp(&b.needs))
+            .then_with(|| Self::selects(a).cmp(&Self::selects(b)))
             .then_with(|| (a.within, a.resources.ports).cmp(&(b.within, b.resources.ports)))
             .then_with(|| a.resources.per_node.cmp(&b.resources.per_node))
             .then_with(|| (&a.nodes, &a.exclude_nodes).cmp(&(&b.nodes, &b.exclude_nodes)))

@@ -105,6 +105,9 @@ pub struct Job {
     /// Planned changes in a row that have ended in a restart.
     #[serde(default)]
     pub failed_regroups: u32,
+    /// Its script, steps and signals.
+    #[serde(default)]
+    pub batch: Option<Box<super::BatchProgress>>,
 }
 
 /// How many tasks of an attempt are how far.
@@ -236,19 +239,23 @@ impl Job {
             idle_sent: Epoch(0),
             loan: None,
             failed_regroups: 0,
+            batch: None,
         }
     }
 
     /// When the current attempt reaches its time limit.
     pub fn deadline_ms(&self) -> Option<u64> {
-        let limit_ms = Some(self.spec.time_limit_ms).filter(|ms| *ms > 0)?;
+        let limit_ms = Some(self.lasts_ms()).filter(|ms| *ms > 0)?;
         let from_ms = (self.attempt.as_ref()?.started_ms).saturating_add(self.uncounted_ms);
         Some(from_ms.saturating_add(limit_ms))
     }
 
     /// How long after their start its tasks get the signal before the time limit, if they get one.
     pub fn signal_after_ms(&self) -> Option<u64> {
-        let limit_ms = self.spec.time_limit_ms.saturating_add(self.uncounted_ms);
+        let limit_ms = Some(self.spec.time_limit_ms)
+            .filter(|ms| *ms > 0)
+            .unwrap_or(u64::MAX)
+            .saturating_add(self.uncounted_ms);
         Some(limit_ms.saturating_sub(self.spec.tasks.signal?.before_ms))
     }
 

@@ -6,6 +6,7 @@
 //! Invariants are re-derived by [`check`](crate::check). Finished jobs are not here: they leave for the history.
 
 mod asked;
+mod batch;
 mod certificates;
 mod copies;
 mod derive;
@@ -45,6 +46,7 @@ use crate::health::Records;
 use crate::ledger::{Account, Hours};
 pub use asked::Asked;
 pub use asked::Request;
+pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
 pub use copies::Copies;
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
@@ -236,6 +238,12 @@ pub struct State {
     /// Jobs with an attempt that regroups, or that may borrow GPUs. Derived from `jobs`.
     #[serde(skip)]
     pub resizable: OrdSet<JobId>,
+    /// Reservations by name; some may be over.
+    #[serde(default, with = "persistent::map")]
+    pub windows: OrdMap<String, Arc<berth_types::Window>>,
+    /// What users have had in attempts that are over, by queue and user; only of queues with fair share.
+    #[serde(default, with = "persistent::map")]
+    pub shares: OrdMap<(Arc<str>, String), Queue>,
 }
 
 /// Index into [`State::finished_by_class`].

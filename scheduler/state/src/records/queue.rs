@@ -135,6 +135,38 @@ impl State {
         }
     }
 
+    /// An attempt is over that has had so many GPU-milliseconds.
+    pub(crate) fn charge_user(&mut self, spec: &JobSpec, gpu_ms: u64) {
+        let is_fair = self
+            .terms_of(spec)
+            .is_some_and(|(_, terms)| terms.fair_share);
+        let Some(name) = self
+            .queue_of(spec)
+            .filter(|_| is_fair && gpu_ms > 0)
+            .cloned()
+        else {
+            return;
+        };
+        let now_ms = self.time_ms;
+        let share = self
+            .shares
+            .entry((name, spec.user.clone()))
+            .or_insert_with(|| Queue::new(now_ms));
+        share.settle(now_ms);
+        share.had = share.had.saturating_add(gpu_ms.saturating_mul(1_000));
+    }
+
+    /// Under fair share: the users of a queue, and the thousandths of GPUs that each has held on average.
+    pub fn averages<'a>(
+        &'a self,
+        queue: &'a str,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&'a str, u64)> {
+        let own = self.shares.range((Arc::from(queue), String::new())..);
+        own.take_while(move |((name, _), _)| **name == *queue)
+            .map(move |((_, user), share)| (user.as_str(), share.average_milligpu(now_ms)))
+    }
+
     /// A job has saved, so it loses nothing by giving GPUs back.
     pub(crate) fn open_loan(&mut self, id: JobId) {
         let is_new =

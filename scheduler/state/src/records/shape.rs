@@ -54,6 +54,10 @@ impl Offer for NodeShape {
         &self.labels
     }
 
+    fn millicpu(&self) -> Option<u32> {
+        Some(self.millicpu)
+    }
+
     fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)> {
         let gpus = self.gpus.iter();
         gpus.map(|((model, mem_bytes), count)| (model.as_str(), *mem_bytes, *count))

@@ -1,6 +1,7 @@
 //! Tests of the replicated state: scripts with golden output, laws over random commands, bytes, and invariants that fail.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // tests read golden files and UPDATE_GOLDEN
 
+mod batch;
 mod bytes;
 mod certificates;
 mod copies;

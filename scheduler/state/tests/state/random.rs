@@ -262,6 +262,7 @@ fn queue_command(dice: Dice) -> Command {
         users: None,
         idle_limit_ms: (b % 4 == 1).then(|| 2_000 * u64::from(c % 2)),
         share_gpus: (b % 3 == 1).then_some(Sharing::All),
+        ..Default::default()
     };
     Command::SetQueue { name, change }
 }

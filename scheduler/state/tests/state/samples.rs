@@ -35,6 +35,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(crate::workflows::command());
     all.extend(crate::usage::commands());
     all.extend(crate::trials::commands());
+    all.extend(crate::batch::commands());
     all.extend(crate::services::commands());
     all.extend(crate::regrouping::commands());
     all.extend(crate::messages::commands());
@@ -110,6 +111,7 @@ fn queue_commands() -> Vec<(&'static str, Command)> {
         users: None,
         idle_limit_ms: None,
         share_gpus: None,
+        ..Default::default()
     };
     let set = Command::SetQueue {
         name: name.clone(),

@@ -786,6 +786,7 @@ fn queue(words: &Words<'_>) -> Command {
                 Sharing::User
             }
         }),
+        ..Default::default()
     };
     Command::SetQueue { name, change }
 }

@@ -11,7 +11,7 @@ use berth_types::{
 
 use crate::make;
 
-const NOW: u64 = 1_800_000_000_000;
+pub(crate) const NOW: u64 = 1_800_000_000_000;
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     [
@@ -56,6 +56,7 @@ fn node(users: &[&str], images: bool) -> Command {
             images,
             datasets: true,
             services: true,
+            scripts: false,
         },
     };
     Command::RegisterNode {
@@ -87,7 +88,7 @@ fn submit(user: &str, image: Option<&str>) -> Command {
 }
 
 /// Whether the command is taken. It passes through the log, and the state through a snapshot.
-fn run(state: &mut State, command: Command) -> bool {
+pub(crate) fn run(state: &mut State, command: Command) -> bool {
     let bytes = encode_entry(&make::entry(NOW, vec![command]), Layout::Growing);
     let result = apply(state, 1, &decode_entry(&bytes).expect("own bytes"))
         .results
@@ -100,7 +101,7 @@ fn run(state: &mut State, command: Command) -> bool {
     !matches!(result, CommandResult::Rejected(_))
 }
 
-fn after(version: u32, commands: impl IntoIterator<Item = Command>) -> State {
+pub(crate) fn after(version: u32, commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::new();
     for command in [Command::SetClusterVersion { version }]
         .into_iter()

@@ -113,6 +113,7 @@ fn completed_truly(done: &FinishedJob, machines: &[Machine]) -> Checked {
     let ranks = match spec.ends_with.is_some() {
         // The first group, in simulations.
         true => 0..spec.groups[0].min_workers as usize,
+        false if spec.tasks.allocation => 0..1,
         false => 0..last.nodes.len(),
     };
     for rank in ranks {
@@ -149,7 +150,10 @@ fn may_end_so(plan: &PlannedJob, done: &FinishedJob, cancel_asked: bool) -> bool
         Outcome::Failed { code } => match plan.behaviour.ending {
             Ending::Always(own) => code == own,
             Ending::NoProgram => code == -1,
-            Ending::Until(epochs, own) => own != REQUEUE_CODE && own == code && epochs > restarts,
+            Ending::Until(epochs, own) => {
+                let asks = own == REQUEUE_CODE && plan.spec.batch.is_none();
+                !asks && own == code && epochs > restarts
+            }
             Ending::Well | Ending::Never => false,
         },
         Outcome::Cancelled => cancel_asked,

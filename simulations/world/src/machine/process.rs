@@ -60,7 +60,7 @@ impl Process {
         let is_late = key.rank.0 + 1 == tasks && !launch.env.contains_key(COPY);
         let late_ms = if is_late { behaviour.late_ms } else { 0 };
         let left_ms = behaviour.run_ms.saturating_sub(first_step * STEP_MS).max(1) + late_ms;
-        let unlucky = key.epoch.0 % tasks == key.rank.0;
+        let unlucky = launch.rules.allocation || key.epoch.0 % tasks == key.rank.0;
         let code_of = |code| if unlucky { code } else { 0 };
         let (ends_ms, code) = match behaviour.ending {
             Ending::NoProgram => return None,

@@ -69,6 +69,8 @@ impl RunDigest {
             | Command::ReviewHealth { .. }
             | Command::SetQueue { .. }
             | Command::DeleteQueue { .. }
+            | Command::SetWindow(_)
+            | Command::DeleteWindow(_)
             | Command::RecordCopy { .. }
             | Command::RecordPace { .. }
             | Command::RecordStraggling { .. }

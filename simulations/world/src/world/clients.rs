@@ -123,7 +123,10 @@ impl World<'_> {
                 Purpose::Look,
                 self.scaling(number).unwrap_or(Request::Status),
             ),
-            (81..=86, _) => (Purpose::Look, Request::ListNodes),
+            (81..=86, _) => (
+                Purpose::Look,
+                self.about_scripts(number).unwrap_or(Request::ListNodes),
+            ),
             (87..=90, _) => {
                 let (since_seq, limit) = (0, 100);
                 (Purpose::Look, Request::Events { since_seq, limit })
@@ -419,7 +422,10 @@ fn request_of(operation: &Operation) -> Request {
             user: "operator".into(),
         },
         Operation::SetQueue { name, change } => match change {
-            Some(change) => Request::SetQueue { name, change },
+            Some(change) => Request::SetQueue {
+                name,
+                change: *change,
+            },
             None => Request::DeleteQueue { name },
         },
         Operation::Why { job } => Request::Why { job },

@@ -9,6 +9,7 @@
 //! ```
 
 pub(crate) mod agents;
+mod batch;
 mod clients;
 mod contact;
 mod event;

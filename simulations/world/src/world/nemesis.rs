@@ -144,7 +144,7 @@ impl World<'_> {
         let dice = &mut self.fates.fault;
         let name = dice.pick(&workload::QUEUES[..3]).unwrap_or("default");
         let keeps = !dice.chance(150);
-        let change = keeps.then(|| workload::draw_rules(name, &self.load.jobs, dice));
+        let change = keeps.then(|| workload::draw_rules(name, &self.load.jobs, dice).into());
         let name = name.to_owned();
         self.operate(Operation::SetQueue { name, change });
         true

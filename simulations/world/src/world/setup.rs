@@ -32,6 +32,7 @@ impl<'p> World<'p> {
             .collect();
         let mut load = Workload::draw(options.jobs, &nodes, &mut plan);
         super::resizing::vary(&mut load, &nodes, seed);
+        super::batch::vary(&mut load, &mut nodes, seed);
         if options.gang > 0 {
             load.add_gang(options.gang, &mut nodes);
         }

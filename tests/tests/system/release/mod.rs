@@ -9,4 +9,5 @@ mod pack;
 mod packages;
 mod resizing;
 mod second_host;
+mod slurm;
 mod units;

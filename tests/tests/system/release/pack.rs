@@ -75,9 +75,11 @@ fn make(krate: &str, file: &Path) {
             "--offline",
             "--profile",
             profile,
-            "-p",
-            krate,
         ])
+        .args(match krate {
+            "berth-slurm" => vec!["-p", "berth-cli", "--variant", "slurm"],
+            _ => vec!["-p", krate],
+        })
         .arg("--output")
         .arg(file));
 }

@@ -242,7 +242,7 @@ fn people(is_wanted: impl Fn(&str) -> bool) {
     let modules = modules.filter(|name| name.starts_with("test_") && is_wanted(name));
     run(Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]));
     let dir = tempfile::tempdir().unwrap();
-    for krate in ["berth-cli", "berth-scheduler", "berth-agent"] {
+    for krate in ["berth-cli", "berth-slurm", "berth-scheduler", "berth-agent"] {
         package(krate, dir.path());
     }
     std::fs::copy(

@@ -50,19 +50,19 @@ union Data {
 }
 
 /// What the library is told under a key.
-pub(super) enum Value {
+pub(crate) enum Value {
     Text(CString),
     Number(u32),
 }
 
 impl Value {
-    pub(super) fn text(text: impl Into<Vec<u8>>) -> Self {
+    pub(crate) fn text(text: impl Into<Vec<u8>>) -> Self {
         Self::Text(CString::new(text).unwrap_or_default())
     }
 }
 
 /// What happens to the ranks of this worker.
-pub(super) enum Event {
+pub(crate) enum Event {
     /// This one has begun to use MPI.
     Connected(u32),
     /// This one has called `MPI_Finalize`.
@@ -76,11 +76,11 @@ pub(super) enum Event {
 }
 
 /// Ranks that wait.
-pub(super) struct Fence(Fenced, usize);
+pub(crate) struct Fence(Fenced, usize);
 
 impl Fence {
     /// Lets them go on, with what all workers had.
-    pub(super) fn release(self, data: Vec<u8>) {
+    pub(crate) fn release(self, data: Vec<u8>) {
         unsafe extern "C" fn free(data: *mut c_void) {
             // SAFETY: the box from below, which the library gives back once.
             drop(unsafe { Box::from_raw(data.cast::<Vec<u8>>()) });
@@ -153,7 +153,7 @@ unsafe extern "C" fn fenced(
 }
 
 /// From now on this process outlives SIGTERM. Programs that it starts later would too.
-pub(super) fn ignore_sigterm() {
+pub(crate) fn ignore_sigterm() {
     const SIGTERM: c_int = 15;
     const IGNORE: usize = 1;
     unsafe extern "C" {
@@ -164,7 +164,7 @@ pub(super) fn ignore_sigterm() {
 }
 
 /// A running server for one job.
-pub(super) struct Server {
+pub(crate) struct Server {
     /// Never unloaded: its threads run until the process ends.
     library: &'static libloading::Library,
     namespace: [u8; 256],
@@ -172,7 +172,7 @@ pub(super) struct Server {
 
 impl Server {
     /// Loads the library and starts its server, which sends to `events`.
-    pub(super) fn start(
+    pub(crate) fn start(
         library: &OsStr,
         namespace: &str,
         settings: &[(&str, Value)],
@@ -203,7 +203,7 @@ impl Server {
     }
 
     /// Tells it the job, of which `local` ranks run here.
-    pub(super) fn register_job(&self, local: u16, job: &[(&str, Value)]) -> Result<(), String> {
+    pub(crate) fn register_job(&self, local: u16, job: &[(&str, Value)]) -> Result<(), String> {
         type Register =
             unsafe extern "C" fn(*const u8, c_int, *const Info, usize, Blocks, usize) -> c_int;
         let (namespace, info) = (self.namespace.as_ptr(), infos(job));
@@ -221,7 +221,7 @@ impl Server {
     }
 
     /// Lets a rank connect. Returns the variables by which it finds the server.
-    pub(super) fn register_rank(&self, rank: u32) -> Result<Vec<(String, String)>, String> {
+    pub(crate) fn register_rank(&self, rank: u32) -> Result<Vec<(String, String)>, String> {
         type Register = unsafe extern "C" fn(&Process, u32, u32, usize, Blocks, usize) -> c_int;
         type Setup = unsafe extern "C" fn(&Process, &mut *mut *mut c_char) -> c_int;
         let namespace = self.namespace;

@@ -3,7 +3,7 @@
 //! The library speaks to the ranks. What is left for this program: say where each rank runs, and carry the ranks' addresses between
 //! the workers whenever all of them wait at a fence.
 
-mod library;
+pub(crate) mod library;
 mod workers;
 
 use std::collections::BTreeSet;
@@ -31,19 +31,21 @@ pub(crate) fn run(args: &Pmix) -> Outcome {
             "the job needs an MPI with PMIx 4 or newer; `env.PMIX_LIBRARY` names its libpmix.so";
         Failure::local(format!("PMIx cannot be served: {why}"), hint)
     };
-    let settings = [
-        ("pmix.hname", Value::text(host(worker as usize))),
-        ("pmix.srvr.tmpdir", Value::text(&*dir)),
-        ("pmix.sys.tmpdir", Value::text(&*dir)),
-    ];
     let (events, happened) = channel();
-    let server = Server::start(&args.library, &job, &settings, events.clone()).map_err(failed)?;
+    let server = Server::start(
+        &args.library,
+        &job,
+        &settings(worker as usize, &dir),
+        events.clone(),
+    )
+    .map_err(failed)?;
     let workers = meet(worker)?;
     let counts = workers.gather(args.processes.to_be_bytes().into());
     let ranks = ranks_of(&counts.map_err(lost)?);
     let (own, size) = (ranks[worker as usize].clone(), size_of(&ranks));
+    let listed = Vec::from_iter(ranks.iter().cloned().map(Vec::from_iter));
     server
-        .register_job(args.processes, &description(&job, &dir, &ranks))
+        .register_job(args.processes, &description(&job, &dir, &listed))
         .map_err(failed)?;
     for rank in own.clone() {
         let mut command = Command::new(&args.command[0]);
@@ -104,13 +106,23 @@ fn size_of(ranks: &[Range<u32>]) -> u32 {
     ranks.last().map_or(0, |last| last.end)
 }
 
-/// The library derives all else from these.
-fn description(job: &str, dir: &str, ranks: &[Range<u32>]) -> Vec<(&'static str, Value)> {
-    let listed = |ranks: &Range<u32>| Vec::from_iter(ranks.clone().map(|rank| rank.to_string()));
+/// Of the server on one host.
+pub(crate) fn settings(worker: usize, dir: &str) -> [(&'static str, Value); 3] {
+    [
+        ("pmix.hname", Value::text(host(worker))),
+        ("pmix.srvr.tmpdir", Value::text(dir)),
+        ("pmix.sys.tmpdir", Value::text(dir)),
+    ]
+}
+
+/// The library derives all else from these. `ranks` are by host.
+pub(crate) fn description(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, Value)> {
+    let listed = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string));
+    let size = ranks.iter().flatten().max().map_or(0, |last| last + 1);
     let hosts = Vec::from_iter((0..ranks.len()).map(host)).join(",");
     let places = Vec::from_iter(ranks.iter().map(|ranks| listed(ranks).join(","))).join(";");
     let sizes = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
-    let mut all = Vec::from(sizes.map(|key| (key, Value::Number(size_of(ranks)))));
+    let mut all = Vec::from(sizes.map(|key| (key, Value::Number(size))));
     all.extend([
         ("pmix.jobid", Value::text(job)),
         ("pmix.appnum", Value::Number(0)),

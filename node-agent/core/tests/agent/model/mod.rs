@@ -325,6 +325,7 @@ impl World {
             }
             Effect::Disconnect { .. }
             | Effect::Warn { .. }
+            | Effect::Deliver { .. }
             | Effect::JoinCheckpoint { .. }
             | Effect::Report { .. }
             | Effect::RenewLease { .. }

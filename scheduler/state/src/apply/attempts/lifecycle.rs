@@ -65,6 +65,17 @@ impl Transition<'_> {
         job.attempt = Some(Box::new(attempt));
         job.tally = Tally::of(job);
         state.queue_uses(start.job, milligpu_of(&start.placements), 0);
+        self.tell_start(start, resumed_step, before);
+        self.pair(start);
+        self.begin_script(start.job);
+        self.state.review_loan(start.job);
+        self.open_account(start.job);
+        self.ended.push(start.job);
+        self.array_starts(start.job);
+    }
+
+    /// `before` is the size of the last attempt, if it was another.
+    fn tell_start(&mut self, start: &Start, resumed_step: Option<u64>, before: Option<usize>) {
         let text = format!(
             "starts as attempt {} on {}{}",
             start.epoch,
@@ -79,11 +90,6 @@ impl Transition<'_> {
             let sizes = resized_text(before, start.placements.len());
             self.job_event("job.resized", start.job, &format!("is resized: {sizes}"));
         }
-        self.pair(start);
-        self.state.review_loan(start.job);
-        self.open_account(start.job);
-        self.ended.push(start.job);
-        self.array_starts(start.job);
     }
 
     fn pair(&mut self, start: &Start) {
@@ -174,6 +180,12 @@ impl Transition<'_> {
             self.skip(array, vec![position]);
             self.arrays_due.insert(array);
             return Ok(());
+        }
+        if self.known_job(job)?.spec.batch.is_some()
+            && let Some(own) = self.batch_mut(job)
+            && own.cancelled_by.is_empty()
+        {
+            own.cancelled_by = crate::apply::transition::short(user);
         }
         let known = self.known_job(job)?;
         if known.array.is_some() {

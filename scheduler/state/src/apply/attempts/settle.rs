@@ -10,6 +10,8 @@
 //! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
 //! | evicted | is queued again at once, not charged |
 //!
+//! A job that [runs once](JobSpec::runs_once) is finished in the last two cases. A script of Slurm's kind asks for nothing by its exit code.
+//!
 //! An attempt with tasks on a lost node is over only when the job's rule says so, see `fencing`.
 
 use std::sync::Arc;
@@ -130,6 +132,9 @@ impl Transition<'_> {
         job.failure = None;
         job.lost.clear();
         job.idle_told_ms = None;
+        if let Some(own) = &mut job.batch {
+            own.close(now);
+        }
         let end = match &attempt.phase {
             AttemptPhase::Stopping(end) => end.clone(),
             AttemptPhase::Starting | AttemptPhase::Running => end.unwrap_or(AttemptEnd::Completed),
@@ -148,6 +153,7 @@ impl Transition<'_> {
         let has_served = job.replica.as_ref().is_some_and(|of| of.was_ready);
         let epoch = attempt.epoch;
         remember(job, &attempt, end.clone(), (now, keeps_gpus));
+        self.state.charge_user(&job_spec, attained_gpu_ms(&attempt));
         self.of_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
@@ -192,13 +198,12 @@ impl Transition<'_> {
         };
         Some(match end {
             _ if is_replica_failure(job, end) => queue(services::pause_ms(job), why),
+            _ if is_last(job, end) => Next::Finish(end.outcome(), why),
             AttemptEnd::TimedOut if goes_on(job) => queue(0, format!("{why}; it goes on")),
             AttemptEnd::Completed | AttemptEnd::Cancelled | AttemptEnd::TimedOut => {
                 Next::Finish(end.outcome(), why)
             }
-            AttemptEnd::Failed { code, .. }
-                if *code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES =>
-            {
+            AttemptEnd::Failed { code, .. } if asks_again(job, *code) => {
                 job.requeues += 1;
                 match grows.then(|| short_runs(job)) {
                     None => queue(restart.backoff_ms, why),
@@ -301,9 +306,13 @@ impl Transition<'_> {
             *count = count.saturating_add(1);
         }
         let node_names = self.names_of(&job);
+        let mut job = Arc::unwrap_or_clone(job);
+        if let Some(own) = &mut job.batch {
+            (own.parcel, own.signals) = (None, Vec::new());
+        }
         self.finished.push(FinishedJob {
             seq: self.state.finished,
-            job: Arc::unwrap_or_clone(job),
+            job,
             outcome,
             reason,
             ended_ms: self.state.time_ms,
@@ -376,10 +385,11 @@ impl Transition<'_> {
 pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
+        _ if is_last(job, end) => false,
         AttemptEnd::TimedOut => goes_on(job),
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
-            let requeue = *code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES;
+            let requeue = asks_again(job, *code);
             let has_shared = (job.attempt.as_ref()).is_some_and(|attempt| attempt.beside.is_some());
             requeue || has_shared || job.restarts < job.spec.restart.max_restarts
         }
@@ -389,6 +399,18 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
         | AttemptEnd::GpuFault { .. }
         | AttemptEnd::Evicted { .. } => true,
     }
+}
+
+/// True if an exit code asks for another attempt. Slurm gives this one no meaning.
+fn asks_again(job: &Job, code: i32) -> bool {
+    let is_heard = job.spec.batch.is_none() || job.spec.restart.max_restarts > 0;
+    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard
+}
+
+/// True if a job that runs once has had its run.
+fn is_last(job: &Job, end: &AttemptEnd) -> bool {
+    use AttemptEnd::{Evicted, GpuFault, NodeLost};
+    job.spec.runs_once() && matches!(end, Evicted { .. } | GpuFault { .. } | NodeLost { .. })
 }
 
 /// A server that ends has failed, whatever its exit code.

@@ -78,6 +78,9 @@ impl Transition<'_> {
                 let lost = lost_nodes(job).first().copied();
                 let lost = lost.or_else(|| self.was_away(node, phase, exit).then_some(node));
                 self.end_task(key.job, key.rank, exit.code, exit.at_ms);
+                if key.rank.0 == 0 {
+                    self.end_script(key.job, exit);
+                }
                 if let Some(used) = exit.usage {
                     let since_ms = match phase {
                         TaskPhase::Running { since_ms } => Some(since_ms),

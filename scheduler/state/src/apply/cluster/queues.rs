@@ -41,6 +41,12 @@ impl Transition<'_> {
         }
         self.put_rules(name, rules);
         let text = format!("queue {name} {}{}", rules_text(&rules), terms_text(&terms));
+        if terms.is_default {
+            self.leave_default_to(name);
+        }
+        if !terms.fair_share {
+            self.forget_shares(name);
+        }
         match terms == QueueTerms::default() {
             true => self.state.terms.remove(name),
             false => self.state.terms.insert(name.into(), Arc::new(terms)),
@@ -54,6 +60,7 @@ impl Transition<'_> {
         let known = rules_of(self.state, name);
         let known = known.ok_or_else(|| Rejection::NoSuchQueue(name.to_owned()))?;
         let had_terms = self.state.terms.remove(name).is_some();
+        self.forget_shares(name);
         if name != DEFAULT_QUEUE {
             self.state.queues.remove(name);
             self.state.regroup_jobs();
@@ -66,6 +73,35 @@ impl Transition<'_> {
         let text = format!("queue {name} has no rules of its own any more");
         self.event("queue.deleted", None, None, text);
         Ok(())
+    }
+
+    /// Only one queue takes the jobs that name none.
+    fn leave_default_to(&mut self, name: &str) {
+        let mut all = self.state.terms.iter();
+        let other = all.find(|(own, terms)| terms.is_default && ***own != *name);
+        if let Some((other, terms)) =
+            other.map(|(own, terms)| (Arc::clone(own), QueueTerms::clone(terms)))
+        {
+            let terms = QueueTerms {
+                is_default: false,
+                ..terms
+            };
+            match terms == QueueTerms::default() {
+                true => self.state.terms.remove(&other),
+                false => self.state.terms.insert(other, Arc::new(terms)),
+            };
+        }
+    }
+
+    fn forget_shares(&mut self, name: &str) {
+        let users = Vec::from_iter(
+            self.state
+                .averages(name, 0)
+                .map(|(user, _)| user.to_owned()),
+        );
+        for user in users {
+            self.state.shares.remove(&(Arc::from(name), user));
+        }
     }
 
     fn put_rules(&mut self, name: &str, rules: QueueRules) {

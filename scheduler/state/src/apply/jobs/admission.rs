@@ -7,7 +7,7 @@ use berth_types::{JobId, JobSpec, Needs, NodeSpec, Setup};
 use crate::apply::transition::Transition;
 
 impl Transition<'_> {
-    /// A spec whose groups say what they need.
+    /// A spec whose groups say what they need, without its parcel.
     pub(in crate::apply) fn with_needs(&self, spec: &Arc<JobSpec>) -> Arc<JobSpec> {
         let mut needs = Needs {
             user: self
@@ -23,7 +23,10 @@ impl Transition<'_> {
                 .unwrap_or_default(),
         };
         needs.abilities.services = spec.service.is_some();
-        let mut spec = Arc::clone(spec);
+        needs.abilities.scripts = spec.batch.is_some();
+        let mut spec = spec
+            .without_parcel()
+            .map_or_else(|| Arc::clone(spec), Arc::new);
         if spec.groups.iter().any(|group| group.needs != needs) {
             for group in &mut Arc::make_mut(&mut spec).groups {
                 group.needs = needs.clone();

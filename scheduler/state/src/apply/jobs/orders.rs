@@ -1,7 +1,7 @@
 //! What people want of a job that they have submitted.
 
 use berth_types::units::exact_duration;
-use berth_types::{AttemptEnd, AttemptPhase, Fault, JobChange, JobId, JobSpec};
+use berth_types::{Amendment, AttemptEnd, AttemptPhase, Fault, JobChange, JobId, JobSpec};
 
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::transition::short;
@@ -26,6 +26,11 @@ impl Transition<'_> {
                 Ok(())
             }
             JobChange::CancelElements(indices) => self.cancel_elements(job, indices, user),
+            JobChange::BeginStep(step) => self.begin_step(job, step),
+            JobChange::EndStep(key, exit) => self.end_step(job, key, *exit),
+            JobChange::Finish(epoch, exit) => self.finish_held(job, *epoch, *exit),
+            JobChange::Signal(signal, to) => self.signal_job(job, *signal, *to),
+            JobChange::Amend(amendment) => self.amend_job(job, amendment, user),
         }
     }
 
@@ -43,6 +48,9 @@ impl Transition<'_> {
                 Ok(())
             };
         };
+        if known.spec.runs_once() {
+            return Err(Rejection::RunsOnce(id));
+        }
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
         let reason = format!("queued again{}", by(user));
         if hold && let Some(job) = self.state.job_mut(id) {
@@ -55,6 +63,41 @@ impl Transition<'_> {
             self.stop(id, AttemptEnd::Evicted { reason });
             self.review(id);
         }
+        Ok(())
+    }
+
+    /// Another name, comment or priority for a job, or for an array and its elements.
+    fn amend_job(&mut self, id: JobId, amendment: &Amendment, user: &str) -> Result<(), Rejection> {
+        let known = self.known_job(id)?;
+        let mut spec = JobSpec::clone(&known.spec);
+        amendment.apply(&mut spec);
+        let mut faults = spec.faults_at(self.state.cluster_version);
+        if spec.priority > known.spec.priority
+            && let Some((name, terms)) = self.state.terms_of(&spec)
+        {
+            faults.extend(
+                terms
+                    .refusals(name, &spec)
+                    .into_iter()
+                    .filter(|fault| fault.field == "priority"),
+            );
+        }
+        let goes_by_name = spec.starts.one_at_a_time || spec.service.is_some();
+        if goes_by_name && spec.name != known.spec.name {
+            faults.push(Fault::new(
+                "name",
+                "others find this job by its name",
+                "submit it again under the new one",
+            ));
+        }
+        if !faults.is_empty() {
+            return Err(Rejection::BadSpec(faults));
+        }
+        let all = self.state.jobs.range(id..=known.last_element());
+        for job in Vec::from_iter(all.map(|(id, _)| *id)) {
+            self.amend_spec(job, |spec| amendment.apply(spec));
+        }
+        self.job_event("job.amended", id, &format!("is changed{}", by(user)));
         Ok(())
     }
 

@@ -40,6 +40,9 @@ impl Transition<'_> {
     pub(super) fn accept(&mut self, id: JobId, spec: &Arc<JobSpec>) {
         self.state.next_job = spec.id_behind(id).0;
         let mut job = Job::new(id, self.with_needs(spec), self.now());
+        if let Some(batch) = spec.batch.as_ref().filter(|own| !own.parcel.0.is_empty()) {
+            job.batch.get_or_insert_default().parcel = Some(Arc::new(batch.parcel.clone()));
+        }
         job.array = self.begin_array(&job);
         job.service = spec.service.as_ref().map(|_| Box::default());
         job.not_before_ms = spec.starts.begin_ms;

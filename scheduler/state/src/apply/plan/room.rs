@@ -129,7 +129,9 @@ impl<'a> Room<'a> {
         let is_it = |name: &String| name == node.name();
         let is_named = group.nodes.is_empty() || group.nodes.iter().any(is_it);
         let is_left_out = !is_named || group.exclude_nodes.iter().any(is_it);
-        if is_left_out || node.spec.admission.refusal(&group.needs).is_some() {
+        let is_other =
+            group.layout.is_some() && group.constraints().mismatch(&*node.spec).is_some();
+        if is_left_out || is_other || node.spec.admission.refusal(&group.needs).is_some() {
             let (job, node) = (job.id, node.id);
             return Err(PlanFault::WrongNode { job, node });
         }

@@ -6,13 +6,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use berth_proto::v1::TerminalSize;
 use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// Makes a terminal: this side of it, and the program's.
-pub(super) fn open(size: &TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
+/// Makes a terminal of so many rows and columns: this side of it, and the program's.
+pub fn open(size: (u32, u32)) -> io::Result<(OwnedFd, OwnedFd)> {
     let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&ours)?;
     unlockpt(&ours)?;
@@ -24,11 +23,11 @@ pub(super) fn open(size: &TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// The program gets a signal if the size has changed.
-pub(super) fn resize(terminal: impl AsFd, size: &TerminalSize) -> io::Result<()> {
+pub fn resize(terminal: impl AsFd, (rows, columns): (u32, u32)) -> io::Result<()> {
     let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX).max(1);
     let size = Winsize {
-        ws_row: cells(size.rows),
-        ws_col: cells(size.columns),
+        ws_row: cells(rows),
+        ws_col: cells(columns),
         ws_xpixel: 0,
         ws_ypixel: 0,
     };
@@ -36,7 +35,7 @@ pub(super) fn resize(terminal: impl AsFd, size: &TerminalSize) -> io::Result<()>
 }
 
 /// Has a program use the terminal for all three of its standard files.
-pub(super) fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()> {
+pub fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()> {
     let terminal = File::from(terminal);
     command
         .stdin(Stdio::from(terminal.try_clone()?))
@@ -47,7 +46,7 @@ pub(super) fn attach(command: &mut Command, terminal: OwnedFd) -> io::Result<()>
 
 /// Gives the program a session of its own, and if it has a terminal, that as the one which controls it. It ends with this process.
 #[allow(unsafe_code)]
-pub(super) fn own_session(command: &mut Command, has_terminal: bool) {
+pub fn own_session(command: &mut Command, has_terminal: bool) {
     let begin = move || {
         rustix::process::setsid()?;
         if has_terminal {

@@ -1,0 +1,198 @@
+//! Every option of Slurm's commands, and what becomes of it. docs/jobs/slurm.md lists those without effect.
+
+use crate::options::Table;
+
+const ABOUT: &str = "help usage version,V";
+
+/// Of all that ask for nodes.
+const ASKING: &str = "help,h usage version,V account,A= begin,b= chdir,D= comment= constraint,C= cpus-per-gpu= cpus-per-task,c= dependency,d=
+    distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G= gpus-per-node= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user=
+    mem= mem-per-cpu= mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
+    ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t= tres-bind=
+    tres-per-task= wckey= container-image= container-mounts= container-workdir=";
+const ASKING_HARMLESS: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context= core-spec,S= cores-per-socket= cpu-freq=
+    delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint= mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core=
+    oom-kill-step=? oversubscribe,s prefer= profile= propagate=? resv-ports=? segment= sockets-per-node= spread-job stepmgr switches=
+    thread-spec= threads-per-core= time-min= tmp= use-min-nodes verbose,v wait-all-nodes= container-name= container-env=
+    container-mount-home no-container-mount-home container-remap-root no-container-remap-root container-writable container-readonly
+    no-container-entrypoint";
+const ASKING_REFUSED: &[(&str, &str)] = &[
+    (
+        "bb= bbf=",
+        "name `datasets` in a #BERTH line, and nodes fetch them",
+    ),
+    ("container= container-id=", "use --container-image"),
+    (
+        "container-entrypoint container-entrypoint-log",
+        "name the entry point as the command",
+    ),
+    ("container-save=", "build the image beforehand"),
+    (
+        "deadline=",
+        "give a --time, and cancel the job if it is late",
+    ),
+    ("gpus-per-socket=", "use --gpus-per-node"),
+    ("ntasks-per-socket=", "use --ntasks-per-node"),
+    (
+        "licenses,L=",
+        "limit the jobs with an array's `%N`, or with a queue of their own",
+    ),
+    ("reboot", "drain the nodes and reboot them"),
+    ("x11=?", "use `berth forward` for a port of the job"),
+    ("uid= gid=", "jobs run as who submits them"),
+    ("autocomplete=", "see `berth completion`"),
+];
+/// Variables that stand for options of `sbatch` and `salloc`, behind `SBATCH_` and `SALLOC_`.
+pub const ASKING_VARIABLES: &str = "account ARRAY_INX:array constraint cpus-per-gpu distribution error exclusive export gpu-bind gpus
+    gpus-per-node gpus-per-task gres input job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem no-requeue open-mode output overcommit
+    partition qos requeue reservation signal TIMELIMIT:time tres-per-task wait wckey";
+/// Those of `srun`, behind `SLURM_`.
+pub const STEP_VARIABLES: &str = "NPROCS:ntasks ntasks NNODES:nodes JOB_NUM_NODES:nodes ntasks-per-node ntasks-per-gpu cpus-per-task
+    cpus-per-gpu gpus-per-task gpu-bind tres-bind distribution exact EXPORT_ENV:export KILL_BAD_EXIT:kill-on-bad-exit LABELIO:label
+    MPI_TYPE:mpi overcommit overlap task-prolog task-epilog wait account partition qos gres TIMELIMIT:time HOSTFILE:nodefile";
+
+/// `sbatch`.
+pub const SBATCH: Table = Table {
+    name: "sbatch",
+    working: &[
+        ASKING,
+        "array,a= error,e= export= export-file= ignore-pbs kill-on-invalid-dep= no-requeue requeue open-mode= output,o= input,i= parsable test-only wait,W wrap=",
+    ],
+    harmless: &[ASKING_HARMLESS, "batch= get-user-env=?"],
+    refused: &[ASKING_REFUSED],
+    has_command: true,
+};
+
+/// `srun`.
+pub const SRUN: Table = Table {
+    name: "srun",
+    working: &[ASKING, "epilog= error,e= exact export= external-launcher=? het-group|pack-group= immediate,I=? input,i= interactive jobid=
+        kill-on-bad-exit,K=? label,l mpi= multi-prog open-mode= output,o= overlap=? preserve-env,E prolog= pty=? quit-on-interrupt relative,r=
+        task-epilog= task-prolog= test-only wait,W= whole"],
+    harmless: &[ASKING_HARMLESS, "accel-bind= compress=? cpu-bind|cpu_bind= disable-status,X msg-timeout= send-libs=? slurmd-debug= threads,T= treewidth= unbuffered,u"],
+    refused: &[ASKING_REFUSED, &[
+        ("bcast=? bcast-exclude=", "use a shared file system, or `upload` in a #BERTH line"),
+        ("no-allocate,Z debugger-test", "steps run in jobs"),
+    ]],
+    has_command: true,
+};
+
+/// `salloc`.
+pub const SALLOC: Table = Table {
+    name: "salloc",
+    working: &[ASKING, "immediate,I=? kill-command,K=? no-shell"],
+    harmless: &[ASKING_HARMLESS, "bell no-bell"],
+    refused: &[ASKING_REFUSED],
+    has_command: true,
+};
+
+const LOOKING_HARMLESS: &str = "clusters|cluster,M= federation local sibling verbose,v";
+const LOOKING_REFUSED: &[(&str, &str)] = &[("yaml=?", "use --json, which YAML's readers take too")];
+
+const fn looking(
+    name: &'static str,
+    working: &'static [&'static str],
+    harmless: &'static [&'static str],
+) -> Table {
+    Table {
+        name,
+        working,
+        harmless,
+        refused: &[LOOKING_REFUSED],
+        has_command: false,
+    }
+}
+
+/// `squeue`.
+pub const SQUEUE: Table = looking(
+    "squeue",
+    &[ABOUT, "account,A= array,r format,o= Format,O= helpformat helpFormat helpstate iterate,i= jobs|job,j=? json=? licenses,L= long,l me name,n= noconvert
+        nodelist|node|nodes,w= noheader,h only-job-state partition|partitions,p= qos,q= reservation,R= sort,S= start states,t= steps,s=? user|users,u="],
+    &[LOOKING_HARMLESS, "all,a hide priority,P array-unique expand-patterns"],
+);
+
+/// `sinfo`.
+pub const SINFO: Table = looking(
+    "sinfo",
+    &[ABOUT, "dead,d exact,e format,o= Format,O= helpformat helpFormat helpstate iterate,i= json=? list-reasons,R long,l Node,N nodes,n= noheader,h partition,p=
+        reservation,T responding,r sort,S= states,t= summarize,s"],
+    &[LOOKING_HARMLESS, "all,a future,F hide noconvert"],
+);
+
+/// `sacct`.
+pub const SACCT: Table = Table {
+    refused: &[LOOKING_REFUSED, &[
+        ("batch-script,B env-vars", "a job's script and variables are kept only until it ends, and never shown"),
+        ("file,f=", "`berth-sim` replays the history of another cluster"),
+        ("associations,x= gid|group,g=", "select by --accounts or --user"),
+        ("reason,R= helpreason flags,F=", "select by --state"),
+    ]],
+    ..looking(
+        "sacct",
+        &["help,h usage version,V accounts,A= allocations,X allusers,a array brief,b constraints,C= delimiter= duplicates,D endtime,E= expand-patterns format|fields,o=
+            helpformat,e helpstate jobs,j= json=? long,l name= ncpus,I= nnodes,i= noconvert nodelist,N= noheader,n parsable,p parsable2,P partition,r= qos,q=
+            starttime,S= state,s= timelimit-min,k= timelimit-max,K= truncate,T units= user|uid,u= wckeys,W="],
+        &[LOOKING_HARMLESS, "allclusters,L completion,c use-local-uid whole-hetjob=?"],
+    )
+};
+
+/// `scancel`.
+pub const SCANCEL: Table = Table {
+    refused: &[&[("interactive,i", "look with `squeue` first")]],
+    ..looking(
+        "scancel",
+        &[
+            ABOUT,
+            "account,A= batch,b full,f jobname|name,n= me nodelist,w= partition,p= qos,q= quiet,Q reservation,R= signal,s= state,t= user,u= verbose,v wckey=",
+        ],
+        &["clusters|cluster,M= cron,c ctld hurry,H sibling="],
+    )
+};
+
+/// `scontrol`.
+pub const SCONTROL: Table = looking(
+    "scontrol",
+    &["help,h usage version,V details,d json=? oneliner,o quiet,Q"],
+    &[LOOKING_HARMLESS, "all,a future,F hide uid,u="],
+);
+
+/// `sstat`.
+pub const SSTAT: Table = looking(
+    "sstat",
+    &[
+        "help,h usage version,V allsteps,a format|fields,o= helpformat,e jobs,j= noconvert noheader,n parsable,p parsable2,P",
+    ],
+    &["pidformat,i verbose,v"],
+);
+
+/// `sprio`.
+pub const SPRIO: Table = looking(
+    "sprio",
+    &[
+        ABOUT,
+        "format,o= jobs,j=? long,l noheader,h partition,p= sort,S= user,u= weights,w",
+    ],
+    &[LOOKING_HARMLESS, "norm,n helpformat"],
+);
+
+/// `sshare`.
+pub const SSHARE: Table = looking(
+    "sshare",
+    &[
+        "help,h usage version,V accounts,A= all,a format,o= helpformat,e noheader,n parsable,p parsable2,P users,u= Users,U",
+    ],
+    &[LOOKING_HARMLESS, "long,l partition,m"],
+);
+
+/// `sacctmgr`.
+pub const SACCTMGR: Table = looking(
+    "sacctmgr",
+    &["help,h usage version,V associations,s noheader,n parsable,p parsable2,P"],
+    &["immediate,i oneliner quiet,Q readonly,r verbose,v"],
+);
+
+/// All of them.
+pub const ALL: [&Table; 12] = [
+    &SACCT, &SACCTMGR, &SALLOC, &SBATCH, &SCANCEL, &SCONTROL, &SINFO, &SPRIO, &SQUEUE, &SRUN,
+    &SSHARE, &SSTAT,
+];

@@ -1,0 +1,61 @@
+//! Slurm's words for what masters refuse. Its clients look for them.
+
+use berth_types::{ApiError, ErrorKind};
+
+/// No master answers.
+pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
+/// A job has ended.
+pub const OVER: &str = "Job has already finished";
+/// There is no such job.
+pub const UNKNOWN: &str = "Invalid job id specified";
+
+/// The first of these that a field at fault contains decides.
+const BY_FIELD: [(&str, &str); 12] = [
+    ("reservation", "Requested reservation is invalid"),
+    (
+        "account",
+        "Invalid account or account/partition combination specified",
+    ),
+    ("qos", "Invalid qos specification"),
+    (
+        "time_limit",
+        "Requested time limit is invalid (missing or exceeds some limit)",
+    ),
+    ("after", "Job dependency problem"),
+    ("array", "Invalid job array specification"),
+    ("queue", "Invalid partition name specified"),
+    ("user", "Access/permission denied"),
+    ("priority", "Access/permission denied"),
+    ("features", "Invalid feature specification"),
+    ("groups", "Requested node configuration is not available"),
+    ("nodes", "Requested node configuration is not available"),
+];
+
+/// For a job that was not taken.
+pub fn of_submission(error: &ApiError) -> &'static str {
+    let is_at_fault =
+        |(part, _): &(&str, &str)| error.fields.iter().any(|(field, ..)| field.contains(part));
+    match (BY_FIELD.into_iter().find(is_at_fault), error.kind) {
+        _ if error.reason == "DEPENDENCY_NOT_FOUND" => "Job dependency problem",
+        _ if error.message.contains("no node is called") => "Invalid node name specified",
+        (Some((_, words)), _) => words,
+        (None, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated) => {
+            "Access/permission denied"
+        }
+        (None, ErrorKind::Unavailable) => UNREACHABLE,
+        (None, ErrorKind::ResourceExhausted) => "Resource temporarily unavailable",
+        (None, _) => "Requested operation is presently disabled",
+    }
+}
+
+/// For a change of a job; Berth's own words where Slurm has none.
+pub fn of_change(error: &ApiError) -> &str {
+    match (error.kind, error.reason.as_str()) {
+        (ErrorKind::NotFound, _) => UNKNOWN,
+        (ErrorKind::PermissionDenied, _) => "Access/permission denied",
+        (_, "JOB_FINISHED") => OVER,
+        (_, "JOB_NOT_RUNNING") => "Job is pending execution",
+        (_, "JOB_RUNS_ONCE") => "Requested operation is presently disabled",
+        _ => &error.message,
+    }
+}

@@ -1,0 +1,211 @@
+//! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
+
+use berth_job::moment::Nearest;
+use berth_types::{Amendment, QueueChange, Window};
+
+use crate::show::Site;
+use crate::{Refusal, values};
+
+/// A reservation without an end lasts a year, as under Slurm.
+const YEAR_MS: u64 = 365 * 86_400_000;
+
+/// Keys in lower case, with their values.
+#[derive(Clone, Debug, Default)]
+pub struct Settings(Vec<(String, String)>);
+
+/// What `scontrol update JobId=` changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobUpdate {
+    /// Name, comment and priority.
+    pub amendment: Amendment,
+    /// Milliseconds, and whether they are added to the limit (1), taken from it (-1) or the limit (0).
+    pub time_limit: Option<(u64, i8)>,
+    /// So many elements may run at a time.
+    pub throttle: Option<u32>,
+}
+
+/// True for the beginning of a keyword, with at least so many letters.
+pub fn abbreviates(word: &str, keyword: &str, least: usize) -> bool {
+    word.len() >= least && keyword.starts_with(&word.to_lowercase())
+}
+
+fn wrong(key: &str, value: &str) -> Refusal {
+    Refusal::new(format!("Invalid {key} value: {value}"))
+}
+
+fn names(text: &str) -> Vec<String> {
+    let all = text
+        .split(',')
+        .filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("all"));
+    all.map(str::to_owned).collect()
+}
+
+fn nodes(text: &str) -> Option<Vec<String>> {
+    if text.eq_ignore_ascii_case("all") {
+        Some(Vec::new())
+    } else {
+        values::nodes(text)
+    }
+}
+
+impl Settings {
+    /// The first word may be a key without `=`, before its value or before other keys.
+    ///
+    /// # Errors
+    /// For another word without one.
+    pub fn of(words: &[String]) -> Result<Self, Refusal> {
+        let pair = |key: &str, value: &str| (key.to_lowercase(), value.to_owned());
+        let (mut all, rest) = match words {
+            [key, value, rest @ ..] if !key.contains('=') && !value.contains('=') => {
+                (vec![pair(key, value)], rest)
+            }
+            [key, rest @ ..] if !key.contains('=') => (vec![pair(key, "")], rest),
+            _ => (Vec::new(), words),
+        };
+        for word in rest {
+            let (key, value) = word
+                .split_once('=')
+                .ok_or_else(|| Refusal::bare(format!("Invalid input: {word}\nRequest aborted")))?;
+            all.push(match key.strip_suffix(['+', '-']) {
+                Some(bare) => pair(bare, &format!("{}{value}", &key[bare.len()..])),
+                None => pair(key, value),
+            });
+        }
+        Ok(Self(all))
+    }
+
+    /// The last value of a key, which may be cut to so many letters. It counts as dealt with.
+    pub fn take(&mut self, keyword: &str, least: usize) -> Option<String> {
+        let own = self
+            .0
+            .extract_if(.., |(key, _)| abbreviates(key, keyword, least));
+        own.last().map(|(_, value)| value)
+    }
+
+    fn read<T>(
+        &mut self,
+        keyword: &str,
+        least: usize,
+        read: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        self.take(keyword, least)
+            .map(|text| read(&text).ok_or_else(|| wrong(keyword, &text)))
+            .transpose()
+    }
+
+    /// # Errors
+    /// If a key is left. `known` says which there are.
+    pub fn finish(self, known: &str) -> Result<(), Refusal> {
+        self.0.first().map_or(Ok(()), |(key, _)| {
+            Err(Refusal::new(format!(
+                "Berth cannot set {key}: it sets {known}"
+            )))
+        })
+    }
+
+    /// # Errors
+    /// For a key or a value that will not do.
+    pub fn job(mut self) -> Result<JobUpdate, Refusal> {
+        let limit = |text: &str| match text.split_at_checked(1)? {
+            ("+", more) => Some((values::time_limit(more)?, 1)),
+            ("-", less) if less != "1" => Some((values::time_limit(less)?, -1)),
+            _ => Some((values::time_limit(text)?, 0)),
+        };
+        let nice = self.read("nice", 2, |text| text.parse::<i32>().ok())?;
+        let update = JobUpdate {
+            time_limit: self.read("timelimit", 5, limit)?,
+            throttle: self.read("arraytaskthrottle", 6, |text| text.parse().ok())?,
+            amendment: Amendment {
+                name: self.take("jobname", 4).or(self.take("name", 2)),
+                comment: self.take("comment", 3),
+                priority: self
+                    .read("priority", 3, |text| text.parse().ok())?
+                    .or(nice.map(i32::saturating_neg)),
+            },
+        };
+        self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice and ArrayTaskThrottle; for more, submit it again")?;
+        Ok(update)
+    }
+
+    /// # Errors
+    /// For a key or a value that will not do.
+    pub fn partition(mut self) -> Result<QueueChange, Refusal> {
+        let change = QueueChange {
+            nodes: self.read("nodes", 4, nodes)?,
+            time_limit_ms: self.read("maxtime", 4, values::time_limit)?,
+            default_time_ms: self.read("defaulttime", 8, values::time_limit)?,
+            is_default: self
+                .read("default", 7, |text| {
+                    ["no", "yes"]
+                        .iter()
+                        .position(|own| text.eq_ignore_ascii_case(own))
+                })?
+                .map(|at| at == 1),
+            mem_per_cpu_bytes: self.read("defmempercpu", 10, values::memory)?,
+            accounts: self.take("allowaccounts", 6).as_deref().map(names),
+            qos: self.take("allowqos", 6).as_deref().map(names),
+            ..QueueChange::default()
+        };
+        self.finish("a partition's Nodes, MaxTime, DefaultTime, Default, DefMemPerCPU, AllowAccounts and AllowQos; see `berth queue set`")?;
+        Ok(change)
+    }
+
+    /// Changes a reservation, which is new if it has no end.
+    ///
+    /// # Errors
+    /// For a key or a value that will not do, and for what a new one lacks.
+    pub fn reservation(mut self, window: &mut Window, site: &Site) -> Result<(), Refusal> {
+        let moment = |text: &str| values::moment(text, site.now_ms, &site.zone, Nearest::Next);
+        let (is_new, before_ms) = (
+            window.until_ms == 0,
+            window.until_ms.saturating_sub(window.from_ms),
+        );
+        let (from, until) = (
+            self.read("starttime", 1, moment)?,
+            self.read("endtime", 1, moment)?,
+        );
+        let lasts = self
+            .read("duration", 1, values::time_limit)?
+            .map(|ms| if ms == 0 { YEAR_MS } else { ms });
+        let named = self.read("nodes", 4, nodes)?;
+        if is_new && (from.is_none() || until.or(lasts).is_none() || named.is_none()) {
+            return Err(Refusal::new(
+                "a reservation needs StartTime, Duration or EndTime, and Nodes, which may be ALL",
+            ));
+        }
+        window.from_ms = from.unwrap_or(window.from_ms);
+        window.until_ms =
+            until.unwrap_or(window.from_ms.saturating_add(lasts.unwrap_or(before_ms)));
+        window.nodes = named.unwrap_or(std::mem::take(&mut window.nodes));
+        for (key, own) in [
+            ("users", &mut window.users),
+            ("accounts", &mut window.accounts),
+        ] {
+            match self
+                .take(key, 1)
+                .as_deref()
+                .map(|text| (text.get(..1), text))
+            {
+                Some((Some("+"), text)) => own.extend(names(&text[1..])),
+                Some((Some("-"), text)) => own.retain(|name| !names(&text[1..]).contains(name)),
+                Some((_, text)) => *own = names(text),
+                None => {}
+            }
+        }
+        for flag in names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
+            match flag.as_str() {
+                "maint" => window.maintenance = true,
+                // What runs there goes on in any case.
+                "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
+                _ => {
+                    return Err(Refusal::new(format!(
+                        "Berth has no reservations with {flag}: make each by itself, with its nodes"
+                    )));
+                }
+            }
+        }
+        self.finish(
+            "a reservation's StartTime, EndTime, Duration, Nodes, Users, Accounts and Flags",
+        )
+    }
+}

@@ -1,0 +1,184 @@
+//! `squeue` and `sprio`.
+
+use berth_types::script::SCRIPT_STEP;
+use berth_types::{StepRecord, hostlist};
+
+use super::facts::NULL;
+use super::rows::{Row, step_state};
+use super::select::Selection;
+use super::units::short_span;
+use super::{Site, format};
+use crate::Refusal;
+use crate::options::Options;
+
+/// The fields of jobs.
+pub const FIELDS: &str = include_str!("fields/job.txt");
+const STEP_FIELDS: &str = include_str!("fields/step.txt");
+const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserName u USER\nAccount o ACCOUNT\nPriorityLong Y PRIORITY\nPriority y PRIORITY
+    Site S SITE 0\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE 0\nfairshare f FAIRSHARE 0\nJobSize J JOBSIZE 0
+    jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS 0\nofqos q QOS 0\nNice N NICE\nCluster c CLUSTER
+    Tres T TRES \"\"\ntres t TRES \"\"";
+/// Slurm's `MinJobAge`: for so long a job that is over is still in the queue's list.
+pub const MIN_JOB_AGE_MS: u64 = 300_000;
+
+/// The rows that `squeue` shows.
+pub fn selected<'a>(
+    rows: Vec<Row<'a>>,
+    selection: &Selection,
+    options: &Options,
+    site: &Site,
+) -> Vec<Row<'a>> {
+    let is_shown = |row: &Row<'_>| match row.is_over() {
+        true => {
+            !selection.states.is_empty()
+                && row
+                    .job
+                    .ended_ms
+                    .is_none_or(|ms| ms + MIN_JOB_AGE_MS > site.now_ms)
+        }
+        false => row.state() == "PENDING" || !(options.has("start") && selection.states.is_empty()),
+    };
+    let narrowed = |row: Row<'a>| {
+        let state = row.state();
+        selection.narrowed(row, state, site)
+    };
+    let mut rows = Vec::from_iter(rows.into_iter().filter(is_shown).filter_map(narrowed));
+    // Slurm has the newest first among those that wait.
+    rows.sort_by_key(|row| {
+        std::cmp::Reverse(
+            row.array_id().unwrap_or(row.job.id).0 * u64::from(row.state() == "PENDING"),
+        )
+    });
+    let usual = if options.has("start") { "S" } else { "P,t,-p" };
+    format::sort(
+        &mut rows,
+        FIELDS,
+        options.get("sort").unwrap_or(usual),
+        |row, name| match name {
+            "Priority" => {
+                (i64::from(row.job.spec.priority) + (i64::from(!row.is_held()) << 32) + (1 << 31))
+                    .to_string()
+            }
+            "TimeUsed" => row.elapsed_s(site).to_string(),
+            "TimeLimit" => row.job.spec.time_limit_ms.wrapping_sub(1).to_string(),
+            _ => row.fact(site, name),
+        },
+    );
+    rows
+}
+
+/// Its text.
+///
+/// # Errors
+/// For a field that is none.
+pub fn jobs(rows: &[Row<'_>], options: &Options, site: &Site) -> Result<String, Refusal> {
+    let usual = match () {
+        () if options.has("only-job-state") => "%.18i %.2t",
+        () if options.has("start") => "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R",
+        () if options.has("long") => "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
+        () => "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R",
+    };
+    let columns = format::columns(FIELDS, options, usual, "job")?;
+    Ok(format::lay_out(
+        columns,
+        rows,
+        !options.has("noheader"),
+        |row, name| row.fact(site, name),
+    ))
+}
+
+/// The steps that run, those of `srun` before the script.
+pub fn running_steps<'r, 'a>(
+    rows: &'r [Row<'a>],
+    selection: &Selection,
+) -> Vec<(&'r Row<'a>, &'a StepRecord)> {
+    let of = |row: &'r Row<'a>| {
+        let mut own = Vec::from_iter(
+            row.steps()
+                .filter(|step| step.ended_ms.is_none() && selection.has_step(row, step)),
+        );
+        own.sort_by_key(|step| step.number);
+        own.into_iter().map(move |step| (row, step))
+    };
+    rows.iter().flat_map(of).collect()
+}
+
+/// The text of `squeue --steps`.
+///
+/// # Errors
+/// For a field that is none.
+pub fn steps(
+    rows: &[Row<'_>],
+    selection: &Selection,
+    options: &Options,
+    site: &Site,
+) -> Result<String, Refusal> {
+    let columns = format::columns(
+        STEP_FIELDS,
+        options,
+        "%.15i %.8j %.9P %.8u %.9M %N",
+        "job step",
+    )?;
+    let value =
+        |(row, step): &(&Row<'_>, &StepRecord), name: &str| step_fact(row, step, site, name);
+    Ok(format::lay_out(
+        columns,
+        &running_steps(rows, selection),
+        !options.has("noheader"),
+        value,
+    ))
+}
+
+pub(super) fn step_fact(row: &Row<'_>, step: &StepRecord, site: &Site, name: &str) -> String {
+    match name {
+        "StepId" => Row::step_id(&row.id(), step),
+        "StepName" => step.name.clone(),
+        "StepState" => step_state(step).to_owned(),
+        "ArrayJobId" => row.array_id().unwrap_or_default().to_string(),
+        "Nodes" => hostlist::fold_in_order(&row.names(step.workers.iter().copied())),
+        "NumNodes" => row.names(step.workers.iter().copied()).len().to_string(),
+        "NumCPUs" => if step.number == SCRIPT_STEP {
+            0
+        } else {
+            step.cpus
+        }
+        .to_string(),
+        "NumTasks" => step.tasks.to_string(),
+        "StartTime" => site.time(step.started_ms),
+        "TimeUsed" => short_span(site.now_ms.saturating_sub(step.started_ms) / 1_000),
+        "tres-per-node" if step.number == SCRIPT_STEP || step.gpus == 0 => NULL.to_owned(),
+        _ => row.fact(site, name),
+    }
+}
+
+/// The text of `sprio`. A job's priority is its own number: the policy and fair share decide among equals.
+///
+/// # Errors
+/// For a field that is none.
+pub fn priorities(rows: &[Row<'_>], options: &Options, site: &Site) -> Result<String, Refusal> {
+    let usual = match options.has("long") {
+        true => {
+            "%.15i %9r %.8u %.8o %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10n %.10Q %.11N %.20T"
+        }
+        false => "%.15i %9r %.10Y %.10S",
+    };
+    let columns = format::columns(PRIORITY_FIELDS, options, usual, "job")?;
+    let waits = |row: &&Row<'_>| {
+        row.state() == "PENDING"
+            && row.eligible_ms().is_some_and(|ms| ms <= site.now_ms)
+            && !options.has("weights")
+    };
+    let mut rows = Vec::from_iter(rows.iter().filter(waits));
+    format::sort(
+        &mut rows,
+        PRIORITY_FIELDS,
+        options.get("sort").unwrap_or("i"),
+        |row, name| row.fact(site, name),
+    );
+    Ok(format::lay_out(
+        columns,
+        &rows,
+        !options.has("noheader"),
+        |row, name| row.fact(site, name),
+    ))
+}

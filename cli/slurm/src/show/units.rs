@@ -1,0 +1,73 @@
+//! Spans and sizes as Slurm prints them.
+
+/// `1-02:03:04`, `2:03:04` or `3:04`.
+pub(super) fn short_span(seconds: u64) -> String {
+    let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
+    match hours {
+        0 => format!("{minutes}:{:02}", seconds % 60),
+        1..24 => format!("{hours}:{minutes:02}:{:02}", seconds % 60),
+        _ => span(seconds),
+    }
+}
+
+/// `1-02:03:04` or `00:03:04`.
+pub(super) fn span(seconds: u64) -> String {
+    let clock = format!(
+        "{:02}:{:02}:{:02}",
+        seconds / 3_600 % 24,
+        seconds / 60 % 60,
+        seconds % 60
+    );
+    match seconds / 86_400 {
+        0 => clock,
+        days => format!("{days}-{clock}"),
+    }
+}
+
+/// `03:04.567` below an hour.
+pub(super) fn cpu_time(ms: u64) -> String {
+    match ms {
+        1..3_600_000 => format!(
+            "{:02}:{:02}.{:03}",
+            ms / 60_000,
+            ms / 1_000 % 60,
+            ms % 1_000
+        ),
+        _ => span(ms / 1_000),
+    }
+}
+
+/// In the largest unit of which it is a whole or half number; in MiB if it `keeps` that.
+pub(super) fn size(bytes: u64, keeps: bool) -> String {
+    let (mut mib, mut units) = (bytes >> 20, "MGTP");
+    while !keeps && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
+        units = &units[1..];
+        if mib % 1_024 != 0 {
+            return format!("{}.50{}", mib / 1_024, &units[..1]);
+        }
+        mib /= 1_024;
+    }
+    match mib {
+        0 => "0".to_owned(),
+        _ => format!("{mib}{}", &units[..1]),
+    }
+}
+
+/// In the unit that `--units` names.
+pub(super) fn size_in(bytes: u64, unit: char) -> String {
+    let shift = "KMGTP"
+        .find(unit.to_ascii_uppercase())
+        .map_or(10, |at| 10 * (at + 1));
+    let unit = unit.to_ascii_uppercase();
+    match bytes % (1 << shift) {
+        0 => format!("{}{unit}", bytes >> shift),
+        _ => format!("{:.2}{unit}", bytes as f64 / (1u64 << shift) as f64),
+    }
+}
+
+/// A text, or Slurm's word for none.
+pub(super) fn or(text: impl Into<String>, none: &str) -> String {
+    Some(text.into())
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| none.to_owned())
+}

@@ -1,0 +1,332 @@
+//! The options of `srun` as a step: how many tasks run on which of a job's nodes, and with what.
+
+mod tasks;
+
+use berth_types::allotment::Component;
+use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
+use berth_types::{JobId, Layout};
+
+use crate::options::Options;
+use crate::{Refusal, job, values};
+pub use tasks::{Facts, Output, Task, multi_prog, tasks, variables};
+
+/// One program of a step, before its nodes are chosen.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Part {
+    /// The job's workers that will do.
+    pub workers: Vec<u32>,
+    /// So many of the first it must have.
+    pub pinned: usize,
+    /// What it has on each of its nodes.
+    pub seats: Vec<Seat>,
+    /// The index in `seats` of each task.
+    pub order: Vec<usize>,
+    /// With those that variables stand for.
+    pub options: Options,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// To be told.
+    pub warnings: Vec<String>,
+}
+
+/// What a step has on one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Seat {
+    /// Its tasks.
+    pub tasks: u32,
+    /// Its CPUs.
+    pub cpus: u32,
+    /// The job's.
+    pub of_cpus: u32,
+    /// The GPUs that it sees.
+    pub gpus: u32,
+    /// No other step may have its CPUs.
+    pub keeps_cpus: bool,
+    /// Nor its GPUs.
+    pub keeps_gpus: bool,
+}
+
+/// What `srun` is told for one component.
+#[derive(Clone, Copy, Debug)]
+pub struct Wish<'a> {
+    /// The job.
+    pub job: JobId,
+    /// Its nodes.
+    pub component: &'a Component,
+    /// Their own names, where the component has their addresses.
+    pub names: &'a [String],
+    /// From the command line.
+    pub said: &'a Options,
+    /// From variables.
+    pub inherited: &'a Options,
+}
+
+impl Part {
+    /// The worker of each seat, if those that are not busy will do.
+    pub fn choose(&self, busy: &std::collections::BTreeSet<u32>) -> Option<Vec<u32>> {
+        let free = self.workers.iter().filter(|worker| !busy.contains(worker));
+        let mut chosen = Vec::from_iter(free.take(self.seats.len()).copied());
+        if chosen.len() < self.seats.len() || !chosen.starts_with(&self.workers[..self.pinned]) {
+            return None;
+        }
+        if !self
+            .options
+            .get("distribution")
+            .is_some_and(|kind| kind.starts_with("arbitrary"))
+        {
+            chosen.sort_unstable();
+        }
+        Some(chosen)
+    }
+}
+
+impl Wish<'_> {
+    fn unable(&self, why: &str) -> Refusal {
+        Refusal::new(format!("Unable to create step for job {}: {why}", self.job))
+    }
+
+    /// Lays the step out.
+    ///
+    /// # Errors
+    /// If the job has not that much.
+    pub fn part(&self, command: Vec<String>) -> Result<Part, Refusal> {
+        let options = self.inherited.clone().then(self.said);
+        let (asked, _) = job::layout(&options)?;
+        let (own, _) = job::layout(self.said)?;
+        let mut part = Part {
+            command,
+            ..Part::default()
+        };
+        let listed = self.nodes(&options, &mut part)?;
+        let all = count(part.workers.len());
+        if own.nodes > self.component.nodes() {
+            return Err(Refusal::new(format!(
+                "Only allocated {} nodes asked for {}",
+                self.component.nodes(),
+                own.nodes
+            )));
+        }
+        let mut nodes = match (own.nodes, asked.nodes) {
+            (0, 0) if part.pinned > 0 => count(part.pinned),
+            (0, 0) => all,
+            (0, inherited) => inherited.max(count(part.pinned)).min(all),
+            (least, _) if least > all => {
+                return Err(self.unable("Requested node configuration is not available"));
+            }
+            (least, _) => own.max_nodes.clamp(least, all),
+        };
+        if options
+            .get("distribution")
+            .is_some_and(|kind| kind.starts_with("arbitrary"))
+            && !listed.is_empty()
+        {
+            let tasks = if own.tasks > 0 {
+                own.tasks as usize
+            } else {
+                listed.len()
+            };
+            part.order = listed
+                .into_iter()
+                .cycle()
+                .take(tasks.min(MAX_LAYOUT_TASKS as usize))
+                .collect();
+            nodes = count(part.order.iter().max().map_or(1, |last| last + 1));
+        } else {
+            let tasks = self.tasks((&asked, &own), &mut nodes, &mut part.warnings);
+            if tasks > MAX_LAYOUT_TASKS {
+                return Err(self.unable("Task count specification invalid"));
+            }
+            part.order = order(
+                tasks,
+                nodes,
+                options.get("distribution").unwrap_or_default(),
+            )?;
+        }
+        if part.pinned > nodes as usize {
+            part.workers.truncate(std::mem::take(&mut part.pinned));
+        }
+        let mut tasks = vec![0; nodes as usize];
+        part.order.iter().for_each(|seat| tasks[*seat] += 1);
+        part.seats = tasks
+            .into_iter()
+            .map(|tasks| self.seat(&options, (&asked, &own), (tasks, nodes)))
+            .collect::<Result<_, _>>()?;
+        part.options = options;
+        Ok(part)
+    }
+
+    /// Sets the workers that will do. Returns where each name of `--nodelist` stands among them.
+    fn nodes(&self, options: &Options, part: &mut Part) -> Result<Vec<usize>, Refusal> {
+        let hosts = &self.component.hosts;
+        let find = |name: &String| {
+            hosts
+                .iter()
+                .position(|own| own == name)
+                .or_else(|| self.names.iter().position(|own| own == name))
+        };
+        if self.said.get("nodelist") == Some("") {
+            return Err(Refusal::new("Hostlist is empty!  Can't run job."));
+        }
+        let (mut nodes, mut listed) = (Vec::new(), Vec::new());
+        for name in options.read("nodelist", values::nodes)?.unwrap_or_default() {
+            let node = find(&name)
+                .ok_or_else(|| self.unable("Requested node configuration is not available"))?;
+            listed.push(
+                nodes
+                    .iter()
+                    .position(|own| *own == node)
+                    .unwrap_or(nodes.len()),
+            );
+            nodes.extend(Some(node).filter(|node| !nodes.contains(node)));
+        }
+        part.pinned = nodes.len();
+        let excluded = Vec::from_iter(
+            options
+                .read("exclude", values::nodes)?
+                .unwrap_or_default()
+                .iter()
+                .filter_map(find),
+        );
+        let first = options.number::<usize>("relative")?;
+        let others = Vec::from_iter(
+            (first.unwrap_or(0)..hosts.len())
+                .filter(|node| !nodes.contains(node) && !excluded.contains(node)),
+        );
+        if first.is_some() && nodes.is_empty() {
+            let (least, _) = options.read("nodes", values::range)?.unwrap_or((1, 1));
+            part.pinned = others.len().min(least as usize);
+        }
+        part.workers = nodes
+            .into_iter()
+            .chain(others)
+            .map(|node| self.component.first_rank + count(node))
+            .collect();
+        match part.workers.is_empty() {
+            true => Err(self.unable("Requested node configuration is not available")),
+            false => Ok(listed),
+        }
+    }
+
+    fn tasks(
+        &self,
+        (asked, own): (&Layout, &Layout),
+        nodes: &mut u32,
+        warnings: &mut Vec<String>,
+    ) -> u32 {
+        let share = self.component.share;
+        let by_node = asked.tasks_per_node.saturating_mul(*nodes);
+        let tasks = [
+            own.tasks,
+            if own.nodes > 0 { by_node } else { 0 },
+            asked.tasks,
+            by_node,
+            asked.tasks_per_gpu.saturating_mul(share.gpus * *nodes),
+            share.cpus.checked_div(own.cpus_per_task).unwrap_or(0) * *nodes,
+        ];
+        let tasks = tasks.into_iter().find(|tasks| *tasks > 0).unwrap_or(*nodes);
+        if own.tasks_per_node > 0 && own.nodes == 0 {
+            *nodes = tasks.div_ceil(own.tasks_per_node).min(*nodes);
+        }
+        if asked.tasks_per_node > 0 && tasks > asked.tasks_per_node.saturating_mul(*nodes) {
+            warnings.push(format!(
+                "can't honor --ntasks-per-node set to {} which doesn't match the requested tasks {tasks} with the maximum number of requested nodes {nodes}. Ignoring --ntasks-per-node.",
+                asked.tasks_per_node
+            ));
+        }
+        if tasks < *nodes && asked.nodes > 0 {
+            warnings.push(format!(
+                "can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"
+            ));
+        }
+        *nodes = tasks.min(*nodes);
+        tasks
+    }
+
+    fn seat(
+        &self,
+        options: &Options,
+        (asked, own): (&Layout, &Layout),
+        (tasks, nodes): (u32, u32),
+    ) -> Result<Seat, Refusal> {
+        let (share, of_job) = (self.component.share, &self.component.layout);
+        let is_launcher = options.has("external-launcher");
+        let overlaps = is_launcher || options.has("overlap") || options.has("interactive");
+        let is_none = self
+            .said
+            .get("gres")
+            .and_then(values::gres)
+            .is_some_and(|(_, count)| count == 0);
+        let by_tasks = tasks
+            .checked_div(asked.tasks_per_gpu)
+            .map(|_| tasks.div_ceil(asked.tasks_per_gpu));
+        let said = [
+            own.gpus_per_node,
+            own.gpus.div_ceil(nodes),
+            asked.gpus_per_task.saturating_mul(tasks),
+            by_tasks.unwrap_or(0),
+        ];
+        let gpus = said
+            .into_iter()
+            .find(|gpus| *gpus > 0 && !is_launcher)
+            .or(is_none.then_some(0));
+        if gpus.is_some_and(|gpus| gpus > share.gpus) {
+            return Err(self.unable("Invalid generic resource (gres) specification"));
+        }
+        let needs = tasks.saturating_mul(asked.cpus_per_task.max(1));
+        if needs > share.cpus && !(asked.overcommit || is_launcher) {
+            return Err(self.unable("More processors requested than permitted"));
+        }
+        let by_gpus = asked
+            .cpus_per_gpu
+            .saturating_mul(gpus.unwrap_or(share.gpus));
+        let is_exact = asked.cpus_per_task > 0
+            || by_gpus > 0
+            || options.has("exact")
+            || options.has("exclusive");
+        let job_names_gpus = of_job.share(1).gpus > 0;
+        Ok(Seat {
+            tasks,
+            cpus: if is_exact && !is_launcher && !options.has("whole") {
+                needs.max(by_gpus).min(share.cpus)
+            } else {
+                share.cpus
+            },
+            of_cpus: share.cpus,
+            gpus: gpus.unwrap_or(share.gpus),
+            keeps_cpus: !overlaps,
+            keeps_gpus: !overlaps && (gpus.is_some() || job_names_gpus),
+        })
+    }
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// The node of each task.
+fn order(tasks: u32, nodes: u32, distribution: &str) -> Result<Vec<usize>, Refusal> {
+    let mut left = Vec::from_iter(spread(tasks, nodes));
+    let plane = distribution
+        .strip_prefix("plane=")
+        .and_then(|size| size.parse().ok())
+        .filter(|size| *size > 0);
+    let at_once = match distribution
+        .split([':', ','])
+        .next()
+        .unwrap_or_default()
+        .to_lowercase()
+        .as_str()
+    {
+        "" | "*" | "block" | "pack" | "nopack" => u32::MAX,
+        "cyclic" => 1,
+        _ => plane.ok_or_else(|| Refusal::invalid("distribution"))?,
+    };
+    let mut order = Vec::new();
+    while order.len() < tasks as usize {
+        for (node, left) in left.iter_mut().enumerate() {
+            order.extend(std::iter::repeat_n(node, at_once.min(*left) as usize));
+            *left = left.saturating_sub(at_once);
+        }
+    }
+    Ok(order)
+}

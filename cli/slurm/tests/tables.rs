@@ -1,0 +1,220 @@
+//! Options and lines as scripts and clients have them: each is read, or refused with what to do instead.
+#![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
+
+use berth_slurm::commands::{ALL, SBATCH, SRUN};
+use berth_slurm::job::{self, Caller};
+use berth_slurm::{Refusal, import, script};
+use berth_types::{HeldFor, JobSpec};
+
+fn words(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+fn job_of(lines: &str) -> Result<JobSpec, Refusal> {
+    let caller = Caller {
+        user: "ada".into(),
+        host: "login".into(),
+        directory: "/home/ada".into(),
+        umask: 0o22,
+        line: Vec::new(),
+        now_ms: 1_800_000_000_000,
+        zone: jiff::tz::TimeZone::UTC,
+    };
+    let head = script::read(
+        format!(
+            "#!/bin/bash\n#SBATCH {}\ntrue",
+            lines.replace('\n', "\n#SBATCH ")
+        )
+        .as_bytes(),
+    )?;
+    Ok(job::ask(
+        job::usual(),
+        HeldFor::Script,
+        &head.components,
+        &words("train.sh"),
+        &caller,
+    )?
+    .spec)
+}
+
+#[test]
+fn lines_come_to_what_each_node_gives() {
+    for (lines, nodes, cpus, gpus, mem_mib) in [
+        (
+            "--nodes=4 # four\n--ntasks-per-node 8\n--cpus-per-task=12\n--gres=gpu:h100:8",
+            4,
+            96,
+            8,
+            0,
+        ),
+        (
+            "-N2 --tasks-per-node=4 --gpus-per-task=1 --mem-per-gpu=10G",
+            2,
+            4,
+            4,
+            40_960,
+        ),
+        (
+            "-n 1 -c 4 --mem=954M -J dask-worker -A vision -p gpu -t 00:30:00",
+            1,
+            4,
+            0,
+            954,
+        ),
+        (
+            "--gpus-per-node=a100:4 --ntasks-per-gpu=1 --cpus-per-gpu=3 --mem-per-cpu=100",
+            1,
+            12,
+            4,
+            1_200,
+        ),
+        (
+            "--array=0-5%2 --signal=USR2@90 --wckey=submitit --open-mode=append --mem=1GB",
+            1,
+            1,
+            0,
+            1_024,
+        ),
+        (
+            "--ntasks-per-node=8 --overcommit --hint=nomultithread --wait-all-nodes=1 --ntasks-per-core=1",
+            1,
+            1,
+            0,
+            0,
+        ),
+        (
+            "--job-name=\"two words\" --output=%x-%j.out --qos=high --dependency=singleton --requeue --mail-type=END,FAIL",
+            1,
+            1,
+            0,
+            0,
+        ),
+        (
+            "--no-requeue --partition=a,b --constraint=[a100|h100] --distribution=block:block --comment='a # b' --chdir=/tmp",
+            1,
+            1,
+            0,
+            0,
+        ),
+    ] {
+        let spec = job_of(lines).unwrap();
+        assert_eq!(spec.faults(), [], "{lines}");
+        let layout = spec.groups[0].layout.as_ref().unwrap();
+        let (least, share) = (*layout.node_counts().start(), layout.share(nodes));
+        assert_eq!(
+            (least, share.cpus, share.gpus, share.mem_bytes >> 20),
+            (nodes, cpus, gpus, mem_mib),
+            "{lines}"
+        );
+    }
+}
+
+#[test]
+fn times_are_whole_minutes() {
+    for (text, minutes) in [
+        ("90", 90),
+        ("1:30", 2),
+        ("2:00:00", 120),
+        ("1-0", 1_440),
+        ("1-2:03", 1_563),
+        ("UNLIMITED", 0),
+    ] {
+        assert_eq!(
+            job_of(&format!("--time={text}")).unwrap().time_limit_ms,
+            minutes * 60_000,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn what_berth_lacks_is_refused_with_what_to_do() {
+    for (line, said) in [
+        ("--licenses=matlab", "queue of their own"),
+        ("--ntasks-per-socket=2", "--ntasks-per-node"),
+        ("--gres=gpu:1,lscratch:100", "no other such resource"),
+        ("--exclusive=user", "--exclusive alone"),
+        ("--constraint=a100*2", "use components"),
+        ("--dependency=afterok:1?afterok:2", "all of its conditions"),
+        ("--nodes=$N", "--nodes"),
+        ("--ntask=2", "ambiguous"),
+    ] {
+        let refusal = job_of(line).unwrap_err();
+        assert!(refusal.text.contains(said), "{line}: {refusal:?}");
+    }
+}
+
+#[test]
+fn the_calls_of_skypilot_dstack_and_scripts_are_read() {
+    for call in [
+        "squeue -h --only-job-state --jobs 7 -o %T",
+        "squeue --me -h -o %i --states pending,running --name x",
+        "squeue -h --jobs 7 --states all -o %r",
+        "squeue -h --nodelist n1 -o %b",
+        "sinfo -h --Node -o %N\x1f%t",
+        "scontrol show partitions -o",
+        "scontrol show -o node=n[1-2]",
+        "scancel --name x --signal TERM --full",
+        "sacct -X --parsable2 --clusters all --noheader --format=JobIdRaw,State --starttime 2026-12-01T00:00 --endtime now --name x",
+        "sacctmgr -n -s list user ada format=account%256",
+        "srun -lu --cpu_bind=v --kill-on-bad-exit=1 --wait=60 --jobid 7 --overlap --mpi=pmix -w n1 true",
+        "srun --container-image=nvcr.io#nvidia/pytorch:24.07-py3 --container-name=a --container-remap-root --container-writable --no-container-mount-home --container-env=A true",
+    ] {
+        let words = words(call);
+        let table = ALL
+            .into_iter()
+            .find(|table| table.name == words[0])
+            .unwrap();
+        assert!(table.read(&words[1..]).is_ok(), "{call}");
+    }
+    let (options, command) = SRUN
+        .read(&words(
+            "--container-image nvcr.io#nvidia/pytorch:24.07-py3 python -u train.py -n 2",
+        ))
+        .unwrap();
+    assert_eq!(
+        job::image(&options, "/").unwrap().source,
+        "docker://nvcr.io/nvidia/pytorch:24.07-py3"
+    );
+    assert_eq!(command, words("python -u train.py -n 2"));
+    assert!(SBATCH.read(&words("--parsable")).unwrap().0.has("parsable"));
+}
+
+#[test]
+fn a_site_s_files_come_to_queues_labels_and_racks() {
+    let read = |file: &str| match file {
+        "/etc/slurm.conf" => Ok(
+            "TopologyPlugin=topology/tree\r\nInclude nodes.conf\nLicenses=matlab:4 # paid\n\
+            PartitionName=DEFAULT MaxTime=1-0\npartitionname=gpu Nodes=g[01-02] \\\n Default=YES\n"
+                .to_owned(),
+        ),
+        "nodes.conf" => {
+            Ok("NodeName=g[01-02] Gres=gpu:8 Feature=nvme,ib\nNodeName=c1\n".to_owned())
+        }
+        "topology.conf" => {
+            Ok("SwitchName=leaf Nodes=g[01-02],c1\nSwitchName=top Switches=leaf\n".to_owned())
+        }
+        _ => Err("missing".to_owned()),
+    };
+    let imported = import::import("/etc/slurm.conf", &read).unwrap();
+    let queue = &imported.queues["gpu"];
+    assert_eq!(
+        (queue.nodes.clone(), queue.is_default, queue.time_limit_ms),
+        (Some(words("g01 g02")), Some(true), Some(86_400_000))
+    );
+    assert_eq!(
+        (
+            &*imported.nodes["g02"].rack,
+            &*imported.nodes["g02"].labels["features"]
+        ),
+        ("leaf", "nvme,ib")
+    );
+    assert!(
+        imported
+            .left
+            .iter()
+            .any(|line| line.contains("slurm.conf:3") && line.contains("matlab")),
+        "{:?}",
+        imported.left
+    );
+}

@@ -1,0 +1,266 @@
+//! A job is submitted for `sbatch`, `salloc` or `srun`, and the last two wait for its nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use berth_client::{Client, Error};
+use berth_proto::v1::change_job_request::{Change, Finish};
+use berth_slurm::environment::Env;
+use berth_slurm::job::Asked;
+use berth_slurm::options::Options;
+use berth_slurm::{Refusal, refusals};
+use berth_types::allotment::{self, Component, are_made_up};
+use berth_types::{
+    After, AttemptPhase, Epoch, JobId, JobView, StepExit, TaskPhase, Workflow, WorkflowJob,
+};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::host::Host;
+use super::{Done, described, refuse};
+
+/// First and longest pause before a job that waits is looked at again.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+/// A job that has no place by then is told of as waiting.
+const QUEUED_AFTER: Duration = Duration::from_millis(500);
+
+/// A job that has its nodes.
+pub(super) struct Allocation {
+    pub(super) job: JobView,
+    pub(super) epoch: Epoch,
+    pub(super) components: Vec<Component>,
+    /// The name of each worker's node.
+    pub(super) names: Vec<String>,
+}
+
+/// With the nodes that `--nodefile` lists, or a `--nodelist` that is a path.
+pub(super) fn with_nodefile(options: Options) -> Done<Options> {
+    let listed = options.last_of(&["nodefile", "nodelist"]);
+    let Some((_, file)) = listed.filter(|(name, text)| *name == "nodefile" || text.contains('/'))
+    else {
+        return Ok(options);
+    };
+    let text = std::fs::read_to_string(file)
+        .or_else(|error| refuse(format!("Unable to read the nodes in {file}: {error}")))?;
+    let names = Vec::from_iter(text.lines().flat_map(|line| {
+        line.split('#')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace()
+    }));
+    Ok(options.with("nodelist", &names.join(",")))
+}
+
+/// The jobs that come first, as masters look them up.
+pub(super) fn named(asked: &Asked) -> Vec<After> {
+    let mut all = Vec::new();
+    for (named, when) in &asked.after {
+        let names = match &named.elements {
+            Some(some) => Vec::from_iter(some.iter().map(|index| format!("{}_{index}", named.job))),
+            None => vec![named.job.to_string()],
+        };
+        all.extend(names.into_iter().map(|name| After { name, when: *when }));
+    }
+    all
+}
+
+/// `after` has names that a script's keys give.
+pub(super) async fn submit(
+    host: &Host,
+    client: &Client,
+    asked: Asked,
+    mut after: Vec<After>,
+) -> Result<JobId, Error> {
+    host.warn(&asked.warnings);
+    after.extend(named(&asked));
+    let job = WorkflowJob {
+        key: String::new(),
+        spec: Arc::new(asked.spec),
+        after,
+    };
+    let mut workflow = Workflow {
+        name: String::new(),
+        jobs: vec![job],
+    };
+    let accepted = match client.submit_workflow(None, &workflow).await {
+        // Slurm, too, runs a job whose mail it cannot send.
+        Err(Error::Api(error))
+            if !error.fields.is_empty()
+                && error
+                    .fields
+                    .iter()
+                    .all(|(field, ..)| field.contains("notify")) =>
+        {
+            host.warn(&[format!("no mail will be sent: {}", error.message)]);
+            Arc::make_mut(&mut workflow.jobs[0].spec).notify = None;
+            client.submit_workflow(None, &workflow).await
+        }
+        accepted => accepted,
+    };
+    Ok(accepted?.jobs[0])
+}
+
+/// Berth's reason, then Slurm's words for it behind `start`.
+pub(super) fn refusal(error: Error, start: &str) -> Refusal {
+    let words = match &error {
+        Error::Api(error) => refusals::of_submission(error),
+        _ => refusals::UNREACHABLE,
+    };
+    Refusal::new(format!("{}\n{start}: {words}", described(&error.into())))
+}
+
+/// Waits until the job's tasks run. A signal, or the end of the time that `--immediate` gives, cancels it.
+pub(super) async fn granted(
+    host: &Host,
+    client: &Client,
+    id: JobId,
+    options: &Options,
+) -> Done<Allocation> {
+    let patience = options
+        .get("immediate")
+        .and_then(|text| text.parse().ok())
+        .map_or(Duration::MAX, Duration::from_secs);
+    let [mut interrupt, mut terminate, mut hangup] = [
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::hangup())?,
+    ];
+    let why = tokio::select! {
+        job = started(host, client, id, (options.has("quiet"), patience)) => match job? {
+            Some(job) => return Allocation::of(client, job).await,
+            None => "Unable to allocate resources: Requested nodes are busy".to_owned(),
+        },
+        _ = async { tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {}, _ = hangup.recv() => {} } } => {
+            format!("Job allocation {id} has been revoked")
+        }
+    };
+    client.cancel(id, &host.context.user()).await?;
+    refuse(why)
+}
+
+async fn started(
+    host: &Host,
+    client: &Client,
+    id: JobId,
+    (is_quiet, patience): (bool, Duration),
+) -> Done<Option<JobView>> {
+    let (began, mut has_waited) = (Instant::now(), false);
+    loop {
+        let job = client.job(id).await?;
+        match &job.attempt {
+            _ if job.state.is_final() => {
+                return refuse(format!(
+                    "Job allocation {id} has been revoked: {}",
+                    job.reason_text
+                ));
+            }
+            Some(attempt)
+                if attempt
+                    .tasks
+                    .iter()
+                    .all(|task| task.phase != TaskPhase::Assigned) =>
+            {
+                if has_waited {
+                    host.info(&format!("job {id} has been allocated resources"));
+                }
+                return Ok(Some(job));
+            }
+            None if began.elapsed() > patience.max(QUEUED_AFTER) => return Ok(None),
+            None if began.elapsed() > QUEUED_AFTER && !has_waited && !is_quiet => {
+                has_waited = true;
+                if host.command == "salloc" {
+                    host.info(&format!("Pending job allocation {id}"));
+                }
+                host.info(&format!("job {id} queued and waiting for resources"));
+            }
+            _ => {}
+        }
+        tokio::time::sleep((began.elapsed() / 8).clamp(PAUSE.0, PAUSE.1)).await;
+    }
+}
+
+impl Allocation {
+    pub(super) async fn of(client: &Client, job: JobView) -> Done<Self> {
+        let attempt = job
+            .attempt
+            .as_ref()
+            .filter(|own| !matches!(own.phase, AttemptPhase::Stopping(_)));
+        let Some(attempt) = attempt else {
+            let why = if job.started_ms.is_some() || job.state.is_final() {
+                "Job/step already completing or completed"
+            } else {
+                "Job is pending execution"
+            };
+            return refuse(format!("Unable to create step for job {}: {why}", job.id));
+        };
+        let mut sizes = vec![0; job.spec.groups.len()];
+        let mut names = Vec::new();
+        for task in &attempt.tasks {
+            sizes[usize::from(task.placement.group)] += 1;
+            names.push(
+                job.node_names
+                    .get(&task.placement.node)
+                    .cloned()
+                    .unwrap_or_default(),
+            );
+        }
+        let components =
+            Component::all(&job.spec, &sizes, hosts(client, &names).await?.into_iter());
+        Ok(Self {
+            epoch: attempt.epoch,
+            components,
+            names,
+            job,
+        })
+    }
+
+    pub(super) fn variables(&self) -> Env {
+        allotment::variables(self.job.id, &self.job.spec, &self.components)
+    }
+
+    /// Whoever the nodes are held for is done.
+    pub(super) async fn finish(&self, host: &Host, client: &Client, exit: StepExit) -> Done<()> {
+        let finish = Finish {
+            attempt: self.epoch.0,
+            exit: Some(exit.into()),
+        };
+        match client
+            .change(self.job.id, Change::Finish(finish), &host.context.user())
+            .await
+        {
+            Ok(_) | Err(Error::Api(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// What programs call these nodes, as their agents have it.
+async fn hosts(client: &Client, names: &[String]) -> Done<Vec<String>> {
+    // Only a cluster on one machine has names that are made up, so no other pays for a list of all nodes.
+    if !client.is_on_loopback() {
+        return Ok(names.to_vec());
+    }
+    let nodes = client.nodes().await?;
+    let addresses = Env::from_iter(
+        nodes
+            .iter()
+            .map(|node| (node.spec.name.clone(), node.spec.address.clone())),
+    );
+    let addresses = Vec::from_iter(
+        names
+            .iter()
+            .map(|name| addresses.get(name).unwrap_or(name).clone()),
+    );
+    let pairs = names
+        .iter()
+        .zip(&addresses)
+        .map(|(name, address)| (&**name, &**address));
+    Ok(
+        match are_made_up(
+            pairs,
+            &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
+        ) {
+            true => addresses,
+            false => names.to_vec(),
+        },
+    )
+}

@@ -1,0 +1,124 @@
+//! What a command of Slurm's knows of where it was called.
+
+use berth_client::Client;
+use berth_slurm::environment::Env;
+use berth_slurm::job::Caller;
+use berth_slurm::options::Options;
+use berth_slurm::show::{Ids, Site};
+use berth_types::{JobId, JobView};
+use nix::unistd::{Group, User};
+
+use super::Done;
+use crate::args::Global;
+use crate::console::{note, printable};
+use crate::context::Context;
+use crate::show::time::now_ms;
+
+pub(super) struct Host {
+    /// The name that it was called by.
+    pub(super) command: &'static str,
+    pub(super) context: Context,
+    /// Without the variables that are no text.
+    pub(super) env: Env,
+}
+
+impl Host {
+    pub(super) fn new(command: &'static str) -> Self {
+        let texts = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Self {
+            command,
+            context: Context::new(Global::usual()),
+            env: texts.collect(),
+        }
+    }
+
+    pub(super) fn variable(&self, name: &str) -> Option<String> {
+        self.env.get(name).cloned()
+    }
+
+    /// For calls about this job. A job asks about itself with its own certificate.
+    pub(super) fn client_in(&self, job: JobId) -> Done<Client> {
+        Ok(self.context.client_in(&job.to_string())?)
+    }
+
+    /// For calls that a job's certificate is good for, whichever job it is.
+    pub(super) fn any_client(&self) -> Done<Client> {
+        Ok(self
+            .context
+            .client_in(&self.variable("BERTH_JOB_ID").unwrap_or_default())?)
+    }
+
+    pub(super) fn info(&self, text: &str) {
+        for line in text.lines() {
+            note(&format!("{}: {}", self.command, printable(line)));
+        }
+    }
+
+    pub(super) fn error(&self, text: &str) {
+        text.lines()
+            .for_each(|line| self.info(&format!("error: {line}")));
+    }
+
+    pub(super) fn warn(&self, warnings: &[String]) {
+        warnings
+            .iter()
+            .for_each(|text| self.info(&format!("warning: {text}")));
+    }
+
+    pub(super) fn caller(&self) -> Done<Caller> {
+        // It cannot be read without setting it.
+        let umask = rustix::process::umask(rustix::fs::Mode::RWXO);
+        rustix::process::umask(umask);
+        Ok(Caller {
+            user: self.context.user(),
+            host: rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned(),
+            directory: std::env::current_dir()?.display().to_string(),
+            umask: umask.bits(),
+            line: std::env::args_os()
+                .map(|word| word.display().to_string())
+                .collect(),
+            now_ms: now_ms(),
+            zone: jiff::tz::TimeZone::system(),
+        })
+    }
+
+    /// With the accounts of the owners of these jobs.
+    pub(super) fn site(&self, options: &Options, jobs: &[JobView]) -> Site {
+        let user = self.context.user();
+        let names = std::collections::BTreeSet::from_iter(
+            jobs.iter()
+                .flat_map(|job| [&job.spec.user, &job.cancelled_by])
+                .chain([&user]),
+        );
+        let ids = |name: &String| {
+            let account = User::from_name(name).ok()??;
+            let group = Group::from_gid(account.gid).ok().flatten();
+            let (uid, gid) = (account.uid.as_raw(), account.gid.as_raw());
+            Some((
+                name.clone(),
+                Ids {
+                    uid,
+                    gid,
+                    group: group.map_or_else(|| gid.to_string(), |own| own.name),
+                },
+            ))
+        };
+        Site {
+            now_ms: now_ms(),
+            zone: jiff::tz::TimeZone::system(),
+            time_format: self.variable("SLURM_TIME_FORMAT").unwrap_or_default(),
+            accounts: names
+                .into_iter()
+                .filter(|name| !name.is_empty())
+                .filter_map(ids)
+                .collect(),
+            keeps_units: options.has("noconvert"),
+            user,
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! The commands that only look: `squeue`, `sinfo`, `sacct`, `sstat`, `sprio`, `sshare` and `sacctmgr`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use berth_client::{Client, Error};
+use berth_slurm::commands::{SACCT, SACCTMGR, SINFO, SPRIO, SQUEUE, SSHARE, SSTAT};
+use berth_slurm::options::Options;
+use berth_slurm::show::nodes::Cluster;
+use berth_slurm::show::select::{Selection, state_names};
+use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
+use berth_slurm::show::{self, accounts, json, rows::rows};
+use berth_slurm::{Refusal, refusals};
+use berth_types::api::MAX_PAGE;
+use berth_types::{ErrorKind, JobFilter, JobId, JobView};
+
+use super::host::Host;
+use super::{Done, Stop, print, read, refuse};
+use crate::show::time::now_ms;
+
+/// So many jobs are asked for at a time.
+const AT_ONCE: usize = 64;
+
+/// The jobs that a selection may mean, with the elements of arrays; those that are over only if they ended since then.
+pub(super) async fn jobs(
+    host: &Host,
+    selection: &Selection,
+    since_ms: Option<u64>,
+    steps: bool,
+) -> Done<Vec<JobView>> {
+    let filter = JobFilter {
+        steps,
+        limit: MAX_PAGE,
+        ..JobFilter::default()
+    };
+    if selection.named.is_empty() {
+        let filter = JobFilter {
+            user: selection.only("UserName"),
+            queue: selection.only("Partition"),
+            elements: true,
+            ..filter
+        };
+        return Ok(listed(&host.context.client()?, filter, since_ms).await?);
+    }
+    let ids = Vec::from_iter(std::collections::BTreeSet::from_iter(
+        selection.named.iter().map(|own| own.job),
+    ));
+    let client = if let [id] = ids[..] {
+        host.client_in(id)?
+    } else {
+        host.context.client()?
+    };
+    let mut all = BTreeMap::new();
+    for some in ids.chunks(AT_ONCE) {
+        for found in futures_util::future::join_all(
+            some.iter().map(|id| with_elements(&client, *id, &filter)),
+        )
+        .await
+        {
+            all.extend(found?.into_iter().map(|job| (job.id, job)));
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Nothing for a job that is not known.
+async fn with_elements(
+    client: &Client,
+    id: JobId,
+    filter: &JobFilter,
+) -> Result<Vec<JobView>, Error> {
+    let job = match client.job(id).await {
+        Err(error) if error.is_refusal(ErrorKind::NotFound) => return Ok(Vec::new()),
+        job => job?,
+    };
+    let mut all = Vec::new();
+    if job.array.is_some() {
+        all = listed(
+            client,
+            JobFilter {
+                array: Some(id),
+                ..filter.clone()
+            },
+            Some(0),
+        )
+        .await?;
+    }
+    all.push(job);
+    Ok(all)
+}
+
+/// One that ends meanwhile is in both parts of the list, and counts as over.
+async fn listed(
+    client: &Client,
+    mut filter: JobFilter,
+    since_ms: Option<u64>,
+) -> Result<Vec<JobView>, Error> {
+    let mut all = BTreeMap::new();
+    filter.finished = since_ms.is_some();
+    loop {
+        let (page, next) = client.list(&filter).await?;
+        // Those that are over come last, the latest end first.
+        let is_early = |job: &JobView| job.state.is_final() && job.ended_ms < since_ms;
+        let is_enough = page.last().is_some_and(is_early);
+        all.extend(
+            page.into_iter()
+                .filter(|job| !is_early(job))
+                .map(|job| (job.id, job)),
+        );
+        if next.is_none() || is_enough {
+            return Ok(all.into_values().collect());
+        }
+        filter.page_token = next;
+    }
+}
+
+pub(super) async fn cluster(host: &Host) -> Done<Cluster> {
+    let client = host.any_client()?;
+    let (nodes, queues, windows) =
+        tokio::try_join!(client.nodes(), client.queues(), client.reservations())?;
+    Ok(Cluster {
+        nodes,
+        queues,
+        windows,
+        now_ms: now_ms(),
+    })
+}
+
+/// Answers the options that ask for the names of fields or states.
+fn helped(options: &Options, fields: &'static str) -> Done<()> {
+    match options.last_of(&["helpformat", "helpFormat", "helpstate"]) {
+        None => return Ok(()),
+        Some(("helpstate", _)) => print(&(state_names().replace(',', "\n") + "\n"))?,
+        Some(_) => print(&show::names(fields))?,
+    }
+    Err(Stop::Answered)
+}
+
+/// Prints once, or again and again for `--iterate`.
+async fn repeat(host: &Host, options: &Options, text: impl AsyncFn() -> Done<String>) -> Done {
+    let pause = options
+        .number::<u64>("iterate")?
+        .filter(|seconds| *seconds > 0);
+    loop {
+        let text = text().await?;
+        if (options.has("long") || pause.is_some())
+            && !options.has("noheader")
+            && !options.has("json")
+        {
+            print(&host.site(options, &[]).date_line())?;
+        }
+        print(&text)?;
+        let Some(seconds) = pause else {
+            return Ok(0);
+        };
+        print("\n")?;
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
+}
+
+/// The ids that an option names, which may also stand behind it as a word.
+fn ids(options: &Options, rest: &[String]) -> Done<String> {
+    let named = [options.list("jobs"), options.list("steps")].concat();
+    match rest {
+        [word, ..] if !options.has("jobs") && !options.has("steps") => {
+            refuse(format!("Unrecognized option: {word}"))
+        }
+        _ => Ok(Vec::from_iter(named.into_iter().chain(rest.iter().map(String::as_str))).join(",")),
+    }
+}
+
+pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
+    let (said, rest) = read(&SQUEUE, words)?;
+    let names =
+        "account array format FORMAT2:Format NAMES:name partition qos sort states USERS:user";
+    let options = &SQUEUE
+        .of_variables("SQUEUE_", names, &|name| host.variable(name))
+        .then(&said);
+    helped(options, show::squeue::FIELDS)?;
+    let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
+    let text = async || {
+        let has_ended = !selection.states.is_empty() || options.has("json");
+        let jobs = jobs(
+            host,
+            &selection,
+            has_ended.then(|| now_ms() - MIN_JOB_AGE_MS),
+            options.has("steps"),
+        )
+        .await?;
+        let is_forgotten = |job: &JobView| {
+            job.ended_ms
+                .is_some_and(|ms| job.state.is_final() && ms + MIN_JOB_AGE_MS < now_ms())
+        };
+        if selection.named.len() == 1
+            && jobs.iter().all(is_forgotten)
+            && !options.has("only-job-state")
+        {
+            return Err(
+                Refusal::bare(format!("slurm_load_jobs error: {}", refusals::UNKNOWN)).into(),
+            );
+        }
+        let site = host.site(options, &jobs);
+        let mut shown = selection.clone();
+        if shown.states.is_empty()
+            && (options.has("json") || (options.has("only-job-state") && !shown.named.is_empty()))
+        {
+            shown.states = show::rows::STATES.map(|(long, _)| long).into();
+        }
+        let rows =
+            show::squeue::selected(rows(&jobs, options.has("array")), &shown, options, &site);
+        Ok(match () {
+            () if options.has("json") => json::answer(
+                "jobs",
+                rows.iter().map(|row| json::job(row, &site)).collect(),
+                &site,
+            ),
+            () if options.has("steps") => show::squeue::steps(&rows, &selection, options, &site)?,
+            () => show::squeue::jobs(&rows, options, &site)?,
+        })
+    };
+    repeat(host, options, text).await
+}
+
+pub(super) async fn sinfo(host: &Host, words: &[String]) -> Done {
+    let options = &SINFO
+        .of_variables("SINFO_", "format partition sort", &|name| {
+            host.variable(name)
+        })
+        .then(&read(&SINFO, words)?.0);
+    helped(options, show::sinfo::FIELDS)?;
+    let text = async || {
+        let (cluster, site) = (cluster(host).await?, host.site(options, &[]));
+        Ok(match options.has("json") {
+            true => json::answer("sinfo", json::summary(&cluster, options, &site)?, &site),
+            false => show::sinfo::text(&cluster, options, &site)?,
+        })
+    };
+    repeat(host, options, text).await
+}
+
+pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
+    let (mut options, rest) = read(&SACCT, words)?;
+    helped(&options, show::sacct::FIELDS)?;
+    if let Some(format) = host.variable("SACCT_FORMAT").filter(|_| {
+        !["format", "brief", "long"]
+            .iter()
+            .any(|name| options.has(name))
+    }) {
+        options = options.with("format", &format);
+    }
+    let site = host.site(&options, &[]);
+    let mut selection = Selection::of(&options, &ids(&options, &rest)?, &site)?;
+    if selection.users.is_empty()
+        && selection.named.is_empty()
+        && !options.has("allusers")
+        && site.user != "root"
+    {
+        selection.users.push(site.user.clone());
+    }
+    let (since_ms, _) = show::sacct::window(&selection, &options, &site)?;
+    let jobs = jobs(host, &selection, Some(since_ms), true).await?;
+    let site = host.site(&options, &jobs);
+    let rows = show::sacct::selected(
+        rows(&jobs, options.has("array")),
+        &selection,
+        &options,
+        &site,
+    )?;
+    print(&match options.has("json") {
+        true => json::answer(
+            "jobs",
+            rows.iter()
+                .map(|row| json::record(row, &options, &site))
+                .collect(),
+            &site,
+        ),
+        false => show::sacct::text(&rows, &selection, &options, &site)?,
+    })?;
+    Ok(0)
+}
+
+pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
+    let (options, rest) = read(&SSTAT, words)?;
+    helped(&options, show::sacct::FIELDS)?;
+    let selection = Selection::of(
+        &options,
+        &ids(&options.clone().with("jobs", ""), &rest)?,
+        &host.site(&options, &[]),
+    )?;
+    if selection.named.is_empty() {
+        return refuse("You didn't give me any jobs to stat.");
+    }
+    let jobs = jobs(host, &selection, None, true).await?;
+    print(&show::sacct::running(
+        &rows(&jobs, false),
+        &selection,
+        &options,
+        &host.site(&options, &jobs),
+    )?)?;
+    Ok(0)
+}
+
+pub(super) async fn sprio(host: &Host, words: &[String]) -> Done {
+    let (options, rest) = read(&SPRIO, words)?;
+    let selection = Selection::of(&options, &ids(&options, &rest)?, &host.site(&options, &[]))?;
+    let jobs = jobs(host, &selection, None, false).await?;
+    let site = host.site(&options, &jobs);
+    print(&show::squeue::priorities(
+        &show::squeue::selected(rows(&jobs, false), &selection, &options, &site),
+        &options,
+        &site,
+    )?)?;
+    Ok(0)
+}
+
+pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
+    let (options, _) = read(&SSHARE, words)?;
+    helped(&options, accounts::SHARE_FIELDS)?;
+    print(&accounts::shares(
+        &host.any_client()?.queues().await?,
+        &options,
+        &host.site(&options, &[]),
+    )?)?;
+    Ok(0)
+}
+
+pub(super) async fn sacctmgr(host: &Host, words: &[String]) -> Done {
+    let (options, rest) = read(&SACCTMGR, words)?;
+    let (client, site) = (host.context.client()?, host.site(&options, &[]));
+    let own = JobFilter {
+        user: Some(site.user.clone()),
+        finished: true,
+        ..JobFilter::default()
+    };
+    let (queues, (jobs, _)) = tokio::try_join!(client.queues(), client.list(&own))?;
+    let used = jobs
+        .iter()
+        .map(|job| berth_types::allotment::account(&job.spec).to_owned())
+        .collect();
+    print(&accounts::list(&rest, (&queues, &used), &options, &site)?)?;
+    Ok(0)
+}

@@ -1,0 +1,210 @@
+//! `srun`: a step in the job that it is called in, or in one of its own.
+
+use berth_client::Client;
+use berth_client::attach::once_started;
+use berth_slurm::commands::{SRUN, STEP_VARIABLES};
+use berth_slurm::environment::{self, Env};
+use berth_slurm::options::Options;
+use berth_slurm::step::{Part, Wish};
+use berth_slurm::{Refusal, job};
+use berth_types::{ErrorKind, HeldFor, Indices, JobId, StepExit};
+
+use super::allocation::{self, Allocation};
+use super::host::Host;
+use super::relay::Step;
+use super::{Done, print, read, refuse};
+
+/// Options and a command.
+type Said = (Options, Vec<String>);
+
+pub(super) async fn run(host: &Host, words: &[String]) -> Done {
+    let said = components(words)?;
+    let options = &said[0].0;
+    if options.get("mpi") == Some("list") {
+        return print("MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\n").map(|()| 0);
+    }
+    if said[0].1.is_empty() {
+        return Err(Refusal::bare("srun: fatal: No command given to execute.").into());
+    }
+    let inherited = host
+        .variable("SLURM_JOB_ID")
+        .or_else(|| host.variable("SLURM_JOBID"))
+        .filter(|id| !id.is_empty());
+    let exit = match options.get("jobid").map(str::to_owned).or(inherited) {
+        Some(id) => in_job(host, &id, &said).await?,
+        None => alone(host, said).await?,
+    };
+    Ok(u8::try_from(exit.shell_code()).unwrap_or(u8::MAX))
+}
+
+/// One without a command has that of the next.
+fn components(words: &[String]) -> Done<Vec<Said>> {
+    let (mut all, mut rest) = (Vec::<Said>::new(), words.to_vec());
+    loop {
+        let (options, mut command) = read(&SRUN, &rest)?;
+        let end = command.iter().position(|word| word == ":");
+        rest = end
+            .map(|end| command.split_off(end).split_off(1))
+            .unwrap_or_default();
+        for (_, own) in all.iter_mut().filter(|(_, own)| own.is_empty()) {
+            own.clone_from(&command);
+        }
+        all.push((options, command));
+        if end.is_none() {
+            return Ok(all);
+        }
+    }
+}
+
+async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
+    let id = JobId(id.trim().parse().map_err(|_| Refusal::invalid("jobid"))?);
+    let client = host.client_in(id)?;
+    let job = match client.job(id).await {
+        Err(error) if error.is_refusal(ErrorKind::NotFound) => {
+            return refuse(format!(
+                "Unable to confirm allocation for job {id}: Invalid job id specified"
+            ));
+        }
+        job => once_started(&client, job?, None).await?,
+    };
+    if said[0].0.has("test-only") {
+        return refuse("--test-only is for a job of its own, and this would be a step");
+    }
+    let held = Allocation::of(&client, job).await?;
+    let is_inside = host.variable("SLURM_JOB_ID") == Some(id.to_string());
+    let mut env = host.env.clone();
+    if !is_inside {
+        environment::leave_job(&mut env);
+    }
+    // What a caller has changed or removed is not inherited as an option, but tasks know their job all the same.
+    let inherited = env.clone();
+    let mut all = held.variables();
+    all.append(&mut env);
+    step(host, &client, &held, said, (&inherited, all)).await
+}
+
+async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
+    let inherited = SRUN.of_variables("SLURM_", STEP_VARIABLES, &|name| host.variable(name));
+    let all = said
+        .iter()
+        .map(|(own, _)| allocation::with_nodefile(inherited.clone().then(own)))
+        .collect::<Done<Vec<_>>>()?;
+    // Others may list the job; its arguments are for the step alone.
+    let mut asked = job::ask(
+        job::usual(),
+        HeldFor::Step,
+        &all,
+        &said[0].1[..1],
+        &host.caller()?,
+    )?;
+    asked.spec.starts.held |= all[0].has("test-only");
+    let client = host.context.client()?;
+    let submitted = allocation::submit(host, &client, asked, Vec::new()).await;
+    let id =
+        submitted.map_err(|error| allocation::refusal(error, "Unable to allocate resources"))?;
+    if all[0].has("test-only") {
+        return super::sbatch::tell_test(host, &client, id)
+            .await
+            .map(|_| StepExit::default());
+    }
+    let held = allocation::granted(host, &client, id, &all[0]).await?;
+    for (options, _) in said
+        .iter_mut()
+        .filter(|(options, _)| options.has("exclusive"))
+    {
+        *options = std::mem::take(options).with("whole", "");
+    }
+    let mut env = host.env.clone();
+    env.append(&mut held.variables());
+    let exit = step(host, &client, &held, &said, (&env.clone(), env)).await;
+    if exit.is_err() {
+        held.finish(
+            host,
+            &client,
+            StepExit {
+                code: 1,
+                ..StepExit::default()
+            },
+        )
+        .await?;
+    }
+    exit
+}
+
+async fn step(
+    host: &Host,
+    client: &Client,
+    held: &Allocation,
+    said: &[Said],
+    (inherited, env): (&Env, Env),
+) -> Done<StepExit> {
+    let mut parts = Vec::new();
+    for (index, (options, command)) in said.iter().enumerate() {
+        let groups = options.read("het-group", |text| text.parse::<Indices>().ok())?;
+        for group in groups.map_or_else(
+            || vec![index],
+            |some| some.iter().map(|group| group as usize).collect(),
+        ) {
+            parts.push(part(held, group, options, command, inherited)?);
+        }
+    }
+    for part in parts.iter().filter(|part| !part.options.has("quiet")) {
+        host.warn(&part.warnings);
+    }
+    let options = parts[0].options.clone();
+    let env = environment::exported(options.get("export").unwrap_or_default(), &env);
+    let hook = |name: &str| {
+        options
+            .get(name)
+            .filter(|file| *file != "none")
+            .map(|file| {
+                std::process::Command::new(file)
+                    .args(&said[0].1)
+                    .envs(&env)
+                    .status()
+            })
+    };
+    hook("prolog")
+        .transpose()
+        .or_else(|error| refuse(format!("cannot run the prolog: {error}")))?;
+    let exit = Step::new(host, client, held, parts, env.clone())?
+        .run()
+        .await;
+    hook("epilog")
+        .transpose()
+        .or_else(|error| refuse(format!("cannot run the epilog: {error}")))?;
+    exit
+}
+
+fn part(
+    held: &Allocation,
+    group: usize,
+    said: &Options,
+    command: &[String],
+    env: &Env,
+) -> Done<Part> {
+    let Some(component) = held.components.get(group) else {
+        return refuse(format!(
+            "Attempt to run a job step with het-group value of {group}, but the job allocation has maximum value of {}",
+            held.components.len() - 1
+        ));
+    };
+    let of_job = held.variables();
+    let variable = |name: &str| match group > 0 && of_job.contains_key(name) {
+        true => env.get(&format!("{name}_HET_GROUP_{group}")).cloned(),
+        false => env
+            .get(name)
+            .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
+            .cloned(),
+    };
+    let inherited =
+        allocation::with_nodefile(SRUN.of_variables("SLURM_", STEP_VARIABLES, &variable))?;
+    let wish = Wish {
+        job: held.job.id,
+        component,
+        names: &held.names[component.first_rank as usize..][..component.hosts.len()],
+        said: &allocation::with_nodefile(said.clone())?,
+        inherited: &inherited,
+    };
+    Ok(wish.part(command.to_vec())?)
+}

@@ -1,0 +1,70 @@
+//! What the script of a batch job is told, as by `slurmd`. The job's other workers have the same, for its steps to start from.
+
+use berth_types::LaunchTask;
+use berth_types::allotment::{self, Component, are_made_up};
+
+use super::LocalEnv;
+
+pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl FnMut(&str, String)) {
+    let Some(batch) = &launch.batch else {
+        return;
+    };
+    let nodes = launch.node_names.iter().zip(launch.addresses.iter());
+    let hosts = match are_made_up(
+        nodes.map(|(name, address)| (&**name, &**address)),
+        &local.etc_hosts,
+    ) {
+        true => &launch.addresses,
+        false => &launch.node_names,
+    };
+    let host = |node: u32| hosts.get(node as usize).cloned().unwrap_or_default();
+    let by_rank = launch
+        .seats
+        .iter()
+        .flat_map(|seats| std::iter::repeat_n(host(seats.node_rank), seats.tasks as usize));
+    let components = Component::all(&batch.spec, &batch.sizes, by_rank);
+    for (name, value) in allotment::variables(launch.key.job, &batch.spec, &components) {
+        set(&name, value);
+    }
+    let own = host(launch.node_rank);
+    for name in ["SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "HOSTNAME"] {
+        set(name, own.clone());
+    }
+    for name in [
+        "SLURM_PROCID",
+        "SLURM_LOCALID",
+        "SLURM_NODEID",
+        "SLURM_GTIDS",
+        "SLURM_PRIO_PROCESS",
+        "SLURM_OOM_KILL_STEP",
+    ] {
+        set(name, "0".to_owned());
+    }
+    set("ENVIRONMENT", "BATCH".to_owned());
+    set("SLURM_TOPOLOGY_ADDR_PATTERN", "node".to_owned());
+    set("SLURM_JOB_USER", launch.user.clone());
+    set("SLURM_JOB_UID", local.ids.0.to_string());
+    set("SLURM_JOB_GID", local.ids.1.to_string());
+    set("SLURM_CPUS_ON_NODE", super::cpus(launch).to_string());
+    if launch.time_limit_ms == 0 {
+        // Slurm's "unlimited" is a year.
+        set(
+            "SLURM_JOB_END_TIME",
+            local.now_s.saturating_add(365 * 86_400).to_string(),
+        );
+    }
+    if !launch.gpus.is_empty() {
+        set("SLURM_GPUS_ON_NODE", launch.gpus.len().to_string());
+    }
+    if launch.restart_count > 0 {
+        set("SLURM_RESTART_COUNT", launch.restart_count.to_string());
+    }
+    if let Some(of) = launch.element {
+        set("SLURM_ARRAY_JOB_ID", of.element.array.to_string());
+        set("SLURM_ARRAY_TASK_ID", of.element.index.to_string());
+        set("SLURM_ARRAY_TASK_COUNT", of.count.to_string());
+        set("SLURM_ARRAY_TASK_MIN", of.least.to_string());
+        set("SLURM_ARRAY_TASK_MAX", of.most.to_string());
+        set("SLURM_ARRAY_TASK_STEP", batch.array_step.to_string());
+    }
+}

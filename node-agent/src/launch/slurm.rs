@@ -1,0 +1,107 @@
+//! What a task has of Slurm besides variables: its commands, and for a batch job the script and the submitter's environment.
+
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use berth_proto::v1::Parcel;
+use berth_types::script::{PARCEL, SLURM_COMMANDS, TASKS_COMMAND};
+use berth_types::{LaunchTask, TaskKey};
+
+use super::plan::Env;
+use super::setup::BERTH_INSIDE;
+use crate::layout::Layout;
+use crate::task::directories;
+
+/// Bash reads the file that this names before every script, and after the profiles of a login, which set `PATH` anew.
+const BASH_ENV: &str = "BASH_ENV";
+/// The one that the job has named itself: Lmod does.
+const OWN_BASH_ENV: &str = "BERTH_BASH_ENV";
+const PRELUDE: &str = r#"if [ -n "${BERTH_BASH_ENV-}" ] && [ -r "$BERTH_BASH_ENV" ]; then . "$BERTH_BASH_ENV"; fi
+case ":${PATH-}:" in *":${BASH_SOURCE%/*}:"*) ;; *) PATH="${BASH_SOURCE%/*}:${PATH-}" ;; esac
+"#;
+const PRELUDE_FILE: &str = ".bash_env";
+
+/// Makes the directories of Slurm's commands. Tasks that run meanwhile miss none.
+pub(crate) fn link_commands(layout: &Layout, berth: &Path) -> io::Result<()> {
+    let inside = Path::new(BERTH_INSIDE).join("berth");
+    for (dir, target) in [
+        (layout.slurm_commands(false), berth),
+        (layout.slurm_commands(true), &inside),
+    ] {
+        std::fs::create_dir_all(&dir)?;
+        for readable in dir.ancestors().take(2) {
+            directories::set_mode(readable, 0o755)?;
+        }
+        let new = dir.join(".new");
+        for name in SLURM_COMMANDS.into_iter().chain([TASKS_COMMAND]) {
+            // It is there only after a crash.
+            let _ = std::fs::remove_file(&new);
+            symlink(target, &new)?;
+            std::fs::rename(&new, dir.join(name))?;
+        }
+        std::fs::write(&new, PRELUDE)?;
+        directories::set_mode(&new, 0o644)?;
+        std::fs::rename(&new, dir.join(PRELUDE_FILE))?;
+    }
+    Ok(())
+}
+
+/// Puts Berth's commands before any others, so that no number of a job goes to a Slurm that is still installed.
+pub(super) fn offer_commands(launch: &LaunchTask, dir: &Path, env: &mut Env) {
+    if !launch.rules.without_slurm {
+        put_commands_first(dir, env);
+    }
+}
+
+pub(super) fn put_commands_first(dir: &Path, env: &mut Env) {
+    let own = dir.to_string_lossy();
+    let others = env.get("PATH").into_iter().flat_map(|path| path.split(':'));
+    let path = [&*own]
+        .into_iter()
+        .chain(others.filter(|other| *other != own));
+    env.insert("PATH".to_owned(), Vec::from_iter(path).join(":"));
+    let prelude = dir.join(PRELUDE_FILE).display().to_string();
+    // Bash expands that value.
+    if !prelude.contains(['$', '`', '\\'])
+        && let Some(before) = env.insert(BASH_ENV.to_owned(), prelude)
+        && !before.ends_with(PRELUDE_FILE)
+    {
+        env.insert(OWN_BASH_ENV.to_owned(), before);
+    }
+}
+
+/// What `sbatch` has sent, if this task runs it.
+pub(super) fn parcel(launch: &LaunchTask) -> Option<Parcel> {
+    let secret = launch.secrets.iter().find(|secret| secret.name == PARCEL)?;
+    Parcel::unpacked(secret.value.as_ref().ok()?)
+}
+
+/// Under the name that Slurm gives it.
+pub(crate) fn script_file(layout: &Layout, key: TaskKey) -> PathBuf {
+    layout.task_dir(key).join("slurm_script")
+}
+
+/// With the rights of the task's account.
+pub(super) fn write_script(launch: &LaunchTask, layout: &Layout) -> io::Result<()> {
+    let Some(parcel) = parcel(launch) else {
+        return Ok(());
+    };
+    let mut options = std::fs::File::options();
+    options.create(true).write(true).truncate(true).mode(0o700);
+    options
+        .open(script_file(layout, launch.key))?
+        .write_all(&parcel.script)
+}
+
+/// The task's command, with the file of its script for the script's name.
+pub(super) fn command(launch: &LaunchTask, layout: &Layout) -> Option<Vec<String>> {
+    launch.secrets.iter().find(|secret| secret.name == PARCEL)?;
+    let file = script_file(layout, launch.key).display().to_string();
+    Some(
+        [file]
+            .into_iter()
+            .chain(launch.command.iter().skip(1).cloned())
+            .collect(),
+    )
+}

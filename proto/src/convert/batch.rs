@@ -1,0 +1,275 @@
+//! Jobs as Slurm has them: layouts, scripts, steps and signals.
+
+use berth_types::{
+    Amendment, Batch, BatchLaunch, Booking, Delivery, Epoch, HeldFor, HostUsage, JobChange, JobId,
+    Layout, Recipients, SecretValue, StepExit, StepRecord,
+};
+use prost::Message;
+
+use super::{DecodeError, required};
+use crate::v1;
+use crate::v1::change_job_request::{Change, Finish};
+
+alike!(Layout {
+    nodes,
+    max_nodes,
+    tasks,
+    tasks_per_node,
+    tasks_per_gpu,
+    cpus_per_task,
+    cpus_per_gpu,
+    cpus_per_node,
+    gpus,
+    gpus_per_node,
+    gpus_per_task,
+    mem_per_node_bytes,
+    mem_per_cpu_bytes,
+    mem_per_gpu_bytes,
+    whole_nodes,
+    all_memory,
+    overcommit,
+    features
+});
+alike!(Booking {
+    account,
+    qos,
+    comment,
+    wckey,
+    reservation,
+    other_queues
+});
+alike!(Amendment {
+    name,
+    comment,
+    priority
+});
+
+/// In the order of the wire's numbers.
+const HELD_FOR: [HeldFor; 3] = [HeldFor::Script, HeldFor::Step, HeldFor::Caller];
+
+impl v1::Parcel {
+    /// As [`Batch::parcel`] has it.
+    pub fn packed(&self) -> SecretValue {
+        SecretValue(self.encode_to_vec())
+    }
+
+    /// `None` for one that is empty or sealed.
+    pub fn unpacked(parcel: &SecretValue) -> Option<Self> {
+        Self::decode(&parcel.0[..])
+            .ok()
+            .filter(|_| !parcel.0.is_empty())
+    }
+}
+
+impl From<&Batch> for v1::Batch {
+    fn from(b: &Batch) -> Self {
+        Self {
+            held_for: b.held_for as i32,
+            parcel: v1::Parcel::unpacked(&b.parcel),
+            export: b.export.clone(),
+            signals_script: b.signals_script,
+            submit_host: b.submit_host.clone(),
+            submit_line: b.submit_line.clone(),
+        }
+    }
+}
+
+impl TryFrom<v1::Batch> for Batch {
+    type Error = DecodeError;
+
+    fn try_from(b: v1::Batch) -> Result<Self, DecodeError> {
+        let held_for = usize::try_from(b.held_for)
+            .ok()
+            .and_then(|at| HELD_FOR.get(at));
+        let mut variables = b.parcel.iter().flat_map(|parcel| &parcel.env);
+        if variables.any(|(name, value)| {
+            name.is_empty() || name.contains(['=', '\0']) || value.contains('\0')
+        }) {
+            let hint = "no NUL, and no `=` in a name";
+            return Err(DecodeError::new(
+                "parcel.env",
+                "a variable that is none",
+                hint,
+            ));
+        }
+        Ok(Self {
+            held_for: *held_for.ok_or_else(|| DecodeError::unknown("held_for", b.held_for))?,
+            parcel: b.parcel.map(|parcel| parcel.packed()).unwrap_or_default(),
+            export: b.export,
+            signals_script: b.signals_script,
+            submit_host: b.submit_host,
+            submit_line: b.submit_line,
+        })
+    }
+}
+
+impl From<StepExit> for v1::StepExit {
+    fn from(e: StepExit) -> Self {
+        Self {
+            code: e.code,
+            signal: e.signal,
+            cpu_ms: e.usage.map(|usage| usage.cpu_ms),
+            mem_peak_bytes: e.usage.map_or(0, |usage| usage.mem_peak_bytes),
+        }
+    }
+}
+
+impl From<v1::StepExit> for StepExit {
+    fn from(e: v1::StepExit) -> Self {
+        Self {
+            code: e.code,
+            signal: e.signal,
+            usage: e.cpu_ms.map(|cpu_ms| HostUsage {
+                cpu_ms,
+                mem_peak_bytes: e.mem_peak_bytes,
+            }),
+        }
+    }
+}
+
+impl From<&StepRecord> for v1::StepRecord {
+    fn from(s: &StepRecord) -> Self {
+        Self {
+            key: s.key.clone(),
+            number: s.number,
+            attempt: s.epoch.0,
+            name: s.name.clone(),
+            workers: s.workers.clone(),
+            tasks: s.tasks,
+            cpus: s.cpus,
+            gpus: s.gpus,
+            started_ms: s.started_ms,
+            ended_ms: s.ended_ms,
+            exit: s.exit.map(Into::into),
+        }
+    }
+}
+
+impl From<v1::StepRecord> for StepRecord {
+    fn from(s: v1::StepRecord) -> Self {
+        Self {
+            key: s.key,
+            number: s.number,
+            epoch: Epoch(s.attempt),
+            name: s.name,
+            workers: s.workers,
+            tasks: s.tasks,
+            cpus: s.cpus,
+            gpus: s.gpus,
+            started_ms: s.started_ms,
+            ended_ms: s.ended_ms,
+            exit: s.exit.map(Into::into),
+        }
+    }
+}
+
+impl v1::Signal {
+    /// This one, for these.
+    pub fn new(signal: u8, to: Recipients) -> Self {
+        Self {
+            number: signal.into(),
+            script: matches!(to, Recipients::Script | Recipients::All),
+            all: to == Recipients::All,
+            step: match to {
+                Recipients::Step(number) => Some(number),
+                _ => None,
+            },
+        }
+    }
+
+    fn read(self) -> Result<(u8, Recipients), DecodeError> {
+        let known = u8::try_from(self.number)
+            .ok()
+            .filter(|number| (1..=64).contains(number));
+        let wrong = || {
+            DecodeError::new(
+                "signal.number",
+                format!("{} is no signal", self.number),
+                "from 1 to 64",
+            )
+        };
+        let to = match (self.step, self.script, self.all) {
+            (Some(number), ..) => Recipients::Step(number),
+            (None, true, true) => Recipients::All,
+            (None, true, false) => Recipients::Script,
+            (None, false, _) => Recipients::Steps,
+        };
+        Ok((known.ok_or_else(wrong)?, to))
+    }
+}
+
+impl From<&Delivery> for v1::Delivery {
+    fn from(d: &Delivery) -> Self {
+        Self {
+            job: d.job.0,
+            epoch: d.epoch.0,
+            serial: d.serial,
+            signal: Some(v1::Signal::new(d.signal, d.to)),
+        }
+    }
+}
+
+impl TryFrom<v1::Delivery> for Delivery {
+    type Error = DecodeError;
+
+    fn try_from(d: v1::Delivery) -> Result<Self, DecodeError> {
+        let (signal, to) = d.signal.unwrap_or_default().read()?;
+        Ok(Self {
+            job: JobId(d.job),
+            epoch: Epoch(d.epoch),
+            serial: d.serial,
+            signal,
+            to,
+        })
+    }
+}
+
+impl From<&BatchLaunch> for v1::BatchLaunch {
+    fn from(b: &BatchLaunch) -> Self {
+        Self {
+            spec: Some(b.spec.as_ref().into()),
+            sizes: b.sizes.clone(),
+            array_step: b.array_step,
+        }
+    }
+}
+
+impl TryFrom<v1::BatchLaunch> for BatchLaunch {
+    type Error = DecodeError;
+
+    fn try_from(b: v1::BatchLaunch) -> Result<Self, DecodeError> {
+        Ok(Self {
+            spec: std::sync::Arc::new(required(b.spec, "spec")?),
+            sizes: b.sizes,
+            array_step: b.array_step,
+        })
+    }
+}
+
+impl TryFrom<Change> for JobChange {
+    type Error = DecodeError;
+
+    fn try_from(change: Change) -> Result<Self, DecodeError> {
+        Ok(match change {
+            Change::Hold(_) => Self::Hold,
+            Change::Release(_) => Self::Release,
+            Change::Requeue(requeue) => Self::Requeue { hold: requeue.hold },
+            Change::Limit(limit) => Self::Limit(limit),
+            Change::Step(text) => Self::Step(text),
+            Change::TimeLimitMs(limit_ms) => Self::TimeLimit {
+                limit_ms,
+                by_admin: false,
+            },
+            Change::Cancel(elements) => {
+                Self::CancelElements(super::rules::indices_from(elements.indices))
+            }
+            Change::BeginStep(step) => Self::BeginStep(Box::new(step.into())),
+            Change::EndStep(step) => Self::EndStep(step.key, step.exit.unwrap_or_default().into()),
+            Change::Finish(Finish { attempt, exit }) => {
+                Self::Finish(Epoch(attempt), exit.unwrap_or_default().into())
+            }
+            Change::Signal(signal) => signal.read().map(|(signal, to)| Self::Signal(signal, to))?,
+            Change::Amend(amendment) => Self::Amend(amendment.into()),
+        })
+    }
+}

@@ -1,0 +1,138 @@
+//! What batch jobs add to the other messages, and their own.
+
+use std::sync::Arc;
+
+use berth_proto::v1;
+use berth_types::{
+    Batch, BatchLaunch, Booking, Delivery, Epoch, HeldFor, HostUsage, JobId, JobSpec, Layout,
+    QueueChange, Recipients, SecretValue, StepExit, StepRecord, Window,
+};
+
+pub(super) fn layout() -> Arc<Layout> {
+    Arc::new(Layout {
+        nodes: 1,
+        max_nodes: 2,
+        tasks: 3,
+        tasks_per_node: 4,
+        tasks_per_gpu: 5,
+        cpus_per_task: 6,
+        cpus_per_gpu: 7,
+        cpus_per_node: 8,
+        gpus: 9,
+        gpus_per_node: 10,
+        gpus_per_task: 11,
+        mem_per_node_bytes: 12,
+        mem_per_cpu_bytes: 13,
+        mem_per_gpu_bytes: 14,
+        whole_nodes: true,
+        all_memory: false,
+        overcommit: true,
+        features: vec!["a100&nvme".into()],
+    })
+}
+
+pub(super) fn batch() -> Arc<Batch> {
+    Arc::new(Batch {
+        held_for: HeldFor::Caller,
+        parcel: SecretValue::default(),
+        export: "HOME".into(),
+        signals_script: true,
+        submit_host: "login".into(),
+        submit_line: "salloc -N1".into(),
+    })
+}
+
+pub(super) fn booking() -> Arc<Booking> {
+    Arc::new(Booking {
+        account: "vision".into(),
+        qos: "high".into(),
+        comment: "again".into(),
+        wckey: "submitit".into(),
+        reservation: "course".into(),
+        other_queues: vec!["spare".into()],
+    })
+}
+
+pub(super) fn steps() -> Vec<StepRecord> {
+    let usage = Some(HostUsage {
+        cpu_ms: 1,
+        mem_peak_bytes: 2,
+    });
+    let over = StepRecord {
+        key: "abcdefghi".into(),
+        number: 3,
+        epoch: Epoch(4),
+        name: "train".into(),
+        workers: vec![0, 2],
+        tasks: 5,
+        cpus: 6,
+        gpus: 7,
+        started_ms: 8,
+        ended_ms: Some(9),
+        exit: Some(StepExit {
+            code: 10,
+            signal: 11,
+            usage,
+        }),
+    };
+    vec![over, StepRecord::default()]
+}
+
+pub(super) fn launch() -> Arc<BatchLaunch> {
+    let spec = JobSpec {
+        batch: Some(batch()),
+        ..JobSpec::default()
+    };
+    Arc::new(BatchLaunch {
+        spec: Arc::new(spec),
+        sizes: vec![2, 1],
+        array_step: 3,
+    })
+}
+
+pub(super) fn deliveries() -> Vec<Delivery> {
+    let all = [
+        Recipients::Steps,
+        Recipients::Script,
+        Recipients::All,
+        Recipients::Step(0),
+    ];
+    all.map(|to| Delivery {
+        job: JobId(1),
+        epoch: Epoch(2),
+        serial: 3,
+        signal: 10,
+        to,
+    })
+    .into()
+}
+
+pub(super) fn partition() -> QueueChange {
+    QueueChange {
+        nodes: Some(vec!["n1".into()]),
+        node_labels: Some([("pool".into(), "gpu".into())].into()),
+        is_default: Some(false),
+        default_time_ms: Some(1),
+        mem_per_cpu_bytes: Some(2),
+        accounts: Some(Vec::new()),
+        qos: Some(vec!["high".into()]),
+        user_limit_milligpu: Some(3),
+        user_limit_jobs: Some(4),
+        fair_share: Some(true),
+        ..QueueChange::default()
+    }
+}
+
+#[test]
+fn a_reservation_comes_back_whole() {
+    let window = Window {
+        name: "course".into(),
+        from_ms: 1,
+        until_ms: 2,
+        nodes: vec!["n1".into()],
+        users: vec!["ada".into()],
+        accounts: vec!["vision".into()],
+        maintenance: true,
+    };
+    assert_eq!(Window::from(v1::Reservation::from(window.clone())), window);
+}

@@ -1,0 +1,160 @@
+//! Users within a queue: what each may still take, and under fair share whose turn it is.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use berth_state::{Job, State, held_milligpu, milligpu_of};
+use berth_types::{JobSpec, NO_LIMIT, QueueTerms};
+
+use super::{QueueIndex, Queues};
+use crate::explain::reason::{self, WaitCode, WaitReason};
+
+/// The users of one queue.
+#[derive(Clone, Debug)]
+pub(super) struct Users<'a> {
+    terms: &'a QueueTerms,
+    all: BTreeMap<String, User>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct User {
+    /// Thousandths of GPUs: on average, and now.
+    average: u64,
+    held: u64,
+    jobs: u32,
+}
+
+impl<'a> Users<'a> {
+    pub(super) fn of(state: &'a State, queue: &str, now_ms: u64) -> Option<Self> {
+        let terms = state.terms.get(queue)?;
+        let counts = terms.fair_share || terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
+        let user = |(name, average): (&str, u64)| {
+            (
+                name.to_owned(),
+                User {
+                    average,
+                    ..User::default()
+                },
+            )
+        };
+        counts.then(|| Self {
+            terms,
+            all: state.averages(queue, now_ms).map(user).collect(),
+        })
+    }
+
+    fn get(&self, name: &str) -> User {
+        self.all.get(name).copied().unwrap_or_default()
+    }
+
+    pub(super) fn change(&mut self, name: &str, taken: u64, freed: u64) {
+        let user = self.all.entry(name.to_owned()).or_default();
+        user.held = (user.held + taken).saturating_sub(freed);
+    }
+}
+
+impl Queues<'_> {
+    fn users(&self, spec: &JobSpec) -> Option<&Users<'_>> {
+        self.standing(spec)?.users.as_ref()
+    }
+
+    fn user_mut(&mut self, spec: &JobSpec) -> Option<&mut User> {
+        let users = self.standing_mut(spec)?.users.as_mut()?;
+        Some(users.all.entry(spec.user.clone()).or_default())
+    }
+
+    pub(super) fn count_users(&mut self, state: &State) {
+        if self.0.iter().all(|queue| queue.users.is_none()) {
+            return;
+        }
+        let waiting = state
+            .reservations
+            .keys()
+            .filter(|id| !state.active.contains(*id));
+        for job in state
+            .active
+            .iter()
+            .chain(waiting)
+            .filter_map(|id| state.job(*id))
+        {
+            if let Some(user) = self.user_mut(&job.spec) {
+                let kept = state
+                    .reservations
+                    .get(&job.id)
+                    .map_or(0, |own| milligpu_of(&own.placements));
+                user.held += held_milligpu(job).max(kept);
+                user.jobs += 1;
+            }
+        }
+    }
+
+    /// A job gets a place in this round.
+    pub(crate) fn count_start(&mut self, state: &State, job: &Job) {
+        if job.attempt.is_none()
+            && let Some(user) = self.user_mut(&job.spec)
+        {
+            user.jobs += u32::from(!state.reservations.contains_key(&job.id));
+        }
+    }
+
+    pub(super) fn user_headroom(&self, spec: &JobSpec) -> u64 {
+        let limited = self
+            .users(spec)
+            .filter(|users| users.terms.user_limit_milligpu > 0);
+        limited.map_or(NO_LIMIT, |users| {
+            users
+                .terms
+                .user_limit_milligpu
+                .saturating_sub(users.get(&spec.user).held)
+        })
+    }
+
+    /// Why a job cannot start, if its user has all that the queue allows one.
+    pub(crate) fn at_user_limit(&self, spec: &JobSpec) -> Option<WaitReason> {
+        let users = self.users(spec)?;
+        let (user, terms, queue) = (users.get(&spec.user), users.terms, self.name_of(spec));
+        if (1..=user.jobs).contains(&terms.user_limit_jobs) {
+            let text = format!(
+                "queue {queue} runs at most {} jobs of one user",
+                terms.user_limit_jobs
+            );
+            return Some(WaitReason::new(WaitCode::QosMaxJobsPerUser, text));
+        }
+        (spec.min_milligpu() > self.user_headroom(spec)).then(|| {
+            let (most, held) = (
+                reason::milli(terms.user_limit_milligpu),
+                reason::milli(user.held),
+            );
+            let text = format!(
+                "queue {queue} gives one user at most {most} GPUs, and {} has {held}",
+                spec.user
+            );
+            WaitReason::new(WaitCode::QosMaxGresPerUser, text)
+        })
+    }
+
+    /// True if the users of a queue take turns.
+    pub(crate) fn is_fair(&self, queue: QueueIndex) -> bool {
+        self.0[queue.0]
+            .users
+            .as_ref()
+            .is_some_and(|users| users.terms.fair_share)
+    }
+
+    /// Puts what concerns jobs of one fair queue in turn: by priority, then by what each user would have had with their earlier
+    /// jobs. Each user's own order stays, and what concerns no job that waits goes first.
+    pub(crate) fn sort_fairly<'j, T>(&self, all: &mut [T], job_of: impl Fn(&T) -> Option<&'j Job>) {
+        let mut asked = BTreeMap::<&str, u64>::new();
+        all.sort_by_cached_key(|item| {
+            let spec = &*job_of(item).filter(|job| job.is_pending())?.spec;
+            let user = self.users(spec)?.get(&spec.user);
+            let before = asked
+                .entry(&spec.user)
+                .or_insert(user.average + user.held + u64::from(user.jobs));
+            let turn = *before;
+            // Jobs without GPUs take turns, too.
+            *before += spec.min_milligpu() + 1;
+            Some((Reverse(spec.priority), turn))
+        });
+    }
+}

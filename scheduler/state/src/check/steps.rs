@@ -1,0 +1,27 @@
+//! A job's steps have numbers of their own, and only those of its current attempt run.
+
+use berth_types::script::SCRIPT_STEP;
+
+use super::Report;
+use crate::State;
+
+pub(super) fn check(state: &State, report: &mut Report) {
+    for (id, job) in state.jobs.iter().filter(|(_, job)| job.batch.is_some()) {
+        let numbers = job
+            .steps()
+            .map(|step| step.number)
+            .filter(|number| *number != SCRIPT_STEP);
+        report.expect(
+            numbers.is_sorted_by(|one, next| one < next),
+            "STEP_NUMBER",
+            || format!("job {id} has a step's number twice"),
+        );
+        let epoch = job.attempt.as_ref().map(|attempt| attempt.epoch);
+        let mut running = job.steps().filter(|step| step.ended_ms.is_none());
+        report.expect(
+            running.all(|step| Some(step.epoch) == epoch),
+            "STEP_OUTLIVES",
+            || format!("a step of job {id} outlives its attempt"),
+        );
+    }
+}

@@ -1,0 +1,167 @@
+//! Scripts, their steps, signals and reservations.
+
+use std::sync::Arc;
+
+use berth_state::command::{CLUSTER_VERSION, JobOrder};
+use berth_state::{Command, State};
+use berth_types::script::{BATCH_SINCE, SCRIPT_STEP};
+use berth_types::{
+    Amendment, AttemptPhase, Batch, Epoch, HeldFor, JobChange, JobId, Recipients, SecretValue,
+    StepExit, StepRecord, Window,
+};
+
+use crate::make;
+use crate::setups::{NOW, after, run};
+
+const JOB: JobId = JobId(1);
+
+pub(crate) fn commands() -> [(&'static str, Command); 8] {
+    let amendment = Amendment {
+        name: Some("other".into()),
+        comment: None,
+        priority: Some(-1),
+    };
+    [
+        ("SubmitJob.Batch", submit(HeldFor::Script)),
+        ("ChangeJob.BeginStep", begin("one", 1)),
+        ("ChangeJob.EndStep", end("one", 3)),
+        (
+            "ChangeJob.Finish",
+            order(JobChange::Finish(Epoch(1), StepExit::default())),
+        ),
+        (
+            "ChangeJob.Signal",
+            order(JobChange::Signal(10, Recipients::Step(2))),
+        ),
+        ("ChangeJob.Amend", order(JobChange::Amend(amendment))),
+        ("SetWindow", window(NOW + 1)),
+        ("DeleteWindow", Command::DeleteWindow("course".into())),
+    ]
+}
+
+fn submit(held_for: HeldFor) -> Command {
+    let mut spec = make::job("j", 1);
+    spec.tasks.allocation = true;
+    spec.batch = Some(Arc::new(Batch {
+        held_for,
+        parcel: SecretValue(vec![7]),
+        ..Batch::default()
+    }));
+    make::submit(make::key(NOW, 1), spec)
+}
+
+fn order(change: JobChange) -> Command {
+    Command::ChangeJob(JobOrder {
+        job: JOB,
+        change,
+        user: "ada".into(),
+    })
+}
+
+fn begin(key: &str, epoch: u32) -> Command {
+    let step = StepRecord {
+        key: key.into(),
+        epoch: Epoch(epoch),
+        workers: vec![0],
+        ..StepRecord::default()
+    };
+    order(JobChange::BeginStep(Box::new(step)))
+}
+
+fn end(key: &str, code: u32) -> Command {
+    order(JobChange::EndStep(
+        key.into(),
+        StepExit {
+            code,
+            ..StepExit::default()
+        },
+    ))
+}
+
+fn window(until_ms: u64) -> Command {
+    Command::SetWindow(Arc::new(Window {
+        name: "course".into(),
+        from_ms: NOW,
+        until_ms,
+        maintenance: true,
+        ..Window::default()
+    }))
+}
+
+fn started(held_for: HeldFor) -> State {
+    let mut spec = make::node("n1", 4);
+    spec.admission.abilities.scripts = true;
+    let node = Command::RegisterNode {
+        spec: spec.into(),
+        incarnation: 1,
+    };
+    after(
+        CLUSTER_VERSION,
+        [node, submit(held_for), make::start(1, &[0])],
+    )
+}
+
+fn steps(state: &State) -> Vec<(u32, Option<u32>)> {
+    state.jobs[&JOB]
+        .steps()
+        .map(|step| (step.number, step.exit.map(|exit| exit.code)))
+        .collect()
+}
+
+fn is_stopping(state: &State) -> bool {
+    matches!(
+        state.jobs[&JOB].attempt.as_ref().expect("runs").phase,
+        AttemptPhase::Stopping(_)
+    )
+}
+
+#[test]
+fn nothing_of_it_enters_a_log_that_older_masters_read() {
+    for (name, command) in commands() {
+        assert_eq!(command.since(), BATCH_SINCE, "{name}");
+    }
+}
+
+#[test]
+fn a_call_that_is_repeated_makes_one_step_and_the_first_end_counts() {
+    let mut state = started(HeldFor::Script);
+    for command in [
+        begin("one", 1),
+        begin("one", 1),
+        begin("two", 1),
+        end("one", 3),
+        end("one", 4),
+    ] {
+        assert!(run(&mut state, command));
+    }
+    assert!(!run(&mut state, begin("of another attempt", 2)));
+    assert_eq!(
+        steps(&state),
+        [(SCRIPT_STEP, None), (0, Some(3)), (1, None)]
+    );
+    assert!(!is_stopping(&state), "a step that fails ends no script");
+    assert!(!run(
+        &mut state,
+        order(JobChange::Finish(Epoch(1), StepExit::default()))
+    ));
+}
+
+#[test]
+fn the_job_of_a_step_ends_with_that_one_and_is_never_queued_again() {
+    let mut state = started(HeldFor::Step);
+    assert!(!run(&mut state, order(JobChange::Requeue { hold: false })));
+    for command in [begin("own", 1), begin("beside", 1), end("beside", 0)] {
+        assert!(run(&mut state, command));
+    }
+    assert!(!is_stopping(&state));
+    assert!(run(&mut state, end("own", 0)) && is_stopping(&state));
+    assert!(!run(&mut state, begin("late", 1)));
+}
+
+#[test]
+fn a_reservation_needs_an_end_after_its_start() {
+    let mut state = after(CLUSTER_VERSION, []);
+    assert!(!run(&mut state, window(NOW)) && run(&mut state, window(NOW + 1)));
+    let delete = || Command::DeleteWindow("course".into());
+    assert!(run(&mut state, delete()) && !run(&mut state, delete()));
+}

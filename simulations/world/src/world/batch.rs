@@ -1,0 +1,117 @@
+//! Jobs of Slurm's kind: scripts on nodes that the leader lays out, with steps, signals, and reservations that come and go.
+
+use std::sync::Arc;
+
+use berth_types::api::Request;
+use berth_types::{
+    Amendment, Batch, Epoch, GroupSpec, JobChange, JobSpec, Layout, NodeSpec, Recipients,
+    SecretValue, StepExit, StepRecord, Window,
+};
+
+use super::World;
+use crate::dice::Dice;
+use crate::workload::{Behaviour, Workload};
+
+/// Some jobs of a fifth of the seeds become scripts.
+pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
+    if seed % 5 != 2 || nodes.len() < 2 {
+        return;
+    }
+    let mut dice = Dice::new(seed, 33);
+    nodes
+        .iter_mut()
+        .for_each(|node| node.admission.abilities.scripts = true);
+    for (number, job) in load
+        .jobs
+        .iter_mut()
+        .enumerate()
+        .filter(|(number, _)| number % 4 == 3)
+    {
+        let layout = Layout {
+            nodes: dice.pick(&[0, 1, 2]).unwrap_or(0),
+            tasks: dice.pick(&[2, 3]).unwrap_or(2),
+            ..Layout::default()
+        };
+        let group = GroupSpec {
+            command: vec!["simulated".into(), number.to_string()],
+            layout: Some(Arc::new(layout)),
+            ..GroupSpec::default()
+        };
+        let mut spec = JobSpec {
+            name: job.spec.name.clone(),
+            user: job.spec.user.clone(),
+            groups: vec![group],
+            restart: job.spec.restart.clone(),
+            grace_ms: job.spec.grace_ms,
+            batch: Some(Arc::new(Batch {
+                parcel: SecretValue(b"\0script".to_vec()),
+                ..Batch::default()
+            })),
+            ..JobSpec::default()
+        };
+        spec.tasks.allocation = true;
+        job.spec = Arc::new(spec);
+        job.behaviour = Behaviour {
+            has_imports: false,
+            regroups: None,
+            ..job.behaviour
+        };
+        job.fits = true;
+    }
+}
+
+impl World<'_> {
+    /// What Slurm's commands ask about one of a client's scripts. It may be over, or in another attempt.
+    pub(super) fn about_scripts(&mut self, client: usize) -> Option<Request> {
+        let is_script = |job: &_| {
+            self.checkers
+                .submissions
+                .jobs
+                .get(job)
+                .is_some_and(|known| self.load.jobs[known.planned].spec.batch.is_some())
+        };
+        let scripts = Vec::from_iter(self.clients[client].jobs.iter().copied().filter(is_script));
+        let job = *scripts.last()?;
+        let now_ms = super::EPOCH_MS + self.now();
+        let dice = &mut self.fates.client;
+        let (key, name) = (
+            format!("step{}", dice.between(0, 3)),
+            format!("window{}", dice.between(0, 1)),
+        );
+        let change = match dice.between(0, 9) {
+            0..=2 => {
+                let epoch = Epoch(dice.pick(&[1, 1, 2])?);
+                JobChange::BeginStep(Box::new(StepRecord {
+                    key,
+                    epoch,
+                    workers: vec![0],
+                    ..StepRecord::default()
+                }))
+            }
+            3 => JobChange::EndStep(key, StepExit::default()),
+            4 | 5 => JobChange::Signal(10, dice.pick(&[Recipients::Steps, Recipients::Script])?),
+            6 => JobChange::Amend(Amendment {
+                comment: Some(key),
+                ..Amendment::default()
+            }),
+            7 => return Some(Request::DeleteWindow(name)),
+            _ => {
+                let from_ms = now_ms + dice.between(0, 2_000);
+                let nodes = vec![format!("node-{}", dice.between(0, 1))];
+                return Some(Request::SetWindow(Arc::new(Window {
+                    name,
+                    from_ms,
+                    until_ms: from_ms + 2_000,
+                    nodes,
+                    maintenance: true,
+                    ..Window::default()
+                })));
+            }
+        };
+        Some(Request::ChangeJob {
+            job,
+            change,
+            user: "tester".to_owned(),
+        })
+    }
+}

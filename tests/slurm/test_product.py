@@ -1,0 +1,57 @@
+"""What no real Slurm is there to compare with: images, terminals, certificates, keys, and masters that die."""
+
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+from clusters import HERE
+from test_clients import Case
+
+sys.path.append(str(HERE.parent / "people"))
+from images import root_file_system
+
+
+class Scripts(Case):
+    def test_berth_submits_a_script_and_its_keys_count(self):
+        script = r"#!/bin/sh\n#SBATCH -J twice -o out --open-mode=append\n#BERTH restart = { max_restarts = 1, backoff = \"0s\" }\necho $KEPT; exit 1\n"
+        told = f"printf '{script}' > job; KEPT=private berth submit --wait job > /dev/null 2>&1; grep -c private out"
+        self.says(f"{told}; {{ berth job 1 -o json; scontrol show job 1; }} | grep -c private", "2", "0")
+        refusal = "sbatch: error: #BERTH takes no `gpus`: a script says that with #SBATCH"
+        self.says(r"printf '#!/bin/sh\n#BERTH gpus = 1\n' | sbatch", refusal)
+
+    def test_other_systems_lines_are_not_passed_over(self):
+        refusal = "sbatch: error: Berth does not read #PBS and #BSUB lines: write them as #SBATCH, or give --ignore-pbs"
+        self.says(r"printf '#!/bin/sh\n#PBS -l nodes=2\n' > job; sbatch job; sbatch --ignore-pbs --parsable job", refusal, "1")
+
+    def test_a_step_has_the_limits_that_were_raised_for_it(self):
+        self.says("ulimit -Ss 32768 -Sn 100; srun bash -c 'ulimit -Ss; [ $(ulimit -Sn) -gt 100 ] && echo more'", "32768", "more")
+
+    def test_a_step_has_a_terminal_and_leaves_nothing_behind(self):
+        left = "srun sh -c 'sleep 600 & echo $! > left'; await '! ps -o stat= -p $(cat left) | grep -v Z'"
+        self.says(f"salloc -Q bash -c \"$(cat <<'X'\n{left}; srun --pty sh -c 'test -t 0 && echo terminal' | tr -d '\\r'\nX\n)\"", "terminal")
+
+    def test_the_job_of_a_killed_srun_ends(self):
+        self.says("srun -N2 sh -c 'touch runs; exec sleep 600' & await [ -e runs ]; kill -9 $!; await '! squeue -h | grep .' 2> /dev/null; squeue -h | wc -l", "0")
+
+    def test_a_step_outlives_its_master(self):
+        step = "srun -N2 sh -c 'touch runs; until [ -e go ]; do sleep 0.1; done; echo on' > out & await [ -e runs ]"
+        again = 'read -r pid _ < "$BERTH_DIR/master-1/pid"; kill -9 $pid; touch go; await "! ps -o stat= -p $pid | grep -v Z"'
+        again += '; step=$!; berth-scheduler --config "$BERTH_DIR/master-1/config.toml" 2> log & wait $step'
+        self.says(f"{step}; {again}; cat out; is 1 COMPLETED; sacct -nP -j 1.0 -o state; kill $!", "on", "on", "COMPLETED")
+
+
+class Images(Case):
+    def test_steps_have_images_of_their_own(self):
+        with tempfile.TemporaryDirectory() as name:
+            os.environ["PATH"] = f"{Path(os.environ['APPTAINER']).parent}:{os.environ['PATH']}"
+            root = root_file_system(Path(name))
+            steps = [
+                f"srun --container-image={root} --container-name=own --container-mounts=data:/data cat /etc/image /data/file",
+                "srun -N1 -n1 --container-name=own sh -c 'cat /etc/image; echo $SENT $SLURM_STEP_ID'",
+                "srun -N1 -n1 test ! -e /etc/image && echo outside",
+                "srun --container-name=other true 2>&1 | grep -c 'give its --container-image'",
+            ]
+            script = "#!/bin/bash\n" + "\n".join(steps)
+            told = f"mkdir data; echo mounted > data/file; SENT=sent sbatch -QW -N2 -o out <<'X'\n{script}\nX\ngrep -v ^WARNING out | sort"
+            self.says(told, "1", "inside", "inside", "inside", "mounted", "mounted", "outside", "sent 1")
