@@ -9,6 +9,7 @@ use berth_types::{
 
 use super::{EPOCH_MS, Event, PowerOn, World};
 use crate::chronicle::Actor;
+use crate::client::{Operation, Purpose};
 use crate::digest::Digest;
 use crate::machine::{Keeper, Machine, MachineBoot};
 use crate::report::Violation;
@@ -21,7 +22,22 @@ const AGENT_TICK_MS: u64 = 100;
 pub(crate) const JUST_HEARD_MS: u64 = 100;
 
 impl World<'_> {
+    /// True while the operator's word that a machine is dead is on its way.
+    fn is_being_fenced(&self, number: usize) -> bool {
+        let operator = &self.clients[self.operator()];
+        let sent = operator.call.iter().filter_map(|call| match &call.purpose {
+            Purpose::Operate(operation) => Some(operation),
+            _ => None,
+        });
+        sent.chain(&operator.operations)
+            .any(|own| matches!(own, Operation::Fence { machine, .. } if *machine == number))
+    }
+
     pub(crate) fn on_machine_starts(&mut self, number: usize) {
+        // Whoever vouches for that keeps it off.
+        if !self.machines[number].power && self.is_being_fenced(number) {
+            return self.calendar.after(500, Event::MachineStarts(number));
+        }
         let machine = &mut self.machines[number];
         if machine.power {
             return;
