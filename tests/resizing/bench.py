@@ -49,6 +49,8 @@ def trainer() -> None:
     from huggingface_hub import snapshot_download
 
     env = {"MODEL": snapshot_download("distilbert/distilgpt2", allow_patterns=["config.json", "model.safetensors"])}
+    # Accelerate would call the device `cpu:0`, onto which `torch.load` cannot load.
+    env |= {"ACCELERATE_USE_CPU": "true", "ACCELERATE_TORCH_DEVICE": "cpu"}
     restarts("Trainer with distilgpt2", f"python {PROGRAMS}/trainer.py {{log}} {{out}}", "out/checkpoint-*", env=env)
 
 

@@ -1,11 +1,14 @@
 //! What a command of Slurm's knows of where it was called.
 
+use std::path::Path;
+
 use berth_client::Client;
 use berth_slurm::environment::Env;
 use berth_slurm::job::Caller;
 use berth_slurm::options::Options;
 use berth_slurm::show::{Ids, Site};
 use berth_types::{JobId, JobView};
+use jiff::tz::TimeZone;
 use nix::unistd::{Group, User};
 
 use super::Done;
@@ -67,6 +70,19 @@ impl Host {
             .for_each(|text| self.info(&format!("warning: {text}")));
     }
 
+    /// jiff would first list every zone that there is, which takes a third of a short command's time.
+    fn zone(&self) -> TimeZone {
+        let file = match self.env.get("TZ") {
+            Some(name) => Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':')),
+            None => "/etc/localtime".into(),
+        };
+        let data = std::fs::read(file)
+            .ok()
+            .filter(|_| !self.env.contains_key("TZDIR"));
+        let zone = data.and_then(|data| TimeZone::tzif("local", &data).ok());
+        zone.unwrap_or_else(TimeZone::system)
+    }
+
     pub(super) fn caller(&self) -> Done<Caller> {
         // It cannot be read without setting it.
         let umask = rustix::process::umask(rustix::fs::Mode::RWXO);
@@ -83,7 +99,7 @@ impl Host {
                 .map(|word| word.display().to_string())
                 .collect(),
             now_ms: now_ms(),
-            zone: jiff::tz::TimeZone::system(),
+            zone: self.zone(),
         })
     }
 
@@ -110,7 +126,7 @@ impl Host {
         };
         Site {
             now_ms: now_ms(),
-            zone: jiff::tz::TimeZone::system(),
+            zone: self.zone(),
             time_format: self.variable("SLURM_TIME_FORMAT").unwrap_or_default(),
             accounts: names
                 .into_iter()

@@ -95,20 +95,18 @@ async fn listed(
     mut filter: JobFilter,
     since_ms: Option<u64>,
 ) -> Result<Vec<JobView>, Error> {
-    let mut all = BTreeMap::new();
+    let mut all = Vec::new();
     filter.finished = since_ms.is_some();
     loop {
         let (page, next) = client.list(&filter).await?;
         // Those that are over come last, the latest end first.
         let is_early = |job: &JobView| job.state.is_final() && job.ended_ms < since_ms;
         let is_enough = page.last().is_some_and(is_early);
-        all.extend(
-            page.into_iter()
-                .filter(|job| !is_early(job))
-                .map(|job| (job.id, job)),
-        );
+        all.extend(page.into_iter().filter(|job| !is_early(job)));
         if next.is_none() || is_enough {
-            return Ok(all.into_values().collect());
+            all.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
+            all.dedup_by_key(|job| job.id);
+            return Ok(all);
         }
         filter.page_token = next;
     }

@@ -119,4 +119,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         104166,
         "the world gave a queue a limit below what one of its jobs had been scaled to",
     ),
+    (
+        147,
+        "the world's operator called a machine dead that had got power again meanwhile",
+    ),
 ];

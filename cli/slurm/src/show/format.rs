@@ -219,6 +219,7 @@ pub(super) fn sort<R>(
         let mut orders = keys
             .iter()
             .zip(a.iter().zip(b))
+            .filter(|(_, (a, b))| a != b)
             .map(|((_, falls), (a, b))| {
                 if *falls {
                     naturally(b, a)

@@ -44,7 +44,7 @@ pub fn selected<'a>(
     };
     let mut rows = Vec::from_iter(rows.into_iter().filter(is_shown).filter_map(narrowed));
     // Slurm has the newest first among those that wait.
-    rows.sort_by_key(|row| {
+    rows.sort_by_cached_key(|row| {
         std::cmp::Reverse(
             row.array_id().unwrap_or(row.job.id).0 * u64::from(row.state() == "PENDING"),
         )
