@@ -110,7 +110,7 @@ class OneNode(Scenario):
         self.assertEqual(self.ada("cat batch next").split(), [*["ada"] * 4, "private"])
         self.assertEqual(owner(self.ada.dir / "batch").split()[0], "ada:ada")
         self.assertEqual(self.bob(f"sacct -nXP -j {job} -o user,state"), "ada|COMPLETED")
-        self.assertNotIn("sbatch", self.bob(f"scontrol show job {job}; sacct -j {job} -o submitline"))
+        self.assertNotIn("--parsable", self.bob(f"scontrol show job {job}; sacct -j {job} -o submitline"))
         held = self.ada("sbatch -H --parsable --wrap true")
         self.assertIn("Access/permission denied", self.bob.fails(f"scancel {held}"))
         self.ada(f"scancel {held}")

@@ -33,7 +33,7 @@ class Containers(Scenario):
             "key",
         )
         self.admin("echo group > /srv/of-lab; chown :lab /srv/of-lab; chmod 640 /srv/of-lab")
-        command = 'cat /etc/image f ~/f /data/f /srv/of-lab; echo $KEY $(cat $FILE) $RANK $OF_IMAGE ${PATH%%:*} "$TEXT"; id -u; '
+        command = 'cat /etc/image f ~/f /data/f /srv/of-lab; echo $KEY $(cat $FILE) $RANK $OF_IMAGE $(p=${PATH#*:}; echo ${p%%:*}) "$TEXT"; id -u; '
         command += "(: > /data/g) 2> /dev/null || echo read-only; head -c1 /dev/infiniband/uverbs0 > made"
         told = ada.run(
             command,
