@@ -124,7 +124,7 @@ class Job:
     def until(self, what: str, find: Callable[[], T | None]) -> T:
         """Tells its story if that does not come."""
         try:
-            return until(what, find, 60)
+            return until(what, find, 180)
         except TimeoutError as error:
             raise TimeoutError(f"{error}\n{self.story()}") from None
 
