@@ -1,0 +1,26 @@
+{{- define "berth.bridge" -}}
+spec:
+  serviceAccountName: {{ include "berth.name" . }}-bridge
+container:
+  command:
+    - berth-kube
+    - --lease={{ include "berth.name" . }}-kube
+    {{- with .Values.bridge }}
+    - --lease-duration={{ .leaseDuration }}
+    - --device-class={{ .deviceClass }}
+    - --driver={{ .driver }}
+    {{- range .schedulerNames }}
+    - --scheduler-name={{ . }}
+    {{- end }}
+    {{- range .gpuResources }}
+    - --gpu-resource={{ . }}
+    {{- end }}
+    {{- end }}
+{{- end }}
+
+{{- if .Values.bridge.enabled }}
+{{- if has "default-scheduler" .Values.bridge.schedulerNames }}
+{{- fail "bridge.schedulerNames: default-scheduler is kube-scheduler's name, which must place the chart's own pods" }}
+{{- end }}
+{{ include "berth.workload" (list . "bridge") }}
+{{- end }}
