@@ -6,10 +6,10 @@ use std::{env, fs};
 
 use prost::Message;
 
-const FILES: [&str; 22] = [
+const FILES: [&str; 23] = [
     "job", "attempt", "ledger", "jobs", "event", "nodes", "cluster", "agents", "peers", "error",
     "security", "queues", "copies", "policies", "planning", "step", "secrets", "supplies",
-    "service", "services", "views", "messages",
+    "service", "services", "views", "messages", "pods",
 ];
 
 /// What no master serves, so that masters do not describe it either.

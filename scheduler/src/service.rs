@@ -14,6 +14,7 @@ mod messages;
 mod nodes;
 mod parcels;
 mod peers;
+mod pods;
 pub(crate) mod policies;
 mod privacy;
 mod queues;
@@ -40,6 +41,7 @@ use berth_proto::v1::jobs_server::JobsServer;
 use berth_proto::v1::messages_server::MessagesServer;
 use berth_proto::v1::nodes_server::NodesServer;
 use berth_proto::v1::peers_server::PeersServer;
+use berth_proto::v1::pods_server::PodsServer;
 use berth_proto::v1::policies_server::PoliciesServer;
 use berth_proto::v1::queues_server::QueuesServer;
 use berth_proto::v1::secrets_server::SecretsServer;
@@ -74,6 +76,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let jobs = JobsServer::new(jobs::Jobs(shared.clone()));
     let nodes = NodesServer::new(nodes::Nodes(shared.clone()));
     let peers = PeersServer::new(peers::Peers(shared.clone()));
+    let pods = PodsServer::new(pods::Pods(shared.clone()));
     let policies = PoliciesServer::new(policies::Policies(shared.clone()));
     let queues = QueuesServer::new(queues::Queues(shared.clone()));
     let security = SecurityServer::new(security::Security(shared.clone()));
@@ -90,6 +93,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     Routes::from(workflows)
         .add_service(jobs.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(pods.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(policies.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(queues.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(cluster.max_decoding_message_size(MAX_REQUEST_BYTES))

@@ -20,6 +20,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-world", "simulations/world"),
     ("berth-job", "cli/job"),
     ("berth-slurm", "cli/slurm"),
+    ("berth-pods", "kube/core"),
 ];
 
 /// Which crate of ours may depend on which others of ours, in normal and build dependencies.
@@ -54,6 +55,11 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         "berth-gateway",
         &["berth-client", "berth-host", "berth-tls", "berth-types"],
     ),
+    ("berth-pods", &["berth-types"]),
+    (
+        "berth-kube",
+        &["berth-client", "berth-pods", "berth-tls", "berth-types"],
+    ),
     ("berth-agent-core", &["berth-types"]),
     (
         "berth-policy",
@@ -67,6 +73,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-world",
         &[
+            "berth-pods",
             "berth-types",
             "berth-state",
             "berth-planner",
@@ -204,6 +211,8 @@ pub(crate) const OWNERS: &[(&str, &[&str])] = &[
     ("ring", &["berth-tls"]),
     ("rustls", &["berth-tls"]),
     ("tokio-rustls", &["berth-tls"]),
+    ("kube", &["berth-kube"]),
+    ("k8s-openapi", &["berth-kube"]),
     ("sled", &["berth-raft-store"]),
     ("redb", &["berth-raft-store"]),
     ("tch", &["berth-train"]),

@@ -149,7 +149,7 @@ impl Client {
     }
 
     /// If masters refuse a new key because the clock of this machine is off, the cluster's clock draws one.
-    async fn with_new_key<T>(
+    pub(crate) async fn with_new_key<T>(
         &self,
         submit: impl AsyncFn(uuid::Uuid) -> Result<T, Error>,
     ) -> Result<T, Error> {

@@ -168,6 +168,13 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         text.push_str(&facts(&[("group", group_text(group))]));
     }
     text.push_str(&facts(&[("parameters", parameters_text(job))]));
+    if let Some(pods) = &spec.pods {
+        let names = Vec::from_iter(pods.members.iter().map(|pod| &*pod.name));
+        text.push_str(&facts(&[(
+            "pods",
+            format!("{} in {}", names.join(", "), pods.namespace),
+        )]));
+    }
     text.push_str(&super::setup::start_text(spec));
     text.push_str(&super::setup::text(spec));
     text.push_str(&usage::text(job));

@@ -59,6 +59,7 @@ fn reason(node: &NodeView) -> String {
 /// Whose jobs a node takes, unless it takes everybody's.
 fn only_for(node: &NodeView) -> String {
     match node.spec.admission.users.as_slice() {
+        _ if node.spec.admission.only_pods => "only pods (it has a device plugin)".to_owned(),
         [] => String::new(),
         users => format!("only jobs of {} (its agent is not root)", users.join(", ")),
     }
@@ -265,6 +266,7 @@ fn value(node: &NodeView) -> Value {
         "jobs": node.jobs.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "agent_version": spec.agent_version,
         "users": spec.admission.users,
+        "only_pods": spec.admission.only_pods,
         "serves": abilities(node),
         "isolation": {
             "kind": node.isolation.word(),

@@ -601,6 +601,7 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
         admission: Admission {
             users: preparer.accounts.users().to_vec(),
             abilities,
+            ..Admission::default()
         },
         ..config.node.clone()
     }

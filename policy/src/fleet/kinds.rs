@@ -445,7 +445,7 @@ fn kinds(view: &View) -> (Vec<Kind>, BTreeMap<NodeId, usize>) {
         let same = |kind: &Kind| {
             (&*kind.gpu_model, kind.gpus_per_node) == (gpu_model, gpus_per_node)
                 && kind.gpu_mem_bytes.div_ceil(GIB) == gpu_mem_bytes.div_ceil(GIB)
-                && kind.admission == node.spec.admission
+                && kind.admission.is_like(&node.spec.admission)
         };
         let index = kinds.iter().position(same).unwrap_or_else(|| {
             kinds.push(Kind {
@@ -531,7 +531,7 @@ fn managed<'a>(
         return None;
     };
     let plain = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
-    if !plain || job.fencing.is_some() || job.spec.start_now {
+    if !plain || job.fencing.is_some() || job.spec.start_now || job.spec.pods.is_some() {
         return None;
     }
     let gpus: Vec<(NodeId, u16)> = places(job, view).collect();

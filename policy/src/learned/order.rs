@@ -239,7 +239,12 @@ impl<'v> Round<'v, '_> {
     fn clear(&mut self, head: &Head<'v>, shape: ShapeId) -> Option<Clearing<'v>> {
         let (job, needed) = (head.job, duration::asked_milligpu(head.job));
         let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINKING_S;
-        if job.spec.start_now || may_shrink {
+        let is_patient = job
+            .spec
+            .pods
+            .as_ref()
+            .is_some_and(|pods| pods.never_preempts);
+        if job.spec.start_now || may_shrink || is_patient {
             return None;
         }
         let all = self.victims.take().unwrap_or_else(|| self.find_victims());
@@ -249,7 +254,12 @@ impl<'v> Round<'v, '_> {
         } else {
             head.urgency.sum() - MARGIN
         };
-        let priority = job.spec.priority;
+        let is_raised = job
+            .spec
+            .pods
+            .as_ref()
+            .is_some_and(|pods| pods.completes_gang);
+        let priority = job.spec.priority.saturating_sub(is_raised.into());
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
@@ -274,8 +284,9 @@ impl<'v> Round<'v, '_> {
         let mut victims = Vec::new();
         for job in view.state.active_jobs() {
             let yields = self.yields(job);
-            let is_outranked =
-                || Some(Reverse(job.spec.priority)) > highest && !flow::would_lose(job, view);
+            // In Kubernetes a lower priority means just that.
+            let may_lose = || job.spec.pods.is_some() || !flow::would_lose(job, view);
+            let is_outranked = || Some(Reverse(job.spec.priority)) > highest && may_lose();
             let lends = !view.state.served.is_empty()
                 && job.replica.is_none()
                 && !flow::would_lose(job, view);

@@ -192,6 +192,7 @@ impl From<&JobSpec> for v1::JobSpec {
             dashboard: s.dashboard.map(Into::into),
             batch: s.batch.as_deref().map(Into::into),
             booking: s.booking.as_deref().cloned().map(Into::into),
+            pods: s.pods.as_deref().cloned().map(Into::into),
         }
     }
 }
@@ -236,6 +237,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             origin: optional(s.origin, "origin")?.map(Arc::new),
             batch: optional(s.batch, "batch")?.map(Arc::new),
             booking: s.booking.map(|booking| Arc::new(booking.into())),
+            pods: s.pods.map(|pods| Arc::new(pods.into())),
             dashboard: s
                 .dashboard
                 .map(|port| narrow(port, "dashboard"))

@@ -37,6 +37,7 @@ mod messages;
 mod node;
 mod pace;
 mod planning;
+mod pods;
 mod queue;
 mod request;
 mod resizing;

@@ -55,6 +55,7 @@ impl From<&NodeSpec> for v1::NodeSpec {
             takes_datasets: s.admission.abilities.datasets,
             takes_services: s.admission.abilities.services,
             takes_scripts: s.admission.abilities.scripts,
+            only_pods: s.admission.only_pods,
         }
     }
 }
@@ -81,6 +82,8 @@ impl TryFrom<v1::NodeSpec> for NodeSpec {
             metrics: s.metrics,
             admission: Admission {
                 users: s.users,
+                only_pods: s.only_pods,
+                pod_selectors: Vec::new(),
                 abilities: Abilities {
                     files: s.takes_files,
                     images: s.takes_images,

@@ -17,6 +17,7 @@ impl From<Role> for v1::Role {
             Role::Master => v1::Role::Master,
             Role::Gateway => v1::Role::Gateway,
             Role::Page => v1::Role::Page,
+            Role::Bridge => v1::Role::Bridge,
         }
     }
 }
@@ -34,6 +35,7 @@ pub fn role(number: i32) -> Result<Role, DecodeError> {
         Ok(v1::Role::Master) => Ok(Role::Master),
         Ok(v1::Role::Gateway) => Ok(Role::Gateway),
         Ok(v1::Role::Page) => Ok(Role::Page),
+        Ok(v1::Role::Bridge) => Ok(Role::Bridge),
         Ok(v1::Role::Unspecified) => Err(DecodeError::new(
             "role",
             "missing",

@@ -221,7 +221,12 @@ impl Authority {
         let served = match identity.role {
             Role::Master => Some(MASTER_NAME),
             Role::Node => Some(NODE_NAME),
-            Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway | Role::Page => None,
+            Role::Admin
+            | Role::Submitter
+            | Role::Viewer
+            | Role::Gateway
+            | Role::Page
+            | Role::Bridge => None,
         };
         if let Some(name) = served {
             params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into()?)];

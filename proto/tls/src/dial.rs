@@ -212,7 +212,8 @@ fn load(dir: &Path) -> Result<Loaded, TlsError> {
         | Role::Submitter
         | Role::Viewer
         | Role::Gateway
-        | Role::Page => None,
+        | Role::Page
+        | Role::Bridge => None,
     };
     Ok(Loaded {
         config: client_config(roots, certificate, key)?,

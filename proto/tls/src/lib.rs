@@ -60,7 +60,12 @@ pub const DAEMON_MS: u64 = 7 * 24 * 3_600_000;
 pub const fn lifetime_ms(role: berth_types::Role) -> u64 {
     use berth_types::Role;
     match role {
-        Role::Admin | Role::Submitter | Role::Viewer | Role::Gateway | Role::Page => PERSON_MS,
+        Role::Admin
+        | Role::Submitter
+        | Role::Viewer
+        | Role::Gateway
+        | Role::Page
+        | Role::Bridge => PERSON_MS,
         Role::Node | Role::Master => DAEMON_MS,
     }
 }

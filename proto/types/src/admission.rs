@@ -29,6 +29,12 @@ pub struct Admission {
     pub users: Vec<String>,
     /// What it can do.
     pub abilities: Abilities,
+    /// See [`Kubelet::picks_gpus`](crate::pods::Kubelet::picks_gpus).
+    #[serde(default)]
+    pub only_pods: bool,
+    /// See [`Kubelet::selectors`](crate::pods::Kubelet::selectors).
+    #[serde(default)]
+    pub pod_selectors: Vec<u64>,
 }
 
 /// A job's side. Masters derive it from the job.
@@ -39,13 +45,30 @@ pub struct Needs {
     pub user: String,
     /// What the node must be able to do.
     pub abilities: Abilities,
+    /// The [selector](crate::pods::PodRef::selector) of its pods; 0 if it has none.
+    #[serde(default)]
+    pub pod_selector: u64,
 }
 
 impl Admission {
+    /// True if both take the same jobs, pods apart.
+    pub fn is_like(&self, other: &Self) -> bool {
+        (&self.users, self.abilities, self.only_pods)
+            == (&other.users, other.abilities, other.only_pods)
+    }
+
     /// Why the node does not take such a job; `None` if it does.
     pub fn refusal(&self, needs: &Needs) -> Option<&'static str> {
         let (has, wanted) = (self.abilities, needs.abilities);
-        if !self.users.is_empty() && !self.users.contains(&needs.user) {
+        if needs.pod_selector != 0 {
+            let is_out = self
+                .pod_selectors
+                .binary_search(&needs.pod_selector)
+                .is_err();
+            is_out.then_some("it does not take these pods; `kubectl describe pod` tells why")
+        } else if self.only_pods {
+            Some("it takes pods alone, since a device plugin hands out its GPUs")
+        } else if !self.users.is_empty() && !self.users.contains(&needs.user) {
             Some("the agent is not root, and takes jobs of its own account alone")
         } else if wanted.files && !has.files {
             Some("the agent is too old for output files, uploads, secrets, datasets and images")

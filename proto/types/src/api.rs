@@ -259,6 +259,10 @@ pub enum Request {
     DeleteWindow(String),
     /// Reservations that are not over.
     ListWindows,
+    /// From a bridge: jobs of pods, and nodes.
+    ListPods(crate::pods::PodQuery),
+    /// From a bridge: what it has seen.
+    ReportPods(Box<crate::pods::PodReport>),
 }
 
 /// Which jobs to list.
@@ -412,6 +416,8 @@ pub enum Response {
     Messages(Vec<crate::messages::Message>),
     /// To [`Request::ListWindows`].
     Windows(Vec<crate::Window>),
+    /// To [`Request::ListPods`].
+    Pods(Box<crate::pods::PodWork>),
 }
 
 /// A workflow that the cluster has.

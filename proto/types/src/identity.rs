@@ -25,11 +25,13 @@ pub enum Role {
     Gateway,
     /// A team's page. Calls for the people who have signed in there, each with their own role.
     Page,
+    /// Submits Kubernetes' pods, and tells of them and their nodes.
+    Bridge,
 }
 
 impl Role {
     /// All of them.
-    pub const ALL: [Role; 7] = [
+    pub const ALL: [Role; 8] = [
         Role::Admin,
         Role::Submitter,
         Role::Viewer,
@@ -37,6 +39,7 @@ impl Role {
         Role::Master,
         Role::Gateway,
         Role::Page,
+        Role::Bridge,
     ];
     /// Those who may see the queue, the nodes and the metrics.
     pub const MAY_SEE: &'static [Role] = &[Role::Admin, Role::Submitter, Role::Viewer, Role::Page];
@@ -51,6 +54,7 @@ impl Role {
             Role::Master => "master",
             Role::Gateway => "gateway",
             Role::Page => "page",
+            Role::Bridge => "bridge",
         }
     }
 
@@ -59,6 +63,7 @@ impl Role {
         match self {
             Role::Gateway => crate::service::SERVICES_SINCE,
             Role::Page => crate::curves::CURVES_SINCE,
+            Role::Bridge => crate::pods::PODS_SINCE,
             _ => 1,
         }
     }
@@ -77,7 +82,7 @@ impl FromStr for Role {
         let found = Role::ALL.into_iter().find(|role| role.as_str() == text);
         found.ok_or_else(|| {
             format!(
-                "`{text}` is no role; one of admin, submitter, viewer, node, master, gateway, page"
+                "`{text}` is no role; one of admin, submitter, viewer, node, master, gateway, page, bridge"
             )
         })
     }

@@ -256,6 +256,9 @@ pub struct JobSpec {
     /// Account, reservation and other names.
     #[serde(default)]
     pub booking: Option<Arc<crate::Booking>>,
+    /// Makes its tasks pods of Kubernetes.
+    #[serde(default)]
+    pub pods: Option<Arc<crate::pods::Pods>>,
 }
 
 impl Default for JobSpec {
@@ -291,6 +294,7 @@ impl Default for JobSpec {
             gradient_compression: None,
             batch: None,
             booking: None,
+            pods: None,
         }
     }
 }
@@ -404,6 +408,9 @@ impl JobSpec {
         }
         if let Some(booking) = &self.booking {
             booking.faults(&mut faults);
+        }
+        if let Some(pods) = &self.pods {
+            pods.faults(self, &mut faults);
         }
         name_faults("queue", &self.queue, &mut faults);
         name_faults("user", &self.user, &mut faults);

@@ -40,6 +40,7 @@ pub mod origin;
 pub mod pace;
 pub mod pattern;
 pub mod planning;
+pub mod pods;
 pub mod queue;
 pub mod resources;
 pub mod rollout;

@@ -22,6 +22,9 @@ pub const TERMS_SINCE: u32 = 9;
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.pods.is_some() {
+            return crate::pods::PODS_SINCE;
+        }
         if self.batch.is_some()
             || self.booking.is_some()
             || self.restart.requeue.is_some()

@@ -189,6 +189,7 @@ impl<'a> Round<'a> {
         }
         // An eviction that serves no start is not proven to be of use.
         refused |= requests.is_empty() && !evicted.is_empty();
+        refused |= evicted.iter().any(|job| is_spared(job, &requests));
         if !refused && !requests.is_empty() {
             refused = self.try_bundle(&evicted, &requests, why).is_err();
         }
@@ -358,6 +359,14 @@ impl<'a> Round<'a> {
         }
         if refused { Err(Refused) } else { Ok(found) }
     }
+}
+
+/// Evicted pods lose their work and come back as a new job, so a policy may stop them for a higher priority alone.
+fn is_spared(job: &Job, requests: &[(&Job, StartRequest<'_>)]) -> bool {
+    job.spec.pods.is_some()
+        && requests
+            .iter()
+            .all(|(other, _)| other.spec.priority <= job.spec.priority)
 }
 
 /// Why a job is evicted, in the policy's words if it has any.

@@ -26,6 +26,7 @@ mod host;
 mod intervals;
 mod notices;
 mod pace;
+mod pods;
 mod readiness;
 mod reports;
 mod session;
@@ -74,6 +75,7 @@ pub(super) struct Agents {
     progress: BTreeMap<JobId, (berth_types::Epoch, Progress)>,
     progress_changed: BTreeSet<JobId>,
     meters: BTreeMap<JobId, usage::Meter>,
+    tenants: BTreeMap<NodeId, BTreeMap<u16, pods::Tenant>>,
     figures: BTreeMap<JobId, (berth_types::Epoch, berth_types::curves::Gathered)>,
     /// What GPUs showed before, to see what changes.
     watches: BTreeMap<NodeId, Watch>,

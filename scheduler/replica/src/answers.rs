@@ -1,6 +1,7 @@
 //! From calls to commands, from results to answers, and reads answered from the state.
 
 mod logs;
+mod pods;
 mod status;
 mod views;
 
@@ -220,7 +221,7 @@ fn about_certificates(request: &Request) -> Option<Command> {
 impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
     pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
-        if let Err(error) = self.check_addresses(request) {
+        if let Err(error) = self.check_addresses(request).and(self.check_pods(request)) {
             return Some(Err(error));
         }
         Some(match request {
@@ -277,6 +278,7 @@ impl Leader<'_> {
             })),
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
             Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
+            Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
             _ => return about_certificates(request).map(Ok),
         })
@@ -336,6 +338,7 @@ impl Leader<'_> {
                 Ok(page) => page,
                 Err(lookup) => return self.look_up(lookup, origin, request, out),
             },
+            Request::ListPods(asked) => self.list_pods(*asked),
             Request::Route(report) => self.on_gateway_report(report),
             Request::ListJobs(filter) => match self.list(filter, out, origin, &request) {
                 Some(response) => response,

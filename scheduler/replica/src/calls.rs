@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use berth_types::MasterId;
 use berth_types::api::{ApiError, ErrorKind, Request, Response};
+use berth_types::pods::{PODS_SINCE, PodStep};
 
 use super::leader::Leader;
 use super::proposals::{Waiter, most_bytes_of_call};
@@ -277,6 +278,7 @@ fn since(request: &Request) -> u32 {
         | Request::Route(_)
         | Request::ChangeKey(_)
         | Request::ListKeys { .. } => SERVICES_SINCE,
+        Request::ListPods(_) | Request::ReportPods(_) => PODS_SINCE,
         Request::Overview(_)
         | Request::GetCurves { .. }
         | Request::ListHoldings(_)
@@ -314,6 +316,15 @@ impl Leader<'_> {
         ) {
             self.change_members(call, out);
             return;
+        }
+        if let Request::ReportPods(report) = &call.request {
+            // The last readings of a task count only before its end.
+            let ended = report
+                .tasks
+                .iter()
+                .filter(|news| news.step != PodStep::Runs);
+            let ended = Vec::from_iter(ended.map(|news| news.key));
+            self.propose_usage_of(ended.iter().map(|key| key.job).collect(), &ended);
         }
         let command = self.command_of(&call.request);
         let bytes = command.iter().flatten().map(codec::command_bytes).sum();

@@ -17,13 +17,13 @@ use berth_state::{Job, Node, Speculation, State, ports_of};
 /// Runs until it is stopped.
 const WAITER: [&str; 2] = ["sleep", "infinity"];
 
-/// The attempts with tasks that hold resources on a node, and their jobs.
+/// The attempts with tasks that hold resources on a node, and their jobs. Pods are not its agent's.
 pub(super) fn attempts_on<'a>(
     state: &'a State,
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a Job, &'a Attempt)> + 'a {
     node.jobs.keys().filter_map(|id| {
-        let job = state.jobs.get(id)?;
+        let job = state.jobs.get(id).filter(|job| job.spec.pods.is_none())?;
         Some((job.as_ref(), job.attempt.as_deref()?))
     })
 }

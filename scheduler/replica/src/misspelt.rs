@@ -12,7 +12,7 @@ const LONG: usize = 8;
 /// stay what they are: names to list jobs by.
 pub(super) fn queue(state: &State, spec: &JobSpec) -> Result<(), Fault> {
     let name = spec.queue.as_str();
-    if name == DEFAULT_QUEUE || state.queues.contains_key(name) {
+    if name == DEFAULT_QUEUE || state.queues.contains_key(name) || spec.pods.is_some() {
         return Ok(());
     }
     let known = state.queues.keys().map(|known| &**known);

@@ -50,6 +50,9 @@ pub(super) fn on_terms(
         faults.extend(take_over(Arc::make_mut(&mut spec), name, terms).err());
         faults.extend(terms.refusals(name, &spec));
     }
+    if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
+        Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
+    }
     if let Some(signal) = spec.tasks.signal.filter(|_| spec.batch.is_some()) {
         let before_ms = signal
             .before_ms

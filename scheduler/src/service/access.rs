@@ -23,6 +23,7 @@ const ADMIN_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Master]);
 const SUBMITTER: Access = Access::Roles(&[Role::Admin, Role::Submitter]);
 const SUBMITTER_AND_MASTER: Access = Access::Roles(&[Role::Admin, Role::Submitter, Role::Master]);
 const VIEWER: Access = Access::Roles(Role::MAY_SEE);
+const BRIDGE: Access = Access::Roles(&[Role::Admin, Role::Bridge]);
 const MASTER: Access = Access::Roles(&[Role::Master]);
 
 /// Every call, by its path.
@@ -69,6 +70,9 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Views/GetOverview", VIEWER),
     ("/berth.v1.Views/GetCurves", VIEWER),
     ("/berth.v1.Views/ListHoldings", VIEWER),
+    ("/berth.v1.Pods/Submit", BRIDGE),
+    ("/berth.v1.Pods/List", BRIDGE),
+    ("/berth.v1.Pods/Report", BRIDGE),
     ("/berth.v1.Nodes/List", VIEWER),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
@@ -109,6 +113,7 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
             Role::Node,
             Role::Gateway,
             Role::Page,
+            Role::Bridge,
         ]),
     ),
     ("/berth.v1.Security/CreateToken", ADMIN),

@@ -74,7 +74,8 @@ impl Security {
                 | Role::Viewer
                 | Role::Node
                 | Role::Gateway
-                | Role::Page => Default::default(),
+                | Role::Page
+                | Role::Bridge => Default::default(),
             },
             masters: masters.iter().map(|(_, m)| m.address.clone()).collect(),
         }))

@@ -121,6 +121,10 @@ fn prepare(
     file: LauncherFile,
     (key, job): (u128, &str),
 ) -> Vec<Fault> {
+    if spec.pods.is_some() {
+        let hint = "make pods with `schedulerName: berth` in Kubernetes";
+        return vec![Fault::new("pods", "only a bridge submits them", hint)];
+    }
     if let Some(leaf) = caller {
         // Whoever a certificate names, and not whoever the job says.
         spec.user.clone_from(&leaf.identity.name);

@@ -211,6 +211,7 @@ impl Transition<'_> {
             Command::Regroup(order) => self.regroup(order).into(),
             Command::SetWindow(window) => self.set_window(window).into(),
             Command::DeleteWindow(name) => self.delete_window(name).into(),
+            Command::RecordPods(report) => self.record_pods(report).into(),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }

@@ -19,6 +19,7 @@ mod ledger;
 mod nodes;
 mod order;
 mod outbox;
+mod pods;
 mod ports;
 mod queues;
 mod reservations;
@@ -67,6 +68,7 @@ impl State {
         nodes::check(self, &mut report);
         order::check(self, &mut report);
         outbox::check(self, &mut report);
+        pods::check(self, &mut report);
         health::check(self, &mut report);
         events::check(self, &mut report);
         finished::check(self, &mut report);

@@ -41,11 +41,12 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
 /// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
-/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, 13 what [`RESIZE_SINCE`] does, and 14 what [`BATCH_SINCE`] does.
-/// Release `1d2f392` is 4, and `539a154` is 7.
-pub const CLUSTER_VERSION: u32 = 14;
+/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, 13 what [`RESIZE_SINCE`] does, 14 what [`BATCH_SINCE`] does,
+/// and 15 what [`PODS_SINCE`] does. Release `1d2f392` is 4, and `539a154` is 7.
+pub const CLUSTER_VERSION: u32 = 15;
 pub use berth_types::curves::CURVES_SINCE;
 pub use berth_types::generation::RESIZE_SINCE;
+pub use berth_types::pods::PODS_SINCE;
 pub use berth_types::rules::{AS_WRITTEN_SINCE, TERMS_SINCE};
 pub use berth_types::script::BATCH_SINCE;
 pub use berth_types::service::SERVICES_SINCE;
@@ -311,6 +312,8 @@ pub enum Command {
     SetWindow(Arc<berth_types::Window>),
     /// End the reservation of this name.
     DeleteWindow(String),
+    /// What a bridge has seen in Kubernetes.
+    RecordPods(Box<berth_types::pods::PodReport>),
 }
 
 /// A leader's order about an attempt that regroups.
@@ -475,6 +478,7 @@ impl Command {
             Command::Bootstrap { .. } => 0,
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
+            Command::RecordPods(_) => PODS_SINCE,
             Command::SetWindow(_) | Command::DeleteWindow(_) => BATCH_SINCE,
             Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
             Command::IssueCertificate { identity, .. }

@@ -15,7 +15,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-/// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, `p`age, and `-` for who has no certificate.
+/// Who may: `a`dmin, `s`ubmitter, `v`iewer, `n`ode, `m`aster, `g`ateway, `p`age, `b`ridge, and `-` for who has no certificate.
 const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Jobs/Submit", "as"),
     ("/berth.v1.Jobs/SubmitWorkflow", "as"),
@@ -48,6 +48,9 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Supplies/PutChunks", "asm"),
     ("/berth.v1.Supplies/GetChunks", "nm"),
     ("/berth.v1.Supplies/Locate", "n"),
+    ("/berth.v1.Pods/Submit", "ab"),
+    ("/berth.v1.Pods/List", "ab"),
+    ("/berth.v1.Pods/Report", "ab"),
     ("/berth.v1.Nodes/List", "asvp"),
     ("/berth.v1.Nodes/Get", "asvp"),
     ("/berth.v1.Nodes/Drain", "a"),
@@ -75,16 +78,16 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Peers/Stream", "m"),
     ("/berth.v1.Peers/SnapshotInstall", "m"),
     ("/berth.v1.Peers/FetchHistory", "m"),
-    ("/berth.v1.Security/Join", "asvnmgp-"),
-    ("/berth.v1.Security/Renew", "asvngp"),
+    ("/berth.v1.Security/Join", "asvnmgpb-"),
+    ("/berth.v1.Security/Renew", "asvngpb"),
     ("/berth.v1.Security/CreateToken", "a"),
     ("/berth.v1.Security/ListCertificates", "a"),
     ("/berth.v1.Security/Revoke", "a"),
-    ("/grpc.health.v1.Health/Check", "asvnmgp"),
-    ("/grpc.health.v1.Health/Watch", "asvnmgp"),
+    ("/grpc.health.v1.Health/Check", "asvnmgpb"),
+    ("/grpc.health.v1.Health/Watch", "asvnmgpb"),
     (
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-        "asvnmgp",
+        "asvnmgpb",
     ),
 ];
 
@@ -160,6 +163,7 @@ async fn every_call_is_for_whom_the_table_says() {
         ('m', Role::Master, "9"),
         ('g', Role::Gateway, "models"),
         ('p', Role::Page, "site"),
+        ('b', Role::Bridge, "kube"),
     ] {
         let dialler = cluster.issue(role, name);
         callers.push((letter, cluster.channel(&dialler, 0)));

@@ -49,7 +49,7 @@ pub fn cluster(path: &Path) -> Result<Cluster, InputError> {
     let (info, state, _) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
     let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
     let nodes = state.nodes.values().filter(|node| !node.lost);
-    let nodes: Vec<_> = nodes.map(|node| node.spec.as_ref().clone()).collect();
+    let nodes: Vec<_> = nodes.map(|node| node.offer().as_ref().clone()).collect();
     if nodes.is_empty() {
         let hint = "name a cluster with --cluster";
         return Err(Place::file(&file).error("no node was in service", hint));
@@ -176,6 +176,10 @@ fn as_it_ran(spec: &JobSpec, workers: usize) -> JobSpec {
     }
     spec.env.clear();
     spec.service = None;
+    spec.pods = None;
+    spec.groups
+        .iter_mut()
+        .for_each(|group| group.needs.pod_selector = 0);
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
     spec.time_limit_ms = 0;

@@ -38,6 +38,8 @@ pub(crate) enum Purpose {
     Send,
     /// The gateway's report.
     Route,
+    /// A call of the bridge with this number.
+    Bridge(usize),
 }
 
 /// A workflow on its way.

@@ -17,6 +17,7 @@ mod digest;
 mod disk;
 mod garbage;
 mod host;
+mod kubernetes;
 mod machine;
 mod network;
 mod number;

@@ -3,6 +3,7 @@
 mod cluster;
 mod jobs;
 mod nodes;
+mod pods;
 mod scheduling;
 mod services;
 mod setup;

@@ -161,6 +161,7 @@ pub(crate) fn read_keys(
         service: service::read(&table, faults).map(Arc::new),
         notify: notify::read(&table, faults).map(Arc::new),
         booking: layout::read_booking(&table, faults),
+        pods: None,
         batch: None,
         launcher: None,
         origin: None,

@@ -15,7 +15,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
     let groups: Vec<Value> = spec.groups.iter().map(group_value).collect();
     let limit = (spec.time_limit_ms > 0).then(|| seconds(spec.time_limit_ms));
     let watch = spec.checkpoint.watch.as_ref();
-    json!({
+    let mut value = json!({
         "name": spec.name,
         "user": spec.user,
         "queue": spec.queue,
@@ -72,7 +72,9 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "number": signal.signal,
             "before_seconds": seconds(signal.before_ms),
         })),
-    })
+    });
+    value["pods"] = spec.pods.as_deref().map(pods_value).into();
+    value
 }
 
 fn restart_value(restart: &berth_types::RestartSpec) -> Value {
@@ -195,4 +197,12 @@ fn setup_value(spec: &JobSpec) -> Option<Value> {
         "mounts": image.map(|image| &image.mounts),
         "account": setup.account,
     }))
+}
+
+fn pods_value(pods: &berth_types::pods::Pods) -> Value {
+    let members = pods
+        .members
+        .iter()
+        .map(|pod| json!({ "name": pod.name, "uid": pod.uid }));
+    json!({ "namespace": pods.namespace, "members": Vec::from_iter(members) })
 }

@@ -158,14 +158,14 @@ fn told(context: &Context, joined: &Joined, dir: &Path) -> String {
     let config = match identity.role {
         Role::Node => "the agent's file",
         Role::Master => "the master's file",
-        Role::Gateway | Role::Page => {
+        Role::Gateway | Role::Page | Role::Bridge => {
             return text
                 + &format!(
-                    "start it with: berth {} --addr {} --tls-dir {}\n",
-                    if identity.role == Role::Page {
-                        "ui --proxy-secret FILE"
-                    } else {
-                        "gateway"
+                    "start it with: {} --addr {} --tls-dir {}\n",
+                    match identity.role {
+                        Role::Page => "berth ui --proxy-secret FILE",
+                        Role::Bridge => "berth-kube",
+                        _ => "berth gateway",
                     },
                     joined.masters.join(","),
                     dir.display()

@@ -2,6 +2,7 @@
 
 mod agents;
 mod batch;
+mod pods;
 mod policy;
 mod service;
 mod setup;
@@ -177,6 +178,7 @@ fn spec() -> JobSpec {
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         batch: Some(batch::batch()),
         booking: Some(batch::booking()),
+        pods: Some(pods::pods().into()),
     }
 }
 

@@ -60,5 +60,7 @@ pub(super) fn admission() -> Admission {
             services: true,
             scripts: true,
         },
+        only_pods: true,
+        pod_selectors: Vec::new(),
     }
 }

@@ -29,7 +29,10 @@ impl Leader<'_> {
                 gpu: Some(gpu),
                 evidence: Evidence::Xid { xid, at_ms },
             }],
-            GpuEvent::Digests(digests) => self.on_digests(node, digests),
+            GpuEvent::Digests(mut digests) => {
+                self.read_pods(session, node, &mut digests);
+                self.on_digests(node, digests)
+            }
             GpuEvent::Checked {
                 check,
                 passed,

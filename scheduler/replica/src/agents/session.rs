@@ -223,7 +223,8 @@ impl Leader<'_> {
             Arc::make_mut(&mut spec).admission.abilities.scripts = false;
         }
         let same = |node: &Arc<Node>| {
-            let is_kept = node.spec == spec || !keeps_all && *node.spec == as_0_1_0_keeps_it(&spec);
+            let is_kept =
+                *node.offer() == spec || !keeps_all && *node.spec == as_0_1_0_keeps_it(&spec);
             !node.lost && node.incarnation == session.incarnation && is_kept
         };
         if !known.is_some_and(same) {

@@ -108,7 +108,7 @@ impl Leader<'_> {
     }
 
     /// The GPUs of tasks that have `ended` are nobody's, so they are not idle.
-    pub(super) fn propose_usage_of(&mut self, jobs: Vec<JobId>, ended: &[TaskKey]) {
+    pub(crate) fn propose_usage_of(&mut self, jobs: Vec<JobId>, ended: &[TaskKey]) {
         for key in ended {
             let meter = self
                 .agents

@@ -14,7 +14,7 @@ use crate::HistoryLookup;
 use crate::leader::Leader;
 
 /// A version has its leader's term above so many bits.
-const COUNT_BITS: u32 = 40;
+pub(super) const COUNT_BITS: u32 = 40;
 
 /// When nodes have changed. Nothing is kept until somebody asks.
 #[derive(Default)]
@@ -22,6 +22,7 @@ pub(crate) struct Changes {
     /// The first version, and the newest.
     versions: Option<(u64, u64)>,
     nodes: BTreeMap<NodeId, u64>,
+    pub(super) bridges: super::pods::Told,
 }
 
 impl Changes {

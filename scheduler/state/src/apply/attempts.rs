@@ -7,6 +7,7 @@ pub(super) mod fencing;
 pub(super) mod ledger;
 pub(super) mod lifecycle;
 pub(super) mod pace;
+mod pods;
 mod regrouping;
 pub(super) mod reservations;
 pub(super) mod settle;

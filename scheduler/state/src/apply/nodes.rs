@@ -1,5 +1,6 @@
 //! Nodes come and go, and are in or out of service.
 
 pub(super) mod health;
+mod kubelets;
 pub(super) mod membership;
 pub(super) mod service;

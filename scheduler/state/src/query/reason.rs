@@ -133,7 +133,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
     Some(("JobArrayTaskLimit", text))
 }
 
-fn of_stop(state: &State, end: &AttemptEnd) -> (&'static str, String) {
+pub(super) fn of_stop(state: &State, end: &AttemptEnd) -> (&'static str, String) {
     match end {
         AttemptEnd::Completed => ("Completed", "every task exited 0".to_owned()),
         AttemptEnd::Failed { rank, code, reason } => {

@@ -22,7 +22,13 @@ impl State {
             self.derive_reservation(reservation.job, reservation);
         }
         self.derive_queues();
-        let unwell: Vec<_> = self.health.keys().copied().collect();
+        let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
+        let unwell = Vec::from_iter(
+            self.health
+                .keys()
+                .copied()
+                .chain(kubelets.map(|node| node.id)),
+        );
         for node in unwell {
             self.refresh_health(node);
         }
@@ -39,6 +45,7 @@ impl State {
         self.singles.clear();
         self.served.clear();
         self.named.clear();
+        self.pods.clear();
         self.node_ids.clear();
         self.shapes.clear();
         self.clear_queues();
@@ -140,6 +147,9 @@ impl State {
             followers.insert(job.id);
         }
         self.name_nodes(job, true);
+        for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
+            self.pods.insert(pod.uid.clone(), job.id);
+        }
         if job.spec.starts.one_at_a_time {
             let key = (job.spec.user.clone(), job.spec.name.clone());
             self.singles.entry(key).or_default().insert(job.id);

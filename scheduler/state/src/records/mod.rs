@@ -244,6 +244,9 @@ pub struct State {
     /// What users have had in attempts that are over, by queue and user; only of queues with fair share.
     #[serde(default, with = "persistent::map")]
     pub shares: OrdMap<(Arc<str>, String), Queue>,
+    /// The jobs of pods, by UID. Derived from `jobs`.
+    #[serde(skip)]
+    pub pods: OrdMap<String, JobId>,
 }
 
 /// Index into [`State::finished_by_class`].

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::api::Drain;
+use berth_types::pods::Kubelet;
 use berth_types::{JobId, NodeId, NodeSpec, NodeState, Rank};
 use serde::{Deserialize, Serialize};
 
-use super::State;
+use super::{Job, State};
 
 /// What is used of one GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +17,7 @@ pub struct GpuUse {
     pub milligpu: u32,
     /// Kept by reservations, in thousandths.
     pub reserved: u32,
-    /// Out of service: nothing new may be placed on it. Derived from [`State::health`](super::State::health).
+    /// Out of service: nothing new may be placed on it. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
     pub blocked: bool,
 }
 
@@ -67,6 +68,12 @@ pub struct Node {
     /// Some unfinished job asks for it by name, or will not have it. Derived.
     #[serde(skip)]
     pub named: bool,
+    /// What Kubernetes says of it.
+    #[serde(default)]
+    pub kubelet: Option<Arc<Kubelet>>,
+    /// What its agent offers, if the kubelet makes `spec` something else.
+    #[serde(default)]
+    pub of_agent: Option<Arc<NodeSpec>>,
 }
 
 /// Why nothing is known of a node that is not lost.
@@ -75,6 +82,18 @@ const RESTORED: &str = "not heard of since the cluster was restored";
 const RESTORED_MS: u64 = 600_000;
 
 impl State {
+    /// False if a job may really have other GPUs of a node than its places say, because a device plugin has picked them.
+    pub fn knows_gpus(&self, job: &Job, node: NodeId) -> bool {
+        let held = || {
+            self.tasks_on(job, node)
+                .map(|task| task.placement.gpus.len())
+                .sum::<usize>()
+        };
+        let is_known =
+            |own: &Arc<Node>| !own.spec.admission.only_pods || held() >= own.spec.gpus.len();
+        job.spec.pods.is_none() || self.nodes.get(&node).is_some_and(is_known)
+    }
+
     /// The cluster was restored from a backup just now: nodes have more time than usual to be heard of.
     pub fn await_nodes(&mut self, now_ms: u64) {
         let known: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -114,7 +133,14 @@ impl Node {
             ports: BTreeMap::new(),
             resting: false,
             named: false,
+            kubelet: None,
+            of_agent: None,
         }
+    }
+
+    /// What its agent has registered.
+    pub fn offer(&self) -> &Arc<NodeSpec> {
+        self.of_agent.as_ref().unwrap_or(&self.spec)
     }
 
     /// Its name, for people.

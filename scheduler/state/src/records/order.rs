@@ -284,6 +284,9 @@ impl State {
             return;
         };
         self.name_nodes(&job, false);
+        for pod in job.spec.pods.iter().flat_map(|pods| &pods.members) {
+            self.pods.remove(&pod.uid);
+        }
         if job.service.is_some() {
             let name = berth_types::ServiceName::of(&job.spec);
             let others = self.served.remove(&name).map(|ids| ids.without(&id));

@@ -148,7 +148,11 @@ impl State {
         node.resting = health.is_resting();
         let offered = node.spec.gpus.len();
         for (gpu, used) in (0u16..).zip(&mut node.gpus) {
-            used.blocked = usize::from(gpu) < offered && health.is_blocked(gpu);
+            let is_taken = node
+                .kubelet
+                .as_ref()
+                .is_some_and(|own| own.taken_gpus.contains(&gpu));
+            used.blocked = usize::from(gpu) < offered && (health.is_blocked(gpu) || is_taken);
         }
         node.trim_gpus();
     }

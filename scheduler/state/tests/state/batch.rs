@@ -47,7 +47,12 @@ fn submit(held_for: HeldFor) -> Command {
         parcel: SecretValue(vec![7]),
         ..Batch::default()
     }));
-    make::submit(make::key(NOW, 1), spec)
+    Command::SubmitJob {
+        key: make::key(NOW, 1),
+        // As it was stored, whatever fields specs have gained since.
+        hash: 211_105_585_299_205_573_118_727_540_601_614_352_392,
+        spec: spec.into(),
+    }
 }
 
 fn order(change: JobChange) -> Command {

@@ -12,6 +12,7 @@ mod laws;
 mod limits;
 mod make;
 mod messages;
+mod pods;
 mod random;
 mod reads;
 mod regrouping;

@@ -36,6 +36,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::usage::commands());
     all.extend(crate::trials::commands());
     all.extend(crate::batch::commands());
+    all.extend(crate::pods::commands());
     all.extend(crate::services::commands());
     all.extend(crate::regrouping::commands());
     all.extend(crate::messages::commands());

@@ -58,6 +58,7 @@ fn node(users: &[&str], images: bool) -> Command {
             services: true,
             scripts: false,
         },
+        ..Admission::default()
     };
     Command::RegisterNode {
         spec: spec.into(),

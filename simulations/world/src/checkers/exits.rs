@@ -21,7 +21,8 @@ impl Exits {
     /// A state that is further than any before.
     pub(crate) fn on_newest(&mut self, state: &State) -> Checked {
         for id in &state.active {
-            let Some(attempt) = state.job(*id).and_then(|job| job.attempt.as_ref()) else {
+            let job = state.job(*id).filter(|job| job.spec.pods.is_none());
+            let Some(attempt) = job.and_then(|job| job.attempt.as_ref()) else {
                 continue;
             };
             for task in &attempt.tasks {

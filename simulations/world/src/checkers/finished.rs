@@ -36,6 +36,7 @@ impl Finished {
         if done.outcome == Outcome::Completed
             && done.job.array.is_none()
             && done.job.service.is_none()
+            && done.job.spec.pods.is_none()
         {
             completed_truly(done, machines)?;
         }

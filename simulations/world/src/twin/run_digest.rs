@@ -71,6 +71,7 @@ impl RunDigest {
             | Command::DeleteQueue { .. }
             | Command::SetWindow(_)
             | Command::DeleteWindow(_)
+            | Command::RecordPods(_)
             | Command::RecordCopy { .. }
             | Command::RecordPace { .. }
             | Command::RecordStraggling { .. }

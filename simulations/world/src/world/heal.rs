@@ -54,6 +54,8 @@ impl World<'_> {
         self.look_at_copies();
         self.watch_replacement();
         self.look_at_strangers();
+        let verdict = self.look_at_pods();
+        self.judge(verdict);
         if now % COMPARE_MS < LOOK_MS {
             self.compare_states();
         }
@@ -182,7 +184,12 @@ impl World<'_> {
         self.demand_movement();
         self.end_the_endless(age);
         let quiet = self.clients.iter().all(|c| c.is_idle()) && self.newest.1.jobs.is_empty();
-        if quiet && self.replacing.is_none() && self.all_agree() && self.all_forgotten() {
+        if quiet
+            && self.pods.are_done()
+            && self.replacing.is_none()
+            && self.all_agree()
+            && self.all_forgotten()
+        {
             self.finish();
         }
     }
@@ -337,6 +344,7 @@ impl World<'_> {
                 left.push(format!("machine {} keeps {keys:?}", machine.number));
             }
         }
+        left.extend(self.pods.left());
         left.push(format!("replacing {:?}", self.replacing));
         left.join("; ")
     }

@@ -5,7 +5,7 @@
 //!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
 //!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
 //!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
-//!                     services.rs (services and their gateway), messages.rs (messages and figures)
+//!                     services.rs (services and their gateway), messages.rs (messages and figures), pods.rs (bridges)
 //! ```
 
 pub(crate) mod agents;
@@ -19,6 +19,7 @@ mod masters;
 mod messages;
 mod nemesis;
 mod peers;
+mod pods;
 mod replay;
 pub(crate) mod resizing;
 mod services;
@@ -113,6 +114,7 @@ pub(crate) struct World<'p> {
     /// In front of the services, if there are any.
     pub(crate) gateway: services::Gateway,
     pub(crate) sender: messages::Sender,
+    pub(crate) pods: pods::Pods,
     /// The first broken promise.
     pub(crate) violation: Option<Violation>,
     /// The run is over.

@@ -45,6 +45,7 @@ impl<'p> World<'p> {
         world.add_clients();
         world.add_services();
         world.add_sender();
+        world.add_pods();
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
             world
@@ -92,6 +93,7 @@ impl<'p> World<'p> {
             replay: None,
             gateway: Default::default(),
             sender: Default::default(),
+            pods: Default::default(),
             violation: None,
             done: false,
             load,

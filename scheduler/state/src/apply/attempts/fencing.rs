@@ -38,7 +38,8 @@ impl Transition<'_> {
             LostNodeRule::Fence => false,
             LostNodeRule::Wait => true,
         };
-        if !is_to_run_again(job) {
+        // A pod runs on without the agent, so its GPUs are not free.
+        if !is_to_run_again(job) && job.spec.pods.is_none() {
             return self.lose_tasks(id, node);
         }
         self.await_node(id, node, operator_only);

@@ -155,7 +155,9 @@ impl Transition<'_> {
         let over = match self.state.jobs.get(&job) {
             Some(job) => {
                 let by_cost = self.state.away.waits.contains_key(&job.id);
-                job.fencing.is_some() && (by_cost || !is_to_run_again(job))
+                job.fencing.is_some()
+                    && job.spec.pods.is_none()
+                    && (by_cost || !is_to_run_again(job))
             }
             None => false,
         };

@@ -404,7 +404,7 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
 /// True if an exit code asks for another attempt. Slurm gives this one no meaning.
 fn asks_again(job: &Job, code: i32) -> bool {
     let is_heard = job.spec.batch.is_none() || job.spec.restart.max_restarts > 0;
-    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard
+    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard && job.spec.pods.is_none()
 }
 
 /// True if a job that runs once has had its run.

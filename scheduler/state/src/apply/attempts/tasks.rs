@@ -54,7 +54,12 @@ impl Transition<'_> {
     }
 
     /// True if this changed the task's record.
-    fn record_task(&mut self, node: NodeId, key: TaskKey, inventory: &TaskInventory) -> bool {
+    pub(super) fn record_task(
+        &mut self,
+        node: NodeId,
+        key: TaskKey,
+        inventory: &TaskInventory,
+    ) -> bool {
         let Some(phase) = self.state.task_on(node, key).map(|task| task.phase) else {
             return false;
         };
@@ -152,6 +157,7 @@ impl Transition<'_> {
             Arc::make_mut(node).free_task(id, claim);
         }
         state.queue_uses(id, 0, milligpu);
+        self.fit_to_kubelet(node);
         self.account(id, |account, now| account.release(now, ended_ms, milligpu));
         if !left {
             self.no_longer_lost(id, node);
@@ -345,5 +351,6 @@ fn in_gang(job: &Job, rank: Rank) -> bool {
     let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
     let task = job.attempt.as_ref().and_then(|a| a.tasks.get(index));
     let group = task.and_then(|t| job.spec.groups.get(usize::from(t.placement.group)));
-    group.is_none_or(|g| g.gang)
+    // The controller of pods judges their failures.
+    job.spec.pods.is_none() && group.is_none_or(|g| g.gang)
 }

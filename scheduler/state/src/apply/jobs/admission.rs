@@ -21,6 +21,7 @@ impl Transition<'_> {
                 .as_deref()
                 .map(Setup::abilities)
                 .unwrap_or_default(),
+            pod_selector: 0,
         };
         needs.abilities.services = spec.service.is_some();
         needs.abilities.scripts = spec.batch.is_some();
@@ -30,6 +31,13 @@ impl Transition<'_> {
         if spec.groups.iter().any(|group| group.needs != needs) {
             for group in &mut Arc::make_mut(&mut spec).groups {
                 group.needs = needs.clone();
+            }
+        }
+        if let Some(pods) = spec.pods.clone() {
+            let mut rank = 0;
+            for group in &mut Arc::make_mut(&mut spec).groups {
+                group.needs.pod_selector = pods.members.get(rank).map_or(0, |pod| pod.selector);
+                rank += group.min_workers as usize;
             }
         }
         spec

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::{JobId, JobSpec, Outcome};
+use berth_types::{Fault, JobId, JobSpec, Outcome};
 
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
@@ -22,7 +22,15 @@ impl Transition<'_> {
         if let Some(job) = self.known_key(key, hash)? {
             return Ok((job, true));
         }
-        let faults = spec.faults_at(self.state.cluster_version);
+        let mut faults = spec.faults_at(self.state.cluster_version);
+        let mut pods = spec.pods.iter().flat_map(|pods| &pods.members);
+        if let Some(job) = pods.find_map(|pod| self.state.pods.get(&pod.uid)) {
+            faults.push(Fault::new(
+                "pods",
+                format!("job {job} has one of them"),
+                "wait for its end",
+            ));
+        }
         if !faults.is_empty() {
             return Err(Rejection::BadSpec(faults));
         }

@@ -128,7 +128,7 @@ impl Transition<'_> {
                 continue;
             };
             let sits = |p: &TaskPlacement| p.node == node && uses(p, gpu);
-            if !holds(job, sits) {
+            if !holds(job, sits) || !self.state.knows_gpus(job, node) {
                 self.call_off_copies(id, "its GPU has failed", sits);
                 continue;
             }
@@ -273,7 +273,11 @@ impl Transition<'_> {
         let index = usize::try_from(rank.0).ok()?;
         let placement = attempt.tasks.get(index)?.placement.clone();
         let node = placement.node;
-        let health = self.state.health.get(&node);
+        let health = self
+            .state
+            .health
+            .get(&node)
+            .filter(|_| self.state.knows_gpus(known, node));
         let at_fault = placement.gpus.iter().find_map(|share| {
             let record = health?.gpus.get(&share.gpu)?;
             // A task that found it occupied says nothing against the machine.

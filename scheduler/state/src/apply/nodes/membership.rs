@@ -68,7 +68,7 @@ impl Transition<'_> {
             return;
         };
         let (was_lost, restarted) = (known.lost, known.incarnation != incarnation);
-        let changed = known.spec != *spec;
+        let changed = known.offer() != spec;
         let (lost_ms, was_fenced) = (known.since_ms, known.fenced);
         if !was_lost && !restarted && !changed {
             return;
@@ -92,18 +92,22 @@ impl Transition<'_> {
             self.note_breakdown(id);
             self.node_event("node.restarted", id, "was restarted: its tasks are gone");
         }
-        if restarted {
-            for job in jobs {
-                self.lose_tasks(job, id);
-            }
-        } else {
-            for job in jobs {
-                self.on_node_back(job, id);
+        for job in jobs {
+            // Pods do not end with a keeper.
+            match restarted
+                && self
+                    .state
+                    .job(job)
+                    .is_none_or(|job| job.spec.pods.is_none())
+            {
+                true => self.lose_tasks(job, id),
+                false => self.on_node_back(job, id),
             }
         }
         if changed {
             self.note_node_users(spec);
             self.change_offer(id, spec);
+            self.fit_to_kubelet(id);
         }
     }
 
@@ -119,6 +123,7 @@ impl Transition<'_> {
             return;
         };
         node.spec = Arc::clone(spec);
+        node.of_agent = None;
         node.trim_gpus();
         let spec_now = Arc::clone(spec);
         self.forget_health_of_changed(id, |gpu| same_device(&old, &spec_now, gpu));

@@ -1,0 +1,204 @@
+//! What a waiting pod asks for, with its claims and volumes; or why it cannot have a place yet.
+
+use berth_types::node::MAX_GPUS;
+use berth_types::pods::{MAX_SELECTORS, PodTask};
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+
+use crate::Bridge;
+use crate::claims::mapping;
+use crate::explain::Why;
+use crate::read::amounts::Load;
+use crate::read::pod::Pod;
+use crate::read::rules::{Rules, Terms};
+
+/// How a pod asks for GPUs.
+#[derive(Serialize)]
+pub(crate) enum Gpus {
+    None,
+    /// By this extended resource; true if a claim can stand for it.
+    Counted(String, bool),
+    Claimed,
+}
+
+/// What a pod demands of a node and the masters do not judge. They know it by its hash, and which nodes match: so a cordon changes
+/// one node, and no job.
+#[derive(Serialize)]
+pub(crate) struct Selector {
+    pub(crate) rules: Rules,
+    pub(crate) gpus: Gpus,
+    /// Without CPUs, memory and GPUs.
+    pub(crate) load: Load,
+}
+
+/// Equal for the pods of one group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Ask {
+    pub(crate) selector: u64,
+    pub(crate) gpus: u32,
+    pub(crate) millicpu: u32,
+    pub(crate) mem_bytes: u64,
+}
+
+impl Bridge {
+    pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
+        if let Some(why) = &pod.wish.refusal {
+            return Err(Why::unsupported(why.clone()));
+        }
+        let (gpus, count) = self.gpus_of(pod)?;
+        let mut selector = Selector {
+            rules: pod.wish.rules.clone(),
+            gpus,
+            load: pod.load.clone(),
+        };
+        let volumes = pod
+            .wish
+            .volume_claims
+            .iter()
+            .map(|name| self.volume_of(pod, name));
+        selector.rules.volumes = volumes.collect::<Result<_, _>>()?;
+        let pause = self
+            .troubles
+            .get(&pod.uid)
+            .and_then(|own| own.pause.as_ref());
+        if let Some((_, why)) = pause.filter(|(until_ms, _)| self.now_ms < *until_ms) {
+            return Err(why.clone());
+        }
+        (selector.load.amounts.0).retain(|name, _| {
+            name != "cpu" && name != "memory" && !self.settings.gpu_resources.contains(name)
+        });
+        let bytes = serde_json::to_vec(&(&self.settings.cluster, &selector)).expect("plain data");
+        let hash = Sha256::digest(bytes)[..8]
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+            | 1;
+        if !self.selectors.contains_key(&hash) {
+            if self.selectors.len() >= MAX_SELECTORS {
+                return Err(Why::waiting(format!(
+                    "pods with {MAX_SELECTORS} different demands on nodes have waited lately, which is the limit"
+                )));
+            }
+            self.mirror.due.all_nodes = true;
+        }
+        self.selectors.insert(hash, (selector, self.now_ms));
+        Ok(Ask {
+            selector: hash,
+            gpus: count,
+            millicpu: pod.load.amounts.of("cpu").try_into().unwrap_or(u32::MAX),
+            mem_bytes: pod.load.amounts.of("memory"),
+        })
+    }
+
+    /// An error unless a pod still waits for what its task says.
+    pub(crate) fn still_asks(&mut self, pod: &Pod, task: &PodTask) -> Result<(), String> {
+        let name = &task.pod.name;
+        if !pod.waits() {
+            let what = if pod.end.is_some() || pod.is_deleting {
+                "is gone"
+            } else {
+                "waits no more"
+            };
+            return Err(format!("pod {name} {what}"));
+        }
+        let ask = self
+            .ask(pod)
+            .map_err(|why| format!("pod {name}: {}", why.text))?;
+        match ask.selector == task.pod.selector
+            && ask.millicpu <= task.millicpu
+            && ask.mem_bytes <= task.mem_bytes
+        {
+            true => Ok(()),
+            false => Err(format!("pod {name} asks for something else now")),
+        }
+    }
+
+    fn gpus_of(&self, pod: &Pod) -> Result<(Gpus, u32), Why> {
+        let (users, mut count) = (
+            &pod.wish.gpu_users,
+            pod.load.amounts.sum(&self.settings.gpu_resources),
+        );
+        for claim in &pod.wish.claims {
+            let unmade = |template| {
+                Why::waiting(format!(
+                    "no claim was made from the ResourceClaimTemplate {template} yet: does it exist?"
+                ))
+            };
+            count = count.saturating_add(self.claimed(pod, claim.as_ref().map_err(unmade)?)?);
+        }
+        let gpus = match users.first() {
+            _ if count > MAX_GPUS as u64 => {
+                return Err(Why::unsupported(format!(
+                    "{count} GPUs in one pod: at most {MAX_GPUS}"
+                )));
+            }
+            None if pod.wish.claims.is_empty() => Gpus::None,
+            None => Gpus::Claimed,
+            Some(first)
+                if pod.wish.claims.is_empty()
+                    && users.iter().all(|own| own.resource == first.resource) =>
+            {
+                let lasting = users.iter().filter(|own| own.lasts).map(|own| own.count);
+                Gpus::Counted(
+                    first.resource.clone(),
+                    mapping(pod).is_some() && lasting.sum::<u64>() == count,
+                )
+            }
+            Some(first) => {
+                return Err(Why::unsupported(format!(
+                    "it asks for GPUs by {} and in another way: keep one",
+                    first.resource
+                )));
+            }
+        };
+        Ok((gpus, count as u32))
+    }
+
+    fn claimed(&self, pod: &Pod, name: &str) -> Result<u64, Why> {
+        let (claim, class) = (
+            self.mirror
+                .claims
+                .get(&(pod.namespace.clone(), name.into())),
+            &self.settings.device_class,
+        );
+        let claim = claim.filter(|own| !own.is_deleting);
+        let claim = claim
+            .ok_or_else(|| Why::waiting(format!("the ResourceClaim {name} does not exist")))?;
+        let requests = claim.requests.as_ref().map_err(|what| {
+            Why::unsupported(format!("the ResourceClaim {name} has {what}, which is not supported: Berth allocates a count of the class {class} alone. Choose models by nodeSelector, and leave other devices to kube-scheduler"))
+        })?;
+        if self.mirror.class.is_none() {
+            return Err(Why::waiting(format!(
+                "the DeviceClass {class} does not exist"
+            )));
+        }
+        if claim.devices.is_some() && claim.holder() != Some(&pod.uid) {
+            return Err(Why::waiting(format!(
+                "the ResourceClaim {name} is in use, and Berth gives a claim to one pod at a time: a ResourceClaimTemplate gives each its own"
+            )));
+        }
+        Ok(requests
+            .iter()
+            .map(|own| own.1)
+            .fold(0, u64::saturating_add))
+    }
+
+    fn volume_of(&self, pod: &Pod, name: &str) -> Result<Terms, Why> {
+        let about = |what: &str| format!("the PersistentVolumeClaim {name} {what}");
+        let claim = self
+            .mirror
+            .volume_claims
+            .get(&(pod.namespace.clone(), name.into()));
+        let claim = claim.ok_or_else(|| Why::waiting(about("does not exist")))?;
+        if claim.is_for_one_pod {
+            return Err(Why::unsupported(about(
+                "is ReadWriteOncePod, which is not supported: use ReadWriteOnce",
+            )));
+        }
+        let unbound = "is not bound. Volumes that wait for a consumer are not supported: use a class with volumeBindingMode Immediate, or bind it beforehand";
+        self.mirror
+            .volumes
+            .get(&claim.volume)
+            .cloned()
+            .ok_or_else(|| Why::waiting(about(unbound)))
+    }
+}

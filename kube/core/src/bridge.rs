@@ -1,0 +1,440 @@
+//! What a bridge is told, and one decision. It looks at what has changed, and now and then at all that is unsettled.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+
+use berth_types::pods::{
+    PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork, StopKind,
+};
+use berth_types::{ApiError, JobId, JobSpec, Rank, TaskKey};
+use serde_json::Value;
+
+use crate::ask::Selector;
+use crate::explain::{Explanations, Why};
+use crate::mirror::{Index, Mirror};
+use crate::read::{Kind, Name};
+use crate::write::{Outcome, Verb, Write};
+
+/// Between two sweeps, and a millisecond more for every ten jobs.
+const SWEEP_MS: u64 = 2_000;
+/// A selector outlasts its pods, or each of a row of them would change every node twice.
+const SELECTOR_MS: u64 = 600_000;
+/// A write that a watch has not shown by then is made again.
+const ECHO_MS: u64 = 10_000;
+/// Before something is tried again that was refused.
+const PAUSE_MS: u64 = 5_000;
+/// So many errors of the API server in a row count as a refusal: a webhook may be down for good.
+const MAX_FAILURES: u32 = 15;
+/// Keeps a report well below the size of a log entry.
+const REPORT_BYTES: usize = 256 << 10;
+
+/// Which pods and GPUs are Berth's.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Tells this Kubernetes from others.
+    pub cluster: String,
+    /// Values of `schedulerName`.
+    pub scheduler_names: Vec<String>,
+    /// Extended resources that count whole GPUs.
+    pub gpu_resources: Vec<String>,
+    /// The class by which claims ask for whole GPUs.
+    pub device_class: String,
+    /// The DRA driver that has them.
+    pub driver: String,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            cluster: "kubernetes".into(),
+            scheduler_names: vec!["berth".into()],
+            gpu_resources: vec!["nvidia.com/gpu".into()],
+            device_class: "gpu.nvidia.com".into(),
+            driver: "gpu.nvidia.com".into(),
+        }
+    }
+}
+
+impl Settings {
+    pub(crate) fn schedules(&self, spec: &Value) -> bool {
+        self.scheduler_names
+            .iter()
+            .any(|name| spec["schedulerName"] == *name)
+    }
+}
+
+/// What is to be done, in this order. Reports and submissions are over before the leader is asked again; writes take any time.
+#[derive(Debug, Default)]
+pub struct Decision {
+    /// If one fails, the rest is dropped, and the bridge [looks again](Bridge::look_again).
+    pub reports: Vec<PodReport>,
+    /// Each is answered by [`Bridge::on_outcome`].
+    pub writes: Vec<Write>,
+    /// The oldest first.
+    pub submissions: Vec<JobSpec>,
+}
+
+/// A write that is not made again while its object looks the same.
+pub(crate) struct Sent {
+    version: String,
+    verb: Verb,
+    until_ms: u64,
+}
+
+/// What went wrong for a pod.
+#[derive(Default)]
+pub(crate) struct Trouble {
+    failures: u32,
+    refusals: u32,
+    /// It gets no place until then.
+    pub(crate) pause: Option<(u64, Why)>,
+}
+
+/// All of a bridge that decides. What it remembers only saves work.
+#[derive(Default)]
+pub struct Bridge {
+    pub(crate) settings: Settings,
+    pub(crate) now_ms: u64,
+    pub(crate) mirror: Mirror,
+    query: PodQuery,
+    pub(crate) jobs: BTreeMap<JobId, Arc<PodJob>>,
+    /// Job and rank by UID.
+    ranks: BTreeMap<String, (JobId, usize)>,
+    pub(crate) agents: BTreeMap<String, PodNode>,
+    /// With the time of their last use.
+    pub(crate) selectors: BTreeMap<u64, (Selector, u64)>,
+    /// Pods that were found to fit, by node. They count there before a watch shows them bound.
+    pub(crate) seated: Index<String>,
+    /// By node: selectors that found no room beside Berth's other pods, and until when they keep off it at least.
+    pub(crate) crowded: BTreeMap<String, BTreeMap<u64, u64>>,
+    sent: BTreeMap<(Kind, Name, bool), Sent>,
+    pub(crate) troubles: BTreeMap<String, Trouble>,
+    pub(crate) explanations: Explanations,
+    sweep_ms: u64,
+    pub(crate) report: PodReport,
+    writes: Vec<Write>,
+    /// With the time of their newest pods.
+    pub(crate) submissions: Vec<(u64, JobSpec)>,
+}
+
+impl Bridge {
+    /// One that knows nothing yet. It may decide once every kind was listed.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            ..Self::default()
+        }
+    }
+
+    /// An object as it is, or as it was when it was deleted.
+    pub fn on_object(&mut self, kind: Kind, object: &Value, exists: bool) {
+        self.mirror.take(kind, object, exists, &self.settings);
+    }
+
+    /// All objects of a kind follow.
+    pub fn begin_list(&mut self, kind: Kind) {
+        self.mirror.begin_list(kind);
+    }
+
+    /// Those that did not are gone.
+    pub fn end_list(&mut self, kind: Kind) {
+        self.mirror.end_list(kind, &self.settings);
+    }
+
+    /// What to ask the leader. No object may be taken from then until [`decide`](Self::decide).
+    pub fn query(&self) -> PodQuery {
+        self.query
+    }
+
+    /// The last decision was not carried out.
+    pub fn look_again(&mut self) {
+        self.query = PodQuery::default();
+    }
+
+    /// Takes the leader's answer. The time is the date, and never goes back.
+    pub fn decide(&mut self, now_ms: u64, work: PodWork) -> Decision {
+        self.now_ms = now_ms;
+        self.take_work(work);
+        self.explanations.are_due = now_ms >= self.sweep_ms;
+        if self.explanations.are_due {
+            self.sweep();
+        }
+        let mirror = &mut self.mirror;
+        for uid in take(&mut mirror.due.pods) {
+            let member = mirror.pods.get(&uid).and_then(|pod| pod.member.as_ref());
+            mirror.due.gangs.extend(member.map(|own| own.gang.clone()));
+            mirror
+                .due
+                .jobs
+                .extend(self.ranks.get(&uid).map(|own| own.0));
+            mirror.due.claims.extend(mirror.held.of(&uid).cloned());
+        }
+        take(&mut self.mirror.due.jobs)
+            .iter()
+            .for_each(|id| self.review_job(*id));
+        take(&mut self.mirror.due.gangs)
+            .iter()
+            .for_each(|id| self.review_gang(id));
+        take(&mut self.mirror.due.claims)
+            .iter()
+            .for_each(|name| self.review_claim(name));
+        if take(&mut self.mirror.due.all_nodes) {
+            self.mirror.due.nodes.extend(self.agents.keys().cloned());
+        }
+        take(&mut self.mirror.due.nodes)
+            .iter()
+            .for_each(|name| self.review_node(name));
+        self.write_explanations();
+        self.submissions.sort_by_key(|(created_ms, _)| *created_ms);
+        Decision {
+            reports: in_parts(take(&mut self.report)),
+            writes: take(&mut self.writes),
+            submissions: self.submissions.drain(..).map(|(_, spec)| spec).collect(),
+        }
+    }
+
+    /// The masters will not have this job.
+    pub fn on_refused(&mut self, spec: &JobSpec, error: &ApiError) {
+        let why = Why::of_refusal(spec, error);
+        for pod in spec.pods.iter().flat_map(|pods| &pods.members) {
+            let trouble = self.troubles.entry(pod.uid.clone()).or_default();
+            trouble.pause = Some((self.sweep_ms + PAUSE_MS, why.clone()));
+        }
+    }
+
+    /// How a write has ended.
+    pub fn on_outcome(&mut self, write: Write, outcome: Outcome) {
+        let key = (write.kind, write.name, write.can_wait);
+        if let Some(sent) = self
+            .sent
+            .get_mut(&key)
+            .filter(|own| own.version == write.version)
+        {
+            let has_echo = matches!(
+                outcome,
+                Outcome::Done | Outcome::Conflict | Outcome::Missing
+            );
+            sent.until_ms = if has_echo {
+                self.now_ms + ECHO_MS
+            } else {
+                self.sweep_ms
+            };
+        }
+        let why = match outcome {
+            _ if write.can_wait => return,
+            Outcome::Missing if write.verb == Verb::Get => return self.mirror.bury(write.pod),
+            Outcome::Refused(why) => why,
+            Outcome::Failed(why) => {
+                let trouble = self.troubles.entry(write.pod.clone()).or_default();
+                trouble.failures += 1;
+                if trouble.failures < MAX_FAILURES {
+                    return;
+                }
+                why
+            }
+            _ => return,
+        };
+        self.pause(
+            &write.pod,
+            Why::waiting(format!("the API server refuses: {why}")),
+        );
+    }
+
+    /// Twice as long each time, up to five minutes.
+    pub(crate) fn pause(&mut self, uid: &str, why: Why) {
+        let trouble = self.troubles.entry(uid.into()).or_default();
+        trouble.refusals += 1;
+        trouble.pause = Some((self.now_ms + (PAUSE_MS << trouble.refusals.min(6)), why));
+    }
+
+    fn take_work(&mut self, mut work: PodWork) {
+        self.query = PodQuery {
+            changed_after: work.version,
+            reasons_from: work.more_reasons,
+        };
+        work.jobs.retain(|job| job.cluster == self.settings.cluster);
+        let mut jobs = BTreeMap::from_iter(work.jobs.into_iter().map(|job| (job.id, job)));
+        if work.is_whole {
+            work.ended
+                .extend(self.jobs.keys().filter(|id| !jobs.contains_key(id)));
+            self.agents.clear();
+        }
+        work.ended.into_iter().for_each(|id| self.set_job(id, None));
+        while let Some((id, job)) = jobs.pop_first() {
+            self.set_job(id, Some(job));
+        }
+        for node in work.nodes {
+            self.mirror.due.nodes.insert(node.name.clone());
+            self.agents.insert(node.name.clone(), node);
+        }
+        let reasons = work
+            .reasons
+            .into_iter()
+            .filter(|own| self.jobs.contains_key(&own.0));
+        (self.explanations.reasons).extend(reasons.map(|(job, code, text)| (job, (code, text))));
+    }
+
+    fn set_job(&mut self, id: JobId, job: Option<PodJob>) {
+        self.explanations.reasons.remove(&id);
+        let before = self.jobs.remove(&id).unwrap_or_default();
+        for (rank, task) in before.tasks.iter().enumerate() {
+            let (uid, now) = (
+                &task.pod.uid,
+                job.as_ref().and_then(|job| job.tasks.get(rank)),
+            );
+            if now.is_none_or(|now| now.node != task.node || now.has_ended) {
+                self.seated.set(&task.node, uid, false);
+                self.mirror.due.nodes.insert(task.node.clone());
+            }
+            if self.ranks.get(uid) == Some(&(id, rank)) {
+                self.ranks.remove(uid);
+            }
+            self.mirror.due.pods.insert(uid.clone());
+        }
+        let Some(job) = job else { return };
+        for (rank, task) in job.tasks.iter().enumerate() {
+            self.ranks.insert(task.pod.uid.clone(), (id, rank));
+            self.mirror.due.pods.insert(task.pod.uid.clone());
+        }
+        self.jobs.insert(id, Arc::new(job));
+    }
+
+    fn sweep(&mut self) {
+        let (now_ms, mirror) = (self.now_ms, &mut self.mirror);
+        self.sweep_ms = now_ms + SWEEP_MS + self.jobs.len() as u64 / 10;
+        self.query.reasons_from = (self.query.reasons_from).or(self.jobs.keys().next().copied());
+        let done_with = mirror
+            .gone
+            .iter()
+            .filter(|uid| !self.ranks.contains_key(*uid));
+        for uid in Vec::from_iter(done_with.cloned()) {
+            mirror.forget_pod(&uid);
+        }
+        mirror.due.pods.extend(mirror.waiting.iter().cloned());
+        mirror.due.jobs.extend(self.jobs.keys());
+        let lost = self
+            .agents
+            .values()
+            .filter(|own| own.is_lost)
+            .map(|own| &own.name);
+        mirror
+            .due
+            .nodes
+            .extend(self.crowded.keys().chain(lost).cloned());
+        let over = self.sent.extract_if(.., |_, sent| sent.until_ms <= now_ms);
+        mirror.due.claims.extend(
+            over.filter(|(key, _)| key.0 == Kind::Claim)
+                .map(|(key, _)| key.1),
+        );
+        self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
+        let unused = self
+            .selectors
+            .extract_if(.., |_, own| own.1 + SELECTOR_MS <= now_ms);
+        mirror.due.all_nodes |= unused.count() > 0;
+    }
+
+    /// The unfinished job of a pod, and its task there.
+    pub(crate) fn task_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
+        let (id, rank) = self.ranks.get(uid)?;
+        let job = self.jobs.get(id)?;
+        Some((job, job.tasks.get(*rank)?))
+    }
+
+    /// The same while it holds a place.
+    pub(crate) fn place_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
+        self.task_of(uid)
+            .filter(|(_, task)| !task.node.is_empty() && !task.has_ended)
+    }
+
+    /// What was last done with this version of an object, if no watch has shown it yet.
+    pub(crate) fn under_way(&self, kind: Kind, name: Name, version: &str) -> Option<Verb> {
+        let sent = self.sent.get(&(kind, name, false))?;
+        (sent.version == version).then_some(sent.verb)
+    }
+
+    pub(crate) fn send(&mut self, write: Write) {
+        let key = (write.kind, write.name.clone(), write.can_wait);
+        if self
+            .sent
+            .get(&key)
+            .is_none_or(|sent| sent.version != write.version)
+        {
+            self.sent.insert(
+                key,
+                Sent {
+                    version: write.version.clone(),
+                    verb: write.verb,
+                    until_ms: u64::MAX,
+                },
+            );
+            self.writes.push(write);
+        }
+    }
+
+    pub(crate) fn stop(&mut self, job: &PodJob, kind: StopKind, mut reason: String) {
+        berth_types::host::shorten(&mut reason, 400);
+        self.report.stops.push(PodStop {
+            job: job.id,
+            epoch: job.epoch,
+            kind,
+            reason,
+        });
+    }
+}
+
+/// What makes masters forget all pods and kubelets. Pods that run go on, without their places.
+pub fn forget(work: &PodWork) -> Vec<PodReport> {
+    let nodes = work.nodes.iter().filter(|node| node.kubelet.is_some());
+    let mut report = PodReport {
+        kubelets: nodes.map(|node| (node.name.clone(), None)).collect(),
+        ..PodReport::default()
+    };
+    for own in &work.jobs {
+        let (job, epoch) = (own.id, own.epoch);
+        report.stops.push(PodStop {
+            job,
+            epoch,
+            kind: StopKind::Withdraw,
+            reason: "the bridge was removed".into(),
+        });
+        report
+            .tasks
+            .extend((0..own.tasks.len() as u32).map(Rank).map(|rank| PodNews {
+                key: TaskKey { job, epoch, rank },
+                step: PodStep::Left,
+                at_ms: None,
+                reason: String::new(),
+            }));
+    }
+    in_parts(report)
+}
+
+fn in_parts(whole: PodReport) -> Vec<PodReport> {
+    fn room<'p>(
+        parts: &'p mut Vec<PodReport>,
+        left: &mut usize,
+        bytes: usize,
+    ) -> &'p mut PodReport {
+        if bytes > *left {
+            parts.push(PodReport::default());
+            *left = REPORT_BYTES;
+        }
+        *left = left.saturating_sub(bytes);
+        parts.last_mut().expect("nothing is left before the first")
+    }
+    let (mut parts, mut left) = (Vec::new(), 0);
+    for node in whole.kubelets {
+        let selectors = node.1.as_ref().map_or(0, |own| own.selectors.len());
+        room(&mut parts, &mut left, 500 + 10 * selectors)
+            .kubelets
+            .push(node);
+    }
+    for stop in whole.stops {
+        room(&mut parts, &mut left, 500).stops.push(stop);
+    }
+    for news in whole.tasks {
+        room(&mut parts, &mut left, 500).tasks.push(news);
+    }
+    parts
+}

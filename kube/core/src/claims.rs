@@ -1,0 +1,177 @@
+//! Under DRA a pod's claims are allocated to the GPUs of its task, and freed before that task ends.
+
+use berth_types::pods::PodTask;
+use serde_json::{Value, json};
+
+use crate::Bridge;
+use crate::job::mark;
+use crate::read::claim::{Claim, own_name};
+use crate::read::node::DeviceId;
+use crate::read::pod::Pod;
+use crate::read::{Kind, Name};
+use crate::write::{Verb, Write};
+
+/// With it, Kubernetes keeps a claim while it is in use, and frees it if no bridge does.
+const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
+
+/// Which request of the bridge's claim each container gets. One that ends first has the GPUs of one that lasts.
+pub(crate) fn mapping(pod: &Pod) -> Option<Vec<Value>> {
+    let users = &pod.wish.gpu_users;
+    let all = users.iter().map(|own| {
+        let host = std::iter::once(own).chain(users).find(|other| other.lasts && other.count == own.count)?;
+        Some(json!({ "containerName": own.container, "resourceName": own.resource, "requestName": host.container }))
+    });
+    all.collect()
+}
+
+fn change(verb: Verb, (name, claim): (&Name, &Claim), uid: &str, mut body: Value) -> Write {
+    let guard = if verb == Verb::Delete {
+        "preconditions"
+    } else {
+        "metadata"
+    };
+    body[guard]["resourceVersion"] = claim.version.as_str().into();
+    Write::new(
+        verb,
+        (Kind::Claim, name.clone()),
+        (uid, &claim.version),
+        body,
+    )
+}
+
+impl Bridge {
+    /// The next writes that give a pod the GPUs of its task; none once it has them.
+    pub(crate) fn claim_gpus(&self, pod: &Pod, task: &PodTask) -> Result<Vec<Write>, String> {
+        let (agent, mut writes) = (self.agents.get(&task.node), Vec::new());
+        let site = pod.claim_names().next().and_then(|_| self.site(&task.node));
+        let site = site.filter(|site| !site.has_plugin);
+        let needs_mapping = site.is_some() && !pod.wish.gpu_users.is_empty();
+        if pod.is_mapped != needs_mapping {
+            let status = needs_mapping.then(|| json!({ "resourceClaimName": own_name(&pod.uid), "requestMappings": mapping(pod) }));
+            writes.push(Write::status(
+                pod,
+                json!({ "extendedResourceClaimStatus": status }),
+            ));
+        }
+        let Some(site) = site else {
+            return Ok(writes);
+        };
+        let mut devices = task.gpus.iter().map(|gpu| {
+            let is_out = agent
+                .and_then(|own| own.gpus.get(usize::from(*gpu)))
+                .is_none_or(|own| own.is_out);
+            let device = site.devices.get(usize::from(*gpu)).copied().flatten();
+            let device = device.filter(|_| !is_out && !site.is_taken(*gpu));
+            device
+                .map(|own| own.id.clone())
+                .ok_or_else(|| format!("GPU {gpu} of node {} is not to be had", task.node))
+        });
+        for name in pod.claim_names() {
+            let Some(claim) = self.mirror.claims.get(&name) else {
+                writes.extend(needs_mapping.then(|| self.make_claim(pod, name)));
+                continue;
+            };
+            let requests = claim.requests.iter().flatten();
+            let names = requests.flat_map(|(request, count)| (0..*count).map(move |_| request));
+            let results =
+                names.map(|request| Ok((request, devices.next().ok_or("a claim has grown")??)));
+            let results: Vec<(&String, DeviceId)> = results.collect::<Result<_, String>>()?;
+            match &claim.devices {
+                Some(own) if own.iter().eq(results.iter().map(|own| &own.1)) => {}
+                Some(_) => return Err(format!("the ResourceClaim {} has other GPUs", name.1)),
+                None if !needs_mapping && !claim.finalizers.iter().any(|own| own == FINALIZER) => {
+                    let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
+                    writes.push(change(Verb::Patch, (&name, claim), &pod.uid, body));
+                }
+                None => {
+                    let body = json!({ "status": {
+                        "allocation": self.allocation(claim, &results, &task.node),
+                        "reservedFor": [{ "resource": "pods", "name": pod.name, "uid": pod.uid }],
+                    } });
+                    writes.push(change(Verb::PatchStatus, (&name, claim), &pod.uid, body));
+                }
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Without the finalizer, so that it goes with its pod whatever becomes of the bridge.
+    fn make_claim(&self, pod: &Pod, name: Name) -> Write {
+        let (class, users) = (&self.settings.device_class, pod.wish.gpu_users.iter());
+        let requests = users.filter(|own| own.lasts).map(|own| {
+            json!({ "name": own.container, "exactly": { "deviceClassName": class, "count": own.count } })
+        });
+        let body = json!({
+            "apiVersion": "resource.k8s.io/v1",
+            "kind": "ResourceClaim",
+            "metadata": {
+                "name": name.1,
+                "annotations": { "resource.kubernetes.io/extended-resource-claim": "true" },
+                "ownerReferences": [{ "apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid, "controller": true }],
+            },
+            "spec": { "devices": { "requests": Vec::from_iter(requests) } },
+        });
+        Write::new(Verb::Create, (Kind::Claim, name), (&pod.uid, ""), body)
+    }
+
+    fn allocation(&self, claim: &Claim, results: &[(&String, DeviceId)], node: &str) -> Value {
+        let results = results.iter().map(|(request, (pool, device))| {
+            json!({ "request": request, "driver": self.settings.driver, "pool": pool, "device": device })
+        });
+        let of_class = self
+            .mirror
+            .class
+            .iter()
+            .flat_map(|own| &own.config)
+            .map(|own| (own, "FromClass"));
+        let config = of_class
+            .chain(claim.config.iter().map(|own| (own, "FromClaim")))
+            .map(|(own, source)| {
+                let mut own = own.clone();
+                own["source"] = source.into();
+                own
+            });
+        let here = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
+        json!({
+            "devices": { "results": Vec::from_iter(results), "config": Vec::from_iter(config) },
+            "nodeSelector": { "nodeSelectorTerms": [{ "matchFields": [here] }] },
+        })
+    }
+
+    /// True if a pod holds none, and none is on its way.
+    pub(crate) fn has_no_claims(&self, pod: &Pod) -> bool {
+        let claims = &self.mirror.claims;
+        let mut held = self
+            .mirror
+            .held
+            .of(&pod.uid)
+            .filter_map(|name| claims.get(name));
+        held.all(|claim| claim.is_deleting && claim.devices.is_none())
+            && pod.claim_names().all(|name| {
+                let version = claims.get(&name).map_or("", |own| &own.version);
+                self.under_way(Kind::Claim, name, version).is_none()
+            })
+    }
+
+    /// Frees a claim whose pod cannot use it.
+    pub(crate) fn review_claim(&mut self, name: &Name) {
+        let claim = self.mirror.claims.get(name);
+        let pod = claim.and_then(|own| self.mirror.pods.get(own.holder()?));
+        let Some((claim, pod)) = claim.zip(pod) else {
+            return;
+        };
+        let place = self.place_of(&pod.uid);
+        let is_ours = pod.member.is_some() || place.is_some() || claim.made_for.is_some();
+        let is_let_go = place.is_none_or(|(job, _)| job.stop.is_some() && pod.told.1 == mark(job));
+        if !is_ours || !(pod.end.is_some() || (pod.node.is_empty() && is_let_go)) {
+            return;
+        }
+        if claim.made_for.is_some() && !claim.is_deleting {
+            self.send(change(Verb::Delete, (name, claim), &pod.uid, json!({})));
+        } else if claim.devices.is_some() {
+            let body =
+                json!({ "status": { "allocation": null, "reservedFor": null, "devices": null } });
+            self.send(change(Verb::PatchStatus, (name, claim), &pod.uid, body));
+        }
+    }
+}

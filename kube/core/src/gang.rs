@@ -1,0 +1,246 @@
+//! Which waiting pods become one job.
+//!
+//! A gang's job has as many pods as the gang lacks to its least size: all at first, later those that replace others. Pods beyond
+//! that size are a job each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use berth_types::JobId;
+use berth_types::pods::{MAX_PODS, PodJob, PodStep, StopKind};
+
+use crate::Bridge;
+use crate::explain::Why;
+use crate::read::Kind;
+use crate::read::pod::Pod;
+use crate::read::workload::{GangId, Member};
+
+/// A gang that has begun waits so long for pods that it lacks to appear. It may have been scaled down.
+const PATIENCE_MS: u64 = 60_000;
+
+/// The pods of one stage of a gang, by how far they are.
+#[derive(Default)]
+struct Census {
+    /// In no job.
+    free: Vec<Arc<Pod>>,
+    queued: BTreeMap<JobId, Arc<PodJob>>,
+    placed: BTreeMap<JobId, Arc<PodJob>>,
+    /// Pods that have a place to stay in, or are done.
+    present: u64,
+    /// When the newest of its pods was made.
+    newest_ms: u64,
+    /// A job whose pods are about to be deleted.
+    evicted: Option<JobId>,
+}
+
+impl Bridge {
+    pub(crate) fn review_gang(&mut self, id: &GangId) {
+        let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
+        let pods = self
+            .mirror
+            .gangs
+            .of(id)
+            .filter_map(|uid| self.mirror.pods.get(uid));
+        for pod in Vec::from_iter(pods.cloned()) {
+            match pod.member.as_ref().map(|member| self.stage_of(member)) {
+                Some(Ok((stage, size))) => {
+                    let (least, pods) = stages.entry(stage).or_default();
+                    if pod.end.is_none() && !pod.is_deleting {
+                        *least = size.max(*least);
+                    }
+                    pods.push(pod);
+                }
+                Some(Err(why)) if pod.waits() && self.task_of(&pod.uid).is_none() => {
+                    self.explain(&pod, &why)
+                }
+                _ => {}
+            }
+        }
+        for (size, pods) in stages.into_values() {
+            let census = self.census(id, pods);
+            match size.saturating_sub(census.present) {
+                lacking if lacking > 0 && size > 1 => self.complete(id, census, lacking as usize),
+                _ => census
+                    .free
+                    .into_iter()
+                    .for_each(|pod| self.gather(id, vec![pod], 1, false)),
+            }
+        }
+    }
+
+    /// With whom a pod starts, and how many they must be.
+    fn stage_of(&self, member: &Member) -> Result<(String, u64), Why> {
+        let GangId {
+            kind,
+            namespace,
+            name,
+            ..
+        } = &member.gang;
+        let find = |kind, name: &String| {
+            self.mirror
+                .workloads
+                .get(&(kind, (namespace.clone(), name.clone())))
+        };
+        let group = member
+            .group
+            .as_ref()
+            .and_then(|(kind, name)| find(*kind, name));
+        if let Some(field) = group.and_then(|own| own.unsupported) {
+            return Err(Why::unsupported(format!(
+                "its PodGroup has {field}, which is not supported: drop it. The annotation berth/within keeps a gang together"
+            )));
+        }
+        let (stage, size) = match find(*kind, name).or(group) {
+            Some(own) if own.takes_turns && !member.is_forced => (String::new(), 1),
+            Some(own) if let Some(stage) = own.stages.get(&member.role) => stage.clone(),
+            Some(own) if own.leads_apart => {
+                let workers = member.size.filter(|_| member.role == "worker");
+                (
+                    member.role.clone(),
+                    workers.map_or(1, |all| all.saturating_sub(1)),
+                )
+            }
+            own => {
+                let (api, plural, _) = kind.resource();
+                let missing = || {
+                    Why::waiting(format!(
+                        "it belongs to {name} of {plural}.{api}, which does not exist in its namespace"
+                    ))
+                };
+                (
+                    String::new(),
+                    own.and_then(|own| own.size)
+                        .or(member.size)
+                        .ok_or_else(missing)?,
+                )
+            }
+        };
+        match size <= MAX_PODS as u64 {
+            true => Ok((stage, size)),
+            false => Err(Why::unsupported(format!(
+                "a gang of {size} pods: at most {MAX_PODS}. With the annotation berth/gang: \"false\" each starts by itself"
+            ))),
+        }
+    }
+
+    fn census(&self, id: &GangId, pods: Vec<Arc<Pod>>) -> Census {
+        let mut census = Census::default();
+        let live = pods
+            .iter()
+            .filter(|pod| pod.end.is_none() && !pod.is_deleting);
+        for pod in live.clone() {
+            census.newest_ms = census.newest_ms.max(pod.wish.created_ms);
+            match self.task_of(&pod.uid) {
+                None if pod.waits() => census.free.push(Arc::clone(pod)),
+                None => census.present += u64::from(!pod.node.is_empty()),
+                Some((job, task)) if task.node.is_empty() => {
+                    _ = census.queued.insert(job.id, Arc::clone(job))
+                }
+                Some((job, _)) if job.stop.is_none() => {
+                    census.placed.insert(job.id, Arc::clone(job));
+                    census.present += 1;
+                }
+                Some((job, _)) if job.is_evicted && !pod.node.is_empty() => {
+                    census.evicted = Some(job.id)
+                }
+                Some(_) => {}
+            }
+        }
+        // A group's name may have served an earlier run. A Job counts for itself what is done.
+        let owners = BTreeSet::from_iter(
+            live.clone()
+                .map(|pod| &pod.wish.owner)
+                .filter(|own| !own.is_empty()),
+        );
+        let oldest_ms = live.map(|pod| pod.wish.created_ms).min();
+        let is_done = |pod: &&Arc<Pod>| {
+            let end = pod.end.as_ref().filter(|end| {
+                end.step == PodStep::Exited(0) && id.kind != Kind::Job && !pod.is_deleting
+            });
+            end.is_some_and(|end| {
+                let has_met = end.at_ms.map(|ms| ms - 999) > oldest_ms;
+                has_met || id.kind == Kind::JobSet || owners.contains(&pod.wish.owner)
+            })
+        };
+        census.present += pods.iter().filter(is_done).count() as u64;
+        census
+            .free
+            .sort_by_cached_key(|pod| (pod.wish.created_ms, pod.name.len(), pod.name.clone()));
+        census
+    }
+
+    /// A gang lacks so many pods.
+    fn complete(&mut self, id: &GangId, census: Census, mut lacking: usize) {
+        if let Some(evicted) = census.evicted.filter(|_| !census.placed.is_empty()) {
+            for job in census.placed.values() {
+                self.stop(
+                    job,
+                    StopKind::Evict,
+                    format!("its gang cannot go on without job {evicted}"),
+                );
+            }
+            return;
+        }
+        if census.present > 0 && self.now_ms >= census.newest_ms + PATIENCE_MS {
+            let queued = census.queued.values().map(|job| job.tasks.len());
+            lacking = lacking
+                .min(census.free.len() + queued.sum::<usize>())
+                .max(1);
+        }
+        let kept = census
+            .queued
+            .values()
+            .find(|job| job.tasks.len() == lacking)
+            .map(|job| job.id);
+        for job in census.queued.values().filter(|job| Some(job.id) != kept) {
+            self.stop(
+                job,
+                StopKind::Withdraw,
+                format!("its gang needs {lacking} pods at once now"),
+            );
+        }
+        if let Some(job) = kept {
+            let why = Why::waiting(format!(
+                "the least that its gang needs comes first, as job {job}"
+            ));
+            census.free.iter().for_each(|pod| self.explain(pod, &why));
+        } else if census.queued.is_empty() {
+            self.gather(id, census.free, lacking, !census.placed.is_empty());
+        }
+    }
+
+    /// Makes one job of the first `count` of these pods that can have a place.
+    fn gather(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, count: usize, completes: bool) {
+        if pods.len() < count && !self.explanations.are_due {
+            return;
+        }
+        let (mut ready, mut fault) = (Vec::new(), None);
+        for pod in pods {
+            match self.ask(&pod) {
+                Ok(ask) => ready.push((pod, ask)),
+                Err(why) => {
+                    self.explain(&pod, &why);
+                    fault.get_or_insert_with(|| {
+                        format!("pod {} of its gang cannot start: {}", pod.name, why.text)
+                    });
+                }
+            }
+        }
+        let short = || {
+            format!(
+                "its gang {} starts with {count} pods at once, and has {} that wait for Berth. If no more will come, lower its size, or give the pods the annotation berth/gang: \"false\"",
+                id.name,
+                ready.len()
+            )
+        };
+        let why = match ready
+            .get(..count)
+            .map(|pods| self.submit(id, pods, completes))
+        {
+            Some(Ok(())) => return,
+            Some(Err(why)) => why,
+            None => Why::waiting(fault.unwrap_or_else(short)),
+        };
+        ready.iter().for_each(|(pod, _)| self.explain(pod, &why));
+    }
+}

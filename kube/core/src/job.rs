@@ -1,0 +1,253 @@
+//! From a job's places to bindings and deletions, and from its pods to news for the masters.
+//!
+//! ```text
+//! placed --every pod fits--> claims allocated --all of them--> bound --> over, claims free --> the task ends
+//!    `--stopping, never bound--> marked, so that no binding is still on its way --claims free---^
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::pods::{PodJob, PodNews, PodStep, PodTask, StopKind};
+use berth_types::{JobId, Rank, TaskKey};
+use serde_json::Value;
+
+use crate::Bridge;
+use crate::explain::{WAITING, Why};
+use crate::read::Kind;
+use crate::read::pod::{End, Pod};
+use crate::write::{Verb, Write};
+
+/// A gang that has too many pods for a node keeps off it for so long: one of them alone would fit at once.
+const CROWDED_MS: u64 = 30_000;
+
+type Seat<'j> = (&'j PodTask, &'j Arc<Pod>);
+
+/// What an unbound pod is told before its place is given up.
+pub(crate) fn mark(job: &PodJob) -> String {
+    format!(
+        "job {} gives up the places of attempt {}",
+        job.id, job.epoch
+    )
+}
+
+impl Bridge {
+    pub(crate) fn review_job(&mut self, id: JobId) {
+        let Some(job) = self.jobs.get(&id).cloned() else {
+            return;
+        };
+        let pods = Vec::from_iter(job.tasks.iter().map(|task| self.pod_of(&job, task)));
+        let Some(pods) = pods.into_iter().collect::<Option<Vec<_>>>() else {
+            return;
+        };
+        let seats = Vec::from_iter(job.tasks.iter().zip(&pods));
+        if job.tasks.iter().all(|task| task.node.is_empty()) {
+            return match seats
+                .iter()
+                .try_for_each(|(task, pod)| self.still_asks(pod, task))
+            {
+                Ok(()) => self.explain_job(&job, &pods),
+                Err(why) => self.stop(&job, StopKind::Withdraw, why),
+            };
+        }
+        let is_unbound =
+            |(task, pod): &Seat| !task.has_ended && pod.node.is_empty() && pod.end.is_none();
+        if job.stop.is_none() && seats.iter().any(is_unbound) {
+            let is_open = |(task, pod): &&Seat| {
+                !task.runs && !task.has_ended && pod.bound_for != Some((id, job.epoch))
+            };
+            if let Err(why) =
+                self.start(&job, &Vec::from_iter(seats.iter().filter(is_open).copied()))
+            {
+                return self.stop(&job, StopKind::Retry, why);
+            }
+        }
+        for (rank, seat) in (0..)
+            .map(Rank)
+            .zip(seats)
+            .filter(|(_, seat)| !seat.0.has_ended)
+        {
+            if let Some(End {
+                step,
+                at_ms,
+                reason,
+            }) = self.follow(&job, seat)
+            {
+                let key = TaskKey {
+                    job: id,
+                    epoch: job.epoch,
+                    rank,
+                };
+                self.report.tasks.push(PodNews {
+                    key,
+                    step,
+                    at_ms,
+                    reason,
+                });
+            }
+        }
+    }
+
+    /// That a watch has not shown a pod does not say that it is gone.
+    fn pod_of(&mut self, job: &PodJob, task: &PodTask) -> Option<Arc<Pod>> {
+        let (uid, pods) = (&task.pod.uid, &self.mirror.pods);
+        let pod = pods
+            .get(uid)
+            .cloned()
+            .or_else(|| task.has_ended.then(Arc::default));
+        if pod.is_none() {
+            let name = (job.namespace.clone(), task.pod.name.clone());
+            self.send(Write::new(
+                Verb::Get,
+                (Kind::Pod, name),
+                (uid, uid),
+                Value::Null,
+            ));
+        }
+        pod
+    }
+
+    /// The next step towards binding all of these. An error if their places will not do.
+    fn start(&mut self, job: &PodJob, seats: &[Seat]) -> Result<(), String> {
+        let mut by_node: BTreeMap<&String, Vec<Seat>> = BTreeMap::new();
+        for (task, pod) in seats {
+            let name = (pod.namespace.clone(), pod.name.clone());
+            if self.under_way(Kind::Pod, name, &pod.version) != Some(Verb::Bind) {
+                self.still_asks(pod, task)?;
+                by_node.entry(&task.node).or_default().push((task, pod));
+            }
+        }
+        let (mut is_ready, mut fault) = (true, None);
+        // All nodes, so that the next attempt avoids all that will not do.
+        for (node, seats) in &by_node {
+            match self.seat(node, seats) {
+                Ok(fits) => is_ready &= fits,
+                Err(why) => fault = Some(format!("node {node}: {why}")),
+            }
+        }
+        if !is_ready || fault.is_some() {
+            return fault.map_or(Ok(()), Err);
+        }
+        for (task, pod) in by_node.values().flatten() {
+            for write in self.claim_gpus(pod, task)? {
+                is_ready = false;
+                self.send(write);
+            }
+        }
+        for (task, pod) in by_node.values().flatten().filter(|_| is_ready) {
+            let write = Write::bind(pod, job, task, pod.is_mapped || !pod.wish.claims.is_empty());
+            let message = match job.tasks.len() {
+                1 => format!("bound to {} by itself, as job {}", task.node, job.id),
+                all => format!(
+                    "bound to {} among the {all} pods of job {}",
+                    task.node, job.id
+                ),
+            };
+            self.send(write.with_event("Scheduled", &message, self.now_ms));
+        }
+        Ok(())
+    }
+
+    /// True if a node's kubelet would admit these pods now; false if others have yet to leave.
+    fn seat(&mut self, node: &String, seats: &[Seat]) -> Result<bool, String> {
+        let site = self.site(node).ok_or("Kubernetes no longer has it")?;
+        let is_other = |pod: &Pod| seats.iter().all(|(_, own)| own.uid != pod.uid);
+        let (mut now, mut later) = (
+            site.load(is_other),
+            site.load(|pod| is_other(pod) && !pod.is_deleting),
+        );
+        let mut fits = true;
+        for (at, (task, pod)) in seats.iter().enumerate() {
+            let selector = self.selectors.get(&task.pod.selector);
+            if let Some(why) = selector.and_then(|own| site.mismatch(&own.0)) {
+                return Err(why);
+            }
+            if let Some(port) = seats[..at]
+                .iter()
+                .find_map(|(_, other)| pod.load.clash(&other.load))
+            {
+                let why = format!(
+                    "different pods of one gang need host port {port}: give them as many GPUs each, or other ports or nodes"
+                );
+                self.pause(&pod.uid, Why::unsupported(why.clone()));
+                return Err(why);
+            }
+            if let Some(why) = site.lacks(&pod.load, &later) {
+                let until_ms = if at > 0 { self.now_ms + CROWDED_MS } else { 0 };
+                self.crowded
+                    .entry(node.clone())
+                    .or_default()
+                    .insert(task.pod.selector, until_ms);
+                self.mirror.due.nodes.insert(node.clone());
+                return Err(why);
+            }
+            fits &= site.lacks(&pod.load, &now).is_none();
+            now.add(&pod.load);
+            later.add(&pod.load);
+        }
+        for (_, pod) in seats {
+            self.seated.set(node, &pod.uid, fits);
+            if !fits {
+                self.explain(
+                    pod,
+                    &Why::waiting(format!("a pod has yet to leave its place on {node}")),
+                );
+            }
+        }
+        Ok(fits)
+    }
+
+    /// What the masters do not know yet of a task that holds a place.
+    fn follow(&mut self, job: &PodJob, (task, pod): Seat) -> Option<End> {
+        let is_bound = pod.bound_for == Some((job.id, job.epoch)) || pod.node == task.node;
+        let end = match (&pod.end, &job.stop) {
+            (Some(end), _) if is_bound || task.runs => end.clone(),
+            (Some(_), _) => End::DELETED,
+            // Somebody else has bound it, so it counts as any other pod.
+            (None, _) if !is_bound && !pod.node.is_empty() => return Some(End::DELETED),
+            (None, Some(why)) if is_bound => {
+                self.evict(
+                    pod,
+                    &format!("job {} of Berth stops: {why}", job.id),
+                    job.is_disrupted,
+                );
+                return None;
+            }
+            (None, Some(_)) if pod.told.1 == mark(job) => End::DELETED,
+            (None, Some(_)) => {
+                self.send(Write::unscheduled(pod, WAITING, &mark(job), self.now_ms));
+                return None;
+            }
+            (None, None) => {
+                if is_bound && !pod.runs && !pod.is_deleting {
+                    // A late write of an earlier attempt may have freed its claims.
+                    let writes = self.claim_gpus(pod, task).unwrap_or_default().into_iter();
+                    writes
+                        .filter(|own| own.kind == Kind::Claim)
+                        .for_each(|own| self.send(own));
+                }
+                return (pod.runs && !task.runs).then_some(End {
+                    step: PodStep::Runs,
+                    ..End::DELETED
+                });
+            }
+        };
+        self.has_no_claims(pod).then_some(end)
+    }
+
+    pub(crate) fn evict(&mut self, pod: &Pod, why: &str, is_disruption: bool) {
+        let was_refused = self
+            .troubles
+            .get(&pod.uid)
+            .and_then(|own| own.pause.as_ref())
+            .is_some_and(|own| self.now_ms < own.0);
+        if pod.is_deleting {
+            return;
+        }
+        self.send(match is_disruption {
+            true if !pod.is_disrupted && !was_refused => Write::disrupt(pod, why, self.now_ms),
+            true => Write::delete(pod).with_event("Preempted", why, self.now_ms),
+            false => Write::delete(pod).with_event("Stopped", why, self.now_ms),
+        });
+    }
+}

@@ -1,0 +1,25 @@
+//! The bridge's rules: which pods become one job, which nodes suit them, and what is written to Kubernetes for a job's places.
+//!
+//! A [`Bridge`] is told of Kubernetes' objects, *then* asks the leader, then decides. In that order, a binding that names the
+//! pod's version fails once its place is given up, since the pod is written to before that. So nothing rests on the lease, on a
+//! clock, or on a bridge's memory.
+//!
+//! PURE. Must not know: HTTP, gRPC, where a job fits, whose turn it is.
+//!
+//! Start reading at `bridge`; `gang` makes jobs, `job` carries them out, and `site` describes nodes.
+
+mod ask;
+mod bridge;
+mod claims;
+mod explain;
+mod gang;
+mod job;
+mod mirror;
+mod read;
+mod site;
+mod spec;
+mod write;
+
+pub use bridge::{Bridge, Decision, Settings, forget};
+pub use read::Kind;
+pub use write::{Outcome, Verb, Write};

@@ -1,0 +1,271 @@
+//! What watches have told of Kubernetes, and what must be looked at again because of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use berth_types::JobId;
+use serde_json::Value;
+
+use crate::Settings;
+use crate::read::claim::{Claim, DeviceClass, VolumeClaim};
+use crate::read::node::{Device, DeviceId, Node};
+use crate::read::pod::{End, Pod};
+use crate::read::rules::Terms;
+use crate::read::workload::{GangId, Workload};
+use crate::read::{Kind, Name, text};
+
+/// Sets by key, none of them empty.
+pub(crate) struct Index<K, V = String>(BTreeMap<K, BTreeSet<V>>);
+
+impl<K, V> Default for Index<K, V> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone, V: Ord + Clone> Index<K, V> {
+    pub(crate) fn set(&mut self, key: &K, value: &V, is_in: bool) {
+        if is_in {
+            self.0.entry(key.clone()).or_default().insert(value.clone());
+        } else if self
+            .0
+            .get_mut(key)
+            .is_some_and(|all| all.remove(value) && all.is_empty())
+        {
+            self.0.remove(key);
+        }
+    }
+
+    pub(crate) fn of(&self, key: &K) -> impl Iterator<Item = &V> + use<'_, K, V> {
+        self.0.get(key).into_iter().flatten()
+    }
+}
+
+/// What the next decision looks at.
+#[derive(Default)]
+pub(crate) struct Due {
+    pub(crate) pods: BTreeSet<String>,
+    pub(crate) jobs: BTreeSet<JobId>,
+    pub(crate) gangs: BTreeSet<GangId>,
+    pub(crate) claims: BTreeSet<Name>,
+    pub(crate) nodes: BTreeSet<String>,
+    pub(crate) all_nodes: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Mirror {
+    /// By UID.
+    pub(crate) pods: BTreeMap<String, Arc<Pod>>,
+    /// Those of them that are deleted, and stay until their jobs are over.
+    pub(crate) gone: BTreeSet<String>,
+    pub(crate) waiting: BTreeSet<String>,
+    pub(crate) gangs: Index<GangId>,
+    /// Pods that are not over, by node.
+    pub(crate) bound: Index<String>,
+    pub(crate) nodes: BTreeMap<String, Node>,
+    /// With their nodes.
+    pub(crate) slices: BTreeMap<String, (String, Vec<Device>)>,
+    pub(crate) slices_of: Index<String>,
+    slices_in_pool: Index<String>,
+    pub(crate) class: Option<DeviceClass>,
+    pub(crate) claims: BTreeMap<Name, Claim>,
+    /// Pods by the claims that they name.
+    claimants: Index<Name>,
+    /// Claims by [holder](Claim::holder).
+    pub(crate) held: Index<String, Name>,
+    pub(crate) allocated: Index<DeviceId, Name>,
+    pub(crate) volumes: BTreeMap<String, Terms>,
+    pub(crate) volume_claims: BTreeMap<Name, VolumeClaim>,
+    pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
+    /// Everything, and whether the list that is under way has had it.
+    listed: BTreeMap<(Kind, Name), bool>,
+    pub(crate) due: Due,
+}
+
+fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+impl Mirror {
+    pub(crate) fn take(&mut self, kind: Kind, object: &Value, exists: bool, settings: &Settings) {
+        let meta = &object["metadata"];
+        let name = (
+            text(&meta["namespace"]),
+            text(&meta[if kind == Kind::Pod { "uid" } else { "name" }]),
+        );
+        // The last word of a pod may be the first of its end.
+        self.set(kind, name.clone(), Some(object), settings);
+        if !exists {
+            self.set(kind, name, None, settings);
+        }
+    }
+
+    pub(crate) fn begin_list(&mut self, kind: Kind) {
+        let own = self.listed.iter_mut().filter(|(key, _)| key.0 == kind);
+        own.for_each(|(_, is_listed)| *is_listed = false);
+    }
+
+    pub(crate) fn end_list(&mut self, kind: Kind, settings: &Settings) {
+        let missing = self
+            .listed
+            .extract_if(.., |key, is_listed| key.0 == kind && !*is_listed);
+        for ((_, name), _) in Vec::from_iter(missing) {
+            self.set(kind, name, None, settings);
+        }
+    }
+
+    fn set(&mut self, kind: Kind, name: Name, object: Option<&Value>, settings: &Settings) {
+        put(&mut self.listed, (kind, name.clone()), object.map(|_| true));
+        match kind {
+            Kind::Pod => match object {
+                Some(pod) => self.set_pod(Pod::read(pod, settings)),
+                None => self.bury(name.1),
+            },
+            Kind::Node => {
+                self.due.nodes.insert(name.1.clone());
+                put(
+                    &mut self.nodes,
+                    name.1,
+                    object.map(|own| Node::read(own, settings)),
+                );
+            }
+            Kind::Volume => put(&mut self.volumes, name.1, object.map(Terms::of_volume)),
+            Kind::VolumeClaim => put(&mut self.volume_claims, name, object.map(VolumeClaim::read)),
+            Kind::Claim => {
+                self.index_claim(&name, false);
+                put(
+                    &mut self.claims,
+                    name.clone(),
+                    object.map(|own| Claim::read(own, settings)),
+                );
+                self.index_claim(&name, true);
+            }
+            Kind::Slice => {
+                let spec = object
+                    .map(|own| &own["spec"])
+                    .filter(|spec| spec["driver"] == settings.driver);
+                self.index_slice(&name.1, false);
+                put(
+                    &mut self.slices,
+                    name.1.clone(),
+                    spec.map(|own| (text(&own["nodeName"]), Device::all_of(own))),
+                );
+                self.index_slice(&name.1, true);
+            }
+            Kind::DeviceClass if name.1 != settings.device_class => {}
+            Kind::DeviceClass => {
+                (self.class, self.due.all_nodes) = (object.map(DeviceClass::read), true)
+            }
+            _ => self.set_workload(
+                (kind, name),
+                object.map(|own| Workload::read(kind, own, settings)),
+            ),
+        }
+    }
+
+    fn set_workload(&mut self, key: (Kind, Name), workload: Option<Workload>) {
+        if self.workloads.get(&key) == workload.as_ref() {
+            return;
+        }
+        let (kind, (namespace, name)) = key.clone();
+        let first = GangId {
+            kind,
+            namespace,
+            name,
+            part: String::new(),
+        };
+        let is_own = |own: &&GangId| {
+            (own.kind, &own.namespace, &own.name) == (kind, &first.namespace, &first.name)
+        };
+        self.due.gangs.extend(
+            self.gangs
+                .0
+                .range(&first..)
+                .map(|own| own.0)
+                .take_while(is_own)
+                .cloned(),
+        );
+        put(&mut self.workloads, key, workload);
+    }
+
+    fn set_pod(&mut self, mut pod: Pod) {
+        if let Some(before) = self.pods.remove(&pod.uid) {
+            self.index_pod(&before, false);
+            // A deletion afterwards does not change how it has ended.
+            pod.end = before.end.clone().or(pod.end);
+        }
+        self.index_pod(&pod, true);
+        self.pods.insert(pod.uid.clone(), Arc::new(pod));
+    }
+
+    /// A pod is known not to exist.
+    pub(crate) fn bury(&mut self, uid: String) {
+        let bound_for = self.pods.get(&uid).and_then(|own| own.bound_for);
+        self.gone.insert(uid.clone());
+        self.set_pod(Pod {
+            uid,
+            bound_for,
+            end: Some(End::DELETED),
+            ..Pod::default()
+        });
+    }
+
+    pub(crate) fn forget_pod(&mut self, uid: &String) {
+        self.gone.remove(uid);
+        if let Some(pod) = self.pods.remove(uid) {
+            self.index_pod(&pod, false);
+        }
+    }
+
+    fn index_pod(&mut self, pod: &Pod, is_in: bool) {
+        self.due.pods.insert(pod.uid.clone());
+        if !pod.node.is_empty() && pod.end.is_none() {
+            self.bound.set(&pod.node, &pod.uid, is_in);
+            self.due.nodes.insert(pod.node.clone());
+        }
+        if let Some(member) = &pod.member {
+            self.gangs.set(&member.gang, &pod.uid, is_in);
+            self.due.gangs.insert(member.gang.clone());
+        }
+        match is_in && pod.waits() {
+            true => self.waiting.insert(pod.uid.clone()),
+            false => self.waiting.remove(&pod.uid),
+        };
+        for name in pod.claim_names() {
+            self.claimants.set(&name, &pod.uid, is_in);
+        }
+    }
+
+    fn index_claim(&mut self, name: &Name, is_in: bool) {
+        let Some(claim) = self.claims.get(name) else {
+            return;
+        };
+        self.due
+            .pods
+            .extend(self.claimants.of(name).chain(claim.holder()).cloned());
+        if let Some(uid) = claim.holder() {
+            self.held.set(uid, name, is_in);
+        }
+        for device in claim.devices.iter().flatten() {
+            self.allocated.set(device, name, is_in);
+            let slices = self
+                .slices_in_pool
+                .of(&device.0)
+                .filter_map(|own| self.slices.get(own));
+            self.due.nodes.extend(slices.map(|(node, _)| node.clone()));
+        }
+    }
+
+    fn index_slice(&mut self, name: &String, is_in: bool) {
+        if let Some((node, devices)) = self.slices.get(name) {
+            self.slices_of.set(node, name, is_in);
+            self.due.nodes.insert(node.clone());
+            if let Some(device) = devices.first() {
+                self.slices_in_pool.set(&device.id.0, name, is_in);
+            }
+        }
+    }
+}

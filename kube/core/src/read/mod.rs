@@ -1,0 +1,103 @@
+//! From Kubernetes' JSON to the little that matters here. The API server has validated it, so what is absent is empty.
+
+pub(crate) mod amounts;
+pub(crate) mod claim;
+pub(crate) mod node;
+pub(crate) mod pod;
+pub(crate) mod rules;
+pub(crate) mod workload;
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+/// Namespace and name.
+pub(crate) type Name = (String, String);
+
+/// What a bridge watches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "`resource` tells what they are")]
+pub enum Kind {
+    Pod,
+    Node,
+    Volume,
+    VolumeClaim,
+    Claim,
+    Slice,
+    DeviceClass,
+    Job,
+    JobSet,
+    LeaderWorkerSet,
+    PodGroup,
+    Coscheduling,
+    Volcano,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: [Kind; 13] = [
+        Kind::Pod,
+        Kind::Node,
+        Kind::Volume,
+        Kind::VolumeClaim,
+        Kind::Claim,
+        Kind::Slice,
+        Kind::DeviceClass,
+        Kind::Job,
+        Kind::JobSet,
+        Kind::LeaderWorkerSet,
+        Kind::PodGroup,
+        Kind::Coscheduling,
+        Kind::Volcano,
+    ];
+
+    /// Its API group, its plural, and the version that is read if only one is.
+    pub fn resource(self) -> (&'static str, &'static str, Option<&'static str>) {
+        match self {
+            Kind::Pod => ("", "pods", Some("v1")),
+            Kind::Node => ("", "nodes", Some("v1")),
+            Kind::Volume => ("", "persistentvolumes", Some("v1")),
+            Kind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),
+            Kind::Claim => ("resource.k8s.io", "resourceclaims", Some("v1")),
+            Kind::Slice => ("resource.k8s.io", "resourceslices", Some("v1")),
+            Kind::DeviceClass => ("resource.k8s.io", "deviceclasses", Some("v1")),
+            Kind::Job => ("batch", "jobs", Some("v1")),
+            Kind::JobSet => ("jobset.x-k8s.io", "jobsets", None),
+            Kind::LeaderWorkerSet => ("leaderworkerset.x-k8s.io", "leaderworkersets", None),
+            Kind::PodGroup => ("scheduling.k8s.io", "podgroups", None),
+            Kind::Coscheduling => ("scheduling.x-k8s.io", "podgroups", None),
+            Kind::Volcano => ("scheduling.volcano.sh", "podgroups", None),
+        }
+    }
+}
+
+pub(crate) fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+pub(crate) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn texts(value: &Value) -> BTreeMap<String, String> {
+    let pairs = value.as_object().into_iter().flatten();
+    pairs
+        .map(|(key, value)| (key.clone(), text(value)))
+        .collect()
+}
+
+fn time_ms(value: &Value) -> Option<u64> {
+    let time: jiff::Timestamp = value.as_str()?.parse().ok()?;
+    u64::try_from(time.as_millisecond())
+        .ok()
+        .filter(|ms| *ms > 0)
+}
+
+/// The first of a list whose `key` is this; null if there is none.
+fn find<'v>(list: &'v Value, key: &str, wanted: impl Into<Value>) -> &'v Value {
+    let wanted = wanted.into();
+    items(list)
+        .iter()
+        .find(|item| item[key] == wanted)
+        .unwrap_or(&Value::Null)
+}

@@ -1,0 +1,196 @@
+//! Node selectors, affinity and tolerations.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::node::Node;
+use super::{items, text, texts};
+
+pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+/// Keeps kube-scheduler off Berth's nodes.
+const OWN_TAINT: &str = "berth/only";
+const CORDON: &str = "node.kubernetes.io/unschedulable";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct Requirement {
+    /// A label; the node's name if `None`.
+    key: Option<String>,
+    operator: String,
+    values: Vec<String>,
+}
+
+/// All requirements of one term must hold; any node will do if `None`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Terms(Option<Vec<Vec<Requirement>>>);
+
+/// A taint, or with an operator its toleration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Taint {
+    key: String,
+    operator: String,
+    value: String,
+    effect: String,
+}
+
+/// Which nodes a pod will have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Rules {
+    labels: BTreeMap<String, String>,
+    affinity: Terms,
+    tolerations: Vec<Taint>,
+    pub(crate) volumes: Vec<Terms>,
+}
+
+/// For the operators `Gt` and `Lt`.
+fn compares(found: &str, operator: &str, bound: &str) -> bool {
+    let numbers = found.parse::<i64>().ok().zip(bound.parse::<i64>().ok());
+    let order = numbers.map(|(found, bound)| found.cmp(&bound));
+    matches!(
+        (operator, order),
+        ("Gt", Some(Ordering::Greater)) | ("Lt", Some(Ordering::Less))
+    )
+}
+
+impl Requirement {
+    fn holds(&self, node: &Node) -> bool {
+        let found = self
+            .key
+            .as_ref()
+            .map_or(Some(&node.name), |key| node.labels.get(key));
+        let is_in = found.is_some_and(|own| self.values.contains(own));
+        match self.operator.as_str() {
+            "In" => is_in,
+            "NotIn" => !is_in,
+            "Exists" => found.is_some(),
+            "DoesNotExist" => found.is_none(),
+            other => found
+                .zip(self.values.first())
+                .is_some_and(|(found, bound)| compares(found, other, bound)),
+        }
+    }
+}
+
+impl Terms {
+    fn read(selector: &Value) -> Self {
+        let one = |own: &Value, is_label: bool| Requirement {
+            key: is_label.then(|| text(&own["key"])),
+            operator: text(&own["operator"]),
+            values: items(&own["values"]).iter().map(text).collect(),
+        };
+        let terms = items(&selector["nodeSelectorTerms"]).iter().map(|term| {
+            let labels = items(&term["matchExpressions"])
+                .iter()
+                .map(|own| one(own, true));
+            labels
+                .chain(
+                    items(&term["matchFields"])
+                        .iter()
+                        .map(|own| one(own, false)),
+                )
+                .collect()
+        });
+        Self(selector.is_object().then(|| terms.collect()))
+    }
+
+    /// Where a persistent volume can be used. Old ones tell it by a label.
+    pub(crate) fn of_volume(volume: &Value) -> Self {
+        const ZONE: &str = "topology.kubernetes.io/zone";
+        let labels = &volume["metadata"]["labels"];
+        let zones = labels[ZONE]
+            .as_str()
+            .or(labels["failure-domain.beta.kubernetes.io/zone"].as_str());
+        let in_zones = zones.map(|zones| Requirement {
+            key: Some(ZONE.into()),
+            operator: "In".into(),
+            values: zones.split("__").map(String::from).collect(),
+        });
+        let Self(terms) = Self::read(&volume["spec"]["nodeAffinity"]["required"]);
+        Self(terms.or(in_zones.map(|own| vec![vec![own]])))
+    }
+
+    fn allow(&self, node: &Node) -> bool {
+        let holds =
+            |term: &Vec<Requirement>| !term.is_empty() && term.iter().all(|own| own.holds(node));
+        self.0.as_ref().is_none_or(|terms| terms.iter().any(holds))
+    }
+}
+
+impl Taint {
+    fn read(own: &Value) -> Self {
+        Self {
+            key: text(&own["key"]),
+            operator: text(&own["operator"]),
+            value: text(&own["value"]),
+            effect: text(&own["effect"]),
+        }
+    }
+
+    /// Those of a node's spec or of a device that keep Berth's pods away.
+    pub(super) fn all_of(spec: &Value) -> Vec<Self> {
+        let cordon = (spec["unschedulable"] == true).then(|| Self {
+            key: CORDON.into(),
+            effect: "NoSchedule".into(),
+            ..Self::default()
+        });
+        let all = cordon
+            .into_iter()
+            .chain(items(&spec["taints"]).iter().map(Self::read));
+        all.filter(|own| {
+            own.effect == "NoExecute" || (own.effect == "NoSchedule" && own.key != OWN_TAINT)
+        })
+        .collect()
+    }
+
+    fn tolerates(&self, taint: &Taint) -> bool {
+        let by_value = match self.operator.as_str() {
+            "" | "Equal" => self.value == taint.value,
+            "Exists" => true,
+            other => compares(&taint.value, other, &self.value),
+        };
+        by_value
+            && (self.key.is_empty() || self.key == taint.key)
+            && (self.effect.is_empty() || self.effect == taint.effect)
+    }
+}
+
+impl Rules {
+    pub(super) fn read(spec: &Value) -> Self {
+        Self {
+            labels: texts(&spec["nodeSelector"]),
+            affinity: Terms::read(&spec["affinity"]["nodeAffinity"][REQUIRED]),
+            tolerations: items(&spec["tolerations"])
+                .iter()
+                .map(Taint::read)
+                .collect(),
+            volumes: Vec::new(),
+        }
+    }
+
+    /// Why a node will not do.
+    pub(crate) fn mismatch(&self, node: &Node) -> Option<String> {
+        let label = self
+            .labels
+            .iter()
+            .find(|(key, value)| node.labels.get(*key) != Some(value));
+        let taint = node
+            .taints
+            .iter()
+            .find(|taint| !self.tolerations.iter().any(|own| own.tolerates(taint)));
+        Some(match (label, taint) {
+            (Some((key, value)), _) => format!("no label {key}={value}, as nodeSelector asks"),
+            _ if !self.affinity.allow(node) => "outside the node affinity".into(),
+            _ if !self.volumes.iter().all(|own| own.allow(node)) => {
+                "a volume is out of reach".into()
+            }
+            (_, Some(taint)) if taint.key == CORDON => "cordoned".into(),
+            (_, Some(taint)) => {
+                format!("the taint {}:{} is not tolerated", taint.key, taint.effect)
+            }
+            _ if !node.is_ready => "not ready".into(),
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,297 @@
+//! A node as Kubernetes and Berth see it together: which pods suit it, and what the masters are told of it.
+
+use std::collections::BTreeSet;
+
+use berth_types::pods::{Kubelet, PodNode};
+
+use crate::Bridge;
+use crate::ask::{Gpus, Selector};
+use crate::read::amounts::Load;
+use crate::read::node::{Device, Node};
+use crate::read::pod::Pod;
+
+pub(crate) struct Site<'b> {
+    bridge: &'b Bridge,
+    node: &'b Node,
+    agent: &'b PodNode,
+    /// A device plugin hands out its GPUs.
+    pub(crate) has_plugin: bool,
+    /// Of the pods that Berth has not placed.
+    others: Load,
+    /// By the index of the GPU.
+    pub(crate) devices: Vec<Option<&'b Device>>,
+}
+
+impl Bridge {
+    /// `None` unless both have the node.
+    pub(crate) fn site(&self, name: &String) -> Option<Site<'_>> {
+        let (node, agent) = (self.mirror.nodes.get(name)?, self.agents.get(name)?);
+        let (mut others, mut has_plugin) = (Load::default(), node.plugin_gpus > 0);
+        for pod in self.bound_to(name) {
+            let amounts = &pod.load.amounts;
+            // Pods keep their GPUs while the plugin is away.
+            has_plugin |= !pod.is_mapped && amounts.sum(&self.settings.gpu_resources) > 0;
+            let Some((_, task)) = self
+                .place_of(&pod.uid)
+                .filter(|(_, task)| task.node == *name)
+            else {
+                others.add(&pod.load);
+                continue;
+            };
+            // What it was resized by.
+            for (what, booked) in [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)] {
+                if let Some(more @ 1..) = amounts.of(what).checked_sub(booked) {
+                    let sum = others.amounts.of(what).saturating_add(more);
+                    others.amounts.0.insert(what.into(), sum);
+                }
+            }
+        }
+        Some(Site {
+            bridge: self,
+            node,
+            agent,
+            has_plugin,
+            others,
+            devices: self.devices_of(agent),
+        })
+    }
+
+    fn bound_to(&self, node: &String) -> impl Iterator<Item = &Pod> {
+        self.mirror
+            .bound
+            .of(node)
+            .filter_map(|uid| Some(&**self.mirror.pods.get(uid)?))
+    }
+
+    fn devices_of(&self, agent: &PodNode) -> Vec<Option<&Device>> {
+        let slices = self
+            .mirror
+            .slices_of
+            .of(&agent.name)
+            .filter_map(|own| self.mirror.slices.get(own));
+        let all = Vec::from_iter(slices.flat_map(|(_, devices)| devices));
+        let is_newest = |own: &&Device| {
+            all.iter()
+                .all(|other| other.id.0 != own.id.0 || other.generation <= own.generation)
+        };
+        let mut newest = Vec::from_iter(all.iter().copied().filter(is_newest));
+        newest.sort_by_key(|own| (own.id.1.len(), &own.id.1));
+        // With one missing, the order would say nothing.
+        if agent.declares_gpus && newest.len() == agent.gpus.len() {
+            return newest.into_iter().map(Some).collect();
+        }
+        let with_uuid = |uuid: &str| {
+            newest
+                .iter()
+                .find(|own| !uuid.is_empty() && own.uuid.eq_ignore_ascii_case(uuid))
+                .copied()
+        };
+        agent.gpus.iter().map(|gpu| with_uuid(&gpu.uuid)).collect()
+    }
+
+    pub(crate) fn review_node(&mut self, name: &String) {
+        let mut crowded = self.crowded.remove(name).unwrap_or_default();
+        if let Some(site) = self.site(name).filter(|_| !crowded.is_empty()) {
+            let all = site.load(|_| true);
+            let lacks = |id: &u64| {
+                self.selectors
+                    .get(id)
+                    .and_then(|own| site.lacks(&own.0.load, &all))
+            };
+            crowded.retain(|id, until_ms| self.now_ms < *until_ms || lacks(id).is_some());
+            self.crowded.insert(name.clone(), crowded);
+        }
+        let Some(agent) = self.agents.get(name) else {
+            return;
+        };
+        let kubelet = self.site(name).map(|site| site.kubelet());
+        let recorded = agent
+            .kubelet
+            .as_ref()
+            .filter(|own| own.cluster == self.settings.cluster);
+        if kubelet.as_ref() != recorded {
+            self.report.kubelets.push((name.clone(), kubelet));
+        }
+        // Elsewhere a pod without a task may be one that restored masters have never heard of.
+        if agent.is_lost
+            && self
+                .mirror
+                .nodes
+                .get(name)
+                .is_some_and(|node| !node.is_ready)
+        {
+            let uids = self
+                .mirror
+                .bound
+                .of(name)
+                .filter(|uid| self.place_of(uid).is_none());
+            let orphans = uids
+                .filter_map(|uid| self.mirror.pods.get(uid))
+                .filter(|pod| pod.member.is_some() && pod.bound_for.is_some());
+            for pod in Vec::from_iter(orphans.cloned()) {
+                self.evict(&pod, "its node is lost, and was given up", true);
+            }
+        }
+    }
+}
+
+impl Site<'_> {
+    /// Of some of the pods that are there or on their way.
+    pub(crate) fn load(&self, counts: impl Fn(&Pod) -> bool) -> Load {
+        let (mirror, name, mut load) = (&self.bridge.mirror, &self.node.name, Load::default());
+        let uids = BTreeSet::from_iter(mirror.bound.of(name).chain(self.bridge.seated.of(name)));
+        let pods = uids.into_iter().filter_map(|uid| mirror.pods.get(uid));
+        pods.filter(|pod| pod.end.is_none() && counts(pod))
+            .for_each(|pod| load.add(&pod.load));
+        load
+    }
+
+    fn left(&self, name: &str, beside: &Load) -> u64 {
+        self.node
+            .allocatable
+            .of(name)
+            .saturating_sub(beside.amounts.of(name))
+    }
+
+    /// Why the kubelet would not admit this beside that.
+    pub(crate) fn lacks(&self, wanted: &Load, beside: &Load) -> Option<String> {
+        if let Some(port) = wanted.clash(beside) {
+            return Some(format!("host port {port} is taken"));
+        }
+        let counts = |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
+        let mut amounts = wanted.amounts.0.iter();
+        let (name, _) =
+            amounts.find(|(name, amount)| counts(*name) && **amount > self.left(name, beside))?;
+        Some(format!("not enough of the resource {name}"))
+    }
+
+    /// How many such pods it holds, CPUs, memory and GPUs apart.
+    pub(crate) fn holds(&self, selector: &Selector) -> u64 {
+        let amounts = selector.load.amounts.0.iter();
+        amounts
+            .map(|(name, amount)| self.left(name, &self.others) / amount)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Why it will not do, whichever of Berth's pods leave.
+    pub(crate) fn mismatch(&self, selector: &Selector) -> Option<String> {
+        (selector.rules.mismatch(self.node))
+            .or_else(|| self.lacks(&selector.load, &self.others))
+            .or_else(|| self.lacks_gpus(&selector.gpus))
+    }
+
+    /// The same, or why it will not do for now.
+    pub(crate) fn refusal(&self, id: u64, selector: &Selector) -> Option<String> {
+        self.mismatch(selector).or_else(|| {
+            self.bridge.crowded.get(&self.node.name)?.get(&id)?;
+            self.lacks(&selector.load, &self.load(|_| true))
+                .or(Some("no room for the gang's pods a moment ago".into()))
+        })
+    }
+
+    fn lacks_gpus(&self, gpus: &Gpus) -> Option<String> {
+        let (class, own) = (self.bridge.mirror.class.as_ref(), &self.agent.gpus);
+        let has_devices = self.devices.iter().any(Option::is_some);
+        Some(match (gpus, self.has_plugin) {
+            (Gpus::None, _) => return None,
+            _ if own.is_empty() => "its agent has no GPUs".into(),
+            (Gpus::Claimed, true) => "a device plugin has its GPUs, so no claim can".into(),
+            (Gpus::Counted(name, _), true) if self.node.allocatable.of(name) == 0 => {
+                format!("no {name}")
+            }
+            (_, true) if self.node.plugin_gpus > own.len() as u64 => {
+                "its device plugin counts more GPUs than its agent".into()
+            }
+            (_, true) if own.iter().any(|gpu| gpu.is_out) => {
+                "a GPU is out of service, and the device plugin might pick it".into()
+            }
+            (_, true) if self.agent.has_plain_jobs => {
+                "a plain job has a GPU, and the device plugin might pick it".into()
+            }
+            (_, false) if !has_devices => {
+                "neither a device plugin nor the DRA driver offers its agent's GPUs".into()
+            }
+            (Gpus::Counted(name, _), false) if class.is_none_or(|own| own.resource != *name) => {
+                format!(
+                    "its GPUs need a claim, since the DeviceClass has no extendedResourceName {name}"
+                )
+            }
+            (Gpus::Counted(_, false), false) => {
+                "under DRA an init container needs as many GPUs as one of the others".into()
+            }
+            _ => return None,
+        })
+    }
+
+    /// True if DRA cannot give this GPU to one of Berth's pods.
+    pub(crate) fn is_taken(&self, gpu: u16) -> bool {
+        let device = self.devices.get(usize::from(gpu)).copied().flatten();
+        device.is_none_or(|own| own.is_withheld || self.is_claimed_by_others(own))
+    }
+
+    fn is_claimed_by_others(&self, device: &Device) -> bool {
+        let mirror = &self.bridge.mirror;
+        let mut claims = mirror
+            .allocated
+            .of(&device.id)
+            .filter_map(|name| mirror.claims.get(name));
+        claims.any(|claim| {
+            claim
+                .holder()
+                .is_none_or(|uid| self.bridge.place_of(uid).is_none())
+        })
+    }
+
+    fn taken_gpus(&self) -> Vec<u16> {
+        let mut gpus = Vec::from_iter(0..self.agent.gpus.len() as u16);
+        let before = self
+            .agent
+            .kubelet
+            .as_ref()
+            .map_or(&[][..], |own| &own.taken_gpus);
+        if self.has_plugin {
+            let names = self.bridge.settings.gpu_resources.iter();
+            let left = names
+                .map(|name| self.left(name, &self.others))
+                .fold(0, u64::saturating_add);
+            gpus.sort_by_key(|gpu| {
+                (
+                    self.agent.gpus[usize::from(*gpu)].is_used,
+                    !before.contains(gpu),
+                )
+            });
+            gpus.truncate(gpus.len().saturating_sub(left as usize));
+            gpus.sort_unstable();
+        } else {
+            // Without a driver they are all for plain jobs.
+            let has_devices = self.devices.iter().any(Option::is_some);
+            gpus.retain(|gpu| has_devices && self.is_taken(*gpu));
+        }
+        gpus
+    }
+
+    fn kubelet(&self) -> Kubelet {
+        let matched = self
+            .bridge
+            .selectors
+            .iter()
+            .filter(|(id, own)| self.refusal(**id, &own.0).is_none());
+        // A node that has not told what it has yet takes no pods, and plain jobs as before.
+        let left = |name| {
+            if self.node.allocatable.0.is_empty() {
+                u64::MAX
+            } else {
+                self.left(name, &self.others)
+            }
+        };
+        Kubelet {
+            cluster: self.bridge.settings.cluster.clone(),
+            millicpu: left("cpu").try_into().unwrap_or(u32::MAX),
+            mem_bytes: left("memory"),
+            picks_gpus: self.has_plugin,
+            taken_gpus: self.taken_gpus(),
+            selectors: matched.map(|(id, _)| *id).collect(),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The job of some pods: those that ask for the same are a group.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_NAME_LEN};
+use berth_types::pods::{PodRef, Pods};
+use berth_types::{GroupSpec, JobSpec, MILLI, Resources};
+
+use crate::Bridge;
+use crate::ask::Ask;
+use crate::explain::Why;
+use crate::read::pod::Pod;
+use crate::read::workload::GangId;
+
+/// So many nodes tell how many pods one holds.
+const SAMPLE: usize = 16;
+
+impl Bridge {
+    pub(crate) fn submit(
+        &mut self,
+        id: &GangId,
+        pods: &[(Arc<Pod>, Ask)],
+        completes_gang: bool,
+    ) -> Result<(), Why> {
+        let (mut groups, mut claims) = (Vec::<(Ask, Vec<&Pod>)>::new(), BTreeSet::new());
+        for (pod, ask) in pods {
+            if let Some(name) = pod
+                .wish
+                .claims
+                .iter()
+                .flatten()
+                .find(|name| !claims.insert(*name))
+            {
+                return Err(Why::unsupported(format!(
+                    "pods of one gang share the ResourceClaim {name}: a ResourceClaimTemplate gives each its own"
+                )));
+            }
+            // Only the pods of one group can be kept on nodes of their own, which a host port needs.
+            let has_ports = !pod.load.ports.is_empty();
+            let is_like = |own: &Ask| {
+                own == ask || (has_ports && (own.selector, own.gpus) == (ask.selector, ask.gpus))
+            };
+            match groups.iter_mut().find(|(own, _)| is_like(own)) {
+                Some((own, others)) => {
+                    own.millicpu = own.millicpu.max(ask.millicpu);
+                    own.mem_bytes = own.mem_bytes.max(ask.mem_bytes);
+                    others.push(pod);
+                }
+                None => groups.push((*ask, vec![pod])),
+            }
+            if groups.len() > MAX_GROUPS {
+                return Err(Why::unsupported(format!(
+                    "the pods of its gang ask for resources and nodes in more than {MAX_GROUPS} different ways"
+                )));
+            }
+        }
+        let members = groups.iter().flat_map(|(ask, pods)| {
+            pods.iter().map(|pod| PodRef {
+                name: pod.name.clone(),
+                uid: pod.uid.clone(),
+                selector: ask.selector,
+            })
+        });
+        let wishes = || pods.iter().map(|(pod, _)| &pod.wish);
+        let all = Pods {
+            cluster: self.settings.cluster.clone(),
+            namespace: id.namespace.clone(),
+            members: members.collect(),
+            never_preempts: wishes().any(|own| own.never_preempts),
+            completes_gang,
+        };
+        let spec = JobSpec {
+            name: format!("{:.MAX_NAME_LEN$}", id.name),
+            priority: wishes().map(|own| own.priority).max().unwrap_or(0),
+            groups: (groups.iter().enumerate())
+                .map(|(number, (ask, pods))| self.group(number, *ask, pods))
+                .collect(),
+            expected_ms: wishes().map(|own| own.expected_ms).max().unwrap_or(0),
+            grace_ms: wishes()
+                .map(|own| own.grace_ms.min(MAX_GRACE_MS))
+                .max()
+                .unwrap_or(0),
+            ..all.into_job()
+        };
+        self.submissions
+            .push((wishes().map(|own| own.created_ms).max().unwrap_or(0), spec));
+        Ok(())
+    }
+
+    fn group(&self, number: usize, ask: Ask, pods: &[&Pod]) -> GroupSpec {
+        let workers = pods.len() as u32;
+        let per_node = Some(ask)
+            .filter(|_| workers > 1)
+            .and_then(|ask| self.most_on_a_node(ask));
+        GroupSpec {
+            name: format!("pods-{number}"),
+            // Nobody runs it. It tells people and the policy what the program is.
+            command: vec![pods[0].wish.image.clone()],
+            min_workers: workers,
+            max_workers: workers,
+            within: pods.iter().filter_map(|pod| pod.wish.within).min(),
+            resources: Resources {
+                milligpu: ask.gpus * MILLI,
+                millicpu: ask.millicpu,
+                mem_bytes: ask.mem_bytes,
+                per_node: per_node.filter(|most| *most < workers).unwrap_or(0),
+                ..Resources::default()
+            },
+            ..GroupSpec::default()
+        }
+    }
+
+    /// By what the masters do not count, such as network adapters. A smaller node is found out before anything is bound.
+    fn most_on_a_node(&self, ask: Ask) -> Option<u32> {
+        let (selector, _) = self.selectors.get(&ask.selector)?;
+        if !selector.load.ports.is_empty() {
+            return Some(1);
+        }
+        let sites = self.agents.keys().filter_map(|name| self.site(name));
+        let suitable = sites.filter(|site| site.mismatch(selector).is_none());
+        suitable
+            .take(SAMPLE)
+            .map(|site| site.holds(selector))
+            .max()?
+            .try_into()
+            .ok()
+    }
+}

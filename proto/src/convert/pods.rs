@@ -1,0 +1,322 @@
+//! Pods, and what bridges and the leader tell each other.
+
+use berth_types::api::{ApiError, Request, Response};
+use berth_types::pods::{
+    Kubelet, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef, PodReport, PodStep, PodStop,
+    PodTask, PodWork, Pods, StopKind,
+};
+use berth_types::{Epoch, JobId};
+
+use super::response::unexpected;
+use super::{DecodeError, list, narrow, optional, required, wire};
+use crate::v1;
+use crate::v1::pod_stop::Kind;
+
+alike!(PodRef {
+    name,
+    uid,
+    selector
+});
+alike!(PodGpu {
+    uuid,
+    is_used,
+    is_out
+});
+
+fn each<A: Into<B>, B>(all: Vec<A>) -> Vec<B> {
+    all.into_iter().map(Into::into).collect()
+}
+
+fn gpus_from(all: &[u32], field: &str) -> Result<Vec<u16>, DecodeError> {
+    all.iter().map(|gpu| narrow(*gpu, field)).collect()
+}
+
+impl From<Pods> for v1::PodSet {
+    fn from(p: Pods) -> Self {
+        Self {
+            cluster: p.cluster,
+            namespace: p.namespace,
+            members: each(p.members),
+            never_preempts: p.never_preempts,
+            completes_gang: p.completes_gang,
+        }
+    }
+}
+
+impl From<v1::PodSet> for Pods {
+    fn from(p: v1::PodSet) -> Self {
+        Self {
+            cluster: p.cluster,
+            namespace: p.namespace,
+            members: each(p.members),
+            never_preempts: p.never_preempts,
+            completes_gang: p.completes_gang,
+        }
+    }
+}
+
+impl From<Kubelet> for v1::Kubelet {
+    fn from(k: Kubelet) -> Self {
+        Self {
+            cluster: k.cluster,
+            millicpu: k.millicpu,
+            mem_bytes: k.mem_bytes,
+            picks_gpus: k.picks_gpus,
+            taken_gpus: each(k.taken_gpus),
+            selectors: k.selectors,
+        }
+    }
+}
+
+impl TryFrom<v1::Kubelet> for Kubelet {
+    type Error = DecodeError;
+
+    fn try_from(k: v1::Kubelet) -> Result<Self, DecodeError> {
+        Ok(Self {
+            cluster: k.cluster,
+            millicpu: k.millicpu,
+            mem_bytes: k.mem_bytes,
+            picks_gpus: k.picks_gpus,
+            taken_gpus: gpus_from(&k.taken_gpus, "taken_gpus")?,
+            selectors: k.selectors,
+        })
+    }
+}
+
+impl From<&PodStop> for v1::PodStop {
+    fn from(s: &PodStop) -> Self {
+        let kind = match s.kind {
+            StopKind::Withdraw => Kind::Withdraw,
+            StopKind::Retry => Kind::Retry,
+            StopKind::Evict => Kind::Evict,
+        };
+        Self {
+            job: s.job.0,
+            epoch: s.epoch.0,
+            kind: kind.into(),
+            reason: s.reason.clone(),
+        }
+    }
+}
+
+impl TryFrom<v1::PodStop> for PodStop {
+    type Error = DecodeError;
+
+    fn try_from(s: v1::PodStop) -> Result<Self, DecodeError> {
+        let kind = match s.kind() {
+            Kind::Withdraw => StopKind::Withdraw,
+            Kind::Retry => StopKind::Retry,
+            Kind::Evict => StopKind::Evict,
+            Kind::Unspecified => return Err(DecodeError::unknown("kind", s.kind)),
+        };
+        Ok(Self {
+            job: JobId(s.job),
+            epoch: Epoch(s.epoch),
+            kind,
+            reason: s.reason,
+        })
+    }
+}
+
+impl From<&PodNews> for v1::PodNews {
+    fn from(n: &PodNews) -> Self {
+        Self {
+            key: Some((&n.key).into()),
+            is_over: n.step != PodStep::Runs,
+            exit_code: match n.step {
+                PodStep::Exited(code) => Some(code),
+                PodStep::Runs | PodStep::Left => None,
+            },
+            at_ms: n.at_ms,
+            reason: n.reason.clone(),
+        }
+    }
+}
+
+impl TryFrom<v1::PodNews> for PodNews {
+    type Error = DecodeError;
+
+    fn try_from(n: v1::PodNews) -> Result<Self, DecodeError> {
+        let step = match n.is_over {
+            true => n.exit_code.map_or(PodStep::Left, PodStep::Exited),
+            false => PodStep::Runs,
+        };
+        Ok(Self {
+            key: required(n.key, "key")?,
+            step,
+            at_ms: n.at_ms,
+            reason: n.reason,
+        })
+    }
+}
+
+impl From<&PodReport> for v1::PodReport {
+    fn from(r: &PodReport) -> Self {
+        let nodes = r.kubelets.iter().cloned();
+        let nodes = nodes.map(|(name, own)| v1::pod_report::Node {
+            name,
+            kubelet: own.map(Into::into),
+        });
+        Self {
+            nodes: nodes.collect(),
+            stops: wire(&r.stops),
+            tasks: wire(&r.tasks),
+        }
+    }
+}
+
+impl TryFrom<v1::PodReport> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::PodReport) -> Result<Self, DecodeError> {
+        let nodes = r.nodes.into_iter();
+        let kubelets = nodes.map(|node| Ok((node.name, optional(node.kubelet, "nodes.kubelet")?)));
+        Ok(Request::ReportPods(Box::new(PodReport {
+            kubelets: kubelets.collect::<Result<_, DecodeError>>()?,
+            stops: list(r.stops, "stops")?,
+            tasks: list(r.tasks, "tasks")?,
+        })))
+    }
+}
+
+impl From<PodQuery> for v1::PodQuery {
+    fn from(q: PodQuery) -> Self {
+        Self {
+            changed_after: q.changed_after,
+            reasons_from: q.reasons_from.map(|job| job.0),
+        }
+    }
+}
+
+impl TryFrom<v1::PodQuery> for Request {
+    type Error = DecodeError;
+
+    fn try_from(q: v1::PodQuery) -> Result<Self, DecodeError> {
+        Ok(Request::ListPods(PodQuery {
+            changed_after: q.changed_after,
+            reasons_from: q.reasons_from.map(JobId),
+        }))
+    }
+}
+
+impl From<PodJob> for v1::PodJob {
+    fn from(j: PodJob) -> Self {
+        let task = |t: PodTask| v1::PodTask {
+            pod: Some(t.pod.into()),
+            millicpu: t.millicpu,
+            mem_bytes: t.mem_bytes,
+            node: t.node,
+            gpus: each(t.gpus),
+            runs: t.runs,
+            has_ended: t.has_ended,
+        };
+        Self {
+            id: j.id.0,
+            epoch: j.epoch.0,
+            cluster: j.cluster,
+            namespace: j.namespace,
+            tasks: j.tasks.into_iter().map(task).collect(),
+            stop: j.stop,
+            is_disrupted: j.is_disrupted,
+            is_evicted: j.is_evicted,
+        }
+    }
+}
+
+impl TryFrom<v1::PodTask> for PodTask {
+    type Error = DecodeError;
+
+    fn try_from(t: v1::PodTask) -> Result<Self, DecodeError> {
+        Ok(Self {
+            pod: t.pod.ok_or_else(|| DecodeError::missing("pod"))?.into(),
+            millicpu: t.millicpu,
+            mem_bytes: t.mem_bytes,
+            node: t.node,
+            gpus: gpus_from(&t.gpus, "gpus")?,
+            runs: t.runs,
+            has_ended: t.has_ended,
+        })
+    }
+}
+
+impl TryFrom<v1::PodJob> for PodJob {
+    type Error = DecodeError;
+
+    fn try_from(j: v1::PodJob) -> Result<Self, DecodeError> {
+        Ok(Self {
+            id: JobId(j.id),
+            epoch: Epoch(j.epoch),
+            cluster: j.cluster,
+            namespace: j.namespace,
+            tasks: list(j.tasks, "tasks")?,
+            stop: j.stop,
+            is_disrupted: j.is_disrupted,
+            is_evicted: j.is_evicted,
+        })
+    }
+}
+
+impl From<PodNode> for v1::PodNode {
+    fn from(n: PodNode) -> Self {
+        Self {
+            name: n.name,
+            gpus: each(n.gpus),
+            declares_gpus: n.declares_gpus,
+            has_plain_jobs: n.has_plain_jobs,
+            is_lost: n.is_lost,
+            kubelet: n.kubelet.map(Into::into),
+        }
+    }
+}
+
+impl TryFrom<v1::PodNode> for PodNode {
+    type Error = DecodeError;
+
+    fn try_from(n: v1::PodNode) -> Result<Self, DecodeError> {
+        Ok(Self {
+            name: n.name,
+            gpus: each(n.gpus),
+            declares_gpus: n.declares_gpus,
+            has_plain_jobs: n.has_plain_jobs,
+            is_lost: n.is_lost,
+            kubelet: optional(n.kubelet, "kubelet")?,
+        })
+    }
+}
+
+impl TryFrom<Response> for v1::PodWork {
+    type Error = ApiError;
+
+    fn try_from(response: Response) -> Result<Self, ApiError> {
+        let Response::Pods(w) = response else {
+            return Err(unexpected(response));
+        };
+        let reason = |(JobId(job), code, text)| v1::pod_work::Reason { job, code, text };
+        Ok(Self {
+            version: w.version,
+            is_whole: w.is_whole,
+            jobs: each(w.jobs),
+            ended: w.ended.iter().map(|job| job.0).collect(),
+            nodes: each(w.nodes),
+            reasons: w.reasons.into_iter().map(reason).collect(),
+            more_reasons: w.more_reasons.map(|job| job.0),
+        })
+    }
+}
+
+impl TryFrom<v1::PodWork> for PodWork {
+    type Error = DecodeError;
+
+    fn try_from(w: v1::PodWork) -> Result<Self, DecodeError> {
+        let reasons = w.reasons.into_iter();
+        Ok(Self {
+            version: w.version,
+            is_whole: w.is_whole,
+            jobs: list(w.jobs, "jobs")?,
+            ended: w.ended.into_iter().map(JobId).collect(),
+            nodes: list(w.nodes, "nodes")?,
+            reasons: reasons.map(|r| (JobId(r.job), r.code, r.text)).collect(),
+            more_reasons: w.more_reasons.map(JobId),
+        })
+    }
+}

@@ -1,0 +1,117 @@
+//! Pods, and what bridges tell and are told.
+
+use berth_proto::v1;
+use berth_types::pods::*;
+use berth_types::{Epoch, JobId, Request, Response, TaskKey};
+
+pub(super) fn pods() -> Pods {
+    Pods {
+        cluster: "c".into(),
+        namespace: "vision".into(),
+        members: vec![PodRef {
+            name: "p".into(),
+            uid: "u".into(),
+            selector: u64::MAX,
+        }],
+        never_preempts: true,
+        completes_gang: false,
+    }
+}
+
+fn kubelet() -> Option<Kubelet> {
+    Some(Kubelet {
+        cluster: "c".into(),
+        millicpu: 1,
+        mem_bytes: 2,
+        picks_gpus: true,
+        taken_gpus: vec![3],
+        selectors: vec![4],
+    })
+}
+
+#[test]
+fn what_a_bridge_tells() {
+    let stops = [StopKind::Withdraw, StopKind::Retry, StopKind::Evict];
+    let steps = [
+        PodStep::Runs,
+        PodStep::Exited(0),
+        PodStep::Exited(-1),
+        PodStep::Left,
+    ];
+    let report = PodReport {
+        kubelets: vec![("n1".into(), kubelet()), ("n2".into(), None)],
+        stops: stops
+            .map(|kind| PodStop {
+                job: JobId(1),
+                epoch: Epoch(2),
+                kind,
+                reason: "why".into(),
+            })
+            .into(),
+        tasks: steps
+            .map(|step| PodNews {
+                key: TaskKey::default(),
+                step,
+                at_ms: Some(5),
+                reason: "how".into(),
+            })
+            .into(),
+    };
+    assert_eq!(
+        Request::try_from(v1::PodReport::from(&report)),
+        Ok(Request::ReportPods(report.into()))
+    );
+    let query = PodQuery {
+        changed_after: 7,
+        reasons_from: Some(JobId(0)),
+    };
+    assert_eq!(
+        Request::try_from(v1::PodQuery::from(query)),
+        Ok(Request::ListPods(query))
+    );
+}
+
+#[test]
+fn what_it_is_told() {
+    let task = PodTask {
+        pod: pods().members.remove(0),
+        millicpu: 1,
+        mem_bytes: 2,
+        node: "n1".into(),
+        gpus: vec![3],
+        runs: true,
+        has_ended: false,
+    };
+    let gpu = PodGpu {
+        uuid: "g".into(),
+        is_used: true,
+        is_out: false,
+    };
+    let work = PodWork {
+        version: 1,
+        is_whole: true,
+        jobs: vec![PodJob {
+            id: JobId(2),
+            epoch: Epoch(3),
+            cluster: "c".into(),
+            namespace: "vision".into(),
+            tasks: vec![task],
+            stop: Some(String::new()),
+            is_disrupted: true,
+            is_evicted: false,
+        }],
+        ended: vec![JobId(4)],
+        nodes: vec![PodNode {
+            name: "n1".into(),
+            gpus: vec![gpu],
+            declares_gpus: true,
+            has_plain_jobs: false,
+            is_lost: true,
+            kubelet: kubelet(),
+        }],
+        reasons: vec![(JobId(5), "Resources".into(), "full".into())],
+        more_reasons: Some(JobId(6)),
+    };
+    let wire = v1::PodWork::try_from(Response::Pods(work.clone().into())).unwrap();
+    assert_eq!(wire.try_into(), Ok(work));
+}

@@ -1,0 +1,80 @@
+//! What bridges are told, and what people cannot do to pods.
+
+use std::collections::BTreeMap;
+
+use berth_state::{Job, State, query};
+use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Request, Response};
+use berth_types::pods::PodQuery;
+
+use super::views::COUNT_BITS;
+use crate::leader::Leader;
+
+/// More bridges than this at a time get everything in each answer.
+const MAX_BRIDGES: usize = 4;
+
+/// The states that bridges were last told of, by version. They share nearly all with the present one.
+#[derive(Default)]
+pub(crate) struct Told {
+    count: u64,
+    states: BTreeMap<u64, State>,
+}
+
+impl Leader<'_> {
+    pub(super) fn list_pods(&mut self, asked: PodQuery) -> Response {
+        let told = &mut self.changes.bridges;
+        let mut work = query::pod_work(
+            self.state,
+            told.states.remove(&asked.changed_after).as_ref(),
+        );
+        told.count += 1;
+        work.version = (self.raft.term() << COUNT_BITS) + told.count;
+        told.states.insert(work.version, self.state.clone());
+        if told.states.len() > MAX_BRIDGES {
+            told.states.pop_first();
+        }
+        if let Some(from) = asked.reasons_from {
+            let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
+            let page = jobs.by_ref().take(MAX_PAGE as usize);
+            let waiting = page.filter(|job| job.spec.pods.is_some() && job.attempt.is_none());
+            let views = waiting.map(|job| self.view_of(job));
+            work.reasons = views
+                .map(|view| (view.id, view.reason, view.reason_text))
+                .collect();
+            work.more_reasons = jobs.next().map(|job| job.id);
+        }
+        Response::Pods(Box::new(work))
+    }
+
+    /// Refuses what the bridge would undo at once.
+    pub(super) fn check_pods(&self, request: &Request) -> Result<(), ApiError> {
+        let refusal = match request {
+            Request::Cancel { job, .. } => {
+                let waiting = self.state.job(*job).filter(|job| job.attempt.is_none());
+                waiting.and_then(|job| for_kubectl(job, "delete"))
+            }
+            Request::Scale { job, .. } => self
+                .state
+                .job(*job)
+                .and_then(|job| for_kubectl(job, "scale")),
+            _ => None,
+        };
+        refusal.map_or(Ok(()), Err)
+    }
+}
+
+/// The answer to what only Kubernetes can do, if the job is of pods.
+pub(super) fn for_kubectl(job: &Job, verb: &str) -> Option<ApiError> {
+    let pods = job.spec.pods.as_ref()?;
+    let what = format!(
+        "job {} consists of pods, such as {}",
+        job.id,
+        pods.members.first()?.name
+    );
+    let hint = format!("ask Kubernetes: `kubectl -n {} {verb} …`", pods.namespace);
+    Some(ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "IS_PODS",
+        what,
+        hint,
+    ))
+}

@@ -1,0 +1,35 @@
+//! `berth.v1.Pods`.
+
+use berth_proto::{DecodeError, v1};
+use tonic::{Request, Response, Status};
+
+use crate::shared::Shared;
+
+pub(super) struct Pods(pub(super) Shared);
+
+#[tonic::async_trait]
+impl v1::pods_server::Pods for Pods {
+    async fn submit(
+        &self,
+        request: Request<v1::SubmitRequest>,
+    ) -> Result<Response<v1::SubmitResponse>, Status> {
+        let request = request.into_inner();
+        // A bridge may not have agents run anything.
+        if request.spec.as_ref().is_none_or(|spec| spec.pods.is_none()) {
+            return Err(
+                DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit").into(),
+            );
+        }
+        let answer: Response<v1::SubmitResponse> = self.0.serve(request).await?;
+        crate::audit::note(|| Some(format!("job {}", answer.get_ref().job)));
+        Ok(answer)
+    }
+
+    async fn list(&self, request: Request<v1::PodQuery>) -> Result<Response<v1::PodWork>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn report(&self, request: Request<v1::PodReport>) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+}

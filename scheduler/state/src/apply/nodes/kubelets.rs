@@ -1,0 +1,64 @@
+//! A node with a kubelet offers what both its agent and Kubernetes have to give.
+
+use std::sync::Arc;
+
+use berth_types::pods::Kubelet;
+use berth_types::{NodeId, NodeSpec};
+
+use crate::apply::transition::Transition;
+
+impl Transition<'_> {
+    pub(in crate::apply) fn set_kubelet(&mut self, id: NodeId, kubelet: Option<&Kubelet>) {
+        let Some(node) = self.state.node_mut(id) else {
+            return;
+        };
+        let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
+        let before = before.as_deref();
+        let keeps_all = |(old, new): (&Kubelet, &Kubelet)| {
+            (old.picks_gpus, &old.taken_gpus) == (new.picks_gpus, &new.taken_gpus)
+                && (old.selectors.iter()).all(|own| new.selectors.binary_search(own).is_ok())
+        };
+        if before != kubelet && !before.zip(kubelet).is_some_and(keeps_all) {
+            self.drop_reservations_on(id);
+        }
+        self.fit_to_kubelet(id);
+        self.state.refresh_health(id);
+        self.touched.insert(id);
+        let words = |own: Option<&Kubelet>| match own.map(|own| own.picks_gpus) {
+            Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
+            Some(false) => "takes pods and plain jobs",
+            None => "takes no more pods",
+        };
+        if words(before) != words(kubelet) {
+            self.node_event("node.changed", id, words(kubelet));
+        }
+    }
+
+    /// Nothing is evicted for a new DaemonSet: the offer shrinks as tasks end.
+    pub(in crate::apply) fn fit_to_kubelet(&mut self, id: NodeId) {
+        let node = self.state.nodes.get(&id);
+        let Some(node) = node.filter(|node| node.kubelet.is_some() || node.of_agent.is_some())
+        else {
+            return;
+        };
+        let (before, offer) = (Arc::clone(&node.spec), Arc::clone(node.offer()));
+        let mut spec = NodeSpec::clone(&offer);
+        if let Some(own) = &node.kubelet {
+            spec.millicpu =
+                (spec.millicpu).min(own.millicpu.max(node.used_millicpu.min(before.millicpu)));
+            spec.mem_bytes =
+                (spec.mem_bytes).min(own.mem_bytes.max(node.used_mem_bytes.min(before.mem_bytes)));
+            spec.admission.only_pods = own.picks_gpus;
+            spec.admission.pod_selectors.clone_from(&own.selectors);
+        }
+        if spec == *before {
+            return;
+        }
+        self.state.remove_shape(&before);
+        self.state.add_shape(&spec);
+        if let Some(node) = self.state.node_mut(id) {
+            node.of_agent = (spec != *offer).then_some(offer);
+            node.spec = Arc::new(spec);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Jobs of pods and nodes as a bridge sees them, at the cost of what has changed.
+
+use berth_types::pods::{PodGpu, PodJob, PodNode, PodTask, PodWork};
+use berth_types::{AttemptEnd, AttemptPhase, TaskPhase};
+use imbl::ordmap::DiffItem;
+
+use crate::{Job, Node, State};
+
+/// What is different from an earlier state, or everything.
+pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
+    let mut work = PodWork {
+        is_whole: before.is_none(),
+        ..PodWork::default()
+    };
+    let empty = State::default();
+    let before = before.unwrap_or(&empty);
+    for item in before.jobs.diff(&state.jobs) {
+        match item {
+            DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => {
+                work.jobs.extend(job_of(state, job))
+            }
+            DiffItem::Remove(id, job) => work.ended.extend(job.spec.pods.as_ref().map(|_| *id)),
+        }
+    }
+    for item in before.nodes.diff(&state.nodes) {
+        if let DiffItem::Add(_, node) | DiffItem::Update { new: (_, node), .. } = item {
+            work.nodes.push(node_of(state, node));
+        }
+    }
+    // A GPU that Kubernetes withholds looks the same in its node's record, whatever its health.
+    for item in before.health.diff(&state.health) {
+        let (DiffItem::Add(id, _)
+        | DiffItem::Update { new: (id, _), .. }
+        | DiffItem::Remove(id, _)) = item;
+        work.nodes
+            .extend(state.nodes.get(id).map(|node| node_of(state, node)));
+    }
+    work
+}
+
+fn job_of(state: &State, job: &Job) -> Option<PodJob> {
+    use AttemptEnd::{Evicted, GpuFault, NodeLost, NotStarted};
+    let pods = job.spec.pods.as_deref()?;
+    let groups = job.spec.groups.iter();
+    let asked = groups.flat_map(|group| (0..group.min_workers).map(|_| &group.resources));
+    let mut tasks = Vec::from_iter(pods.members.iter().zip(asked).map(|(pod, asked)| PodTask {
+        pod: pod.clone(),
+        millicpu: asked.millicpu,
+        mem_bytes: asked.mem_bytes,
+        ..PodTask::default()
+    }));
+    for (task, record) in tasks
+        .iter_mut()
+        .zip(job.attempt.iter().flat_map(|own| &own.tasks))
+    {
+        task.node = state.nodes.get(&record.placement.node)?.name().to_owned();
+        task.gpus = record
+            .placement
+            .gpus
+            .iter()
+            .map(|share| share.gpu)
+            .collect();
+        task.runs = matches!(record.phase, TaskPhase::Running { .. });
+        task.has_ended = matches!(record.phase, TaskPhase::Ended { .. });
+    }
+    let end = match job.attempt.as_ref().map(|own| &own.phase) {
+        Some(AttemptPhase::Stopping(end)) => Some(end),
+        _ => None,
+    };
+    let is_evicted = matches!(
+        end,
+        Some(Evicted { .. } | GpuFault { .. } | NodeLost { .. })
+    );
+    Some(PodJob {
+        id: job.id,
+        epoch: job.epoch,
+        cluster: pods.cluster.clone(),
+        namespace: pods.namespace.clone(),
+        tasks,
+        stop: end.map(|end| super::reason::of_stop(state, end).1),
+        is_disrupted: is_evicted || matches!(end, Some(NotStarted { .. })),
+        is_evicted,
+    })
+}
+
+fn node_of(state: &State, node: &Node) -> PodNode {
+    let health = state.health.get(&node.id);
+    let gpus = (0u16..).zip(node.spec.gpus.iter().zip(&node.gpus));
+    let gpus = gpus.map(|(index, (gpu, used))| PodGpu {
+        uuid: gpu.uuid.clone(),
+        is_used: used.milligpu > 0,
+        is_out: health.is_some_and(|health| health.is_blocked(index)),
+    });
+    let mut jobs = node.jobs.keys().filter_map(|id| state.job(*id));
+    PodNode {
+        name: node.name().to_owned(),
+        gpus: gpus.collect(),
+        declares_gpus: node.spec.simulated_gpus,
+        has_plain_jobs: jobs.any(|job| job.spec.pods.is_none() && job.spec.min_milligpu() > 0),
+        is_lost: node.lost,
+        kubelet: node.kubelet.as_deref().cloned(),
+    }
+}
