@@ -43,8 +43,8 @@ masters:
 # Masters outside Kubernetes. If any is named, the chart runs none.
 external:
   masters: []  # HOST:PORT
-  # A Secret with a token under the key `bridge`, and `gateway` and `page` if those run. Pods join by their names:
-  #   berth token create --role bridge --name 'berth-bridge-*' --uses 2 -o name
+  # A Secret with a token under each pod's name, such as berth-bridge-0, berth-bridge-1 and berth-gateway-0:
+  #   berth token create --role bridge --name berth-bridge-0 -o name
   tokenSecret: berth-tokens
   # Each pod keeps its certificate in a volume, since the token is soon spent.
   storage:

@@ -82,11 +82,11 @@ spec:
             chmod 600 "$BERTH_TLS_DIR/identity.pem"
             berth cert renew && exit
           fi
-          if [ ! -e /secret/{{ $role }} ]; then
-            echo "error: the Secret {{ $.Values.external.tokenSecret }} has no token under the key {{ $role }}" >&2
+          if [ ! -e "/secret/$POD_NAME" ]; then
+            echo "error: the Secret {{ $.Values.external.tokenSecret }} has no token under the key $POD_NAME" >&2
             exit 1
           fi
-          berth join --name "$POD_NAME" --token - < /secret/{{ $role }}
+          berth join --token - < "/secret/$POD_NAME"
           {{- else }}
           install -m 600 -t /authority /secret/ca.pem /secret/ca-key.pem
           berth cert issue --authority /authority --role {{ $role }} --name "$POD_NAME"
