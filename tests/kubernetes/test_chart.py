@@ -1,0 +1,465 @@
+"""The Helm chart and the image. `Install` also needs `nft`, for kube-proxy."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import filecmp
+import http.client
+import itertools
+import json
+import os
+import re
+import shutil
+import socket
+import ssl
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import objects
+import tomllib
+import yaml
+from api import PORT
+from cluster import CHART
+from plane import Plane
+from processes import output, until
+
+ROOT = CHART.parents[2]
+BUILD = ROOT / "deploy/image/build"
+HOST = "10.0.0.1"
+# It only passes connections on, and the tests send the headers of a sign-in proxy.
+RELAY = "trap exit TERM; nc -ll -p 4180 -e nc 127.0.0.1 7680 & wait"
+PAGE = {"enabled": True, "proxy": {"image": "localhost/busybox:1", "command": ["sh", "-c", RELAY]}}
+OUTSIDE = {"external": {"masters": [f"{HOST}:7600"]}, "gateway": {"enabled": False}}
+GOOD = {
+    "defaults": {},
+    "one master alone": {"masters": {"replicas": 1}, "bridge": {"enabled": False}, "gateway": {"enabled": False}},
+    "bridge alone": OUTSIDE,
+    "all but masters": {"external": {"masters": ["a.example:7600", "[fd00::1]:7600"]}, "page": PAGE},
+    "everything": {
+        "image": {"repository": "registry.example:5000/berth", "digest": "sha256:" + "a" * 64, "pullSecrets": ["a"]},
+        "masters": {
+            "replicas": 5,
+            "addresses": ["192.0.2.1", "192.0.2.2", "2001:db8::3", "d.example", "e.example"],
+            "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["192.0.2.0/24"]},
+            "joined": {"2": 6},
+            "config": 'train_at = "02:30"\n[timeouts]\nnode = "6s"\n',
+            "storage": {"className": "fast"},
+            "nodeSelector": {"pool": "masters"},
+        },
+        "gateway": {"tlsSecret": "models", "metrics": True, "url": "https://models.example"},
+        "page": {**PAGE, "guests": True, "proxySecret": "own", "ingress": {"host": "a.example", "tlsSecret": "a"}},
+        "pods": {
+            "nodeSelector": {"system": "true"},
+            "tolerations": [{"operator": "Exists"}],
+            "affinity": {"nodeAffinity": {}},
+            "priorityClassName": "system-cluster-critical",
+            "podLabels": {"team": "a"},
+            "env": [{"name": "TZ", "value": "Europe/Berlin"}],
+            "volumes": [{"name": "more", "emptyDir": {}}],
+            "volumeMounts": [{"name": "more", "mountPath": "/more"}],
+        },
+    },
+}
+#: With what the error must say.
+BAD = [
+    ({"masters": {"replicas": 2}}, "masters.replicas.*1, 3, 5"),
+    ({"masters": {"replica": 3}}, "replica.*not allowed"),
+    ({"masters": {"addresses": ["10.96.0.11"]}}, "has 1 entries, but masters.replicas is 3"),
+    ({"masters": {"addresses": ["a", "b", "a"]}}, "masters.addresses"),
+    ({"masters": {"replicas": 1, "addresses": ["10.96.0.11:7600"]}}, "masters.addresses"),
+    ({"masters": {"service": {"type": "LoadBalancer"}}}, "name one for each master"),
+    ({"masters": {"joined": {"2": 3}}}, "the same id"),
+    ({"masters": {"joined": {"4": 4}}}, "no pod 4"),
+    ({"masters": {"storage": {"size": "30GB"}}}, "storage.size"),
+    ({"external": {"masters": ["a.example"]}}, "external.masters"),
+    ({"image": {"repository": "registry.example/berth:1"}}, "image.repository"),
+    ({"bridge": {"schedulerNames": ["default-scheduler"]}}, "kube-scheduler's name"),
+    ({"page": {"enabled": True}}, "needs a proxy"),
+]
+#: Verbs, groups, resources and names.
+RIGHTS = [
+    ("list watch", "", "pods nodes persistentvolumes persistentvolumeclaims", ""),
+    ("get delete", "", "pods", ""),
+    ("create", "", "pods/binding events", ""),
+    ("patch", "", "pods/status", ""),
+    ("get", "", "namespaces", "kube-system"),
+    ("list watch", "resource.k8s.io", "resourceclaims resourceslices deviceclasses", ""),
+    ("create patch delete", "resource.k8s.io", "resourceclaims", ""),
+    ("patch", "resource.k8s.io", "resourceclaims/status resourceclaims/binding", ""),
+    ("list watch", "batch", "jobs", ""),
+    ("list watch", "scheduling.x-k8s.io scheduling.k8s.io scheduling.volcano.sh", "podgroups", ""),
+    ("list watch", "jobset.x-k8s.io", "jobsets", ""),
+    ("list watch", "leaderworkerset.x-k8s.io", "leaderworkersets", ""),
+]
+LEASE = [("create", "coordination.k8s.io", "leases", ""), ("get update", "coordination.k8s.io", "leases", "berth-kube")]
+
+
+def program(name: str) -> Path:
+    if not (found := shutil.which(name)):
+        raise AssertionError(f"{name} is not in PATH")
+    return Path(found)
+
+
+def rendered(values: dict, *kinds: str) -> list[dict]:
+    text = output("helm", "template", "berth", CHART, "-n", "berth", "-f", "-", stdin=json.dumps(values))
+    return [one for one in yaml.safe_load_all(text) if one and (not kinds or one["kind"] in kinds)]
+
+
+def pod_specs(values: dict) -> dict[str, dict]:
+    workloads = rendered(values, "Deployment", "StatefulSet")
+    return {objects.name_of(one): one["spec"]["template"]["spec"] for one in workloads}
+
+
+class Chart(unittest.TestCase):
+    plane: Plane
+    namespace = "berth"
+
+    def kubectl(self, *words, **options) -> str:
+        return self.plane.kubectl("-n", self.namespace, *words, **options)
+
+    def helm(self, *words, **options) -> str:
+        return output("helm", f"--kubeconfig={self.plane.admin}", "-n", self.namespace, *words, **options)
+
+    def enter(self, namespace: str) -> None:
+        """A new namespace, which takes only pods of the strictest standard."""
+        self.namespace = namespace
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+        self.plane.api.create(objects.thing("Namespace", namespace, labels))
+        self.addCleanup(self.helm, "uninstall", "berth", "--ignore-not-found")
+
+    def install(self, values: dict) -> str:
+        return self.helm("upgrade", "--install", "berth", CHART, "-f", "-", stdin=json.dumps(values))
+
+    def secret(self, name: str, key: str) -> str:
+        return base64.b64decode(json.loads(self.kubectl("get", "secret", name, "-o", "json"))["data"][key]).decode()
+
+    def address(self, service: str) -> str:
+        return self.kubectl("get", "service", service, "-o", "jsonpath={.spec.clusterIP}")
+
+
+class Validation(Chart):
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.plane = cls.enterClassContext(Plane())
+
+    def test_the_chart_has_the_programs_version(self):
+        chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+        version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
+
+    def test_lint_and_the_api_server_take_good_values(self):
+        self.enter("berth")
+        for name, values in GOOD.items():
+            with self.subTest(name):
+                output("helm", "lint", "--strict", CHART, "-f", "-", stdin=json.dumps(values))
+                # Those of a StatefulSet are checked in full only as pods.
+                pods = [
+                    {"apiVersion": "v1", "kind": "Pod", **one["spec"]["template"]}
+                    | {"metadata": {"name": objects.name_of(one)}}
+                    for one in rendered(values, "StatefulSet")
+                ]
+                for pod in pods:
+                    pod["spec"]["volumes"].append({"name": "run" if "external" in values else "data"})
+                text = yaml.safe_dump_all(rendered(values) + pods)
+                self.kubectl("create", "--dry-run=server", "--warnings-as-errors", "-f", "-", stdin=text)
+
+    def test_bad_values_are_refused_by_name(self):
+        for values, error in BAD:
+            with self.subTest(values), self.assertRaisesRegex(AssertionError, error):
+                rendered(values)
+
+    def test_masters_take_their_configuration(self):
+        for name, ids in {"defaults": [1, 2, 3], "one master alone": [1], "everything": [1, 6, 3, 4, 5]}.items():
+            (configs,) = rendered(GOOD[name], "ConfigMap")
+            for number, own in enumerate(ids, 1):
+                text = configs["data"][f"berth-master-{number}.toml"]
+                output("berth-scheduler", "--check", "--config", self.plane.write("master.toml", text))
+                config = tomllib.loads(text)
+                self.assertEqual((config["id"], config["join"], config["policy"]), (own, own != number, "learned"))
+                self.assertEqual([master["id"] for master in config["masters"]], ids)
+
+    def test_pods_get_only_what_they_need(self):
+        specs = pod_specs({"page": PAGE})
+        self.assertEqual(len(specs), 4)
+        for name, spec in specs.items():
+            self.assertEqual(spec["automountServiceAccountToken"], name == "berth-bridge")
+            self.assertFalse(spec["enableServiceLinks"])
+            for container in spec["containers"]:
+                self.assertTrue(container["securityContext"]["readOnlyRootFilesystem"])
+                mounts = {mount["name"] for mount in container.get("volumeMounts", [])}
+                self.assertFalse(mounts & {"secret", "authority"})
+        self.assertEqual(list(pod_specs(OUTSIDE)), ["berth-bridge"])
+
+    def test_a_components_setting_replaces_that_of_all_pods(self):
+        specs = pod_specs(GOOD["everything"])
+        self.assertEqual(specs["berth-master"]["nodeSelector"], {"pool": "masters"})
+        self.assertEqual(specs["berth-page"]["nodeSelector"], {"system": "true"})
+
+    def rights(self, account: str, namespace: str) -> set[tuple]:
+        asked = {"spec": {"namespace": namespace}}
+        url = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
+        user = f"--as=system:serviceaccount:{self.namespace}:{account}"
+        status = json.loads(self.kubectl("create", user, "--raw", url, "-f", "-", stdin=json.dumps(asked)))["status"]
+        keys = ("verbs", "apiGroups", "resources", "resourceNames")
+        rules = [[rule.get(key, [""]) for key in keys] for rule in status["resourceRules"]]
+        rules += [[rule["verbs"], rule["nonResourceURLs"]] for rule in status["nonResourceRules"]]
+        return {right for rule in rules for right in itertools.product(*rule)}
+
+    def test_the_bridge_may_do_nothing_beyond_its_list(self):
+        self.enter("rights")
+        self.install({"page": PAGE})
+        for namespace, rules in {"rights": RIGHTS + LEASE, "kube-system": RIGHTS}.items():
+            listed = {right for rule in rules for right in itertools.product(*(part.split(" ") for part in rule))}
+            anybodys = self.rights("another", namespace)
+            self.assertEqual(self.rights("berth-bridge", namespace) - anybodys, listed)
+            self.assertEqual(self.rights("default", namespace), anybodys)
+
+    def test_an_upgrade_keeps_secrets_and_cannot_split_the_masters(self):
+        self.enter("upgrades")
+        made = [("berth-page", "secret"), ("berth-gateway-self-signed", "tls.key")]
+        self.install({"page": PAGE})
+        before = [self.secret(*one) for one in made]
+        room = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        self.plane.api.create(objects.thing("PersistentVolumeClaim", "data-berth-master-1", **room), self.namespace)
+        for masters, error in [
+            ({"replicas": 5}, "must name pod 4"),
+            ({"replicas": 1}, "has 3 masters"),
+            ({"addresses": ["a", "b", "c"]}, "knows master 1 at 10.96.0.11"),
+        ]:
+            with self.subTest(masters), self.assertRaisesRegex(AssertionError, error):
+                self.install({"masters": masters})
+        self.install({"page": PAGE, "masters": {"replicas": 5, "joined": {"4": 4, "5": 5}}})
+        self.assertEqual([self.secret(*one) for one in made], before)
+        self.helm("uninstall", "berth")
+        with self.assertRaisesRegex(AssertionError, "has 5 masters"):
+            self.install({})
+        self.install({"masters": {"allowChange": True}})
+
+    def test_no_image_is_made_without_the_programs(self):
+        with self.assertRaisesRegex(AssertionError, "error: .* lacks berth, berth-scheduler"):
+            output(BUILD, self.plane.logs, self.plane.directory / "image.tar")
+
+
+def start_node(plane: Plane) -> Path:
+    """The real node, with a network for pods and Services."""
+    plugins = program("loopback").resolve().parent
+    with mock.patch.dict(os.environ, PATH=f"{plugins}:{os.environ['PATH']}"):
+        root = plane.kubelet()
+    addresses = {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
+    network = {"cniVersion": "0.3.1", "name": "pods", "plugins": [{"type": "ptp", "ipam": addresses}]}
+    (root / "cni/0-pods.conflist").write_text(json.dumps(network))
+    server = {
+        "metadata": {"name": "server", "labels": {"kubernetes.io/service-name": "kubernetes"}},
+        "addressType": "IPv4",
+        "endpoints": [{"addresses": [HOST]}],
+        "ports": [{"name": "https", "port": PORT}],
+    }
+    plane.api.call("POST", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", server)
+    # 0 leaves the machine's settings alone.
+    tracking = [f"--conntrack-{key}=0" for key in ("max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait")]
+    proxy = program("kubelet").resolve().with_name("kube-proxy")
+    flags = [f"--kubeconfig={plane.admin}", "--proxy-mode=nftables", *tracking]
+    daemon = plane.start("kube-proxy", proxy, *flags)
+    daemon.until("serves", lambda: "default/kubernetes" in output("nft", "list ruleset"))
+    return root
+
+
+def add_volumes(plane: Plane, count: int) -> None:
+    """Local ones, since the kubelet applies fsGroup to those."""
+    anywhere = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+    for number in range(count):
+        folder = plane.directory / f"volume-{number}"
+        folder.mkdir()
+        spec = {"capacity": {"storage": "30Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": str(folder)}}
+        where = {"required": {"nodeSelectorTerms": [anywhere]}}
+        plane.api.create(objects.thing("PersistentVolume", folder.name, nodeAffinity=where, **spec))
+
+
+class Install(Chart):
+    @classmethod
+    def setUpClass(cls) -> None:
+        program("nft")
+        # Not the usual range of Services, which the chart must find out.
+        for kind, *words in [("address", f"{HOST}/32"), ("route", "10.43.0.0/24", "src", HOST)]:
+            output("ip", kind, "add", *words, "dev", "lo")
+            cls.addClassCleanup(output, "ip", kind, "delete", *words, "dev", "lo")
+        flags = ["--bind-address=0.0.0.0", "--service-cluster-ip-range=10.43.0.0/24"]
+        cls.plane = cls.enterClassContext(Plane(*flags, accounts=True))
+        cls.plane.controllers("*,-node-lifecycle-controller")
+        cls.plane.scheduler()
+        runtime = start_node(cls.plane) / "run/containerd/containerd.sock"
+        add_volumes(cls.plane, 6)
+        cls.image = cls.plane.directory / "image.tar"
+        output(BUILD, program("berth-kube").parent, cls.image)
+        output("ctr", "--address", runtime, "--namespace", "k8s.io", "images", "import", cls.image)
+
+    def begin(self, namespace: str) -> None:
+        self.enter(namespace)
+        self.folder = self.plane.directory / namespace
+        self.tls = self.folder / "tls"
+        self.enterContext(mock.patch.dict(os.environ, XDG_CONFIG_HOME=str(self.folder)))
+        output("berth", "init", self.tls)
+
+    def berth(self, *words, who: str = "admin", **options) -> str:
+        return output("berth", "--addr", self.masters, "--tls-dir", self.tls / who, *words, **options).strip()
+
+    def on_master(self, *words) -> str:
+        return self.kubectl("exec", "berth-master-1", "--", "berth", *words).strip()
+
+    def until(self, what: str, check):
+        try:
+            return until(what, check, seconds=300, pause=1)
+        except AssertionError as error:
+            error.add_note(self.kubectl("get", "pods"))
+            error.add_note(self.kubectl("events", "--types=Warning")[-4000:])
+            for pod in self.kubectl("get", "pods", "-o", "name").split():
+                error.add_note(self.kubectl("logs", pod, "--all-containers", "--prefix", "--tail=8", check=False))
+            raise
+
+    def await_ready(self) -> None:
+        def is_ready(one: dict) -> bool:
+            counts = {one["status"].get(key, 0) for key in ("replicas", "updatedReplicas", "availableReplicas")}
+            is_seen = one["status"].get("observedGeneration") == one["metadata"]["generation"]
+            return is_seen and counts == {one["spec"]["replicas"]}
+
+        listing = ("get", "deployments,statefulsets", "-o", "json")
+        self.until("all pods are ready", lambda: all(map(is_ready, json.loads(self.kubectl(*listing))["items"])))
+
+    def start(self, name: str, who: str, settings: str):
+        text = f'data_dir = "{self.folder / name}"\ntls_dir = "{self.tls / who}"\n{settings}'
+        daemon = self.plane.start(f"{self.namespace}-{name}", name, "--config", self.plane.write(f"{name}.toml", text))
+        self.addCleanup(daemon.kill)
+        return daemon
+
+    def join_node(self, token: str) -> None:
+        self.berth("join", "--token", token, who="node")
+        settings = f"""
+            name = "real"
+            address = "{HOST}"
+            masters = {json.dumps(self.masters.split(","))}
+            cpus = 8
+            accounts = "agent"
+            metrics = "off"
+            isolation.cgroup = "off"
+        """
+        self.addCleanup(output, "berth-agent", "keeper-stop", "--dir", self.folder / "berth-agent", check=False)
+        self.start("berth-agent", "node", settings).until("registers", lambda: self.berth("nodes", "-o", "name"))
+
+    def run_pod(self, name: str) -> str:
+        """Its job."""
+        api = self.plane.api
+        api.create(objects.pod(name))
+        self.until(f"{name} succeeds", lambda: api.get("Pod", name)["status"]["phase"] == "Succeeded")
+        job = api.get("Pod", name)["metadata"]["annotations"]["berth/job"]
+        self.berth("wait", job)
+        api.delete("Pod", name)
+        return job
+
+    def get(self, service: str, path: str, headers: dict[str, str]) -> tuple[int, str]:
+        is_gateway = service == "berth-gateway"
+        connection = http.client.HTTPConnection(self.address(service), 443 if is_gateway else 80, timeout=30)
+        with contextlib.closing(connection), contextlib.suppress(OSError):
+            if is_gateway:
+                tls = ssl.create_default_context(cadata=self.secret("berth-gateway-self-signed", "tls.crt"))
+                plain = socket.create_connection((connection.host, connection.port), 30)
+                connection.sock = tls.wrap_socket(plain, server_hostname=f"{service}.{self.namespace}.svc")
+            connection.request("GET", path, headers=headers)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode()
+        return 0, ""
+
+    def start_service(self) -> str:
+        """Its owner's key."""
+        token = self.berth("token", "create", "--role", "submitter", "--name", "ada", "-o", "name")
+        self.berth("join", "--token", token, who="ada")
+        site = self.folder / "site"
+        site.mkdir()
+        (site / "index.html").write_text("hello")
+        command = f"{program('busybox')} httpd -f -p $BERTH_PORT -h {site}"
+        (site / "web.toml").write_text(f'kind = "service"\ncommand = "{command}"\ncpus = 0.1\n')
+        self.berth("submit", "--wait", "web.toml", who="ada", cwd=site)
+        return self.berth("key", "create", "laptop", "-o", "name", who="ada")
+
+    def check_gateway_and_page(self, key: str) -> None:
+        service, bearer = ("berth-gateway", "/services/ada/web/"), {"Authorization": f"Bearer {key}"}
+        self.until("the gateway serves", lambda: self.get(*service, bearer) == (200, "hello"))
+        self.assertEqual(self.get(*service, {})[0], 401)
+        secret = self.kubectl("exec", "deploy/berth-page", "-c", "proxy", "--", "sh", "-c", "echo $BERTH_PROXY_SECRET")
+        session, named = ("berth-page", "/api/session"), {"Berth-Key": "a", "X-Forwarded-Preferred-Username": "ada"}
+        signed = {**named, "Berth-Proxy-Secret": secret.strip()}
+        self.until("the page knows Ada", lambda: "submitter" in self.get(*session, signed)[1])
+        self.assertEqual(self.get(*session, named)[0], 403)
+
+    def voters(self) -> set[str]:
+        masters = json.loads(self.berth("masters", "-o", "json"))["masters"]
+        return {master["id"] for master in masters if master["voter"] and master["reachable"]}
+
+    def test_the_same_programs_give_the_same_image(self):
+        again = self.image.with_name("again.tar")
+        output(BUILD, ".", again, cwd=program("berth-kube").parent)
+        self.assertTrue(filecmp.cmp(self.image, again, shallow=False))
+
+    def test_a_cluster_outlives_its_pods_an_upgrade_and_a_volume(self):
+        self.begin("berth")
+        files = [f"--from-file={self.tls / name}" for name in ("ca.pem", "ca-key.pem")]
+        self.kubectl("create", "secret", "generic", "berth-authority", *files)
+        masters = {"spread": "preferred", "resources": {"requests": {"cpu": "10m"}}}
+        values = {"masters": masters, "page": PAGE}
+        self.masters = re.findall(r"berth join --addr (\S+)", self.install(values))[0]
+        self.await_ready()
+        self.assertEqual(self.voters(), {"1", "2", "3"})
+        self.join_node(self.on_master("token", "create", "--role", "node", "--name", "real", "-o", "name"))
+        first, key = self.run_pod("first"), self.start_service()
+        self.check_gateway_and_page(key)
+
+        for name in ("bridge", "gateway", "page"):
+            self.kubectl("exec", f"deploy/berth-{name}", "--", "berth", "cert", "renew")
+        self.kubectl("delete", "pods", "--all")
+        self.await_ready()
+        self.run_pod("after-deletion")
+        self.check_gateway_and_page(key)
+
+        masters["config"] = 'log_format = "json"'
+        self.install(values)
+        self.await_ready()
+        self.assertIn('"message":"serving"', self.kubectl("logs", "berth-master-1"))
+
+        self.berth("masters", "remove", "2")
+        masters["joined"] = {"2": 4}
+        self.install(values)
+        self.kubectl("delete", "pvc/data-berth-master-2", "pod/berth-master-2")
+        self.until("master 4 runs", lambda: '"serving"' in self.kubectl("logs", "berth-master-2", check=False))
+        self.berth("masters", "add", "4", self.masters.split(",")[1])
+        self.await_ready()
+        self.until("master 4 votes", lambda: self.voters() == {"1", "3", "4"})
+
+        self.helm("uninstall", "berth")
+        self.until("all pods are gone", lambda: not self.plane.api.all("Pod", self.namespace))
+        self.install(values)
+        self.await_ready()
+        self.assertIn("first", self.berth("job", first))
+        self.run_pod("after-reinstall")
+
+    def test_bridges_of_masters_outside_outlive_their_token(self):
+        self.begin("outside")
+        self.masters = f"{HOST}:7600"
+        settings = f'id = 1\nlisten = "{self.masters}"\nmasters = [{{ id = 1, address = "{self.masters}" }}]'
+        self.start("berth-scheduler", ".", settings).says("serving")
+        self.join_node(self.berth("token", "create", "--role", "node", "--name", "real", "-o", "name"))
+        tokens = self.folder / "tokens"
+        tokens.mkdir()
+        for pod in ("berth-bridge-0", "berth-bridge-1"):
+            (tokens / pod).write_text(self.berth("token", "create", "--role", "bridge", "--name", pod, "-o", "name"))
+        self.kubectl("create", "secret", "generic", "berth-tokens", "--from-file", tokens)
+        # As some drivers do, this opens the key to the group at each mount.
+        self.install({**OUTSIDE, "pods": {"podSecurityContext": {"fsGroupChangePolicy": "Always"}}})
+        self.await_ready()
+        self.run_pod("outside")
+        self.kubectl("delete", "secret", "berth-tokens")
+        self.kubectl("delete", "pods", "--all")
+        self.await_ready()
+        self.run_pod("without-token")
+        self.helm("uninstall", "berth", "--cascade=foreground", "--wait")
+        output("berth-kube", "--addr", self.masters, "--tls-dir", self.tls / "admin", "--forget")
