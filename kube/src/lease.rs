@@ -1,5 +1,7 @@
-//! One bridge works at a time. Two would do no harm, so one stops only when it sees that another has taken over.
+//! One bridge works at a time. It pauses while it cannot renew the lease, and stops once another has taken over.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1 as api;
@@ -15,6 +17,8 @@ pub(crate) struct Lease {
     duration: Duration,
     /// Its version, and since when. No clock of another host is trusted.
     seen: (Option<String>, Instant),
+    /// Until when it is this bridge's for certain.
+    pub(crate) ends: Rc<Cell<Instant>>,
 }
 
 impl Lease {
@@ -26,6 +30,7 @@ impl Lease {
             holder: format!("{host}_{}", uuid::Uuid::now_v7()),
             duration,
             seen: (None, Instant::now()),
+            ends: Rc::new(Instant::now().into()),
         }
     }
 
@@ -45,6 +50,7 @@ impl Lease {
     }
 
     async fn take(&mut self) -> kube::Result<bool> {
+        let began = Instant::now();
         let mut lease = self.api.get_opt(&self.name).await?.unwrap_or_default();
         if self.seen.0 != lease.metadata.resource_version {
             self.seen = (lease.metadata.resource_version.clone(), Instant::now());
@@ -78,6 +84,7 @@ impl Lease {
             }
             None => self.api.create(&PostParams::default(), &lease).await?,
         };
+        self.ends.set(began + self.duration);
         Ok(true)
     }
 

@@ -110,6 +110,7 @@ async fn serve(args: Args) -> Result<()> {
     config.default_retry = false;
     let kube = kube::Client::try_from(config)?;
     let mut lease = lease::Lease::new(&kube, args.lease, args.lease_duration);
+    let ends = std::rc::Rc::clone(&lease.ends);
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::spawn(berth_tls::keep_fresh(berth.dialler(), move || {
         address.masters.clone()
@@ -128,7 +129,7 @@ async fn serve(args: Args) -> Result<()> {
             tracing::info!("holds the lease");
             tokio::select! {
                 () = lease.until(false) => tracing::warn!("another bridge has taken the lease"),
-                error = run::run(&kube, &berth, settings.clone()) => return Err(error),
+                error = run::run(&kube, &berth, settings.clone(), &ends) => return Err(error),
             }
         }
     };

@@ -1,5 +1,6 @@
 //! The loop of the bridge that holds the lease.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,7 +22,12 @@ const EVERY: (Duration, Duration) = (Duration::from_millis(25), Duration::from_m
 const SUBMISSIONS: usize = 64;
 
 /// Returns only if a task of its own has died.
-pub(crate) async fn run(kube: &kube::Client, berth: &Client, settings: Settings) -> anyhow::Error {
+pub(crate) async fn run(
+    kube: &kube::Client,
+    berth: &Client,
+    settings: Settings,
+    lease_ends: &Cell<std::time::Instant>,
+) -> anyhow::Error {
     let (sender, mut news) = mpsc::channel(1_024);
     let mut watches =
         JoinSet::from_iter(Kind::ALL.map(|kind| watch(kube.clone(), kind, sender.clone())));
@@ -54,6 +60,10 @@ pub(crate) async fn run(kube: &kube::Client, berth: &Client, settings: Settings)
             }
             _ = watches.join_next() => return anyhow::anyhow!("a watch has ended"),
             () = sleep_until(due), if unlisted.is_empty() => {}
+        }
+        if lease_ends.get() <= std::time::Instant::now() {
+            due = Instant::now() + EVERY.1;
+            continue;
         }
         let (pause, now) = match shell.turn(berth).await {
             Ok(is_busy) => (if is_busy { EVERY.0 } else { EVERY.1 }, None),

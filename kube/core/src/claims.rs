@@ -4,7 +4,7 @@ use berth_types::pods::PodTask;
 use serde_json::{Value, json};
 
 use crate::Bridge;
-use crate::job::mark;
+use crate::job::marked;
 use crate::read::claim::{Claim, own_name};
 use crate::read::node::DeviceId;
 use crate::read::pod::Pod;
@@ -162,7 +162,8 @@ impl Bridge {
         };
         let place = self.place_of(&pod.uid);
         let is_ours = pod.member.is_some() || place.is_some() || claim.made_for.is_some();
-        let is_let_go = place.is_none_or(|(job, _)| job.stop.is_some() && pod.told.1 == mark(job));
+        let is_let_go =
+            place.is_none_or(|(job, _)| job.stop.is_some() && marked(pod, job).is_some());
         if !is_ours || !(pod.end.is_some() || (pod.node.is_empty() && is_let_go)) {
             return;
         }

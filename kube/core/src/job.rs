@@ -23,12 +23,17 @@ const CROWDED_MS: u64 = 30_000;
 
 type Seat<'j> = (&'j PodTask, &'j Arc<Pod>);
 
-/// What an unbound pod is told before its place is given up.
-pub(crate) fn mark(job: &PodJob) -> String {
+/// What an unbound pod is told before its place is given up. No bridge binds it there from then on.
+fn mark(job: &PodJob, why: &str) -> String {
     format!(
-        "job {} gives up the places of attempt {}",
+        "job {} gives up the places of attempt {}: {why}",
         job.id, job.epoch
     )
+}
+
+/// The reason of a pod's [`mark`], if it has one.
+pub(crate) fn marked<'p>(pod: &'p Pod, job: &PodJob) -> Option<&'p str> {
+    pod.told.1.strip_prefix(&mark(job, ""))
 }
 
 impl Bridge {
@@ -53,13 +58,26 @@ impl Bridge {
         let is_unbound =
             |(task, pod): &Seat| !task.has_ended && pod.node.is_empty() && pod.end.is_none();
         if job.stop.is_none() && seats.iter().any(is_unbound) {
+            if let Some(why) = pods.iter().find_map(|pod| marked(pod, &job)) {
+                return self.stop(&job, StopKind::Retry, why.into());
+            }
+
             let is_open = |(task, pod): &&Seat| {
                 !task.runs && !task.has_ended && pod.bound_for != Some((id, job.epoch))
             };
             if let Err(why) =
                 self.start(&job, &Vec::from_iter(seats.iter().filter(is_open).copied()))
             {
-                return self.stop(&job, StopKind::Retry, why);
+                // This fails if the watches are behind, and another bridge has bound the gang.
+                for (_, pod) in seats.into_iter().filter(is_unbound) {
+                    self.send(Write::unscheduled(
+                        pod,
+                        WAITING,
+                        &mark(&job, &why),
+                        self.now_ms,
+                    ));
+                }
+                return;
             }
         }
         for (rank, seat) in (0..)
@@ -213,9 +231,14 @@ impl Bridge {
                 );
                 return None;
             }
-            (None, Some(_)) if pod.told.1 == mark(job) => End::DELETED,
-            (None, Some(_)) => {
-                self.send(Write::unscheduled(pod, WAITING, &mark(job), self.now_ms));
+            (None, Some(_)) if marked(pod, job).is_some() => End::DELETED,
+            (None, Some(why)) => {
+                self.send(Write::unscheduled(
+                    pod,
+                    WAITING,
+                    &mark(job, why),
+                    self.now_ms,
+                ));
                 return None;
             }
             (None, None) => {

@@ -123,4 +123,12 @@ pub const SEEDS: &[(u64, &str)] = &[
         147,
         "the world's operator called a machine dead that had got power again meanwhile",
     ),
+    (
+        115,
+        "the world made a gang of pods that its queue's limit never let run",
+    ),
+    (
+        5799,
+        "the world took a job that grew in place, into places not yet vacated, for half a gang",
+    ),
 ];

@@ -74,10 +74,10 @@ fn a_claim_gets_the_chosen_gpu_and_is_freed_before_the_task_ends() {
 #[test]
 fn a_gang_is_bound_only_if_all_of_it_fits_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
-    for (cpu, meta, bindings, expected) in [
-        ("6", json!({}), 2, vec![]),
-        ("7", deleting, 0, vec![]),
-        ("7", json!({}), 0, vec![StopKind::Retry]),
+    for (cpu, meta, verb) in [
+        ("6", json!({}), Some(Verb::Bind)),
+        ("7", deleting, None),
+        ("7", json!({}), Some(Verb::PatchStatus)),
     ] {
         let mut lab = Lab::new();
         lab.gang(2, &["a", "b"], json!({}));
@@ -85,8 +85,8 @@ fn a_gang_is_bound_only_if_all_of_it_fits_now() {
         lab.pod("other", json!({ "metadata": meta, "spec": { "nodeName": "n1", "containers": [asks(json!({ "cpu": cpu }))] } }));
         let decision = lab.decide();
         assert_eq!(
-            (verbs(&decision).len(), stops(&decision)),
-            (bindings, expected)
+            verbs(&decision),
+            verb.map_or(vec![], |own| vec![(own, "a"), (own, "b")])
         );
     }
 }
@@ -100,7 +100,7 @@ fn pods_on_their_way_count_against_what_masters_do_not() {
         lab.accept(id, true);
     }
     let decision = lab.decide();
-    assert_eq!(stops(&decision), [StopKind::Retry]);
+    assert!(told(&decision).contains("job 2 gives up"));
     assert!(
         decision.reports[0].kubelets[0]
             .1
@@ -177,6 +177,9 @@ fn a_refused_binding_gives_up_its_place_and_backs_off() {
     let binding = lab.decide().writes.remove(0);
     lab.bridge
         .on_outcome(binding, Outcome::Refused("a policy".into()));
+    let decision = lab.decide();
+    assert_eq!(stops(&decision), [], "the pod may be bound by now");
+    lab.pod("a", decision.writes[0].body.clone());
     assert_eq!(stops(&lab.decide()), [StopKind::Retry]);
     lab.work.ended.push(job.id);
     let decision = lab.decide();

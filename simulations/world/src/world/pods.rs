@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use berth_pods::{Bridge, Kind, Outcome, Verb, Write};
 use berth_types::api::{ErrorKind, Request, Response};
+use berth_types::{AttemptEnd, AttemptPhase};
 use serde_json::json;
 
 use super::{EPOCH_MS, Event, LOOK_MS, World};
@@ -240,6 +241,9 @@ impl World<'_> {
             if write.verb == Verb::Bind && outcome == Outcome::Done {
                 self.check_binding(&write)?;
             }
+            if write.verb == Verb::Delete && outcome == Outcome::Done {
+                self.check_deletion(&write.pod)?;
+            }
             let is_lost = self.healing.is_none() && self.fates.client.chance(100);
             if let Some(own) = self
                 .pods
@@ -271,6 +275,30 @@ impl World<'_> {
             has_place || self.pods.cut_off.contains(&write.pod),
             "a pod is bound to a place that it holds",
             || format!("{write:?} with {job:?}"),
+        )
+    }
+
+    fn check_deletion(&self, uid: &String) -> Checked {
+        let (state, objects) = (&self.newest.1, &self.pods.kubernetes.objects);
+        let job = state.pods.get(uid).and_then(|id| state.job(*id));
+        let phase = job.and_then(|job| Some(&job.attempt.as_ref()?.phase));
+        let mut members = job
+            .iter()
+            .flat_map(|job| &job.spec.pods)
+            .flat_map(|own| &own.members);
+        let is_bound = members.all(|pod| {
+            objects
+                .get(&(Kind::Pod, pod.uid.clone()))
+                .is_some_and(|own| own["spec"]["nodeName"].is_string())
+        });
+        let is_undone = matches!(
+            phase,
+            Some(AttemptPhase::Stopping(AttemptEnd::NotStarted { .. }))
+        );
+        Violation::unless(
+            !(is_bound && is_undone),
+            "a gang that is bound has started",
+            || format!("{job:?}"),
         )
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_types::pods::Kubelet;
-use berth_types::{NodeId, NodeSpec};
+use berth_types::{JobId, NodeId, NodeSpec, TaskPlacement};
 
 use crate::apply::transition::Transition;
 
@@ -14,15 +14,9 @@ impl Transition<'_> {
         };
         let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
         let before = before.as_deref();
-        let keeps_all = |(old, new): (&Kubelet, &Kubelet)| {
-            (old.picks_gpus, &old.taken_gpus) == (new.picks_gpus, &new.taken_gpus)
-                && (old.selectors.iter()).all(|own| new.selectors.binary_search(own).is_ok())
-        };
-        if before != kubelet && !before.zip(kubelet).is_some_and(keeps_all) {
-            self.drop_reservations_on(id);
-        }
         self.fit_to_kubelet(id);
         self.state.refresh_health(id);
+        self.drop_barred_reservations(id);
         self.touched.insert(id);
         let words = |own: Option<&Kubelet>| match own.map(|own| own.picks_gpus) {
             Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
@@ -31,6 +25,26 @@ impl Transition<'_> {
         };
         if words(before) != words(kubelet) {
             self.node_event("node.changed", id, words(kubelet));
+        }
+    }
+
+    fn drop_barred_reservations(&mut self, id: NodeId) {
+        let state = &*self.state;
+        let is_barred = |job: &JobId, place: &TaskPlacement| {
+            let node = state.nodes.get(&id).filter(|_| place.node == id)?;
+            let group = state.job(*job)?.spec.groups.get(usize::from(place.group))?;
+            Some(
+                node.spec.admission.refusal(&group.needs).is_some()
+                    || place.gpus.iter().any(|share| node.is_blocked(share.gpu)),
+            )
+        };
+        let barred = state.reservations.iter().filter(|(job, own)| {
+            own.placements
+                .iter()
+                .any(|place| is_barred(job, place) == Some(true))
+        });
+        for job in Vec::from_iter(barred.map(|(job, _)| *job)) {
+            self.drop_reservation(job);
         }
     }
 
