@@ -236,6 +236,10 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
     let c = &s.checkpoint;
     let all = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
     let checkpoint = Fields { all };
+    let r = &s.restart;
+    let first = (r.max_restarts, r.backoff_ms, r.on_lost_node);
+    let all = (first, r.hang_timeout_ms, r.cure_slow, r.after_time_limit);
+    let restart = Fields { all };
     let groups = s.groups.iter().map(|g| {
         let r = &g.resources;
         let all = (
@@ -246,6 +250,10 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
             r.gpu_mem_bytes,
             r.ports,
         );
+        let a = g.needs.abilities;
+        let abilities = Fields {
+            all: (a.files, a.images, a.datasets),
+        };
         let first = (
             &g.name,
             &g.command,
@@ -261,7 +269,9 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
                 &g.nodes,
                 &g.exclude_nodes,
                 g.within,
-                &g.needs,
+                Fields {
+                    all: (&g.needs.user, abilities),
+                },
             ),
         );
         Fields { all }
@@ -278,7 +288,7 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
             Vec::from_iter(groups),
             &s.env,
         ),
-        (&s.work_dir, checkpoint, &s.restart, s.time_limit_ms),
+        (&s.work_dir, checkpoint, restart, s.time_limit_ms),
         (s.expected_ms, s.grace_ms, s.start_now, &s.labels),
         (s.speculation, array, &s.starts, &s.ends_with),
         (s.tasks, &s.setup),
