@@ -20,6 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
+.PHONY: kubernetes bench-kubernetes image kubernetes-tests
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -36,6 +37,7 @@ NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
 # Runs Node in the page's folder, with the programs of a profile first on the PATH.
 NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C cli/page node
+KUBE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$$PATH" tests/kubernetes/run
 
 help: ## this text
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,7 +58,7 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
 
 test-release: release-prerequisites ## packages, installs, accounts, frameworks, the page, the trainer, licences; on Debian, 3 GB
-	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests page-tests torch-tests
+	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests kubernetes-tests page-tests torch-tests
 
 test-long: release-prerequisites nextest ## slow ranks on real processes, launchers across hosts, more frameworks, many resizes
 	@$(PHASES) 'make test-long' tools build long-tests
@@ -102,6 +104,20 @@ bench-slurm: prerequisites ## the speed of sbatch, srun and squeue beside a real
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench.py $(ROUNDS)
 
+kubernetes: prerequisites ## the bridge and the chart on a real control plane and kubelet; root, micromamba, nftables
+	@tests/kubernetes/install .deps/kubernetes
+	@$(CARGO) build --quiet --locked --bins --tests
+	@$(call KUBE,debug) $(TESTS)
+
+bench-kubernetes: prerequisites ## pods a second beside kube-scheduler; SIZE="PODS NODES"; root, micromamba
+	@tests/kubernetes/install .deps/kubernetes
+	@$(CARGO) build --quiet --locked --release --bins
+	@$(call KUBE,release) tests/kubernetes/bench.py $(SIZE)
+
+image: prerequisites ## the chart's image into target/berth-image.tar, without a Docker engine
+	@$(CARGO) build --quiet --locked --release --bins
+	@cd "$${CARGO_TARGET_DIR:-target}" && $(PYTHON) "$(CURDIR)/deploy/image/build" release berth-image.tar
+
 bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx
 	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx
 	@ulimit -n 8192; PATH="$(CURDIR)/.deps/frameworks/nginx/bin:$$PATH" $(CARGO) bench --quiet --locked -p berth-gateway --bench nginx
@@ -122,8 +138,8 @@ packages: prerequisites ## Debian packages into target/debian and a Python wheel
 # --- The phases of the tiers; each can be made alone. ---
 
 lint: $(LINT)/.installed ## Python code: the usual rules, and types
-	@$(LINT)/bin/ruff check --quiet .
-	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth
+	@$(LINT)/bin/ruff check --quiet . deploy/image/build
+	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
@@ -180,6 +196,11 @@ documentation:
 
 release-tests: nextest
 	@$(NEXTEST) --tests --profile release --filterset "$$(tests/tiers/possible)"
+
+kubernetes-tests:
+	@if unshare --mount --net --pid --fork true 2> /dev/null; then \
+	    tests/kubernetes/install .deps/kubernetes; $(call KUBE,debug) test_placement test_chart.Validation; \
+	else echo "LEFT OUT: Kubernetes: no namespaces can be made, which takes root" >&2; fi
 
 long-tests:
 	@$(NEXTEST) --tests --profile long --filterset "$$(tests/tiers/possible)"
