@@ -1,7 +1,7 @@
 # What is refused. Berth says why before Slurm's own last line.
 last() { say "$* 2>&1 | tail -1; (exit \${PIPESTATUS[0]})" | sed 's/ 2>&1 | tail.*//'; }
 sbatch -Q -W --wrap true
-for options in '-p none' -N3 --gres=gpu:9 --mem=1T -c99 '-C none' '-w n9' --reservation=none '-d afterok:999' --foo '-t x' --mem=1x; do
+for options in '-p none' -N3 --gres=gpu:9 --mem=1T -c99 '-C none' '-w n9' '-x n1,n2' '-N2 -x n2' --reservation=none '-d afterok:999' --foo '-t x' --mem=1x; do
     last "sbatch $options --wrap true"
 done
 echo true > plain

@@ -3,6 +3,8 @@
 //! Looks at every node ever known, lost and draining ones too, because they may come back. Works on shapes of nodes, of
 //! which there are few, and stops at the first that suffices: asked once per submission.
 
+use std::collections::BTreeSet;
+
 use berth_types::{Fault, GroupSpec, JobSpec, MILLI, Within};
 
 use super::short::{gpus_of, short_of, size, too_large};
@@ -36,6 +38,8 @@ pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
         } else if most < u64::from(group.min_workers) {
             faults.push(short_of(state, i, group, most));
         } else if let Some(fault) = scattered(state, i, group) {
+            faults.push(fault);
+        } else if let Some(fault) = shut_out(state, i, group) {
             faults.push(fault);
         }
     }
@@ -117,6 +121,30 @@ fn scattered(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
     );
     let hint = "ask for fewer workers, or for a wider place such as \"rack\"";
     Some(Fault::new(format!("groups[{i}].within"), what, hint))
+}
+
+/// The workers fit only with nodes that the group excludes.
+pub(super) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
+    if group.exclude_nodes.is_empty() {
+        return None;
+    }
+    let named = BTreeSet::from_iter(&group.nodes);
+    let excluded = BTreeSet::from_iter(&group.exclude_nodes)
+        .into_iter()
+        .filter(|name| named.is_empty() || named.contains(name))
+        .filter_map(|name| state.node_named(name));
+    let wanted = u64::from(group.min_workers);
+    let with_them = excluded.fold(wanted, |sum, node| {
+        sum.saturating_add(workers_on(&NodeShape::of(&node.spec), group))
+    });
+    (workers_that_fit(state, group, with_them) < with_them).then(|| {
+        let what = "the other nodes have no room for the job";
+        Fault::new(
+            format!("groups[{i}].exclude_nodes"),
+            what,
+            "exclude fewer nodes",
+        )
+    })
 }
 
 /// Workers of a group that fit on empty nodes, counted up to `enough`.

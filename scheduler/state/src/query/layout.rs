@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use berth_types::{GroupSpec, JobSpec, Layout, MILLI, NodeShare};
 
-use super::fit::{workers_on, workers_that_fit};
+use super::fit::{shut_out, workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
 /// The job with workers for its layouts, on the fewest nodes that this cluster needs for them. `None` if it has no layout.
@@ -36,6 +36,7 @@ fn settle(state: &State, group: &mut GroupSpec, layout: &Layout) {
     let mut fits = |nodes: &u32| {
         size(state, group, layout, *nodes);
         workers_that_fit(state, group, (*nodes).into()) >= u64::from(*nodes)
+            && shut_out(state, 0, group).is_none()
     };
     if !(least..=most.min(known)).any(|nodes| fits(&nodes)) {
         size(state, group, layout, least);

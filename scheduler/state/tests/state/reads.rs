@@ -248,6 +248,24 @@ fn faults(change: impl FnOnce(&mut JobSpec)) -> Vec<Fault> {
 }
 
 #[test]
+fn excluded_nodes_give_no_room() {
+    let without = |excluded: &str, named: &str, workers: u32| {
+        let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        unfit(|s| {
+            s.groups[0].exclude_nodes = names(excluded);
+            s.groups[0].nodes = names(named);
+            s.groups[0].min_workers = workers;
+        })
+    };
+    let refused = ["groups[0].exclude_nodes"];
+    assert_eq!(without("n1 n2 n3", "", 1), refused);
+    assert_eq!(without("n3 n3", "", 8), [""; 0]);
+    assert_eq!(without("n3", "", 9), refused);
+    assert_eq!(without("n2 n3", "n1 n2", 4), [""; 0]);
+    assert_eq!(without("n2", "n1 n2", 5), refused);
+}
+
+#[test]
 fn what_fits_the_empty_cluster_is_let_in() {
     // Lost and draining nodes count: they may come back.
     assert_eq!(unfit(|_| {}), [""; 0]);
