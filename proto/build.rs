@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
+        .boxed(".berth.v1.SubmitRequest.versioned")
         .compile_fds(protox::compile(
             files.iter().map(String::as_str).chain(APART),
             ["."],

@@ -260,11 +260,9 @@ impl EventLoop {
     }
 
     fn execute(&mut self) {
-        let cluster_id = self.replica.state().cluster_id;
-        self.out
-            .shared
-            .cluster_id
-            .store(cluster_id, Ordering::Relaxed);
+        let (state, shared) = (self.replica.state(), &self.out.shared);
+        shared.cluster_id.store(state.cluster_id, Ordering::Relaxed);
+        (shared.cluster_version).store(state.cluster_version, Ordering::Relaxed);
         self.publish_revocations();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {

@@ -425,6 +425,7 @@ fn share(
         leader,
         events: broadcast::channel(EVENT_BATCHES).0,
         cluster_id: Arc::new(AtomicU64::new(0)),
+        cluster_version: Arc::default(),
         clocks: Arc::default(),
         disk_waits_ms: Arc::new(AtomicU64::new(0)),
         call_timeout: config.timeouts.call,

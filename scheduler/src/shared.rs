@@ -1,6 +1,6 @@
 //! What the services of a master share.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) events: broadcast::Sender<Arc<Vec<Arc<Event>>>>,
     /// The cluster's id as far as it is known here; 0 before.
     pub(crate) cluster_id: Arc<AtomicU64>,
+    /// The cluster has at least this version.
+    pub(crate) cluster_version: Arc<AtomicU32>,
     /// As last looked at.
     pub(crate) clocks: Arc<Mutex<ClockReport>>,
     /// For how long this master's disk has taken nothing; 0 while it does its work.

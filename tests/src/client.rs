@@ -91,6 +91,7 @@ impl Client {
         let request = v1::SubmitRequest {
             key: key.to_owned(),
             spec: Some(spec.clone()),
+            versioned: None,
         };
         let answer = self
             .call(|channel| {
@@ -367,6 +368,7 @@ pub async fn submit_once(
     let mut request = Request::new(v1::SubmitRequest {
         key: key.to_owned(),
         spec: Some(spec.clone()),
+        versioned: None,
     });
     request.set_timeout(deadline);
     let answer = tokio::time::timeout(deadline, JobsClient::new(channel).submit(request)).await;

@@ -21,6 +21,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The cluster version of the first release. A lower one is that of masters that have not agreed yet.
 const FIRST_RELEASED: u32 = 4;
 
+/// How a master refuses a job that names its version: if it does not know that form, and if it does not know the cluster to be so far.
+const NOT_VOUCHED: [&str; 2] = ["MALFORMED_REQUEST", "CLUSTER_NOT_UPGRADED"];
+
 /// A clock that differs less from the cluster's is no reason to refuse a key.
 const CLOCK_IS_OFF_MS: u64 = 60_000;
 
@@ -45,6 +48,14 @@ fn as_released(spec: &mut JobSpec) {
 impl Client {
     /// Submits a job under a key; repeating it makes no second job. Returns its id, and whether it was there already.
     pub async fn submit(&self, key: uuid::Uuid, spec: &JobSpec) -> Result<(JobId, bool), Error> {
+        // Asking for the version first would cost a short command a second round trip.
+        if spec.since() > AS_WRITTEN_SINCE.max(self.version.load(Ordering::Relaxed)) {
+            let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(spec.since());
+            match self.send(request).await {
+                Err(Error::Api(error)) if NOT_VOUCHED.contains(&error.reason.as_str()) => {}
+                answer => return answer,
+            }
+        }
         let mut spec = Cow::Borrowed(spec);
         if spec.since() >= AS_WRITTEN_SINCE
             && self.version_from(FIRST_RELEASED).await? < AS_WRITTEN_SINCE
@@ -52,11 +63,15 @@ impl Client {
             as_released(spec.to_mut());
         }
         let since = match berth_template::needs_filling(&spec) {
-            true => AS_WRITTEN_SINCE,
+            true => spec.since().max(AS_WRITTEN_SINCE),
             false => spec.since(),
         };
         self.needs_version(since).await?;
-        let request = v1::SubmitRequest::new(key.as_u128(), &spec);
+        self.send(v1::SubmitRequest::new(key.as_u128(), &spec))
+            .await
+    }
+
+    async fn send(&self, request: v1::SubmitRequest) -> Result<(JobId, bool), Error> {
         let answer = self.call(|c| {
             let request = request.clone();
             async move { jobs(c).submit(request).await }
@@ -108,7 +123,7 @@ impl Client {
                 ApiError::faults("INVALID_JOB", vec![Fault::new("jobs", what, hint)]).into(),
             );
         }
-        self.needs_version(AS_WRITTEN_SINCE).await?;
+        self.needs_version(workflow.since()).await?;
         let answer = self.call(|c| {
             let request = request.clone();
             async move { jobs(c).submit_workflow(request).await }

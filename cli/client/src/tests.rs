@@ -1,19 +1,26 @@
-use std::sync::Mutex;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_server::{Cluster, ClusterServer};
-use berth_types::{ErrorKind, JobSpec};
+use berth_types::script::BATCH_SINCE;
+use berth_types::{ApiError, ErrorKind, JobSpec};
 use futures_util::stream::Empty;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::{Client, Error};
 
-/// A cluster of 0.1.0 whose first answer to each removal is lost.
+/// A cluster whose first answer to each removal is lost.
 struct Forgetful {
     members: Mutex<Vec<u64>>,
+    version: u32,
 }
 
 #[async_trait]
@@ -55,7 +62,7 @@ impl Cluster for Forgetful {
         _: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         Ok(Response::new(v1::StatusResponse {
-            cluster_version: 4,
+            cluster_version: self.version,
             ..v1::StatusResponse::default()
         }))
     }
@@ -89,13 +96,46 @@ impl Cluster for Forgetful {
     }
 }
 
+/// Refuses calls about jobs for these reasons, the last first.
+#[derive(Clone)]
+struct Refusing(Arc<Mutex<Vec<&'static str>>>);
+
+impl tonic::server::NamedService for Refusing {
+    const NAME: &'static str = "berth.v1.Jobs";
+}
+
+impl Service<http::Request<Body>> for Refusing {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+        let reason = self.0.lock().unwrap().pop().unwrap();
+        let error = ApiError::new(ErrorKind::InvalidArgument, reason, reason, "");
+        ready(Ok(berth_proto::to_status(&error).into_http()))
+    }
+}
+
+/// A cluster of 0.1.0.
 async fn served() -> String {
+    served_with(4, None).await
+}
+
+async fn served_with(version: u32, jobs: Option<Refusing>) -> String {
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = incoming.local_addr().unwrap().to_string();
     let cluster = ClusterServer::new(Forgetful {
         members: Mutex::new(vec![1, 2, 3]),
+        version,
     });
-    let server = Server::builder().add_service(cluster);
+    let mut server = Server::builder().add_service(cluster);
+    if let Some(jobs) = jobs {
+        server = server.add_service(jobs);
+    }
     tokio::spawn(server.serve_with_incoming(incoming));
     address
 }
@@ -162,7 +202,7 @@ async fn a_master_is_removed_though_the_answer_went_with_it() {
 async fn old_masters_get_no_job_that_they_would_cut_short() {
     let client = Client::new(vec![served().await], Duration::from_secs(10));
     let with_setup = JobSpec {
-        setup: Some(std::sync::Arc::default()),
+        setup: Some(Arc::default()),
         ..JobSpec::default()
     };
     for (spec, is_kept_back) in [(with_setup, true), (JobSpec::default(), false)] {
@@ -171,12 +211,34 @@ async fn old_masters_get_no_job_that_they_would_cut_short() {
     }
 }
 
+#[tokio::test]
+async fn a_job_goes_again_without_its_version_only_to_a_cluster_that_has_it() {
+    let mut spec = JobSpec {
+        booking: Some(Arc::default()),
+        ..JobSpec::default()
+    };
+    // A value to fill in needs a lower version than the booking does.
+    spec.env.insert("RUN".into(), "${BERTH_JOB_ID}".into());
+    for (version, first, expected) in [
+        (BATCH_SINCE, "QUEUE_REFUSES", "QUEUE_REFUSES"),
+        (BATCH_SINCE, "MALFORMED_REQUEST", "SECOND_CALL"),
+        (BATCH_SINCE, "CLUSTER_NOT_UPGRADED", "SECOND_CALL"),
+        (BATCH_SINCE - 1, "MALFORMED_REQUEST", "too old"),
+    ] {
+        let jobs = Refusing(Arc::new(Mutex::new(vec!["SECOND_CALL", first])));
+        let address = served_with(version, Some(jobs)).await;
+        let client = Client::new(vec![address], Duration::from_secs(10));
+        let told = client.submit_new(&spec).await.unwrap_err().to_string();
+        assert!(told.contains(expected), "{version}, {first}: {told}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn threads_share_a_client_whose_first_master_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let gone = format!("unix:{}/gone.sock", dir.path().display());
     let addresses = vec![gone, served().await];
-    let client = std::sync::Arc::new(Client::new(addresses, Duration::from_secs(30)));
+    let client = Arc::new(Client::new(addresses, Duration::from_secs(30)));
     let call = |_| {
         let client = client.clone();
         tokio::spawn(async move {

@@ -38,7 +38,36 @@ impl v1::SubmitRequest {
         Self {
             key: Uuid::from_u128(key).to_string(),
             spec: Some(spec.into()),
+            versioned: None,
         }
+    }
+
+    /// The same in a form that only a cluster of this version or a later one takes.
+    pub fn for_version(mut self, min_cluster_version: u32) -> Self {
+        self.versioned = Some(Box::new(v1::VersionedSpec {
+            spec: self.spec.take(),
+            min_cluster_version,
+        }));
+        self
+    }
+
+    /// Undoes [`Self::for_version`], and returns the version; 0 if none is asked for.
+    ///
+    /// # Errors
+    /// If it has a job in both forms.
+    pub fn take_version(&mut self) -> Result<u32, DecodeError> {
+        let Some(versioned) = self.versioned.take() else {
+            return Ok(0);
+        };
+        if self.spec.is_some() {
+            return Err(DecodeError::new(
+                "versioned",
+                "given beside `spec`",
+                "give one of them",
+            ));
+        }
+        self.spec = versioned.spec;
+        Ok(versioned.min_cluster_version)
     }
 }
 

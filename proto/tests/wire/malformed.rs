@@ -20,6 +20,7 @@ fn submit(key: &str) -> v1::SubmitRequest {
     v1::SubmitRequest {
         key: key.into(),
         spec: Some(v1::JobSpec::default()),
+        versioned: None,
     }
 }
 

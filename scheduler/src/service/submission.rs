@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use berth_accounts::{Refusal, Rules};
 use berth_proto::v1;
@@ -25,6 +26,15 @@ pub(super) async fn job(
     caller: Option<&Leaf>,
     mut request: v1::SubmitRequest,
 ) -> Result<v1::SubmitResponse, ApiError> {
+    let version = request.take_version()?;
+    if version > shared.cluster_version.load(Ordering::Relaxed) {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "CLUSTER_NOT_UPGRADED",
+            format!("this master has not seen the cluster reach version {version}"),
+            "upgrade every master, or start it; then it works at once",
+        ));
+    }
     let file = (request.spec.as_mut()).and_then(v1::JobSpec::take_launcher_file);
     let mut call = Call::try_from(request)?;
     if let Call::Submit { key, spec } = &mut call {

@@ -84,6 +84,35 @@ async fn wrong_submissions_are_told_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_names_a_version_is_taken_from_that_version_on() {
+    within(async {
+        let (_dir, master) = one_master().await;
+        let mut jobs = master.jobs();
+        submit(&mut jobs, 1, &spec("first", 0)).await;
+        let plain = submission(2, &spec("second", 0));
+        let early = plain.clone().for_version(u32::MAX);
+        assert_eq!(
+            error(jobs.submit(early).await).reason,
+            "CLUSTER_NOT_UPGRADED"
+        );
+        let versioned = plain.clone().for_version(1);
+        let (mut both, mut as_older_masters_read) = (versioned.clone(), versioned.clone());
+        both.spec.clone_from(&plain.spec);
+        as_older_masters_read.versioned = None;
+        for wrong in [both, as_older_masters_read] {
+            assert_eq!(error(jobs.submit(wrong).await).reason, "MALFORMED_REQUEST");
+        }
+        assert_eq!(count(&master).await, 1);
+        let accepted = ok(jobs.submit(versioned)).await;
+        let again = ok(jobs.submit(plain)).await;
+        assert_eq!((again.job, again.duplicate), (accepted.job, true));
+        drop(jobs);
+        master.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_belongs_to_one_job() {
     within(async {
         let (_dir, master) = one_master().await;

@@ -234,6 +234,7 @@ async fn submissions() {
         let mut request = v1::SubmitRequest {
             key: client::key(),
             spec: Some(spec::shell("good", "true")),
+            versioned: None,
         };
         spoil(&mut request);
         let error = error(what, jobs.submit(request).await);
@@ -247,6 +248,7 @@ async fn submissions() {
     let mut request = v1::SubmitRequest {
         key: client::key(),
         spec: Some(spec::shell("", "true")),
+        versioned: None,
     };
     job(&mut request).work_dir = "here".into();
     group(&mut request).min_workers = 0;
@@ -273,6 +275,7 @@ async fn a_key_is_for_one_job() {
     let submit = |name: &str| v1::SubmitRequest {
         key: key.clone(),
         spec: Some(spec::shell(name, "true")),
+        versioned: None,
     };
     let first = jobs.submit(submit("one")).await.unwrap().into_inner();
     let again = jobs.submit(submit("one")).await.unwrap().into_inner();
@@ -292,6 +295,7 @@ async fn messages_over_the_limit() {
     let request = v1::SubmitRequest {
         key: client::key(),
         spec: Some(large),
+        versioned: None,
     };
     let error = error("2 MiB", jobs.submit(request).await);
     assert_eq!(error.reason, "MESSAGE_TOO_LARGE", "{error:?}");
