@@ -43,7 +43,7 @@ pub fn run() -> ExitCode {
         Ok(runtime) => {
             let result = match command {
                 Ok(name) => Ok(runtime.block_on(slurm::run(name))),
-                Err(cli) => runtime.block_on(commands::run(*cli)),
+                Err(cli) => run_own(&runtime, *cli),
             };
             // Whatever still runs has no business left.
             runtime.shutdown_background();
@@ -62,4 +62,10 @@ pub fn run() -> ExitCode {
             ExitCode::from(failure.exit_code())
         }
     }
+}
+
+/// Not inlined, so that Slurm's commands do not pay for its large frame.
+#[inline(never)]
+fn run_own(runtime: &tokio::runtime::Runtime, cli: args::Cli) -> Result<u8, failure::Failure> {
+    runtime.block_on(commands::run(cli))
 }

@@ -22,6 +22,7 @@ use std::io::Write;
 use berth_slurm::options::{Options, Table};
 use berth_slurm::{Refusal, VERSION, commands};
 use berth_types::script::TASKS_COMMAND;
+use futures_util::future::LocalBoxFuture;
 
 use crate::console::printable_lines;
 use crate::failure::Failure;
@@ -105,21 +106,27 @@ pub(crate) async fn run(name: &'static str) -> u8 {
     }
 }
 
-async fn carry_out(host: &Host, words: &[String]) -> Done {
+/// Not inlined, so that a command touches no stack for the futures of the others: each new page is a fault.
+#[inline(never)]
+fn boxed<'a, F: Future<Output = Done> + 'a>(make: impl FnOnce() -> F) -> LocalBoxFuture<'a, Done> {
+    Box::pin(make())
+}
+
+fn carry_out<'a>(host: &'a Host, words: &'a [String]) -> LocalBoxFuture<'a, Done> {
     match host.command {
-        "sbatch" => sbatch::run(host, words).await,
-        "salloc" => salloc::run(host, words).await,
-        "srun" => srun::run(host, words).await,
-        "scancel" => scancel::run(host, words).await,
-        "scontrol" => scontrol::run(host, words).await,
-        "squeue" => look::squeue(host, words).await,
-        "sinfo" => look::sinfo(host, words).await,
-        "sacct" => look::sacct(host, words).await,
-        "sstat" => look::sstat(host, words).await,
-        "sprio" => look::sprio(host, words).await,
-        "sshare" => look::sshare(host, words).await,
-        "sacctmgr" => look::sacctmgr(host, words).await,
-        _ => tasks::run(host).await,
+        "sbatch" => boxed(|| sbatch::run(host, words)),
+        "salloc" => boxed(|| salloc::run(host, words)),
+        "srun" => boxed(|| srun::run(host, words)),
+        "scancel" => boxed(|| scancel::run(host, words)),
+        "scontrol" => boxed(|| scontrol::run(host, words)),
+        "squeue" => boxed(|| look::squeue(host, words)),
+        "sinfo" => boxed(|| look::sinfo(host, words)),
+        "sacct" => boxed(|| look::sacct(host, words)),
+        "sstat" => boxed(|| look::sstat(host, words)),
+        "sprio" => boxed(|| look::sprio(host, words)),
+        "sshare" => boxed(|| look::sshare(host, words)),
+        "sacctmgr" => boxed(|| look::sacctmgr(host, words)),
+        _ => boxed(|| tasks::run(host)),
     }
 }
 
