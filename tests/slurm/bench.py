@@ -17,13 +17,22 @@ WORK = {
 }
 #: Run by a shell, so that both sides have the same one around them.
 TIMED = 'timed() { began=$(date +%s%N); for _ in $(seq "$1"); do "${@:2}" > /dev/null || exit; done; echo $((($(date +%s%N) - began) / $1)); }'
+#: No two of these jobs are alike. A third each is held, waits for its time, or waits for a held job.
+FILL = r"""fill() {
+    waits=(-H --begin=now+1day "-d afterok:$(squeue -h -t PD -o %i | tail -1)") partitions=(batch gpu)
+    printf '#!/bin/sh\npython train.py "$@"\n' > train.sh
+    for n in $(seq "$1"); do
+        echo "${waits[n % 3]} -p ${partitions[n % 2]} -J train-$n -c $((n % 7 + 1)) --mem=$((n + 500)) --gres=gpu:$((n % 4 + 1))" \
+            "-t $((n % 900 + 5)) --nice=$((n % 11)) --comment=sweep-$n -o logs/$n-%j.out train.sh --seed $n"
+    done | xargs -r -P4 -L1 sbatch -Q
+}"""
 
 
 def script() -> str:
     """Prints nanoseconds for each kind of work."""
-    lines = [TIMED]
+    lines = [TIMED, FILL]
     for words, times, jobs in WORK.values():
-        lines += [f"seq {jobs} | xargs -r -P4 -I@ sbatch -Q -H --wrap true", f"timed {times} {subprocess.list2cmdline(words)}"]
+        lines += [f"fill {jobs}", f"timed {times} {subprocess.list2cmdline(words)}"]
     return "\n".join([*lines, "squeue -h | wc -l"])
 
 

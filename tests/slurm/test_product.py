@@ -20,6 +20,21 @@ class Scripts(Case):
         refusal = "sbatch: error: #BERTH takes no `gpus`: a script says that with #SBATCH"
         self.says(r"printf '#!/bin/sh\n#BERTH gpus = 1\n' | sbatch", refusal)
 
+    def test_outlines_of_jobs_give_each_field_as_whole_jobs_do(self):
+        script = """
+            printf '#!/bin/sh\\nsleep 600\\n' > job
+            all='-Q -A vision -q high --wckey=key -w n1 -x n2 -e err -t 9 -c2 --mem=1G --gres=gpu:a100:1 -C a100 --nice=3 --no-requeue'
+            sbatch $all --comment=b job; sbatch $all --comment=a -d afterok:1 job; sbatch $all --comment=c -H -a 1-4%2 job; is 1 RUNNING
+            same() { [ "$(squeue -h -O "$1:@")" = "$(squeue -h -O "$1:@,Comment:" | sed 's/.$//')" ]; }
+            # Clocks go on between two calls.
+            differ=$(for field in $(squeue --helpFormat); do same $field || same $field || same $field || echo $field; done)
+            echo differ: $differ; squeue -h -S k -o %F | xargs"""
+        self.says(script, "differ:", "2 1 3")
+
+    def test_a_queue_of_several_pages_has_each_job_once(self):
+        jobs = r"""printf '[jobs.j%s]\ncommand = "true"\nhold = true\n' $(seq 2100) > all.toml; berth submit all.toml > /dev/null"""
+        self.says(f"{jobs}; scancel 7; squeue -h | wc -l; squeue -h -t all -S i -o %i | cmp - <(seq 2100) && echo all", "2099", "all")
+
     def test_other_systems_lines_are_not_passed_over(self):
         refusal = "sbatch: error: Berth does not read #PBS and #BSUB lines: write them as #SBATCH, or give --ignore-pbs"
         self.says(r"printf '#!/bin/sh\n#PBS -l nodes=2\n' > job; sbatch job; sbatch --ignore-pbs --parsable job", refusal, "1")

@@ -83,6 +83,10 @@ impl Site {
 }
 
 /// Users' text must not move a terminal's cursor or begin a line.
-fn plain(text: &str) -> String {
-    text.replace(char::is_control, " ")
+fn plain(text: impl Into<String>) -> String {
+    let text = text.into();
+    match text.contains(char::is_control) {
+        true => text.replace(char::is_control, " "),
+        false => text,
+    }
 }

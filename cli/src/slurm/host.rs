@@ -106,11 +106,11 @@ impl Host {
     /// With the accounts of the owners of these jobs.
     pub(super) fn site(&self, options: &Options, jobs: &[JobView]) -> Site {
         let user = self.context.user();
-        let names = std::collections::BTreeSet::from_iter(
-            jobs.iter()
-                .flat_map(|job| [&job.spec.user, &job.cancelled_by])
-                .chain([&user]),
-        );
+        let mut names = std::collections::BTreeSet::new();
+        let all = jobs
+            .iter()
+            .flat_map(|job| [&job.spec.user, &job.cancelled_by]);
+        names.extend(all.chain([&user]).filter(|name| !name.is_empty()));
         let ids = |name: &String| {
             let account = User::from_name(name).ok()??;
             let group = Group::from_gid(account.gid).ok().flatten();
@@ -128,11 +128,7 @@ impl Host {
             now_ms: now_ms(),
             zone: self.zone(),
             time_format: self.variable("SLURM_TIME_FORMAT").unwrap_or_default(),
-            accounts: names
-                .into_iter()
-                .filter(|name| !name.is_empty())
-                .filter_map(ids)
-                .collect(),
+            accounts: names.into_iter().filter_map(ids).collect(),
             keeps_units: options.has("noconvert"),
             user,
         }

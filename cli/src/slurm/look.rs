@@ -21,15 +21,25 @@ use crate::show::time::now_ms;
 /// So many jobs are asked for at a time.
 const AT_ONCE: usize = 64;
 
+/// How much of each job a command needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    /// What all users see.
+    Outline,
+    Settings,
+    /// Settings and steps.
+    Steps,
+}
+
 /// The jobs that a selection may mean, with the elements of arrays; those that are over only if they ended since then.
 pub(super) async fn jobs(
     host: &Host,
     selection: &Selection,
     since_ms: Option<u64>,
-    steps: bool,
+    detail: Detail,
 ) -> Done<Vec<JobView>> {
     let filter = JobFilter {
-        steps,
+        steps: detail == Detail::Steps,
         limit: MAX_PAGE,
         ..JobFilter::default()
     };
@@ -40,7 +50,7 @@ pub(super) async fn jobs(
             elements: true,
             ..filter
         };
-        return Ok(listed(&host.context.client()?, filter, since_ms).await?);
+        return Ok(listed(&host.context.client()?, filter, since_ms, detail).await?);
     }
     let ids = Vec::from_iter(std::collections::BTreeSet::from_iter(
         selection.named.iter().map(|own| own.job),
@@ -53,7 +63,8 @@ pub(super) async fn jobs(
     let mut all = BTreeMap::new();
     for some in ids.chunks(AT_ONCE) {
         for found in futures_util::future::join_all(
-            some.iter().map(|id| with_elements(&client, *id, &filter)),
+            some.iter()
+                .map(|id| with_elements(&client, *id, &filter, detail)),
         )
         .await
         {
@@ -68,6 +79,7 @@ async fn with_elements(
     client: &Client,
     id: JobId,
     filter: &JobFilter,
+    detail: Detail,
 ) -> Result<Vec<JobView>, Error> {
     let job = match client.job(id).await {
         Err(error) if error.is_refusal(ErrorKind::NotFound) => return Ok(Vec::new()),
@@ -82,6 +94,7 @@ async fn with_elements(
                 ..filter.clone()
             },
             Some(0),
+            detail,
         )
         .await?;
     }
@@ -94,22 +107,17 @@ async fn listed(
     client: &Client,
     mut filter: JobFilter,
     since_ms: Option<u64>,
+    detail: Detail,
 ) -> Result<Vec<JobView>, Error> {
-    let mut all = Vec::new();
     filter.finished = since_ms.is_some();
-    loop {
-        let (page, next) = client.list(&filter).await?;
-        // Those that are over come last, the latest end first.
-        let is_early = |job: &JobView| job.state.is_final() && job.ended_ms < since_ms;
-        let is_enough = page.last().is_some_and(is_early);
-        all.extend(page.into_iter().filter(|job| !is_early(job)));
-        if next.is_none() || is_enough {
-            all.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
-            all.dedup_by_key(|job| job.id);
-            return Ok(all);
-        }
-        filter.page_token = next;
-    }
+    // Those that are over come last, the latest end first.
+    let is_early = |job: &JobView| job.state.is_final() && job.ended_ms < since_ms;
+    let outlines = detail == Detail::Outline;
+    let mut all = client.list_until(&filter, outlines, is_early).await?;
+    all.retain(|job| !is_early(job));
+    all.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
+    all.dedup_by_key(|job| job.id);
+    Ok(all)
 }
 
 pub(super) async fn cluster(host: &Host) -> Done<Cluster> {
@@ -176,13 +184,18 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
         .then(&said);
     helped(options, show::squeue::FIELDS)?;
     let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
+    let detail = match () {
+        () if options.has("steps") => Detail::Steps,
+        () if show::squeue::needs_settings(options, &selection) => Detail::Settings,
+        () => Detail::Outline,
+    };
     let text = async || {
         let has_ended = !selection.states.is_empty() || options.has("json");
         let jobs = jobs(
             host,
             &selection,
             has_ended.then(|| now_ms() - MIN_JOB_AGE_MS),
-            options.has("steps"),
+            detail,
         )
         .await?;
         let is_forgotten = |job: &JobView| {
@@ -206,7 +219,7 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
         }
         let rows =
             show::squeue::selected(rows(&jobs, options.has("array")), &shown, options, &site);
-        Ok(match () {
+        let text = match () {
             () if options.has("json") => json::answer(
                 "jobs",
                 rows.iter().map(|row| json::job(row, &site)).collect(),
@@ -214,7 +227,12 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
             ),
             () if options.has("steps") => show::squeue::steps(&rows, &selection, options, &site)?,
             () => show::squeue::jobs(&rows, options, &site)?,
-        })
+        };
+        if !options.has("iterate") {
+            // The process ends, which frees them much faster.
+            std::mem::forget(jobs);
+        }
+        Ok(text)
     };
     repeat(host, options, text).await
 }
@@ -256,7 +274,7 @@ pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
         selection.users.push(site.user.clone());
     }
     let (since_ms, _) = show::sacct::window(&selection, &options, &site)?;
-    let jobs = jobs(host, &selection, Some(since_ms), true).await?;
+    let jobs = jobs(host, &selection, Some(since_ms), Detail::Steps).await?;
     let site = host.site(&options, &jobs);
     let rows = show::sacct::selected(
         rows(&jobs, options.has("array")),
@@ -288,7 +306,7 @@ pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
     if selection.named.is_empty() {
         return refuse("You didn't give me any jobs to stat.");
     }
-    let jobs = jobs(host, &selection, None, true).await?;
+    let jobs = jobs(host, &selection, None, Detail::Steps).await?;
     print(&show::sacct::running(
         &rows(&jobs, false),
         &selection,
@@ -301,7 +319,7 @@ pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
 pub(super) async fn sprio(host: &Host, words: &[String]) -> Done {
     let (options, rest) = read(&SPRIO, words)?;
     let selection = Selection::of(&options, &ids(&options, &rest)?, &host.site(&options, &[]))?;
-    let jobs = jobs(host, &selection, None, false).await?;
+    let jobs = jobs(host, &selection, None, Detail::Settings).await?;
     let site = host.site(&options, &jobs);
     print(&show::squeue::priorities(
         &show::squeue::selected(rows(&jobs, false), &selection, &options, &site),

@@ -130,7 +130,7 @@ async fn selected(
     options: &Options,
     only_running: bool,
 ) -> Done<Vec<Named>> {
-    let jobs = look::jobs(host, selection, None, false).await?;
+    let jobs = look::jobs(host, selection, None, look::Detail::Settings).await?;
     let site = host.site(options, &jobs);
     let is_live = |row: &Row<'_>| {
         !row.is_over()

@@ -162,7 +162,13 @@ async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<
     let unknown = || Refusal::bare(format!("slurm_load_jobs error: {}", refusals::UNKNOWN));
     let selection =
         Selection::of(options, named, &host.site(options, &[])).map_err(|_| unknown())?;
-    let jobs = look::jobs(host, &selection, Some(now_ms() - MIN_JOB_AGE_MS), true).await?;
+    let jobs = look::jobs(
+        host,
+        &selection,
+        Some(now_ms() - MIN_JOB_AGE_MS),
+        look::Detail::Steps,
+    )
+    .await?;
     let site = host.site(options, &jobs);
     let rows = Vec::from_iter(
         rows(&jobs, false)

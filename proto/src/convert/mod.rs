@@ -144,8 +144,12 @@ fn list<W, D>(items: Vec<W>, field: &str) -> Result<Vec<D>, DecodeError>
 where
     D: TryFrom<W, Error = DecodeError>,
 {
-    let item = |(i, w)| D::try_from(w).map_err(|e: DecodeError| e.within(&format!("{field}[{i}]")));
-    items.into_iter().enumerate().map(item).collect()
+    // `collect` would keep the wire's memory, which has room for four items at least.
+    let mut all = Vec::with_capacity(items.len());
+    for (i, item) in items.into_iter().enumerate() {
+        all.push(D::try_from(item).map_err(|e| e.within(&format!("{field}[{i}]")))?);
+    }
+    Ok(all)
 }
 
 /// Decodes a number that the wire carries in 32 bits but that has 16.

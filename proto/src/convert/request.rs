@@ -112,6 +112,7 @@ impl From<&JobFilter> for v1::ListJobsRequest {
             in_turn: f.in_turn,
             elements: f.elements,
             steps: f.steps,
+            outlines: false,
         }
     }
 }

@@ -42,7 +42,8 @@ impl v1::jobs_server::Jobs for Jobs {
         &self,
         request: Request<v1::ListJobsRequest>,
     ) -> Result<Response<v1::ListJobsResponse>, Status> {
-        self.0.show(request).await
+        let outlines = request.get_ref().outlines;
+        self.0.show_as(request, outlines).await
     }
 
     async fn cancel(

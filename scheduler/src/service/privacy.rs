@@ -59,9 +59,34 @@ impl Shared {
         Call: TryFrom<W, Error = DecodeError>,
         A: TryFrom<Answer, Error = ApiError>,
     {
+        self.show_as(request, false).await
+    }
+
+    /// The same. With `outlines`, a list has no more of any job's settings than of those of others.
+    pub(super) async fn show_as<W, A>(
+        &self,
+        request: Request<W>,
+        outlines: bool,
+    ) -> Result<Response<A>, Status>
+    where
+        Call: TryFrom<W, Error = DecodeError>,
+        A: TryFrom<Answer, Error = ApiError>,
+    {
         let onlooker = Onlooker::of(&request);
         let call = Call::try_from(request.into_inner())?;
         let mut answer = self.call(call).await.map_err(|e| to_status(&e))?;
+        if outlines && let Answer::Jobs { jobs, .. } = &mut answer {
+            for job in jobs {
+                job.reason_text.clear();
+                // Those of others follow below.
+                if onlooker
+                    .as_ref()
+                    .is_none_or(|own| own.name == job.spec.user)
+                {
+                    job.spec = Arc::new(outline(&job.spec));
+                }
+            }
+        }
         if let Some(mut onlooker) = onlooker {
             onlooker.hide_in(self, &mut answer).await;
         }

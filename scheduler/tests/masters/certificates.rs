@@ -353,3 +353,24 @@ async fn a_cluster_without_an_authority_says_how_to_get_one() {
     );
     assert!(refused.hint.contains("berth init"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outlines_have_for_everybody_what_others_see() {
+    let cluster = within(Secured::start(1)).await;
+    let client = |role, name: &str| JobsClient::new(cluster.channel(&cluster.issue(role, name), 0));
+    let mut owner = client(Role::Submitter, "ada");
+    within(submit(&mut owner, 1, &spec("own", 0))).await;
+    let (admin, other) = (client(Role::Admin, "root"), client(Role::Submitter, "bob"));
+    for (mut jobs, may_see) in [(owner, true), (admin, true), (other, false)] {
+        for outlines in [false, true] {
+            let request = v1::ListJobsRequest {
+                outlines,
+                ..Default::default()
+            };
+            let page = within(ok(jobs.list(request))).await;
+            let shown = page.jobs[0].spec.as_ref().unwrap();
+            assert_eq!(shown.name, "own");
+            assert_eq!(shown.groups[0].command.is_empty(), outlines || !may_see);
+        }
+    }
+}

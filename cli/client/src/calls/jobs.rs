@@ -2,13 +2,29 @@
 
 use std::ops::RangeInclusive;
 
-use berth_proto::v1;
+use berth_proto::page::{Codec, JobPage};
 use berth_proto::v1::change_job_request::Change;
+use berth_proto::{MAX_ANSWER_BYTES, v1};
 use berth_types::{JobFilter, JobId, JobLedger, JobView, WhyView};
-use tonic::Streaming;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Status, Streaming};
 
 use crate::client::{Client, jobs};
 use crate::error::Error;
+
+/// After so many jobs the connection gets a turn, since it may share the thread.
+const DECODED_AT_ONCE: usize = 64;
+
+async fn decode(page: JobPage, all: &mut Vec<JobView>) -> Result<(), Error> {
+    for (at, job) in page.jobs().enumerate() {
+        all.push(job?);
+        if at % DECODED_AT_ONCE == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(())
+}
 
 impl Client {
     /// One job.
@@ -19,14 +35,51 @@ impl Client {
 
     /// A page of jobs, and the token of the next one.
     pub async fn list(&self, filter: &JobFilter) -> Result<(Vec<JobView>, Option<u64>), Error> {
-        let request = v1::ListJobsRequest::from(filter);
-        let answer = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).list(request).await }
-        });
-        let answer = answer.await?;
-        let views = answer.jobs.into_iter().map(JobView::try_from);
-        Ok((views.collect::<Result<_, _>>()?, answer.next_page_token))
+        let page = self.page(filter.into()).await?;
+        Ok((page.jobs().collect::<Result<_, _>>()?, page.next_page_token))
+    }
+
+    /// The jobs of all pages, up to one whose last job `is_enough`. With `outlines`, their settings may be only those that other users
+    /// see.
+    pub async fn list_until(
+        &self,
+        filter: &JobFilter,
+        outlines: bool,
+        is_enough: impl Fn(&JobView) -> bool,
+    ) -> Result<Vec<JobView>, Error> {
+        let ask = |page_token| {
+            self.page(v1::ListJobsRequest {
+                page_token,
+                outlines,
+                ..filter.into()
+            })
+        };
+        let (mut all, mut page) = (Vec::new(), ask(filter.page_token).await?);
+        loop {
+            let last = page.jobs().next_back().transpose()?;
+            if page.next_page_token.is_none() || last.as_ref().is_some_and(&is_enough) {
+                decode(page, &mut all).await?;
+                return Ok(all);
+            }
+            // The master makes the next page meanwhile.
+            let next = ask(page.next_page_token);
+            page = tokio::try_join!(next, decode(page, &mut all))?.0;
+        }
+    }
+
+    async fn page(&self, request: v1::ListJobsRequest) -> Result<JobPage, Error> {
+        self.call(|channel| {
+            let request = tonic::Request::new(request.clone());
+            async move {
+                let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+                grpc.ready()
+                    .await
+                    .map_err(|error| Status::unavailable(error.to_string()))?;
+                let path = PathAndQuery::from_static("/berth.v1.Jobs/List");
+                grpc.unary(request, path, Codec::default()).await
+            }
+        })
+        .await
     }
 
     /// Cancels a job; returns a sentence for people.

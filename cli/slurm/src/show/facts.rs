@@ -220,7 +220,7 @@ impl Row<'_> {
     /// What it has for a name, and empty for what it has not.
     pub(super) fn bare(&self, site: &Site, name: &str) -> String {
         let (job, spec) = (self.job, &*self.job.spec);
-        let group = self.groups().next().map(|(group, _)| group);
+        let group = || self.groups().next().map(|(group, _)| group);
         let folded = |names: Option<&Vec<String>>| {
             hostlist::fold(names.into_iter().flatten().map(String::as_str))
         };
@@ -259,14 +259,15 @@ impl Row<'_> {
                 format!("({})", self.reason())
             }
             "NodeList" | "ReasonList" => self.node_list(),
+            "NumNodes" | "MaxNodes" => self.node_count().to_string(),
             "BatchHost" => self.nodes().first().copied().unwrap_or_default().to_owned(),
             "AllocNodes" => spec
                 .batch
                 .as_ref()
                 .map(|own| own.submit_host.clone())
                 .unwrap_or_default(),
-            "ReqNodes" => folded(group.map(|own| &own.nodes)),
-            "ExcNodes" => folded(group.map(|own| &own.exclude_nodes)),
+            "ReqNodes" => folded(group().map(|own| &own.nodes)),
+            "ExcNodes" => folded(group().map(|own| &own.exclude_nodes)),
             "Dependency" => self.dependency(),
             _ => self
                 .of_script(name)
@@ -277,7 +278,7 @@ impl Row<'_> {
 
     fn of_script(&self, name: &str) -> Option<String> {
         let (job, spec) = (self.job, &*self.job.spec);
-        let group = self.groups().next().map(|(group, _)| group);
+        let group = || self.groups().next().map(|(group, _)| group);
         Some(match name {
             "BatchFlag" => u8::from(
                 spec.batch
@@ -299,7 +300,7 @@ impl Row<'_> {
             "Nice" => spec.priority.min(0).unsigned_abs().to_string(),
             "exit_code" => format!("{}:{}", self.exit().0, self.exit().1),
             "DerivedEC" => format!("{}:{}", self.derived_exit().0, self.derived_exit().1),
-            "Command" => group
+            "Command" => group()
                 .and_then(|own| own.command.first())
                 .filter(|own| *own != "wrap")
                 .cloned()
@@ -321,7 +322,6 @@ impl Row<'_> {
         let (layout, resources) = (self.layout(), &self.groups().next()?.0.resources);
         Some(match name {
             "NumCPUs" | "MaxCPUs" => self.total().cpus.to_string(),
-            "NumNodes" | "MaxNodes" => self.node_count().to_string(),
             "NumTasks" => self.task_count().to_string(),
             "CPUsPerTask" => layout.cpus_per_task.max(1).to_string(),
             "MinCPUs" => (layout.cpus_per_task.max(1) * layout.tasks_per_node.max(1))
@@ -391,6 +391,10 @@ impl Row<'_> {
 
     /// With the word that `squeue` has for none.
     pub(super) fn fact(&self, site: &Site, name: &str) -> String {
+        let bare = self.bare(site, name);
+        if !bare.is_empty() {
+            return bare;
+        }
         let none = match name {
             "NodeList" | "ReasonList" | "ReqNodes" | "ExcNodes" => "",
             "BatchHost" => "n/a",
@@ -403,6 +407,6 @@ impl Row<'_> {
             }
             _ => NULL,
         };
-        or(self.bare(site, name), none)
+        none.to_owned()
     }
 }

@@ -1,6 +1,7 @@
 //! The three ways in which Slurm's commands are told their columns, and how each is laid out.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use crate::Refusal;
 use crate::options::Options;
@@ -78,9 +79,12 @@ impl Column {
             .filter(|_| self.width > 0 && !is_span)
             .map_or(text.len(), |(end, _)| end);
         let spaces = std::iter::repeat_n(' ', self.width.saturating_sub(text.chars().count()));
-        match self.is_right {
-            true => out.extend(spaces.chain(text[..end].chars())),
-            false => out.extend(text[..end].chars().chain(spaces)),
+        if self.is_right {
+            out.extend(spaces);
+            out.push_str(&text[..end]);
+        } else {
+            out.push_str(&text[..end]);
+            out.extend(spaces);
         }
         out.push_str(&self.behind);
     }
@@ -162,7 +166,7 @@ pub(super) fn lay_out<R>(
     let cell = |row: &R, field: Field| {
         field
             .fixed
-            .map_or_else(|| super::plain(&value(row, field.name)), str::to_owned)
+            .map_or_else(|| super::plain(value(row, field.name)), str::to_owned)
     };
     for column in columns.iter_mut().filter(|column| column.fits) {
         let texts = column.field.iter().flat_map(|field| {
@@ -194,6 +198,18 @@ pub(super) fn lay_out<R>(
     out
 }
 
+/// The fields that `--sort` names, and whether each falls.
+pub(super) fn sort_keys(table: &'static str, order: &str) -> Vec<(&'static str, bool)> {
+    let key = |item: &str| {
+        let name = item.trim_start_matches(['+', '-', '#']);
+        let field = fields(table)
+            .find(|field| field.letter == name || field.name.eq_ignore_ascii_case(name))?;
+        Some((field.name, item.starts_with('-')))
+    };
+    let items = order.split(',').filter(|item| !item.starts_with('#'));
+    items.filter_map(key).collect()
+}
+
 /// Sorts by the letters of `--sort`, keeping the order among equals. Digits count as numbers.
 pub(super) fn sort<R>(
     rows: &mut Vec<R>,
@@ -201,37 +217,19 @@ pub(super) fn sort<R>(
     order: &str,
     value: impl Fn(&R, &str) -> String,
 ) {
-    let key = |item: &str| {
-        let name = item.trim_start_matches(['+', '-', '#']);
-        let field = fields(table)
-            .find(|field| field.letter == name || field.name.eq_ignore_ascii_case(name))?;
-        Some((field.name, item.starts_with('-')))
-    };
-    let keys = Vec::from_iter(
-        order
-            .split(',')
-            .filter(|item| !item.starts_with('#'))
-            .filter_map(key),
-    );
-    let texts = |row: &R| Vec::from_iter(keys.iter().map(|(name, _)| value(row, name)));
-    let mut keyed = Vec::from_iter(rows.drain(..).map(|row| (texts(&row), row)));
-    keyed.sort_by(|(a, _), (b, _)| {
-        let mut orders = keys
-            .iter()
-            .zip(a.iter().zip(b))
-            .filter(|(_, (a, b))| a != b)
-            .map(|((_, falls), (a, b))| {
-                if *falls {
-                    naturally(b, a)
-                } else {
-                    naturally(a, b)
-                }
-            });
-        orders
-            .find(|order| order.is_ne())
-            .unwrap_or(Ordering::Equal)
-    });
-    rows.extend(keyed.into_iter().map(|(_, row)| row));
+    // The last key first. Most fields have few values, and only those are compared.
+    for (name, falls) in sort_keys(table, order).into_iter().rev() {
+        let mut alike = BTreeMap::<String, Vec<R>>::new();
+        for row in rows.drain(..) {
+            alike.entry(value(&row, name)).or_default().push(row);
+        }
+        let mut alike = Vec::from_iter(alike);
+        alike.sort_by(|(a, _), (b, _)| naturally(a, b));
+        if falls {
+            alike.reverse();
+        }
+        rows.extend(alike.into_iter().flat_map(|(_, own)| own));
+    }
 }
 
 /// `n2` before `n10`.
@@ -335,7 +333,7 @@ pub(super) fn lay_out_sized<R>(
             &|own| {
                 own.0
                     .fixed
-                    .map_or_else(|| super::plain(&value(row, own.0.name)), str::to_owned)
+                    .map_or_else(|| super::plain(value(row, own.0.name)), str::to_owned)
             },
             "+",
         );
@@ -352,7 +350,7 @@ pub(super) fn record(template: &str, is_one_line: bool, value: impl Fn(&str) -> 
         );
         let mut out = parts.next()?.to_owned();
         for (name, behind) in parts.filter_map(|part| part.split_once('}')) {
-            let value = super::plain(&value(name));
+            let value = super::plain(value(name));
             has_value |= !value.is_empty();
             out += &(value + behind);
         }

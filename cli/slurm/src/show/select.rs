@@ -86,6 +86,11 @@ impl Selection {
             && self.fields.is_empty()
     }
 
+    /// The fields that it looks at.
+    pub(super) fn fields(&self) -> impl Iterator<Item = &'static str> {
+        self.fields.iter().map(|(name, _)| *name)
+    }
+
     /// The only value that it allows a field, so that masters can leave out the rest.
     pub fn only(&self, field: &str) -> Option<String> {
         let values = if field == "UserName" {

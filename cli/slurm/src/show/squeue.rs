@@ -21,6 +21,30 @@ const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserNa
 /// Slurm's `MinJobAge`: for so long a job that is over is still in the queue's list.
 pub const MIN_JOB_AGE_MS: u64 = 300_000;
 
+/// The fields that the outline of a job does not give. No usual format or order has one.
+const OF_SETTINGS: [&str; 9] = [
+    "AllocNodes",
+    "Command",
+    "Comment",
+    "ExcNodes",
+    "ReqNodes",
+    "StdErr",
+    "StdOut",
+    "WCKey",
+    "WorkDir",
+];
+
+/// True if `squeue` shows, sorts or selects jobs by more than all users see of them.
+pub fn needs_settings(options: &Options, selection: &Selection) -> bool {
+    let columns = format::columns(FIELDS, options, "", "job").unwrap_or_default();
+    let shown = columns.iter().filter_map(|column| Some(column.field?.name));
+    let keys = format::sort_keys(FIELDS, options.get("sort").unwrap_or_default());
+    let mut names = shown
+        .chain(keys.iter().map(|(name, _)| *name))
+        .chain(selection.fields());
+    options.has("json") || names.any(|name| OF_SETTINGS.contains(&name))
+}
+
 /// The rows that `squeue` shows.
 pub fn selected<'a>(
     rows: Vec<Row<'a>>,
