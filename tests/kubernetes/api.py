@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import json
 import queue
+import select
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
@@ -68,6 +69,9 @@ class Api:
             connection = self.idle.get_nowait()
         except queue.Empty:
             connection = self.connect()
+        # The server has closed it meanwhile. The request opens it again.
+        if connection.sock and select.select([connection.sock], [], [], 0)[0]:
+            connection.close()
         form = "application/merge-patch+json" if method == "PATCH" else "application/json"
         try:
             connection.request(method, url, body and json.dumps(body), {**self.headers, "Content-Type": form})

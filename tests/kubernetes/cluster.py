@@ -77,7 +77,8 @@ class Cluster:
         if not library:
             raise RuntimeError("libberth_fake_nvml.so is not on PATH. hint: cargo build -p berth-fake-nvml")
         uuids = [f"GPU-{name}-{index}" for index in range(gpus)]
-        each = [f'[[gpu]]\nuuid = "{uuid}"\nvalues = {{ gpu_util = 73, mem_used = 0 }}\n' for uuid in uuids]
+        values = "{ gpu_util = 73, mem_util = 20, mem_used = 0 }"
+        each = [f'[[gpu]]\nuuid = "{uuid}"\nvalues = {values}\n' for uuid in uuids]
         scenario = self.plane.write(f"nvml-{name}.toml", "".join(each))
         more = f'gpus = "auto"\ntelemetry = {{ library = "{os.path.abspath(library)}", deadline = "1m" }}'
         self.agent(name, 0, cpus, more, FAKE_NVML_SCENARIO=str(scenario))
