@@ -28,10 +28,10 @@ class RecordedPlane(Plane):
                 yield json.loads(line)
 
     def bindings(self) -> Iterator[tuple[dict, int]]:
-        """Each that a bridge has sent, and the status of the answer."""
-        return (
-            (call["requestObject"], call["responseStatus"]["code"]) for call in self.calls() if "requestObject" in call
-        )
+        """Each that a bridge has sent in earnest, and the status of the answer."""
+        for call in self.calls():
+            if "requestObject" in call and "dryRun" not in call["requestURI"]:
+                yield call["requestObject"], call["responseStatus"]["code"]
 
     def forbidden(self) -> set[str]:
         """Calls that the role did not allow. A server that has just started knows no roles, and forbids all."""

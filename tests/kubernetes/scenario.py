@@ -11,6 +11,12 @@ from processes import DEADLINE, until
 from record import Record, RecordedPlane
 
 
+def is_blank(claim: dict) -> bool:
+    """As its template made it. Kubernetes' controller may make and delete such claims for ended pods without end."""
+    meta = claim["metadata"]
+    return not (meta["name"].startswith("berth-") or meta.get("finalizers") or claim["status"])
+
+
 class Scenario(unittest.TestCase):
     """A class has one control plane and one cluster, and each test a namespace."""
 
@@ -37,11 +43,12 @@ class Scenario(unittest.TestCase):
             if not job["user"].startswith("kube:"):
                 self.cluster.berth("cancel", job["id"], check=False)
         self.until("no pod is left", lambda: not self.pods())
+        self.until("no claim is left", lambda: not self.api.all("ResourceClaim", self.namespace))
         self.await_idle()
 
     def await_idle(self) -> None:
         self.until("no job is left", lambda: not self.cluster.jobs())
-        self.until("no claim is left", lambda: not self.api.all("ResourceClaim", self.namespace))
+        self.until("all claims are free", lambda: all(map(is_blank, self.api.all("ResourceClaim", self.namespace))))
         self.assertEqual(self.cluster.json("status")["gpus_used"], 0)
 
     def record(self) -> Record:
