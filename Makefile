@@ -111,11 +111,14 @@ kubernetes: prerequisites ## the bridge and the chart on a real control plane an
 
 bench-kubernetes: prerequisites ## pods a second beside kube-scheduler; SIZE="PODS NODES"; root, micromamba
 	@tests/kubernetes/install .deps/kubernetes
-	@$(CARGO) build --quiet --locked --release --bins
+	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@$(CARGO) build --quiet --locked --release -p berth-kube
 	@$(call KUBE,release) tests/kubernetes/bench.py $(SIZE)
 
 image: prerequisites ## the chart's image into target/berth-image.tar, without a Docker engine
-	@$(CARGO) build --quiet --locked --release --bins
+	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-sim -p berth-train --bins
+	@# By itself, or the features that kube asks of TLS and HTTP would reach the others.
+	@$(CARGO) build --quiet --locked --release -p berth-kube
 	@cd "$${CARGO_TARGET_DIR:-target}" && $(PYTHON) "$(CURDIR)/deploy/image/build" release berth-image.tar
 
 bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx

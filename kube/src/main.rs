@@ -106,6 +106,7 @@ async fn serve(args: Args) -> Result<()> {
     let mut config = kube::Config::infer()
         .await
         .map_err(|error| anyhow!("{error}; hint: set KUBECONFIG, or run in a pod"))?;
+    tracing::info!(kubernetes = %config.cluster_url, masters = address.masters.join(","), "starts");
     // A write is decided anew, not repeated.
     config.default_retry = false;
     let kube = kube::Client::try_from(config)?;

@@ -119,7 +119,10 @@ async fn follow(
                     }
                     other => other.to_string(),
                 };
-                tracing::warn!(?kind, "a watch has failed: {why}");
+                tracing::warn!(
+                    ?kind,
+                    "a watch has failed, and no pod starts before each kind was listed: {why}"
+                );
                 failures += 1;
                 sleep(LOOK_AGAIN.min(failures * crate::PAUSE / 2)).await;
                 continue;

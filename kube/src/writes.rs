@@ -85,6 +85,13 @@ impl Writer {
             Verb::Get => url.get(name, &GetParams::default()),
             Verb::Create => url.create(&PostParams::default(), body()),
             Verb::Bind => url.create_subresource("binding", name, &PostParams::default(), body()),
+            Verb::TryBind => {
+                let dry = PostParams {
+                    dry_run: true,
+                    ..PostParams::default()
+                };
+                url.create_subresource("binding", name, &dry, body())
+            }
             Verb::Patch => url.patch(name, &PatchParams::default(), &patch),
             Verb::PatchStatus => {
                 url.patch_subresource("status", name, &PatchParams::default(), &patch)

@@ -117,6 +117,13 @@ impl Bridge {
             &pod.wish.gpu_users,
             pod.load.amounts.sum(&self.settings.gpu_resources),
         );
+        let mut names = pod.load.amounts.0.keys();
+        if let Some(name) = names.find(|own| own.starts_with("deviceclass.resource.kubernetes.io/"))
+        {
+            return Err(Why::unsupported(format!(
+                "{name} is not supported: ask by a ResourceClaimTemplate"
+            )));
+        }
         for claim in &pod.wish.claims {
             let unmade = |template| {
                 Why::waiting(format!(

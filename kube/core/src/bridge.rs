@@ -1,6 +1,6 @@
 //! What a bridge is told, and one decision. It looks at what has changed, and now and then at all that is unsettled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -87,6 +87,8 @@ pub(crate) struct Sent {
 pub(crate) struct Trouble {
     failures: u32,
     refusals: u32,
+    /// The API server refuses every patch of a claim whose parameters were sent with unsorted keys.
+    pub(crate) lacks_finalizer: bool,
     /// It gets no place until then.
     pub(crate) pause: Option<(u64, Why)>,
 }
@@ -108,6 +110,10 @@ pub struct Bridge {
     pub(crate) seated: Index<String>,
     /// By node: selectors that found no room beside Berth's other pods, and until when they keep off it at least.
     pub(crate) crowded: BTreeMap<String, BTreeMap<u64, u64>>,
+    /// Pods whose binding has passed as a dry run.
+    pub(crate) tried: BTreeSet<String>,
+    /// Since when jobs were seen to wait while the rest of their gangs ran.
+    pub(crate) missed_ms: BTreeMap<JobId, u64>,
     sent: BTreeMap<(Kind, Name, bool), Sent>,
     pub(crate) troubles: BTreeMap<String, Trouble>,
     pub(crate) explanations: Explanations,
@@ -224,6 +230,22 @@ impl Bridge {
         let why = match outcome {
             _ if write.can_wait => return,
             Outcome::Missing if write.verb == Verb::Get => return self.mirror.bury(write.pod),
+            Outcome::Done if write.verb == Verb::TryBind => {
+                if self
+                    .sent
+                    .get(&key)
+                    .is_some_and(|own| own.verb == Verb::TryBind)
+                {
+                    self.sent.remove(&key);
+                }
+                self.mirror.due.pods.insert(write.pod.clone());
+                self.tried.insert(write.pod);
+                return;
+            }
+            Outcome::Refused(_) if write.verb == Verb::Patch => {
+                self.troubles.entry(write.pod).or_default().lacks_finalizer = true;
+                return;
+            }
             Outcome::Refused(why) => why,
             Outcome::Failed(why) => {
                 let trouble = self.troubles.entry(write.pod.clone()).or_default();
@@ -277,6 +299,7 @@ impl Bridge {
 
     fn set_job(&mut self, id: JobId, job: Option<PodJob>) {
         self.explanations.reasons.remove(&id);
+        self.missed_ms.remove(&id);
         let before = self.jobs.remove(&id).unwrap_or_default();
         for (rank, task) in before.tasks.iter().enumerate() {
             let (uid, now) = (
@@ -285,6 +308,7 @@ impl Bridge {
             );
             if now.is_none_or(|now| now.node != task.node || now.has_ended) {
                 self.seated.set(&task.node, uid, false);
+                self.tried.remove(uid);
                 self.mirror.due.nodes.insert(task.node.clone());
             }
             if self.ranks.get(uid) == Some(&(id, rank)) {
@@ -328,6 +352,7 @@ impl Bridge {
                 .map(|(key, _)| key.1),
         );
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
+        self.tried.retain(|uid| mirror.waiting.contains(uid));
         let unused = self
             .selectors
             .extract_if(.., |_, own| own.1 + SELECTOR_MS <= now_ms);

@@ -56,6 +56,8 @@ impl Bridge {
         let Some(site) = site else {
             return Ok(writes);
         };
+        let trouble = self.troubles.get(&pod.uid);
+        let protects = !needs_mapping && trouble.is_none_or(|own| !own.lacks_finalizer);
         let mut devices = task.gpus.iter().map(|gpu| {
             let is_out = agent
                 .and_then(|own| own.gpus.get(usize::from(*gpu)))
@@ -79,7 +81,7 @@ impl Bridge {
             match &claim.devices {
                 Some(own) if own.iter().eq(results.iter().map(|own| &own.1)) => {}
                 Some(_) => return Err(format!("the ResourceClaim {} has other GPUs", name.1)),
-                None if !needs_mapping && !claim.finalizers.iter().any(|own| own == FINALIZER) => {
+                None if protects && !claim.finalizers.iter().any(|own| own == FINALIZER) => {
                     let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
                     writes.push(change(Verb::Patch, (&name, claim), &pod.uid, body));
                 }

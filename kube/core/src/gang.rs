@@ -17,6 +17,8 @@ use crate::read::workload::{GangId, Member};
 
 /// A gang that has begun waits so long for pods that it lacks to appear. It may have been scaled down.
 const PATIENCE_MS: u64 = 60_000;
+/// A gang holds its GPUs so long while a replacement finds no room. Two such halves might wait for each other.
+const HALF_MS: u64 = 300_000;
 
 /// The pods of one stage of a gang, by how far they are.
 #[derive(Default)]
@@ -29,6 +31,8 @@ struct Census {
     present: u64,
     /// When the newest of its pods was made.
     newest_ms: u64,
+    /// Its pods need each other. Those of a plain Job may not.
+    is_coupled: bool,
     /// A job whose pods are about to be deleted.
     evicted: Option<JobId>,
 }
@@ -129,6 +133,7 @@ impl Bridge {
             .iter()
             .filter(|pod| pod.end.is_none() && !pod.is_deleting);
         for pod in live.clone() {
+            census.is_coupled |= pod.member.as_ref().is_some_and(|own| own.is_coupled);
             census.newest_ms = census.newest_ms.max(pod.wish.created_ms);
             match self.task_of(&pod.uid) {
                 None if pod.waits() => census.free.push(Arc::clone(pod)),
@@ -200,6 +205,15 @@ impl Bridge {
             );
         }
         if let Some(job) = kept {
+            for rest in census.placed.values().filter(|_| census.is_coupled) {
+                if *self.missed_ms.entry(job).or_insert(self.now_ms) + HALF_MS <= self.now_ms {
+                    self.stop(
+                        rest,
+                        StopKind::Evict,
+                        format!("job {job}, the rest of its gang, finds no room"),
+                    );
+                }
+            }
             let why = Why::waiting(format!(
                 "the least that its gang needs comes first, as job {job}"
             ));

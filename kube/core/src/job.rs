@@ -151,6 +151,14 @@ impl Bridge {
                 is_ready = false;
                 self.send(write);
             }
+            // An admission policy might refuse one pod of a gang.
+            if job.tasks.len() > 1 && !self.tried.contains(&pod.uid) {
+                is_ready = false;
+                self.send(Write {
+                    verb: Verb::TryBind,
+                    ..Write::bind(pod, job, task, false)
+                });
+            }
         }
         for (task, pod) in by_node.values().flatten().filter(|_| is_ready) {
             let write = Write::bind(pod, job, task, pod.is_mapped || !pod.wish.claims.is_empty());

@@ -15,6 +15,8 @@ pub enum Verb {
     Create,
     /// The body is a binding.
     Bind,
+    /// The same as a dry run.
+    TryBind,
     /// A strategic merge patch.
     Patch,
     /// The same of the status.

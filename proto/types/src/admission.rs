@@ -65,7 +65,7 @@ impl Admission {
                 .pod_selectors
                 .binary_search(&needs.pod_selector)
                 .is_err();
-            is_out.then_some("it does not take these pods; `kubectl describe pod` tells why")
+            is_out.then_some("ruled out for its pods, as `kubectl describe pod` tells")
         } else if self.only_pods {
             Some("it takes pods alone, since a device plugin hands out its GPUs")
         } else if !self.users.is_empty() && !self.users.contains(&needs.user) {

@@ -123,7 +123,7 @@ impl Kubernetes {
             return Outcome::Conflict;
         }
         match write.verb {
-            Verb::Get => {}
+            Verb::Get | Verb::TryBind => {}
             Verb::Bind if object["spec"]["nodeName"].is_null() => {
                 let patch = json!({ "metadata": body["metadata"], "spec": { "nodeName": body["target"]["name"] } });
                 self.patch(kind, name, &patch);

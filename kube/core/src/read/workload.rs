@@ -56,6 +56,8 @@ pub(crate) struct Member {
     pub(crate) group: Option<(Kind, String)>,
     /// The annotation `berth/gang` is true.
     pub(crate) is_forced: bool,
+    /// False for a Job whose pods have no names by which to find each other.
+    pub(crate) is_coupled: bool,
 }
 
 /// What a controller's object says of its pods.
@@ -156,6 +158,9 @@ impl Member {
             size,
             group,
             is_forced: is_gang == Some(true),
+            is_coupled: kind != Kind::Job
+                || is_gang == Some(true)
+                || pod["spec"]["subdomain"].is_string(),
         })
     }
 
@@ -179,6 +184,7 @@ impl Member {
             size: Some(1),
             group: None,
             is_forced: false,
+            is_coupled: false,
         }
     }
 }

@@ -154,3 +154,22 @@ fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
         assert_eq!((told(&decision).matches(expected).count(), decision.submissions.len()), (2, 0), "{}", told(&decision));
     }
 }
+
+#[test]
+fn half_a_gang_does_not_hold_its_gpus_for_ever() {
+    let mut lab = Lab::new();
+    lab.gang(2, &["a", "b"], json!({}));
+    let first = lab.accept(1, true);
+    lab.gang(2, &["a"], running());
+    lab.gang(
+        2,
+        &["b"],
+        with(running(), &json!({ "status": { "phase": "Failed" } })),
+    );
+    lab.gang(2, &["c"], json!({}));
+    lab.accept(2, false);
+    assert_eq!(lab.decide().reports[0].stops, []);
+    lab.now_ms += 300_000;
+    let stop = lab.decide().reports[0].stops[0].clone();
+    assert_eq!((stop.job, stop.kind), (first.id, StopKind::Evict));
+}

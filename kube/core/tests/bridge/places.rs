@@ -75,7 +75,7 @@ fn a_claim_gets_the_chosen_gpu_and_is_freed_before_the_task_ends() {
 fn a_gang_is_bound_only_if_all_of_it_fits_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
     for (cpu, meta, verb) in [
-        ("6", json!({}), Some(Verb::Bind)),
+        ("6", json!({}), Some(Verb::TryBind)),
         ("7", deleting, None),
         ("7", json!({}), Some(Verb::PatchStatus)),
     ] {
@@ -186,4 +186,20 @@ fn a_refused_binding_gives_up_its_place_and_backs_off() {
     assert!(decision.submissions.is_empty() && told(&decision).contains("refuses: a policy"));
     lab.now_ms += 10_000;
     assert_eq!(lab.decide().submissions.len(), 1);
+}
+
+#[test]
+fn no_pod_of_a_gang_is_bound_while_one_would_be_refused() {
+    for (second, verb) in [
+        (Outcome::Done, Verb::Bind),
+        (Outcome::Refused("no".into()), Verb::PatchStatus),
+    ] {
+        let mut lab = Lab::new();
+        lab.gang(2, &["a", "b"], json!({}));
+        lab.accept(1, true);
+        for (write, outcome) in lab.decide().writes.into_iter().zip([Outcome::Done, second]) {
+            lab.bridge.on_outcome(write, outcome);
+        }
+        assert_eq!(verbs(&lab.decide()), [(verb, "a"), (verb, "b")]);
+    }
 }

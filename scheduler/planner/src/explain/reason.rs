@@ -241,6 +241,7 @@ fn left_of_host(capacity: &Capacity<'_>, seat: &Seat<'_>, shape: &Shape<'_>) -> 
         short.push(format!("{} of memory", size(mem)));
     }
     match short.is_empty() {
+        true if shape.groups.len() > 1 => "there is no room for all workers at once".to_owned(),
         true => "not the CPUs or memory".to_owned(),
         false => format!("only {}", short.join(" and ")),
     }

@@ -8,7 +8,7 @@ use super::not_found;
 
 /// Which node has the log files of a task.
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
-    if let Some(error) = super::pods::for_kubectl(job, "logs") {
+    if let Some(error) = super::pods::for_kubectl(job, "read and enter them") {
         return Response::Error(error);
     }
     let newest = job

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_state::{Job, State, query};
+use berth_types::JobChange;
 use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Request, Response};
 use berth_types::pods::PodQuery;
 
@@ -50,12 +51,20 @@ impl Leader<'_> {
         let refusal = match request {
             Request::Cancel { job, .. } => {
                 let waiting = self.state.job(*job).filter(|job| job.attempt.is_none());
-                waiting.and_then(|job| for_kubectl(job, "delete"))
+                waiting.and_then(|job| for_kubectl(job, "delete them, or their Job or other owner"))
             }
             Request::Scale { job, .. } => self
                 .state
                 .job(*job)
-                .and_then(|job| for_kubectl(job, "scale")),
+                .and_then(|job| for_kubectl(job, "scale their owner")),
+            Request::ChangeJob {
+                job,
+                change: JobChange::Requeue { .. },
+                ..
+            } => self
+                .state
+                .job(*job)
+                .and_then(|job| for_kubectl(job, "for new ones from their owner, delete them")),
             _ => None,
         };
         refusal.map_or(Ok(()), Err)
@@ -63,14 +72,14 @@ impl Leader<'_> {
 }
 
 /// The answer to what only Kubernetes can do, if the job is of pods.
-pub(super) fn for_kubectl(job: &Job, verb: &str) -> Option<ApiError> {
+pub(super) fn for_kubectl(job: &Job, cure: &str) -> Option<ApiError> {
     let pods = job.spec.pods.as_ref()?;
     let what = format!(
         "job {} consists of pods, such as {}",
         job.id,
         pods.members.first()?.name
     );
-    let hint = format!("ask Kubernetes: `kubectl -n {} {verb} …`", pods.namespace);
+    let hint = format!("{cure} with `kubectl -n {}`", pods.namespace);
     Some(ApiError::new(
         ErrorKind::FailedPrecondition,
         "IS_PODS",

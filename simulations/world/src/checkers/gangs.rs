@@ -30,8 +30,8 @@ pub(crate) fn check(state: &State) -> Checked {
             let waits = job
                 .generation()
                 .is_some_and(|own| own.loss.is_some() || own.is_final);
-            // Or, once it is scaled up in place, for the places that are kept for it.
-            let waits = waits || state.reservations.get(id).is_some_and(|own| own.joins);
+            // Or, once it is scaled up in place, for more. No plan lets too many go.
+            let waits = waits || job.generation().is_some_and(|own| own.leaving.is_empty());
             let least = if waits { 1 } else { group.min_workers };
             let allowed = (least..=group.max_workers).contains(&workers);
             Violation::unless(allowed, PROMISE, || {

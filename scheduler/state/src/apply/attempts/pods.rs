@@ -24,7 +24,12 @@ impl Transition<'_> {
         for stop in &report.stops {
             self.stop_pods(stop);
         }
-        for news in &report.tasks {
+        // Workers may be deleted because their launcher has ended.
+        let (left, others): (Vec<_>, Vec<_>) = report
+            .tasks
+            .iter()
+            .partition(|news| news.step == PodStep::Left);
+        for news in others.into_iter().chain(left) {
             self.record_pod(news);
         }
         Ok(())
@@ -84,9 +89,25 @@ impl Transition<'_> {
             // That says nothing against the program or the node.
             PodStep::Left => {
                 self.end_task(key.job, key.rank, -1, at_ms);
-                self.attempt_failed(key.job, key.rank, AttemptEnd::Cancelled);
+                if !self.job_of_pods(key.job).is_some_and(has_done_group) {
+                    self.attempt_failed(key.job, key.rank, AttemptEnd::Cancelled);
+                }
             }
         }
         self.review(key.job);
     }
+}
+
+/// True if all pods of one group have exited 0.
+fn has_done_group(job: &Job) -> bool {
+    let mut tasks = job.attempt.as_ref().map_or(&[][..], |own| &own.tasks);
+    let mut groups = job
+        .spec
+        .groups
+        .iter()
+        .filter_map(|group| tasks.split_off(..group.min_workers as usize));
+    groups.any(|own| {
+        own.iter()
+            .all(|task| matches!(task.phase, TaskPhase::Ended { code: 0, .. }))
+    })
 }

@@ -331,7 +331,12 @@ impl Transition<'_> {
 
     /// The attempt's end, for people.
     pub(super) fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
+        let pods = self.state.job(id).filter(|job| job.spec.pods.is_some());
         match end {
+            AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
+            AttemptEnd::Completed if pods.is_some_and(|job| job.spec.groups.len() > 1) => {
+                "a group of its pods exited 0, and none failed".to_owned()
+            }
             AttemptEnd::Completed => {
                 let job = self.state.jobs.get(&id);
                 match job.and_then(|job| job.spec.ends_with.as_ref()) {
