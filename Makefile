@@ -37,7 +37,8 @@ NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
 # Runs Node in the page's folder, with the programs of a profile first on the PATH.
 NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C cli/page node
-KUBE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$$PATH" tests/kubernetes/run
+# The stand-in for NVML lies in deps.
+KUBE     = dir="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd)"; PATH="$$dir:$$PATH:$$dir/deps" tests/kubernetes/run
 
 help: ## this text
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

@@ -2,7 +2,7 @@
 
 use berth_types::api::{MasterView, NodeView};
 use berth_types::diagnosis::Diagnosis;
-use berth_types::diagnosis::Verdict::{Fault, Warning};
+use berth_types::diagnosis::Verdict::{Fault, Untested, Warning};
 use berth_types::{HealthStage, IsolationKind, NodeState};
 
 use crate::local::gpus::are_declared;
@@ -70,6 +70,15 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         return vec![Diagnosis::new("agent", Fault, "it is not in contact", cure)];
     }
     let mut all = Vec::new();
+    if node.spec.admission.only_pods {
+        let cure = "with a DRA driver instead of the device plugin it takes plain jobs, too";
+        all.push(Diagnosis::new(
+            "jobs",
+            Untested,
+            "it takes pods alone",
+            cure,
+        ));
+    }
     if !takes_jobs(node) {
         let cure = format!(
             "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"

@@ -115,7 +115,7 @@ async fn of_cluster(context: &Context, args: &Doctor) -> Result<Findings, Failur
     for node in &nodes {
         findings.extend(at(&node.spec.name, cluster::of_node(node)));
     }
-    nodes.retain(cluster::takes_jobs);
+    nodes.retain(|node| cluster::takes_jobs(node) && !node.spec.admission.only_pods);
     if named.is_empty() && nodes.len() > USUAL_NODES {
         let finding = format!("{} more nodes got none", nodes.len() - USUAL_NODES);
         findings.extend(at(

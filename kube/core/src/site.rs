@@ -63,13 +63,17 @@ impl Bridge {
             .filter_map(|uid| Some(&**self.mirror.pods.get(uid)?))
     }
 
-    fn devices_of(&self, agent: &PodNode) -> Vec<Option<&Device>> {
+    fn published(&self, node: &String) -> impl Iterator<Item = &Device> + use<'_> {
         let slices = self
             .mirror
             .slices_of
-            .of(&agent.name)
+            .of(node)
             .filter_map(|own| self.mirror.slices.get(own));
-        let all = Vec::from_iter(slices.flat_map(|(_, devices)| devices));
+        slices.flat_map(|(_, devices)| devices)
+    }
+
+    fn devices_of(&self, agent: &PodNode) -> Vec<Option<&Device>> {
+        let all = Vec::from_iter(self.published(&agent.name).filter(|own| own.is_whole));
         let is_newest = |own: &&Device| {
             all.iter()
                 .all(|other| other.id.0 != own.id.0 || other.generation <= own.generation)
@@ -227,7 +231,13 @@ impl Site<'_> {
     /// True if DRA cannot give this GPU to one of Berth's pods.
     pub(crate) fn is_taken(&self, gpu: u16) -> bool {
         let device = self.devices.get(usize::from(gpu)).copied().flatten();
-        device.is_none_or(|own| own.is_withheld || self.is_claimed_by_others(own))
+        device.is_none_or(|own| {
+            let parts = self
+                .bridge
+                .published(&self.node.name)
+                .filter(|part| !part.is_whole && part.uuid == own.uuid);
+            own.is_withheld || parts.chain([own]).any(|one| self.is_claimed_by_others(one))
+        })
     }
 
     fn is_claimed_by_others(&self, device: &Device) -> bool {

@@ -24,7 +24,10 @@ pub(crate) type DeviceId = (String, String);
 
 pub(crate) struct Device {
     pub(crate) id: DeviceId,
+    /// Of the whole GPU.
     pub(crate) uuid: String,
+    /// False for a MIG device, and for a GPU as virtual machines get it.
+    pub(crate) is_whole: bool,
     /// Only the newest of a pool counts.
     pub(crate) generation: u64,
     /// Tainted, or in need of steps that only kube-scheduler takes.
@@ -46,7 +49,7 @@ impl Node {
 }
 
 impl Device {
-    /// The whole GPUs in the spec of a slice.
+    /// Those in the spec of a slice.
     pub(crate) fn all_of(spec: &Value) -> Vec<Self> {
         let attribute = |device: &Value, name: &str| {
             let (all, long) = (
@@ -55,16 +58,19 @@ impl Device {
             );
             text(&all.get(name).unwrap_or(&all[long])["string"])
         };
-        let is_whole = |own: &&Value| {
+        let is_whole = |own: &Value| {
             !["mig", "vfio"]
                 .iter()
                 .any(|other| attribute(own, "type").starts_with(other))
         };
-        let whole = items(&spec["devices"]).iter().filter(is_whole);
-        whole
+        items(&spec["devices"])
+            .iter()
             .map(|device| Self {
                 id: (text(&spec["pool"]["name"]), text(&device["name"])),
-                uuid: attribute(device, "uuid"),
+                uuid: Some(attribute(device, "parentUUID"))
+                    .filter(|own| !own.is_empty())
+                    .unwrap_or_else(|| attribute(device, "uuid")),
+                is_whole: is_whole(device),
                 generation: spec["pool"]["generation"].as_u64().unwrap_or(0),
                 is_withheld: !Taint::all_of(device).is_empty()
                     || !items(&device["bindingConditions"]).is_empty(),

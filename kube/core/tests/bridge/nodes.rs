@@ -88,7 +88,11 @@ fn what_others_hold_is_not_offered() {
             &json!({ "status": { "phase": "Succeeded" } }),
         ),
     );
-    let results = json!([{ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-1" }]);
+    let part = json!({ "name": "part", "attributes": { "type": { "string": "mig" }, "parentUUID": { "string": "GPU-0" } } });
+    let spec = json!({ "driver": "gpu.nvidia.com", "nodeName": "n1", "pool": { "name": "n1" }, "devices": [part] });
+    lab.put(Kind::Slice, "parts", json!({ "spec": spec }));
+    let results = ["gpu-1", "part"]
+        .map(|own| json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": own }));
     lab.put(
         Kind::Claim,
         "theirs",
@@ -97,7 +101,7 @@ fn what_others_hold_is_not_offered() {
     let own = kubelet(&mut lab);
     assert_eq!(
         (own.millicpu, own.picks_gpus, own.taken_gpus),
-        (5_000, false, vec![2])
+        (5_000, false, vec![0, 2])
     );
 }
 

@@ -12,6 +12,8 @@ use crate::leader::Leader;
 
 /// More bridges than this at a time get everything in each answer.
 const MAX_BRIDGES: usize = 4;
+/// A bridge that has not asked during so many answers to others is gone.
+const MAX_AGE: u64 = 1_000;
 
 /// The states that bridges were last told of, by version. They share nearly all with the present one.
 #[derive(Default)]
@@ -30,6 +32,8 @@ impl Leader<'_> {
         told.count += 1;
         work.version = (self.raft.term() << COUNT_BITS) + told.count;
         told.states.insert(work.version, self.state.clone());
+        told.states
+            .retain(|version, _| version + MAX_AGE > work.version);
         if told.states.len() > MAX_BRIDGES {
             told.states.pop_first();
         }
