@@ -62,6 +62,12 @@ pub(super) fn hides_gpus(node: &NodeView) -> bool {
     node.isolation.enforced.iter().any(|name| name == "devices")
 }
 
+fn of_device_plugin(node: &NodeView) -> Option<Diagnosis> {
+    let cure = "with a DRA driver instead of the device plugin it takes plain jobs, too";
+    let finding = || Diagnosis::new("jobs", Untested, "it takes pods alone", cure);
+    node.spec.admission.only_pods.then(finding)
+}
+
 pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
     let (name, reason) = (&node.spec.name, &node.reason);
     if !node.connected || node.state == NodeState::Lost {
@@ -69,16 +75,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
         return vec![Diagnosis::new("agent", Fault, "it is not in contact", cure)];
     }
-    let mut all = Vec::new();
-    if node.spec.admission.only_pods {
-        let cure = "with a DRA driver instead of the device plugin it takes plain jobs, too";
-        all.push(Diagnosis::new(
-            "jobs",
-            Untested,
-            "it takes pods alone",
-            cure,
-        ));
-    }
+    let mut all = Vec::from_iter(of_device_plugin(node));
     if !takes_jobs(node) {
         let cure = format!(
             "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"
