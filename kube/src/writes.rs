@@ -76,7 +76,10 @@ impl Writer {
     async fn call(&self, write: &Write) -> kube::Result<String> {
         let ((group, plural, _), (namespace, name)) = (write.kind.resource(), &write.name);
         let root = if group.is_empty() { "api" } else { "apis/" };
-        let url = Request::new(format!("/{root}{group}/v1/namespaces/{namespace}/{plural}"));
+        let url = Request::new(match namespace.is_empty() {
+            true => format!("/{root}{group}/v1/{plural}"),
+            false => format!("/{root}{group}/v1/namespaces/{namespace}/{plural}"),
+        });
         let (body, patch) = (
             || write.body.to_string().into_bytes(),
             Patch::Strategic(&write.body),

@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 ETCD = "http://127.0.0.1:2379"
 GATES = "--feature-gates=DRAExtendedResource=true"
 #: Not that of nodes' life cycles, which would taint made-up nodes for their silence.
-CONTROLLERS = "job,daemonset,garbagecollector,resourceclaim-controller,persistentvolume-binder"
+CONTROLLERS = "job,daemonset,garbagecollector,resourceclaim-controller,persistentvolume-binder,ephemeral-volume"
 
 
 class Plane(contextlib.ExitStack):

@@ -84,6 +84,8 @@ RIGHTS = [
     ("get delete", "", "pods", ""),
     ("create", "", "pods/binding events", ""),
     ("patch", "", "pods/status", ""),
+    ("patch", "", "persistentvolumes persistentvolumeclaims", ""),
+    ("list watch", "storage.k8s.io", "storageclasses", ""),
     ("get", "", "namespaces", "kube-system"),
     ("list watch", "resource.k8s.io", "resourceclaims resourceslices deviceclasses", ""),
     ("create patch delete", "resource.k8s.io", "resourceclaims", ""),

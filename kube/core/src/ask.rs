@@ -10,7 +10,9 @@ use crate::claims::mapping;
 use crate::explain::Why;
 use crate::read::amounts::Load;
 use crate::read::pod::Pod;
-use crate::read::rules::{Rules, Terms};
+use crate::read::rules::Rules;
+use crate::read::volume::Want;
+use crate::volumes::Need;
 
 /// How a pod asks for GPUs.
 #[derive(Serialize)]
@@ -29,6 +31,8 @@ pub(crate) struct Selector {
     pub(crate) gpus: Gpus,
     /// Without CPUs, memory and GPUs.
     pub(crate) load: Load,
+    /// Of its claims that wait for a node.
+    pub(crate) wants: Vec<Want>,
 }
 
 /// Equal for the pods of one group.
@@ -40,23 +44,41 @@ pub(crate) struct Ask {
     pub(crate) mem_bytes: u64,
 }
 
+fn still_waits(pod: &Pod, task: &PodTask) -> Result<(), String> {
+    let amounts = &pod.load.amounts;
+    let millicpu = amounts.of("cpu").try_into().unwrap_or(u32::MAX);
+    let what = if pod.end.is_some() || pod.is_deleting {
+        "is gone"
+    } else if !pod.waits() {
+        "waits no more"
+    } else if millicpu > task.millicpu || amounts.of("memory") > task.mem_bytes {
+        "asks for more now"
+    } else {
+        return Ok(());
+    };
+    Err(format!("pod {} {what}", task.pod.name))
+}
+
 impl Bridge {
-    pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
+    /// With its number of GPUs, and what is told of a volume that is on its way.
+    fn selector_of(&self, pod: &Pod) -> Result<(Selector, u32, Option<String>), Why> {
         if let Some(why) = &pod.wish.refusal {
             return Err(Why::unsupported(why.clone()));
         }
-        let (gpus, count) = self.gpus_of(pod)?;
+        let ((gpus, count), mut coming) = (self.gpus_of(pod)?, None);
         let mut selector = Selector {
             rules: pod.wish.rules.clone(),
             gpus,
             load: pod.load.clone(),
+            wants: Vec::new(),
         };
-        let volumes = pod
-            .wish
-            .volume_claims
-            .iter()
-            .map(|name| self.volume_of(pod, name));
-        selector.rules.volumes = volumes.collect::<Result<_, _>>()?;
+        for need in self.mirror.volumes.needs(pod)? {
+            match need {
+                Need::Bound(reach) => selector.rules.volumes.push(reach.clone()),
+                Need::Open(_, claim) => selector.wants.push(claim.want.clone()),
+                Need::Coming(_, why) => coming = Some(why),
+            }
+        }
         let pause = self
             .troubles
             .get(&pod.uid)
@@ -67,6 +89,14 @@ impl Bridge {
         (selector.load.amounts.0).retain(|name, _| {
             name != "cpu" && name != "memory" && !self.settings.gpu_resources.contains(name)
         });
+        Ok((selector, count, coming))
+    }
+
+    pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
+        let (selector, count, coming) = self.selector_of(pod)?;
+        if let Some(why) = coming {
+            return Err(Why::waiting(why));
+        }
         let bytes = serde_json::to_vec(&(&self.settings.cluster, &selector)).expect("plain data");
         let hash = Sha256::digest(bytes)[..8]
             .iter()
@@ -89,27 +119,22 @@ impl Bridge {
         })
     }
 
-    /// An error unless a pod still waits for what its task says.
+    /// An error unless a pod still waits for what its task in the queue says.
     pub(crate) fn still_asks(&mut self, pod: &Pod, task: &PodTask) -> Result<(), String> {
+        still_waits(pod, task)?;
         let name = &task.pod.name;
-        if !pod.waits() {
-            let what = if pod.end.is_some() || pod.is_deleting {
-                "is gone"
-            } else {
-                "waits no more"
-            };
-            return Err(format!("pod {name} {what}"));
+        match self.ask(pod) {
+            Ok(ask) if ask.selector == task.pod.selector => Ok(()),
+            Ok(_) => Err(format!("pod {name} asks for something else now")),
+            Err(why) => Err(format!("pod {name}: {}", why.text)),
         }
-        let ask = self
-            .ask(pod)
-            .map_err(|why| format!("pod {name}: {}", why.text))?;
-        match ask.selector == task.pod.selector
-            && ask.millicpu <= task.millicpu
-            && ask.mem_bytes <= task.mem_bytes
-        {
-            true => Ok(()),
-            false => Err(format!("pod {name} asks for something else now")),
-        }
+    }
+
+    /// What a placed pod demands now. That may differ from what it was placed for, as when it has got its volumes.
+    pub(crate) fn demands(&self, pod: &Pod, task: &PodTask) -> Result<Selector, String> {
+        still_waits(pod, task)?;
+        let about = |why: Why| format!("pod {}: {}", task.pod.name, why.text);
+        Ok(self.selector_of(pod).map_err(about)?.0)
     }
 
     fn gpus_of(&self, pod: &Pod) -> Result<(Gpus, u32), Why> {
@@ -187,25 +212,5 @@ impl Bridge {
             .iter()
             .map(|own| own.1)
             .fold(0, u64::saturating_add))
-    }
-
-    fn volume_of(&self, pod: &Pod, name: &str) -> Result<Terms, Why> {
-        let about = |what: &str| format!("the PersistentVolumeClaim {name} {what}");
-        let claim = self
-            .mirror
-            .volume_claims
-            .get(&(pod.namespace.clone(), name.into()));
-        let claim = claim.ok_or_else(|| Why::waiting(about("does not exist")))?;
-        if claim.is_for_one_pod {
-            return Err(Why::unsupported(about(
-                "is ReadWriteOncePod, which is not supported: use ReadWriteOnce",
-            )));
-        }
-        let unbound = "is not bound. Volumes that wait for a consumer are not supported: use a class with volumeBindingMode Immediate, or bind it beforehand";
-        self.mirror
-            .volumes
-            .get(&claim.volume)
-            .cloned()
-            .ok_or_else(|| Why::waiting(about(unbound)))
     }
 }

@@ -114,6 +114,8 @@ pub struct Bridge {
     pub(crate) tried: BTreeSet<String>,
     /// Since when jobs were seen to wait while the rest of their gangs ran.
     pub(crate) missed_ms: BTreeMap<JobId, u64>,
+    /// Placed jobs that wait for volumes.
+    pub(crate) lack_volumes: BTreeSet<JobId>,
     sent: BTreeMap<(Kind, Name, bool), Sent>,
     pub(crate) troubles: BTreeMap<String, Trouble>,
     pub(crate) explanations: Explanations,
@@ -175,6 +177,9 @@ impl Bridge {
                 .jobs
                 .extend(self.ranks.get(&uid).map(|own| own.0));
             mirror.due.claims.extend(mirror.held.of(&uid).cloned());
+        }
+        if take(&mut mirror.due.volumes) {
+            mirror.due.jobs.append(&mut self.lack_volumes);
         }
         take(&mut self.mirror.due.jobs)
             .iter()
@@ -242,7 +247,7 @@ impl Bridge {
                 self.tried.insert(write.pod);
                 return;
             }
-            Outcome::Refused(_) if write.verb == Verb::Patch => {
+            Outcome::Refused(_) if (write.verb, write.kind) == (Verb::Patch, Kind::Claim) => {
                 self.troubles.entry(write.pod).or_default().lacks_finalizer = true;
                 return;
             }
@@ -300,6 +305,7 @@ impl Bridge {
     fn set_job(&mut self, id: JobId, job: Option<PodJob>) {
         self.explanations.reasons.remove(&id);
         self.missed_ms.remove(&id);
+        self.lack_volumes.remove(&id);
         let before = self.jobs.remove(&id).unwrap_or_default();
         for (rank, task) in before.tasks.iter().enumerate() {
             let (uid, now) = (
@@ -351,6 +357,7 @@ impl Bridge {
             over.filter(|(key, _)| key.0 == Kind::Claim)
                 .map(|(key, _)| key.1),
         );
+        mirror.volumes.sweep(now_ms, &mut mirror.due);
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
         self.tried.retain(|uid| mirror.waiting.contains(uid));
         let unused = self

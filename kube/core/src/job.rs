@@ -1,8 +1,8 @@
 //! From a job's places to bindings and deletions, and from its pods to news for the masters.
 //!
 //! ```text
-//! placed --every pod fits--> claims allocated --all of them--> bound --> over, claims free --> the task ends
-//!    `--stopping, never bound--> marked, so that no binding is still on its way --claims free---^
+//! placed --every pod fits--> volumes and claims --all of them--> bound --> over, claims free --> the task ends
+//!    `--stopping, never bound--> marked, so that no binding is still on its way --claims free-----^
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use berth_types::{JobId, Rank, TaskKey};
 use serde_json::Value;
 
 use crate::Bridge;
+use crate::ask::Selector;
 use crate::explain::{WAITING, Why};
 use crate::read::Kind;
 use crate::read::pod::{End, Pod};
@@ -21,7 +22,7 @@ use crate::write::{Verb, Write};
 /// A gang that has too many pods for a node keeps off it for so long: one of them alone would fit at once.
 const CROWDED_MS: u64 = 30_000;
 
-type Seat<'j> = (&'j PodTask, &'j Arc<Pod>);
+pub(crate) type Seat<'j> = (&'j PodTask, &'j Arc<Pod>);
 
 /// What an unbound pod is told before its place is given up. No bridge binds it there from then on.
 fn mark(job: &PodJob, why: &str) -> String {
@@ -127,18 +128,19 @@ impl Bridge {
 
     /// The next step towards binding all of these. An error if their places will not do.
     fn start(&mut self, job: &PodJob, seats: &[Seat]) -> Result<(), String> {
-        let mut by_node: BTreeMap<&String, Vec<Seat>> = BTreeMap::new();
+        let mut by_node: BTreeMap<&String, (Vec<Seat>, Vec<Selector>)> = BTreeMap::new();
         for (task, pod) in seats {
             let name = (pod.namespace.clone(), pod.name.clone());
             if self.under_way(Kind::Pod, name, &pod.version) != Some(Verb::Bind) {
-                self.still_asks(pod, task)?;
-                by_node.entry(&task.node).or_default().push((task, pod));
+                let (seats, demands) = by_node.entry(&task.node).or_default();
+                demands.push(self.demands(pod, task)?);
+                seats.push((task, pod));
             }
         }
         let (mut is_ready, mut fault) = (true, None);
         // All nodes, so that the next attempt avoids all that will not do.
-        for (node, seats) in &by_node {
-            match self.seat(node, seats) {
+        for (node, (seats, demands)) in &by_node {
+            match self.seat(node, seats, demands) {
                 Ok(fits) => is_ready &= fits,
                 Err(why) => fault = Some(format!("node {node}: {why}")),
             }
@@ -146,7 +148,9 @@ impl Bridge {
         if !is_ready || fault.is_some() {
             return fault.map_or(Ok(()), Err);
         }
-        for (task, pod) in by_node.values().flatten() {
+        let seats = Vec::from_iter(by_node.into_values().flat_map(|own| own.0));
+        is_ready = self.provide(job, &seats)?;
+        for (task, pod) in &seats {
             for write in self.claim_gpus(pod, task)? {
                 is_ready = false;
                 self.send(write);
@@ -160,7 +164,7 @@ impl Bridge {
                 });
             }
         }
-        for (task, pod) in by_node.values().flatten().filter(|_| is_ready) {
+        for (task, pod) in seats.iter().filter(|_| is_ready) {
             let write = Write::bind(pod, job, task, pod.is_mapped || !pod.wish.claims.is_empty());
             let message = match job.tasks.len() {
                 1 => format!("bound to {} by itself, as job {}", task.node, job.id),
@@ -175,7 +179,12 @@ impl Bridge {
     }
 
     /// True if a node's kubelet would admit these pods now; false if others have yet to leave.
-    fn seat(&mut self, node: &String, seats: &[Seat]) -> Result<bool, String> {
+    fn seat(
+        &mut self,
+        node: &String,
+        seats: &[Seat],
+        demands: &[Selector],
+    ) -> Result<bool, String> {
         let site = self.site(node).ok_or("Kubernetes no longer has it")?;
         let is_other = |pod: &Pod| seats.iter().all(|(_, own)| own.uid != pod.uid);
         let (mut now, mut later) = (
@@ -184,8 +193,7 @@ impl Bridge {
         );
         let mut fits = true;
         for (at, (task, pod)) in seats.iter().enumerate() {
-            let selector = self.selectors.get(&task.pod.selector);
-            if let Some(why) = selector.and_then(|own| site.mismatch(&own.0)) {
+            if let Some(why) = site.mismatch(&demands[at]) {
                 return Err(why);
             }
             if let Some(port) = seats[..at]
@@ -199,12 +207,7 @@ impl Bridge {
                 return Err(why);
             }
             if let Some(why) = site.lacks(&pod.load, &later) {
-                let until_ms = if at > 0 { self.now_ms + CROWDED_MS } else { 0 };
-                self.crowded
-                    .entry(node.clone())
-                    .or_default()
-                    .insert(task.pod.selector, until_ms);
-                self.mirror.due.nodes.insert(node.clone());
+                self.crowd(task, at > 0);
                 return Err(why);
             }
             fits &= site.lacks(&pod.load, &now).is_none();
@@ -221,6 +224,14 @@ impl Bridge {
             }
         }
         Ok(fits)
+    }
+
+    /// Keeps such pods off a task's node while it has no room for one; for a while longer if it is their gang that fills it.
+    pub(crate) fn crowd(&mut self, task: &PodTask, by_gang: bool) {
+        let until_ms = if by_gang { self.now_ms + CROWDED_MS } else { 0 };
+        let crowded = self.crowded.entry(task.node.clone()).or_default();
+        crowded.insert(task.pod.selector, until_ms);
+        self.mirror.due.nodes.insert(task.node.clone());
     }
 
     /// What the masters do not know yet of a task that holds a place.

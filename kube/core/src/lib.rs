@@ -18,6 +18,7 @@ mod mirror;
 mod read;
 mod site;
 mod spec;
+mod volumes;
 mod write;
 
 pub use bridge::{Bridge, Decision, Settings, forget};

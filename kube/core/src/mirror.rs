@@ -7,12 +7,13 @@ use berth_types::JobId;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::read::claim::{Claim, DeviceClass, VolumeClaim};
+use crate::read::claim::{Claim, DeviceClass};
 use crate::read::node::{Device, DeviceId, Node};
 use crate::read::pod::{End, Pod};
-use crate::read::rules::Terms;
+use crate::read::volume::{StorageClass, Volume, VolumeClaim};
 use crate::read::workload::{GangId, Workload};
 use crate::read::{Kind, Name, text};
+use crate::volumes::Volumes;
 
 /// Sets by key, none of them empty.
 pub(crate) struct Index<K, V = String>(BTreeMap<K, BTreeSet<V>>);
@@ -50,6 +51,8 @@ pub(crate) struct Due {
     pub(crate) claims: BTreeSet<Name>,
     pub(crate) nodes: BTreeSet<String>,
     pub(crate) all_nodes: bool,
+    /// Placed jobs that lack some.
+    pub(crate) volumes: bool,
 }
 
 #[derive(Default)]
@@ -74,15 +77,14 @@ pub(crate) struct Mirror {
     /// Claims by [holder](Claim::holder).
     pub(crate) held: Index<String, Name>,
     pub(crate) allocated: Index<DeviceId, Name>,
-    pub(crate) volumes: BTreeMap<String, Terms>,
-    pub(crate) volume_claims: BTreeMap<Name, VolumeClaim>,
+    pub(crate) volumes: Volumes,
     pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
     /// Everything, and whether the list that is under way has had it.
     listed: BTreeMap<(Kind, Name), bool>,
     pub(crate) due: Due,
 }
 
-fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+pub(crate) fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -132,8 +134,18 @@ impl Mirror {
                     object.map(|own| Node::read(own, settings)),
                 );
             }
-            Kind::Volume => put(&mut self.volumes, name.1, object.map(Terms::of_volume)),
-            Kind::VolumeClaim => put(&mut self.volume_claims, name, object.map(VolumeClaim::read)),
+            Kind::Volume => {
+                let volume = object.map(Volume::read);
+                (self.volumes).set_volume(name.1, volume, &self.nodes, &mut self.due);
+            }
+            Kind::VolumeClaim => {
+                (self.volumes).set_claim(name, object.map(VolumeClaim::read), &mut self.due)
+            }
+            Kind::StorageClass => {
+                let class = object.map(StorageClass::read);
+                put(&mut self.volumes.classes, name.1, class);
+                self.due.all_nodes = true;
+            }
             Kind::Claim => {
                 self.index_claim(&name, false);
                 put(

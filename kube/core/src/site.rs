@@ -12,7 +12,7 @@ use crate::read::pod::Pod;
 
 pub(crate) struct Site<'b> {
     bridge: &'b Bridge,
-    node: &'b Node,
+    pub(crate) node: &'b Node,
     agent: &'b PodNode,
     /// A device plugin hands out its GPUs.
     pub(crate) has_plugin: bool,
@@ -183,6 +183,7 @@ impl Site<'_> {
         (selector.rules.mismatch(self.node))
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))
+            .or_else(|| (self.bridge.mirror.volumes).lacks(&selector.wants, self.node))
     }
 
     /// The same, or why it will not do for now.

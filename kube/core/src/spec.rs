@@ -92,7 +92,7 @@ impl Bridge {
         let workers = pods.len() as u32;
         let per_node = Some(ask)
             .filter(|_| workers > 1)
-            .and_then(|ask| self.most_on_a_node(ask));
+            .and_then(|ask| self.most_on_a_node(ask, pods));
         GroupSpec {
             name: format!("pods-{number}"),
             // Nobody runs it. It tells people and the policy what the program is.
@@ -111,17 +111,19 @@ impl Bridge {
         }
     }
 
-    /// By what the masters do not count, such as network adapters. A smaller node is found out before anything is bound.
-    fn most_on_a_node(&self, ask: Ask) -> Option<u32> {
+    /// By what the masters do not count, such as network adapters and free volumes. A smaller node is found out before anything is bound.
+    fn most_on_a_node(&self, ask: Ask, pods: &[&Pod]) -> Option<u32> {
         let (selector, _) = self.selectors.get(&ask.selector)?;
         if !selector.load.ports.is_empty() {
             return Some(1);
         }
+        let (volumes, all) = (&self.mirror.volumes, pods.len() as u64);
+        let wants = volumes.own_wants(pods.first()?, pods.last()?);
         let sites = self.agents.keys().filter_map(|name| self.site(name));
         let suitable = sites.filter(|site| site.mismatch(selector).is_none());
         suitable
             .take(SAMPLE)
-            .map(|site| site.holds(selector))
+            .map(|site| volumes.holds(&wants, site.node, site.holds(selector).min(all)))
             .max()?
             .try_into()
             .ok()

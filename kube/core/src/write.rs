@@ -30,9 +30,9 @@ pub enum Verb {
 pub struct Write {
     /// What is done.
     pub verb: Verb,
-    /// With a pod or a claim.
+    /// With a pod, a claim or a volume.
     pub kind: Kind,
-    /// Its namespace and name.
+    /// Its namespace, which a volume lacks, and its name.
     pub name: (String, String),
     /// See [`Verb`].
     pub body: Value,

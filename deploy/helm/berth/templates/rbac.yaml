@@ -26,6 +26,13 @@ rules:
   - apiGroups: [""]
     resources: [nodes, persistentvolumes, persistentvolumeclaims]
     verbs: [list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [storageclasses]
+    verbs: [list, watch]
+  # A claim that waits for its first consumer is told the node, or given a free volume there.
+  - apiGroups: [""]
+    resources: [persistentvolumes, persistentvolumeclaims]
+    verbs: [patch]
   # Its UID tells one cluster from another.
   - apiGroups: [""]
     resources: [namespaces]

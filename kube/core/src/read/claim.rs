@@ -1,4 +1,4 @@
-//! Claims of devices and of volumes.
+//! Claims of devices.
 
 use serde_json::Value;
 
@@ -31,12 +31,6 @@ pub(crate) struct DeviceClass {
     /// The extended resource that it stands for, if any.
     pub(crate) resource: String,
     pub(crate) config: Vec<Value>,
-}
-
-pub(crate) struct VolumeClaim {
-    /// Empty until it is bound, and once it is being deleted.
-    pub(crate) volume: String,
-    pub(crate) is_for_one_pod: bool,
 }
 
 fn requests(devices: &Value, class: &str) -> Result<Vec<(String, u64)>, String> {
@@ -98,19 +92,6 @@ impl DeviceClass {
         Self {
             resource: text(&class["spec"]["extendedResourceName"]),
             config: items(&class["spec"]["config"]).to_vec(),
-        }
-    }
-}
-
-impl VolumeClaim {
-    pub(crate) fn read(claim: &Value) -> Self {
-        let is_bound =
-            claim["status"]["phase"] == "Bound" && claim["metadata"]["deletionTimestamp"].is_null();
-        Self {
-            volume: Some(text(&claim["spec"]["volumeName"]))
-                .filter(|_| is_bound)
-                .unwrap_or_default(),
-            is_for_one_pod: claim["spec"]["accessModes"][0] == "ReadWriteOncePod",
         }
     }
 }

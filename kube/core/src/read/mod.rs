@@ -5,6 +5,7 @@ pub(crate) mod claim;
 pub(crate) mod node;
 pub(crate) mod pod;
 pub(crate) mod rules;
+pub(crate) mod volume;
 pub(crate) mod workload;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ pub enum Kind {
     Node,
     Volume,
     VolumeClaim,
+    StorageClass,
     Claim,
     Slice,
     DeviceClass,
@@ -35,11 +37,12 @@ pub enum Kind {
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 13] = [
+    pub const ALL: [Kind; 14] = [
         Kind::Pod,
         Kind::Node,
         Kind::Volume,
         Kind::VolumeClaim,
+        Kind::StorageClass,
         Kind::Claim,
         Kind::Slice,
         Kind::DeviceClass,
@@ -58,6 +61,7 @@ impl Kind {
             Kind::Node => ("", "nodes", Some("v1")),
             Kind::Volume => ("", "persistentvolumes", Some("v1")),
             Kind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),
+            Kind::StorageClass => ("storage.k8s.io", "storageclasses", Some("v1")),
             Kind::Claim => ("resource.k8s.io", "resourceclaims", Some("v1")),
             Kind::Slice => ("resource.k8s.io", "resourceslices", Some("v1")),
             Kind::DeviceClass => ("resource.k8s.io", "deviceclasses", Some("v1")),

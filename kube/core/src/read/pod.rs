@@ -1,5 +1,7 @@
 //! Pods: what any of them takes, and what Berth's own ask for.
 
+use std::collections::BTreeMap;
+
 use berth_types::pods::PodStep;
 use berth_types::{Epoch, JobId, Within};
 use serde_json::Value;
@@ -71,7 +73,8 @@ pub(crate) struct Wish {
     pub(crate) is_gated: bool,
     pub(crate) refusal: Option<String>,
     pub(crate) rules: Rules,
-    pub(crate) volume_claims: Vec<String>,
+    /// By name; true for that of an ephemeral volume.
+    pub(crate) volume_claims: BTreeMap<String, bool>,
     /// Each by name, or by its template until it is made.
     pub(crate) claims: Vec<Result<String, String>>,
     pub(crate) gpu_users: Vec<GpuUser>,
@@ -157,8 +160,11 @@ impl Wish {
         let volume = |own: &Value| match own["ephemeral"].is_null() {
             true => own["persistentVolumeClaim"]["claimName"]
                 .as_str()
-                .map(String::from),
-            false => Some(format!("{}-{}", text(&meta["name"]), text(&own["name"]))),
+                .map(|name| (name.into(), false)),
+            false => Some((
+                format!("{}-{}", text(&meta["name"]), text(&own["name"])),
+                true,
+            )),
         };
         let mut claims = Vec::from_iter(items(&spec["resourceClaims"]).iter().filter_map(|own| {
             let made = find(

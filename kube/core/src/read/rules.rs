@@ -55,11 +55,16 @@ fn compares(found: &str, operator: &str, bound: &str) -> bool {
 }
 
 impl Requirement {
-    fn holds(&self, node: &Node) -> bool {
-        let found = self
-            .key
-            .as_ref()
-            .map_or(Some(&node.name), |key| node.labels.get(key));
+    fn read(own: &Value, is_label: bool) -> Self {
+        Self {
+            key: is_label.then(|| text(&own["key"])),
+            operator: own["operator"].as_str().unwrap_or("In").into(),
+            values: items(&own["values"]).iter().map(text).collect(),
+        }
+    }
+
+    fn holds(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+        let found = self.key.as_ref().map_or(name, |key| labels.get(key));
         let is_in = found.is_some_and(|own| self.values.contains(own));
         match self.operator.as_str() {
             "In" => is_in,
@@ -75,11 +80,7 @@ impl Requirement {
 
 impl Terms {
     fn read(selector: &Value) -> Self {
-        let one = |own: &Value, is_label: bool| Requirement {
-            key: is_label.then(|| text(&own["key"])),
-            operator: text(&own["operator"]),
-            values: items(&own["values"]).iter().map(text).collect(),
-        };
+        let one = Requirement::read;
         let terms = items(&selector["nodeSelectorTerms"]).iter().map(|term| {
             let labels = items(&term["matchExpressions"])
                 .iter()
@@ -111,9 +112,37 @@ impl Terms {
         Self(terms.or(in_zones.map(|own| vec![vec![own]])))
     }
 
-    fn allow(&self, node: &Node) -> bool {
-        let holds =
-            |term: &Vec<Requirement>| !term.is_empty() && term.iter().all(|own| own.holds(node));
+    /// Those of a StorageClass.
+    pub(super) fn of_topologies(list: &Value) -> Self {
+        let terms = items(list).iter().map(|term| {
+            let all = items(&term["matchLabelExpressions"]).iter();
+            all.map(|own| Requirement::read(own, true)).collect()
+        });
+        Self((!items(list).is_empty()).then(|| terms.collect()))
+    }
+
+    /// A selector of labels.
+    pub(super) fn of_labels(selector: &Value) -> Self {
+        let equal = texts(&selector["matchLabels"])
+            .into_iter()
+            .map(|(key, value)| Requirement {
+                key: Some(key),
+                operator: "In".into(),
+                values: vec![value],
+            });
+        let others = items(&selector["matchExpressions"]).iter();
+        let all = Vec::from_iter(equal.chain(others.map(|own| Requirement::read(own, true))));
+        Self((!all.is_empty()).then(|| vec![all]))
+    }
+
+    pub(crate) fn allow(&self, node: &Node) -> bool {
+        self.hold(Some(&node.name), &node.labels)
+    }
+
+    pub(super) fn hold(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
+        let holds = |term: &Vec<Requirement>| {
+            !term.is_empty() && term.iter().all(|own| own.holds(name, labels))
+        };
         self.0.as_ref().is_none_or(|terms| terms.iter().any(holds))
     }
 }

@@ -4,3 +4,4 @@ mod gangs;
 mod lab;
 mod nodes;
 mod places;
+mod volumes;

@@ -1,0 +1,132 @@
+//! Persistent volumes, their claims and their classes.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::amounts::Amounts;
+use super::rules::Terms;
+use super::{Name, find, items, text, texts};
+
+/// Tells a provisioner where a volume is needed. It removes this if it cannot make one there.
+pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
+/// What a volume is, or the least that a claim takes.
+#[derive(Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Storage {
+    pub(crate) class: String,
+    bytes: u64,
+    pub(crate) access: Vec<String>,
+    /// `volumeMode` and the class of attributes.
+    form: [String; 2],
+}
+
+/// What a claim wants that has no volume yet.
+#[derive(Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Want {
+    pub(crate) storage: Storage,
+    labels: Terms,
+}
+
+pub(crate) struct Volume {
+    pub(crate) version: String,
+    pub(crate) reach: Terms,
+    storage: Storage,
+    labels: BTreeMap<String, String>,
+    pub(crate) is_free: bool,
+    /// The claim that it is meant for, whose UID may be empty.
+    pub(crate) claim: Option<(Name, String)>,
+}
+
+pub(crate) struct VolumeClaim {
+    pub(crate) uid: String,
+    pub(crate) version: String,
+    /// The UID of its controller.
+    pub(crate) owner: String,
+    pub(crate) is_deleting: bool,
+    pub(crate) is_bound: bool,
+    /// It may name one before it is bound.
+    pub(crate) volume: String,
+    /// See [`SELECTED_NODE`].
+    pub(crate) node: String,
+    pub(crate) want: Want,
+    /// Since when a place is held while its volume is on its way.
+    pub(crate) awaited_ms: Option<u64>,
+}
+
+pub(crate) struct StorageClass {
+    /// Its claims get their volumes once a scheduler has chosen a node.
+    pub(crate) waits: bool,
+    /// Where a provisioner makes volumes; `None` without one.
+    pub(crate) makes: Option<Terms>,
+}
+
+impl Storage {
+    fn read(object: &Value, amounts: &Value) -> Self {
+        let spec = &object["spec"];
+        let old = object["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
+        Self {
+            class: text(old.unwrap_or(&spec["storageClassName"])),
+            bytes: Amounts::read(amounts).of("storage"),
+            access: items(&spec["accessModes"]).iter().map(text).collect(),
+            form: ["volumeMode", "volumeAttributesClassName"].map(|key| text(&spec[key])),
+        }
+    }
+}
+
+impl Volume {
+    pub(crate) fn read(volume: &Value) -> Self {
+        let (meta, claim) = (&volume["metadata"], &volume["spec"]["claimRef"]);
+        let name = (text(&claim["namespace"]), text(&claim["name"]));
+        Self {
+            version: text(&meta["resourceVersion"]),
+            reach: Terms::of_volume(volume),
+            storage: Storage::read(volume, &volume["spec"]["capacity"]),
+            labels: texts(&meta["labels"]),
+            is_free: volume["status"]["phase"] == "Available"
+                && claim.is_null()
+                && meta["deletionTimestamp"].is_null(),
+            claim: claim.is_object().then(|| (name, text(&claim["uid"]))),
+        }
+    }
+
+    /// The bytes that it has too many, if it will do.
+    pub(crate) fn surplus(&self, want: &Want) -> Option<u64> {
+        let (own, least) = (&self.storage, &want.storage);
+        let is_like = (&own.class, &own.form) == (&least.class, &least.form)
+            && least.access.iter().all(|mode| own.access.contains(mode))
+            && want.labels.hold(None, &self.labels);
+        own.bytes.checked_sub(least.bytes).filter(|_| is_like)
+    }
+}
+
+impl VolumeClaim {
+    pub(crate) fn read(claim: &Value) -> Self {
+        let (meta, spec) = (&claim["metadata"], &claim["spec"]);
+        Self {
+            uid: text(&meta["uid"]),
+            version: text(&meta["resourceVersion"]),
+            owner: text(&find(&meta["ownerReferences"], "controller", true)["uid"]),
+            is_deleting: !meta["deletionTimestamp"].is_null(),
+            is_bound: claim["status"]["phase"] == "Bound",
+            volume: text(&spec["volumeName"]),
+            node: text(&meta["annotations"][SELECTED_NODE]),
+            want: Want {
+                storage: Storage::read(claim, &spec["resources"]["requests"]),
+                labels: Terms::of_labels(&spec["selector"]),
+            },
+            awaited_ms: None,
+        }
+    }
+}
+
+impl StorageClass {
+    pub(crate) fn read(class: &Value) -> Self {
+        Self {
+            waits: class["volumeBindingMode"] == "WaitForFirstConsumer",
+            makes: (class["provisioner"] != "kubernetes.io/no-provisioner")
+                .then(|| Terms::of_topologies(&class["allowedTopologies"])),
+        }
+    }
+}
