@@ -1,7 +1,7 @@
 //! Which waiting pods become one job.
 //!
 //! A gang's job has as many pods as the gang lacks to its least size: all at first, later those that replace others. Pods beyond
-//! that size are a job each.
+//! that size are a job each, and so are those that join a running Job whose pods cannot find each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -185,6 +185,12 @@ impl Bridge {
                 );
             }
             return;
+        }
+        // Or one that was scaled beyond what is free would wait for its own pods to end.
+        if census.present > 0 && !census.is_coupled {
+            let completes = !census.placed.is_empty();
+            let pods = census.free.into_iter();
+            return pods.for_each(|pod| self.gather(id, vec![pod], 1, completes));
         }
         if census.present > 0 && self.now_ms >= census.newest_ms + PATIENCE_MS {
             let queued = census.queued.values().map(|job| job.tasks.len());

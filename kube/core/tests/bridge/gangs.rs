@@ -82,6 +82,21 @@ fn a_gang_that_was_scaled_down_gets_its_pods_after_a_while() {
 }
 
 #[test]
+fn a_work_queue_that_is_scaled_up_takes_what_is_free() {
+    let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true });
+    for (subdomain, expected) in [(json!(null), vec![1, 1]), (json!("w"), vec![2])] {
+        let mut lab = Lab::new();
+        let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": { "subdomain": subdomain } });
+        lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 3 } }));
+        lab.pod("a", with(pod.clone(), &running()));
+        ["b", "c"]
+            .iter()
+            .for_each(|name| lab.pod(name, pod.clone()));
+        assert_eq!(sizes(&mut lab), expected);
+    }
+}
+
+#[test]
 fn a_replacement_goes_first_and_leaves_with_its_gang() {
     let mut lab = Lab::new();
     lab.gang(2, &["a", "b"], json!({}));
