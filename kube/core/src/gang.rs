@@ -248,7 +248,7 @@ impl Bridge {
         }
         let short = || {
             format!(
-                "its gang {} starts with {count} pods at once, and has {} that wait for Berth. If no more will come, lower its size, or give the pods the annotation berth/gang: \"false\"",
+                "its gang {} starts with {count} pods at once, and has {} that wait for Berth. If no more will come, as under a ResourceQuota or with a launcher that waits for its workers, lower its size, or give the pods the annotation berth/gang: \"false\"",
                 id.name,
                 ready.len()
             )

@@ -136,7 +136,17 @@ impl End {
 }
 
 /// What would be placed wrongly without a word.
-fn unchecked(spec: &Value) -> Option<String> {
+fn unchecked(pod: &Value) -> Option<String> {
+    let (spec, notes) = (&pod["spec"], &pod["metadata"]["annotations"]);
+    // KAI-Scheduler's. Such a pod requests no GPU.
+    if let Some(key) = ["gpu-fraction", "gpu-memory"]
+        .into_iter()
+        .find(|key| notes[key].is_string())
+    {
+        return Some(format!(
+            "the annotation {key} is not supported: drop it, and ask for a whole GPU in resources.limits"
+        ));
+    }
     let mut affinities = ["podAffinity", "podAntiAffinity"].into_iter();
     if let Some(key) = affinities.find(|key| !items(&spec["affinity"][key][REQUIRED]).is_empty()) {
         return Some(format!(
@@ -205,7 +215,7 @@ impl Wish {
                 .unwrap_or(0)
                 .saturating_mul(1_000),
             is_gated: !items(&spec["schedulingGates"]).is_empty(),
-            refusal: unchecked(spec),
+            refusal: unchecked(pod),
             rules: Rules::read(spec),
             volume_claims: items(&spec["volumes"]).iter().filter_map(volume).collect(),
             claims,

@@ -17,7 +17,7 @@ const GROUPS: [(Kind, &str); 4] = [
     (Kind::Volcano, "scheduling.volcano.sh/group-name"),
 ];
 /// Keys of the name and the size of a group that has no object.
-const COUNTED: [(&str, &str); 2] = [
+const COUNTED: [(&str, &str); 3] = [
     (
         "kueue.x-k8s.io/pod-group-name",
         "kueue.x-k8s.io/pod-group-total-count",
@@ -25,6 +25,10 @@ const COUNTED: [(&str, &str); 2] = [
     (
         "pod-group.scheduling.sigs.k8s.io/name",
         "pod-group.scheduling.sigs.k8s.io/min-available",
+    ),
+    (
+        "gang.scheduling.koordinator.sh/name",
+        "gang.scheduling.koordinator.sh/min-available",
     ),
 ];
 /// Who says one of these expects a gang.

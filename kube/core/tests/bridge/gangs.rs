@@ -47,6 +47,7 @@ fn each_controller_says_how_many_of_three_pods_start_at_once() {
         (Kind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), of_group.clone(), vec![1; 3]),
         (Kind::PodGroup, json!({ "schedulingConstraints": { "topology": [] } }), of_group, vec![]),
         (Kind::Volcano, json!({ "minMember": 2 }), labels(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
+        (Kind::Job, json!({}), labels(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
         (Kind::Job, json!({}), of_kueue.clone(), vec![3]),
         (Kind::Job, json!({}), with(of_kueue, &labels(json!({ "kueue.x-k8s.io/pod-group-fast-admission": "true" }))), vec![1; 3]),
         (Kind::Job, json!({}), json!({ "spec": { "schedulingGates": [{ "name": "x" }] } }), vec![]),
@@ -157,6 +158,7 @@ fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
         (json!({ "metadata": { "annotations": { "berth/queue": "x" } } }), "Berth knows"),
+        (json!({ "metadata": { "annotations": { "gpu-fraction": "0.5" } } }), "a whole GPU"),
         (claim("nic"), "device class nic"),
         (claim("none"), "none does not exist"),
     ] {
