@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kubelets import Kubelets
-from objects import claim_template, devices, name_of, node, pod, thing
+from objects import claim_template, devices, name_of, node, node_of, pod, thing
 from plane import HERE
 from scenario import Scenario
 
@@ -108,8 +108,20 @@ class Placement(Scenario):
         self.api.delete("DaemonSet", "logs", self.namespace)
         self.runs("too-much")
 
+    def test_replicas_that_shun_each_other_get_a_node_each(self) -> None:
+        peers = {"topologyKey": HOST, "labelSelector": {"matchLabels": {"app": "llm"}}}
+        required = "requiredDuringSchedulingIgnoredDuringExecution"
+        both = {"podAntiAffinity": {required: [peers]}, "nodeAffinity": {required: terms("zone", "In", "east", "west")}}
+        first, second, third = (pod(name, labels={"app": "llm"}, affinity=both) for name in "abc")
+        self.create(first, second)
+        self.assertCountEqual([self.runs("a"), self.runs("b")], ["east", "west"])
+        self.create(third)
+        self.assertEqual(self.waits("c", "2 nodes: it has a pod that podAntiAffinity")["reason"], "Unschedulable")
+        self.kubelets.finish(self.pod("b"))
+        self.assertEqual(self.runs("c"), node_of(self.pod("b")))
+
     def test_what_is_not_checked_is_refused(self) -> None:
-        peers = {"topologyKey": HOST, "labelSelector": {"matchLabels": {"app": "a"}}}
+        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "a"}}}
         self.create(
             pod("affinity", affinity={"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [peers]}}),
             pod("spread", topologySpreadConstraints=[{**peers, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]),

@@ -114,6 +114,8 @@ pub struct Bridge {
     pub(crate) tried: BTreeSet<String>,
     /// Since when jobs were seen to wait while the rest of their gangs ran.
     pub(crate) missed_ms: BTreeMap<JobId, u64>,
+    /// By selector: the last of the pods that shun each other to be submitted, and until when the next waits for it.
+    pub(crate) ahead: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
     pub(crate) lack_volumes: BTreeSet<JobId>,
     sent: BTreeMap<(Kind, Name, bool), Sent>,
@@ -359,6 +361,7 @@ impl Bridge {
         );
         mirror.volumes.sweep(now_ms, &mut mirror.due);
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
+        self.ahead.retain(|_, own| mirror.waiting.contains(&own.0));
         self.tried.retain(|uid| mirror.waiting.contains(uid));
         let unused = self
             .selectors

@@ -16,6 +16,7 @@ use crate::Bridge;
 use crate::ask::Selector;
 use crate::explain::{WAITING, Why};
 use crate::read::Kind;
+use crate::read::amounts::Clash;
 use crate::read::pod::{End, Pod};
 use crate::write::{Verb, Write};
 
@@ -196,13 +197,14 @@ impl Bridge {
             if let Some(why) = site.mismatch(&demands[at]) {
                 return Err(why);
             }
-            if let Some(port) = seats[..at]
-                .iter()
-                .find_map(|(_, other)| pod.load.clash(&other.load))
-            {
-                let why = format!(
-                    "different pods of one gang need host port {port}: give them as many GPUs each, or other ports or nodes"
-                );
+            let clash = |(_, other): &Seat| {
+                (pod.load.clash(&other.load)).or_else(|| other.load.clash(&pod.load))
+            };
+            if let Some(clash) = seats[..at].iter().find_map(clash) {
+                let why = match clash {
+                    Clash::Port(port) => format!("different pods of one gang need host port {port}: give them as many GPUs each, or other ports or nodes"),
+                    Clash::AntiAffinity => "podAntiAffinity keeps different pods of one gang apart: give them as many GPUs each and the same terms, or other nodes".into(),
+                };
                 self.pause(&pod.uid, Why::unsupported(why.clone()));
                 return Err(why);
             }

@@ -6,9 +6,11 @@ use berth_types::pods::{Kubelet, PodNode};
 
 use crate::Bridge;
 use crate::ask::{Gpus, Selector};
-use crate::read::amounts::Load;
+use crate::read::amounts::{Clash, Load};
 use crate::read::node::{Device, Node};
 use crate::read::pod::Pod;
+
+const SHUNNED: &str = "it has a pod that podAntiAffinity rules out";
 
 pub(crate) struct Site<'b> {
     bridge: &'b Bridge,
@@ -157,10 +159,14 @@ impl Site<'_> {
             .saturating_sub(beside.amounts.of(name))
     }
 
-    /// Why the kubelet would not admit this beside that.
+    /// Why this cannot run beside that.
     pub(crate) fn lacks(&self, wanted: &Load, beside: &Load) -> Option<String> {
-        if let Some(port) = wanted.clash(beside) {
-            return Some(format!("host port {port} is taken"));
+        match wanted.clash(beside) {
+            Some(Clash::Port(port)) => return Some(format!("host port {port} is taken")),
+            Some(Clash::AntiAffinity) => {
+                return Some(SHUNNED.into());
+            }
+            None => {}
         }
         let counts = |name| self.has_plugin || !self.bridge.settings.gpu_resources.contains(name);
         let mut amounts = wanted.amounts.0.iter();
@@ -188,7 +194,13 @@ impl Site<'_> {
 
     /// The same, or why it will not do for now.
     pub(crate) fn refusal(&self, id: u64, selector: &Selector) -> Option<String> {
-        self.mismatch(selector).or_else(|| {
+        // Ports and amounts are left to an attempt, since those who hold them may be evicted for GPUs.
+        let shunned = || {
+            selector.load.shuns.first()?;
+            let is_near = selector.load.shuns_any(&self.load(|_| true));
+            is_near.then(|| SHUNNED.into())
+        };
+        self.mismatch(selector).or_else(shunned).or_else(|| {
             self.bridge.crowded.get(&self.node.name)?.get(&id)?;
             self.lacks(&selector.load, &self.load(|_| true))
                 .or(Some("no room for the gang's pods a moment ago".into()))

@@ -15,6 +15,8 @@ use crate::read::workload::GangId;
 
 /// So many nodes tell how many pods one holds.
 const SAMPLE: usize = 16;
+/// Pods that shun their like wait so long for the one before them to be bound. Then there is no room anyway.
+const PACE_MS: u64 = 2_000;
 
 impl Bridge {
     pub(crate) fn submit(
@@ -23,6 +25,13 @@ impl Bridge {
         pods: &[(Arc<Pod>, Ask)],
         completes_gang: bool,
     ) -> Result<(), Why> {
+        if pods
+            .first()
+            .is_some_and(|(pod, ask)| self.is_early(pod, ask))
+        {
+            self.mirror.due.gangs.insert(id.clone());
+            return Ok(());
+        }
         let (mut groups, mut claims) = (Vec::<(Ask, Vec<&Pod>)>::new(), BTreeSet::new());
         for (pod, ask) in pods {
             if let Some(name) = pod
@@ -36,10 +45,10 @@ impl Bridge {
                     "pods of one gang share the ResourceClaim {name}: a ResourceClaimTemplate gives each its own"
                 )));
             }
-            // Only the pods of one group can be kept on nodes of their own, which a host port needs.
-            let has_ports = !pod.load.ports.is_empty();
+            // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
+            let is_loner = pod.load.clash(&pod.load).is_some();
             let is_like = |own: &Ask| {
-                own == ask || (has_ports && (own.selector, own.gpus) == (ask.selector, ask.gpus))
+                own == ask || (is_loner && (own.selector, own.gpus) == (ask.selector, ask.gpus))
             };
             match groups.iter_mut().find(|(own, _)| is_like(own)) {
                 Some((own, others)) => {
@@ -88,6 +97,23 @@ impl Bridge {
         Ok(())
     }
 
+    /// Replicas that shun each other go one by one. The masters would put them on one node, and back off after each attempt.
+    fn is_early(&mut self, pod: &Pod, ask: &Ask) -> bool {
+        if !pod.load.shuns_any(&pod.load) {
+            return false;
+        }
+        match self.ahead.get(&ask.selector) {
+            Some((uid, until_ms)) if *uid != pod.uid && self.mirror.waiting.contains(uid) => {
+                self.now_ms < *until_ms
+            }
+            _ => {
+                self.ahead
+                    .insert(ask.selector, (pod.uid.clone(), self.now_ms + PACE_MS));
+                false
+            }
+        }
+    }
+
     fn group(&self, number: usize, ask: Ask, pods: &[&Pod]) -> GroupSpec {
         let workers = pods.len() as u32;
         let per_node = Some(ask)
@@ -114,7 +140,7 @@ impl Bridge {
     /// By what the masters do not count, such as network adapters and free volumes. A smaller node is found out before anything is bound.
     fn most_on_a_node(&self, ask: Ask, pods: &[&Pod]) -> Option<u32> {
         let (selector, _) = self.selectors.get(&ask.selector)?;
-        if !selector.load.ports.is_empty() {
+        if pods.iter().any(|pod| pod.load.clash(&pod.load).is_some()) {
             return Some(1);
         }
         let (volumes, all) = (&self.mirror.volumes, pods.len() as u64);

@@ -1,10 +1,12 @@
 //! What a pod takes of its node, counted as the kubelet does.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
 
+use super::rules::{Looks, Shunned};
 use super::{find, items, text};
 
 /// Resources by name; CPUs in thousandths.
@@ -24,7 +26,17 @@ pub(crate) struct Port {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Load {
     pub(crate) amounts: Amounts,
-    pub(crate) ports: Vec<Port>,
+    ports: Vec<Port>,
+    pub(crate) shuns: Vec<Shunned>,
+    /// No part of what a pod demands, or each of a StatefulSet would have a shape of its own.
+    #[serde(skip)]
+    looks: Vec<Arc<Looks>>,
+}
+
+/// Why a pod cannot share a node with others, however large it is.
+pub(crate) enum Clash {
+    Port(u64),
+    AntiAffinity,
 }
 
 /// A quantity times 10^`scale`, rounded up.
@@ -130,6 +142,8 @@ impl Load {
         peak.0.insert("pods".into(), 1);
         Self {
             amounts: peak,
+            shuns: Shunned::all_of(pod).flatten().collect(),
+            looks: vec![Arc::new(Looks::read(&pod["metadata"]))],
             ..load
         }
     }
@@ -137,14 +151,20 @@ impl Load {
     pub(crate) fn add(&mut self, other: &Self) {
         self.amounts.join(&other.amounts, u64::saturating_add);
         self.ports.extend_from_slice(&other.ports);
+        self.looks.extend_from_slice(&other.looks);
     }
 
-    /// A port that both need.
-    pub(crate) fn clash(&self, other: &Self) -> Option<u64> {
-        let mut ports = self.ports.iter();
-        ports
-            .find(|own| other.ports.iter().any(|port| own.overlaps(port)))
-            .map(|own| own.number)
+    /// What keeps this pod away from those.
+    pub(crate) fn clash(&self, others: &Self) -> Option<Clash> {
+        let is_taken = |own: &&Port| others.ports.iter().any(|port| own.overlaps(port));
+        match self.ports.iter().find(is_taken) {
+            Some(port) => Some(Clash::Port(port.number)),
+            None => self.shuns_any(others).then_some(Clash::AntiAffinity),
+        }
+    }
+
+    pub(crate) fn shuns_any(&self, others: &Self) -> bool {
+        (self.shuns.iter()).any(|own| others.looks.iter().any(|pod| own.means(pod)))
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::amounts::{Amounts, Load, containers, statuses};
 use super::claim::own_name;
-use super::rules::{REQUIRED, Rules};
+use super::rules::{HOSTNAME, REQUIRED, Rules, Shunned};
 use super::workload::Member;
 use super::{Name, find, items, text, texts, time_ms};
 use crate::Settings;
@@ -147,10 +147,12 @@ fn unchecked(pod: &Value) -> Option<String> {
             "the annotation {key} is not supported: drop it, and ask for a whole GPU in resources.limits"
         ));
     }
-    let mut affinities = ["podAffinity", "podAntiAffinity"].into_iter();
-    if let Some(key) = affinities.find(|key| !items(&spec["affinity"][key][REQUIRED]).is_empty()) {
+    if !items(&spec["affinity"]["podAffinity"][REQUIRED]).is_empty() {
+        return Some("a required affinity.podAffinity is not supported: drop it, or make it a preferred one. The annotation berth/within keeps a gang together".into());
+    }
+    if Shunned::all_of(pod).any(|own| own.is_none()) {
         return Some(format!(
-            "a required affinity.{key} is not supported: drop it, or make it a preferred one. The annotation berth/within keeps a gang together"
+            "a required affinity.podAntiAffinity is supported only by {HOSTNAME}, and without labels of namespaces: make it a preferred one"
         ));
     }
     if !spec["workloadRef"].is_null() {

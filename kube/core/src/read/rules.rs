@@ -10,6 +10,7 @@ use super::node::Node;
 use super::{items, text, texts};
 
 pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Keeps kube-scheduler off Berth's nodes.
 const OWN_TAINT: &str = "berth/only";
 const CORDON: &str = "node.kubernetes.io/unschedulable";
@@ -42,6 +43,59 @@ pub(crate) struct Rules {
     affinity: Terms,
     tolerations: Vec<Taint>,
     pub(crate) volumes: Vec<Terms>,
+}
+
+/// A term of a required `podAntiAffinity`: pods whose node it will not share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Shunned {
+    /// All if `None`.
+    namespaces: Option<Vec<String>>,
+    labels: Terms,
+}
+
+/// What such a term looks at.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Looks {
+    namespace: String,
+    labels: BTreeMap<String, String>,
+}
+
+impl Looks {
+    pub(super) fn read(meta: &Value) -> Self {
+        Self {
+            namespace: text(&meta["namespace"]),
+            labels: texts(&meta["labels"]),
+        }
+    }
+}
+
+impl Shunned {
+    /// `None` for one that is not supported.
+    pub(super) fn all_of(pod: &Value) -> impl Iterator<Item = Option<Self>> {
+        let terms = items(&pod["spec"]["affinity"]["podAntiAffinity"][REQUIRED]).iter();
+        // Without a selector it means no pod.
+        terms
+            .filter(|term| term["labelSelector"].is_object())
+            .map(|term| {
+                let (selector, listed) = (&term["namespaceSelector"], items(&term["namespaces"]));
+                let namespaces = match listed {
+                    _ if selector.is_object() => None,
+                    [] => Some(vec![text(&pod["metadata"]["namespace"])]),
+                    _ => Some(listed.iter().map(text).collect()),
+                };
+                let is_known =
+                    term["topologyKey"] == HOSTNAME && Terms::of_labels(selector).0.is_none();
+                is_known.then(|| Self {
+                    namespaces,
+                    labels: Terms::of_labels(&term["labelSelector"]),
+                })
+            })
+    }
+
+    pub(super) fn means(&self, pod: &Looks) -> bool {
+        (self.namespaces.as_ref()).is_none_or(|all| all.contains(&pod.namespace))
+            && self.labels.hold(None, &pod.labels)
+    }
 }
 
 /// For the operators `Gt` and `Lt`.

@@ -4,7 +4,7 @@ use berth_pods::Kind;
 use berth_types::pods::{PodJob, StopKind};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, told, with};
+use crate::lab::{Lab, asks, job, told, with};
 
 fn sizes(lab: &mut Lab) -> Vec<u32> {
     lab.decide()
@@ -148,12 +148,73 @@ fn pods_with_one_host_port_get_a_node_each() {
     );
 }
 
+fn shuns(term: Value) -> Value {
+    let own = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": { "app": "llm" } } });
+    let all = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [with(own, &term)] });
+    json!({ "spec": { "affinity": { "podAntiAffinity": all } } })
+}
+
+#[test]
+fn pods_that_shun_their_like_get_a_node_each() {
+    for (app, per_node) in [("llm", 1), ("web", 0)] {
+        let mut lab = Lab::new();
+        for name in ["a", "b"] {
+            let own = labels(json!({ "app": app, "index": name }));
+            lab.gang(2, &[name], with(shuns(json!({})), &own));
+        }
+        let groups = lab.decide().submissions.remove(0).groups;
+        assert_eq!((groups.len(), groups[0].resources.per_node), (1, per_node));
+    }
+}
+
+#[test]
+fn replicas_that_shun_each_other_go_one_by_one_while_there_is_room() {
+    let mut lab = Lab::new();
+    let replica = with(shuns(json!({})), &labels(json!({ "app": "llm" })));
+    ["a", "b", "c", "d"]
+        .iter()
+        .for_each(|name| lab.pod(name, replica.clone()));
+    assert_eq!(sizes(&mut lab), [1]);
+    lab.pod("a", with(replica, &running()));
+    let decision = lab.decide();
+    let kubelet = decision.reports[0].kubelets[0].1.as_ref().unwrap();
+    assert_eq!(
+        (decision.submissions.len(), kubelet.selectors.len()),
+        (1, 0)
+    );
+    lab.work.jobs.push(job(2, &decision.submissions[0], false));
+    assert_eq!(sizes(&mut lab), [1, 1]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn anti_affinity_keeps_a_pod_off_the_node_of_those_that_it_means() {
+    let unless = |app| json!({ "labelSelector": { "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": [app] }] } });
+    for (term, is_kept_off) in [
+        (json!({}), true),
+        (unless("web"), true),
+        (unless("llm"), false),
+        (json!({ "labelSelector": null }), false),
+        (json!({ "namespaces": ["speech"] }), false),
+        (json!({ "namespaces": ["speech", "vision"] }), true),
+        (json!({ "namespaces": ["speech"], "namespaceSelector": { "matchLabels": {} } }), true),
+    ] {
+        let mut lab = Lab::new();
+        lab.pod("first", labels(json!({ "app": "llm" })));
+        lab.accept(1, true);
+        lab.pod("second", shuns(term.clone()));
+        lab.accept(2, true);
+        assert_eq!(told(&lab.decide()).contains("podAntiAffinity rules out"), is_kept_off, "{term}");
+    }
+}
+
 #[test]
 #[rustfmt::skip]
 fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
     let claim = |name| json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } });
     for (pod, expected) in [
-        (json!({ "spec": { "affinity": { "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [{}] } } } }), "podAntiAffinity"),
+        (json!({ "spec": { "affinity": { "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [{ "topologyKey": "zone", "labelSelector": {} }] } } } }), "podAntiAffinity"),
+        (json!({ "spec": { "affinity": { "podAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [{}] } } } }), "podAffinity"),
         (json!({ "spec": { "topologySpreadConstraints": [{ "whenUnsatisfiable": "DoNotSchedule" }] } }), "ScheduleAnyway"),
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
