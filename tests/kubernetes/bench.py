@@ -1,7 +1,7 @@
-"""Berth and kube-scheduler bind the same pods: run bench.py [PODS [NODES]].
+"""Berth and kube-scheduler bind the same pods: run bench.py [--dra] [PODS [NODES]].
 
 Each gets a new control plane in which all pods wait already, and is timed from its start to the last binding. Nodes
-have eight GPUs under a device plugin, and no kubelet. Berth has one master, and a real agent for each node.
+have eight GPUs under a device plugin or DRA, and no kubelet. Berth has one master, and a real agent for each node.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster
-from objects import GPU, name_of, node, node_of, pod
+from objects import GPU, device_class, name_of, node, node_of, pod, resource_slice
 from plane import Plane
 from processes import Daemon
 
@@ -40,7 +40,7 @@ def workload(pods: int, nodes: int) -> dict[str, int]:
     return {f"pod-{index:05}": size for index, size in enumerate(sizes)}
 
 
-def peer(plane: Plane, connection: dict, fit: dict) -> Daemon:
+def peer(plane: Plane, connection: dict, fit: dict, dra: bool) -> Daemon:
     config = {
         "apiVersion": "kubescheduler.config.k8s.io/v1",
         "kind": "KubeSchedulerConfiguration",
@@ -48,7 +48,7 @@ def peer(plane: Plane, connection: dict, fit: dict) -> Daemon:
         "profiles": [{"schedulerName": "berth", "pluginConfig": [{"name": "NodeResourcesFit", "args": fit}]}],
     }
     file = plane.write("scheduler.json", json.dumps(config))
-    return plane.scheduler(f"--config={file}", "--feature-gates=DRAExtendedResource=false")
+    return plane.scheduler(f"--config={file}", f"--feature-gates=DRAExtendedResource={str(dra).lower()}")
 
 
 def berth(plane: Plane, nodes: list[str]) -> Cluster:
@@ -71,14 +71,18 @@ def bindings(plane: Plane, pods: int) -> dict[str, str]:
                 return placed
 
 
-def measure(who: str, sizes: dict[str, int], nodes: list[str]) -> float:
+def measure(who: str, sizes: dict[str, int], nodes: list[str], dra: bool) -> float:
     """Prints a row, and returns the pods a second."""
     with Plane() as plane:
-        things = [*(node(name, GPUS) for name in nodes), *(pod(name, size, cpu="1") for name, size in sizes.items())]
+        things = [node(name, 0 if dra else GPUS) for name in nodes]
+        things += [pod(name, size, cpu="1") for name, size in sizes.items()]
+        if dra:
+            things.append(device_class())
+            things += [resource_slice(name, [f"GPU-{name}-{index}" for index in range(GPUS)]) for name in nodes]
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(plane.api.create, things))
         cluster = None if who in PEERS else berth(plane, nodes)
-        scheduler = cluster.bridge(wait=False) if cluster else peer(plane, *PEERS[who])
+        scheduler = cluster.bridge(wait=False) if cluster else peer(plane, *PEERS[who], dra)
         others = [list(cluster.masters.values()) if cluster else [], [plane.server, plane.etcd]]
 
         def cpu() -> list[float]:
@@ -104,6 +108,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pods", type=int, nargs="?", default=2000)
     parser.add_argument("nodes", type=int, nargs="?", default=200)
+    parser.add_argument("--dra", action="store_true", help="the scheduler makes a claim for each pod with GPUs")
     asked = parser.parse_args()
     if not 0 < asked.pods <= 32 * asked.nodes:
         parser.error("there must be pods, and at most 32 for each node, so that all fit")
@@ -111,7 +116,7 @@ def main() -> None:
     print(f"{len(sizes)} pods on {len(nodes)} nodes leave {GPUS * len(nodes) - sum(sizes.values())} GPUs free.\n")
     print("| scheduler | pods a second | CPU per pod, ms | with API server and etcd | GPUs left for 8-GPU pods |")
     print("| --- | --- | --- | --- | --- |")
-    rates = {who: measure(who, sizes, nodes) for who in (*PEERS, "Berth")}
+    rates = {who: measure(who, sizes, nodes, asked.dra) for who in (*PEERS, "Berth")}
     print()
     for who in PEERS:
         print(f"Berth has {rates['Berth'] / rates[who]:.2f} times the rate of {who}.")
