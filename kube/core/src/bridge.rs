@@ -114,7 +114,7 @@ pub struct Bridge {
     pub(crate) tried: BTreeSet<String>,
     /// Since when jobs were seen to wait while the rest of their gangs ran.
     pub(crate) missed_ms: BTreeMap<JobId, u64>,
-    /// By selector: the last of the pods that shun each other to be submitted, and until when the next waits for it.
+    /// By selector: the last of the pods that go one by one to be submitted, and until when the next waits for it.
     pub(crate) ahead: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
     pub(crate) lack_volumes: BTreeSet<JobId>,

@@ -15,7 +15,7 @@ use crate::read::workload::GangId;
 
 /// So many nodes tell how many pods one holds.
 const SAMPLE: usize = 16;
-/// Pods that shun their like wait so long for the one before them to be bound. Then there is no room anyway.
+/// Pods that go one by one wait so long for the one before them to be bound. Then there is no room anyway.
 const PACE_MS: u64 = 2_000;
 
 impl Bridge {
@@ -97,9 +97,17 @@ impl Bridge {
         Ok(())
     }
 
-    /// Replicas that shun each other go one by one. The masters would put them on one node, and back off after each attempt.
+    /// Replicas that shun each other, or need a free volume each, go one by one. The masters would put them on one node, and back
+    /// off after each attempt.
     fn is_early(&mut self, pod: &Pod, ask: &Ask) -> bool {
-        if !pod.load.shuns_any(&pod.load) {
+        let mut wants = self
+            .selectors
+            .get(&ask.selector)
+            .into_iter()
+            .flat_map(|own| &own.0.wants);
+        if !pod.load.shuns_any(&pod.load)
+            && wants.all(|want| self.mirror.volumes.makes(want).is_some())
+        {
             return false;
         }
         match self.ahead.get(&ask.selector) {

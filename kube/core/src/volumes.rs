@@ -155,6 +155,11 @@ impl Volumes {
         }
     }
 
+    /// Where a provisioner can make it.
+    pub(crate) fn makes(&self, want: &Want) -> Option<&Terms> {
+        self.classes.get(&want.storage.class)?.makes.as_ref()
+    }
+
     /// The smallest free volume that will do and is not taken; `None` if one can be made.
     fn pick<'v>(
         &'v self,
@@ -172,7 +177,7 @@ impl Volumes {
         }
         let name = &want.storage.class;
         let mut failed = self.failed.get(&node.name).into_iter().flatten();
-        match self.classes.get(name).and_then(|own| own.makes.as_ref()) {
+        match self.makes(want) {
             None => Err(format!("no free volume of the StorageClass {name} will do")),
             Some(reach) if !reach.allow(node) => Err(format!(
                 "outside the allowedTopologies of the StorageClass {name}"

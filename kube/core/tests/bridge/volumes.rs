@@ -183,6 +183,18 @@ fn no_volume_is_taken_unless_the_whole_gang_gets_them() {
 }
 
 #[test]
+fn pods_that_vie_for_free_volumes_go_one_by_one() {
+    for (provisioner, at_once) in [(NO_PROVISIONER, 1), ("disks", 2)] {
+        let mut lab = lab_with(json!({ "provisioner": provisioner }));
+        for name in ["a", "b"] {
+            claim(&mut lab, name, json!({}));
+            lab.pod(name, uses(name));
+        }
+        assert_eq!(lab.decide().submissions.len(), at_once);
+    }
+}
+
+#[test]
 #[rustfmt::skip]
 fn a_pod_is_told_what_its_volume_lacks() {
     let elsewhere = json!({ "allowedTopologies": [{ "matchLabelExpressions": [{ "key": "zone", "values": ["b"] }] }] });
