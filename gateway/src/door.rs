@@ -7,7 +7,7 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode, Uri};
 use tokio::sync::OwnedSemaphorePermit;
@@ -21,6 +21,7 @@ use crate::refusal::Refusal;
 use crate::replica::lock;
 use crate::server::Gateway;
 use crate::service::Visit;
+use crate::table::Table;
 
 /// Largest body of a request.
 const MOST_BODY_BYTES: usize = 128 << 20;
@@ -33,6 +34,7 @@ const BODY_PAUSE: Duration = Duration::from_secs(60);
 const SERVICES: &str = "/services/";
 /// `USER/NAME`, for clients that cannot put it before their paths, such as gRPC's.
 const SERVICE_HEADER: &str = "berth-service";
+const KEY_HEADERS: [&str; 3] = ["berth-key", "authorization", "x-api-key"];
 
 pub(crate) type Answer = Response<Either<Relayed, Body>>;
 
@@ -42,6 +44,11 @@ type Whole = (Bytes, Option<OwnedSemaphorePermit>);
 fn too_large() -> Refusal {
     let message = format!("a body has at most {} MiB", MOST_BODY_BYTES >> 20);
     Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message)
+}
+
+fn no_key() -> Refusal {
+    let message = "send a key of a service's owner as `Authorization: Bearer KEY`; `berth key create NAME` makes one";
+    Refusal::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
 }
 
 fn bad(code: &'static str, message: impl Into<String>) -> Refusal {
@@ -95,7 +102,7 @@ impl Gateway {
         if head.uri.path() == crate::pages::HEALTH && !head.headers.contains_key(SERVICE_HEADER) {
             return Ok(Box::pin(self.page(None, head)).await);
         }
-        let caller = self.caller(&mut head)?;
+        let caller = self.caller(&mut head, came).await?;
         if body.size_hint().lower() > MOST_BODY_BYTES as u64 {
             return Err(too_large());
         }
@@ -104,15 +111,9 @@ impl Gateway {
         let named = named
             .as_ref()
             .map(|named| named.to_str().ok().and_then(|named| named.split_once('/')));
-        let (service, rest) = match (split(target), named) {
-            (Some((user, name, rest)), _) => (
-                lock(&self.table).named(caller.as_deref(), user, name)?,
-                rest,
-            ),
-            (None, Some(Some((user, name)))) => (
-                lock(&self.table).named(caller.as_deref(), user, name)?,
-                target,
-            ),
+        let (user, name, rest) = match (split(target), named) {
+            (Some(in_path), _) => in_path,
+            (None, Some(Some((user, name)))) => (user, name, target),
             (None, Some(None)) => {
                 return Err(bad(
                     "service_not_found",
@@ -128,6 +129,9 @@ impl Gateway {
             }
             (None, None) => return Ok(Box::pin(self.page(caller, head)).await),
         };
+        let service = self
+            .look_up(came, |table| table.named(caller.as_deref(), user, name))
+            .await?;
         let (body, _room): (Sent, _) = match body.size_hint().exact() {
             Some(0) => (Either::Left(Full::default()), None),
             Some(bytes) if bytes <= SMALL_BYTES => {
@@ -180,7 +184,9 @@ impl Gateway {
         };
         let model = model.map_err(|why| bad("invalid_body", why))?;
         let name = (model.as_ref().map(|model| &*model.name)).or_else(|| in_query(&head.uri));
-        let (service, own_name) = lock(&self.table).serving(caller, name)?;
+        let (service, own_name) = self
+            .look_up(came, |table| table.serving(caller, name))
+            .await?;
         if let Some((model, name)) = model.zip(own_name) {
             body = model.renamed(&body, &name);
             head.headers.remove(CONTENT_LENGTH);
@@ -201,7 +207,7 @@ impl Gateway {
     }
 
     /// The owner of the request's key, which goes no further. `None` where no key is asked for.
-    fn caller(&self, head: &mut Parts) -> Result<Option<Arc<str>>, Refusal> {
+    async fn caller(&self, head: &mut Parts, came: Instant) -> Result<Option<Arc<str>>, Refusal> {
         if let Some(host) = head
             .uri
             .authority()
@@ -218,20 +224,22 @@ impl Gateway {
             }
             return Ok(None);
         }
-        let table = lock(&self.table);
-        for name in ["berth-key", AUTHORIZATION.as_str(), "x-api-key"] {
-            let text = head.headers.get(name).and_then(|value| value.to_str().ok());
-            if let Some(owner) = text.and_then(|text| table.owner(text.rsplit(' ').next()?)) {
-                head.headers.remove(name);
-                return Ok(Some(owner));
-            }
+        if !KEY_HEADERS
+            .iter()
+            .any(|name| head.headers.contains_key(*name))
+        {
+            return Err(no_key());
         }
-        let message = "send a key of a service's owner as `Authorization: Bearer KEY`; `berth key create NAME` makes one";
-        Err(Refusal::new(
-            StatusCode::UNAUTHORIZED,
-            "invalid_api_key",
-            message,
-        ))
+        let owner = |table: &Table| {
+            let of = |name| {
+                let text = head.headers.get(name)?.to_str().ok()?;
+                Some((name, table.owner(text.rsplit(' ').next()?)?))
+            };
+            KEY_HEADERS.into_iter().find_map(of).ok_or_else(no_key)
+        };
+        let (name, owner) = self.look_up(came, owner).await?;
+        head.headers.remove(name);
+        Ok(Some(owner))
     }
 
     /// What a client says of these itself is not believed.

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::{Extension, Router};
 use berth_tls::PublicAcceptor;
@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::door::ALL_BODIES_BYTES;
 use crate::pages::{self, Caller};
+use crate::refusal::Refusal;
 use crate::replica::lock;
 use crate::table::Table;
 
@@ -26,6 +27,8 @@ const MOST_CONNECTIONS: usize = 30_000;
 const MOST_HEADER_BYTES: usize = 64 << 10;
 /// For a handshake, and for the headers of the next request.
 const PATIENCE: Duration = Duration::from_secs(75);
+/// Longest wait for newer routes before a service or a key counts as unknown.
+const NEWS_WITHIN: Duration = Duration::from_secs(1);
 
 /// How a gateway is reached.
 pub struct Options {
@@ -51,6 +54,10 @@ pub struct Gateway {
     pub(crate) bodies: Arc<Semaphore>,
     /// A request waits for a replica.
     pub(crate) urgent: Arc<Notify>,
+    /// When the last report was made.
+    reported: Mutex<Instant>,
+    /// When the report was made that the routes answer.
+    as_of: watch::Sender<Instant>,
 }
 
 impl Gateway {
@@ -63,16 +70,36 @@ impl Gateway {
             table,
             bodies: Arc::new(Semaphore::new(ALL_BODIES_BYTES)),
             urgent: Arc::default(),
+            reported: Mutex::new(Instant::now()),
+            as_of: watch::Sender::new(Instant::now()),
         })
     }
 
     /// Requests go there from now on; those that are open stay where they are.
     pub fn route(&self, routes: Routes) {
         lock(&self.table).update(routes, &self.urgent);
+        self.as_of.send_replace(*lock(&self.reported));
+    }
+
+    /// What is not found may be newer than the routes, so it is looked for again in the first that were asked for after `came`.
+    /// Those are not asked for sooner, or any stranger could keep the leader busy.
+    pub(crate) async fn look_up<T>(
+        &self,
+        came: Instant,
+        mut find: impl FnMut(&Table) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        if let Ok(found) = find(&lock(&self.table)) {
+            return Ok(found);
+        }
+        let mut as_of = self.as_of.subscribe();
+        let newer = async move { as_of.wait_for(|asked| *asked >= came).await.is_ok() };
+        let _ = Box::pin(tokio::time::timeout_at((came + NEWS_WITHIN).into(), newer)).await;
+        find(&lock(&self.table))
     }
 
     /// What it has counted since the last time, and the replicas that it holds.
     pub fn report(&self) -> GatewayReport {
+        *lock(&self.reported) = Instant::now();
         let mut report = GatewayReport::default();
         lock(&self.table).report(&mut report);
         report

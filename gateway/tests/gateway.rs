@@ -321,6 +321,18 @@ async fn a_key_opens_the_services_of_its_owner_alone_and_reaches_no_replica() {
 }
 
 #[tokio::test]
+async fn a_service_that_is_newer_than_the_routes_is_found_in_the_next() {
+    let (replica, at) = listen().await;
+    let door = Door::open(false, Vec::new()).await;
+    let mut client = door.ask("GET /services/ada/chat/x", "", "").await;
+    let early = timeout(Duration::from_millis(50), client.0.read_u8()).await;
+    assert!(early.is_err(), "it is refused by the old routes");
+    door.0.report();
+    door.route(vec![route("ada/chat", &[at])]);
+    assert!(next(&replica).await.1.starts_with("GET /x "));
+}
+
+#[tokio::test]
 async fn what_is_too_large_or_comes_from_a_foreign_page_is_refused() {
     let door = Door::open(false, vec![route("ada/chat", &[])]).await;
     let long = format!("x: {}\r\n", "y".repeat(70_000));
