@@ -203,7 +203,7 @@ release-tests: nextest
 
 kubernetes-tests:
 	@if unshare --mount --net --pid --fork true 2> /dev/null; then \
-	    tests/kubernetes/install .deps/kubernetes; $(call KUBE,debug) test_placement test_chart.Validation; \
+	    tests/kubernetes/install .deps/kubernetes; $(call KUBE,debug) test_placement test_volumes test_chart.Validation; \
 	else echo "LEFT OUT: Kubernetes: no namespaces can be made, which takes root" >&2; fi
 
 long-tests:

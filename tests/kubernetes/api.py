@@ -32,6 +32,7 @@ KINDS = {
     "ResourceClaim": ("resource.k8s.io/v1", True),
     "ResourceClaimTemplate": ("resource.k8s.io/v1", True),
     "ResourceSlice": ("resource.k8s.io/v1", False),
+    "PriorityClass": ("scheduling.k8s.io/v1", False),
     "StorageClass": ("storage.k8s.io/v1", False),
 }
 

@@ -44,6 +44,19 @@ class Gangs(Scenario):
         self.completes("a")
         self.completes("b")
 
+    def test_a_pod_that_never_preempts_keeps_no_other_from_it(self) -> None:
+        for name, value, policy in [("patient", 2_000, "Never"), ("urgent", 1_000, "PreemptLowerPriority")]:
+            self.api.create({"kind": "PriorityClass", "metadata": {"name": name}, "value": value, "preemptionPolicy": policy})
+        self.create(*(pod(f"low-{index}", gpus=8) for index in range(NODES)))
+        for index in range(NODES):
+            self.runs(f"low-{index}")
+        self.create(pod("patient", gpus=8, priorityClassName="patient"))
+        self.waits("patient", "Resources")
+        self.assertEqual(self.bound("l"), {"l": NODES})
+        self.create(pod("urgent", gpus=8, priorityClassName="urgent"))
+        self.runs("urgent")
+        self.assertEqual(self.bound("lp"), {"l": NODES - 1})
+
     def bound(self, gangs: str) -> Counter:
         return Counter(name_of(one)[0] for one in self.members(gangs) if node_of(one))
 

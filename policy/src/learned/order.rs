@@ -158,6 +158,10 @@ pub(super) fn decide(
     round.order
 }
 
+fn never_preempts(job: &Job) -> bool {
+    (job.spec.pods.as_ref()).is_some_and(|pods| pods.never_preempts)
+}
+
 impl<'v> Round<'v, '_> {
     fn wake_at(&mut self, at_ms: u64) {
         self.order.wake_ms = Some(self.order.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
@@ -190,7 +194,10 @@ impl<'v> Round<'v, '_> {
             false => self.scratch.fit(shape),
         };
         let Some(clearing) = free.or_else(|| self.clear(head, shape)) else {
-            self.failed.insert((shape, queue));
+            // Others of its shape may still take the place of somebody.
+            if !never_preempts(job) {
+                self.failed.insert((shape, queue));
+            }
             return false;
         };
         self.scratch.carry_out(shape, &clearing);
@@ -239,12 +246,7 @@ impl<'v> Round<'v, '_> {
     fn clear(&mut self, head: &Head<'v>, shape: ShapeId) -> Option<Clearing<'v>> {
         let (job, needed) = (head.job, duration::asked_milligpu(head.job));
         let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINKING_S;
-        let is_patient = job
-            .spec
-            .pods
-            .as_ref()
-            .is_some_and(|pods| pods.never_preempts);
-        if job.spec.start_now || may_shrink || is_patient {
+        if job.spec.start_now || may_shrink || never_preempts(job) {
             return None;
         }
         let all = self.victims.take().unwrap_or_else(|| self.find_victims());
