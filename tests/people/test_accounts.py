@@ -104,7 +104,7 @@ class OneNode(Scenario):
                 self.assertIn("only starts programs in that job", told)
 
     def test_a_script_of_slurm_s_kind_runs_as_its_user_and_asks_by_its_own_certificate(self):
-        own = "srun id -un; squeue -h -j $SLURM_JOB_ID -o %u; [ -n \"$SLURM_RESTART_COUNT\" ] || { scontrol requeue $SLURM_JOB_ID; sleep 60; }"
+        own = "srun id -un; scontrol update job=$SLURM_JOB_ID comment=ada && squeue -h -j $SLURM_JOB_ID -o %k; [ -n \"$SLURM_RESTART_COUNT\" ] || { scontrol requeue $SLURM_JOB_ID; sleep 60; }"
         text = f"#!/bin/sh\nsbatch -QW -o next --wrap 'echo $PRIVATE'\nunset BERTH_TLS_DIR; export HOME=/none\n{own}\n"
         job = self.ada("PRIVATE=private sbatch -W --parsable --open-mode=append -o batch", text)
         self.assertEqual(self.ada("cat batch next").split(), [*["ada"] * 4, "private"])

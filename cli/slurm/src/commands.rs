@@ -6,12 +6,12 @@ const ABOUT: &str = "help usage version,V";
 
 /// Of all that ask for nodes.
 const ASKING: &str = "help,h usage version,V account,A= begin,b= chdir,D= comment= constraint,C= cpus-per-gpu= cpus-per-task,c= dependency,d=
-    distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G= gpus-per-node= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user=
+    distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G= gpus-per-node= gpus-per-socket= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user=
     mem= mem-per-cpu= mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
     ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t= tres-bind=
     tres-per-task= wckey= container-image= container-mounts= container-workdir=";
 const ASKING_HARMLESS: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context= core-spec,S= cores-per-socket= cpu-freq=
-    delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint= mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core=
+    delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint= mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core= ntasks-per-socket=
     oom-kill-step=? oversubscribe,s prefer= profile= propagate=? resv-ports=? segment= sockets-per-node= spread-job stepmgr switches=
     thread-spec= threads-per-core= time-min= tmp= use-min-nodes verbose,v wait-all-nodes= container-name= container-env=
     container-mount-home no-container-mount-home container-remap-root no-container-remap-root container-writable container-readonly
@@ -31,8 +31,6 @@ const ASKING_REFUSED: &[(&str, &str)] = &[
         "deadline=",
         "give a --time, and cancel the job if it is late",
     ),
-    ("gpus-per-socket=", "use --gpus-per-node"),
-    ("ntasks-per-socket=", "use --ntasks-per-node"),
     (
         "licenses,L=",
         "limit the jobs with an array's `%N`, or with a queue of their own",

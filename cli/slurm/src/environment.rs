@@ -8,6 +8,12 @@ pub type Env = BTreeMap<String, String>;
 /// Those of Berth that say where the cluster is. A task has the others from its node.
 const OF_CLUSTER: [&str; 4] = ["BERTH_ADDR", "BERTH_DIR", "BERTH_TLS_DIR", "BERTH_BASH_ENV"];
 
+/// How those begin, behind `SLURM_`, that describe a job or a step. Others are the user's, such as `SLURM_MPI_TYPE` or `SLURM_LOG_DIR`.
+const OF_JOB: &str = "ARRAY_JOB_ID ARRAY_TASK_ CLUSTER_NAME CPUS_ DISTRIBUTION EXPORT_ENV GPU_BIND GPUS GTIDS HET_SIZE HOSTFILE JOBID JOB_ACCOUNT
+    JOB_CPUS_ JOB_END_TIME JOB_GID JOB_GPUS JOB_GROUP JOB_ID JOB_NAME JOB_NODELIST JOB_NUM_ JOB_PARTITION JOB_QOS JOB_RESERVATION JOB_START_TIME
+    JOB_UID JOB_USER LAUNCH_NODE_ LOCALID MEM_PER_ NNODES NODEID NODELIST NPROCS NTASKS OVERCOMMIT PRIO_PROCESS PROCID RESTART_COUNT SRUN_COMM_
+    STEP SUBMIT_ TASK_PID TASKS_PER_NODE TOPOLOGY_ TRES_";
+
 /// What of `own` goes along. Slurm's variables always do.
 pub fn exported(export: &str, own: &Env) -> Env {
     let items = items(export);
@@ -66,10 +72,16 @@ pub fn names(export: &str) -> String {
 /// A job that is submitted from within another must not take itself for that one.
 pub fn leave_job(env: &mut Env) {
     if env.contains_key("BERTH_JOB_ID") || env.contains_key("SLURM_JOB_ID") {
-        let is_of_job = |name: &str| {
-            ["BERTH_", "SLURM_", "SLURMD_", "PMI_", "PMIX_"]
+        let is_of_job = |name: &str| match name.strip_prefix("SLURM_") {
+            Some(rest) => {
+                rest.contains("_HET_GROUP_")
+                    || OF_JOB
+                        .split_whitespace()
+                        .any(|start| rest.starts_with(start))
+            }
+            None => ["BERTH_", "SLURMD_", "PMI_", "PMIX_"]
                 .iter()
-                .any(|start| name.starts_with(start))
+                .any(|start| name.starts_with(start)),
         };
         env.retain(|name, _| !is_of_job(name) || OF_CLUSTER.contains(&name.as_str()));
     }

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use berth_job::moment::Nearest;
-use berth_types::messages::{Notify, Occasion};
+use berth_types::messages::{Notify, Occasion, is_address};
 use berth_types::script::MAX_NOTE_BYTES;
 use berth_types::{
-    ArraySpec, Batch, Booking, GroupSpec, HeldFor, Image, JobSpec, Layout, LimitSignal, Mount,
-    Origin, RestartSpec, Setup, Unmet, When,
+    ArraySpec, Batch, Booking, ComponentNames, GroupSpec, HeldFor, Image, JobSpec, Layout,
+    LimitSignal, Mount, Origin, RestartSpec, Setup, Unmet, When,
 };
 use jiff::tz::TimeZone;
 
 use crate::options::Options;
 use crate::values::{self, Named};
-use crate::{Refusal, environment};
+use crate::{Refusal, dependency, environment};
 
 /// Slurm's `KillWait`.
 const GRACE_MS: u64 = 30_000;
@@ -89,9 +89,13 @@ pub fn ask(
         .to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;
-    spec.time_limit_ms = options
-        .read("time", values::time_limit)?
-        .unwrap_or(spec.time_limit_ms);
+    let limits = components
+        .iter()
+        .map(|own| own.read("time", values::time_limit));
+    let limits = limits.collect::<Result<Vec<_>, _>>()?.into_iter().flatten();
+    // 0 is the longest.
+    let longest = limits.max_by_key(|ms| ms.wrapping_sub(1));
+    spec.time_limit_ms = longest.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);
     spec.work_dir = absolute(
         options
@@ -121,6 +125,7 @@ pub fn ask(
         export: environment::names(options.get("export").unwrap_or_default()),
         submit_host: caller.host.clone(),
         submit_line: line(&caller.line),
+        components: component_names(components),
         ..Batch::default()
     }));
     Ok(Asked {
@@ -146,6 +151,23 @@ fn groups(
         })
     };
     components.iter().enumerate().map(one).collect()
+}
+
+/// As under Slurm, a component without a name has that of the one before.
+fn component_names(components: &[Options]) -> Vec<ComponentNames> {
+    let mut name = "";
+    let all = Vec::from_iter(components.iter().map(|own| {
+        name = own.get("job-name").unwrap_or(name);
+        let queue = own.get("partition").and_then(|list| list.split(',').next());
+        ComponentNames {
+            name: name.to_owned(),
+            queue: queue.unwrap_or_default().to_owned(),
+        }
+    }));
+    match all.windows(2).all(|pair| pair[0] == pair[1]) {
+        true => Vec::new(),
+        false => all,
+    }
 }
 
 fn priority(options: &Options) -> Result<Option<i32>, Refusal> {
@@ -220,10 +242,16 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
         gpus_per_task: gpus("gpus-per-task")?.unwrap_or(0),
         // The other kinds only keep strangers off.
         whole_nodes: options.has("exclusive")
-            && !matches!(options.get("exclusive"), Some("user" | "mcs")),
+            && !matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")),
         overcommit: options.has("overcommit"),
         ..Layout::default()
     };
+    if let Some(each) = options.read("gpus-per-socket", |text| counted(values::gpus(text)))? {
+        let sockets = options.number::<u32>("sockets-per-node")?;
+        let sockets =
+            sockets.ok_or_else(|| Refusal::new("--gpus-per-socket needs --sockets-per-node"))?;
+        layout.gpus_per_node = layout.gpus_per_node.max(each.saturating_mul(sockets));
+    }
     for item in options.list("tres-per-task") {
         let item = item.replace('=', ":");
         match item.strip_prefix("cpu:") {
@@ -251,9 +279,9 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
 
 fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Refusal> {
     let (mut layout, models) = layout(options)?;
-    if matches!(options.get("exclusive"), Some("user" | "mcs")) {
+    if matches!(options.get("exclusive"), Some("user" | "mcs" | "topo")) {
         return Err(Refusal::new(
-            "Berth has no --exclusive=user or mcs: use --exclusive alone",
+            "Berth has no --exclusive=user, mcs or topo: use --exclusive alone",
         ));
     }
     let no_features = || {
@@ -344,7 +372,7 @@ fn notify(spec: &mut JobSpec, options: &Options) -> Result<(), Refusal> {
         let to = options
             .list("mail-user")
             .into_iter()
-            .filter(|to| to.contains('@'))
+            .filter(|to| to.contains('@') && is_address(to))
             .map(str::to_owned);
         spec.notify = Some(Arc::new(Notify {
             on: on.into_iter().collect(),
@@ -471,36 +499,19 @@ fn order(
     } else {
         Unmet::Hold
     };
-    let (text, mut after) = (options.get("dependency").unwrap_or_default(), Vec::new());
-    if text.contains(['?', '+']) {
-        return Err(Refusal::new(
-            "Berth has no `?` and no `+MINUTES` in --dependency: all of its conditions hold, at once",
-        ));
-    }
-    let wrong = || Refusal::new("Batch job submission failed: Job dependency problem");
-    for item in text
-        .split(',')
-        .map(str::trim)
-        .filter(|item| !item.is_empty() && *item != "0")
-    {
-        let (kind, jobs) = item.split_once(':').unwrap_or(("afterany", item));
-        let when = match kind {
-            _ if item == "singleton" => {
-                starts.one_at_a_time = true;
-                continue;
-            }
-            "after" => When::Started,
-            "afterany" | "afterburstbuffer" => When::Any,
-            "afterok" => When::Ok,
-            "afternotok" => When::Failed,
-            "aftercorr" => When::Each,
-            _ => return Err(wrong()),
-        };
-        for job in jobs.split(':') {
-            after.push((Named::of(job).ok_or_else(wrong)?, when));
-        }
-    }
-    Ok(after)
+    let text = options.get("dependency").unwrap_or_default();
+    let after = dependency::read(text, "Batch job submission failed: Job dependency problem")?;
+    starts.one_at_a_time |= after.one_at_a_time;
+    starts.one_of |= after.one_of;
+    starts.delay_ms = starts.delay_ms.max(after.delay_ms);
+    // A job that is no array has no element to correspond with.
+    let each = if spec.array.is_some() {
+        When::Each
+    } else {
+        When::Ok
+    };
+    let kind = |(job, when)| (job, if when == When::Each { each } else { when });
+    Ok(after.jobs.into_iter().map(kind).collect())
 }
 
 /// True if the signal before the time limit is for the script.

@@ -7,6 +7,7 @@
 //! Start reading at [`options`], then [`job`] and [`step`]; [`show`] has the formats, and [`import`] reads a site's files.
 
 pub mod commands;
+pub mod dependency;
 pub mod environment;
 pub mod import;
 pub mod job;

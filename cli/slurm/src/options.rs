@@ -189,7 +189,8 @@ impl Table {
         words: &mut std::slice::Iter<'_, String>,
         options: &mut Options,
     ) -> Result<(), Refusal> {
-        if let Some(instead) = own.instead {
+        // Templates leave values empty.
+        if let Some(instead) = own.instead.filter(|_| value != Some("")) {
             return Err(Refusal::new(format!(
                 "Berth has no --{}: {instead}",
                 own.name()

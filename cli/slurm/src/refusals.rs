@@ -51,9 +51,11 @@ pub fn of_submission(error: &ApiError) -> &'static str {
 /// For a change of a job; Berth's own words where Slurm has none.
 pub fn of_change(error: &ApiError) -> &str {
     match (error.kind, error.reason.as_str()) {
+        (_, "DEPENDENCY_NOT_FOUND") => "Job dependency problem",
         (ErrorKind::NotFound, _) => UNKNOWN,
         (ErrorKind::PermissionDenied, _) => "Access/permission denied",
         (_, "JOB_FINISHED") => OVER,
+        (_, "JOB_RUNS") => "Job is no longer pending execution",
         (_, "JOB_NOT_RUNNING") => "Job is pending execution",
         (_, "JOB_RUNS_ONCE") => "Requested operation is presently disabled",
         _ => &error.message,

@@ -70,7 +70,10 @@ pub fn read(script: &[u8]) -> Result<Head, Refusal> {
 }
 
 /// As Slurm splits them: quotes and backslashes hold a word together, and `#` outside them begins a comment.
-fn words(line: &str) -> Result<Vec<String>, Refusal> {
+///
+/// # Errors
+/// For a quote that is not closed.
+pub fn words(line: &str) -> Result<Vec<String>, Refusal> {
     let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut letters = line.chars();
     while let Some(letter) = letters.next() {

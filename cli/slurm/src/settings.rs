@@ -1,8 +1,9 @@
 //! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
 
 use berth_job::moment::Nearest;
-use berth_types::{Amendment, QueueChange, Window};
+use berth_types::{Amendment, QueueChange, Revision, Window};
 
+use crate::dependency::{self, Dependencies};
 use crate::show::Site;
 use crate::{Refusal, values};
 
@@ -18,6 +19,10 @@ pub struct Settings(Vec<(String, String)>);
 pub struct JobUpdate {
     /// Name, comment and priority.
     pub amendment: Amendment,
+    /// Start, queue, account, class of service and excluded nodes.
+    pub revision: Revision,
+    /// Jobs that come first, which have to be looked up.
+    pub after: Option<Dependencies>,
     /// Milliseconds, and whether they are added to the limit (1), taken from it (-1) or the limit (0).
     pub time_limit: Option<(u64, i8)>,
     /// So many elements may run at a time.
@@ -105,14 +110,43 @@ impl Settings {
 
     /// # Errors
     /// For a key or a value that will not do.
-    pub fn job(mut self) -> Result<JobUpdate, Refusal> {
+    pub fn job(mut self, site: &Site) -> Result<JobUpdate, Refusal> {
         let limit = |text: &str| match text.split_at_checked(1)? {
             ("+", more) => Some((values::time_limit(more)?, 1)),
             ("-", less) if less != "1" => Some((values::time_limit(less)?, -1)),
             _ => Some((values::time_limit(text)?, 0)),
         };
         let nice = self.read("nice", 2, |text| text.parse::<i32>().ok())?;
+        let moment = |text: &str| {
+            let ms = values::moment(text, site.now_ms, &site.zone, Nearest::Next)?;
+            Some(if ms > site.now_ms { ms } else { 0 })
+        };
+        let after = self.take("dependency", 1);
+        let after = after
+            .map(|text| dependency::read(&text, "Job dependency problem"))
+            .transpose()?;
+        let queue = self.take("partition", 2);
+        if after.as_ref().is_some_and(|own| own.one_at_a_time)
+            || queue.as_ref().is_some_and(|own| own.contains(','))
+        {
+            return Err(Refusal::new(
+                "`singleton` and several partitions are said with the submission",
+            ));
+        }
         let update = JobUpdate {
+            after,
+            revision: Revision {
+                begin_ms: self.read("starttime", 2, moment)?.or(self.read(
+                    "eligibletime",
+                    2,
+                    moment,
+                )?),
+                queue,
+                account: self.take("account", 2),
+                qos: self.take("qos", 2),
+                exclude_nodes: self.read("excnodelist", 3, values::nodes)?,
+                ..Revision::default()
+            },
             time_limit: self.read("timelimit", 5, limit)?,
             throttle: self.read("arraytaskthrottle", 6, |text| text.parse().ok())?,
             amendment: Amendment {
@@ -123,7 +157,7 @@ impl Settings {
                     .or(nice.map(i32::saturating_neg)),
             },
         };
-        self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice and ArrayTaskThrottle; for more, submit it again")?;
+        self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, Partition, Account, QOS and ExcNodeList; for more, submit it again")?;
         Ok(update)
     }
 

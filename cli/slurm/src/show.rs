@@ -1,6 +1,7 @@
 //! Berth's jobs, steps, nodes and queues in the formats of Slurm's commands. What Berth does not know is empty or `N/A`.
 
 pub mod accounts;
+mod blanks;
 mod facts;
 mod format;
 pub mod json;

@@ -2,6 +2,8 @@
 
 mod tasks;
 
+use std::collections::BTreeSet;
+
 use berth_types::allotment::Component;
 use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
 use berth_types::{JobId, Layout};
@@ -61,9 +63,42 @@ pub struct Wish<'a> {
     pub inherited: &'a Options,
 }
 
+/// The worker of each seat of all parts, if those that are not busy will do. No two parts share one.
+pub fn choose_all(parts: &[Part], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
+    let mut all = Vec::new();
+    for (index, part) in parts.iter().enumerate() {
+        let later = parts[index + 1..]
+            .iter()
+            .flat_map(|own| &own.workers[..own.pinned]);
+        let taken = BTreeSet::from_iter(busy.iter().chain(&all).chain(later).copied());
+        all.extend(part.choose(&taken)?);
+    }
+    Some(all)
+}
+
+/// The options of one of several programs in one component, which must leave nodes for the others.
+///
+/// # Errors
+/// If a number cannot be read.
+pub fn on_fewest_nodes(said: &Options, component: &Component) -> Result<Options, Refusal> {
+    let (own, _) = job::layout(said)?;
+    if own.nodes > 0 || said.has("nodelist") {
+        return Ok(said.clone());
+    }
+    let each = [own.cpus_per_task, component.layout.cpus_per_task, 1]
+        .into_iter()
+        .find(|cpus| *cpus > 0);
+    let on_node = match own.tasks_per_node {
+        0 => component.share.cpus / each.unwrap_or(1),
+        said => said,
+    };
+    let nodes = own.tasks.div_ceil(on_node.max(1)).max(1);
+    Ok(said.clone().with("nodes", &nodes.to_string()))
+}
+
 impl Part {
     /// The worker of each seat, if those that are not busy will do.
-    pub fn choose(&self, busy: &std::collections::BTreeSet<u32>) -> Option<Vec<u32>> {
+    pub fn choose(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
         let free = self.workers.iter().filter(|worker| !busy.contains(worker));
         let mut chosen = Vec::from_iter(free.take(self.seats.len()).copied());
         if chosen.len() < self.seats.len() || !chosen.starts_with(&self.workers[..self.pinned]) {

@@ -250,6 +250,18 @@ pub struct Named {
     pub elements: Option<Indices>,
     /// A number, or [`SCRIPT_STEP`](berth_types::script::SCRIPT_STEP).
     pub step: Option<u32>,
+    /// The number behind `+`.
+    pub component: Option<usize>,
+}
+
+impl std::fmt::Display for Named {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.elements {
+            None => write!(out, "{}", self.job),
+            Some(one) if one.len() == 1 => write!(out, "{}_{one}", self.job),
+            Some(some) => write!(out, "{}_[{some}]", self.job),
+        }
+    }
 }
 
 impl Named {
@@ -259,6 +271,10 @@ impl Named {
             Some((job, "batch")) => (job, Some(berth_types::script::SCRIPT_STEP)),
             Some((job, step)) => (job, Some(step.parse().ok()?)),
             None => (text.trim(), None),
+        };
+        let (job, component) = match job.split_once('+') {
+            Some((job, component)) => (job, Some(component.parse().ok()?)),
+            None => (job, None),
         };
         let (job, elements) = match job.split_once('_') {
             Some((job, "*")) => (job, None),
@@ -272,12 +288,13 @@ impl Named {
                         .ok()?,
                 ),
             ),
-            None => (job.split('+').next()?, None),
+            None => (job, None),
         };
         Some(Self {
             job: JobId(job.parse().ok()?),
             elements,
             step,
+            component,
         })
     }
 

@@ -131,11 +131,11 @@ fn times_are_whole_minutes() {
 fn what_berth_lacks_is_refused_with_what_to_do() {
     for (line, said) in [
         ("--licenses=matlab", "queue of their own"),
-        ("--ntasks-per-socket=2", "--ntasks-per-node"),
+        ("--gpus-per-socket=2", "--sockets-per-node"),
         ("--gres=gpu:1,lscratch:100", "no other such resource"),
         ("--exclusive=user", "--exclusive alone"),
         ("--constraint=a100*2", "use components"),
-        ("--dependency=afterok:1?afterok:2", "all of its conditions"),
+        ("--dependency=after:1+5:2+10", "one delay"),
         ("--nodes=$N", "--nodes"),
         ("--ntask=2", "ambiguous"),
     ] {

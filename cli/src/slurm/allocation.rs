@@ -1,5 +1,6 @@
 //! A job is submitted for `sbatch`, `salloc` or `srun`, and the last two wait for its nodes.
 
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -90,7 +91,10 @@ pub(super) async fn submit(
                     .iter()
                     .all(|(field, ..)| field.contains("notify")) =>
         {
-            host.warn(&[format!("no mail will be sent: {}", error.message)]);
+            // Clients read the id from both streams together.
+            if std::io::stderr().is_terminal() {
+                host.warn(&[format!("no mail will be sent: {}", error.message)]);
+            }
             Arc::make_mut(&mut workflow.jobs[0].spec).notify = None;
             client.submit_workflow(None, &workflow).await
         }

@@ -1,5 +1,6 @@
 //! What a command of Slurm's knows of where it was called.
 
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use berth_client::Client;
@@ -68,6 +69,39 @@ impl Host {
         warnings
             .iter()
             .for_each(|text| self.info(&format!("warning: {text}")));
+    }
+
+    /// The address by which these nodes reach this host: that of its route to a master, or to one of them if that is loopback.
+    pub(super) fn address_towards(&self, nodes: &[String]) -> Option<IpAddr> {
+        let masters = self.context.address().ok()?.masters;
+        let masters = masters
+            .iter()
+            .map(|own| own.rsplit("://").next().unwrap_or(own).to_socket_addrs());
+        let nodes = [nodes.last(), nodes.first()].into_iter().flatten();
+        let peers = masters.chain(nodes.map(|name| (name.as_str(), 1).to_socket_addrs()));
+        // Connecting such a socket sends nothing.
+        let source = |peer: SocketAddr| {
+            let any = if peer.is_ipv4() {
+                "0.0.0.0:0"
+            } else {
+                "[::]:0"
+            };
+            let socket = UdpSocket::bind(any).ok()?;
+            socket.connect(peer).and_then(|()| socket.local_addr()).ok()
+        };
+        let mut loopback = None;
+        for own in peers.flatten().flatten().filter_map(source) {
+            if !own.ip().is_loopback() {
+                return Some(own.ip());
+            }
+            loopback = loopback.or(Some(own.ip()));
+        }
+        loopback
+    }
+
+    /// Now, in local time.
+    pub(super) fn now(&self) -> jiff::civil::DateTime {
+        self.zone().to_datetime(jiff::Timestamp::now())
     }
 
     /// jiff would first list every zone that there is, which takes a third of a short command's time.

@@ -155,6 +155,12 @@ async fn repeat(host: &Host, options: &Options, text: impl AsyncFn() -> Done<Str
         {
             print(&host.site(options, &[]).date_line())?;
         }
+        if options.has("clusters") && !options.has("noheader") && !options.has("json") {
+            print(&format!(
+                "CLUSTER: {}\n",
+                berth_types::allotment::CLUSTER_NAME
+            ))?;
+        }
         print(&text)?;
         let Some(seconds) = pause else {
             return Ok(0);

@@ -177,9 +177,8 @@ impl<'a> Step<'a> {
         let (mut busy, mut told) = (BTreeSet::new(), false);
         let mut why = String::new();
         loop {
-            let chosen: Option<Vec<_>> = self.parts.iter().map(|part| part.choose(&busy)).collect();
-            if let Some(chosen) = chosen {
-                let mut links = self.link(chosen.concat());
+            if let Some(chosen) = step::choose_all(&self.parts, &busy) {
+                let mut links = self.link(chosen);
                 let Err((node, error)) = links.ready().await else {
                     return Ok(links);
                 };
@@ -273,7 +272,11 @@ impl<'a> Step<'a> {
             .find(|own| own.key == key)
             .ok_or_else(|| unable(&"it has too many at once"))?
             .number;
-        let (tasks, variables) = self.tasks(number, &hosts)?;
+        let (tasks, mut variables) = self.tasks(number, &hosts)?;
+        if let Some(address) = self.host.address_towards(&hosts) {
+            let names = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"];
+            variables.extend(names.map(|name| (name.to_owned(), address.to_string())));
+        }
         let mut plan = self.plan(&tasks, variables)?;
         (plan.key, plan.step) = (key.clone(), number);
         let mut planned = vec![Vec::new(); hosts.len()];

@@ -37,6 +37,9 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     let held = allocation::granted(host, &client, id, &options).await?;
     let tell = |text: String| _ = (!options.has("quiet")).then(|| host.info(&text));
     tell(format!("Granted job allocation {id}"));
+    for component in &held.components {
+        tell(format!("Nodes {} are ready for job", component.host_list()));
+    }
     if options.has("no-shell") {
         return Ok(0);
     }

@@ -14,6 +14,7 @@ use berth_slurm::job::{self, Asked};
 use berth_slurm::options::Options;
 use berth_slurm::show::rows::Row;
 use berth_slurm::{Refusal, script};
+use berth_types::allotment::CLUSTER_NAME;
 use berth_types::script::MAX_PARCEL_BYTES;
 use berth_types::{After, HeldFor, JobFilter, JobId, JobSpec, Workflow, WorkflowJob};
 
@@ -22,6 +23,7 @@ use super::{Done, Stop, allocation, components, print, refuse};
 use crate::commands::{read_document, send_uploads};
 use crate::failure::Failure;
 
+const FOREIGN: &str = "Berth does not read #PBS and #BSUB lines";
 /// Keys of a group that a script may have, for each of its components.
 const OF_GROUPS: [&str; 3] = ["gpu_memory", "node_labels", "within"];
 /// Keys that only options say.
@@ -57,6 +59,8 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     }
     let (mut asked, after, options) = ask(host, text, (&said, &[]), &command)?;
     asked.spec.starts.held |= options.has("test-only");
+    // Slurm's own warnings come first. Clients that read both streams together expect the id next.
+    let later = Vec::from_iter(asked.warnings.extract_if(.., |text| text == FOREIGN));
     let client = host.context.client()?;
     send_uploads(&client, [&mut asked.spec], true).await?;
     let submitted = allocation::submit(host, &client, asked, after).await;
@@ -66,10 +70,17 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         return tell_test(host, &client, id).await;
     }
     match () {
+        () if options.has("parsable") && options.has("clusters") => {
+            print(&format!("{id};{CLUSTER_NAME}\n"))?
+        }
         () if options.has("parsable") => print(&format!("{id}\n"))?,
         () if options.has("quiet") => {}
+        () if options.has("clusters") => print(&format!(
+            "Submitted batch job {id} on cluster {CLUSTER_NAME}\n"
+        ))?,
         () => print(&format!("Submitted batch job {id}\n"))?,
     }
+    host.warn(&later);
     match options.has("wait") {
         true => wait(&client, id).await,
         false => Ok(0),
@@ -139,13 +150,12 @@ fn ask(
     let keyed_group = base.groups.first().cloned().unwrap_or_default();
     let mut asked = job::ask(base, HeldFor::Script, &all, command, &caller)?;
     if head.has_foreign && !options.has("ignore-pbs") {
-        let foreign = "Berth does not read #PBS and #BSUB lines";
         if head.components == [none.clone()] {
             return refuse(format!(
-                "{foreign}: write them as #SBATCH, or give --ignore-pbs"
+                "{FOREIGN}: write them as #SBATCH, or give --ignore-pbs"
             ));
         }
-        asked.warnings.push(foreign.to_owned());
+        asked.warnings.push(FOREIGN.to_owned());
     }
     for group in &mut asked.spec.groups {
         (group.node_labels, group.within) = (keyed_group.node_labels.clone(), keyed_group.within);

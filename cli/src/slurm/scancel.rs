@@ -36,6 +36,9 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     if selection.is_empty() {
         return refuse("No job identification provided");
     }
+    if (selection.named.iter()).any(|own| own.step.is_none() && own.component > Some(0)) {
+        return refuse("the components of a job end together: name the job without `+`");
+    }
     let is_by_id = Selection::of(options, "", &site)?.is_empty();
     let targets = match is_by_id {
         true => selection.named.clone(),
@@ -124,7 +127,7 @@ pub(super) async fn jobs_of(
 }
 
 /// What waits in an array comes first, or it would start in the place of what runs.
-async fn selected(
+pub(super) async fn selected(
     host: &Host,
     selection: &Selection,
     options: &Options,
@@ -150,6 +153,7 @@ async fn selected(
             job: row.job.id,
             elements: row.rest,
             step: None,
+            component: None,
         })
         .collect())
 }
@@ -179,7 +183,7 @@ async fn act(
         return Ok(());
     }
     if options.has("verbose") {
-        host.info(&format!("Terminating job {}", named.job));
+        host.info(&format!("Terminating job {named}"));
     }
     match (&named.elements, own_id(host, named)) {
         (Some(some), array) if array == named.job => {

@@ -2,6 +2,9 @@
 
 mod change;
 
+use std::io::{IsTerminal, Write};
+use std::path::Path;
+
 use berth_slurm::commands::SCONTROL;
 use berth_slurm::options::Options;
 use berth_slurm::settings::abbreviates;
@@ -9,11 +12,12 @@ use berth_slurm::show::rows::rows;
 use berth_slurm::show::select::Selection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
-use berth_slurm::{Refusal, VERSION, refusals, values};
+use berth_slurm::{Refusal, VERSION, refusals, script, values};
 use berth_types::hostlist;
+use berth_types::script::SCRIPT_FILE;
 
 use super::host::Host;
-use super::{Done, look, print, read, refuse};
+use super::{Done, Stop, look, print, read, refuse};
 use crate::show::time::now_ms;
 
 /// Keywords that are refused, and what to do instead.
@@ -31,8 +35,8 @@ const INSTEAD: [(&str, &str); 7] = [
         "drain the nodes, and reboot them",
     ),
     (
-        "write getaddrs",
-        "`berth job -o json` and `berth nodes -o json` have what is kept",
+        "getaddrs completing errnumstr",
+        "`berth jobs -o json` and `berth nodes -o json` have what is kept",
     ),
     (
         "listpids pidinfo listjobs liststeps",
@@ -47,12 +51,33 @@ const INSTEAD: [(&str, &str); 7] = [
 
 pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     let (options, words) = read(&SCONTROL, words)?;
-    let Some((word, rest)) = words.split_first() else {
+    if words.is_empty() && std::io::stdin().is_terminal() {
         return refuse("Berth's scontrol has no prompt: give it a command");
-    };
+    }
+    if let Some((word, rest)) = words.split_first() {
+        return match carry_out(host, word, rest, &options).await {
+            Err(Stop::Refused(refusal)) if refusal.is_bare && options.has("quiet") => {
+                Ok(refusal.code)
+            }
+            done => done,
+        };
+    }
+    let mut code = 0;
+    for line in std::io::stdin().lines() {
+        let words = script::words(&line?)?;
+        match words.split_first() {
+            Some((word, _)) if ["quit", "exit"].contains(&word.as_str()) => break,
+            Some((word, rest)) => code |= carry_out(host, word, rest, &options).await?,
+            None => {}
+        }
+    }
+    Ok(code)
+}
+
+async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) -> Done {
     let is = |keyword: &str, least: usize| abbreviates(word, keyword, least);
     match () {
-        () if is("show", 2) => print(&show(host, rest, &options).await?).map(|()| 0),
+        () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
         () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
         () if is("ping", 3) => ping(host).await,
         () if is("requeue", 3) => change::each(host, rest, crate::commands::requeue(false)).await,
@@ -66,6 +91,7 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         () if is("update", 1) => change::update(host, rest, false).await,
         () if is("create", 2) => change::update(host, rest, true).await,
         () if is("delete", 3) => change::delete(host, rest).await,
+        () if is("write", 5) => write_script(host, rest),
         // A job's script starts when its nodes are ready.
         () if is("wait_job", 2) => Ok(0),
         () => match INSTEAD
@@ -76,6 +102,38 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
             None => Err(Refusal::bare(format!("invalid keyword: {word}")).into()),
         },
     }
+}
+
+/// Masters never show a script, so this has it only where it runs.
+fn write_script(host: &Host, words: &[String]) -> Done {
+    let [what, id, file @ ..] = words else {
+        return refuse("Berth writes a `batch_script JOB [FILE]`, and no configuration");
+    };
+    let element = host
+        .variable("SLURM_ARRAY_JOB_ID")
+        .zip(host.variable("SLURM_ARRAY_TASK_ID"));
+    let is_own = host.variable("BERTH_JOB_ID").as_ref() == Some(id)
+        || element.is_some_and(|(array, index)| *id == array || *id == format!("{array}_{index}"));
+    let dir = host
+        .variable("BERTH_TASK_DIR")
+        .filter(|_| is_own && abbreviates(what, "batch_script", 5));
+    let Some(Ok(text)) = dir.map(|dir| std::fs::read(Path::new(&dir).join(SCRIPT_FILE))) else {
+        return refuse(
+            "masters keep scripts sealed: only the job itself can write its own, on its first node",
+        );
+    };
+    match file
+        .first()
+        .cloned()
+        .unwrap_or_else(|| format!("slurm-{id}.sh"))
+    {
+        file if file == "-" => std::io::stdout().write_all(&text)?,
+        file => {
+            std::fs::write(&file, text)?;
+            print(&format!("batch script for job {id} written to {file}\n"))?;
+        }
+    }
+    Ok(0)
 }
 
 async fn ping(host: &Host) -> Done {
@@ -108,6 +166,8 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
         return Ok(scontrol::config(&site));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
         return jobs(host, &named, is("steps", 2), options).await;
+    } else if let Some(answer) = scontrol::of_nothing(entity) {
+        return Ok(answer?.to_owned());
     } else if !(is("nodes", 1)
         || is("nodename", 1)
         || is("partitions", 1)

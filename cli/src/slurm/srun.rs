@@ -1,17 +1,21 @@
 //! `srun`: a step in the job that it is called in, or in one of its own.
 
-use berth_client::Client;
+use std::collections::BTreeSet;
+
 use berth_client::attach::once_started;
+use berth_client::{Client, Error};
 use berth_slurm::commands::{SRUN, STEP_VARIABLES};
 use berth_slurm::environment::{self, Env};
 use berth_slurm::options::Options;
-use berth_slurm::step::{Part, Wish};
+use berth_slurm::step::{self, Part, Wish};
+use berth_slurm::values::Named;
 use berth_slurm::{Refusal, job};
-use berth_types::{ErrorKind, HeldFor, Indices, JobId, StepExit};
+use berth_types::{ErrorKind, HeldFor, Indices, JobId, JobView, StepExit, allotment};
 
 use super::allocation::{self, Allocation};
 use super::host::Host;
 use super::relay::Step;
+use super::scancel::{jobs_of, own_id};
 use super::{Done, print, read, refuse};
 
 /// Options and a command.
@@ -57,12 +61,12 @@ fn components(words: &[String]) -> Done<Vec<Said>> {
 }
 
 async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
-    let id = JobId(id.trim().parse().map_err(|_| Refusal::invalid("jobid"))?);
-    let client = host.client_in(id)?;
-    let job = match client.job(id).await {
+    let named = Named::of(id).ok_or_else(|| Refusal::invalid("jobid"))?;
+    let client = host.client_in(own_id(host, &named))?;
+    let job = match meant(host, &client, &named).await {
         Err(error) if error.is_refusal(ErrorKind::NotFound) => {
             return refuse(format!(
-                "Unable to confirm allocation for job {id}: Invalid job id specified"
+                "Unable to confirm allocation for job {named}: Invalid job id specified"
             ));
         }
         job => once_started(&client, job?, None).await?,
@@ -71,7 +75,7 @@ async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
         return refuse("--test-only is for a job of its own, and this would be a step");
     }
     let held = Allocation::of(&client, job).await?;
-    let is_inside = host.variable("SLURM_JOB_ID") == Some(id.to_string());
+    let is_inside = host.variable("SLURM_JOB_ID") == Some(held.job.id.to_string());
     let mut env = host.env.clone();
     if !is_inside {
         environment::leave_job(&mut env);
@@ -81,6 +85,16 @@ async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
     let mut all = held.variables();
     all.append(&mut env);
     step(host, &client, &held, said, (&inherited, all)).await
+}
+
+/// Under Slurm, an array's id is that of its last element.
+async fn meant(host: &Host, client: &Client, named: &Named) -> Result<JobView, Error> {
+    let ids = jobs_of(host, client, named).await?;
+    let job = client.job(ids.last().copied().unwrap_or(named.job)).await?;
+    match &job.spec.array {
+        Some(array) => client.job(JobId(job.id.0 + u64::from(array.len()))).await,
+        None => Ok(job),
+    }
 }
 
 async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
@@ -136,18 +150,38 @@ async fn step(
     client: &Client,
     held: &Allocation,
     said: &[Said],
-    (inherited, env): (&Env, Env),
+    (inherited, mut env): (&Env, Env),
 ) -> Done<StepExit> {
-    let mut parts = Vec::new();
+    let (mut parts, mut used) = (Vec::new(), Vec::new());
+    let is_shared = said.len() > 1 && held.components.len() == 1;
     for (index, (options, command)) in said.iter().enumerate() {
+        if is_shared {
+            let options = step::on_fewest_nodes(options, &held.components[0])?;
+            parts.push(part(held, 0, &options, command, inherited)?);
+            continue;
+        }
         let groups = options.read("het-group", |text| text.parse::<Indices>().ok())?;
         for group in groups.map_or_else(
             || vec![index],
             |some| some.iter().map(|group| group as usize).collect(),
         ) {
             parts.push(part(held, group, options, command, inherited)?);
+            used.push(group);
         }
     }
+    if step::choose_all(&parts, &BTreeSet::new()).is_none() {
+        return refuse(format!(
+            "Unable to create step for job {}: its programs need nodes of their own, and the job has too few",
+            held.job.id
+        ));
+    }
+    used.dedup();
+    allotment::narrow(
+        &mut env,
+        held.job.id,
+        &held.job.spec,
+        (&held.components, &used),
+    );
     for part in parts.iter().filter(|part| !part.options.has("quiet")) {
         host.warn(&part.warnings);
     }

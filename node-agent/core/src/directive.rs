@@ -46,6 +46,7 @@ impl AgentCore {
             effects.push(Effect::SaveMasters(learned));
         }
         effects.extend(revoke(directive.revoked, directive.revoked_people));
+        effects.extend((directive.stop_notes.iter()).filter_map(|note| self.on_stop_note(*note)));
         self.on_stops(now_ms, &directive.stop, &directive.stop_tasks, effects);
         for notice in directive.notices {
             self.on_notice(now_ms, notice, effects);

@@ -85,6 +85,13 @@ pub enum Effect {
         /// What, and for whom.
         delivery: berth_types::Delivery,
     },
+    /// Write into a script's output why it is stopped.
+    TellStop {
+        /// Its task.
+        key: TaskKey,
+        /// Why.
+        cause: berth_types::StopCause,
+    },
     /// Have the keeper record the end of a task that has no process. Idempotent: the first record counts. Answered
     /// by [`Input::TaskExited`](crate::Input::TaskExited).
     PersistExit {

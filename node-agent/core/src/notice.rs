@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{CheckpointInterval, Epoch, JobId, Notice, SignalTime, TaskKey};
+use berth_types::{CheckpointInterval, Epoch, JobId, Notice, Rank, SignalTime, StopNote, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};
@@ -77,6 +77,18 @@ impl AgentCore {
                 });
             }
         }
+    }
+
+    /// Comes before its tombstone. A new leader repeats both, and the line is written once.
+    pub(crate) fn on_stop_note(&self, note: StopNote) -> Option<Effect> {
+        let StopNote { job, epoch, cause } = note;
+        let key = TaskKey {
+            job,
+            epoch,
+            rank: Rank(0),
+        };
+        let task = self.tasks.get(&key)?;
+        (task.pid().is_some() && task.stop.is_none()).then_some(Effect::TellStop { key, cause })
     }
 
     /// A task that connects, perhaps not for the first time, hears what it has missed.

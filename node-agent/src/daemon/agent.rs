@@ -532,6 +532,18 @@ impl Agent {
         });
     }
 
+    pub(crate) fn tell_stop(&self, key: TaskKey, cause: berth_types::StopCause) {
+        let (layout, node) = (self.layout.clone(), self.node.name.clone());
+        tokio::task::spawn_blocking(move || {
+            let line = cause.line(
+                &format!("JOB {}", key.job),
+                &node,
+                jiff::ZonedDateTime::now().datetime(),
+            );
+            crate::task::manifest::append(&layout, key, &line);
+        });
+    }
+
     pub(crate) fn forget(&mut self, key: TaskKey) {
         if let Some(retention) = &mut self.retention {
             retention.keep(key);

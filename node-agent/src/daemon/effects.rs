@@ -41,6 +41,7 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
         } => agent.signal(key, signal, by_node),
         Effect::Warn { key, signal } => agent.warn(key, signal),
         Effect::Deliver { key, delivery } => agent.deliver(key, delivery),
+        Effect::TellStop { key, cause } => agent.tell_stop(key, cause),
         Effect::PersistExit { key, exit } => record(agent, key, exit),
         Effect::Forget { key } => agent.forget(key),
         Effect::RenewLease { lease_ms } => renew_lease(agent, lease_ms),

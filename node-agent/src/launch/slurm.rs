@@ -5,7 +5,7 @@ use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use berth_proto::v1::Parcel;
-use berth_types::script::{PARCEL, SLURM_COMMANDS, TASKS_COMMAND};
+use berth_types::script::{PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
 use berth_types::{LaunchTask, TaskKey};
 
 use super::plan::Env;
@@ -77,9 +77,8 @@ pub(super) fn parcel(launch: &LaunchTask) -> Option<Parcel> {
     Parcel::unpacked(secret.value.as_ref().ok()?)
 }
 
-/// Under the name that Slurm gives it.
 pub(crate) fn script_file(layout: &Layout, key: TaskKey) -> PathBuf {
-    layout.task_dir(key).join("slurm_script")
+    layout.task_dir(key).join(SCRIPT_FILE)
 }
 
 /// With the rights of the task's account.

@@ -118,7 +118,11 @@ pub(crate) fn error_log(layout: &Layout, key: TaskKey) -> io::Result<File> {
 
 /// Writes a line of Berth's there.
 pub(crate) fn tell(layout: &Layout, key: TaskKey, text: &str) {
-    let line = format!("berth: {text}\n");
+    append(layout, key, &format!("berth: {text}\n"));
+}
+
+/// Writes any line there.
+pub(crate) fn append(layout: &Layout, key: TaskKey, line: &str) {
     if let Err(error) = error_log(layout, key).and_then(|mut log| log.write_all(line.as_bytes())) {
         tracing::warn!(%error, "a task's log cannot be written");
     }

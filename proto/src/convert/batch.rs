@@ -1,8 +1,8 @@
 //! Jobs as Slurm has them: layouts, scripts, steps and signals.
 
 use berth_types::{
-    Amendment, Batch, BatchLaunch, Booking, Delivery, Epoch, HeldFor, HostUsage, JobChange, JobId,
-    Layout, Recipients, SecretValue, StepExit, StepRecord,
+    Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, Epoch, HeldFor, HostUsage,
+    JobChange, JobId, Layout, Recipients, SecretValue, StepExit, StepRecord, StopCause, StopNote,
 };
 use prost::Message;
 
@@ -38,6 +38,7 @@ alike!(Booking {
     reservation,
     other_queues
 });
+alike!(ComponentNames { name, queue });
 alike!(Amendment {
     name,
     comment,
@@ -70,6 +71,7 @@ impl From<&Batch> for v1::Batch {
             signals_script: b.signals_script,
             submit_host: b.submit_host.clone(),
             submit_line: b.submit_line.clone(),
+            components: b.components.iter().cloned().map(Into::into).collect(),
         }
     }
 }
@@ -99,6 +101,7 @@ impl TryFrom<v1::Batch> for Batch {
             signals_script: b.signals_script,
             submit_host: b.submit_host,
             submit_line: b.submit_line,
+            components: b.components.into_iter().map(Into::into).collect(),
         })
     }
 }
@@ -224,6 +227,38 @@ impl TryFrom<v1::Delivery> for Delivery {
     }
 }
 
+/// In the order of the wire's numbers.
+const CAUSES: [StopCause; 5] = [
+    StopCause::Cancelled,
+    StopCause::TimeLimit,
+    StopCause::Requeued,
+    StopCause::Preempted,
+    StopCause::NodeFailure,
+];
+
+impl From<&StopNote> for v1::StopNote {
+    fn from(note: &StopNote) -> Self {
+        let number = (0..).zip(CAUSES).find(|(_, own)| *own == note.cause);
+        Self {
+            job: note.job.0,
+            epoch: note.epoch.0,
+            cause: number.map_or(0, |(number, _)| number),
+        }
+    }
+}
+
+impl From<v1::StopNote> for StopNote {
+    /// The cause of a newer master must not cost the directive its tombstones.
+    fn from(note: v1::StopNote) -> Self {
+        let known = (0..).zip(CAUSES).find(|(number, _)| *number == note.cause);
+        Self {
+            job: JobId(note.job),
+            epoch: Epoch(note.epoch),
+            cause: known.map_or(StopCause::Cancelled, |(_, cause)| cause),
+        }
+    }
+}
+
 impl From<&BatchLaunch> for v1::BatchLaunch {
     fn from(b: &BatchLaunch) -> Self {
         Self {
@@ -270,6 +305,7 @@ impl TryFrom<Change> for JobChange {
             }
             Change::Signal(signal) => signal.read().map(|(signal, to)| Self::Signal(signal, to))?,
             Change::Amend(amendment) => Self::Amend(amendment.into()),
+            Change::Revise(revision) => Self::Revise(Box::new(revision.try_into()?)),
         })
     }
 }

@@ -1,8 +1,8 @@
 //! Arrays, dependencies and what tasks are told.
 
 use berth_types::{
-    ArraySpec, Axis, Dependency, GpuBinding, IndexRange, Indices, JobId, LimitSignal, StartRules,
-    TaskRules, Unmet, When, Within,
+    ArraySpec, Axis, Conditions, Dependency, GpuBinding, IndexRange, Indices, JobId, LimitSignal,
+    Revision, StartRules, TaskRules, Unmet, When, Within,
 };
 
 use super::{DecodeError, list, wire};
@@ -126,6 +126,8 @@ impl From<&StartRules> for v1::StartRules {
             begin_ms: s.begin_ms,
             held: s.held,
             workflow: s.workflow.clone(),
+            one_of: s.one_of,
+            delay_ms: s.delay_ms,
         }
     }
 }
@@ -144,6 +146,48 @@ impl TryFrom<v1::StartRules> for StartRules {
             begin_ms: s.begin_ms,
             held: s.held,
             workflow: s.workflow,
+            one_of: s.one_of,
+            delay_ms: s.delay_ms,
+        })
+    }
+}
+
+impl From<&Revision> for v1::Revision {
+    fn from(r: &Revision) -> Self {
+        Self {
+            after: r.after.as_ref().map(|after| v1::revision::Conditions {
+                jobs: wire(&after.jobs),
+                one_of: after.one_of,
+                delay_ms: after.delay_ms,
+            }),
+            begin_ms: r.begin_ms,
+            queue: r.queue.clone(),
+            account: r.account.clone(),
+            qos: r.qos.clone(),
+            exclude_nodes: (r.exclude_nodes.clone()).map(|names| v1::revision::Nodes { names }),
+        }
+    }
+}
+
+impl TryFrom<v1::Revision> for Revision {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::Revision) -> Result<Self, DecodeError> {
+        let conditions = |after: v1::revision::Conditions| {
+            list(after.jobs, "after.jobs").map(|jobs| Conditions {
+                jobs,
+                one_of: after.one_of,
+                delay_ms: after.delay_ms,
+            })
+        };
+        Ok(Self {
+            after: r.after.map(conditions).transpose()?,
+            begin_ms: r.begin_ms,
+            queue: r.queue,
+            account: r.account,
+            qos: r.qos,
+            exclude_nodes: r.exclude_nodes.map(|nodes| nodes.names),
+            admitted: None,
         })
     }
 }

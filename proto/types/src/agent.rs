@@ -317,6 +317,9 @@ pub struct Directive {
     /// Signals that people have sent.
     #[serde(default)]
     pub deliveries: Vec<crate::Delivery>,
+    /// Why the scripts among `stop` are stopped.
+    #[serde(default)]
+    pub stop_notes: Vec<crate::StopNote>,
 }
 
 /// How a task ended.

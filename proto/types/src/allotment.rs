@@ -14,6 +14,8 @@ pub const USUAL_QOS: &str = "normal";
 /// The nodes of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Component {
+    /// Which of the job's groups.
+    pub index: usize,
     /// What was asked for.
     pub layout: Layout,
     /// The rank of its first worker.
@@ -28,20 +30,26 @@ impl Component {
     /// Of groups of these sizes, whose workers are on these hosts.
     pub fn all(spec: &JobSpec, sizes: &[u32], hosts: impl Iterator<Item = String>) -> Vec<Self> {
         let (mut hosts, mut next) = (hosts, 0);
-        let component = |(group, size): (&GroupSpec, &u32)| {
+        let component = |(index, (group, size)): (usize, (&GroupSpec, &u32))| {
             next += size;
-            Self::of(
-                group,
-                next - size,
-                hosts.by_ref().take(*size as usize).collect(),
-            )
+            let hosts = hosts.by_ref().take(*size as usize).collect();
+            Self {
+                index,
+                ..Self::of(group, next - size, hosts)
+            }
         };
-        spec.groups.iter().zip(sizes).map(component).collect()
+        spec.groups
+            .iter()
+            .zip(sizes)
+            .enumerate()
+            .map(component)
+            .collect()
     }
 
     /// A group without a layout has a task for each worker.
     pub fn of(group: &GroupSpec, first_rank: u32, hosts: Vec<String>) -> Self {
         Self {
+            index: 0,
             layout: group.layout.as_deref().cloned().unwrap_or_default(),
             first_rank,
             hosts,
@@ -76,8 +84,11 @@ impl Component {
         let qos = Some(spec.booked(|own| &own.qos)).filter(|qos| !qos.is_empty());
         let mut all = vec![
             ("SLURM_JOB_ID", id.to_string()),
-            ("SLURM_JOB_NAME", spec.name.clone()),
-            ("SLURM_JOB_PARTITION", spec.queue.clone()),
+            ("SLURM_JOB_NAME", spec.names_of(self.index).0.to_owned()),
+            (
+                "SLURM_JOB_PARTITION",
+                spec.names_of(self.index).1.to_owned(),
+            ),
             ("SLURM_JOB_ACCOUNT", account(spec).to_owned()),
             ("SLURM_JOB_QOS", qos.unwrap_or(USUAL_QOS).to_owned()),
             (
@@ -193,6 +204,34 @@ pub fn variables(id: JobId, spec: &JobSpec, components: &[Component]) -> BTreeMa
         set(name, "--external-launcher");
     }
     all
+}
+
+/// In a step on some of several components, the job's variables are about those: the first for what was asked, all for the nodes.
+pub fn narrow(
+    env: &mut BTreeMap<String, String>,
+    id: JobId,
+    spec: &JobSpec,
+    (all, used): (&[Component], &[usize]),
+) {
+    let used = Vec::from_iter(used.iter().filter_map(|index| all.get(*index)));
+    let ([usual, _, ..], Some(first)) = (all, used.first()) else {
+        return;
+    };
+    for (name, _) in usual.variables(id, spec) {
+        env.remove(name);
+    }
+    let hosts = Vec::from_iter(used.iter().flat_map(|own| &own.hosts).map(String::as_str));
+    let cpus = used
+        .iter()
+        .flat_map(|own| own.hosts.iter().map(|_| own.share.cpus));
+    let of_nodes = [
+        ("SLURM_JOB_NODELIST", hostlist::fold_in_order(&hosts)),
+        ("SLURM_NODELIST", hostlist::fold_in_order(&hosts)),
+        ("SLURM_JOB_NUM_NODES", hosts.len().to_string()),
+        ("SLURM_JOB_CPUS_PER_NODE", runs(cpus)),
+    ];
+    let own = first.variables(id, spec).into_iter().chain(of_nodes);
+    env.extend(own.map(|(name, value)| (name.to_owned(), value)));
 }
 
 /// Slurm's notation for numbers by node: `2(x3),1`.

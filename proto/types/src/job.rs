@@ -401,7 +401,11 @@ impl JobSpec {
         match &self.batch {
             // Scripts name their jobs after models and directories.
             Some(batch) => {
-                name_faults("name", &self.name.replace('/', "_"), &mut faults);
+                let most = match version < crate::rules::REVISIONS_SINCE {
+                    true => MAX_NAME_LEN,
+                    false => crate::script::MAX_NOTE_BYTES,
+                };
+                name_faults_up_to("name", &self.name.replace('/', "_"), most, &mut faults);
                 batch.faults(self, &mut faults);
             }
             None => name_faults("name", &self.name, &mut faults),
@@ -714,13 +718,17 @@ impl GroupSpec {
 
 /// What is wrong with the name of a job, queue, group or user.
 pub fn name_faults(field: &str, name: &str, faults: &mut Vec<Fault>) {
+    name_faults_up_to(field, name, MAX_NAME_LEN, faults);
+}
+
+fn name_faults_up_to(field: &str, name: &str, most: usize, faults: &mut Vec<Fault>) {
     if name.is_empty() {
         faults.push(Fault::new(field, "empty", "give a name"));
-    } else if name.len() > MAX_NAME_LEN {
+    } else if name.len() > most {
         faults.push(Fault::new(
             field,
             format!("{} bytes long", name.len()),
-            format!("at most {MAX_NAME_LEN}"),
+            format!("at most {most}"),
         ));
     } else if name == "." || name == ".." || name.chars().any(|c| c.is_control() || c == '/') {
         let what = match name.contains('/') {

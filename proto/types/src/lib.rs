@@ -43,6 +43,7 @@ pub mod planning;
 pub mod pods;
 pub mod queue;
 pub mod resources;
+pub mod revision;
 pub mod rollout;
 pub mod rules;
 pub mod script;
@@ -50,6 +51,7 @@ pub mod secret;
 pub mod service;
 pub mod setup;
 pub mod standby;
+pub mod stop;
 pub mod suitability;
 pub mod supply;
 pub mod telemetry;
@@ -101,6 +103,7 @@ pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
 pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
 pub use resources::{GpuShare, MILLI, Resources};
+pub use revision::{Conditions, Revision};
 pub use rollout::{
     Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
     PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,
@@ -109,7 +112,8 @@ pub use rules::{
     Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
 };
 pub use script::{
-    Amendment, Batch, BatchLaunch, Booking, Delivery, HeldFor, Recipients, StepExit, StepRecord,
+    Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, HeldFor, Recipients,
+    StepExit, StepRecord,
 };
 pub use secret::{SealedSecret, SecretChange, SecretValue, TaskSecret};
 pub use service::{
@@ -117,6 +121,7 @@ pub use service::{
 };
 pub use setup::{Setup, Upload};
 pub use standby::{Imports, StandbyOrder};
+pub use stop::{StopCause, StopNote};
 pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
 pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};

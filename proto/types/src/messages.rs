@@ -87,7 +87,8 @@ pub fn origin_of(to: &str) -> Option<&str> {
     Some(&to[..to.len() - rest.len() + host])
 }
 
-fn is_address(to: &str) -> bool {
+/// True for a webhook or a mail address that can be used as it is.
+pub fn is_address(to: &str) -> bool {
     let is_of = |text: &str, more: &str| {
         let allowed = |c: char| c.is_ascii_alphanumeric() || more.contains(c);
         !text.is_empty() && text.chars().all(allowed)

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::script::BATCH_SINCE;
 use crate::{
-    Amendment, Epoch, Fault, GroupSpec, Indices, JobId, JobSpec, Recipients, StepExit, StepRecord,
+    Amendment, Epoch, Fault, GroupSpec, Indices, JobId, JobSpec, Recipients, Revision, StepExit,
+    StepRecord,
 };
 
 /// Most jobs that one job waits for.
@@ -18,12 +19,24 @@ pub const AS_WRITTEN_SINCE: u32 = 8;
 /// The cluster version that brought terms of queues, changes of a time limit, `max_failures`, `workers_per_node` and
 /// `checkpoint.resume`. From then on, recorded times stay when the cluster's time is set forward.
 pub const TERMS_SINCE: u32 = 9;
+/// The cluster version that brought revisions, `after_one_of`, `after_delay`, and scripts with long names or with names for their
+/// components. From then on, a hold of an array holds its elements, and one that has yet to become a job can be changed.
+pub const REVISIONS_SINCE: u32 = 15;
 
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
         if self.pods.is_some() {
             return crate::pods::PODS_SINCE;
+        }
+        let is_new = |batch: &crate::Batch| {
+            !batch.components.is_empty() || self.name.len() > crate::job::MAX_NAME_LEN
+        };
+        if self.starts.one_of
+            || self.starts.delay_ms > 0
+            || self.batch.as_deref().is_some_and(is_new)
+        {
+            return REVISIONS_SINCE;
         }
         if self.batch.is_some()
             || self.booking.is_some()
@@ -99,6 +112,12 @@ pub struct StartRules {
     pub held: bool,
     /// Jobs with the same text were submitted together.
     pub workflow: String,
+    /// One of `after` is enough.
+    #[serde(default)]
+    pub one_of: bool,
+    /// Not before a job whose start it waits for has run so long.
+    #[serde(default)]
+    pub delay_ms: u64,
 }
 
 /// A job that comes first.
@@ -190,6 +209,8 @@ pub enum JobChange {
     Signal(u8, Recipients),
     /// Another name, comment or priority.
     Amend(Amendment),
+    /// It waits for something else, or elsewhere.
+    Revise(Box<Revision>),
 }
 
 impl JobChange {
@@ -202,6 +223,7 @@ impl JobChange {
             | JobChange::Finish(..)
             | JobChange::Signal(..)
             | JobChange::Amend(_) => BATCH_SINCE,
+            JobChange::Revise(_) => REVISIONS_SINCE,
             _ => RULES_SINCE,
         }
     }
@@ -287,6 +309,10 @@ impl StartRules {
         if !has_array && self.after.iter().any(|d| d.when == When::Each) {
             let what = "`each` is for the elements of an array, and this job is none";
             faults.push(Fault::new("after", what, "use `ok`, or add `array`"));
+        }
+        if self.one_of && (self.one_at_a_time || self.after.iter().any(|d| d.when == When::Each)) {
+            let what = "goes with neither `each` nor `one_at_a_time`";
+            faults.push(Fault::new("after_one_of", what, "drop one of them"));
         }
     }
 }

@@ -13,6 +13,8 @@ pub const BATCH_SINCE: u32 = 14;
 pub const MAX_PARCEL_BYTES: usize = 448 << 10;
 /// Under this name a parcel is sealed, and travels among the secrets of a task. No user can give a secret that name.
 pub const PARCEL: &str = "batch/parcel";
+/// A script's name in its task's directory, as Slurm has it.
+pub const SCRIPT_FILE: &str = "slurm_script";
 /// Longest comment or command line that is kept.
 pub const MAX_NOTE_BYTES: usize = 1_024;
 /// The number of the step that is the script.
@@ -53,6 +55,18 @@ pub struct Batch {
     pub submit_host: String,
     /// The command that submitted it.
     pub submit_line: String,
+    /// By group, if they differ.
+    #[serde(default)]
+    pub components: Vec<ComponentNames>,
+}
+
+/// What one group of a batch job has of its own. What is empty is the job's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComponentNames {
+    /// For people.
+    pub name: String,
+    /// The queue whose nodes it gets.
+    pub queue: String,
 }
 
 /// Names under which a job is booked.
@@ -193,6 +207,11 @@ impl Amendment {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             spec.name.clone_from(name);
+            let batch = spec.batch.as_mut().filter(|own| !own.components.is_empty());
+            let components = batch
+                .into_iter()
+                .flat_map(|own| &mut Arc::make_mut(own).components);
+            components.for_each(|own| own.name.clear());
         }
         if let Some(comment) = &self.comment {
             let booking = Arc::make_mut(spec.booking.get_or_insert_default());
@@ -224,6 +243,19 @@ impl Batch {
         faults.extend(note_fault("submit_host", &self.submit_host));
         faults.extend(note_fault("submit_line", &self.submit_line));
         faults.extend(note_fault("export", &self.export));
+        if ![0, spec.groups.len()].contains(&self.components.len()) {
+            return faults.push(Fault::new(
+                "components",
+                "not one for each group",
+                "or give none",
+            ));
+        }
+        for own in &self.components {
+            faults.extend(note_fault("components.name", &own.name));
+            if !own.queue.is_empty() {
+                name_faults("components.queue", &own.queue, faults);
+            }
+        }
     }
 }
 
@@ -265,6 +297,17 @@ impl JobSpec {
         self.booking.as_deref().map_or("", |booking| name(booking))
     }
 
+    /// The name and the queue of one of its groups.
+    pub fn names_of(&self, group: usize) -> (&str, &str) {
+        let own = self
+            .batch
+            .as_ref()
+            .and_then(|batch| batch.components.get(group));
+        let name = own.map(|own| &own.name).filter(|name| !name.is_empty());
+        let queue = own.map(|own| &own.queue).filter(|queue| !queue.is_empty());
+        (name.unwrap_or(&self.name), queue.unwrap_or(&self.queue))
+    }
+
     /// The same job without its parcel, if it has one.
     pub fn without_parcel(&self) -> Option<JobSpec> {
         let batch = self
@@ -276,6 +319,7 @@ impl JobSpec {
             export: batch.export.clone(),
             submit_host: batch.submit_host.clone(),
             submit_line: batch.submit_line.clone(),
+            components: batch.components.clone(),
             ..*batch
         };
         Some(JobSpec {

@@ -52,7 +52,9 @@ pub(super) fn response_to(
         CommandResult::Submitted { job, duplicate } => {
             super::submission::answer(request, *job, *duplicate)
         }
-        CommandResult::Rejected(Rejection::AlreadyFinished(job)) if !needs_live_job(request) => {
+        CommandResult::Rejected(Rejection::AlreadyFinished(job))
+            if !needs_live_job(request) && !state.is_to_come(*job) =>
+        {
             Response::Done(format!("job {job} had ended already"))
         }
         CommandResult::Rejected(rejection) => {
@@ -88,6 +90,18 @@ pub(super) fn response_to(
         {
             Response::Done(format!("the replicas of service {job} are replaced"))
         }
+        CommandResult::Done
+            if let Request::ChangeJob {
+                job,
+                change: JobChange::Hold,
+                ..
+            } = request
+                && state.job(*job).is_some_and(|job| job.attempt.is_some()) =>
+        {
+            Response::Done(format!(
+                "job {job} runs on, and is held if it is queued again"
+            ))
+        }
         CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
     }
 }
@@ -102,11 +116,16 @@ fn listed(filter: &JobFilter, mut view: JobView) -> JobView {
 
 /// True for what has not come about if the job is over.
 fn needs_live_job(request: &Request) -> bool {
-    use JobChange::{Amend, BeginStep, Requeue, Signal, TimeLimit};
+    use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit};
     matches!(
         request,
         Request::ChangeJob {
-            change: Requeue { .. } | TimeLimit { .. } | BeginStep(_) | Signal(..) | Amend(_),
+            change: Requeue { .. }
+                | TimeLimit { .. }
+                | BeginStep(_)
+                | Signal(..)
+                | Amend(_)
+                | Revise(_),
             ..
         }
     )
@@ -136,7 +155,7 @@ fn change_text(job: JobId, change: &JobChange) -> String {
         | JobChange::EndStep(..)
         | JobChange::Finish(..) => format!("noted for job {job}"),
         JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
-        JobChange::Amend(_) => format!("job {job} is changed"),
+        JobChange::Amend(_) | JobChange::Revise(_) => format!("job {job} is changed"),
         JobChange::CancelElements(indices) => {
             format!("elements {indices} of array {job} are cancelled")
         }
@@ -243,11 +262,10 @@ impl Leader<'_> {
                 max_workers,
                 user,
             } => self.scaling(*job, group.as_deref(), *min_workers..=*max_workers, user),
-            Request::ChangeJob { job, change, user } => {
-                let (change, user) = (change.clone(), user.clone());
-                let order = |job| Command::ChangeJob(JobOrder { job, change, user });
-                self.known(*job).map(order)
-            }
+            Request::ChangeJob { job, change, user } => self.known(*job).and_then(|job| {
+                let (change, user) = (self.admitted_anew(job, change)?, user.clone());
+                Ok(Command::ChangeJob(JobOrder { job, change, user }))
+            }),
             Request::SetDrain { name, drain } => {
                 let node = self.check_is_staying(name).and(self.node_id(name));
                 node.map(|node| Command::SetDrain {

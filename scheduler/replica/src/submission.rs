@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_state::command::{Command, WorkflowOrder};
 use berth_state::{State, codec, query};
 use berth_types::api::{Accepted, ApiError, Request, Response};
-use berth_types::{Fault, JobId, JobSpec, Workflow};
+use berth_types::{Fault, JobChange, JobId, JobSpec, Workflow};
 
 use super::leader::Leader;
 use super::{misspelt, partition, secrets};
@@ -49,6 +49,32 @@ impl Leader<'_> {
             workflow,
             earlier: earlier.clone(),
         }))
+    }
+
+    /// A change as it goes into the log. One that moves a job is checked as its submission was.
+    pub(super) fn admitted_anew(
+        &self,
+        id: JobId,
+        change: &JobChange,
+    ) -> Result<JobChange, ApiError> {
+        let mut change = change.clone();
+        let array = self
+            .state
+            .array_of(id)
+            .filter(|_| self.state.is_to_come(id));
+        let job = self.state.job(id).or(array.map(|(array, _)| array));
+        if let (JobChange::Revise(revision), Some(job)) = (&mut change, job)
+            && revision.moves()
+            && job.attempt.is_none()
+        {
+            let mut spec = partition::without_terms(self.state, &job.spec);
+            revision.apply(&mut spec);
+            let queue = spec.queue.clone();
+            let admitted = admitted_to(&self.with_full_pools(), &Arc::new(spec), &queue);
+            revision.admitted =
+                Some(admitted.map_err(|(why, faults)| ApiError::faults(why, faults))?);
+        }
+        Ok(change)
     }
 }
 

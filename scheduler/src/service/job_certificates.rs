@@ -22,11 +22,13 @@ const CALLS: [&str; 7] = [
 
 /// True for what a job may ask for itself.
 pub(super) fn may_ask(change: Option<&Change>) -> bool {
-    use Change::{BeginStep, EndStep, Requeue, Signal, Step};
-    matches!(
-        change,
-        Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_))
-    )
+    use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs};
+    match change {
+        Some(Amend(amendment)) => amendment.priority.is_none(),
+        // Only an admin gives a job that runs more time.
+        Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_) | TimeLimitMs(_)) => true,
+        _ => false,
+    }
 }
 
 /// Adds one to each task of an allocation, or of a job that is warned of its time limit, in a cluster with certificates.

@@ -163,7 +163,7 @@ fn action_of(change: Option<&Change>) -> &'static str {
         Some(Change::Step(_) | Change::BeginStep(_) | Change::EndStep(_)) => "note a step",
         Some(Change::Finish(_)) => "finish",
         Some(Change::Signal(_)) => "signal",
-        Some(Change::Amend(_)) => "amend",
+        Some(Change::Amend(_) | Change::Revise(_)) => "amend",
         None => "nothing",
     }
 }

@@ -238,6 +238,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         batch: spec.batch.as_deref().map(|own| {
             Arc::new(berth_types::Batch {
                 held_for: own.held_for,
+                components: own.components.clone(),
                 ..Default::default()
             })
         }),

@@ -279,6 +279,17 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
     let array = s.array.as_deref().map(|a| Fields {
         all: (&a.indices, a.limit, &a.axes),
     });
+    let r = &s.starts;
+    let starts = Fields {
+        all: (
+            &r.after,
+            r.unmet,
+            r.one_at_a_time,
+            r.begin_ms,
+            r.held,
+            &r.workflow,
+        ),
+    };
     let all = (
         (
             &s.name,
@@ -290,7 +301,7 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
         ),
         (&s.work_dir, checkpoint, restart, s.time_limit_ms),
         (s.expected_ms, s.grace_ms, s.start_now, &s.labels),
-        (s.speculation, array, &s.starts, &s.ends_with),
+        (s.speculation, array, starts, &s.ends_with),
         (s.tasks, &s.setup),
     );
     berth_codec::extend(Layout::Growing, &Fields { all }, bytes)

@@ -260,6 +260,13 @@ impl<'s> Jobs<'s> {
         StartRules {
             after,
             held,
+            one_of: limit == 0
+                && array
+                    .filter(|_| is_new)
+                    .map_or(job, |own| own)
+                    .spec
+                    .starts
+                    .one_of,
             begin_ms: job.not_before_ms.saturating_sub(self.zero_ms),
             ..StartRules::default()
         }

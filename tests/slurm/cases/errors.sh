@@ -17,3 +17,11 @@ for line in 'squeue -j 999' 'squeue -j 998,999' 'squeue -j 1' 'squeue --only-job
     'scontrol update nodename=n2 state=resume' "scontrol show config | grep -cE '^(MinJobAge|MaxArraySize) '"; do
     say "$line"
 done
+say "sbatch -M all -H --parsable --wrap true | cut -d';' -f2; squeue -M all -o %T; scancel -t PD"
+say "printf 'show licenses\nshow hostnames n[1-2]\n' | scontrol | grep -v '^scontrol: *$' | sed 's/^scontrol: .*//' | grep ."
+say "scontrol -Q show job 999"
+for options in '--mail-type=FAIL' '--mail-type=END --mail-user=%u@example.org' '-n2 --ntasks-per-socket=2' --licenses= '-d afterany:999' "-J $(printf '%0256d' 0)"; do
+    echo "${options::40}: $(sbatch -H $options --wrap true 2>&1 | tr -d 0-9)"
+done
+job=$(sbatch -H --parsable --wrap true); scancel -t PD
+say 'scontrol show job $job | grep -o "StartTime=[^ ]*"'

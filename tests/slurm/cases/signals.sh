@@ -24,8 +24,13 @@ cat > again <<'X'
 echo "start ${SLURM_RESTART_COUNT:-0} of job $SLURM_JOB_ID"
 [ -n "$SLURM_RESTART_COUNT" ] || { scontrol requeue $SLURM_JOB_ID && echo returned; sleep 60; }
 X
-say sbatch again; is 2 COMPLETED; grep -v CANCELLED again.out | grep -v ^berth
+say sbatch again; is 2 COMPLETED; grep -v ^berth again.out | sed 's/^slurmstepd.*JOB 2 ON n./JOB/'
 say "sacct -DXP -j 2 -o jobid,state"
 sbatch -Q -H --wrap true
 say "scontrol update jobid=3 timelimit=90 jobname=other comment=changed; squeue -h -j 3 -o '%l %j %k'"
 say "scontrol release 3"; is 3 COMPLETED
+told() { await "grep 'JOB.*CANCELLED' $1"; [ -z "$2" ] || await "grep 'STEP.*CANCELLED' $1"; grep -o '\*\*\*.*' $1 | sort; }
+rm ready*; sbatch -Q -w n1 -o out -e errors --wrap 'srun sh -c "touch ready0; exec sleep 300"'; await "[ -e ready0 ]"
+say scancel 4; told errors step
+sbatch -Q -w n2 -o out --wrap 'touch ready1; sleep 300'; await "[ -e ready1 ]"
+say scontrol requeuehold 5; told out

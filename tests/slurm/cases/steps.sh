@@ -21,3 +21,12 @@ say "salloc sh -c 'exit 4' 2>&1 | grep -E 'Granted|Relinq'; salloc -Q sh -c 'exi
 say "sbatch -Q -W --wrap 'exit 3'"
 say "sbatch -Q -W --wrap 'kill -9 \$\$'"
 say "sbatch -Q -W -a 1-3 --wrap 'exit \$SLURM_ARRAY_TASK_ID'"
+say "salloc -w n1 true 2>&1 | grep ready"
+say "salloc -Q -N2 --ntasks-per-node=4 srun -Q -n1 printenv SLURMD_NODENAME : -n2 printenv SLURMD_NODENAME | sort | uniq -c | awk '{print \$1}' | sort"
+job=$(sbatch --parsable -a 1-2 -w n1 --wrap 'sleep 300'); is ${job}_1 RUNNING; is ${job}_2 RUNNING
+say 'for id in $job ${job}_1; do srun --jobid $id --overlap echo inside; done'
+say 'sinfo -h -p batch -t allocated -o %N'
+say 'scontrol hold ${job}_1; scontrol release ${job}_1; scontrol release ${job}_1'; scancel $job
+salloc -Q --no-shell -J kept; job=$(squeue -h -n kept -o %i)
+(srun --jobid $job sh -c 'touch runs; exec sleep 300' & await "[ -e runs ]"; kill -STOP $!; scancel $job.0; kill -9 $!; wait) 2> /dev/null
+await "sacct -nP -j $job.0 -o state | grep CANCELLED"; scancel $job

@@ -20,6 +20,10 @@ each 'squeue -s 2.2 -O FIELD:@' "$(< "$CASES/fields/steps")"
 each 'sinfo -p batch -o %FIELD' "$(echo {a..i} {l..p} {r..w} z {A..I} {L..P} {R..V} X Y Z)"
 each 'sinfo -p batch -O FIELD:@' "$(< "$CASES/fields/sinfo")"
 each 'sacct -P -j 1,2.1,3 -o FIELD' "$(< "$CASES/fields/sacct")"
+# The keys of JSON, by their depth.
+keys() { echo "\$ $* --json"; "$@" --json | sed '/^  "meta"/,/^  }/d' | grep -Eo '^ {6,14}"\w*":' | grep -Ev '"(set|infinite|number)"' \
+    | sed 's/  /./g; s/^...//; s/[":]//g' | sort -u | xargs -n 10; }
+keys squeue -j 2; keys sacct -j 1; keys scontrol show node n1; keys scontrol show partition batch; keys sinfo -p batch
 scancel -u "$USER"; is 2 CANCELLED; is 3 CANCELLED; await "! squeue -h | grep ."; await "! sacct -nP -j 2 | grep RUNNING"
 say "sacct -P -j 2,3 -o jobid,state,exitcode"
 sbatch -Q -a 0-5%2 -w n1 --wrap 'sleep 300'; await "[ \$(squeue -h -t R | wc -l) = 2 ]"; is 6_1 RUNNING; await "squeue -h -o %r | grep JobArray"

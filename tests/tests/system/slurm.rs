@@ -37,7 +37,7 @@ macro_rules! answered_as_by_slurm {
     )*};
 }
 
-answered_as_by_slurm!(errors, layouts, signals, steps, variables, views);
+answered_as_by_slurm!(changes, errors, layouts, signals, steps, variables, views);
 
 #[test]
 fn scripts_and_steps_have_what_berth_adds() {

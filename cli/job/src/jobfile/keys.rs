@@ -499,6 +499,18 @@ pub static JOB: &[Key] = &[
         "Jobs that come first, by id or name, with what they must have done: 41:ok, 41:any, 41:failed, 41:started, 41:each",
     ),
     key(
+        "after_one_of",
+        Kind::Flag,
+        "false",
+        "One of the conditions in `after` is enough",
+    ),
+    key(
+        "after_delay",
+        Kind::Duration,
+        "none",
+        "Not before a job that `after` names as `started` has run so long",
+    ),
+    key(
         "if_unmet",
         Kind::Choice(UNMET),
         "\"end\"",

@@ -67,6 +67,8 @@ pub(super) fn read_starts(
         begin_ms: read_begin(table, submitter, faults),
         held: table.flag("hold", faults).unwrap_or(false),
         workflow: String::new(),
+        one_of: table.flag("after_one_of", faults).unwrap_or(false),
+        delay_ms: table.duration_ms("after_delay", faults).unwrap_or(0),
     }
 }
 

@@ -394,7 +394,10 @@ fn sample(key: &Key) -> Value {
         // Gangs, which `gang = true` makes, have no copies.
         // Arrays start as room comes, and not now or never.
         // An allocation has one group.
-        Kind::Flag => (!["speculation", "start_now", "allocation"].contains(&key.name)).into(),
+        // A job that waits for its turn needs all its conditions.
+        Kind::Flag => {
+            (!["speculation", "start_now", "allocation", "after_one_of"].contains(&key.name)).into()
+        }
         Kind::Duration => "90s".into(),
         Kind::Memory => "1GiB".into(),
         Kind::Amount { .. } => 1.into(),

@@ -74,6 +74,8 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         })),
     });
     value["pods"] = spec.pods.as_deref().map(pods_value).into();
+    value["after_one_of"] = spec.starts.one_of.into();
+    value["after_delay_seconds"] = json!(seconds(spec.starts.delay_ms));
     value
 }
 
@@ -136,6 +138,7 @@ fn batch_value(batch: &Batch) -> Value {
         },
         "submit_host": batch.submit_host,
         "submit_line": batch.submit_line,
+        "components": batch.components,
     })
 }
 

@@ -127,16 +127,14 @@ impl Row<'_> {
 
     fn dependency(&self) -> String {
         let told = |own: &berth_types::Dependency| {
-            let kind = match own.when {
-                When::Ok => "afterok",
-                When::Any => "afterany",
-                When::Failed => "afternotok",
-                When::Started => "after",
-                When::Each => "aftercorr",
+            let delay = match self.job.spec.starts.delay_ms.div_ceil(60_000) {
+                minutes @ 1.. if own.when == When::Started => format!("+{minutes}"),
+                _ => String::new(),
             };
             let is_lost = self.job.reason == "DependencyNeverSatisfied";
             format!(
-                "{kind}:{}({})",
+                "{}:{}{delay}({})",
+                crate::dependency::kind(own.when),
                 own.job,
                 if is_lost { "failed" } else { "unfulfilled" }
             )
@@ -146,7 +144,13 @@ impl Row<'_> {
             && !self.job.waits_for.is_empty()
         {
             true => "singleton(unfulfilled)".to_owned(),
-            false => Vec::from_iter(self.job.waits_for.iter().map(told)).join(","),
+            false => Vec::from_iter(self.job.waits_for.iter().map(told)).join(
+                if self.job.spec.starts.one_of {
+                    "?"
+                } else {
+                    ","
+                },
+            ),
         }
     }
 
@@ -234,8 +238,8 @@ impl Row<'_> {
                 .map(|_| job.id.to_string())
                 .unwrap_or_default(),
             "HetJobOffset" => self.component.map(|at| at.to_string()).unwrap_or_default(),
-            "Name" => spec.name.clone(),
-            "Partition" => spec.queue.clone(),
+            "Name" => spec.names_of(self.component.unwrap_or(0)).0.to_owned(),
+            "Partition" => spec.names_of(self.component.unwrap_or(0)).1.to_owned(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
             "UserId" => site.ids(&spec.user).uid.to_string(),
@@ -302,8 +306,14 @@ impl Row<'_> {
             "DerivedEC" => format!("{}:{}", self.derived_exit().0, self.derived_exit().1),
             "Command" => group()
                 .and_then(|own| own.command.first())
-                .filter(|own| *own != "wrap")
-                .cloned()
+                .filter(|own| !["wrap", "sbatch"].contains(&own.as_str()))
+                // Scripts find their own directory by it.
+                .map(|own| match &spec.origin {
+                    Some(origin) if spec.is_held_for(HeldFor::Script) => {
+                        absolute(own, &origin.directory)
+                    }
+                    _ => own.clone(),
+                })
                 .unwrap_or_default(),
             "WorkDir" => self.work_dir().to_owned(),
             "StdOut" => self.output(false),
@@ -366,7 +376,8 @@ impl Row<'_> {
         match name {
             "SubmitTime" => site.time(self.job.submitted_ms),
             "EligibleTime" | "AccrueTime" => site.time_or(self.eligible_ms(), ""),
-            "StartTime" => site.time_or(self.start_ms(), ""),
+            // One that never ran began when it ended.
+            "StartTime" => site.time_or(self.start_ms().or(self.job.ended_ms), ""),
             "EndTime" => site.time_or(
                 self.end_ms(),
                 if self.start_ms().is_some() {

@@ -1,10 +1,13 @@
-//! `--json`, in the shapes of Slurm's `data_parser/v0.0.42`. Keys for what Berth has not are left out.
+//! `--json`, in the shapes of Slurm's `data_parser/v0.0.42`.
+
+use std::collections::BTreeSet;
 
 use berth_types::allotment::CLUSTER_NAME;
-use berth_types::{StepRecord, hostlist};
+use berth_types::{Indices, StepRecord, TaskPlacement, hostlist};
 use serde_json::{Map, Value, json};
 
 use super::Site;
+use super::blanks::filled;
 use super::nodes::{Cluster, Node, Partition};
 use super::rows::{Row, step_state};
 use super::sacct::Entry;
@@ -25,6 +28,7 @@ pub fn answer(key: &str, list: Vec<Value>, site: &Site) -> String {
     let all = json!({
         key: list,
         "last_update": seconds(Some(site.now_ms)),
+        "last_backfill": number(None::<u64>),
         "meta": {
             "plugin": {"data_parser": "data_parser/v0.0.42", "accounting_storage": "accounting_storage/slurmdbd"},
             "client": {"user": site.user},
@@ -71,11 +75,6 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         site.ids(&row.job.spec.user),
         row.run().is_some(),
     );
-    let nodes = row
-        .nodes()
-        .into_iter()
-        .enumerate()
-        .map(|(index, name)| json!({"index": index, "name": name}));
     let Value::Object(mut all) = json!({
         "job_id": job.id.0,
         "job_state": [row.state()],
@@ -102,7 +101,9 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         "standard_input": "/dev/null",
         "standard_output": row.filled(&row.output(false)),
         "standard_error": row.filled(&or(row.output(true), &row.output(false))),
-        "job_resources": {"nodes": {"count": row.nodes().len(), "list": row.node_list(), "allocation": Vec::from_iter(nodes)}, "cpus": row.total().cpus},
+        "job_resources": has_run.then(|| resources(row)),
+        "gres_detail": gres_detail(row),
+        "nice": job.spec.priority.min(0).unsigned_abs(),
     }) else {
         return Value::Null;
     };
@@ -120,6 +121,12 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         ("tasks", row.task_count()),
         ("cpus_per_task", layout.cpus_per_task.max(1)),
         ("tasks_per_node", layout.tasks_per_node),
+        ("billable_tres", row.total().cpus),
+        ("max_nodes", layout.max_nodes),
+        (
+            "minimum_cpus_per_node",
+            row.bare(site, "MinCPUs").parse().unwrap_or(1),
+        ),
     ];
     all.extend(counts.map(|(name, count)| (name.to_owned(), number(Some(count)))));
     all.extend(
@@ -128,7 +135,55 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
             .filter_map(|pair| pair.split_once(':'))
             .map(|(key, field)| (key.to_owned(), row.bare(site, field).into())),
     );
-    all.into()
+    filled("job", all.into())
+}
+
+/// Slurm's `used` counts what steps hold, and is 0 in its answers, too.
+fn resources(row: &Row<'_>) -> Value {
+    let (names, total) = (row.nodes(), row.total());
+    let count = names.len().max(1) as u64;
+    let node = |(index, name)| {
+        json!({
+            "index": index,
+            "name": name,
+            "cpus": {"count": u64::from(total.cpus) / count, "used": 0},
+            "memory": {"allocated": (total.mem_bytes >> 20) / count, "used": 0},
+            "sockets": [],
+        })
+    };
+    json!({
+        "select_type": ["CPU"],
+        "cpus": total.cpus,
+        "threads_per_core": number(None::<u64>),
+        "nodes": {
+            "count": names.len(),
+            "select_type": ["ONE_ROW"],
+            "list": row.node_list(),
+            "whole": row.layout().whole_nodes,
+            "allocation": Vec::from_iter(names.iter().enumerate().map(node)),
+        },
+    })
+}
+
+/// `gpu:2(IDX:0-1)` for each worker with GPUs.
+fn gres_detail(row: &Row<'_>) -> Vec<String> {
+    let tasks = row.job.attempt.iter().flat_map(|own| own.workers());
+    let places = tasks.map(|task| &task.placement);
+    let own = places.filter(|place| {
+        !place.gpus.is_empty()
+            && row
+                .component
+                .is_none_or(|at| at == usize::from(place.group))
+    });
+    let told = |place: &TaskPlacement| {
+        let numbers = BTreeSet::from_iter(place.gpus.iter().map(|share| u32::from(share.gpu)));
+        format!(
+            "gpu:{}(IDX:{})",
+            numbers.len(),
+            Indices::of_numbers(numbers)
+        )
+    };
+    own.map(told).collect()
 }
 
 fn tres(cpus: u32, gpus: u32, mem_bytes: u64, nodes: usize) -> Vec<Value> {
@@ -186,7 +241,7 @@ pub fn record(row: &Row<'_>, options: &Options, site: &Site) -> Value {
         .map(|(key, field)| (key.to_owned(), text(field).into())),
     );
     let rest = json!({
-        "job_id": job.id.0,
+        "job_id": row.recorded_id().0,
         "array": {"job_id": row.array_id().unwrap_or_default().0, "task_id": number(row.index()), "task": row.tasks().filter(|_| row.index().is_none()).unwrap_or_default()},
         "state": {"current": [row.account_state()], "reason": entry.value("Reason")},
         "comment": {"job": text("Comment")},
@@ -215,7 +270,21 @@ pub fn record(row: &Row<'_>, options: &Options, site: &Site) -> Value {
         "steps": Vec::from_iter(steps),
     });
     texts.extend(rest.as_object().cloned().unwrap_or_default());
-    texts.into()
+    filled("record", belonging(row, site, texts.into()))
+}
+
+/// A record with the names that its job is booked under.
+fn belonging(row: &Row<'_>, site: &Site, mut record: Value) -> Value {
+    let text = |name: &str| row.bare(site, name);
+    record["association"] =
+        json!({"account": text("Account"), "cluster": CLUSTER_NAME, "user": text("UserName")});
+    record["het"] = json!({"job_id": row.component.map_or(0, |_| row.job.id.0), "job_offset": number(row.component.map(|at| at as u64))});
+    record["array"]["limits"]["max"]["running"]["tasks"] = row.throttle.into();
+    record["reservation"]["name"] = text("Reservation").into();
+    record["wckey"]["wckey"] = text("WCKey").into();
+    record["hold"] = row.is_held().into();
+    (record["stdin"], record["stdin_expanded"]) = ("/dev/null".into(), "/dev/null".into());
+    record
 }
 
 fn step(row: &Row<'_>, step: &StepRecord, options: &Options, site: &Site) -> Value {
@@ -231,7 +300,7 @@ fn step(row: &Row<'_>, step: &StepRecord, options: &Options, site: &Site) -> Val
             |usage| json!({"type": "mem", "name": "", "id": 2, "count": usage.mem_peak_bytes}),
         ),
     );
-    json!({
+    let record = json!({
         "step": {"id": entry.value("JobIDRaw"), "name": step.name},
         "state": [step_state(step)],
         "exit_code": exit(entry.exit()),
@@ -239,7 +308,8 @@ fn step(row: &Row<'_>, step: &StepRecord, options: &Options, site: &Site) -> Val
         "nodes": {"count": nodes.len(), "range": hostlist::fold_in_order(&nodes), "list": nodes},
         "tasks": {"count": step.tasks},
         "tres": {"allocated": tres(step.cpus, step.gpus, 0, nodes.len()), "requested": {"max": Vec::from_iter(peak)}},
-    })
+    });
+    filled("step", record)
 }
 
 /// For `scontrol show node`.
@@ -273,17 +343,19 @@ pub fn nodes(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal>
             "tres_used": node.tres_used(),
             "reservation": node.window.map_or("", |own| &own.name),
             "version": VERSION,
+            "boards": 1,
+            "weight": 1,
         })
     };
     Ok(named(cluster.nodes(), names, "Node", |node| node.name())?
         .iter()
-        .map(node)
+        .map(|own| filled("node", node(own)))
         .collect())
 }
 
 fn partition(own: &Partition<'_>) -> Value {
     let terms = &own.queue.terms;
-    json!({
+    let record = json!({
         "name": own.queue.name,
         "nodes": {"configured": own.node_list(), "total": own.nodes.len()},
         "cpus": {"total": own.cpus()},
@@ -293,7 +365,9 @@ fn partition(own: &Partition<'_>) -> Value {
         "defaults": {"time": number(Some(terms.default_time_ms / 60_000).filter(|own| *own > 0)), "partition_memory_per_cpu": mib(terms.mem_per_cpu_bytes)},
         "maximums": {"time": limit(terms.time_limit_ms), "nodes": limit(0)},
         "partition": {"state": ["UP"]},
-    })
+        "priority": {"job_factor": 1, "tier": 1},
+    });
+    filled("partition", record)
 }
 
 /// For `scontrol show partition`.
@@ -337,7 +411,12 @@ pub fn summary(cluster: &Cluster, options: &Options, site: &Site) -> Result<Vec<
         );
         nodes["nodes"] = line.nodes.iter().map(Node::name).collect();
         (cpus["minimum"], cpus["maximum"]) = (first.cpus().into(), first.cpus().into());
-        Some(json!({
+        let each = |count: u32| json!({"minimum": count, "maximum": count});
+        let record = json!({
+            "sockets": each(first.cpus()),
+            "cores": each(1),
+            "threads": each(1),
+            "weight": each(1),
             "partition": partition(&line.partition),
             "node": {"state": first.states()},
             "nodes": nodes,
@@ -346,7 +425,8 @@ pub fn summary(cluster: &Cluster, options: &Options, site: &Site) -> Result<Vec<
             "features": {"total": first.features().join(","), "active": first.features().join(",")},
             "gres": {"total": first.gres(), "used": first.gres_used()},
             "reason": {"description": first.view.reason},
-        }))
+        });
+        Some(filled("summary", record))
     };
     Ok(
         super::sinfo::lines(cluster, &alike, &options.clone().with("exact", ""), site)?

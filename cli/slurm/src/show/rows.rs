@@ -51,6 +51,8 @@ pub struct Row<'a> {
     pub component: Option<usize>,
     /// An attempt before its last, by its place in [`JobView::past`].
     pub earlier: Option<usize>,
+    /// It is the last element of an array that was asked about.
+    pub is_last: bool,
 }
 
 /// One attempt.
@@ -121,6 +123,7 @@ fn of_array<'a>(
             }
             Some(own) => all.push(Row {
                 throttle: array.limit,
+                is_last: position + 1 == spec.len(),
                 ..Row::of(own)
             }),
             None if position >= array.jobs
@@ -162,6 +165,7 @@ impl<'a> Row<'a> {
             throttle: 0,
             component: None,
             earlier: None,
+            is_last: false,
         }
     }
 
@@ -171,6 +175,13 @@ impl<'a> Row<'a> {
             .element
             .map(|of| of.array)
             .or(self.rest.as_ref().map(|_| self.job.id))
+    }
+
+    /// The id in `sacct`. Slurm's last element has that of its array, and clients look for it there.
+    pub(super) fn recorded_id(&self) -> JobId {
+        self.array_id()
+            .filter(|_| self.is_last)
+            .unwrap_or(self.job.id)
     }
 
     /// Which element it is, if it is one.

@@ -331,7 +331,7 @@ impl Entry<'_> {
         });
         match (name, self.step) {
             ("JobID", _) => with_step(row.id()),
-            ("JobIDRaw", _) => with_step(row.job.id.to_string()),
+            ("JobIDRaw", _) => with_step(row.recorded_id().to_string()),
             ("JobName", Some(step)) => step.name.clone(),
             ("State", Some(step)) => step_state(step).to_owned(),
             ("NTasks", Some(step)) => step.tasks.to_string(),

@@ -375,6 +375,24 @@ pub fn reservations(
     ))
 }
 
+/// The answer about an entity of which Berth has none, or which it shows in its own way.
+pub fn of_nothing(entity: &str) -> Option<Result<&'static str, Refusal>> {
+    let is = |keyword: &str| crate::settings::abbreviates(entity, keyword, 3);
+    let instead = |what: &str| {
+        Some(Err(Refusal::new(format!(
+            "Berth has no `scontrol show {entity}`: see {what}"
+        ))))
+    };
+    match () {
+        () if is("licenses") => Some(Ok("No licenses configured in Slurm.\n")),
+        () if is("federation") || is("burstbuffer") || is("frontend") => Some(Ok("")),
+        () if is("topology") || is("aliases") => instead("`berth nodes -o json`"),
+        () if is("assoc_mgr") || is("cache") => instead("`berth queues`"),
+        () if is("daemons") || is("slurmd") => instead("`berth status`"),
+        _ => None,
+    }
+}
+
 /// The settings that clients look at, as Slurm would have them to behave as Berth does.
 pub fn config(site: &Site) -> String {
     let (age, most) = (
@@ -387,18 +405,22 @@ pub fn config(site: &Site) -> String {
         ("AccountingStorageType", "accounting_storage/slurmdbd"),
         ("ClusterName", CLUSTER_NAME),
         ("GresTypes", "gpu"),
+        ("JobAcctGatherType", "jobacct_gather/linux"),
         ("JobRequeue", "1"),
         ("KillWait", "30 sec"),
         ("MaxArraySize", &most),
         ("MaxJobCount", "1000000"),
         ("MinJobAge", &age),
         ("MpiDefault", "(null)"),
+        ("OverTimeLimit", "0 min"),
         ("PriorityType", "priority/multifactor"),
         ("ProctrackType", "proctrack/cgroup"),
         ("SchedulerType", "sched/backfill"),
         ("SelectType", "select/cons_tres"),
         ("SelectTypeParameters", "CR_CPU_MEMORY"),
         ("SLURM_VERSION", VERSION),
+        ("TaskPlugin", "(null)"),
+        ("TmpFS", "/tmp"),
     ];
     format!(
         "Configuration data as of {}\n{}",

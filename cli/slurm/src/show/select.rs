@@ -161,6 +161,12 @@ impl Selection {
 
 fn means(named: &Named, row: &Row<'_>, index: Option<u32>) -> bool {
     match &named.elements {
+        None if named
+            .component
+            .is_some_and(|at| at != row.component.unwrap_or(0)) =>
+        {
+            false
+        }
         None => named.job == row.job.id || Some(named.job) == row.array_id(),
         Some(some) => {
             Some(named.job) == row.array_id()

@@ -33,7 +33,9 @@ fn is_meant(node: &Node<'_>, named: Option<&[String]>, options: &Options) -> boo
             .into_iter()
             .map(str::to_lowercase)
             .chain(node.state());
-        state == "all" || own.into_iter().any(|own| own.starts_with(&state))
+        let is_partly =
+            state.len() > 3 && "allocated".starts_with(&state) && node.states()[0] == "MIXED";
+        state == "all" || is_partly || own.into_iter().any(|own| own.starts_with(&state))
     };
     named.is_none_or(|named| named.iter().any(|name| name == node.name()))
         && (states.is_empty() || states.iter().any(|all| all.split('&').all(has)))

@@ -25,8 +25,10 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
     let (mut done, mut code, mut again) = (Vec::new(), 0, BTreeMap::new());
     for text in ids {
         let changed = async {
-            refuse_waiting_element(&client, text).await?;
-            let id = id_of(&client, text).await?;
+            let id = match waiting_element(&client, text).await? {
+                Some((id, _)) => id,
+                None => id_of(&client, text).await?,
+            };
             match (client.change(id, change.clone(), &user).await, &change) {
                 (Err(Error::Api(error)), Change::Requeue(how))
                     if error.reason == "JOB_FINISHED" =>
@@ -93,8 +95,11 @@ pub(crate) async fn time_limit(
     yes: bool,
 ) -> Outcome {
     let client = context.client()?;
-    refuse_waiting_element(&client, &id).await?;
-    let job = client.job(id_of(&client, &id).await?).await?;
+    let (element, array) = waiting_element(&client, &id).await?.unzip();
+    let job = match (element, array) {
+        (Some(element), Some(array)) => client.job(element).await.unwrap_or(array),
+        _ => client.job(id_of(&client, &id).await?).await?,
+    };
     let limit_ms = match (limit, job.spec.time_limit_ms) {
         (NewLimit::Whole(ms), _) => ms,
         (NewLimit::More(_), 0) => {
@@ -120,22 +125,17 @@ pub(crate) async fn time_limit(
     change(context, &[id], Change::TimeLimitMs(limit_ms)).await
 }
 
-/// An element that has no job yet waits with its array.
-async fn refuse_waiting_element(client: &Client, text: &str) -> Result<(), Failure> {
-    let Some((array, indices)) = elements(text) else {
-        return Ok(());
+/// The id of an element whose turn has not come, so that no list may have it, and its array.
+async fn waiting_element(client: &Client, text: &str) -> Result<Option<(JobId, JobView)>, Failure> {
+    let Some((array, indices)) = elements(text).filter(|(_, indices)| indices.len() == 1) else {
+        return Ok(None);
     };
     let job = client.job(array).await?;
     let position = |index| job.spec.array.as_ref()?.indices.position(index);
-    let position = indices.at(0).and_then(position);
     let jobs = job.array.as_ref().map_or(u32::MAX, |array| array.jobs);
-    match position {
-        Some(position) if position >= jobs && !job.state.is_final() => Err(Failure::Named {
-            what: format!("{text} waits with its array"),
-            hint: format!("name the array, {array}, for all that wait"),
-        }),
-        _ => Ok(()),
-    }
+    let position = indices.at(0).and_then(position);
+    let position = position.filter(|at| *at >= jobs && !job.state.is_final());
+    Ok(position.map(|at| (JobId(array.0 + 1 + u64::from(at)), job)))
 }
 
 pub(crate) fn hold() -> Change {

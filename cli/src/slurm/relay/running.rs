@@ -9,7 +9,7 @@ use berth_proto::step::{Incoming, WINDOW_BYTES};
 use berth_proto::v1::{FromTasks, from_tasks, to_tasks};
 use berth_slurm::step::{Output, Task};
 use berth_slurm::values::signal_text;
-use berth_types::{AttemptPhase, Indices, StepExit};
+use berth_types::{AttemptPhase, Indices, StepExit, StopCause};
 use futures_util::StreamExt;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -60,6 +60,7 @@ struct Running<'a, 'b> {
     /// Bytes of input that each node which reads has yet to take.
     unread: BTreeMap<usize, u64>,
     raw: Option<terminal::Raw>,
+    has_told_stop: bool,
 }
 
 pub(super) async fn to_its_end<'a>(
@@ -86,6 +87,7 @@ pub(super) async fn to_its_end<'a>(
         kill_at: None,
         interrupted: None,
         aborted: None,
+        has_told_stop: false,
         step,
         links,
         tasks,
@@ -103,6 +105,9 @@ pub(super) async fn to_its_end<'a>(
         }
     }
     run.raw = None;
+    if run.exit().shell_code() != 0 {
+        run.is_job_stopping().await;
+    }
     run.tell_failures();
     Ok(run.exit())
 }
@@ -161,25 +166,40 @@ impl Running<'_, '_> {
                 self.kill_at = Some(now + INTERRUPTS_WITHIN);
             }
             // The tasks of a job that is being stopped hear that from their own nodes, and have the job's grace.
-            _ if self.is_job_stopping().await => {
-                host.info("Job step aborted: Waiting for job step to finish.")
-            }
-            _ => self.terminate(),
+            _ => match self.is_job_stopping().await {
+                true => host.info("Job step aborted: Waiting for job step to finish."),
+                false => self.terminate(),
+            },
         }
     }
 
-    async fn is_job_stopping(&self) -> bool {
-        let job = tokio::time::timeout(
-            INTERRUPTS_WITHIN,
-            self.step.client.job(self.step.held.job.id),
-        )
-        .await;
-        job.is_ok_and(|job| {
-            job.is_ok_and(|job| {
-                job.attempt
-                    .is_none_or(|own| matches!(own.phase, AttemptPhase::Stopping(_)))
-            })
-        })
+    /// True if the job is being stopped, or was. Says once why.
+    async fn is_job_stopping(&mut self) -> bool {
+        let (host, held) = (self.step.host, self.step.held);
+        let asked = tokio::time::timeout(INTERRUPTS_WITHIN, self.step.client.job(held.job.id));
+        let Ok(Ok(job)) = asked.await else {
+            return false;
+        };
+        let end = match job
+            .attempt
+            .as_ref()
+            .filter(|own| own.epoch == held.epoch)
+            .map(|own| &own.phase)
+        {
+            Some(AttemptPhase::Stopping(end)) => Some(end),
+            Some(_) => return false,
+            None => job
+                .past
+                .iter()
+                .find(|own| own.epoch == held.epoch)
+                .map(|own| &own.end),
+        };
+        if let Some(cause) = end.and_then(StopCause::of).filter(|_| !self.has_told_stop) {
+            self.has_told_stop = true;
+            let line = cause.line(&format!("STEP {}", self.id), self.name(0), host.now());
+            write_output(line.as_bytes(), true);
+        }
+        true
     }
 
     fn on_time(&mut self) {

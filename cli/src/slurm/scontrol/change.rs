@@ -2,14 +2,16 @@
 
 use berth_client::{Client, Error};
 use berth_proto::v1::{self, change_job_request::Change};
+use berth_slurm::dependency::Dependencies;
 use berth_slurm::options::Options;
-use berth_slurm::settings::{JobUpdate, Settings};
+use berth_slurm::settings::{JobUpdate, Settings, abbreviates};
+use berth_slurm::show::select::Selection;
 use berth_slurm::values::{self, Named};
 use berth_slurm::{Refusal, refusals};
-use berth_types::{Amendment, HealthStage, JobId, Window};
+use berth_types::{Amendment, Conditions, Dependency, HealthStage, JobId, Revision, Window};
 
 use super::super::host::Host;
-use super::super::scancel::{jobs_of, own_id};
+use super::super::scancel::{jobs_of, own_id, selected};
 use super::super::{Done, print, refuse};
 use crate::console::{note, printable};
 
@@ -24,6 +26,14 @@ async fn for_jobs(
     if all.is_empty() {
         return refuse("no job is named");
     }
+    for_named(host, all, act).await
+}
+
+async fn for_named(
+    host: &Host,
+    all: Vec<Named>,
+    act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
+) -> Done {
     let mut code = 0;
     for named in all {
         let client = host.client_in(own_id(host, &named))?;
@@ -36,9 +46,8 @@ async fn for_jobs(
         match done.await {
             Err(Error::Api(error)) => {
                 note(&printable(&format!(
-                    "{} for job {}",
-                    refusals::of_change(&error),
-                    named.job
+                    "{} for job {named}",
+                    refusals::of_change(&error)
                 )));
                 code = 1;
             }
@@ -48,23 +57,56 @@ async fn for_jobs(
     Ok(code)
 }
 
+/// The jobs are named by their ids, or as `JobName=NAME`.
 pub(super) async fn each(host: &Host, words: &[String], change: Change) -> Done {
-    let ids = words.iter().map(|word| {
-        word.split_once('=')
-            .filter(|(key, _)| key.to_lowercase().starts_with("job"))
-            .map_or(&**word, |(_, id)| id)
-    });
     let user = host.context.user();
-    for_jobs(host, &Vec::from_iter(ids).join(","), async |client, job| {
-        client.change(job, change.clone(), &user).await.map(drop)
-    })
-    .await
+    let act = async |client: &Client, job| match client.change(job, change.clone(), &user).await {
+        Err(Error::Api(error)) if error.reason == "JOB_NOT_HELD" => Ok(()),
+        Err(Error::Api(error))
+            if error.reason == "JOB_FINISHED" && matches!(change, Change::Requeue(_)) =>
+        {
+            host.error("a job's script is dropped when it ends: submit it again, with --array=INDICES for elements");
+            Err(Error::Api(error))
+        }
+        done => done.map(drop),
+    };
+    let pairs = Vec::from_iter(
+        words
+            .iter()
+            .map(|word| word.split_once('=').unwrap_or(("", word))),
+    );
+    match pairs[..] {
+        [(key, name)] if abbreviates(key, "jobname", 4) || abbreviates(key, "name", 4) => {
+            for_named(host, called(host, name).await?, act).await
+        }
+        _ => {
+            for_jobs(
+                host,
+                &Vec::from_iter(pairs.iter().map(|(_, id)| *id)).join(","),
+                act,
+            )
+            .await
+        }
+    }
+}
+
+/// The caller's jobs of this name that are not over; an array as a whole.
+async fn called(host: &Host, name: &str) -> Done<Vec<Named>> {
+    let options = &Options::default().with("name", name).with("me", "");
+    let selection = Selection::of(options, "", &host.site(options, &[]))?;
+    let mut all = selected(host, &selection, options, false).await?;
+    all.iter_mut().for_each(|own| own.elements = None);
+    Ok(all)
 }
 
 pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done {
     let mut settings = Settings::of(words)?;
     if let Some(ids) = settings.take("jobid", 3) {
-        let (update, user) = (settings.job()?, host.context.user());
+        let mut update = settings.job(&host.site(&Options::default(), &[]))?;
+        if let Some(after) = &update.after {
+            update.revision.after = Some(looked_up(host, after).await?);
+        }
+        let user = host.context.user();
         return for_jobs(host, &ids, async |client, job| {
             update_job(client, job, &update, &user).await
         })
@@ -89,12 +131,34 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
     }
 }
 
+async fn looked_up(host: &Host, after: &Dependencies) -> Done<Conditions> {
+    let (client, mut jobs) = (host.context.client()?, Vec::new());
+    for (named, when) in &after.jobs {
+        let ids = jobs_of(host, &client, named).await?;
+        jobs.extend(ids.into_iter().map(|job| Dependency { job, when: *when }));
+    }
+    Ok(Conditions {
+        jobs,
+        one_of: after.one_of,
+        delay_ms: after.delay_ms,
+    })
+}
+
 async fn update_job(
     client: &Client,
     job: JobId,
     update: &JobUpdate,
     user: &str,
 ) -> Result<(), Error> {
+    let revise = async || match update.revision == Revision::default() {
+        true => Ok(()),
+        false => client
+            .change(job, Change::Revise((&update.revision).into()), user)
+            .await
+            .map(drop),
+    };
+    // With a new partition, a shorter limit may be what admits the job, and a longer one what only that partition allows.
+    let mut revised = revise().await;
     if let Some((ms, sign)) = update.time_limit {
         let before_ms = if sign == 0 {
             0
@@ -110,7 +174,11 @@ async fn update_job(
         client
             .change(job, Change::TimeLimitMs(limit_ms), user)
             .await?;
+        if revised.is_err() {
+            revised = revise().await;
+        }
     }
+    revised?;
     if let Some(most) = update.throttle {
         client.change(job, Change::Limit(most), user).await?;
     }

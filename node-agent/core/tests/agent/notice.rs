@@ -126,3 +126,31 @@ fn a_task_that_is_done_waits_for_nothing() {
         [(_, TaskInventory::Ended(_))]
     ));
 }
+
+#[test]
+fn a_script_is_told_once_why_it_is_stopped() {
+    let mut bench = Bench::connected();
+    bench.run(key(1, 2, 0));
+    bench.run(key(1, 2, 1));
+    let (job, epoch, cause) = (JobId(1), Epoch(2), berth_types::StopCause::TimeLimit);
+    let mut stop = || {
+        let mut effects = bench.again(|d| {
+            d.stop.push(Tombstone {
+                job,
+                through: epoch,
+            });
+            d.stop_notes
+                .push(berth_types::StopNote { job, epoch, cause });
+        });
+        effects.retain(|effect| matches!(effect, Effect::TellStop { .. }));
+        effects
+    };
+    assert_eq!(
+        stop(),
+        [Effect::TellStop {
+            key: key(1, 2, 0),
+            cause
+        }]
+    );
+    assert_eq!(stop(), []);
+}

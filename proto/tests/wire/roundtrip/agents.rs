@@ -119,6 +119,7 @@ fn directives() {
         drop_standbys: vec![JobId(9)],
         check_orders: service::orders(key),
         deliveries: super::batch::deliveries(),
+        stop_notes: super::batch::stop_notes(),
     });
     survives::<v1::Directive, _>(&Directive::default());
 }

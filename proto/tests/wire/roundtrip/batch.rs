@@ -39,6 +39,10 @@ pub(super) fn batch() -> Arc<Batch> {
         signals_script: true,
         submit_host: "login".into(),
         submit_line: "salloc -N1".into(),
+        components: vec![berth_types::ComponentNames {
+            name: "trainer".into(),
+            queue: "gpu".into(),
+        }],
     })
 }
 
@@ -105,6 +109,39 @@ pub(super) fn deliveries() -> Vec<Delivery> {
         to,
     })
     .into()
+}
+
+pub(super) fn stop_notes() -> Vec<berth_types::StopNote> {
+    use berth_types::StopCause::{Cancelled, NodeFailure, Preempted, Requeued, TimeLimit};
+    let all = [Cancelled, TimeLimit, Requeued, Preempted, NodeFailure];
+    let (job, epoch) = (JobId(1), Epoch(2));
+    all.map(|cause| berth_types::StopNote { job, epoch, cause })
+        .into()
+}
+
+#[test]
+fn a_revision_arrives_without_what_only_a_leader_says() {
+    use berth_types::{Conditions, Dependency, Revision, When};
+    let (job, when) = (JobId(1), When::Started);
+    let asked = Revision {
+        after: Some(Conditions {
+            jobs: vec![Dependency { job, when }],
+            one_of: true,
+            delay_ms: 5,
+        }),
+        begin_ms: Some(0),
+        queue: Some("gpu".into()),
+        account: Some("vision".into()),
+        qos: Some(String::new()),
+        exclude_nodes: Some(Vec::new()),
+        admitted: None,
+    };
+    let sent = Revision {
+        admitted: Some(Default::default()),
+        ..asked.clone()
+    };
+    let arrived = Revision::try_from(berth_proto::v1::Revision::from(&sent));
+    assert_eq!(arrived.expect("sound"), asked);
 }
 
 pub(super) fn partition() -> QueueChange {

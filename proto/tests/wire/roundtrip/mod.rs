@@ -158,6 +158,8 @@ fn spec() -> JobSpec {
             after: after(),
             unmet: Unmet::Hold,
             one_at_a_time: true,
+            one_of: true,
+            delay_ms: 60_000,
             begin_ms: 3,
             held: true,
             workflow: "night".into(),

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use berth_types::{
-    Attempt, AttemptPhase, CheckpointInterval, Directive, Epoch, JobId, NodeId, Notice, Progress,
-    SignalTime, TaskExit, TaskInventory, TaskKey, TaskPhase, Tombstone,
+    Attempt, AttemptPhase, CheckpointInterval, Directive, Epoch, HeldFor, JobId, NodeId, Notice,
+    Progress, SignalTime, StopCause, StopNote, TaskExit, TaskInventory, TaskKey, TaskPhase,
+    Tombstone,
 };
 
 use super::health::ask_for_tests;
@@ -257,6 +258,13 @@ fn stop(job: &Job, attempt: &Attempt, session: &mut Session, advice: &mut Advice
     let is_news = session.told_to_stop.insert(tombstone);
     if is_news {
         session.out.stop.push(tombstone);
+        if let AttemptPhase::Stopping(end) = &attempt.phase
+            && let Some(cause) = StopCause::of(end)
+            && job.spec.is_held_for(HeldFor::Script)
+        {
+            let (job, epoch) = (job.id, attempt.epoch);
+            session.out.stop_notes.push(StopNote { job, epoch, cause });
+        }
     }
     is_news
 }

@@ -3,9 +3,11 @@
 pub(super) mod admission;
 pub(super) mod arrays;
 pub(super) mod dependencies;
+pub(super) mod holds;
 pub(super) mod inputs;
 pub(super) mod keys;
 pub(super) mod orders;
+pub(super) mod revise;
 pub mod scale;
 pub(super) mod steps;
 pub(super) mod submit;

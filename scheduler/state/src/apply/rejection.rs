@@ -207,6 +207,11 @@ pub enum Rejection {
     /// The job is not held.
     #[error("job {0} is not held")]
     NotHeld(JobId),
+    /// An element cannot become a job yet.
+    #[error(
+        "element {0} cannot be changed alone while its array waits for others or is at its limit"
+    )]
+    NotItsTurn(String),
     /// A bundle of a plan does not hold.
     #[error(transparent)]
     Plan(#[from] PlanFault),
@@ -351,6 +356,11 @@ impl Rejection {
                 "see `berth reservations`",
             ),
             Rejection::NotRunning(_) => (FailedPrecondition, "JOB_NOT_RUNNING", "see `berth why`"),
+            Rejection::NotItsTurn(_) => (
+                FailedPrecondition,
+                "ELEMENT_TO_COME",
+                "change the whole array, or cancel the element",
+            ),
             Rejection::RunsOnce(_) => (FailedPrecondition, "JOB_RUNS_ONCE", "submit it again"),
             Rejection::NoSuchQueue(_) => (
                 NotFound,

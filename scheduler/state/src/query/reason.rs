@@ -119,7 +119,8 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let text = format!("waits for {}{more}", shown.join(", "));
+        let between = if job.spec.starts.one_of { " or " } else { ", " };
+        let text = format!("waits for {}{more}", shown.join(between));
         return Some(("Dependency", text));
     }
     let array = job.array.as_ref()?;

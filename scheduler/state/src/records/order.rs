@@ -44,7 +44,7 @@ pub enum HoldCause {
 pub struct ArrayProgress {
     /// Elements before this position have become jobs, or never will.
     pub next: u32,
-    /// Positions from there on of elements that were cancelled.
+    /// Positions from there on of elements that were cancelled, or have become jobs out of turn.
     pub skipped: Indices,
     /// Elements that have yet to become jobs.
     pub left: u32,
@@ -68,6 +68,9 @@ pub struct ArrayProgress {
     /// Indices of the first elements that failed or ran out of time, ascending.
     #[serde(default)]
     pub failed: Vec<u32>,
+    /// Somebody has held one of its elements, so those that are ready must be counted.
+    #[serde(default)]
+    pub has_held: bool,
 }
 
 /// A job that did not end well, or several in a row.
@@ -83,6 +86,11 @@ impl ArrayProgress {
     /// True once every element is over.
     pub fn is_over(&self) -> bool {
         self.left == 0 && self.live == 0
+    }
+
+    /// True if one more element may become a job.
+    pub(crate) fn is_below_limit(&self) -> bool {
+        self.limit == 0 || self.live < self.limit
     }
 
     /// How the array has ended, if all of its elements have.

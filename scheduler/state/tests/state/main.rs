@@ -16,6 +16,7 @@ mod pods;
 mod random;
 mod reads;
 mod regrouping;
+mod revisions;
 mod samples;
 mod script;
 mod scripts;

@@ -233,7 +233,7 @@ impl World<'_> {
             Effect::LookAtGpus { .. } | Effect::EndProcess { .. } | Effect::RunHook(_) => {} // No GPUs of a driver, no hooks.
             Effect::ShowStacks { .. } | Effect::Warn { .. } | Effect::Revoke(_) => {}
             Effect::StartStandby { key, .. } => self.start_standby(at, key),
-            Effect::EndStandby { .. } | Effect::Deliver { .. } => {}
+            Effect::EndStandby { .. } | Effect::Deliver { .. } | Effect::TellStop { .. } => {}
             Effect::Probe(probe) => self.probe(at, &probe),
             Effect::RunCheck { check } => self.run_check(check, at),
             Effect::Disconnect { session } => self.on_disconnect(at.machine, session),

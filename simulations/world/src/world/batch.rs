@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use berth_types::api::Request;
 use berth_types::{
-    Amendment, Batch, Epoch, GroupSpec, JobChange, JobSpec, Layout, NodeSpec, Recipients,
-    SecretValue, StepExit, StepRecord, Window,
+    Amendment, Batch, Conditions, Dependency, Epoch, GroupSpec, JobChange, JobSpec, Layout,
+    NodeSpec, Recipients, Revision, SecretValue, StepExit, StepRecord, When, Window,
 };
 
 use super::World;
@@ -78,7 +78,7 @@ impl World<'_> {
             format!("step{}", dice.between(0, 3)),
             format!("window{}", dice.between(0, 1)),
         );
-        let change = match dice.between(0, 9) {
+        let change = match dice.between(0, 11) {
             0..=2 => {
                 let epoch = Epoch(dice.pick(&[1, 1, 2])?);
                 JobChange::BeginStep(Box::new(StepRecord {
@@ -94,6 +94,21 @@ impl World<'_> {
                 comment: Some(key),
                 ..Amendment::default()
             }),
+            10 | 11 => JobChange::Revise(Box::new(Revision {
+                after: Some(Conditions {
+                    jobs: Vec::from_iter(scripts.iter().rev().skip(1).take(2).map(|job| {
+                        Dependency {
+                            job: *job,
+                            when: When::Any,
+                        }
+                    })),
+                    one_of: dice.pick(&[false, true])?,
+                    delay_ms: 0,
+                }),
+                begin_ms: dice.pick(&[0, now_ms + 1_000]),
+                account: dice.pick(&[None, Some("vision")])?.map(str::to_owned),
+                ..Revision::default()
+            })),
             7 => return Some(Request::DeleteWindow(name)),
             _ => {
                 let from_ms = now_ms + dice.between(0, 2_000);

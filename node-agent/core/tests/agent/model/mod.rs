@@ -326,6 +326,7 @@ impl World {
             Effect::Disconnect { .. }
             | Effect::Warn { .. }
             | Effect::Deliver { .. }
+            | Effect::TellStop { .. }
             | Effect::JoinCheckpoint { .. }
             | Effect::Report { .. }
             | Effect::RenewLease { .. }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use berth_types::array::READY_ELEMENTS;
-use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, Outcome, When};
+use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, JobSpec, Outcome, When};
 
+use super::submit::MAX_UNFINISHED;
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::attempts::settle::EXIT_REQUEUE;
 use crate::apply::{Rejection, transition::Transition};
@@ -49,7 +50,17 @@ impl Transition<'_> {
         let waits = !array.waits_for.is_empty()
             || array.hold.is_some()
             || array.spec.awaited_image().is_some();
-        if waits || progress.left == 0 || progress.live.saturating_sub(progress.placed) >= FEW {
+        if waits || progress.left == 0 {
+            return;
+        }
+        let held = self.held_elements(&array);
+        let ready = |progress: &ArrayProgress| {
+            progress
+                .live
+                .saturating_sub(progress.placed)
+                .saturating_sub(held)
+        };
+        if ready(&progress) >= FEW {
             return;
         }
         let Some(spec) = &array.spec.array else {
@@ -58,8 +69,7 @@ impl Transition<'_> {
         let of_element = element_spec(&array.spec);
         let mut made = Vec::new();
         let has_room = |progress: &ArrayProgress| {
-            let ready = progress.live.saturating_sub(progress.placed);
-            ready < READY_ELEMENTS && (progress.limit == 0 || progress.live < progress.limit)
+            ready(progress) < READY_ELEMENTS && progress.is_below_limit()
         };
         while progress.left > 0 && has_room(&progress) {
             let position = progress.next;
@@ -70,21 +80,7 @@ impl Transition<'_> {
             let Some(index) = spec.indices.at(position) else {
                 break;
             };
-            progress.left -= 1;
-            progress.live += 1;
-            let mut job = Job::new(
-                array.element_at(position),
-                Arc::clone(&of_element),
-                array.submitted_ms,
-            );
-            job.element = Some(Element { array: id, index });
-            job.not_before_ms = array.not_before_ms;
-            if progress.has_values && !spec.axes.is_empty() {
-                job.parameters = Some(Arc::new(spec.values(index)));
-            }
-            made.push((job.id, waits_of(&progress, index)));
-            self.state.derive_order(&job);
-            self.state.jobs.insert(job.id, Arc::new(job));
+            made.push(self.make_element(&array, &of_element, &mut progress, (position, index)));
         }
         if progress.next as usize >= spec.len() as usize {
             progress.skipped = Indices::default();
@@ -96,6 +92,76 @@ impl Transition<'_> {
             self.state.set_waits_for(element, waits_for);
             self.consider(element);
         }
+    }
+
+    fn held_elements(&self, array: &Job) -> u32 {
+        if !array
+            .array
+            .as_ref()
+            .is_some_and(|progress| progress.has_held)
+        {
+            return 0;
+        }
+        let elements = self
+            .state
+            .jobs
+            .range(array.element_at(0)..=array.last_element());
+        let held = elements.filter(|(_, job)| job.hold.is_some() && job.attempt.is_none());
+        u32::try_from(held.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns its id, and what it is to wait for.
+    fn make_element(
+        &mut self,
+        array: &Job,
+        spec: &Arc<JobSpec>,
+        progress: &mut ArrayProgress,
+        (position, index): (u32, u32),
+    ) -> (JobId, Vec<Dependency>) {
+        progress.left -= 1;
+        progress.live += 1;
+        let id = array.element_at(position);
+        let mut job = Job::new(id, Arc::clone(spec), array.submitted_ms);
+        job.element = Some(Element {
+            array: array.id,
+            index,
+        });
+        job.not_before_ms = array.not_before_ms;
+        let whole = array.spec.array.as_ref();
+        let whole = whole.filter(|own| progress.has_values && !own.axes.is_empty());
+        job.parameters = whole.map(|own| Arc::new(own.values(index)));
+        self.state.derive_order(&job);
+        self.state.jobs.insert(id, Arc::new(job));
+        (id, waits_of(progress, index))
+    }
+
+    /// Makes a job of an element out of its turn, because somebody wants something of it alone. It is held if its array is.
+    pub(super) fn summon(&mut self, id: JobId) -> Result<(), Rejection> {
+        let found = self.state.array_of(id).and_then(|(array, position)| {
+            let index = array.spec.array.as_ref()?.indices.at(position)?;
+            Some((Arc::clone(array), array.array.clone()?, position, index))
+        });
+        let (array, mut progress, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
+        let waits = !array.waits_for.is_empty() || array.spec.awaited_image().is_some();
+        if waits || !progress.is_below_limit() {
+            return Err(Rejection::NotItsTurn(self.state.label(id)));
+        }
+        if self.state.jobs.len() >= MAX_UNFINISHED {
+            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        }
+        let spec = element_spec(&array.spec);
+        let (_, waits_for) = self.make_element(&array, &spec, &mut progress, (position, index));
+        let mut skipped = Vec::from_iter(progress.skipped.iter().chain([position]));
+        skipped.sort_unstable();
+        progress.skipped = Indices::of_numbers(skipped);
+        if let Some(array) = self.state.job_mut(array.id) {
+            array.array = Some(progress);
+        }
+        self.state.set_waits_for(id, waits_for);
+        if let Some(hold) = array.hold.clone() {
+            self.keep_back(id, *hold);
+        }
+        Ok(())
     }
 
     /// An element has a place.
@@ -294,7 +360,9 @@ impl Transition<'_> {
         for element in live {
             let is_new = (self.state.jobs.get(&element))
                 .is_some_and(|job| job.epoch.0 == 0 && job.attempt.is_none());
-            if is_new {
+            let skipped = array.array.as_ref().map(|progress| &progress.skipped);
+            let was_summoned = skipped.is_some_and(|own| own.position(position(element)).is_some());
+            if is_new && !was_summoned {
                 self.take_back(element);
                 waiting.push(position(element));
             } else {

@@ -3,13 +3,11 @@
 //! A job waits for what has yet to happen, and is looked at again when one of those that it waits for starts or ends. One that
 //! waits for what can never be ends or is held, as it says.
 
-use berth_types::messages::Occasion;
 use berth_types::{Dependency, JobId, JobSpec, Outcome, Unmet, When};
 
+use crate::HoldCause;
 use crate::apply::Rejection;
-use crate::apply::attempts::lifecycle::by;
-use crate::apply::transition::{Transition, short};
-use crate::{Hold, HoldCause};
+use crate::apply::transition::Transition;
 
 /// Whether what a job waits for has happened.
 enum Standing {
@@ -100,13 +98,23 @@ impl Transition<'_> {
         if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
             return;
         }
-        let mut left = Vec::new();
+        let (one_of, delay_ms) = (job.spec.starts.one_of, job.spec.starts.delay_ms);
+        let (mut left, mut met, mut lost) = (Vec::new(), Vec::new(), None);
         for dependency in job.waits_for.clone() {
             match self.standing(dependency) {
-                Standing::Met => {}
+                Standing::Met => met.push(dependency),
                 Standing::Waits => left.push(dependency),
+                Standing::Never(why) if one_of => lost = Some(why),
                 Standing::Never(why) => return self.never(id, &why),
             }
+        }
+        if one_of && !met.is_empty() {
+            left.clear();
+        } else if let Some(why) = lost.filter(|_| left.is_empty()) {
+            return self.never(id, &why);
+        }
+        if delay_ms > 0 {
+            self.delay(id, &met, (one_of, delay_ms));
         }
         self.state.set_waits_for(id, left);
         let job = self.state.jobs.get(&id);
@@ -116,6 +124,22 @@ impl Transition<'_> {
             self.look_at_service(id);
         } else if job.is_some_and(|job| job.is_pending()) {
             self.state.join_pending(id);
+        }
+    }
+
+    /// A job that has ended counts as started now: the state keeps no times of those.
+    fn delay(&mut self, id: JobId, met: &[Dependency], (one_of, delay_ms): (bool, u64)) {
+        let due = met.iter().map(|dependency| {
+            let other = self.state.jobs.get(&dependency.job);
+            let started_ms = other.and_then(|job| job.first_started_ms);
+            match dependency.when {
+                When::Started => started_ms.unwrap_or(self.now()).saturating_add(delay_ms),
+                _ => 0,
+            }
+        });
+        let due_ms = if one_of { due.min() } else { due.max() };
+        if let Some((due_ms, job)) = due_ms.zip(self.state.job_mut(id)) {
+            job.not_before_ms = job.not_before_ms.max(due_ms);
         }
     }
 
@@ -134,56 +158,6 @@ impl Transition<'_> {
             }
             Unmet::End => self.finish(id, Outcome::Cancelled, why.to_owned()),
         }
-    }
-
-    /// Keeps a job without an attempt from starting.
-    pub(in crate::apply) fn hold(&mut self, id: JobId, cause: HoldCause, why: &str) {
-        self.drop_reservation(id);
-        self.state.leave_pending(id);
-        let text = short(why);
-        let told = match cause {
-            HoldCause::User => format!("is {text}"),
-            HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle => format!("is held: {text}"),
-        };
-        self.job_event("job.held", id, &told);
-        if cause != HoldCause::User {
-            self.tell_owner(id, &[Occasion::Failure], "job.held", &told);
-        }
-        if let Some(job) = self.state.job_mut(id) {
-            job.hold = Some(Box::new(Hold { cause, text }));
-        }
-    }
-
-    /// Somebody wants a job to wait.
-    pub(in crate::apply) fn hold_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
-        let job = self.known_job(id)?;
-        let serves = job.service.as_ref().is_some_and(|own| own.begun.is_some());
-        if job.attempt.is_some() || job.fencing.is_some() || serves {
-            return Err(Rejection::Runs(id));
-        }
-        if job.hold.is_none() {
-            self.hold(id, HoldCause::User, &format!("held{}", by(user)));
-        }
-        Ok(())
-    }
-
-    /// A held job may start, whatever it waited for.
-    pub(in crate::apply) fn release_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
-        let job = self.known_job(id)?;
-        let Some(hold) = job.hold.clone() else {
-            return Err(Rejection::NotHeld(id));
-        };
-        if let Some(job) = self.state.job_mut(id) {
-            job.hold = None;
-            job.short_runs = 0;
-            job.requeues = 0;
-        }
-        if hold.cause == HoldCause::Unmet {
-            self.state.set_waits_for(id, Vec::new());
-        }
-        self.job_event("job.released", id, &format!("is released{}", by(user)));
-        self.consider(id);
-        Ok(())
     }
 
     /// What follows from the starts and ends of jobs: those that wait for them, the next elements of arrays, and replicas.

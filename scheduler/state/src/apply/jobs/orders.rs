@@ -1,5 +1,7 @@
 //! What people want of a job that they have submitted.
 
+use berth_types::rules::REVISIONS_SINCE;
+use berth_types::stop::REQUEUED;
 use berth_types::units::exact_duration;
 use berth_types::{Amendment, AttemptEnd, AttemptPhase, Fault, JobChange, JobId, JobSpec};
 
@@ -11,6 +13,22 @@ use crate::{Hold, HoldCause, Job};
 
 impl Transition<'_> {
     pub(in crate::apply) fn change_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
+        if self.state.cluster_version < REVISIONS_SINCE || !self.state.is_to_come(order.job) {
+            return self.change_known_job(order);
+        }
+        // What is refused changes nothing.
+        let before = (self.state.clone(), self.arrays_due.clone());
+        let done = self
+            .summon(order.job)
+            .and_then(|()| self.change_known_job(order));
+        match done {
+            Ok(()) => self.consider(order.job),
+            Err(_) => (*self.state, self.arrays_due) = before,
+        }
+        done
+    }
+
+    fn change_known_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
         let (job, user) = (order.job, order.user.as_str());
         match &order.change {
             JobChange::Hold => self.hold_job(job, user),
@@ -31,6 +49,7 @@ impl Transition<'_> {
             JobChange::Finish(epoch, exit) => self.finish_held(job, *epoch, *exit),
             JobChange::Signal(signal, to) => self.signal_job(job, *signal, *to),
             JobChange::Amend(amendment) => self.amend_job(job, amendment, user),
+            JobChange::Revise(revision) => self.revise_job(job, revision, user),
         }
     }
 
@@ -52,7 +71,7 @@ impl Transition<'_> {
             return Err(Rejection::RunsOnce(id));
         }
         let is_stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-        let reason = format!("queued again{}", by(user));
+        let reason = format!("{REQUEUED}{}", by(user));
         if hold && let Some(job) = self.state.job_mut(id) {
             let text = format!("held{}", by(user));
             let cause = HoldCause::User;

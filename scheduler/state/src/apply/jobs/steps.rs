@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::rules::REVISIONS_SINCE;
 use berth_types::script::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Delivery, Epoch, Fault, HeldFor, JobId, MILLI, Rank,
@@ -15,6 +16,8 @@ use crate::{BatchProgress, SIGNAL_LASTS_MS};
 /// Signals that a job keeps for nodes that have not heard them.
 const MAX_SIGNALS: usize = 16;
 const MAX_KEY_BYTES: usize = 32;
+
+const KILL: u8 = 9;
 
 impl Transition<'_> {
     pub(in crate::apply) fn batch_mut(&mut self, id: JobId) -> Option<&mut BatchProgress> {
@@ -85,6 +88,26 @@ impl Transition<'_> {
             self.end_attempt_with(id, epoch, exit);
         }
         Ok(())
+    }
+
+    /// No program survives that signal, and the caller who would tell its end may be killed with it.
+    fn kill_step(&mut self, id: JobId, epoch: Epoch, number: u32) {
+        let job = self
+            .state
+            .job(id)
+            .filter(|_| self.state.cluster_version >= REVISIONS_SINCE);
+        let step = job.and_then(|job| {
+            job.steps()
+                .find(|own| (own.epoch, own.number) == (epoch, number))
+        });
+        if let Some(key) = step.map(|own| own.key.clone()) {
+            let exit = StepExit {
+                signal: KILL.into(),
+                ..StepExit::default()
+            };
+            // The job is there.
+            let _ = self.end_step(id, &key, exit);
+        }
     }
 
     fn close_step(&mut self, id: JobId, at: usize, exit: StepExit) {
@@ -222,6 +245,9 @@ impl Transition<'_> {
                     },
                     now,
                 ));
+            }
+            if let (KILL, Recipients::Step(number)) = (signal, to) {
+                self.kill_step(job, epoch, number);
             }
         }
         self.job_event("job.signalled", id, &format!("is sent signal {signal}"));

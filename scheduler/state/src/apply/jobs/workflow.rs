@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_types::rules::REVISIONS_SINCE;
 use berth_types::workflow::Graph;
-use berth_types::{Dependency, Fault, JobId, JobSpec};
+use berth_types::{Dependency, Fault, JobId, JobSpec, When};
 
 use super::submit::MAX_UNFINISHED;
 use crate::apply::{Rejection, transition::Transition};
@@ -52,6 +53,7 @@ impl Transition<'_> {
         let mut spec = JobSpec::clone(&job.spec);
         // These name jobs that exist already, never one that is about to.
         self.check_dependencies(&spec.starts.after)?;
+        let mut is_met = false;
         for (after, meant) in job.after.iter().zip(&graph.meant[index]) {
             let earlier = || order.earlier.get(&after.name).copied();
             let Some(job) = meant.map(|index| ids[index]).or_else(earlier) else {
@@ -59,10 +61,18 @@ impl Transition<'_> {
             };
             let when = after.when;
             let dependency = Dependency { job, when };
-            if meant.is_none() {
-                self.check_dependencies(&[dependency])?;
+            // As under Slurm, where chains begin with any number, or with one from before the move.
+            let is_lenient = spec.batch.is_some()
+                && self.state.cluster_version >= REVISIONS_SINCE
+                && matches!(when, When::Any | When::Started);
+            match meant.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {
+                Ok(()) => spec.starts.after.push(dependency),
+                Err(_) if is_lenient => is_met = true,
+                Err(rejection) => return Err(rejection),
             }
-            spec.starts.after.push(dependency);
+        }
+        if is_met && spec.starts.one_of {
+            spec.starts.after.clear();
         }
         spec.starts.workflow = workflow.id(order.key);
         let faults = spec.faults_at(self.state.cluster_version);

@@ -1,0 +1,106 @@
+//! Jobs that wait for somebody's word.
+
+use berth_types::JobId;
+use berth_types::messages::Occasion;
+use berth_types::rules::REVISIONS_SINCE;
+
+use crate::apply::Rejection;
+use crate::apply::attempts::lifecycle::by;
+use crate::apply::transition::{Transition, short};
+use crate::{Hold, HoldCause, Job};
+
+impl Transition<'_> {
+    /// Keeps a job without an attempt from starting.
+    pub(in crate::apply) fn hold(&mut self, id: JobId, cause: HoldCause, why: &str) {
+        let text = short(why);
+        let told = match cause {
+            HoldCause::User => format!("is {text}"),
+            HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle => format!("is held: {text}"),
+        };
+        self.job_event("job.held", id, &told);
+        if cause != HoldCause::User {
+            self.tell_owner(id, &[Occasion::Failure], "job.held", &told);
+        }
+        self.keep_back(id, Hold { cause, text });
+    }
+
+    /// The same without an event.
+    pub(super) fn keep_back(&mut self, id: JobId, hold: Hold) {
+        self.drop_reservation(id);
+        self.state.leave_pending(id);
+        if let Some(job) = self.state.job_mut(id) {
+            job.hold = Some(Box::new(hold));
+        }
+        if self.state.cluster_version >= REVISIONS_SINCE {
+            self.of_array(id, |progress| progress.has_held = true);
+        }
+    }
+
+    /// Those elements of an array that are jobs and pass a test. Older clusters leave them alone.
+    fn elements(&self, array: &Job, passes: impl Fn(&Job) -> bool) -> Vec<JobId> {
+        if self.state.cluster_version < REVISIONS_SINCE {
+            return Vec::new();
+        }
+        let all = self
+            .state
+            .jobs
+            .range(array.id..=array.last_element())
+            .skip(1);
+        all.filter(|(_, job)| passes(job))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Somebody wants a job to wait, or all of an array that has not started.
+    pub(in crate::apply) fn hold_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
+        let job = self.known_job(id)?;
+        let serves = job.service.as_ref().is_some_and(|own| own.begun.is_some());
+        // As under Slurm, a script that runs goes on, and waits if it is queued again.
+        let is_script = job.spec.batch.is_some() && self.state.cluster_version >= REVISIONS_SINCE;
+        if !is_script && (job.attempt.is_some() || job.fencing.is_some() || serves) {
+            return Err(Rejection::Runs(id));
+        }
+        let is_free =
+            |own: &Job| own.attempt.is_none() && own.fencing.is_none() && own.hold.is_none();
+        let (elements, text) = (self.elements(job, is_free), format!("held{}", by(user)));
+        if job.hold.is_none() {
+            self.hold(id, HoldCause::User, &text);
+        }
+        for element in elements {
+            let (cause, text) = (HoldCause::User, short(&text));
+            self.keep_back(element, Hold { cause, text });
+        }
+        Ok(())
+    }
+
+    /// A held job may start, whatever it waited for. With an array, so may the elements that somebody has held.
+    pub(in crate::apply) fn release_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
+        let job = self.known_job(id)?;
+        let is_held = |own: &Job| {
+            own.hold
+                .as_ref()
+                .is_some_and(|own| own.cause == HoldCause::User)
+        };
+        let elements = self.elements(job, is_held);
+        if job.hold.is_none() && elements.is_empty() {
+            return Err(Rejection::NotHeld(id));
+        }
+        self.job_event("job.released", id, &format!("is released{}", by(user)));
+        for job in [id].into_iter().chain(elements) {
+            self.let_go(job);
+        }
+        Ok(())
+    }
+
+    fn let_go(&mut self, id: JobId) {
+        let Some(job) = self.state.job_mut(id) else {
+            return;
+        };
+        let cause = job.hold.take().map(|hold| hold.cause);
+        (job.short_runs, job.requeues) = (0, 0);
+        if cause == Some(HoldCause::Unmet) {
+            self.state.set_waits_for(id, Vec::new());
+        }
+        self.consider(id);
+    }
+}
