@@ -109,8 +109,16 @@ fn array_view(job: &Job) -> Option<ArrayView> {
 pub fn next_element<'a>(state: &'a State, array: &Job) -> Option<&'a Arc<Job>> {
     array.array.as_ref().filter(|_| array.hold.is_none())?;
     let elements = state.jobs.range(array.element_at(0)..=array.last_element());
-    let mut elements = elements.map(|(_, job)| job);
-    elements.find(|job| job.attempt.is_none())
+    let mut waiting = elements
+        .map(|(_, job)| job)
+        .filter(|job| job.attempt.is_none());
+    let first = waiting.next()?;
+    // One that is held does not speak for the others.
+    let free = [first]
+        .into_iter()
+        .chain(waiting)
+        .find(|job| job.hold.is_none());
+    free.or(Some(first))
 }
 
 /// An element that has yet to become a job.

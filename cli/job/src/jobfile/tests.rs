@@ -471,7 +471,7 @@ fn every_key_has_an_effect() {
             "if_unmet" => json!("hold"),
             "gpu_binding" => json!("node"),
             "slurm_env" => json!(false),
-            "start_now" => json!(true),
+            "start_now" | "after_one_of" => json!(true),
             "kind" => json!("service"),
             "update" => json!("in-place"),
             // Copies are for tasks of no gang.
