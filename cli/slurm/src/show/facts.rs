@@ -238,8 +238,14 @@ impl Row<'_> {
                 .map(|_| job.id.to_string())
                 .unwrap_or_default(),
             "HetJobOffset" => self.component.map(|at| at.to_string()).unwrap_or_default(),
-            "Name" => spec.names_of(self.component.unwrap_or(0)).0.to_owned(),
-            "Partition" => spec.names_of(self.component.unwrap_or(0)).1.to_owned(),
+            "Name" => self
+                .component
+                .map_or(&*spec.name, |at| spec.names_of(at).0)
+                .to_owned(),
+            "Partition" => self
+                .component
+                .map_or(&*spec.queue, |at| spec.names_of(at).1)
+                .to_owned(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
             "UserId" => site.ids(&spec.user).uid.to_string(),
