@@ -110,7 +110,7 @@ kubernetes: prerequisites ## the bridge and the chart on a real control plane an
 	@$(CARGO) build --quiet --locked --bins --tests
 	@$(call KUBE,debug) $(TESTS)
 
-bench-kubernetes: prerequisites ## pods a second beside kube-scheduler; SIZE="PODS NODES"; root, micromamba
+bench-kubernetes: prerequisites ## pods a second beside kube-scheduler; SIZE="[--dra] PODS NODES"; root, micromamba
 	@tests/kubernetes/install .deps/kubernetes
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@$(CARGO) build --quiet --locked --release -p berth-kube
