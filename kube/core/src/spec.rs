@@ -18,6 +18,43 @@ const SAMPLE: usize = 16;
 /// Pods that go one by one wait so long for the one before them to be bound. Then there is no room anyway.
 const PACE_MS: u64 = 2_000;
 
+/// Pods that ask for the same, with what that is.
+fn groups_of(pods: &[(Arc<Pod>, Ask)]) -> Result<Vec<(Ask, Vec<&Pod>)>, Why> {
+    let (mut groups, mut claims) = (Vec::<(Ask, Vec<&Pod>)>::new(), BTreeSet::new());
+    for (pod, ask) in pods {
+        if let Some(name) = pod
+            .wish
+            .claims
+            .iter()
+            .flatten()
+            .find(|name| !claims.insert(*name))
+        {
+            return Err(Why::unsupported(format!(
+                "pods of one gang share the ResourceClaim {name}: a ResourceClaimTemplate gives each its own"
+            )));
+        }
+        // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
+        let is_loner = pod.load.clash(&pod.load).is_some();
+        let is_like = |own: &Ask| {
+            own == ask || (is_loner && (own.selector, own.gpus) == (ask.selector, ask.gpus))
+        };
+        match groups.iter_mut().find(|(own, _)| is_like(own)) {
+            Some((own, others)) => {
+                own.millicpu = own.millicpu.max(ask.millicpu);
+                own.mem_bytes = own.mem_bytes.max(ask.mem_bytes);
+                others.push(pod);
+            }
+            None => groups.push((*ask, vec![pod])),
+        }
+        if groups.len() > MAX_GROUPS {
+            return Err(Why::unsupported(format!(
+                "the pods of its gang ask for resources and nodes in more than {MAX_GROUPS} different ways"
+            )));
+        }
+    }
+    Ok(groups)
+}
+
 impl Bridge {
     pub(crate) fn submit(
         &mut self,
@@ -32,38 +69,7 @@ impl Bridge {
             self.mirror.due.gangs.insert(id.clone());
             return Ok(());
         }
-        let (mut groups, mut claims) = (Vec::<(Ask, Vec<&Pod>)>::new(), BTreeSet::new());
-        for (pod, ask) in pods {
-            if let Some(name) = pod
-                .wish
-                .claims
-                .iter()
-                .flatten()
-                .find(|name| !claims.insert(*name))
-            {
-                return Err(Why::unsupported(format!(
-                    "pods of one gang share the ResourceClaim {name}: a ResourceClaimTemplate gives each its own"
-                )));
-            }
-            // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
-            let is_loner = pod.load.clash(&pod.load).is_some();
-            let is_like = |own: &Ask| {
-                own == ask || (is_loner && (own.selector, own.gpus) == (ask.selector, ask.gpus))
-            };
-            match groups.iter_mut().find(|(own, _)| is_like(own)) {
-                Some((own, others)) => {
-                    own.millicpu = own.millicpu.max(ask.millicpu);
-                    own.mem_bytes = own.mem_bytes.max(ask.mem_bytes);
-                    others.push(pod);
-                }
-                None => groups.push((*ask, vec![pod])),
-            }
-            if groups.len() > MAX_GROUPS {
-                return Err(Why::unsupported(format!(
-                    "the pods of its gang ask for resources and nodes in more than {MAX_GROUPS} different ways"
-                )));
-            }
-        }
+        let groups = groups_of(pods)?;
         let members = groups.iter().flat_map(|(ask, pods)| {
             pods.iter().map(|pod| PodRef {
                 name: pod.name.clone(),

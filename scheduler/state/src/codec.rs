@@ -227,12 +227,26 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     short_hash(&bytes)
 }
 
+/// Is written as a record with these fields.
+#[derive(Serialize)]
+struct Fields<T> {
+    all: T,
+}
+
+fn starts_of_version_7(s: &berth_types::StartRules) -> impl Serialize {
+    let all = (
+        &s.after,
+        s.unmet,
+        s.one_at_a_time,
+        s.begin_ms,
+        s.held,
+        &s.workflow,
+    );
+    Fields { all }
+}
+
 /// A spec without the fields that came later, so that a call which is repeated across an upgrade is known again.
 fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Fields<T> {
-        all: T,
-    }
     let c = &s.checkpoint;
     let all = (&c.dir, c.keep, c.every_ms, c.grace_ms, c.copies);
     let checkpoint = Fields { all };
@@ -279,17 +293,7 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
     let array = s.array.as_deref().map(|a| Fields {
         all: (&a.indices, a.limit, &a.axes),
     });
-    let r = &s.starts;
-    let starts = Fields {
-        all: (
-            &r.after,
-            r.unmet,
-            r.one_at_a_time,
-            r.begin_ms,
-            r.held,
-            &r.workflow,
-        ),
-    };
+    let starts = starts_of_version_7(&s.starts);
     let all = (
         (
             &s.name,

@@ -121,6 +121,10 @@ fn directives() {
         deliveries: super::batch::deliveries(),
         stop_notes: super::batch::stop_notes(),
     });
+}
+
+#[test]
+fn empty_directives() {
     survives::<v1::Directive, _>(&Directive::default());
 }
 
