@@ -2,7 +2,7 @@
 sbatch -Q -H --wrap true; sbatch -Q -H --wrap false
 say "sbatch -d 'afterok:1?afterok:2' --wrap true; sbatch -d after:2+10 --wrap true; squeue -h -j 3,4 -S i -o %E"
 say scontrol release 2; is 2 FAILED; say "squeue -h -j 3,4 -o %T"
-say scontrol release 1; is 3 COMPLETED; say "squeue -h -o %i"; scancel 4
+say scontrol release 1; is 3 COMPLETED; await "! squeue -h -t R,CG | grep ."; say "squeue -h -o %i"; scancel 4
 sbatch -Q -H -J first --wrap true; sbatch -Q -t 9 -d afternotok:5 --wrap 'echo $SLURM_JOB_PARTITION $SLURMD_NODENAME'
 say "scontrol update jobid=6 dependency=afterany:5 partition=gpu excnodelist=n1; squeue -h -j 6 -o '%E %P %x %l'"
 for change in dependency=afterany:6 partition=none; do say "scontrol update jobid=5 $change 2> /dev/null"; done

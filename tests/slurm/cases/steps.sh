@@ -23,6 +23,7 @@ say "sbatch -Q -W --wrap 'kill -9 \$\$'"
 say "sbatch -Q -W -a 1-3 --wrap 'exit \$SLURM_ARRAY_TASK_ID'"
 say "salloc -w n1 true 2>&1 | grep ready"
 say "salloc -Q -N2 --ntasks-per-node=4 srun -Q -n1 printenv SLURMD_NODENAME : -n2 printenv SLURMD_NODENAME | sort | uniq -c | awk '{print \$1}' | sort"
+await "! squeue -h | grep ."
 job=$(sbatch --parsable -a 1-2 -w n1 --wrap 'sleep 300'); is ${job}_1 RUNNING; is ${job}_2 RUNNING
 say 'for id in $job ${job}_1; do srun --jobid $id --overlap echo inside; done'
 say 'sinfo -h -p batch -t allocated -o %N'
