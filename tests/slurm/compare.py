@@ -15,6 +15,8 @@ from clusters import HERE, under_berth, under_slurm
 
 #: Times and names, which are never the same.
 VARYING = [
+    # Either system says so whenever it is slow to start a job.
+    (r"^(srun|salloc): (job \d+ (queued and waiting for|has been allocated) resources|Pending job allocation \d+)\n", ""),
     (r"(?!2035)\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d", "WHEN"),
     (r"^\w{3} \w{3} \d\d \d\d:\d\d:\d\d \d{4}$", "WHEN"),
     (r"(?<![\d:-])(00:0[0-3]:\d\d|0[0-3]:\d\d\.\d{3}|[0-3]:\d\d)(?![\d:])", "SPAN"),
