@@ -124,9 +124,9 @@ pub fn belonging_to(dir: &Path) -> Vec<Process> {
         .collect()
 }
 
-/// Which of `candidates` holds the local end of the TCP connection whose local port is `port`.
-pub fn owner_of_port(port: u16, candidates: &[i32]) -> Option<i32> {
-    let wanted = format!("socket:[{}]", inode_of_port(port)?);
+/// Which of `candidates` holds the TCP connection from `port` to the port `to`. Connections to others may have the same local port.
+pub fn owner_of_port(port: u16, to: u16, candidates: &[i32]) -> Option<i32> {
+    let wanted = format!("socket:[{}]", inode_of_port(port, to)?);
     candidates.iter().copied().find(|pid| {
         fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|fds| {
             fds.flatten()
@@ -136,13 +136,15 @@ pub fn owner_of_port(port: u16, candidates: &[i32]) -> Option<i32> {
     })
 }
 
-fn inode_of_port(port: u16) -> Option<String> {
+fn inode_of_port(port: u16, to: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let suffix = format!(":{port:04X}");
+    let (local, remote) = (format!(":{port:04X}"), format!(":{to:04X}"));
     table.lines().skip(1).find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         // A listener has no peer; 01 is an established connection.
-        let is_it = fields.get(1)?.ends_with(&suffix) && *fields.get(3)? == "01";
+        let is_it = fields.get(1)?.ends_with(&local)
+            && fields.get(2)?.ends_with(&remote)
+            && *fields.get(3)? == "01";
         is_it.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
     })
 }
@@ -213,7 +215,9 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let port = stream.local_addr().unwrap().port();
         let own = std::process::id().cast_signed();
-        assert_eq!(owner_of_port(port, &[1_000_000_000, own]), Some(own));
-        assert_eq!(owner_of_port(port, &[]), None);
+        let to = listener.local_addr().unwrap().port();
+        assert_eq!(owner_of_port(port, to, &[1_000_000_000, own]), Some(own));
+        assert_eq!(owner_of_port(port, to, &[]), None);
+        assert_eq!(owner_of_port(port, to - 1, &[own]), None);
     }
 }

@@ -104,7 +104,10 @@ impl Network {
     }
 
     async fn pass(&self, client: TcpStream, peer: SocketAddr, to: End, inside: SocketAddr) {
-        let from = self.who(peer).await;
+        let Ok(own) = client.local_addr() else {
+            return;
+        };
+        let from = self.who(peer, own).await;
         self.open(from, to).await;
         let Ok(server) = TcpStream::connect(inside).await else {
             // Dropping the client's connection tells it what a refused one would.
@@ -153,11 +156,11 @@ impl Network {
         }
     }
 
-    async fn who(&self, peer: SocketAddr) -> Option<End> {
+    async fn who(&self, peer: SocketAddr, own: SocketAddr) -> Option<End> {
         let until = tokio::time::Instant::now() + LOOK_FOR;
         loop {
             let pids: Vec<i32> = self.book().pids.keys().copied().collect();
-            if let Some(pid) = procfs::owner_of_port(peer.port(), &pids) {
+            if let Some(pid) = procfs::owner_of_port(peer.port(), own.port(), &pids) {
                 return self.book().pids.get(&pid).copied();
             }
             if tokio::time::Instant::now() >= until {
