@@ -107,7 +107,8 @@ class OneNode(Scenario):
         own = "srun id -un; scontrol update job=$SLURM_JOB_ID comment=ada && squeue -h -j $SLURM_JOB_ID -o %k; [ -n \"$SLURM_RESTART_COUNT\" ] || { scontrol requeue $SLURM_JOB_ID; sleep 60; }"
         text = f"#!/bin/sh\nsbatch -QW -o next --wrap 'echo $PRIVATE'\nunset BERTH_TLS_DIR; export HOME=/none\n{own}\n"
         job = self.ada("PRIVATE=private sbatch -W --parsable --open-mode=append -o batch", text)
-        self.assertEqual(self.ada("cat batch next").split(), [*["ada"] * 4, "private"])
+        self.assertIn("DUE TO JOB REQUEUE", self.ada("cat batch"))
+        self.assertEqual(self.ada("grep -hv CANCELLED batch next").split(), [*["ada"] * 4, "private"])
         self.assertEqual(owner(self.ada.dir / "batch").split()[0], "ada:ada")
         self.assertEqual(self.bob(f"sacct -nXP -j {job} -o user,state"), "ada|COMPLETED")
         self.assertNotIn("--parsable", self.bob(f"scontrol show job {job}; sacct -j {job} -o submitline"))
