@@ -22,6 +22,8 @@ pub const TERMS_SINCE: u32 = 9;
 /// The cluster version that brought revisions, `after_one_of`, `after_delay`, and scripts with long names or with names for their
 /// components. From then on, a hold of an array holds its elements, and one that has yet to become a job can be changed.
 pub const REVISIONS_SINCE: u32 = 15;
+/// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
+pub const GUARANTEES_SINCE: u32 = 16;
 
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
