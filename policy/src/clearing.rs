@@ -31,6 +31,18 @@ pub(crate) struct Clearing<'v> {
     pub(crate) placed: Placed,
 }
 
+/// Jobs that ask for the same, and may preempt the same jobs but for their priority.
+pub(crate) type Claimant<'v> = (ShapeId, &'v str, &'v str, bool);
+
+pub(crate) fn claimant(shape: ShapeId, job: &Job) -> Claimant<'_> {
+    (
+        shape,
+        &job.spec.queue,
+        &job.spec.user,
+        berth_planner::may_preempt(job),
+    )
+}
+
 impl<'v> Scratch<'v> {
     pub(crate) fn of(view: &'v View) -> Self {
         Self::with(Capacity::of(&view.state))

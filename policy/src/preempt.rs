@@ -11,11 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::Job;
-use berth_planner::policy::{Action, Backfill, Proposal, ProposedBundle, View};
+use berth_planner::policy::{Action, Backfill, ByPriority, Proposal, ProposedBundle, View};
+use berth_planner::{Job, Preemptions};
 use berth_types::{JobId, MILLI};
 
-use crate::clearing::{Clearing, Scratch};
+use crate::clearing::{Claimant, Clearing, Scratch, claimant};
 use crate::duration;
 
 /// Most starts proposed with places of their own in one round: as many as a plan starts.
@@ -29,6 +29,7 @@ pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
     let admitted = admit(view, &jobs);
     let mut round = Round {
         scratch: Scratch::of(view),
+        preemptions: Preemptions::new(view),
         failed: BTreeMap::new(),
         victims: (jobs.iter().zip(&admitted).rev())
             .filter(|(job, admitted)| !**admitted && berth_planner::is_evictable(&view.state, job))
@@ -53,6 +54,7 @@ pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
     Proposal {
         bundles,
         backfill: Backfill::Greedy,
+        by_priority: ByPriority::Always,
         ..Proposal::default()
     }
 }
@@ -78,8 +80,9 @@ fn admit(view: &View, jobs: &[&Job]) -> Vec<bool> {
 
 struct Round<'v> {
     scratch: Scratch<'v>,
+    preemptions: Preemptions<'v>,
     /// Shapes that did not fit, with the number of victims that there were.
-    failed: BTreeMap<usize, usize>,
+    failed: BTreeMap<Claimant<'v>, usize>,
     /// Who may be evicted, the least important first.
     victims: Vec<&'v Job>,
 }
@@ -88,12 +91,19 @@ impl<'v> Round<'v> {
     /// A start, with evictions if it takes some.
     fn start(&mut self, job: &'v Job, why: &str) -> Option<ProposedBundle> {
         let shape = self.scratch.shape(job);
-        if self.failed.get(&shape.index()) == Some(&self.victims.len()) {
+        if self.failed.get(&claimant(shape, job)) == Some(&self.victims.len()) {
             return None;
         }
-        let found = (self.scratch.fit(shape)).or_else(|| self.scratch.clear(shape, &self.victims));
+        let found = (self.scratch.fit(shape)).or_else(|| {
+            let allowed = self
+                .victims
+                .iter()
+                .copied()
+                .filter(|victim| self.preemptions.ground(victim, job).is_some());
+            self.scratch.clear(shape, &Vec::from_iter(allowed))
+        });
         let Some(clearing) = found else {
-            self.failed.insert(shape.index(), self.victims.len());
+            self.failed.insert(claimant(shape, job), self.victims.len());
             return None;
         };
         self.scratch.carry_out(shape, &clearing);

@@ -16,11 +16,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::Job;
-use berth_planner::policy::{Backfill, Proposal, ProposedBundle, Rest, View};
+use berth_planner::policy::{Backfill, ByPriority, Proposal, ProposedBundle, Rest, View};
+use berth_planner::{Ground, Job, Preemptions};
 use berth_types::{MILLI, NodeId};
 
-use crate::clearing::{Clearing, Scratch};
+use crate::clearing::{Claimant, Clearing, Scratch, claimant};
 use crate::duration;
 use crate::preempt::{MAX_PLACED, bundle};
 use crate::price;
@@ -93,6 +93,7 @@ pub fn propose(view: &View, preemption: Preemption, backfill: Backfill) -> Propo
     let running = running.filter(|job| berth_planner::is_evictable(state, job));
     let mut round = Round {
         scratch: Scratch::of(view),
+        preemptions: Preemptions::new(view),
         victims: running
             .map(|job| Victim {
                 job,
@@ -134,6 +135,7 @@ pub fn propose(view: &View, preemption: Preemption, backfill: Backfill) -> Propo
     Proposal {
         bundles,
         rest: Rest::InTurn,
+        by_priority: ByPriority::Always,
         backfill,
         wake_ms: round.waits.then_some(view.now_ms + LOOK_AGAIN_MS),
         ..Proposal::default()
@@ -142,6 +144,7 @@ pub fn propose(view: &View, preemption: Preemption, backfill: Backfill) -> Propo
 
 struct Round<'v> {
     scratch: Scratch<'v>,
+    preemptions: Preemptions<'v>,
     victims: Vec<Victim<'v>>,
     now_ms: u64,
     patience_ms: u64,
@@ -149,7 +152,7 @@ struct Round<'v> {
     waits: bool,
     orders: &'static [Order],
     /// Shapes that did not fit, with the priority and the number of victims that there were.
-    failed: BTreeMap<usize, (i32, usize)>,
+    failed: BTreeMap<Claimant<'v>, (i32, usize)>,
 }
 
 impl<'v> Round<'v> {
@@ -157,13 +160,13 @@ impl<'v> Round<'v> {
     fn start(&mut self, job: &'v Job) -> (ProposedBundle, bool) {
         let shape = self.scratch.shape(job);
         let tried = (job.spec.priority, self.victims.len());
-        let known = self.failed.get(&shape.index());
+        let known = self.failed.get(&claimant(shape, job));
         if known.is_some_and(|(priority, left)| tried.0 <= *priority && tried.1 == *left) {
             return (ProposedBundle::start(job.id), false);
         }
         let found = self.scratch.fit(shape).or_else(|| self.cheapest(job));
         let Some(clearing) = found else {
-            self.failed.insert(shape.index(), tried);
+            self.failed.insert(claimant(shape, job), tried);
             return (ProposedBundle::start(job.id), false);
         };
         if !self.pays(job, &clearing) {
@@ -201,7 +204,10 @@ impl<'v> Round<'v> {
     /// Of the places that can be cleared for a job, the one that costs least. Only as high up as it takes: who is evicted
     /// from further up would evict others in turn.
     fn cheapest(&mut self, job: &'v Job) -> Option<Clearing<'v>> {
-        let below = |victim: &&Victim<'v>| victim.job.spec.priority < job.spec.priority;
+        let below = |victim: &&Victim<'v>| {
+            victim.job.spec.priority < job.spec.priority
+                && self.preemptions.ground(victim.job, job) == Some(Ground::Priority)
+        };
         let mut victims: Vec<Victim<'v>> = self.victims.iter().filter(below).copied().collect();
         victims.sort_by_key(|victim| victim.job.spec.priority);
         let levels = victims.chunk_by(|a, b| a.job.spec.priority == b.job.spec.priority);

@@ -83,9 +83,15 @@ pub(crate) struct QueueSet {
     /// Most jobs of one user that run at a time; 0 for no limit
     #[arg(long, value_name = "NUMBER", group = "rules")]
     pub(crate) user_jobs: Option<u32>,
-    /// Whether, among equal priorities, the user goes first who has had fewer GPUs
+    /// Whether, among equal priorities, the user goes first who has had fewer GPUs; on by default
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
     pub(crate) fair_share: Option<bool>,
+    /// How long a job runs at least before it is preempted; or `none`
+    #[arg(long, value_name = "TIME", value_parser = time_limit, group = "rules")]
+    pub(crate) min_run_time: Option<u64>,
+    /// How long later submissions may keep a job waiting past its first-come turn; 2h by default
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, group = "rules")]
+    pub(crate) max_delay: Option<std::time::Duration>,
 }
 
 impl QueueSet {
@@ -112,6 +118,10 @@ impl QueueSet {
                 .map(|limit| if limit == NO_LIMIT { 0 } else { limit }),
             user_limit_jobs: self.user_jobs,
             fair_share: self.fair_share,
+            min_run_ms: self.min_run_time,
+            max_delay_ms: self
+                .max_delay
+                .map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Queues: a line each, and the stable keys for scripts.
 
 use berth_job::moment::rfc3339;
+use berth_types::queue::DEFAULT_MAX_DELAY_MS;
 use berth_types::units::exact_duration;
 use berth_types::{NO_LIMIT, QueueTerms, QueueView, Window, hostlist};
 use serde_json::{Value, json};
@@ -21,7 +22,12 @@ pub(crate) fn list(screen: &Screen, queues: &[QueueView]) -> View {
         "FAIR SHARE",
     ];
     let right = headings[1..].to_vec();
-    let has_terms = queues.iter().any(|q| q.terms != QueueTerms::default());
+    let has_terms = queues.iter().any(|q| {
+        QueueTerms {
+            fair_share: false,
+            ..q.terms.clone()
+        } != QueueTerms::default()
+    });
     headings.extend(
         [
             "TIME LIMIT",
@@ -95,6 +101,8 @@ fn value(q: &QueueView) -> Value {
         "user_limit_gpus": (q.terms.user_limit_milligpu > 0).then(|| gpus(q.terms.user_limit_milligpu)),
         "user_limit_jobs": (q.terms.user_limit_jobs > 0).then_some(q.terms.user_limit_jobs),
         "users_share_fairly": q.terms.fair_share,
+        "min_run_time_seconds": seconds(q.terms.min_run_ms),
+        "max_delay_seconds": seconds(q.terms.max_delay_ms.unwrap_or(DEFAULT_MAX_DELAY_MS)),
         "fair_share": q.served_per_mille as f64 / 1000.0,
     })
 }

@@ -138,7 +138,7 @@ fn emptied(node: &Node, view: &View) -> Option<Move> {
         // Somebody may have had a reason to take it away from there.
         let left = job.past.iter().flat_map(|past| &past.nodes);
         let away: Vec<NodeId> = unfit.iter().chain(left).copied().collect();
-        let bundle = relocate(dream.state(), job, &away, WHY)?;
+        let bundle = relocate(dream.state(), job, &away, WHY, view.now_ms)?;
         let slots = bundle.starts.first()?.placements.clone();
         if slots.iter().any(|task| task.node != slots[0].node) {
             return None;

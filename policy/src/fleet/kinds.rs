@@ -202,7 +202,7 @@ impl<'a> Fleet<'a> {
     pub fn keeping_unknown(mut self) -> Self {
         for job in &mut self.jobs {
             let is_known = job.insight.is_some_and(|insight| insight.speed.is_some());
-            job.stays = job.held.is_some() && !is_known;
+            job.stays |= job.held.is_some() && !is_known;
             job.pinned |= job.stays;
         }
         self
@@ -531,7 +531,17 @@ fn managed<'a>(
         return None;
     };
     let plain = group.resources.milligpu == MILLI && (group.gang || group.max_workers == 1);
-    if !plain || job.fencing.is_some() || job.spec.start_now || job.spec.pods.is_some() {
+    let fixed = fixed_size(job, view);
+    // It will keep the size that it starts with, so the planner gives it the largest that fits.
+    let takes_largest = fixed.is_none()
+        && group.min_workers < group.max_workers
+        && !berth_planner::may_resize(view, job);
+    if !plain
+        || takes_largest
+        || job.fencing.is_some()
+        || job.spec.start_now
+        || job.spec.pods.is_some()
+    {
         return None;
     }
     let gpus: Vec<(NodeId, u16)> = places(job, view).collect();
@@ -559,11 +569,13 @@ fn managed<'a>(
         most = most.min(nodes.iter().map(|node| node.spec.gpus.len() as u32).sum());
         only_on = Some(nodes.iter().map(|node| node.id).collect());
     }
-    let least = group.min_workers.max(1);
+    let (least, most) = fixed.map_or((group.min_workers.max(1), most), |size| (size, size));
+    let stays = must_stay(job, view);
     let insight = view.insights.get(&job.id);
     let pinned = view.state.reservations.contains_key(&job.id)
         || view.state.next_specs.contains_key(&job.id)
         || job.not_before_ms > view.now_ms
+        || job.is_asked_to_save()
         || (job.attempt.as_ref())
             .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Running));
     Some(Managed {
@@ -571,13 +583,35 @@ fn managed<'a>(
         insight,
         bounds: (least, most.max(least)),
         held,
-        pinned,
+        pinned: pinned || stays,
         spared: 0,
         is_other: false,
         fits_on: Vec::new(),
         only_on,
-        stays: false,
+        stays: stays && !pinned,
     })
+}
+
+/// The only size that the planner gives a job which may not be resized.
+fn fixed_size(job: &Job, view: &View) -> Option<u32> {
+    match &job.attempt {
+        Some(attempt) => (!berth_planner::may_resize(view, job)).then(|| attempt.size() as u32),
+        None => berth_planner::kept_size(view, job),
+    }
+}
+
+/// True if the planner would refuse to stop or move a running job.
+fn must_stay(job: &Job, view: &View) -> bool {
+    let is_outranked = || {
+        view.state
+            .pending
+            .get_min()
+            .is_some_and(|key| key.priority.0 > job.spec.priority)
+    };
+    job.attempt.is_some()
+        && !berth_planner::can_restart(view, job)
+        && !job.can_regroup(false)
+        && !is_outranked()
 }
 
 /// The nodes to which a running group can spread.

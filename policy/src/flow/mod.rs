@@ -23,10 +23,10 @@ mod worth;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::Job;
 use berth_planner::Notes;
 use berth_planner::policy::Note;
-use berth_planner::policy::{Backfill, Policy, Proposal, ProposedBundle, View};
+use berth_planner::policy::{Backfill, ByPriority, Policy, Proposal, ProposedBundle, View};
+use berth_planner::{Job, would_lose};
 use berth_types::{JobId, NodeId};
 use rand_chacha::ChaCha8Rng;
 
@@ -36,7 +36,7 @@ use crate::priors::Priors;
 
 pub use choice::{choose, choose_from};
 use hot::Hot;
-pub(crate) use rules::would_lose;
+
 pub use worth::{Option_, Prospect, Worth, crowd};
 
 /// Why a job waits that gets nothing.
@@ -96,6 +96,8 @@ pub struct Flow {
     cadence: Cadence,
     /// The next job's id, and how many jobs there were, when it decided last.
     met: (u64, usize),
+    /// The first event since then.
+    next_event: u64,
 }
 
 impl Flow {
@@ -107,6 +109,7 @@ impl Flow {
             hot: Hot::default(),
             cadence: Cadence::new(config.interval_ms),
             met: (0, 0),
+            next_event: 0,
         }
     }
 
@@ -141,6 +144,7 @@ impl Flow {
             bundles: bundles.unwrap_or_default(),
             wake_ms: self.wake_ms(),
             sizes_jobs: true,
+            by_priority: ByPriority::IfCheap,
             ..Proposal::default()
         }
     }
@@ -157,12 +161,13 @@ impl Flow {
             return None;
         }
         self.met = met(view);
+        self.next_event = view.state.next_event;
         self.cadence.begin(view.now_ms);
         let mut fleet = Fleet::among(view, &is_free, taken);
         for job in &mut fleet.jobs {
             // What has just been moved is given the time to begin.
             job.pinned |= job.insight.is_some_and(|insight| insight.starting);
-            job.stays = job.held.is_some() && would_lose(job.job, view);
+            job.stays |= job.held.is_some() && would_lose(job.job, view);
             job.pinned |= job.stays || !is_free(job.job);
         }
         let mut fleet = fleet.with_others();
@@ -193,7 +198,15 @@ impl Flow {
 
     /// True if jobs have come or gone since the last decision, or it is too long ago.
     fn is_due(&self, view: &View) -> bool {
-        self.met != met(view) || self.cadence.is_over(view.now_ms)
+        // A job that saves on its own schedule can change only right after a checkpoint.
+        let recent = view.state.events.iter().rev().take_while(|event| {
+            event.seq >= self.next_event
+                && view.now_ms.abs_diff(event.at_ms) <= berth_planner::FRESH_MS
+        });
+        let mut jobs = recent.filter_map(|event| view.state.job(event.job?));
+        self.met != met(view)
+            || self.cadence.is_over(view.now_ms)
+            || jobs.any(|job| job.saves_on_own_schedule() && job.has_just_saved(view.now_ms))
     }
 }
 

@@ -12,27 +12,6 @@ use super::choice::capacity;
 use crate::fleet::{Fleet, Limit};
 use crate::srtf::AGED_MS;
 
-/// Nobody is stopped or moved who would lose more work than this, in milliseconds.
-const MOST_LOST_MS: u64 = 600_000;
-
-/// True if a change would throw too much of a job's work away. Who has saved before will do so again when asked.
-pub(crate) fn would_lose(job: &Job, view: &View) -> bool {
-    let saves = view
-        .insights
-        .get(&job.id)
-        .is_some_and(|insight| insight.saves);
-    let (Some(account), Some(attempt)) = (view.state.accounts.get(&job.id), &job.attempt) else {
-        return false;
-    };
-    let saves = saves
-        || job.generation().is_some()
-        || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0);
-    let unsaved_ms = account.unsaved(view.now_ms) / attempt.held_milligpu().max(1);
-    // Slurm never stops a job of its own accord, so scripts are not written to run twice.
-    let is_fragile = job.spec.batch.is_some() || unsaved_ms > MOST_LOST_MS;
-    job.spec.runs_once() || (!saves && job.replica.is_none() && is_fragile)
-}
-
 /// True if others have had little left for so long that this one would starve, until it has had GPUs for as long: else the same
 /// others would stop it in the next round.
 fn is_starving(job: &Job, now_ms: u64) -> bool {

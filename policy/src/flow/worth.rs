@@ -281,6 +281,13 @@ impl Worth {
             None => {
                 let sizes = kinds.clone().flat_map(|(index, kind)| {
                     let mut sizes = kind.sizes();
+                    if let Some(group) = job
+                        .job
+                        .only_gang()
+                        .filter(|group| !group.sizes.is_empty() && !job.is_other)
+                    {
+                        sizes.clone_from(&group.sizes);
+                    }
                     if least == most && !sizes.contains(&least) {
                         sizes.push(least);
                     }

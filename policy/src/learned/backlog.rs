@@ -70,7 +70,7 @@ fn is_sized(job: &Job, view: &View) -> bool {
         && (group.gang || group.max_workers == 1)
         && !job.spec.start_now
         && job.replica.is_none()
-        && (group.max_workers > group.min_workers
+        && (group.max_workers > group.min_workers && berth_planner::may_resize(view, job)
             || reports() && view.state.sharing(job) == Sharing::Off)
 }
 
@@ -169,8 +169,9 @@ impl Backlog {
     }
 
     fn sort(&mut self, job: &Job, view: &View) {
-        let stops = (job.attempt.as_ref())
-            .is_some_and(|own| matches!(own.phase, AttemptPhase::Stopping(_)));
+        let stops = job.is_asked_to_save()
+            || (job.attempt.as_ref())
+                .is_some_and(|own| matches!(own.phase, AttemptPhase::Stopping(_)));
         for (set, belongs) in [
             (&mut self.sized, is_sized(job, view)),
             (&mut self.stopping, stops),

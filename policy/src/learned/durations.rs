@@ -15,6 +15,11 @@ use crate::{duration, history};
 
 /// The subject of its notes.
 const DURATIONS: &str = "durations";
+const ESTIMATES: &str = "estimates";
+/// Most ended jobs by which a user's estimates are judged; older ones fade.
+const ESTIMATES_MEMORY: f32 = 20.0;
+/// The level of a [`Kind`] that is its user.
+const USER: usize = 2;
 
 /// The last one ends after half a year.
 const SPANS: usize = 49;
@@ -82,6 +87,8 @@ impl Left {
 pub(super) struct Durations {
     tables: Memory<Table, MAX_KINDS>,
     forecasts: BTreeMap<Kind, Forecast>,
+    /// By user, whatever their jobs are called: how many have ended with an `expected`, and by how many spans they have overrun it in all.
+    overruns: Memory<(f32, f32), MAX_KINDS>,
     ends: u64,
 }
 
@@ -145,10 +152,30 @@ impl Durations {
     pub(super) fn ended(&mut self, kind: &Kind, span: u8) {
         self.ends += 1;
         self.count(kind, span..span + 1, 1.0);
+        if let Some((expected, _)) = kind.expected {
+            let before = self.overrun(kind);
+            let (jobs, spans) = self.overruns.change(kind.levels[USER]);
+            let kept = ESTIMATES_MEMORY / jobs.max(ESTIMATES_MEMORY);
+            (*jobs, *spans) = (
+                *jobs * kept + 1.0,
+                *spans * kept + f32::from(span) - f32::from(expected),
+            );
+            if self.overrun(kind) != before {
+                self.forecasts
+                    .retain(|other, _| other.levels[USER] != kind.levels[USER]);
+            }
+        }
         self.forecasts.remove(kind);
         if self.ends.is_multiple_of(STALE_AFTER) || self.ends < STALE_AFTER {
             self.forecasts.clear();
         }
+    }
+
+    /// By how many spans the jobs of this kind's user outlast their `expected`. Early ends earn nothing: many are crashes.
+    fn overrun(&self, kind: &Kind) -> u8 {
+        self.overruns
+            .get(kind.levels[USER])
+            .map_or(0, |(jobs, spans)| (spans / (jobs + 0.5)).round() as u8)
     }
 
     fn count(&mut self, kind: &Kind, spans: std::ops::Range<u8>, ends: f32) {
@@ -165,10 +192,12 @@ impl Durations {
 
     pub(super) fn note(&mut self, news: &mut Vec<Note>) {
         self.tables.note(DURATIONS, news);
+        self.overruns.note(ESTIMATES, news);
     }
 
     pub(super) fn recall(&mut self, notes: &Notes) {
         self.tables.recall(DURATIONS, notes);
+        self.overruns.recall(ESTIMATES, notes);
         self.forecasts.clear();
     }
 
@@ -201,8 +230,10 @@ impl Durations {
         if self.forecasts.len() > MAX_KINDS {
             self.forecasts.clear();
         }
-        let tables = &self.tables;
-        let make = || Forecast::of(hazards(tables, kind));
+        let expected = kind
+            .expected
+            .map(|(span, log_sd)| (span.saturating_add(self.overrun(kind)), log_sd));
+        let make = || Forecast::of(hazards(&self.tables, &Kind { expected, ..*kind }));
         self.forecasts.entry(*kind).or_insert_with(make)
     }
 }

@@ -25,7 +25,7 @@ pub mod urgency;
 pub mod usual;
 
 use berth_planner::policy::{
-    Action, Backfill, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest, View,
+    Action, Backfill, ByPriority, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest, View,
 };
 use berth_planner::{CapacityCache, Job, Notes};
 use berth_types::{JobId, MILLI};
@@ -299,6 +299,7 @@ impl Learned {
                 bundles: sizes,
                 sizes_jobs: true,
                 backfill: Backfill::Greedy,
+                by_priority: ByPriority::IfCheap,
                 ..Proposal::default()
             };
         }
@@ -318,6 +319,7 @@ impl Learned {
                 Rest::InTurn
             },
             backfill: Backfill::BehindReservation,
+            by_priority: ByPriority::IfCheap,
             wake_ms: order.wake_ms,
             sizes_jobs: !sized.is_empty(),
             ..Proposal::default()
@@ -354,12 +356,13 @@ impl Policy for Learned {
     fn foresee(&mut self, view: &View) -> Option<Foreseen> {
         self.starts.is_due(view).then_some(())?;
         self.starts.settle(view);
-        let waits = |job: &Job| !self.started.contains(&job.id);
+
         let capacity = self.cache.take(&view.state);
         let foreseen = self.starts.foresee(
             view,
-            Ranking::new(&mut self.backlog, view, self.scales, &waits),
+            Ranking::new(&mut self.backlog, view, self.scales, &|_| true),
             &capacity,
+            &self.started,
         );
         self.cache.put_back(capacity);
         Some(foreseen)

@@ -10,15 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_planner::policy::{ProposedBundle, View};
-use berth_planner::{CapacityCache, Job, ShapeId};
+use berth_planner::{
+    CapacityCache, Job, Preemptions, ShapeId, can_restart, may_preempt, would_lose,
+};
 use berth_types::{AttemptEnd, JobId, NodeId};
 
 use super::backlog::Backlog;
 use super::ranking::{Head, PATIENCE_S, Ranking, Tier};
 use super::urgency::{Scales, Urgency};
-use crate::clearing::{Clearing, Scratch};
+use crate::clearing::{Claimant, Clearing, Scratch, claimant};
+use crate::duration;
 use crate::preempt::{MAX_PLACED, bundle};
-use crate::{duration, flow};
 
 /// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
 const MAX_BLOCKED: usize = 256;
@@ -91,8 +93,9 @@ struct Round<'v, 'r> {
     surplus_milligpu: u64,
     /// What this round's starts take, by queue.
     used_milligpu: BTreeMap<&'v str, u64>,
-    /// Requests that found no room, each with its queue.
-    failed: BTreeSet<(ShapeId, &'v str)>,
+    /// Requests that found no room.
+    failed: BTreeSet<Claimant<'v>>,
+    preemptions: Preemptions<'v>,
     order: Order,
 }
 
@@ -125,6 +128,7 @@ pub(super) fn decide(
         surplus_milligpu,
         used_milligpu: BTreeMap::new(),
         failed: BTreeSet::new(),
+        preemptions: Preemptions::new(view),
         order: Order::default(),
     };
     let mut blocked = 0;
@@ -141,10 +145,8 @@ pub(super) fn decide(
             blocked += 1;
             round.block(&head);
         }
-        if blocked >= MAX_BLOCKED {
-            break;
-        } else if round.order.weighed.len() - blocked >= MAX_PLACED {
-            round.wake_at(view.now_ms + 1);
+        // If the planner makes so many starts, it asks again at once by itself.
+        if blocked >= MAX_BLOCKED || round.order.weighed.len() - blocked >= MAX_PLACED {
             break;
         }
     }
@@ -156,10 +158,6 @@ pub(super) fn decide(
         .for_each(|at_ms| round.wake_at(at_ms));
     cache.put_back(round.scratch.into_capacity());
     round.order
-}
-
-fn never_preempts(job: &Job) -> bool {
-    (job.spec.pods.as_ref()).is_some_and(|pods| pods.never_preempts)
 }
 
 impl<'v> Round<'v, '_> {
@@ -185,7 +183,7 @@ impl<'v> Round<'v, '_> {
     fn start(&mut self, head: &Head<'v>) -> bool {
         let job = head.job;
         let (shape, queue) = (self.scratch.shape(job), self.queue(job));
-        if self.failed.contains(&(shape, queue)) || !self.is_within_limit(job) {
+        if self.failed.contains(&claimant(shape, job)) || !self.is_within_limit(job) {
             return false;
         }
         let is_sized = self.ranking.known.sized.contains(&job.id);
@@ -194,10 +192,7 @@ impl<'v> Round<'v, '_> {
             false => self.scratch.fit(shape),
         };
         let Some(clearing) = free.or_else(|| self.clear(head, shape)) else {
-            // Others of its shape may still take the place of somebody.
-            if !never_preempts(job) {
-                self.failed.insert((shape, queue));
-            }
+            self.failed.insert(claimant(shape, job));
             return false;
         };
         self.scratch.carry_out(shape, &clearing);
@@ -246,7 +241,7 @@ impl<'v> Round<'v, '_> {
     fn clear(&mut self, head: &Head<'v>, shape: ShapeId) -> Option<Clearing<'v>> {
         let (job, needed) = (head.job, duration::asked_milligpu(head.job));
         let may_shrink = self.surplus_milligpu >= needed.max(1) && head.waited_s < SHRINKING_S;
-        if job.spec.start_now || may_shrink || never_preempts(job) {
+        if job.spec.start_now || may_shrink || !may_preempt(job) {
             return None;
         }
         let all = self.victims.take().unwrap_or_else(|| self.find_victims());
@@ -265,14 +260,13 @@ impl<'v> Round<'v, '_> {
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
-            victim.job.spec.priority < priority
-                || (victim.yields || serves && victim.lends)
-                    && self.queue(victim.job) == self.queue(job)
+            victim.job.spec.priority < priority || victim.yields || serves && victim.lends
         };
         let victims = all.iter().take_while(below).filter(may_go);
         let victims = victims
             .filter(|victim| !self.order.touched.contains(&victim.job.id))
             .filter(|victim| self.scratch.is_in_the_way(shape, victim.job))
+            .filter(|victim| self.preemptions.ground(victim.job, job).is_some())
             .take(MAX_VICTIMS);
         let victims = Vec::from_iter(victims.map(|victim| victim.job));
         let found = self.scratch.clear(shape, &victims);
@@ -287,11 +281,10 @@ impl<'v> Round<'v, '_> {
         for job in view.state.active_jobs() {
             let yields = self.yields(job);
             // In Kubernetes a lower priority means just that.
-            let may_lose = || job.spec.pods.is_some() || !flow::would_lose(job, view);
+            let may_lose = || job.spec.pods.is_some() || !would_lose(job, view);
             let is_outranked = || Some(Reverse(job.spec.priority)) > highest && may_lose();
-            let lends = !view.state.served.is_empty()
-                && job.replica.is_none()
-                && !flow::would_lose(job, view);
+            let lends =
+                !view.state.served.is_empty() && job.replica.is_none() && !would_lose(job, view);
             if (yields || lends || is_outranked())
                 && berth_planner::is_evictable(&view.state, job)
                 && !self.ranking.known.sized.contains(&job.id)
@@ -331,5 +324,6 @@ impl<'v> Round<'v, '_> {
         let rest_ms = REST_MS.max(RUNS_PER_START * berth_planner::start_ms(job, self.view));
         self.view.now_ms.saturating_sub(attempt.started_ms)
             >= rest_ms << evictions.count().min(MOST_DOUBLINGS)
+            && can_restart(self.view, job)
     }
 }

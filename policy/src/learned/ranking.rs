@@ -191,7 +191,9 @@ impl<'v, 'r> Ranking<'v, 'r> {
         let gpu_s = urgency::time(left).exp() * milligpu as f64 / f64::from(MILLI);
         if job.replica.is_some() {
             Tier::Serves
-        } else if waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 } {
+        } else if self.view.state.is_overdue(job, now_ms)
+            || waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 }
+        {
             Tier::First
         } else if is_new && !is_gang && gpu_s < BRIEF_S {
             Tier::Brief

@@ -3,7 +3,7 @@
 //! real start, and later ones are corrected and bounded by how far those were off.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use berth_planner::policy::{Foreseen, Note, Standing, View};
 use berth_planner::{Capacity, Job, MAX_WAITING, Notes, Shape, Shapes};
@@ -156,8 +156,33 @@ fn pools(
     pools
 }
 
-fn text(ranking: &mut Ranking<'_, '_>, head: &Head<'_>, now_ms: u64) -> String {
+/// The first waiting jobs, each with its rank if it could start now.
+fn in_planners_order<'v>(
+    view: &View,
+    ranking: &mut Ranking<'v, '_>,
+) -> Vec<(JobId, Option<Head<'v>>)> {
+    let (mut ranked, mut heads) = (Vec::new(), BTreeMap::new());
+    while let Some(head) = ranking.pop() {
+        // Fair share can bring the first job of any line to the front.
+        if ranked.len() < MAX_WAITING {
+            ranking.follow(&head);
+        }
+        ranked.push(head.job.id);
+        heads.insert(head.job.id, head);
+    }
+    let order = berth_planner::arrange(view, ranked.into_iter());
+    order
+        .into_iter()
+        .map(|id| (id, heads.remove(&id)))
+        .collect()
+}
+
+fn text(view: &View, ranking: &mut Ranking<'_, '_>, head: &Head<'_>) -> String {
+    let (state, now_ms) = (&view.state, view.now_ms);
     let rule = match head.tier {
+        Tier::Usual | Tier::Brief if state.has_fair_share(state.queue_name(&head.job.spec)) => {
+            "users share fairly; of one user's jobs, the one with the least GPU time left goes first, and waiting counts, too"
+        }
         Tier::Overdue => {
             "it has waited far longer than it would have in the order of arrival, and only brief jobs pass it"
         }
@@ -182,7 +207,12 @@ fn text(ranking: &mut Ranking<'_, '_>, head: &Head<'_>, now_ms: u64) -> String {
     };
     let [low, middle, high] = [0.1, 0.5, 0.9]
         .map(|share| words((1000.0 * forecast.quantile_s(worked_ms, share).max(1.0)) as u64));
-    let text = format!("{rule}; by {whose} ({count} have ended), it runs for about {middle}");
+    let text = match head.job.spec.expected_ms {
+        0 => format!("{rule}; by {whose} ({count} have ended), it runs for about {middle}"),
+        _ => format!(
+            "{rule}; by its `expected` and how far its user's estimates have held, it runs for about {middle}"
+        ),
+    };
     match low == high {
         true => text,
         false => format!("{text}, and for {low} to {high} four times of five"),
@@ -283,11 +313,19 @@ impl Starts {
         view: &'v View,
         mut ranking: Ranking<'v, '_>,
         capacity: &Capacity<'v>,
+        started: &BTreeSet<JobId>,
     ) -> Foreseen {
         let (state, mut shapes, mut foreseen) = (&view.state, Shapes::new(), Foreseen::new());
-        let mut all: BTreeMap<PoolKey<'v>, (u32, [Pool; FUTURES])> = BTreeMap::new();
-        while let Some(head) = ranking.pop().filter(|_| foreseen.len() < MAX_WAITING) {
-            ranking.follow(&head);
+        let mut all: BTreeMap<PoolKey<'v>, [Pool; FUTURES]> = BTreeMap::new();
+        for (ahead, (id, head)) in (0..).zip(in_planners_order(view, &mut ranking)) {
+            let standing = foreseen.entry(id).or_insert(Standing {
+                ahead,
+                text: String::new(),
+                expected: None,
+            });
+            let Some(head) = head else { continue };
+            standing.text =
+                text(view, &mut ranking, &head) + sharing_text(view, &ranking, head.job);
             let (job, by_gpus) = (head.job, duration::asked_milligpu(head.job) > 0);
             let shape = shapes.intern(&job.spec, capacity);
             let shape = shapes.get(shape);
@@ -300,17 +338,17 @@ impl Starts {
                         .is_some_and(|queue| queue.rules.limit_milligpu != NO_LIMIT)
             };
             let key = (shape.classes().collect(), by_gpus, queue.filter(is_limited));
-            if all.len() >= MAX_POOLS && !all.contains_key(&key) {
-                break;
+            if started.contains(&id) || all.len() >= MAX_POOLS && !all.contains_key(&key) {
+                continue;
             }
-            let (ahead, pools) = all
+            let pools = all
                 .entry(key)
-                .or_insert_with_key(|key| (0, pools(view, &mut ranking, (capacity, shape), key)));
+                .or_insert_with_key(|key| pools(view, &mut ranking, (capacity, shape), key));
             let (needed, left_s) = (amount(job, by_gpus), left_s(&mut ranking, job, view.now_ms));
             // What needs nodes that are away holds nobody up, and has no time.
             let fits =
                 needed <= pools[0].free + pools[0].ends.iter().map(|end| end.0.1).sum::<i64>();
-            let expected = fits.then(|| {
+            standing.expected = fits.then(|| {
                 let mut starts_s: [f64; FUTURES] =
                     std::array::from_fn(|future| pools[future].start(needed, left_s[future]));
                 let estimate_s = starts_s
@@ -320,16 +358,6 @@ impl Starts {
                 self.open.entry(job.id).or_insert((view.now_ms, estimate_s));
                 self.expected(estimate_s, view.now_ms)
             });
-            foreseen.insert(
-                job.id,
-                Standing {
-                    ahead: *ahead,
-                    text: text(&mut ranking, &head, view.now_ms)
-                        + sharing_text(view, &ranking, job),
-                    expected,
-                },
-            );
-            *ahead += 1;
         }
         foreseen
     }

@@ -234,6 +234,8 @@ impl Lab {
             let mut speed = || f64::from(1 + self.below(8));
             let insight = Insight {
                 speed: Some(Arc::new(Pace([speed(), speed()]))),
+                saves: true,
+                resizes: true,
                 ..Insight::default()
             };
             self.insights.insert(job, Arc::new(insight));

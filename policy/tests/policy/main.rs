@@ -2,6 +2,7 @@
 
 mod autoscale;
 mod evictions;
+mod guarantees;
 mod live;
 mod packing;
 mod rounds;

@@ -156,6 +156,7 @@ impl From<&JobView> for v1::Job {
             service: j.service.as_deref().map(Into::into),
             replica_of: j.replica_of.map(|job| job.0),
             lent_milligpu: j.lent_milligpu,
+            position: j.position,
             steps: wire(&j.steps),
             cancelled_by: j.cancelled_by.clone(),
             figures: (j.figures.iter())
@@ -236,6 +237,7 @@ impl TryFrom<v1::Job> for JobView {
             service: j.service.map(|service| Box::new(service.into())),
             replica_of: j.replica_of.map(JobId),
             lent_milligpu: j.lent_milligpu,
+            position: j.position,
             steps: j.steps.into_iter().map(Into::into).collect(),
             cancelled_by: j.cancelled_by,
             figures: (j.figures.into_iter())

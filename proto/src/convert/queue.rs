@@ -54,6 +54,8 @@ impl v1::SetQueueRequest {
             user_limit_milligpu: change.user_limit_milligpu,
             user_limit_jobs: change.user_limit_jobs,
             fair_share: change.fair_share,
+            min_run_ms: change.min_run_ms,
+            max_delay_ms: change.max_delay_ms,
         }
     }
 }
@@ -86,6 +88,8 @@ impl TryFrom<v1::SetQueueRequest> for Request {
                 user_limit_milligpu: r.user_limit_milligpu,
                 user_limit_jobs: r.user_limit_jobs,
                 fair_share: r.fair_share,
+                min_run_ms: r.min_run_ms,
+                max_delay_ms: r.max_delay_ms,
                 share_gpus: r.share_gpus.map(sharing_from).transpose()?,
             },
         })
@@ -135,6 +139,8 @@ impl From<&QueueView> for v1::Queue {
             user_limit_milligpu: q.terms.user_limit_milligpu,
             user_limit_jobs: q.terms.user_limit_jobs,
             fair_share: q.terms.fair_share,
+            min_run_ms: q.terms.min_run_ms,
+            max_delay_ms: q.terms.max_delay_ms,
             share_gpus: q.terms.share_gpus as i32,
         }
     }
@@ -170,6 +176,9 @@ impl TryFrom<v1::Queue> for QueueView {
                 user_limit_milligpu: q.user_limit_milligpu,
                 user_limit_jobs: q.user_limit_jobs,
                 fair_share: q.fair_share,
+                fair_share_off: false,
+                min_run_ms: q.min_run_ms,
+                max_delay_ms: q.max_delay_ms,
                 share_gpus: sharing_from(q.share_gpus)?,
             },
         })

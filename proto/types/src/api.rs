@@ -607,6 +607,9 @@ pub struct JobView {
     /// Who has cancelled it, if it is a batch job.
     #[serde(default)]
     pub cancelled_by: String,
+    /// Its position in the planner's order, from 1, if it is among the first jobs that wait for resources.
+    #[serde(default)]
+    pub position: Option<u32>,
 }
 
 impl JobView {
@@ -642,6 +645,7 @@ impl JobView {
             expected: None,
             steps: Vec::new(),
             cancelled_by: String::new(),
+            position: None,
         }
     }
 }

@@ -76,6 +76,9 @@ pub struct GroupSpec {
     /// Nodes and tasks, from which the leader derives the workers and their resources.
     #[serde(default)]
     pub layout: Option<Arc<crate::Layout>>,
+    /// The only numbers of workers that the program supports, ascending; any if empty.
+    #[serde(default)]
+    pub sizes: Vec<u32>,
 }
 
 impl Default for GroupSpec {
@@ -94,6 +97,7 @@ impl Default for GroupSpec {
             within: None,
             needs: Needs::default(),
             layout: None,
+            sizes: Vec::new(),
         }
     }
 }
@@ -244,7 +248,7 @@ pub struct JobSpec {
     /// What its owner is told of it; what they have asked for all their jobs if `None`.
     #[serde(default)]
     pub notify: Option<Arc<crate::messages::Notify>>,
-    /// Whether it grows into idle GPUs and gives them back; once it has saved or can regroup if `None`.
+    /// Whether Berth may resize it unasked, as by lending it idle GPUs; only if it can regroup if `None`.
     #[serde(default)]
     pub borrow: Option<bool>,
     /// What its gradients are compressed with.
@@ -259,6 +263,9 @@ pub struct JobSpec {
     /// Makes its tasks pods of Kubernetes.
     #[serde(default)]
     pub pods: Option<Arc<crate::pods::Pods>>,
+    /// With `false`, Berth never stops it for speed. A higher priority, a quota or a drain still can.
+    #[serde(default)]
+    pub preemptible: Option<bool>,
 }
 
 impl Default for JobSpec {
@@ -295,6 +302,7 @@ impl Default for JobSpec {
             batch: None,
             booking: None,
             pods: None,
+            preemptible: None,
         }
     }
 }
@@ -631,27 +639,6 @@ impl JobSpec {
 }
 
 impl GroupSpec {
-    fn size_faults(&self, at: &str, faults: &mut Vec<Fault>) {
-        if self.min_workers == 0 {
-            faults.push(Fault::new(
-                format!("{at}.min_workers"),
-                "0 workers",
-                "at least 1",
-            ));
-        }
-        if self.max_workers < self.min_workers {
-            let what = format!(
-                "{} is less than min_workers {}",
-                self.max_workers, self.min_workers
-            );
-            faults.push(Fault::new(
-                format!("{at}.max_workers"),
-                what,
-                "raise it or lower min_workers",
-            ));
-        }
-    }
-
     fn faults(&self, at: &str, may_serve: bool, faults: &mut Vec<Fault>) {
         name_faults(&format!("{at}.name"), &self.name, faults);
         if self.command.first().map_or(!may_serve, String::is_empty) {

@@ -28,7 +28,7 @@ pub struct Pods {
     pub namespace: String,
     /// By rank.
     pub members: Vec<PodRef>,
-    /// The learned policy evicts nobody for their priority.
+    /// No job is preempted for them.
     pub never_preempts: bool,
     /// The rest of their gang holds GPUs and waits for them. The leader raises their priority by one, for which it evicts no pod.
     pub completes_gang: bool,

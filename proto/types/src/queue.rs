@@ -18,6 +18,8 @@ pub const MAX_WEIGHT: u32 = 1_000_000;
 pub const MAX_QUEUE_USERS: usize = 1_000;
 /// Most nodes that a queue names, since each of its jobs carries the names. Labels select any number.
 pub const MAX_QUEUE_NODES: usize = 128;
+/// The default of [`QueueTerms::max_delay_ms`].
+pub const DEFAULT_MAX_DELAY_MS: u64 = 2 * 3_600_000;
 
 /// What a queue may have. Amounts are thousandths of GPUs, whatever their model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +96,12 @@ pub struct QueueChange {
     /// See [`QueueTerms::fair_share`].
     #[serde(default)]
     pub fair_share: Option<bool>,
+    /// See [`QueueTerms::min_run_ms`].
+    #[serde(default)]
+    pub min_run_ms: Option<u64>,
+    /// See [`QueueTerms::max_delay_ms`].
+    #[serde(default)]
+    pub max_delay_ms: Option<u64>,
 }
 
 impl From<QueueRules> for QueueChange {
@@ -122,7 +130,9 @@ impl QueueChange {
             self.user_limit_jobs.is_some(),
             self.fair_share.is_some(),
         ];
-        if of_partitions.contains(&true) {
+        if self.min_run_ms.or(self.max_delay_ms).is_some() {
+            crate::rules::GUARANTEES_SINCE
+        } else if of_partitions.contains(&true) {
             crate::script::BATCH_SINCE
         } else if self.idle_limit_ms.is_some() || self.share_gpus.is_some() {
             crate::usage::USAGE_SINCE
@@ -208,6 +218,15 @@ pub struct QueueTerms {
     /// Among equal priorities, the user goes first who has had fewer GPUs.
     #[serde(default)]
     pub fair_share: bool,
+    /// An admin has switched fair share off since it became the default. Views show the result in `fair_share` alone.
+    #[serde(default)]
+    pub fair_share_off: bool,
+    /// An attempt runs at least so long before it is preempted.
+    #[serde(default)]
+    pub min_run_ms: u64,
+    /// How long later submissions may keep a job waiting past its first-come turn.
+    #[serde(default)]
+    pub max_delay_ms: Option<u64>,
 }
 
 impl QueueTerms {
@@ -232,6 +251,9 @@ impl QueueTerms {
                 .unwrap_or(self.user_limit_milligpu),
             user_limit_jobs: change.user_limit_jobs.unwrap_or(self.user_limit_jobs),
             fair_share: change.fair_share.unwrap_or(self.fair_share),
+            fair_share_off: self.fair_share_off,
+            min_run_ms: change.min_run_ms.unwrap_or(self.min_run_ms),
+            max_delay_ms: change.max_delay_ms.or(self.max_delay_ms),
         }
     }
 

@@ -28,6 +28,9 @@ pub const GUARANTEES_SINCE: u32 = 16;
 impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.preemptible.is_some() || self.groups.iter().any(|group| !group.sizes.is_empty()) {
+            return GUARANTEES_SINCE;
+        }
         if self.pods.is_some() {
             return crate::pods::PODS_SINCE;
         }

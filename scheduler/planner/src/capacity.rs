@@ -174,6 +174,12 @@ impl<'a> Capacity<'a> {
         }
     }
 
+    /// The same amounts at a later time, when nodes that take no task just now do so again.
+    #[must_use]
+    pub fn later(&self) -> Self {
+        self.with_free(self.now.amounts.clone())
+    }
+
     /// Index of a node in service.
     pub(crate) fn seat_of(&self, node: NodeId) -> Option<u32> {
         let found = self.seats.binary_search_by_key(&node, |seat| seat.node.id);

@@ -6,11 +6,13 @@ pub(crate) mod reclaim;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_types::{AttemptPhase, JobId, TaskPhase, TaskPlacement};
+use berth_types::{AttemptPhase, JobId, Rank, TaskPhase, TaskPlacement};
 
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::guarantees::preemption::{can_restart, needs_checkpoint};
+use crate::guarantees::size::may_resize;
 use crate::place::Placed;
 use crate::policy::Action;
 use crate::queues::own_milligpu;
@@ -98,7 +100,7 @@ impl<'a> Round<'a> {
                     why: &why,
                 };
                 // What does not fit elsewhere now stays where it is until it does.
-                let _ = self.try_bundle(&[job], &[(job, request)], &why);
+                let _ = self.try_bundle(&[job], &[(job, request)], &[], &why);
             }
         }
     }
@@ -122,7 +124,7 @@ impl<'a> Round<'a> {
                 slots: None,
                 why: "",
             };
-            let _ = self.try_bundle(&[job], &[(job, request)], why);
+            let _ = self.try_bundle(&[job], &[(job, request)], &[], why);
         }
     }
 
@@ -135,65 +137,59 @@ impl<'a> Round<'a> {
     }
 
     /// Carries out a bundle of several actions, or of one that is not a plain start.
-    pub(crate) fn carry_out(&mut self, actions: &[Action], why: &str) {
+    pub(crate) fn carry_out(&mut self, actions: &[Action], why: &str) -> Result<(), Refused> {
         self.promise_deferred();
         let (mut evicted, mut requests) = (Vec::new(), Vec::new());
-        let mut refused = false;
         for action in actions {
-            match action {
-                Action::Keep(_) | Action::Wait(_) => {}
-                Action::Share { .. } | Action::Part(_) => refused = true,
-                Action::Stop(job) => match self.evictable(*job) {
-                    Some(record) => evicted.push(record),
-                    None => refused = true,
-                },
+            let (record, workers, slots) = match action {
+                Action::Keep(_) | Action::Wait(_) => continue,
+                Action::Share { .. } | Action::Part(_) => return Err(Refused),
+                Action::Stop(job) => {
+                    evicted.push(self.evictable(*job).ok_or(Refused)?);
+                    continue;
+                }
                 Action::Resize {
                     job,
                     workers,
                     slots,
-                } => match self.evictable(*job) {
-                    Some(record) => {
-                        evicted.push(record);
-                        requests.push((
-                            record,
-                            StartRequest {
-                                job: *job,
-                                workers: Some(workers),
-                                slots: slots.as_deref(),
-                                why,
-                            },
-                        ));
-                    }
-                    None => refused = true,
-                },
+                } => {
+                    let record = self.evictable(*job).ok_or(Refused)?;
+                    evicted.push(record);
+                    (record, Some(&workers[..]), slots.as_deref())
+                }
                 Action::Start {
                     job,
                     workers,
                     slots,
-                } => match self.startable(*job) {
-                    Some(record) => {
-                        let (workers, slots) = (workers.as_deref(), slots.as_deref());
-                        requests.push((
-                            record,
-                            StartRequest {
-                                job: *job,
-                                workers,
-                                slots,
-                                why,
-                            },
-                        ));
-                    }
-                    None => refused = true,
+                } => (
+                    self.startable(*job).ok_or(Refused)?,
+                    workers.as_deref(),
+                    slots.as_deref(),
+                ),
+            };
+            requests.push((
+                record,
+                StartRequest {
+                    job: record.id,
+                    workers,
+                    slots,
+                    why,
                 },
-            }
+            ));
         }
-        // An eviction that serves no start is not proven to be of use.
-        refused |= requests.is_empty() && !evicted.is_empty();
-        refused |= evicted.iter().any(|job| is_spared(job, &requests));
-        if !refused && !requests.is_empty() {
-            refused = self.try_bundle(&evicted, &requests, why).is_err();
+        if requests.is_empty() {
+            // An eviction that serves no start is not proven to be of use.
+            return evicted.is_empty().then_some(()).ok_or(Refused);
         }
-        self.plan.stats.refused += usize::from(refused);
+        let Some(lossless) = self.judge(&evicted, &requests) else {
+            self.has_overruled = true;
+            return Err(Refused);
+        };
+        for (job, _) in &requests {
+            self.hold_ahead_of(job);
+            self.has_overruled |= !self.holds_against(job).is_empty();
+        }
+        self.try_bundle(&evicted, &requests, &lossless, why)
     }
 
     /// True if a queue would lose what its quota covers, for the sake of another one.
@@ -224,22 +220,20 @@ impl<'a> Round<'a> {
         false
     }
 
-    /// Adds a bundle if its starts fit once the evicted are gone; else changes nothing.
+    /// Adds a bundle if its starts fit once the evicted are gone; else changes nothing. The evictions of the `lossless` jobs are
+    /// Berth's own idea, and must change neither their work nor their result.
     pub(crate) fn try_bundle(
         &mut self,
         evicted: &[&'a Job],
         requests: &[(&'a Job, StartRequest<'_>)],
+        lossless: &[JobId],
         why: &str,
     ) -> Result<(), Refused> {
         if has_duplicates(evicted.iter().map(|job| job.id))
             || has_duplicates(requests.iter().map(|(job, _)| job.id))
+            || self.breaks_quota(evicted, requests)
+            || !evicted.is_empty() && self.reserved + requests.len() > MAX_RESERVATIONS
         {
-            return Err(Refused);
-        }
-        if self.breaks_quota(evicted, requests) {
-            return Err(Refused);
-        }
-        if !evicted.is_empty() && self.reserved + requests.len() > MAX_RESERVATIONS {
             return Err(Refused);
         }
         let held: Vec<(&Job, Vec<TaskPlacement>)> =
@@ -247,12 +241,16 @@ impl<'a> Round<'a> {
         for (job, tasks) in &held {
             self.give(job, tasks);
         }
-        let mut found = self.place_all(requests);
         let mut keeps = BTreeMap::new();
-        for ((job, _), (placed, _)) in requests.iter().zip(found.iter_mut().flatten()) {
-            let least = self.view.state.next_spec(job).min_workers();
-            keeps.insert(job.id, in_place::keep(job, least, &mut placed.tasks));
-        }
+        let found = self.place_all(requests).and_then(|mut found| {
+            for ((job, request), (placed, _)) in requests.iter().zip(&mut found) {
+                keeps.insert(
+                    job.id,
+                    self.kept_tasks(job, request, placed, lossless.contains(&job.id))?,
+                );
+            }
+            Ok(found)
+        });
         let starts = found.as_ref().ok().and_then(|found| {
             let starts = (requests.iter().zip(found))
                 .map(|((job, request), (placed, _))| self.start(job, placed, request.why));
@@ -282,6 +280,9 @@ impl<'a> Round<'a> {
                 job: job.id,
                 epoch: job.epoch,
                 reason: eviction_reason(job.id, requests, why),
+                at_checkpoint: lossless.contains(&job.id)
+                    && needs_checkpoint(&self.view.state, job)
+                    && keeps.get(&job.id).is_none_or(Vec::is_empty),
                 keeps: keeps.remove(&job.id).unwrap_or_default(),
             })
             .collect();
@@ -292,6 +293,34 @@ impl<'a> Round<'a> {
         };
         self.push(Bundle { evictions, starts });
         Ok(())
+    }
+
+    /// The tasks of a job that go on in these places. Refuses a change that is to be lossless and is not.
+    fn kept_tasks(
+        &mut self,
+        job: &Job,
+        request: &StartRequest<'_>,
+        placed: &mut Placed,
+        is_lossless: bool,
+    ) -> Result<Vec<Rank>, Refused> {
+        let least = self.view.state.next_spec(job).min_workers();
+        let keeps = in_place::keep(job, least, &mut placed.tasks);
+        let Some(attempt) = job.attempt.as_ref().filter(|_| is_lossless) else {
+            return Ok(keeps);
+        };
+        let groups = attempt.workers().map(|task| task.placement.group);
+        let is_allowed = match groups.eq(placed.tasks.iter().map(|task| task.group)) {
+            // A resize to a size that the job does not take must not become a restart for nothing.
+            true => request
+                .workers
+                .is_none_or(|workers| workers == placed.sizes),
+            false => may_resize(self.view, job),
+        };
+        if !is_allowed || keeps.is_empty() && !can_restart(self.view, job) {
+            self.has_overruled = true;
+            return Err(Refused);
+        }
+        Ok(keeps)
     }
 
     /// For a job that can regroup: places that keep its tasks where they are.
@@ -321,6 +350,9 @@ impl<'a> Round<'a> {
     ) -> Result<Vec<(Placed, Leeway)>, Refused> {
         let mut found: Vec<(Placed, Leeway)> = Vec::with_capacity(requests.len());
         let mut refused = false;
+        self.holds
+            .served
+            .extend(requests.iter().map(|(job, _)| job.id));
         for (job, request) in requests {
             let shape = self.shape_of(job);
             let own = self.own_slots(job, shape, request, requests);
@@ -335,11 +367,16 @@ impl<'a> Round<'a> {
                     .any(|own| (own.node, &own.gpus) == (slot.node, &slot.gpus))
             };
             let shrinks = job.lent_milligpu() > 0 || own.is_some();
-            let leeway = match request.slots {
-                Some(slots) if shrinks && slots.iter().all(stays) => Leeway::ALL,
-                _ => self.leeway(job),
-            };
-            if request.milligpu(self.view.state.next_spec(job)) > self.queues.headroom(&job.spec) {
+            let (leeway, headroom) =
+                if shrinks && request.slots.is_some_and(|slots| slots.iter().all(stays)) {
+                    self.search_for(job);
+                    (Leeway::ALL, self.queues.headroom(&job.spec))
+                } else {
+                    self.search_behind_holds(job);
+                    (self.leeway(job), self.headroom(job))
+                };
+            let wanted = request.milligpu(self.view.state.next_spec(job));
+            if wanted.max(self.shapes.get(shape).least_milligpu()) > headroom {
                 refused = true;
                 break;
             }
@@ -357,16 +394,9 @@ impl<'a> Round<'a> {
         for ((job, _), (placed, _)) in requests.iter().zip(&found) {
             self.give(job, &placed.tasks);
         }
+        self.holds.served.clear();
         if refused { Err(Refused) } else { Ok(found) }
     }
-}
-
-/// Evicted pods lose their work and come back as a new job, so a policy may stop them for a higher priority alone.
-fn is_spared(job: &Job, requests: &[(&Job, StartRequest<'_>)]) -> bool {
-    job.spec.pods.is_some()
-        && requests
-            .iter()
-            .all(|(other, _)| other.spec.priority <= job.spec.priority)
 }
 
 /// Why a job is evicted, in the policy's words if it has any.
@@ -395,6 +425,7 @@ pub fn is_evictable(state: &State, job: &Job) -> bool {
     let attempt = job.attempt.as_ref();
     attempt.is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))
         && job.fencing.is_none()
+        && !job.is_asked_to_save()
         && job.generation().is_none_or(|own| !own.is_forming)
         && !state.reservations.contains_key(&job.id)
         && !state.has_result(job)

@@ -29,6 +29,8 @@ pub struct Insight {
     pub restart_ms: u64,
     /// True if it saves all that it has done whenever it is asked to stop.
     pub saves: bool,
+    /// True if it trains the same at every size although its record does not show it. Only a simulation knows that.
+    pub resizes: bool,
     /// Most workers worth trying next; 0 if nothing says so.
     pub max_workers: u32,
     /// Starts beyond the first that cost `restart_ms`.

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! Start reading at `round.rs` (the walk), then `capacity.rs` (what is free), `place.rs` (where a job goes) and
-//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is. [`why()`] explains one job to people.
+//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is. `guarantees.rs`
+//! lists what no policy can break. [`why()`] explains one job to people.
 
 pub mod goodput;
 pub mod insight;
@@ -23,11 +24,13 @@ mod backfill;
 mod capacity;
 mod evict;
 mod explain;
+mod guarantees;
 mod place;
 mod queues;
 mod resize;
 mod round;
 mod share;
+mod start;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,18 +48,23 @@ pub use capacity::cache::CapacityCache;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
 pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
-pub use evict::price::{lost_gpu_ms, resize_ms, start_ms};
+pub use evict::price::{lost_gpu_ms, resize_ms, start_ms, would_lose};
 pub use evict::{held, is_evictable};
 pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{WhyParts, why};
+pub use guarantees::preemption::{Ground, Preemptions, can_restart, may_preempt};
+pub use guarantees::size::{kept_size, may_resize};
 pub use place::elsewhere::Elsewhere;
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
+pub use queues::order::{QueueOrder, arrange};
 pub use share::place_beside;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
-pub use berth_state::{Asked, Job, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Turns, health};
+pub use berth_state::{
+    Asked, FRESH_MS, Job, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Turns, health,
+};
 
 /// Most jobs whose reason to wait is told in full; those behind them wait for their turn.
 pub const MAX_WAITING: usize = 1_000;
@@ -66,6 +74,10 @@ pub const NOTES_EVERY_MS: u64 = 5_000;
 
 /// Most promises in one round, each over node classes of its own.
 pub const MAX_PROMISES: usize = 8;
+/// After a round that has changed nothing, a policy's own wish brings the next one no sooner than this.
+pub const IDLE_PAUSE_MS: u64 = 1_000;
+/// The order of waiting jobs is worked out for people at most so often, and less often with many jobs.
+const ORDER_EVERY_MS: u64 = 200;
 
 /// Bounds of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +140,10 @@ pub struct Plan {
     pub notes: Option<Vec<Note>>,
     /// When waiting jobs will have their turn, if the policy has looked ahead.
     pub foreseen: Option<Foreseen>,
+    /// The order of waiting jobs, if this round has worked it out.
+    pub order: Option<QueueOrder>,
+    /// Waiting jobs whose first-come turn has come with this plan.
+    pub turns: Vec<JobId>,
     /// What the round did.
     pub stats: PlanStats,
 }
@@ -179,6 +195,10 @@ pub struct Planner {
     round: Option<u64>,
     /// When it was asked for its notes, and whether it learns.
     noted: (u64, bool),
+    /// When it last worked out the order from a proposal.
+    ordered_ms: u64,
+    /// The policy tells the order itself when it looks ahead.
+    is_foreseen: bool,
 }
 
 impl Planner {
@@ -207,12 +227,46 @@ impl Planner {
         if keeps && view.now_ms.abs_diff(self.noted.0) >= NOTES_EVERY_MS {
             self.noted = (view.now_ms, policy.note(&mut notes));
         }
-        Plan {
+        let mut plan = Plan {
             verdict,
             notes: self.noted.1.then_some(notes),
-            foreseen: limits.explain.then(|| policy.foresee(view)).flatten(),
             ..self.plan(view, &proposal, limits)
+        };
+        if limits.explain {
+            plan.foreseen = policy.foresee(view);
+            plan.order = self.order(view, &proposal, &plan);
         }
+        plan
+    }
+
+    fn order(&mut self, view: &View, proposal: &Proposal, plan: &Plan) -> Option<QueueOrder> {
+        self.is_foreseen = plan
+            .foreseen
+            .as_ref()
+            .map_or(self.is_foreseen, |foreseen| !foreseen.is_empty());
+        let mut jobs = if self.is_foreseen {
+            let foreseen = plan.foreseen.as_ref()?;
+            let mut jobs = Vec::from_iter(foreseen.keys().copied());
+            jobs.sort_by_key(|job| foreseen[job].ahead);
+            jobs
+        } else {
+            let is_due = view.now_ms.abs_diff(self.ordered_ms)
+                >= ORDER_EVERY_MS + view.state.jobs.len() as u64 / 10;
+            let has_decided = proposal.rest == Rest::InTurn || !proposal.bundles.is_empty();
+            self.ordered_ms = (is_due && has_decided).then_some(view.now_ms)?;
+            arrange(view, queues::order::proposed(proposal))
+        };
+        let at_once = plan
+            .bundles
+            .iter()
+            .filter(|bundle| bundle.evictions.is_empty());
+        let started = BTreeSet::from_iter(
+            at_once
+                .flat_map(|bundle| &bundle.starts)
+                .map(|start| start.job),
+        );
+        jobs.retain(|job| !started.contains(job));
+        Some(QueueOrder::new(&view.state, jobs))
     }
 
     /// Makes a plan of a proposal.

@@ -142,6 +142,28 @@ pub(crate) fn largest_of(
     leeway: Leeway,
     checks: &mut u64,
 ) -> Option<Placed> {
+    let placed = largest_in_range(capacity, shape, most, leeway, checks)?;
+    let sizes = || {
+        shape
+            .groups
+            .iter()
+            .zip(&placed.sizes)
+            .map(|(group, size)| group.round_down(*size))
+    };
+    match sizes().eq(placed.sizes.iter().copied()) {
+        true => Some(placed),
+        false => place(capacity, shape, &Vec::from_iter(sizes()), leeway, checks),
+    }
+}
+
+/// The largest size that fits, whether the groups list it or not.
+fn largest_in_range(
+    capacity: &Capacity<'_>,
+    shape: &Shape<'_>,
+    most: Vec<u32>,
+    leeway: Leeway,
+    checks: &mut u64,
+) -> Option<Placed> {
     if let Some(placed) = place(capacity, shape, &most, leeway, checks) {
         return Some(placed);
     }

@@ -48,7 +48,7 @@ pub type Foreseen = BTreeMap<JobId, Standing>;
 /// Where a waiting job stands with a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// Jobs that go first and want the same nodes.
+    /// Jobs before it in the planner's order, see [`arrange`](crate::arrange).
     pub ahead: u32,
     /// Why, for people.
     pub text: String,
@@ -143,12 +143,26 @@ pub struct Proposal {
     pub verdict: Option<Box<Verdict>>,
     /// The policy chooses the sizes of jobs that tell their speed, so the planner lends only to the others.
     pub sizes_jobs: bool,
+    /// Whether a higher priority preempts. The planner needs to know for queues at their limit, where it chooses the victims.
+    pub by_priority: ByPriority,
+}
+
+/// Whether a policy preempts jobs for a higher priority.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ByPriority {
+    /// It does not.
+    #[default]
+    Never,
+    /// Unless that would [lose](crate::would_lose) much work.
+    IfCheap,
+    /// Whatever is lost.
+    Always,
 }
 
 /// What a proposal says of pending jobs that are in none of its bundles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rest {
-    /// They are not looked at.
+    /// They are looked at only where a guarantee puts them before a start that is proposed.
     #[default]
     Nothing,
     /// They start in the order of [`State::pending`] at the largest size that fits. Says the same as a bundle for each

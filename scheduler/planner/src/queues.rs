@@ -3,11 +3,14 @@
 //! - **Limit.** A start that would take a queue above it waits, whatever is free.
 //! - **Turn.** Queues whose next job stays within their quota go first. Among them, and among those that borrow, the one
 //!   goes first that has had least for its weight: what it holds now, and what it has held on average.
-//! - **Users.** A queue may limit each of its [`users`], and let the one go first who has had least.
+//! - **Users.** A queue may limit each of its [`users`]. Its [`lane`] lets the one go first who has had least.
 //!
-//! Without rules for any queue there is one turn for all, and nothing here has a say.
+//! Without rules for any queue there is one lane for all.
 
+pub(crate) mod lane;
+pub(crate) mod order;
 pub(crate) mod turns;
+pub(crate) mod usage;
 mod users;
 
 use berth_types::{
@@ -67,14 +70,14 @@ impl<'a> Queues<'a> {
             returned: 0,
             leaving: 0,
             evicted: 0,
-            users: users::Users::of(state, name, now_ms),
+            users: users::Users::of(state, name),
         });
         let mut queues = Self(standing.collect());
         if !queues.0.is_empty() {
             let active = state.active.iter().filter_map(|id| state.jobs.get(id));
             let is_stopping = |job: &&std::sync::Arc<Job>| {
                 let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
-                matches!(phase, Some(AttemptPhase::Stopping(_)))
+                matches!(phase, Some(AttemptPhase::Stopping(_))) || job.is_asked_to_save()
             };
             for job in active.filter(is_stopping) {
                 if let Some(queue) = queues.standing_mut(&job.spec) {
@@ -164,6 +167,12 @@ impl<'a> Queues<'a> {
                 .saturating_sub(queue.lent + queue.leaving + queue.evicted);
             stays.saturating_sub(queue.rules.quota_milligpu)
         })
+    }
+
+    /// True while jobs of a job's queue are on their way out.
+    pub(crate) fn is_vacating(&self, spec: &JobSpec) -> bool {
+        self.standing(spec)
+            .is_some_and(|queue| queue.leaving + queue.evicted > 0)
     }
 
     /// What the jobs of a job's queue have on loan.

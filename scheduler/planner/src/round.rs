@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{AttemptEnd, JobId, JobSpec, NodeId, TaskPlacement};
+use berth_state::command::{Bundle, Start};
+use berth_state::{Job, milligpu_of};
+use berth_types::{AttemptEnd, JobId, JobSpec, TaskPlacement};
 
 use crate::backfill::promise::{self, Promise};
 use crate::backfill::release::{Release, Trust};
@@ -10,19 +12,24 @@ use crate::capacity::cache::CapacityCache;
 use crate::capacity::shape::{ShapeId, Shapes};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use crate::place::slots;
-use crate::place::{Placed, largest_of, place};
-use crate::policy::{Action, Backfill, Proposal, ProposedBundle, Rest, View};
-use crate::queues::{Queues, most_workers};
-use crate::{MAX_WAITING, Plan, PlanLimits};
-use berth_state::command::{Bundle, Start};
-use berth_state::{Job, milligpu_of};
+use crate::guarantees::holds::Holds;
+use crate::place::Placed;
+use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
+use crate::queues::lane::is_start;
+use crate::queues::order::overdue;
+use crate::queues::usage::weight;
+use crate::queues::{QueueIndex, Queues, own_milligpu};
+use crate::{IDLE_PAUSE_MS, MAX_WAITING, Plan, PlanLimits, Preemptions, kept_size};
 
 /// What a round has found out about a shape.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memo {
     /// Leeways with which it did not fit. Nothing is freed within a round, so it will not fit with less either.
     pub(crate) failed: Vec<Leeway>,
+    /// Leeways and holds with which it did not fit, although it would have without the holds.
+    pub(crate) held_back: Vec<(Leeway, Vec<usize>)>,
+    /// Queues in which nobody could make room for it behind holds, or within the limit.
+    pub(crate) without_victims: Vec<Option<QueueIndex>>,
     /// Whether it fits the nodes in service at all, once asked.
     pub(crate) fits_when_empty: Option<bool>,
     /// Why it waits, once told.
@@ -63,8 +70,19 @@ pub(crate) struct Round<'a> {
     pub(crate) told: usize,
     /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
     pub(crate) reserved: usize,
-    /// See [`search_for`](Self::search_for).
-    pub(crate) barring: u64,
+    /// See [`bar`](Self::bar).
+    pub(crate) barring: (u64, Vec<usize>),
+    pub(crate) holds: Holds<'a>,
+    /// By priority and arrival.
+    pub(crate) overdue: Vec<&'a Job>,
+    pub(crate) preemptions: Preemptions<'a>,
+    pub(crate) by_priority: ByPriority,
+    /// Bundles with starts that have yet to be looked at.
+    pub(crate) starts_proposed: usize,
+    /// True once a guarantee may have changed what the policy has counted on. A bundle that fails then is not its fault.
+    pub(crate) has_overruled: bool,
+    /// True once a job waits for loans that can go back only at a later checkpoint.
+    pub(crate) awaits_loans: bool,
     pub(crate) checks: u64,
     pub(crate) plan: Plan,
 }
@@ -88,25 +106,32 @@ impl<'a> Round<'a> {
             stopped: false,
             told: 0,
             reserved: view.state.reservations.len(),
-            barring: 0,
+            barring: (0, Vec::new()),
+            holds: Holds::default(),
+            overdue: overdue(view),
+            preemptions: Preemptions::new(view),
+            by_priority: ByPriority::Never,
+            starts_proposed: 0,
+            has_overruled: false,
+            awaits_loans: false,
             checks: 0,
             plan: Plan::default(),
         }
     }
 
     /// The plan, and what is kept for the next round.
-    pub(crate) fn run(mut self, proposal: &Proposal) -> (Plan, CapacityCache) {
+    pub(crate) fn run(mut self, proposal: &'a Proposal) -> (Plan, CapacityCache) {
+        self.by_priority = proposal.by_priority;
         if self.view.state.alarm.is_none() {
             self.start_reserved();
             self.evict_drained();
             self.resize_scaled();
             self.replace_workers();
-            if self.queues.is_empty() {
-                self.take_as_proposed(proposal);
-            } else {
-                self.take_turns(proposal);
+            self.take_turns(proposal);
+            if self.view.state.has_guarantees() && self.plan.stats.starts > 0 {
+                self.find_turns();
             }
-            if self.limits.lends && !self.plan.stats.cut {
+            if self.limits.lends && !self.plan.stats.cut && !self.awaits_loans {
                 self.lend(proposal.sizes_jobs);
             }
         }
@@ -124,20 +149,6 @@ impl<'a> Round<'a> {
         (self.plan, self.cache)
     }
 
-    fn take_as_proposed(&mut self, proposal: &Proposal) {
-        for bundle in &proposal.bundles {
-            if self.is_spent() {
-                self.plan.stats.cut = true;
-                return;
-            }
-            self.plan.stats.looked_at += 1;
-            self.consider(bundle, proposal.backfill);
-        }
-        if proposal.rest == Rest::InTurn {
-            self.start_in_turn(proposal.backfill);
-        }
-    }
-
     pub(crate) fn is_spent(&self) -> bool {
         let stats = &self.plan.stats;
         stats.starts >= self.limits.max_starts
@@ -145,7 +156,7 @@ impl<'a> Round<'a> {
             || self.checks >= self.limits.max_node_checks
     }
 
-    pub(crate) fn consider(&mut self, bundle: &ProposedBundle, backfill: Backfill) {
+    pub(crate) fn consider(&mut self, bundle: &ProposedBundle, proposal: &Proposal) {
         match bundle.actions.as_slice() {
             [
                 Action::Start {
@@ -160,7 +171,7 @@ impl<'a> Round<'a> {
                     slots: slots.as_deref(),
                     why: &bundle.reason,
                 };
-                self.start_one(&request, backfill);
+                self.start_one(&request, proposal.backfill);
             }
             [Action::Share { job, beside }] => self.start_beside(*job, *beside, &bundle.reason),
             [Action::Part(job)] => self.part(*job, &bundle.reason),
@@ -170,8 +181,24 @@ impl<'a> Round<'a> {
                         self.wait_by_policy(*job, &bundle.reason);
                     }
                 }
-                self.carry_out(actions, &bundle.reason);
+                if self.carry_out(actions, &bundle.reason).is_err() {
+                    self.on_refused(actions, proposal);
+                }
             }
+        }
+    }
+
+    /// If a guarantee stood in a bundle's way, its jobs may still start where there is room.
+    fn on_refused(&mut self, actions: &[Action], proposal: &Proposal) {
+        if !self.has_overruled {
+            self.plan.stats.refused += 1;
+            return;
+        }
+        let starts = actions.iter().filter(|action| is_start(action));
+        let mut jobs = Vec::from_iter(starts.filter_map(|action| self.startable(action.job())));
+        jobs.sort_by_key(|job| job.pending_key());
+        for job in jobs {
+            self.start_unproposed(job, proposal);
         }
     }
 
@@ -187,6 +214,13 @@ impl<'a> Round<'a> {
         }
         self.plan.keep_nodes.clone_from(&proposal.keep_nodes);
         let later = proposal.wake_ms.filter(|&at| at > self.view.now_ms);
+        // A policy that counted on starts which were not made would ask again and again at once.
+        let pause_ms = if self.plan.bundles.is_empty() {
+            IDLE_PAUSE_MS
+        } else {
+            0
+        };
+        let later = later.map(|at| at.max(self.view.now_ms.saturating_add(pause_ms)));
         self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(later).min();
     }
 
@@ -236,219 +270,23 @@ impl<'a> Round<'a> {
         Some(record)
     }
 
-    pub(crate) fn start_one(&mut self, request: &StartRequest<'_>, backfill: Backfill) {
-        let Some(job) = self.startable(request.job) else {
-            // Who waits for its reserved place or the end of its back-off may well be proposed.
-            let job = self.view.state.jobs.get(&request.job);
-            let may_start = job.is_some_and(|job| job.is_pending());
-            let is_known = may_start || self.decided.contains(&request.job);
-            self.plan.stats.refused += usize::from(!is_known);
-            return;
-        };
-        if self.stopped {
-            self.turn_away(
-                job,
-                WaitReason::new(WaitCode::Priority, "a job ahead of it does not fit"),
-            );
-            return;
-        }
-        let spec = self.view.state.next_spec(job);
-        let headroom = self.queues.headroom(spec);
-        // Policies that choose sizes know nothing of limits: then the largest size below the limit will do.
-        let within_limit = StartRequest {
-            workers: None,
-            slots: None,
-            ..*request
-        };
-        let is_too_large = request.milligpu(spec) > headroom && spec.min_milligpu() <= headroom;
-        let request = if is_too_large { &within_limit } else { request };
-        let wanted = request.milligpu(spec);
-        if wanted > headroom {
-            if self.reclaim_within_limit(job, wanted - headroom) {
-                return;
-            }
-            let reason = self.queues.why_at_limit(&job.spec, wanted);
-            self.turn_away(job, reason);
-            return;
-        }
-        let shape = self.shape_of(job);
-        let (mut leeway, mut found) = self.look(job, shape, request);
-        if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
-            self.promise_deferred();
-            (leeway, found) = self.look(job, shape, request);
-        }
-        match found {
-            Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
-            Ok(_) => {
-                // Another job of its shape may end before the reservation begins.
-                if request.workers.is_none() && !self.search_for(job) {
-                    self.memos[shape.0 as usize].failed.push(leeway);
-                }
-                if self.reclaim(job, shape) {
-                    // The next one that asks for the same may be promised its place, so it is looked at, too.
-                    self.memos[shape.0 as usize].failed.clear();
-                    return;
-                }
-                self.on_blocked(job, shape, backfill);
-            }
-            Err(Refused) => self.plan.stats.refused += 1,
-        }
-    }
-
-    /// Places for a request beside what has been promised, and the leeway that they were looked for with.
-    fn look(
-        &mut self,
-        job: &Job,
-        shape: ShapeId,
-        request: &StartRequest<'_>,
-    ) -> (Leeway, Result<Option<Placed>, Refused>) {
-        let leeway = self.leeway(job);
-        let failed = &self.memos[shape.0 as usize].failed;
-        if request.workers.is_none() && failed.iter().any(|failed| failed.covers(leeway)) {
-            return (leeway, Ok(None));
-        }
-        (leeway, self.find(job, shape, request, leeway))
-    }
-
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
         let (cache, capacity) = (&mut self.cache, &self.capacity);
         let spec = self.view.state.next_spec(job);
         let matches = || cache.matches(spec, capacity);
         let shape = self.shapes.intern_with(spec, matches);
+        let kept = kept_size(self.view, job).map(|size| self.shapes.with_size(shape, size));
         self.memos.resize(self.shapes.len(), Memo::default());
-        shape
+        // Rather than wait for ever, it takes another size of its range.
+        let is_possible = |kept: &ShapeId| {
+            self.shapes.get(*kept).least_milligpu() <= self.queues.ceiling(spec)
+                && self.fits_when_empty(*kept)
+        };
+        kept.filter(is_possible).unwrap_or(shape)
     }
 
     pub(crate) fn leeway(&self, job: &Job) -> Leeway {
-        promise::leeway(&self.promises, &job.spec, self.view.now_ms)
-    }
-
-    /// Places for a request, away from nodes that could not start the job lately, and from the other replicas of its service, if
-    /// others have room.
-    pub(crate) fn find(
-        &mut self,
-        job: &Job,
-        shape: ShapeId,
-        request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
-        self.search_for(job);
-        for mut suspects in self.crowded(job).into_iter().chain([Vec::new()]) {
-            suspects.extend(failed_on(job));
-            if suspects.is_empty() {
-                continue;
-            }
-            suspects.sort_unstable();
-            suspects.dedup();
-            self.capacity.set_closed(&suspects, true);
-            let found = self.find_near_datasets(job, shape, request, leeway);
-            self.capacity.set_closed(&suspects, false);
-            if !matches!(found, Ok(None)) {
-                return found;
-            }
-        }
-        self.find_near_datasets(job, shape, request, leeway)
-    }
-
-    /// For a replica: the nodes that have another of its service, then those that have the most.
-    fn crowded(&self, job: &Job) -> Vec<Vec<NodeId>> {
-        let state = &self.view.state;
-        let service = (job.replica.as_ref()).and_then(|of| state.job(of.service)?.service.as_ref());
-        let Some(service) = service else {
-            return Vec::new();
-        };
-        let starts = self.plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-        let planned = starts.filter(|start| service.replicas.contains(&start.job));
-        let placed = state
-            .replicas_of(service)
-            .filter_map(|other| Some(other.door()?.0));
-        let mut counts = BTreeMap::<NodeId, u32>::new();
-        for node in placed.chain(planned.filter_map(|start| Some(start.placements.first()?.node))) {
-            *counts.entry(node).or_default() += 1;
-        }
-        let from = |least: u32| {
-            counts
-                .iter()
-                .filter(move |(_, count)| **count >= least)
-                .map(|(node, _)| *node)
-        };
-        let levels = BTreeSet::from_iter(counts.values().copied());
-        levels
-            .into_iter()
-            .map(|least| from(least).collect())
-            .collect()
-    }
-
-    fn find_near_datasets(
-        &mut self,
-        job: &Job,
-        shape: ShapeId,
-        request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
-        let found = self.find_anywhere(job, shape, request, leeway)?;
-        Ok(found.map(|found| {
-            self.near_datasets(job, shape, &found, leeway)
-                .unwrap_or(found)
-        }))
-    }
-
-    /// Places for a request: its own slots if they hold, else the best ones.
-    fn find_anywhere(
-        &mut self,
-        job: &Job,
-        shape: ShapeId,
-        request: &StartRequest<'_>,
-        leeway: Leeway,
-    ) -> Result<Option<Placed>, Refused> {
-        let (capacity, checks) = (&self.capacity, &mut self.checks);
-        let shape = self.shapes.get(shape);
-        if let Some(slots) = request.slots {
-            *checks += slots.len() as u64;
-            if let Some(placed) = slots::check(capacity, shape, slots, leeway) {
-                return Ok(Some(placed));
-            }
-            self.plan.stats.replaced += 1;
-        }
-        let Some(workers) = request.workers else {
-            let spec = self.view.state.next_spec(job);
-            // What it took beyond its fewest workers would be taken back at once.
-            let yields = self.limits.lends
-                && spec.borrow == Some(true)
-                && job.is_pending()
-                && self.view.state.pending.len() > 1;
-            let most = most_workers(
-                spec,
-                if yields {
-                    0
-                } else {
-                    self.queues.headroom(spec)
-                },
-            );
-            return Ok(largest_of(capacity, shape, most, leeway, checks));
-        };
-        let groups = shape.groups.iter();
-        let bounds = groups.map(|group| group.min_workers..=group.max_workers);
-        let is_within = bounds.len() == workers.len()
-            && bounds.zip(workers).all(|(bounds, n)| bounds.contains(n));
-        if !is_within {
-            return Err(Refused);
-        }
-        Ok(place(capacity, shape, workers, leeway, checks))
-    }
-
-    /// Adds a bundle with one start. False if no port is left after all.
-    fn emit(&mut self, job: &Job, placed: &Placed, leeway: Leeway, why: &str) -> bool {
-        let Some(start) = self.start(job, placed, why) else {
-            return false;
-        };
-        self.take(job, &placed.tasks, leeway);
-        self.plan.stats.backfilled += usize::from(!self.promises.is_empty());
-        self.push(Bundle {
-            evictions: Vec::new(),
-            starts: vec![start],
-        });
-        true
+        promise::leeway(&self.promises, job, self.view)
     }
 
     /// A job takes these places, of its queue's as well.
@@ -514,13 +352,25 @@ impl<'a> Round<'a> {
     }
 
     pub(crate) fn push(&mut self, bundle: Bundle) {
+        let (state, usage) = (&self.view.state, &mut self.preemptions.usage);
         for job in bundle
+            .evictions
+            .iter()
+            .filter_map(|eviction| state.job(eviction.job))
+        {
+            usage.add(&job.spec, -weight(own_milligpu(job)));
+        }
+        for start in bundle
             .starts
             .iter()
-            .filter_map(|start| self.view.state.job(start.job))
+            .filter(|start| !state.reservations.contains_key(&start.job))
         {
-            self.queues.count_start(&self.view.state, job);
+            if let Some(job) = state.job(start.job) {
+                self.queues.count_start(state, job);
+                usage.add(&job.spec, weight(milligpu_of(&start.placements)));
+            }
         }
+        self.review_holds(&bundle);
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();
         self.decided
@@ -540,6 +390,26 @@ pub(crate) struct StartRequest<'w> {
 }
 
 impl StartRequest<'_> {
+    /// Policies that choose sizes know nothing of limits: then the largest size below the limit will do.
+    pub(crate) fn within(&self, spec: &JobSpec, headroom: u64) -> Self {
+        let is_within = self.milligpu(spec) <= headroom;
+        Self {
+            workers: self.workers.filter(|_| is_within),
+            slots: self.slots.filter(|_| is_within),
+            ..*self
+        }
+    }
+
+    /// True if no size of the job fits where this request does not.
+    pub(crate) fn is_least(&self, spec: &JobSpec) -> bool {
+        self.workers.is_none_or(|workers| {
+            self.slots.is_none()
+                && workers
+                    .iter()
+                    .eq(spec.groups.iter().map(|group| &group.min_workers))
+        })
+    }
+
     /// What it asks for at least, in thousandths of GPUs: no less than the job needs, since places that do not hold are
     /// replaced.
     pub(crate) fn milligpu(&self, spec: &JobSpec) -> u64 {
@@ -556,13 +426,6 @@ impl StartRequest<'_> {
 
 /// A request that breaks a hard rule.
 pub(crate) struct Refused;
-
-/// Nodes that could not start the job's newest attempts, for a cause that is theirs.
-fn failed_on(job: &Job) -> Vec<NodeId> {
-    let newest = job.past.iter().rev();
-    let failed = newest.take_while(|past| matches!(past.end, AttemptEnd::NotStarted { .. }));
-    failed.flat_map(|past| past.nodes.iter().copied()).collect()
-}
 
 fn last_end(job: &Job) -> &'static str {
     match job.past.last().map(|past| &past.end) {

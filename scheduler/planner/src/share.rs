@@ -6,6 +6,7 @@ use berth_types::{JobId, TaskPlacement};
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
 use crate::evict::held;
+use crate::guarantees::preemption::{can_restart, needs_checkpoint};
 use crate::place::{Placed, slots};
 use crate::round::Round;
 
@@ -34,15 +35,13 @@ impl Round<'_> {
             return;
         }
         let tasks = held(host);
+        self.hold_ahead_of(guest);
         let mut promised = self.promises.iter().flat_map(|promise| &promise.told.nodes);
         let is_promised = promised.any(|node| tasks.iter().any(|task| task.node == *node));
-        if is_promised
-            || self.stopped
-            || guest.spec.min_milligpu() > self.queues.headroom(&guest.spec)
-        {
+        if is_promised || self.stopped || guest.spec.min_milligpu() > self.headroom(guest) {
             return;
         }
-        self.search_for(guest);
+        self.search_behind_holds(guest);
         let shape = self.shape_of(guest);
         let placed = place_beside(&mut self.capacity, self.shapes.get(shape), &tasks);
         let Some(start) = placed.and_then(|placed| self.start(guest, &placed, why)) else {
@@ -67,11 +66,15 @@ impl Round<'_> {
             self.plan.stats.refused += 1;
             return;
         };
+        if !can_restart(self.view, leaves) {
+            return;
+        }
         self.queues.evict(leaves);
         self.decided.insert(stays.id);
         self.push(Bundle {
             evictions: vec![Eviction {
                 keeps: Vec::new(),
+                at_checkpoint: needs_checkpoint(&self.view.state, leaves),
                 job,
                 epoch: leaves.epoch,
                 reason: why.to_owned(),

@@ -73,15 +73,37 @@ pub(crate) fn in_the_way(
 }
 
 impl Round<'_> {
-    /// Searches are for this job from now on. True if a reservation keeps it off some nodes.
-    pub(crate) fn search_for(&mut self, job: &Job) -> bool {
-        let state = &self.view.state;
-        let bits = barring(state, &job.spec, self.view.now_ms);
-        if bits != self.barring {
-            self.barring = bits;
-            bar(&mut self.capacity, state, bits);
+    /// Searches are for this job from now on.
+    pub(crate) fn search_for(&mut self, job: &Job) {
+        let bits = barring(&self.view.state, &job.spec, self.view.now_ms);
+        self.bar(bits, Vec::new());
+    }
+
+    /// Searches are for this job from now on, and keep it off the nodes that are held for jobs before it.
+    pub(crate) fn search_behind_holds(&mut self, job: &Job) {
+        self.bar(
+            barring(&self.view.state, &job.spec, self.view.now_ms),
+            self.holds_against(job),
+        );
+    }
+
+    /// Bars the nodes of these reservations and holds, and no others.
+    pub(crate) fn bar(&mut self, bits: u64, holds: Vec<usize>) {
+        if (bits, &holds) == (self.barring.0, &self.barring.1) {
+            return;
         }
-        bits != 0
+        bar(&mut self.capacity, &self.view.state, bits);
+        for node in self.held_nodes(&holds) {
+            if let Some(seat) = self.capacity.seat_of(node) {
+                self.capacity.seats[seat as usize].barred = true;
+            }
+        }
+        self.barring = (bits, holds);
+    }
+
+    /// True if a reservation keeps a job off some nodes.
+    pub(crate) fn is_barred(&self, job: &Job) -> bool {
+        barring(&self.view.state, &job.spec, self.view.now_ms) != 0
     }
 
     /// A round is due whenever a reservation begins or ends.

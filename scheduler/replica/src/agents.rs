@@ -191,13 +191,17 @@ impl Agents {
                 for (key, inventory) in tasks {
                     let own = state.job(key.job).and_then(|job| job.generation());
                     let was_let_go = own.is_some_and(|own| own.position(key.rank).is_none());
-                    if matches!(inventory, TaskInventory::Ended(_)) && !was_let_go {
+                    let is_asked = state.job(key.job).is_some_and(|job| job.is_asked_to_save());
+                    if matches!(inventory, TaskInventory::Ended(_)) && !was_let_go && !is_asked {
                         self.end_notice(state, key.job, key.epoch);
                     }
                 }
             }
             Command::RecordCheckpoint { job, record } => {
-                self.on_saved(state, *job, record.epoch, now_ms);
+                // One that is still asked has only repeated an earlier report.
+                if !state.job(*job).is_some_and(|job| job.is_asked_to_save()) {
+                    self.on_saved(state, *job, record.epoch, now_ms);
+                }
                 let attempt = state.job(*job).and_then(|job| job.attempt.as_ref());
                 let tasks = attempt
                     .filter(|a| a.epoch == record.epoch)
@@ -221,6 +225,7 @@ impl Agents {
                 ..
             } => self.copying.look_at(key.job),
             Command::ApplyPlan { bundles, .. } => self.on_plan(state, bundles, now_ms),
+            Command::WithdrawEviction { job, epoch } => self.forget_notice(state, *job, *epoch),
             Command::Regroup(order) => self.generations.look_at(order.job),
             Command::RegisterNode { spec, .. } => self.trim_readings(state, &spec.name),
             Command::MarkNodeLost { node, .. } | Command::FenceNode { node, .. } => {

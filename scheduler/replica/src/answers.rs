@@ -490,6 +490,7 @@ impl Leader<'_> {
         let heard = self.heard_curves(job);
         (view.figures).extend(heard.filter_map(|(name, own)| Some((name.clone(), own.last()?.1))));
         let waits = query::next_element(self.state, job).map_or(job, |next| next);
+        view.position = self.rounds.order.position(waits);
         let standing = self.rounds.foreseen.get(&waits.id);
         view.expected = (standing.filter(|_| waits.is_pending())).and_then(|own| own.expected);
         if let Some(service) = &mut view.service {
@@ -537,7 +538,10 @@ impl Leader<'_> {
             None => filter.in_turn.then_some(0),
         };
         let (page, more) = match skip {
-            Some(skip) => query::list_in_turn(self.state, filter, skip as usize, limit as usize),
+            Some(skip) => {
+                let order = self.rounds.order.all(self.state);
+                query::list_in_turn(self.state, order, filter, skip as usize, limit as usize)
+            }
             None => query::list_jobs(
                 self.state,
                 filter,
@@ -735,7 +739,9 @@ impl Leader<'_> {
             reason: parts.reason,
             text: parts.text,
             unblock: parts.unblock,
-            ahead: standing.map(|standing| standing.ahead).or(parts.ahead),
+            ahead: parts
+                .ahead
+                .map(|_| self.rounds.order.ahead(self.state, job)),
             evidence: parts.evidence,
             turn: standing
                 .map(|standing| standing.text.clone())

@@ -151,11 +151,21 @@ impl Leader<'_> {
             (Command::ChangePolicy { .. } | Command::AdvanceTrial { .. }, _) => {
                 self.rounds.want_for_policy()
             }
+            // Such a job can be preempted or resized only now.
+            (Command::RecordCheckpoint { job, .. }, _)
+                if self
+                    .state
+                    .job(*job)
+                    .is_some_and(|job| job.saves_on_own_schedule()) =>
+            {
+                self.rounds.want_for_policy()
+            }
             (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.want(),
             (
                 Command::RecordProgress { .. }
                 | Command::RecordUsage(_)
                 | Command::RecordNotes(_)
+                | Command::RecordTurns(_)
                 | Command::RecordCheckpoint { .. }
                 | Command::RecordCopy { .. }
                 | Command::RecordStraggling { .. },

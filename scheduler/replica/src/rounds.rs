@@ -14,7 +14,7 @@ use super::Effect;
 use super::leader::Leader;
 use super::proposals::bundle_size;
 use berth_planner::policy::{Foreseen, Note, View};
-use berth_planner::{MAX_WAITING, NOTES_EVERY_MS, Plan, WaitReason};
+use berth_planner::{MAX_WAITING, NOTES_EVERY_MS, Plan, QueueOrder, WaitReason};
 use berth_state::command::{Bundle, Command};
 
 /// Pause after a round, in multiples of its duration.
@@ -49,6 +49,8 @@ pub(super) struct Rounds {
     pub(super) waiting: BTreeMap<JobId, WaitReason>,
     /// When they will have their turn, as of the last round that has looked ahead.
     pub(super) foreseen: Foreseen,
+    /// The order of waiting jobs, as of the last round that has told it.
+    pub(super) order: QueueOrder,
     /// The policy keeps notes.
     learns: bool,
     /// When it is to take down what it has learned from jobs that have ended, though nobody may wait.
@@ -135,15 +137,7 @@ impl Leader<'_> {
                 .values()
                 .any(|n| n.drain.as_ref().is_some_and(|d| d.evict) && !n.jobs.is_empty())
         };
-        let may_grow = |id: &JobId| {
-            self.state.job(*id).is_some_and(|job| {
-                let size = job.attempt.as_ref().map_or(0, |attempt| attempt.size());
-                job.borrows()
-                    && job
-                        .only_gang()
-                        .is_some_and(|group| size < group.max_workers as usize)
-            })
-        };
+        let may_grow = |id: &JobId| self.state.job(*id).is_some_and(|job| may_borrow_more(job));
         let work = || {
             !self.state.pending.is_empty()
                 || !self.state.reservations.is_empty()
@@ -163,6 +157,7 @@ impl Leader<'_> {
         if !work() {
             rounds.waiting.clear();
             rounds.foreseen.clear();
+            rounds.order = QueueOrder::default();
             return false;
         }
         rounds.lesson_ms.take_if(|_| has_lesson);
@@ -212,6 +207,9 @@ impl Leader<'_> {
         if let Some(foreseen) = plan.foreseen.take() {
             rounds.foreseen = foreseen;
         }
+        if let Some(order) = plan.order.take() {
+            rounds.order = order;
+        }
         self.aim_pools(&plan);
         self.propose_plan(*plan);
     }
@@ -232,6 +230,9 @@ impl Leader<'_> {
     }
 
     fn propose_plan(&mut self, plan: Plan) {
+        if !plan.turns.is_empty() {
+            self.proposals.push(Command::RecordTurns(plan.turns), None);
+        }
         for (job, reason) in plan.rejects {
             self.proposals
                 .push(Command::RejectJob { job, reason }, None);
@@ -261,4 +262,12 @@ impl Leader<'_> {
         }
         propose(part);
     }
+}
+
+fn may_borrow_more(job: &berth_state::Job) -> bool {
+    let size = job.attempt.as_ref().map_or(0, |attempt| attempt.size());
+    job.borrows()
+        && job
+            .only_gang()
+            .is_some_and(|group| size < group.max_workers as usize)
 }

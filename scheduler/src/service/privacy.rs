@@ -206,6 +206,7 @@ async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {
 fn outline(spec: &JobSpec) -> JobSpec {
     let group = |group: &GroupSpec| GroupSpec {
         name: group.name.clone(),
+        sizes: group.sizes.clone(),
         min_workers: group.min_workers,
         max_workers: group.max_workers,
         gang: group.gang,
@@ -226,6 +227,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         grace_ms: spec.grace_ms,
         share_gpus: spec.share_gpus,
         borrow: spec.borrow,
+        preemptible: spec.preemptible,
         gradient_compression: spec.gradient_compression,
         service: spec.service.as_deref().map(|service| {
             Arc::new(berth_types::ServiceSpec {

@@ -163,6 +163,7 @@ impl Transition<'_> {
             Command::RecordTasks { node, tasks } => self.record_tasks(*node, tasks).into(),
             Command::RecordCheckpoint { .. }
             | Command::RejectCheckpoint { .. }
+            | Command::WithdrawEviction { .. }
             | Command::RecordFreshStart { .. } => self.about_checkpoint(command),
             Command::RecordProgress { progress } => self.record_progress(progress),
             Command::ExpireAttempt { job, epoch } => self.expire_attempt(*job, *epoch).into(),
@@ -212,6 +213,7 @@ impl Transition<'_> {
             Command::SetWindow(window) => self.set_window(window).into(),
             Command::DeleteWindow(name) => self.delete_window(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
+            Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }
@@ -253,6 +255,7 @@ impl Transition<'_> {
                 step,
                 reason,
             } => self.reject_checkpoint(*job, *epoch, *step, reason).into(),
+            Command::WithdrawEviction { job, epoch } => self.withdraw_eviction(*job, *epoch).into(),
             Command::RecordFreshStart { job, epoch } => {
                 self.record_fresh_start(*job, *epoch).into()
             }

@@ -314,6 +314,15 @@ pub enum Command {
     DeleteWindow(String),
     /// What a bridge has seen in Kubernetes.
     RecordPods(Box<berth_types::pods::PodReport>),
+    /// These waiting jobs would run now but for later submissions.
+    RecordTurns(Vec<JobId>),
+    /// An attempt has not saved in time on request, so the eviction that waits for that is called off.
+    WithdrawEviction {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        epoch: Epoch,
+    },
 }
 
 /// A leader's order about an attempt that regroups.
@@ -479,6 +488,7 @@ impl Command {
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
             Command::RecordPods(_) => PODS_SINCE,
+            Command::RecordTurns(_) | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
             Command::SetWindow(_) | Command::DeleteWindow(_) => BATCH_SINCE,
             Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
             Command::IssueCertificate { identity, .. }
@@ -563,6 +573,9 @@ pub struct Eviction {
     /// Tasks that go on, so that the attempt regroups instead. They are the first places of the job's start in the same bundle.
     #[serde(default)]
     pub keeps: Vec<Rank>,
+    /// The attempt stops only at a checkpoint that it has just completed. From cluster version 16 on.
+    #[serde(default)]
+    pub at_checkpoint: bool,
 }
 
 /// A job to start in these places.

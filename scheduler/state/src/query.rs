@@ -79,6 +79,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         expected: None,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
+        position: None,
     }
 }
 
@@ -184,6 +185,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         lent_milligpu: 0,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
+        position: None,
     }
 }
 
@@ -233,18 +235,19 @@ pub fn list_jobs(
     (found, more)
 }
 
-/// Unfinished jobs that match, after the first `skip`: those that wait for room in the order of their turn, then the others from
+/// Unfinished jobs that match, after the first `skip`: those that wait for room in this order, then the others from
 /// the oldest on. At most `limit`, and whether there are more.
 pub fn list_in_turn(
     state: &State,
+    order: impl Iterator<Item = JobId>,
     filter: &JobFilter,
     skip: usize,
     limit: usize,
 ) -> (Vec<Arc<Job>>, bool) {
     // An array takes the turn of its next element.
     let (mut arrays, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    let pending = state.pending.iter().filter_map(|key| {
-        let job = state.jobs.get(&key.job)?;
+    let pending = order.filter_map(|id| {
+        let job = state.jobs.get(&id)?;
         match job.element.filter(|_| filter.array.is_none()) {
             Some(of) => state.jobs.get(&of.array).filter(|_| seen.insert(of.array)),
             None => Some(job),

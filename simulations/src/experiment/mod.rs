@@ -5,6 +5,7 @@
 
 pub mod bounds;
 pub mod costs;
+pub mod habits;
 pub mod lending;
 pub mod measure;
 pub mod replay;

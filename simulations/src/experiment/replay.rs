@@ -71,6 +71,8 @@ pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
             durations: options.durations,
             costs: options.costs,
             resizing: Default::default(),
+            habits: Default::default(),
+            no_guarantees: false,
         },
         policy: options.policy.clone(),
         seed: options.seed,

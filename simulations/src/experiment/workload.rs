@@ -85,6 +85,12 @@ pub struct WorkloadOptions {
     /// What they can do about their size.
     #[command(flatten)]
     pub resizing: super::lending::Resizing,
+    /// What they and their users do that the trace does not record.
+    #[command(flatten)]
+    pub habits: super::habits::Habits,
+    /// Run the policy as published, without the scheduling guarantees that masters enforce.
+    #[arg(long)]
+    pub no_guarantees: bool,
 }
 
 fn sharing(text: &str) -> Result<Sharing, String> {
@@ -224,6 +230,10 @@ impl Workload {
 
     /// What recorded jobs pay for being stopped, and what policies are told of them.
     fn treat_jobs(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
+        options.habits.apply(&mut self.setting);
+        if options.no_guarantees || self.packing {
+            self.setting.guarantees = berth_world::twin::Guarantees::Off;
+        }
         // In a packing run nobody leaves, so nobody starts again.
         if !self.packing {
             self.setting.overheads = options.costs.overheads();

@@ -159,6 +159,7 @@ impl Packing {
     ) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let name = policy.name().to_owned();
         let mut setting = Setting::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
+        setting.guarantees = berth_world::twin::Guarantees::Off;
         setting.seed = seed;
         let outcome = twin::run(&setting, policy, &mut until_interrupted).map_err(|source| {
             OpenbError::Run {

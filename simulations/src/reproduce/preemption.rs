@@ -166,6 +166,7 @@ pub(super) fn setting(seed: u64, levels: u64) -> Setting {
         ..Cluster::default()
     };
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+    setting.guarantees = berth_world::twin::Guarantees::Off;
     setting.overheads = Overheads {
         usual: OVERHEAD,
         ..Overheads::default()

@@ -380,6 +380,7 @@ fn setting(cluster: Cluster, name: &str, mut jobs: Vec<TraceJob>) -> Setting {
         jobs,
     };
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+    setting.guarantees = berth_world::twin::Guarantees::Off;
     setting.overheads = Overheads {
         by_family: sizes
             .map(|(size, restart_ms)| {

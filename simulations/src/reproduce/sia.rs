@@ -180,6 +180,7 @@ pub fn setting(case: &Case, traces: &Path) -> anyhow::Result<Setting> {
     let limits = Limits::of(&cluster);
     let Loaded { trace, .. } = sia::load(Source::open(&path)?, Some(&profiles), &limits, &reading)?;
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
+    setting.guarantees = berth_world::twin::Guarantees::Off;
     setting.rounds = Rounds::Every { ms: round_ms };
     Ok(setting)
 }

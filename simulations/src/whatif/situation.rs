@@ -280,6 +280,10 @@ impl<'s> Jobs<'s> {
         let (total_ms, basis) = total_ms(self.snapshot, job);
         let here = placement(job, ids);
         let mut spec = Arc::clone(&job.spec);
+        // Simulated jobs train the same at every size, which is not known of this one.
+        if job.may_borrow() && spec.borrow.is_none() && job.generation().is_none() {
+            Arc::make_mut(&mut spec).borrow = Some(false);
+        }
         let Snapshot { state, speeds, .. } = self.snapshot;
         let resumes = match &job.attempt {
             Some(attempt) => attempt.resumed_step.is_some(),

@@ -61,6 +61,10 @@ pub enum Suite {
     Packing,
     /// Jobs of a fixed size of Venus and Philly, that save or never do, from the recorded load to overload.
     Rigid,
+    /// What the scheduling guarantees cost on Venus and Philly.
+    Guarantees,
+    /// Checks every plan of every policy against the guarantees, on Venus and Philly at twenty loads.
+    Violations,
     /// Elastic jobs, those of a fixed size and those for parts of a GPU on one cluster.
     Mix,
     /// Jobs that share GPUs, with Gavel's pairs, from an empty memory.
@@ -418,6 +422,8 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Suite::Rigid => Some(
             suites::rigid::evaluate as fn(&Artifact, usize, &mut dyn Write) -> anyhow::Result<()>,
         ),
+        Suite::Guarantees => Some(suites::guarantees::cost as _),
+        Suite::Violations => Some(suites::guarantees::violations as _),
         Suite::Mix => Some(suites::mix::evaluate as _),
         Suite::Sharing => Some(suites::sharing::evaluate as _),
         Suite::Sites => Some(suites::sites::evaluate as _),

@@ -100,7 +100,7 @@ impl Queues {
             let ((recorded, days), mut random) = (&traces[turn % 2], Random::new(turn as u64, 2));
             let first = days.start + random.index((days.end - days.start - DAYS) as usize) as u64;
             let jobs = recorded.days(&(first..first + DAYS));
-            let setting = match turn / 2 % 8 {
+            let mut setting = match turn / 2 % 8 {
                 0 => mix::setting(
                     &library,
                     TRAINING[turn % TRAINING.len()],
@@ -117,6 +117,9 @@ impl Queues {
                     )
                 }
             };
+            if turn / 2 % 2 == 1 {
+                berth_sim::experiment::habits::Habits::MIXED.apply(&mut setting);
+            }
             Measured::new(Lesson {
                 setting,
                 priors: Priors::default(),

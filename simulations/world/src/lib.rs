@@ -16,6 +16,7 @@ mod dice;
 mod digest;
 mod disk;
 mod garbage;
+pub mod guarantees;
 mod host;
 mod kubernetes;
 mod machine;

@@ -64,6 +64,14 @@ pub(crate) struct Behaviour {
     pub(crate) regroups: Option<bool>,
 }
 
+impl Behaviour {
+    /// A third of the jobs that save do so only on their own schedule.
+    pub(crate) fn saves_on_request(&self) -> bool {
+        self.checkpoint_ms
+            .is_some_and(|every_ms| !every_ms.is_multiple_of(3))
+    }
+}
+
 /// A worker of an allocation that waits for steps.
 const WAITING: Behaviour = Behaviour {
     run_ms: 0,
@@ -145,8 +153,13 @@ pub(crate) fn draw_rules(name: &str, jobs: &[PlannedJob], dice: &mut Dice) -> Qu
         true => largest + 1_000 * dice.between(0, 4),
         false => NO_LIMIT,
     };
+    let quota = dice.between(0, 8);
     QueueChange {
-        quota_milligpu: Some((1_000 * dice.between(0, 8)).min(limit_milligpu)),
+        quota_milligpu: Some((1_000 * quota).min(limit_milligpu)),
+        // Short enough for a run to reach them.
+        max_delay_ms: Some([0, 2_000, 3_600_000][quota as usize % 3]),
+        min_run_ms: Some(quota % 2 * 1_500),
+        fair_share: Some(quota != 4),
         weight: dice.pick(&[1, 1, 2, 10]),
         limit_milligpu: Some(limit_milligpu),
         ..QueueChange::default()
@@ -298,6 +311,17 @@ fn draw_job(number: usize, nodes: &[NodeSpec], dice: &mut Dice) -> PlannedJob {
 /// come with GPUs.
 fn vary(number: usize, spec: &mut JobSpec) {
     spec.share_gpus = shares(number).then_some(true);
+    spec.preemptible = (number % 11 == 5).then_some(false);
+    spec.borrow = (number % 4 != 1).then_some(true);
+    // Short enough for requests to run out, and none at all.
+    spec.checkpoint.grace_ms = [None, Some(200), None, Some(200), Some(0)][number % 5];
+    for group in spec
+        .groups
+        .iter_mut()
+        .filter(|group| group.max_workers == group.min_workers + 4 && number.is_multiple_of(2))
+    {
+        group.sizes = (group.min_workers..=group.max_workers).step_by(2).collect();
+    }
     if number % 3 == 1 {
         spec.checkpoint.copies = Some(1 + number as u32 % 2);
     }

@@ -189,7 +189,7 @@ fn kind_below(kind: Kind, part: &str) -> Option<Kind> {
     match kind {
         Kind::Table(keys) => Some(keys.iter().find(|key| key.name == part)?.kind),
         Kind::Tables(keys) => Some(Kind::Table(keys)),
-        Kind::Map | Kind::Texts | Kind::Command => Some(Kind::Text),
+        Kind::Map | Kind::Texts | Kind::Sizes | Kind::Command => Some(Kind::Text),
         Kind::Parameters => Some(Kind::Texts),
         _ => None,
     }
@@ -200,7 +200,9 @@ fn value_of(text: &str, kind: Option<Kind>) -> Value {
     let as_it_stands = || Value::String(text.to_owned());
     let line = format!("v = {text}");
     // `[adam,sgd]` is a list in YAML.
-    let is_list = matches!(kind, Some(Kind::Texts)) && text.starts_with('[') && text.ends_with(']');
+    let is_list = matches!(kind, Some(Kind::Texts | Kind::Sizes))
+        && text.starts_with('[')
+        && text.ends_with(']');
     let as_yaml = || is_list.then(|| syntax::yaml::parse(&format!("v: {text}")).ok())?;
     let Some(written) = syntax::toml::parse(&line).ok().or_else(as_yaml) else {
         return as_it_stands();

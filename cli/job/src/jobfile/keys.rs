@@ -31,6 +31,8 @@ pub enum Kind {
     Command,
     /// A list of texts.
     Texts,
+    /// A list of numbers of workers.
+    Sizes,
     /// A table from text to text.
     Map,
     /// A table with these keys.
@@ -204,6 +206,12 @@ const MAX_WORKERS: Key = key(
     "min_workers",
     "Most workers that help",
 );
+const SIZES: Key = key(
+    "sizes",
+    Kind::Sizes,
+    "any",
+    "The only numbers of workers that the program supports, such as [1, 2, 4]; without other bounds, also the range",
+);
 const WORKERS_PER_NODE: Key = key(
     "workers_per_node",
     WORKERS,
@@ -268,6 +276,7 @@ pub static GROUP: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    SIZES,
     WORKERS_PER_NODE,
     GANG,
     key(
@@ -407,6 +416,7 @@ pub static SHORT: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    SIZES,
     WORKERS_PER_NODE,
     GANG,
     GPUS,
@@ -458,6 +468,7 @@ pub static JOB: &[Key] = &[
     WORKERS_KEY,
     MIN_WORKERS,
     MAX_WORKERS,
+    SIZES,
     WORKERS_PER_NODE,
     GANG,
     GPUS,
@@ -642,8 +653,14 @@ pub static JOB: &[Key] = &[
     key(
         "borrow",
         Kind::Flag,
-        "once it has saved, or can regroup",
-        "With a range of workers: grow into idle GPUs, and give them back when others wait",
+        "only with berth.Gang",
+        "With a range of workers: let Berth resize the running job, so that it grows into idle GPUs and gives them back",
+    ),
+    key(
+        "preemptible",
+        Kind::Flag,
+        "true",
+        "With false, the job is never stopped for speed; a higher priority, a quota or a drain still can stop it",
     ),
     key(
         "gradient_compression",

@@ -149,6 +149,7 @@ pub(crate) fn read_keys(
         labels: table.map("labels", faults).unwrap_or_default().into(),
         speculation: table.flag("speculation", faults),
         borrow: table.flag("borrow", faults),
+        preemptible: table.flag("preemptible", faults),
         gradient_compression: (table.text("gradient_compression", faults))
             .and_then(|name| berth_types::Compression::named(&name)),
         share_gpus: table.flag("share_gpus", faults),
@@ -204,12 +205,14 @@ fn refuse_short_keys(table: &Table<'_>, faults: &mut Vec<Fault>) {
 }
 
 fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
-    let (min_workers, max_workers) = read_workers(table, faults);
+    let sizes = read_sizes(table, faults);
+    let (min_workers, max_workers) = read_workers(table, &sizes, faults);
     GroupSpec {
         name: "worker".into(),
         command: table.command("command", faults).unwrap_or_default(),
         min_workers,
         max_workers,
+        sizes,
         gang: table.flag("gang", faults).unwrap_or(true),
         resources: Resources {
             per_node: table.integer("workers_per_node", faults).unwrap_or(0),
@@ -225,7 +228,8 @@ fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
 }
 
 fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
-    let (min_workers, max_workers) = read_workers(table, faults);
+    let sizes = read_sizes(table, faults);
+    let (min_workers, max_workers) = read_workers(table, &sizes, faults);
     GroupSpec {
         name: table
             .text("name", faults)
@@ -233,6 +237,7 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
         command: table.command("command", faults).unwrap_or_default(),
         min_workers,
         max_workers,
+        sizes,
         gang: table.flag("gang", faults).unwrap_or(true),
         resources: Resources {
             per_node: table.integer("workers_per_node", faults).unwrap_or(0),
@@ -247,10 +252,29 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
     }
 }
 
-fn read_workers(table: &Table<'_>, faults: &mut Vec<Fault>) -> (u32, u32) {
+fn read_sizes(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<u32> {
+    let texts = table.texts("sizes", faults).unwrap_or_default();
+    let mut sizes = std::collections::BTreeSet::new();
+    for text in texts.iter().flat_map(|text| text.split(',')) {
+        match text.trim().parse() {
+            Ok(size @ 1..) => _ = sizes.insert(size),
+            _ => {
+                let what = format!("`{}` is no number of workers", text.escape_debug());
+                faults.push(Fault::new(table.path("sizes"), what, "such as [1, 2, 4]"));
+            }
+        }
+    }
+    sizes.into_iter().collect()
+}
+
+fn read_workers(table: &Table<'_>, sizes: &[u32], faults: &mut Vec<Fault>) -> (u32, u32) {
     let workers = table.integer("workers", faults);
-    let min: Option<u32> = table.integer("min_workers", faults);
-    let max = table.integer("max_workers", faults);
+    let min = table
+        .integer("min_workers", faults)
+        .or(sizes.first().copied());
+    let max = table
+        .integer("max_workers", faults)
+        .or(sizes.last().copied());
     if table.has("workers") && (table.has("min_workers") || table.has("max_workers")) {
         faults.push(Fault::new(
             table.path("workers"),

@@ -410,6 +410,7 @@ fn sample(key: &Key) -> Value {
         Kind::Texts if key.name == "on" => json!(["Failure"]),
         Kind::Parameters => json!({ "LR": ["1", "2"], "WD": ["0", "1"] }),
         Kind::Jobs => json!({ "only": {} }),
+        Kind::Sizes => json!([1, 2]),
         Kind::Texts => json!(["text"]),
         Kind::Map => json!({ "A": "/b" }),
         Kind::Table(keys) => sample_table(keys),

@@ -74,6 +74,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
         })),
     });
     value["pods"] = spec.pods.as_deref().map(pods_value).into();
+    value["preemptible"] = spec.preemptible.into();
     value["after_one_of"] = spec.starts.one_of.into();
     value["after_delay_seconds"] = json!(seconds(spec.starts.delay_ms));
     value
@@ -164,6 +165,7 @@ fn group_value(g: &GroupSpec) -> Value {
         "command": g.command,
         "min_workers": g.min_workers,
         "max_workers": g.max_workers,
+        "sizes": g.sizes,
         "workers_per_node": (r.per_node > 0).then_some(r.per_node),
         "gang": g.gang,
         "resources": {

@@ -65,7 +65,7 @@ fn lay_beneath(spec: &mut JobSpec, set: &JobSpec, unset: &JobSpec) {
     let default = JobSpec::default();
     beneath!(spec, set, unset, default;
         queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation, array, ends_with, setup, dashboard,
-        share_gpus, service, notify, borrow, gradient_compression, restart.standby, restart.requeue, booking,
+        share_gpus, service, notify, borrow, preemptible, gradient_compression, restart.standby, restart.requeue, booking,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies, checkpoint.watch, checkpoint.resume,
         restart.max_restarts, restart.backoff_ms, restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
         restart.after_time_limit, starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
@@ -81,7 +81,7 @@ fn lay_beneath(spec: &mut JobSpec, set: &JobSpec, unset: &JobSpec) {
     let (set, unset, default) = (&set.groups[0], &unset.groups[0], GroupSpec::default());
     for group in &mut spec.groups {
         beneath!(group, set, unset, default;
-            min_workers, max_workers, gang, node_labels, nodes, exclude_nodes, within,
+            min_workers, max_workers, sizes, gang, node_labels, nodes, exclude_nodes, within,
             resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types, resources.gpu_mem_bytes, resources.ports,
             resources.per_node, layout,
         );

@@ -67,11 +67,13 @@ pub fn selected<'a>(
         selection.narrowed(row, state, site)
     };
     let mut rows = Vec::from_iter(rows.into_iter().filter(is_shown).filter_map(narrowed));
-    // Slurm has the newest first among those that wait.
+    // Slurm's priorities include age and fair share. Here the planner's order breaks the ties instead.
     rows.sort_by_cached_key(|row| {
-        std::cmp::Reverse(
-            row.array_id().unwrap_or(row.job.id).0 * u64::from(row.state() == "PENDING"),
-        )
+        let id = row.array_id().unwrap_or(row.job.id);
+        // Slurm has the newest first among those that it does not schedule.
+        let is_queued = matches!(&*row.job.reason, "None" | "Priority" | "Resources");
+        let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
+        (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))
     });
     let usual = if options.has("start") { "S" } else { "P,t,-p" };
     format::sort(

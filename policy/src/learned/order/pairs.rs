@@ -18,7 +18,7 @@ const WORTH_KEEPING: f64 = 1.15;
 const LEAST_SPEED: f64 = 0.4;
 /// A job that is slower than this moves to GPUs that nobody waits for.
 const WORTH_MOVING: f64 = 0.9;
-/// For so long after its start, a guest is sent back even if it has not saved.
+/// For so long after its start, a guest is asked to save and leave even if it has never saved.
 const ON_TRIAL_MS: u64 = 600_000;
 /// Most hosts that are compared for a guest.
 const MAX_HOSTS: usize = 512;
@@ -157,7 +157,9 @@ impl<'v> Round<'v, '_> {
         let started_ms = |job: &Job| job.attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
         let is_guest = started_ms(job) > started_ms(other);
         let may_stop = |job: &Job, is_guest: bool| {
-            self.has_saved(job) || is_guest && self.view.now_ms < started_ms(job) + ON_TRIAL_MS
+            berth_planner::can_restart(self.view, job)
+                && (self.has_saved(job)
+                    || is_guest && self.view.now_ms < started_ms(job) + ON_TRIAL_MS)
         };
         let is_to_go = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
         let is_bad = own + theirs < WORTH_KEEPING || own.min(theirs) < LEAST_SPEED * WORTH_MOVING;

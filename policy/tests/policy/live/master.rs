@@ -140,7 +140,7 @@ impl Master {
         }
     }
 
-    /// Tasks run at once, and end as soon as they are asked to save or to stop.
+    /// Tasks run at once, and end as soon as they are asked to stop. They save on their own schedule.
     fn obey(&mut self, session: u64, directive: &Directive) {
         let tasks = self.running.entry(session).or_default();
         let mut events = Vec::new();
@@ -155,9 +155,9 @@ impl Master {
                 events.push(TaskEvent::State(launch.key, running));
             }
         }
-        let noticed = directive.notices.iter().map(|n| (n.job, n.epoch));
+
         let stopped = directive.stop.iter().map(|stop| (stop.job, stop.through));
-        for (job, through) in noticed.chain(stopped) {
+        for (job, through) in stopped {
             let is_over = |key: &TaskKey| key.job == job && key.epoch <= through;
             for (key, _) in tasks.extract_if(.., |key, _| is_over(key)) {
                 events.push(TaskEvent::State(key, stopped_at(self.now_ms)));
@@ -314,6 +314,7 @@ pub(crate) fn gang(name: &str, min_workers: u32, max_workers: u32) -> JobSpec {
     JobSpec {
         name: name.into(),
         user: "ann".into(),
+        borrow: (min_workers < max_workers).then_some(true),
         groups: vec![group],
         ..JobSpec::default()
     }

@@ -122,7 +122,7 @@ impl Cluster {
             if evicted.is_empty() {
                 return;
             }
-            evicted.into_iter().for_each(|job| self.end(job));
+            evicted.into_iter().for_each(|job| self.leave(job));
         }
         panic!("evicts without end");
     }
@@ -132,6 +132,7 @@ impl Cluster {
     }
 
     fn carry_out(&mut self, plan: Plan) {
+        self.commit(Command::RecordTurns(plan.turns));
         let bundles = plan.bundles;
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {
@@ -164,13 +165,35 @@ impl Cluster {
     fn save(&mut self, job: JobId) {
         let record = CheckpointRecord {
             epoch: self.state.job(job).expect("it is there").epoch,
-            step: 1,
+            step: self.state.next_event,
             path: "/checkpoints/1".to_owned(),
             bytes: 1,
             manifest_sha256: "ab".repeat(32),
             save_ms: 1,
         };
         self.commit(Command::RecordCheckpoint { job, record });
+    }
+
+    /// All placed jobs run, and would save on request.
+    fn train(&mut self) {
+        for job in self.state.active.clone() {
+            self.begin(job);
+            self.insights.insert(
+                job,
+                Arc::new(Insight {
+                    saves: true,
+                    ..Insight::default()
+                }),
+            );
+        }
+    }
+
+    /// An evicted job saves if it is asked to, and ends.
+    fn leave(&mut self, job: JobId) {
+        if self.state.jobs[&job].is_asked_to_save() {
+            self.save(job);
+        }
+        self.end(job);
     }
 
     fn end(&mut self, job: JobId) {
@@ -337,6 +360,7 @@ fn a_shorter_job_takes_the_place_of_a_longer_one_and_of_no_more_than_it_needs() 
     }
     cluster.round(&mut *srtf);
     assert_eq!(cluster.running(), [1, 2, 3, 4]);
+    cluster.train();
     cluster.now_ms += 1_000;
     cluster.submit(short(2, 10)).expect("it fits");
     cluster.round(&mut *srtf);
@@ -360,6 +384,7 @@ fn nobody_is_evicted_for_a_start_that_would_not_fit() {
         cluster.submit(short(1, seconds)).expect("it fits");
         cluster.round(&mut *srtf);
     }
+    cluster.train();
     // Two GPUs would be vacated, but on two nodes.
     cluster.submit(short(2, 50)).expect("it fits");
     let plan = cluster.ask(&mut *srtf);
@@ -380,9 +405,11 @@ fn who_has_had_much_service_makes_room_and_comes_back_once_it_starved() {
     cluster.submit(job(1, 1_000)).expect("it fits");
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [1], "both are in the first queue");
+    cluster.train();
     cluster.now_ms += 1_000;
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [2], "ten GPU-seconds are over");
+    cluster.train();
     cluster.now_ms += 9_000;
     cluster.round(&mut *las);
     assert_eq!(cluster.running(), [2]);
@@ -436,9 +463,9 @@ fn soft_rules_let_a_job_rest_and_weigh_what_an_eviction_throws_away() {
     let mut cluster = Cluster::new(&[1]);
     let mut hard = by_name("srtf:preempt=yes").expect("it is there");
     let mut soft = by_name("soft:price=0.5,min_run=60+srtf:preempt=yes").expect("it is there");
-    let long = cluster.submit(short(1, 10_000)).expect("it fits");
+    cluster.submit(short(1, 10_000)).expect("it fits");
     cluster.round(&mut *soft);
-    cluster.begin(long);
+    cluster.train();
     cluster.submit(short(1, 200)).expect("it fits");
     let evictions = |plan: Plan| plan.stats.evictions;
     cluster.now_ms += 59_000;

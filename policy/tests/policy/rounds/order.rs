@@ -199,7 +199,11 @@ fn a_job_that_was_evicted_comes_back_although_short_ones_keep_coming() {
         site.cluster.end(std::mem::replace(&mut brief, next));
         site.after(30) == [long.0]
     });
-    assert_eq!(waited, Some(49), "after a day");
+    assert_eq!(
+        waited,
+        Some(5),
+        "after two hours and half of its ten minutes"
+    );
 }
 
 #[test]

@@ -72,6 +72,7 @@ fn a_pair_that_slows_down_is_parted_and_the_next_leader_remembers() {
     site.after(0);
     let guest = site.submit(open("second"));
     assert_eq!(site.after(1), [host.0, guest.0]);
+    site.cluster.save(guest);
     // Together they get no more done than one alone. The first readings only mark the beginning.
     for stay in [&[host.0, guest.0][..], &[host.0]] {
         site.after(0);

@@ -26,6 +26,8 @@ pub(super) fn known(total: f64, done: f64) -> Arc<Insight> {
     Arc::new(Insight {
         speed: Some(Arc::new(Concave)),
         restart_ms: 60_000,
+        saves: true,
+        resizes: true,
         record: Some(Arc::new(record)),
         ..Insight::default()
     })

@@ -99,7 +99,7 @@ fn evictions(cluster: &mut Cluster, name: &str) -> Vec<usize> {
         .collect();
     cluster.carry_out(plan);
     if !evicted.is_empty() {
-        evicted.into_iter().for_each(|job| cluster.end(job));
+        evicted.into_iter().for_each(|job| cluster.leave(job));
         cluster.carry_out(cluster.decide(name));
     }
     nodes

@@ -156,6 +156,8 @@ pub(super) fn partition() -> QueueChange {
         user_limit_milligpu: Some(3),
         user_limit_jobs: Some(4),
         fair_share: Some(true),
+        min_run_ms: Some(60_000),
+        max_delay_ms: Some(0),
         ..QueueChange::default()
     }
 }

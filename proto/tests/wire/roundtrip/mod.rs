@@ -98,6 +98,7 @@ fn group() -> GroupSpec {
         within: Some(Within::Rack),
         needs: Default::default(),
         layout: Some(batch::layout()),
+        sizes: vec![2, 4],
     }
 }
 
@@ -177,6 +178,7 @@ fn spec() -> JobSpec {
         share_gpus: Some(false),
         notify: None,
         borrow: Some(true),
+        preemptible: Some(false),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         batch: Some(batch::batch()),
         booking: Some(batch::booking()),
@@ -305,6 +307,7 @@ fn job(state: JobState) -> JobView {
         figures: [("loss".to_owned(), berth_types::curves::Figure::new(0.5))].into(),
         expected: None,
         lent_milligpu: 2_000,
+        position: Some(3),
         steps: batch::steps(),
         cancelled_by: "ada".into(),
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use berth_types::Epoch;
 
-use crate::backfill::promise::{self, Promise};
+use crate::backfill::promise::{self, Promise, Remainder};
 use crate::backfill::release::{self, Release, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
@@ -78,8 +78,25 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// The shape of a job that waits for nothing but other jobs: for their nodes, or for their part of a limit.
+    pub(crate) fn contender(&mut self, job: &'a Job) -> Option<ShapeId> {
+        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let is_served = self.decided.contains(&job.id) || state.reservations.contains_key(&job.id);
+        if is_served
+            || job.not_before_ms > now_ms
+            || self.is_for_now_only(job)
+            || crate::windows::awaited(state, &job.spec, now_ms).is_some()
+        {
+            return None;
+        }
+        let shape = self.shape_of(job);
+        let can_fit = job.spec.min_milligpu() <= self.queues.ceiling(&job.spec)
+            && self.fits_when_empty(shape);
+        (can_fit && self.window_in_the_way(job, shape).is_none()).then_some(shape)
+    }
+
     fn window_in_the_way(&mut self, job: &Job, shape: ShapeId) -> Option<WaitReason> {
-        if !self.search_for(job) || !self.fits_when_empty(shape) {
+        if !self.is_barred(job) || !self.fits_when_empty(shape) {
             return None;
         }
         let asked = (&*job.spec, self.shapes.get(shape));
@@ -91,7 +108,7 @@ impl<'a> Round<'a> {
         )
     }
 
-    fn fits_when_empty(&mut self, shape: ShapeId) -> bool {
+    pub(crate) fn fits_when_empty(&mut self, shape: ShapeId) -> bool {
         if let Some(known) = self.memos[shape.0 as usize].fits_when_empty {
             return known;
         }
@@ -122,16 +139,33 @@ impl<'a> Round<'a> {
         if is_covered || self.promises.len() >= MAX_PROMISES || !self.fits_when_empty(shape) {
             return None;
         }
-        self.search_for(job);
         let now_ms = self.view.now_ms;
         let state = &self.view.state;
         let waited_ms = now_ms.saturating_sub(job.submitted_ms);
-        let is_patient = waited_ms < self.limits.patience_ms;
+        let is_patient = waited_ms < self.limits.patience_ms && !state.is_overdue(job, now_ms);
         let trust = if is_patient {
             Trust::Expected
         } else {
             Trust::Enforced
         };
+        let (told, remainder) = self.soonest(job, shape, trust)?;
+        let number = u8::try_from(self.promises.len()).ok()?;
+        self.capacity
+            .keep(number, &remainder.classes, &remainder.later);
+        let text = self.promise_text(shape, &told);
+        self.promises.push(Promise { told, trust });
+        Some(WaitReason::new(WaitCode::Resources, text))
+    }
+
+    /// Where and when a job can start soonest.
+    pub(crate) fn soonest(
+        &mut self,
+        job: &Job,
+        shape: ShapeId,
+        trust: Trust,
+    ) -> Option<(HeadReservation, Remainder)> {
+        self.search_for(job);
+        let (state, now_ms) = (&self.view.state, self.view.now_ms);
         let known =
             (self.releases.entry(trust)).or_insert_with(|| release::releases(state, now_ms, trust));
         let mut releases: Cow<'_, [Release<'_>]> = Cow::Borrowed(known);
@@ -143,14 +177,7 @@ impl<'a> Round<'a> {
             releases.sort_unstable_by_key(Release::turn);
         }
         let request = self.shapes.get(shape);
-        let (told, remainder) =
-            promise::promise(&self.capacity, &releases, request, job.id, &mut self.checks)?;
-        let number = u8::try_from(self.promises.len()).ok()?;
-        self.capacity
-            .keep(number, &remainder.classes, &remainder.later);
-        let text = self.promise_text(shape, &told);
-        self.promises.push(Promise { told, trust });
-        Some(WaitReason::new(WaitCode::Resources, text))
+        promise::promise(&self.capacity, &releases, request, job.id, &mut self.checks)
     }
 
     fn promise_text(&self, shape: ShapeId, told: &HeadReservation) -> String {

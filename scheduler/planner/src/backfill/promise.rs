@@ -25,7 +25,10 @@
 //! one that does not fit is the head. So is a job that can only use classes of nodes that no promise covers yet: a
 //! head that waits for one kind of GPU does not leave a gang that waits for another to starve.
 
-use berth_types::{JobId, JobSpec, NodeId};
+use std::sync::Arc;
+
+use berth_state::Job;
+use berth_types::{JobId, NodeId};
 
 use crate::HeadReservation;
 use crate::backfill::release::{Release, Trust, When, duration};
@@ -33,6 +36,7 @@ use crate::capacity::room::Amounts;
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
 use crate::place::{Placed, place};
+use crate::policy::View;
 
 /// A place and a time for a job that does not fit yet.
 #[derive(Clone, Debug)]
@@ -86,7 +90,7 @@ pub(crate) fn promise(
         .filter(|release| covers_all || release.placements().any(|place| covered(place.node)))
         .collect();
     let mut search = Search {
-        cleared: capacity.with_free(capacity.now.amounts.clone()),
+        cleared: capacity.later(),
         gone: 0,
         relevant: &relevant,
         shape,
@@ -218,14 +222,29 @@ fn needed(
 }
 
 /// Which promises a job may borrow from if it starts now: those that fall due after it has ended.
-pub(crate) fn leeway(promises: &[Promise], spec: &JobSpec, now_ms: u64) -> Leeway {
+///
+/// Nothing ends a job at its `expected`, so that counts only against jobs of the same user that have no higher priority.
+pub(crate) fn leeway(promises: &[Promise], job: &Job, view: &View) -> Leeway {
+    let (spec, now_ms) = (&job.spec, view.now_ms);
+    let is_own =
+        |other: &Arc<Job>| other.spec.user == spec.user && other.spec.priority <= spec.priority;
     let mut leeway = Leeway::none_of(promises.len());
     for (index, promise) in promises.iter().enumerate() {
         let ends_before = promise.told.start_ms.is_some_and(|start_ms| {
-            let duration = duration(spec, promise.trust);
+            let is_believed = spec.expected_ms > 0
+                && (!view.state.has_guarantees()
+                    || view.state.job(promise.told.job).is_some_and(is_own));
+            let duration = duration(
+                spec,
+                if is_believed {
+                    promise.trust
+                } else {
+                    Trust::Enforced
+                },
+            );
             duration.is_some_and(|duration| now_ms.saturating_add(duration) <= start_ms)
         });
-        if ends_before {
+        if ends_before || promise.told.job == job.id {
             leeway = leeway.with(index);
         }
     }

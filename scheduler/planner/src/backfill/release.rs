@@ -35,7 +35,7 @@ pub(crate) enum When {
 pub(crate) struct Release<'a> {
     pub(crate) when: When,
     pub(crate) job: JobId,
-    spec: &'a JobSpec,
+    pub(crate) spec: &'a JobSpec,
     held: Held<'a>,
 }
 

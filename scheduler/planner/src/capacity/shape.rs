@@ -29,6 +29,8 @@ pub struct Shape<'a> {
     pub groups: &'a [GroupSpec],
     /// By group, then by class.
     pub(crate) matches: Arc<Matches>,
+    /// The only number of workers that will do, for a single group that keeps its size.
+    pub(crate) size: Option<u32>,
 }
 
 /// Which GPUs suit, by group, then by class.
@@ -103,12 +105,24 @@ impl Shape<'_> {
         Shape {
             groups,
             matches: Arc::clone(&self.matches),
+            size: None,
         }
     }
 
     /// Fewest workers by group.
     pub fn least(&self) -> Vec<u32> {
-        self.groups.iter().map(|group| group.min_workers).collect()
+        self.groups
+            .iter()
+            .map(|group| self.size.unwrap_or(group.min_workers))
+            .collect()
+    }
+
+    /// Thousandths of GPUs that the fewest workers take.
+    pub(crate) fn least_milligpu(&self) -> u64 {
+        let each = |group: &GroupSpec| {
+            u64::from(self.size.unwrap_or(group.min_workers)) * u64::from(group.resources.milligpu)
+        };
+        self.groups.iter().map(each).sum()
     }
 }
 
@@ -116,6 +130,7 @@ impl Shape<'_> {
 #[derive(Debug, Default)]
 pub struct Shapes<'a> {
     by_request: BTreeMap<Request<'a>, ShapeId>,
+    by_size: BTreeMap<(ShapeId, u32), ShapeId>,
     shapes: Vec<Shape<'a>>,
 }
 
@@ -147,8 +162,20 @@ impl<'a> Shapes<'a> {
         self.shapes.push(Shape {
             groups: &spec.groups,
             matches: matches(),
+            size: None,
         });
         id
+    }
+
+    /// A shape of one group with exactly so many workers.
+    pub(crate) fn with_size(&mut self, id: ShapeId, size: u32) -> ShapeId {
+        *self.by_size.entry((id, size)).or_insert_with(|| {
+            self.shapes.push(Shape {
+                size: Some(size),
+                ..self.shapes[id.index()].clone()
+            });
+            ShapeId(u32::try_from(self.shapes.len() - 1).unwrap_or(u32::MAX))
+        })
     }
 
     /// A shape by its number.

@@ -42,3 +42,35 @@ pub fn resize_ms(job: &Job, view: &View) -> u64 {
         (None, None) => start_ms(job, view),
     }
 }
+
+/// More unsaved work than this is too much to lose, in milliseconds.
+const MOST_LOST_MS: u64 = 600_000;
+
+pub(crate) fn has_much_unsaved(job: &Job, view: &View) -> bool {
+    let known = view.state.accounts.get(&job.id).zip(job.attempt.as_ref());
+    known.is_some_and(|(account, attempt)| {
+        account.unsaved(view.now_ms) / attempt.held_milligpu().max(1) > MOST_LOST_MS
+    })
+}
+
+/// True if stopping a job now would throw too much of its work away. One that has saved is taken to save on request until it has missed one.
+pub fn would_lose(job: &Job, view: &View) -> bool {
+    if job.attempt.is_none() || !view.state.accounts.contains_key(&job.id) {
+        return false;
+    }
+    let is_told = view
+        .insights
+        .get(&job.id)
+        .is_some_and(|insight| insight.saves);
+    let saves = match job.saves_on_own_schedule() {
+        true => job.has_just_saved(view.now_ms),
+        false => {
+            is_told
+                || job.generation().is_some()
+                || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
+        }
+    };
+    // Slurm never stops a job of its own accord, so scripts are not written to run twice.
+    let is_fragile = || job.spec.batch.is_some() || has_much_unsaved(job, view);
+    job.spec.runs_once() || job.resumes_badly() || (!saves && job.replica.is_none() && is_fragile())
+}

@@ -5,7 +5,9 @@
 //! of a bundle that is proven to start the job, and the place is kept for it meanwhile. So nobody is stopped in vain, and
 //! who was stopped does not come back before the owner has had its turn.
 //!
-//! What was [lent](crate::resize::lend) is taken back first, and for any job that waits.
+//! What was [lent](crate::resize::lend) is taken back first, and for any job that waits, but only at a checkpoint or in place.
+//!
+//! In a queue at its limit, a higher priority likewise takes the place of lower ones, if the policy preempts for priorities.
 //!
 //! Nobody is stopped for the sake of weights: they only say who goes first.
 
@@ -13,11 +15,13 @@ use std::collections::BTreeMap;
 
 use crate::capacity::shape::{Shape, ShapeId};
 use crate::capacity::{Capacity, Leeway};
-use crate::evict::price::lost_gpu_ms;
+use crate::evict::price::{lost_gpu_ms, would_lose};
 use crate::evict::{held, is_evictable};
+use crate::guarantees::preemption::{Ground, has_had_min_run, may_preempt};
 use crate::place::{Placed, place};
+use crate::policy::ByPriority;
 use crate::queues::own_milligpu;
-use crate::resize::in_place::{numbered, workers_of};
+use crate::resize::in_place::{listed_size, numbered, workers_of};
 use crate::round::{Round, StartRequest};
 use berth_state::{Job, milligpu_of};
 use berth_types::TaskPlacement;
@@ -33,13 +37,19 @@ impl<'a> Round<'a> {
     pub(crate) fn may_reclaim(&self, job: &Job, shape: ShapeId) -> bool {
         let has_loans = self.limits.lends && !self.view.state.resizable.is_empty();
         let memo = &self.memos[shape.0 as usize];
-        (has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable)
+        ((has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable))
+            && !memo
+                .without_victims
+                .contains(&self.queues.index_of(&job.spec))
     }
 
     /// True if its queue's quota covers it.
     fn is_owed(&self, job: &Job) -> bool {
         let needs = self.view.state.next_spec(job).min_milligpu();
-        needs > 0 && !job.spec.start_now && self.queues.is_covered(&job.spec, needs)
+        needs > 0
+            && !job.spec.start_now
+            && may_preempt(job)
+            && self.queues.is_covered(&job.spec, needs)
     }
 
     /// Starts a job that does not fit in the place of loans and borrowers. False if that cannot be, or is not due to it.
@@ -55,20 +65,13 @@ impl<'a> Round<'a> {
         };
         let loans = parts.len();
         if is_owed {
-            for borrower in self.borrowers_for(shape) {
-                let lent = parts[..loans]
-                    .iter()
-                    .filter(|(job, _)| job.id == borrower.id);
-                let lent: Vec<&TaskPlacement> = lent.flat_map(|(_, tasks)| tasks).collect();
-                let mut rest = held(borrower);
-                rest.retain(|task| !lent.contains(&task));
-                parts.push((borrower, rest));
-            }
+            add_whole(&mut parts, self.borrowers_for(shape));
         }
         let mut started = false;
         if is_owed || loans > 0 {
             self.promise_deferred();
-            self.search_for(job);
+            self.hold_ahead_of(job);
+            self.search_behind_holds(job);
             let leeway = self.leeway(job);
             let (capacity, checks) = (&mut self.capacity, &mut self.checks);
             if let Some((gone, placed)) =
@@ -82,35 +85,137 @@ impl<'a> Round<'a> {
                 started = self.start_instead_of(job, Some(&placed), &gone, &why);
             }
         }
-        if self.search_for(job) {
+        if self.is_barred(job) {
             return started;
         }
+        let is_held_back = !self.holds_against(job).is_empty();
         let memo = &mut self.memos[shape.0 as usize];
+        if is_held_back {
+            memo.without_victims
+                .extend((!started).then(|| self.queues.index_of(&job.spec)));
+            return started;
+        }
         memo.loans_are_no_help = !started;
         memo.unreclaimable = !started && (is_owed || memo.unreclaimable);
         started
     }
 
-    /// Starts a job for which its queue's limit lacks so much, in the place of that queue's loans.
-    pub(crate) fn reclaim_within_limit(&mut self, job: &'a Job, lacks: u64) -> bool {
-        if !self.limits.lends || self.queues.lent(&job.spec) < lacks {
+    /// Starts a job for which its queue's limit lacks so much, in the place of that queue's loans and lower priorities.
+    pub(crate) fn reclaim_within_limit(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        lacks: u64,
+    ) -> bool {
+        let queue = self.queues.index_of(&job.spec);
+        let has_loans = self.limits.lends && self.queues.lent(&job.spec) >= lacks;
+        // What is being vacated may be enough, and nobody is to be stopped in vain.
+        let preempts = self.by_priority != ByPriority::Never
+            && self.view.state.has_guarantees()
+            && may_preempt(job)
+            && !job.spec.start_now
+            && !self.queues.is_vacating(&job.spec);
+        if !has_loans && !preempts || self.memos[shape.index()].without_victims.contains(&queue) {
             return false;
         }
+        let mut parts = if self.limits.lends {
+            self.loans()
+        } else {
+            Vec::new()
+        };
+        parts.retain(|(other, _)| self.queues.index_of(&other.spec) == queue);
+        let loans = parts.len();
+        if preempts {
+            add_whole(&mut parts, self.outranked_by(job));
+        }
+        let started = self
+            .make_room_within_limit(job, shape, &parts, lacks)
+            .is_some_and(|gone| {
+                let why = match gone.iter().any(|at| *at >= loans) {
+                    true => format!(
+                        "job {} has a higher priority, and their queue is at its limit",
+                        job.id
+                    ),
+                    false => loan_reason(job),
+                };
+                let gone = Vec::from_iter(gone.into_iter().map(|at| parts[at].clone()));
+                self.start_instead_of(job, None, &gone, &why)
+            });
+        self.memos[shape.index()]
+            .without_victims
+            .extend((!started).then_some(queue));
+        started
+    }
+
+    /// The parts that are in a job's way, and as many more as free what the limit lacks.
+    fn make_room_within_limit(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        parts: &[Part<'a>],
+        lacks: u64,
+    ) -> Option<Vec<usize>> {
+        let size = |at: usize| milligpu_of(&parts[at].1);
+        if (0..parts.len()).map(size).sum::<u64>() < lacks {
+            return None;
+        }
         self.promise_deferred();
-        let mut parts = self.loans();
-        parts.retain(|(other, _)| {
-            self.queues.index_of(&other.spec) == self.queues.index_of(&job.spec)
+        self.hold_ahead_of(job);
+        self.search_behind_holds(job);
+        let leeway = self.leeway(job);
+        let (mut gone, _) = make_room(
+            &mut self.capacity,
+            self.shapes.get(shape),
+            parts,
+            leeway,
+            &mut self.checks,
+        )?;
+        let mut freed: u64 = gone.iter().copied().map(size).sum();
+        let mut more = Vec::from_iter((0..parts.len()).filter(|at| !gone.contains(at)));
+        freed += more.iter().copied().map(size).sum::<u64>();
+        // The dearest stay if they can.
+        while let Some(at) = more.pop() {
+            match freed - size(at) >= lacks {
+                true => freed -= size(at),
+                false => gone.push(at),
+            }
+        }
+        Some(gone)
+    }
+
+    /// Jobs that may be preempted for this one's priority: the lowest first, then the cheapest.
+    fn outranked_by(&mut self, job: &'a Job) -> Vec<&'a Job> {
+        let view = self.view;
+        let lower = view
+            .state
+            .active
+            .iter()
+            .filter_map(|id| view.state.job(*id))
+            .filter(|other| other.spec.priority < job.spec.priority);
+        let mut victims = Vec::from_iter(lower.filter_map(|other| self.evictable(other.id)));
+        victims.retain(|victim| {
+            let may_lose = self.by_priority == ByPriority::Always
+                || victim.spec.pods.is_some()
+                || !would_lose(victim, view);
+            may_lose && self.preemptions.ground(victim, job) == Some(Ground::Priority)
         });
-        let mut freed = 0;
-        let enough = parts.iter().position(|(_, tasks)| {
-            freed += milligpu_of(tasks);
-            freed >= lacks
+        victims.sort_by_cached_key(|victim| {
+            (victim.spec.priority, lost_gpu_ms(victim, view), victim.id)
         });
-        let why = loan_reason(job);
-        enough.is_some_and(|last| {
-            self.start_instead_of(job, None, &parts[..=last], &why)
-                || self.start_instead_of(job, None, &parts, &why)
-        })
+        victims.truncate(MAX_BORROWERS);
+        victims
+    }
+
+    /// True if a job has waited so long for its quota that loans go back without a checkpoint.
+    fn is_quota_overdue(&self, job: &Job) -> bool {
+        let since_ms = job
+            .past
+            .last()
+            .map_or(job.submitted_ms, |past| past.ended_ms)
+            .max(job.not_before_ms);
+        self.is_owed(job)
+            && self.view.now_ms.saturating_sub(since_ms)
+                >= self.view.state.delay_left_ms(job, self.view.now_ms)
     }
 
     /// Jobs that lose no more than their loans go on with the rest.
@@ -138,7 +243,8 @@ impl<'a> Round<'a> {
                     .is_some_and(|first| workers_of(job).first() == Some(first))
         });
         let left: Vec<_> = (left.into_iter())
-            .map(|(job, tasks)| {
+            .map(|(job, mut tasks)| {
+                tasks.truncate(listed_size(job, tasks.len()));
                 (
                     job,
                     [u32::try_from(tasks.len()).unwrap_or(u32::MAX)],
@@ -146,7 +252,7 @@ impl<'a> Round<'a> {
                 )
             })
             .collect();
-        let least = [job.spec.min_workers()];
+
         let mut requests: Vec<_> = (left.iter())
             .map(|(job, workers, slots)| {
                 (
@@ -160,6 +266,19 @@ impl<'a> Round<'a> {
                 )
             })
             .collect();
+        if !requests.iter().all(|(other, _)| self.can_change_now(other))
+            && !self.is_quota_overdue(job)
+        {
+            self.return_loans_early(requests, why);
+            return false;
+        }
+        let is_lossless =
+            |other: &&&Job| match requests.iter().any(|(shrinks, _)| shrinks.id == other.id) {
+                true => self.can_change_now(other),
+                false => self.awaits_checkpoint(other),
+            };
+        let lossless = Vec::from_iter(evicted.iter().filter(is_lossless).map(|other| other.id));
+        let least = [job.spec.min_workers()];
         let request = StartRequest {
             job: job.id,
             workers: placed
@@ -169,7 +288,18 @@ impl<'a> Round<'a> {
             why,
         };
         requests.push((job, request));
-        self.try_bundle(&evicted, &requests, why).is_ok()
+        self.try_bundle(&evicted, &requests, &lossless, why).is_ok()
+    }
+
+    /// The checkpoints of several borrowers never fall together, so each gives its loan back at its own.
+    fn return_loans_early(&mut self, shrinks: Vec<(&'a Job, StartRequest<'_>)>, why: &str) {
+        self.awaits_loans = true;
+        for (job, request) in shrinks
+            .into_iter()
+            .filter(|(job, _)| job.saves_on_own_schedule())
+        {
+            let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], why);
+        }
     }
 
     /// Jobs that may be stopped for one of this shape, the cheapest first, each as long as its queue still borrows without
@@ -205,10 +335,26 @@ impl<'a> Round<'a> {
         let mut borrowers: Vec<&Job> = active
             .map(|job| &**job)
             .filter(|job| self.queues.borrowed(&job.spec) > 0 && own_milligpu(job) > 0)
-            .filter(|job| is_evictable(state, job))
+            .filter(|job| is_evictable(state, job) && has_had_min_run(self.view, job))
             .collect();
-        borrowers.sort_by_cached_key(|job| (lost_gpu_ms(job, self.view), job.id));
+        // An eviction ends a job that runs once, so those go last.
         borrowers
+            .sort_by_cached_key(|job| (job.spec.runs_once(), lost_gpu_ms(job, self.view), job.id));
+        borrowers
+    }
+}
+
+/// Adds to loans what else these jobs hold.
+fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
+    let loans = parts.len();
+    for job in jobs {
+        let lent = parts[..loans]
+            .iter()
+            .filter(|(other, _)| other.id == job.id);
+        let lent: Vec<&TaskPlacement> = lent.flat_map(|(_, tasks)| tasks).collect();
+        let mut rest = held(job);
+        rest.retain(|task| !lent.contains(&task));
+        parts.push((job, rest));
     }
 }
 

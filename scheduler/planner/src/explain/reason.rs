@@ -209,6 +209,7 @@ fn short_of(capacity: &Capacity<'_>, shape: &Shape<'_>) -> Option<&'static str> 
         needs.millicpu *= u32::from(!cpus);
         needs.mem_bytes *= u64::from(!memory);
         let less = Shape {
+            size: None,
             groups: &groups,
             matches: Arc::clone(&shape.matches),
         };

@@ -10,6 +10,7 @@ use crate::capacity::shape::{Shape, Shapes};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::evidence;
 use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::guarantees::size::trained_size;
 use crate::place::place;
 use crate::queues::Queues;
 use berth_state::{Job, Node, State, query};
@@ -126,6 +127,7 @@ impl<'a> Pending<'a> {
         let queues = Queues::of(self.state, self.now_ms);
         let mut evidence = evidence::lines(self.state, &spec.groups);
         evidence.extend(queues.told(spec));
+        evidence.extend(self.overdue());
         WhyParts {
             reason: code.as_str().to_owned(),
             text,
@@ -195,10 +197,41 @@ impl<'a> Pending<'a> {
                 "nothing but that time".to_owned(),
             );
         }
-        (self.set_aside())
+        (self.above_limit())
+            .or_else(|| self.set_aside())
             .or_else(|| self.at_queue_limit())
             .or_else(|| self.unavailable())
             .unwrap_or_else(|| self.unplaced())
+    }
+
+    /// The reason, if a limit was lowered below what the job needs.
+    fn above_limit(&self) -> Option<(WaitCode, String, String)> {
+        let (queues, spec) = (Queues::of(self.state, self.now_ms), &self.job.spec);
+        let ceiling =
+            Some(queues.ceiling(spec)).filter(|ceiling| *ceiling < spec.min_milligpu())?;
+        let name = queues.name_of(spec);
+        let (code, flag) = match self.state.queues.get(name)?.rules.limit_milligpu == ceiling {
+            true => (WaitCode::QosGrpGres, "limit"),
+            false => (WaitCode::QosMaxGresPerUser, "user-limit"),
+        };
+        let (needs, ceiling) = (reason::milli(spec.min_milligpu()), reason::milli(ceiling));
+        Some((
+            code,
+            format!(
+                "it needs {needs} GPUs, and the {} of queue {name} is {ceiling}",
+                flag.replace('-', " ")
+            ),
+            format!(
+                "only a higher limit (`berth queue set {name} --{flag} {needs}`), a smaller job, or another queue"
+            ),
+        ))
+    }
+
+    fn overdue(&self) -> Option<String> {
+        Some(match self.state.overdue_at_ms(self.job)?.saturating_sub(self.now_ms) {
+0 => "it is overdue: later jobs of its priority start only where they do not delay it".to_owned(),
+left_ms => format!("later jobs have passed it; it is overdue in {}, and then goes first", reason::about(left_ms)),
+})
     }
 
     /// The reason, if it is a reservation or its user's limit.
@@ -319,11 +352,18 @@ impl<'a> Pending<'a> {
         let capacity = Capacity::of(self.state);
         let mut shapes = Shapes::new();
         let shape = shapes.intern(&self.job.spec, &capacity);
+        let size = trained_size(self.state, self.job);
+        let shape = size.map_or(shape, |size| shapes.with_size(shape, size));
         let shape = shapes.get(shape);
         if place(&capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some() {
             return self.held_back();
         }
         let mut text = reason::does_not_fit(&capacity, shape);
+        if let Some(size) = size {
+            text = format!(
+                "{text}; it resumes with {size} workers as before, unless `berth scale` says otherwise"
+            );
+        }
         let queues = Queues::of(self.state, self.now_ms);
         if let Some(first) = queues.who_goes_first(self.state, &self.job.spec) {
             text = format!("{text}; {first}");

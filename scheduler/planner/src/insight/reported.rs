@@ -389,6 +389,7 @@ impl Known {
             speed: self.speed.clone(),
             restart_ms: self.start_ms.unwrap_or(USUAL_START_MS),
             saves: !job.checkpoints.is_empty() && job.spec.grace_ms > 0,
+            resizes: false,
             // As for jobs in the twin: each size is tried before the next one that is twice as large.
             max_workers: largest.saturating_mul(2).min(limits.most),
             restarts: job.epoch.0.saturating_sub(1),

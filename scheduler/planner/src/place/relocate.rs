@@ -5,13 +5,21 @@ use berth_types::{NodeId, TaskPlacement};
 use crate::capacity::shape::Shapes;
 use crate::capacity::{Capacity, Leeway};
 use crate::evict::{held, is_evictable};
+use crate::guarantees::preemption::{can_move, needs_checkpoint};
 use crate::place::place;
 use berth_state::command::{Bundle, Eviction, Start};
 use berth_state::{Job, State};
 
 /// Moves a job of as many workers off these nodes, if there is room for it elsewhere: what it holds itself counts as free.
-pub fn relocate(state: &State, job: &Job, away: &[NodeId], why: &str) -> Option<Bundle> {
-    if !is_evictable(state, job) {
+/// Nobody has asked for the move, so it happens at a checkpoint or not at all.
+pub fn relocate(
+    state: &State,
+    job: &Job,
+    away: &[NodeId],
+    why: &str,
+    now_ms: u64,
+) -> Option<Bundle> {
+    if !is_evictable(state, job) || !can_move(state, job, false, now_ms) {
         return None;
     }
     let attempt = job.attempt.as_ref()?;
@@ -31,6 +39,7 @@ pub fn relocate(state: &State, job: &Job, away: &[NodeId], why: &str) -> Option<
         epoch: attempt.epoch,
         reason: why.to_owned(),
         keeps: Vec::new(),
+        at_checkpoint: needs_checkpoint(state, job),
     };
     let start = Start {
         job: job.id,

@@ -75,7 +75,7 @@ fn sizes(shape: &Shape<'_>, slots: &[TaskPlacement]) -> Option<Vec<u32>> {
         *sizes.get_mut(usize::from(task.group))? += 1;
     }
     let held = (shape.groups.iter().zip(&sizes))
-        .all(|(group, size)| (group.min_workers..=group.max_workers).contains(size));
+        .all(|(group, size)| group.supports(*size) && shape.size.is_none_or(|kept| kept == *size));
     held.then_some(sizes)
 }
 

@@ -1,233 +1,163 @@
 //! Pending jobs in the order of their turn, without looking at each of them.
 //!
-//! Jobs that ask for the same stand in one line ([`Turns`]). Once a head did not fit, and nobody behind it in its line may
+//! Jobs that ask for the same stand in one line ([`Turns`](berth_state::Turns)). Once a head did not fit, and nobody behind it in its line may
 //! borrow more from promises than it could, the rest of the line cannot start in this round and is passed over: within a
 //! round nothing is freed, and promises only take away. Only as long as a plan tells why jobs wait, each of them is looked at.
 //!
-//! Where queues have rules, each has a lane of its own, in the policy's order, and after each job the lane goes on whose
+//! Each queue has a [lane](super::lane) of its own, and after each job the lane goes on whose
 //! queue is due most (see [`queues`](crate::queues)). What cannot start in this round any more takes no turn.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::BinaryHeap;
 
-use berth_types::JobId;
+use berth_state::{Asked, Job};
 
+use super::lane::{Item, Lane, is_start};
 use crate::MAX_WAITING;
 use crate::capacity::Leeway;
-use crate::policy::{Action, Backfill, Proposal, ProposedBundle, Rest};
+use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 use crate::queues::{QueueIndex, Turn};
 use crate::round::{Round, StartRequest};
-use berth_state::{Asked, PendingKey, Turns};
-
-/// What a proposal says of one queue's jobs.
-struct Lane<'v> {
-    bundles: VecDeque<&'v ProposedBundle>,
-    rest: Turns<'v>,
-}
-
-impl Lane<'_> {
-    fn next_job(&self) -> Option<JobId> {
-        match self.bundles.front() {
-            Some(bundle) => Some(concerned(bundle).unwrap_or_default()),
-            None => self.rest.peek().map(|key| key.job),
-        }
-    }
-}
 
 impl<'a> Round<'a> {
-    /// Starts pending jobs in their order.
-    pub(crate) fn start_in_turn(&mut self, backfill: Backfill) {
-        let state = &self.view.state;
-        let mut from = None;
-        if self.tells_why() {
-            for key in &state.pending {
-                if !self.take_turn(key, backfill) {
-                    return;
-                }
-                if !self.tells_why() {
-                    from = Some(*key);
-                    break;
-                }
-            }
-            if from.is_none() {
-                return;
-            }
-        }
-        let mut turns = Turns::of(state.lines.iter(), from);
-        while let Some((key, line)) = turns.pop() {
-            // The one whose reason was the last to be told had its turn.
-            if Some(key) != from && !self.take_turn(&key, backfill) {
-                return;
-            }
-            if !(turns.asked(line).is_plain() && self.is_hopeless(key.job)) {
-                turns.move_up(line);
-            }
-        }
-    }
-
     /// True if the next job that does not start will be told why.
-    fn tells_why(&self) -> bool {
+    pub(crate) fn tells_why(&self) -> bool {
         self.limits.explain && self.plan.waiting.len() < MAX_WAITING
     }
 
     /// Goes through a proposal in turns: after each job the queue goes on that is due most.
-    pub(crate) fn take_turns(&mut self, proposal: &Proposal) {
-        let spelt_out = self.rest_of_fair_queues(proposal);
-        let mut lanes = self.lanes(proposal, &spelt_out);
-        let mut due: BinaryHeap<Reverse<Turn>> = BinaryHeap::new();
+    pub(crate) fn take_turns(&mut self, proposal: &'a Proposal) {
+        let usage = &mut self.preemptions.usage;
+        let mut lanes = Lane::all(
+            &self.view.state,
+            &self.queues,
+            proposal,
+            &self.overdue,
+            usage,
+        );
+        self.has_overruled = lanes.iter().any(Lane::reorders);
+        self.starts_proposed = proposal
+            .bundles
+            .iter()
+            .filter(|bundle| bundle.actions.iter().any(is_start))
+            .count();
+        if let [lane] = lanes.as_mut_slice() {
+            while lane
+                .peek()
+                .is_some_and(|item| self.serve(lane, item, proposal))
+            {}
+            return;
+        }
+        let mut due = BinaryHeap::new();
         for (queue, lane) in lanes.iter_mut().enumerate() {
-            due.extend(self.next_turn(QueueIndex(queue), lane, proposal.backfill));
+            due.extend(self.next_turn(QueueIndex(queue), lane, proposal));
         }
         while let Some(Reverse(turn)) = due.pop() {
             let lane = &mut lanes[turn.queue.0];
-            if !self.serve(lane, proposal.backfill) {
+            if lane
+                .peek()
+                .is_some_and(|item| !self.serve(lane, item, proposal))
+            {
                 return;
             }
-            due.extend(self.next_turn(turn.queue, lane, proposal.backfill));
+            due.extend(self.next_turn(turn.queue, lane, proposal));
         }
-    }
-
-    /// Where users take turns, jobs that ask for the same do not stand in one line: each gets a bundle.
-    fn rest_of_fair_queues(&self, proposal: &Proposal) -> Vec<ProposedBundle> {
-        let is_fair = |asked: &Asked| {
-            self.queues
-                .index_of(asked.spec())
-                .is_some_and(|queue| self.queues.is_fair(queue))
-        };
-        let lines = self
-            .view
-            .state
-            .lines
-            .iter()
-            .filter(|(asked, _)| proposal.rest == Rest::InTurn && is_fair(asked));
-        let mut keys = Vec::from_iter(lines.flat_map(|(_, line)| line));
-        if !keys.is_empty() {
-            let proposed = BTreeSet::from_iter(proposal.bundles.iter().filter_map(concerned));
-            keys.retain(|key| !proposed.contains(&key.job));
-            keys.sort_unstable();
-        }
-        let start = |key: &PendingKey| ProposedBundle {
-            actions: vec![Action::Start {
-                job: key.job,
-                workers: None,
-                slots: None,
-            }],
-            score: 0.0,
-            reason: String::new(),
-        };
-        keys.into_iter().map(start).collect()
-    }
-
-    fn lanes<'p>(&self, proposal: &'p Proposal, spelt_out: &'p [ProposedBundle]) -> Vec<Lane<'p>>
-    where
-        'a: 'p,
-    {
-        let state = &self.view.state;
-        let mut lines = vec![Vec::new(); self.queues.len()];
-        if proposal.rest == Rest::InTurn {
-            for line in &state.lines {
-                let queue = self.queues.index_of(line.0.spec()).unwrap_or_default();
-                if !self.queues.is_fair(queue) {
-                    lines[queue.0].push(line);
-                }
-            }
-        }
-        let mut lanes: Vec<Lane<'p>> = (lines.into_iter())
-            .map(|lines| Lane {
-                bundles: VecDeque::new(),
-                rest: Turns::of(lines.into_iter(), None),
-            })
-            .collect();
-        for bundle in proposal.bundles.iter().chain(spelt_out) {
-            let job = concerned(bundle).and_then(|job| state.jobs.get(&job));
-            let queue = job.and_then(|job| self.queues.index_of(&job.spec));
-            lanes[queue.unwrap_or_default().0].bundles.push_back(bundle);
-        }
-        for (queue, lane) in lanes.iter_mut().enumerate() {
-            if self.queues.is_fair(QueueIndex(queue)) {
-                (self.queues).sort_fairly(lane.bundles.make_contiguous(), |bundle| {
-                    state.job(concerned(bundle)?).map(|job| &**job)
-                });
-            }
-        }
-        lanes
     }
 
     /// When a queue is due for its next job, if it has one that may still start.
     fn next_turn(
         &mut self,
         queue: QueueIndex,
-        lane: &mut Lane<'_>,
-        backfill: Backfill,
+        lane: &mut Lane<'a>,
+        proposal: &Proposal,
     ) -> Option<Reverse<Turn>> {
         loop {
-            let job = lane.next_job()?;
-            let record = self.view.state.jobs.get(&job);
-            let takes_part = lane.bundles.front().is_none_or(|bundle| is_plain(bundle));
+            let item = lane.peek()?;
+            let takes_part = !matches!(item, Item::Bundle(bundle, _) if !is_plain(bundle));
             // What cannot start now, whatever is free, says nothing of when its queue is due.
-            let is_over = takes_part
-                && (self.startable(job).is_none()
-                    || record.is_some_and(|job| Asked::is_plain_of(job)) && self.is_hopeless(job));
+            let is_over = self.is_unwanted(item, proposal)
+                || takes_part
+                    && item.job().is_none_or(|job| {
+                        self.startable(job.id).is_none() || self.is_hopeless(job)
+                    });
             if !is_over {
-                let state = &self.view.state;
-                let needs = record.map_or(0, |job| state.next_spec(job).min_milligpu());
+                let needs = item
+                    .job()
+                    .map_or(0, |job| self.view.state.next_spec(job).min_milligpu());
                 return Some(Reverse(self.queues.turn(queue, needs)));
             }
-            if !self.serve(lane, backfill) {
+            if !self.serve(lane, item, proposal) {
                 return None;
             }
         }
     }
 
-    /// Looks at a queue's next job. False if the round is spent.
-    fn serve(&mut self, lane: &mut Lane<'_>, backfill: Backfill) -> bool {
-        if let Some(bundle) = lane.bundles.pop_front() {
-            if self.is_spent() {
-                self.plan.stats.cut = true;
-                return false;
-            }
-            self.plan.stats.looked_at += 1;
-            self.consider(bundle, backfill);
-            return true;
-        }
-        let Some((key, line)) = lane.rest.pop() else {
-            return true;
-        };
-        if !self.take_turn(&key, backfill) {
-            return false;
-        }
-        let is_plain = lane.rest.asked(line).is_plain();
-        if self.tells_why() || !(is_plain && self.is_hopeless(key.job)) {
-            lane.rest.move_up(line);
-        }
-        true
+    /// A job that the policy has left out is looked at only if the policy would start another one behind it.
+    fn is_unwanted(&self, item: Item<'_>, proposal: &Proposal) -> bool {
+        matches!(item, Item::Rest(_)) && proposal.rest == Rest::Nothing && self.starts_proposed == 0
     }
 
-    /// Starts a job if it fits. False if the round is spent.
-    fn take_turn(&mut self, key: &PendingKey, backfill: Backfill) -> bool {
+    /// Looks at a queue's next item. False if the round is spent.
+    fn serve(&mut self, lane: &mut Lane<'a>, item: Item<'a>, proposal: &Proposal) -> bool {
+        if self.is_unwanted(item, proposal) {
+            lane.advance(item, true, &mut self.preemptions.usage);
+            return true;
+        }
         if self.is_spent() {
             self.plan.stats.cut = true;
             return false;
         }
         self.plan.stats.looked_at += 1;
-        let request = StartRequest {
-            job: key.job,
-            workers: None,
-            slots: None,
-            why: "",
-        };
-        self.start_one(&request, backfill);
+        let before = self.plan.stats;
+        match item {
+            Item::Bundle(bundle, _) => {
+                self.starts_proposed -= usize::from(bundle.actions.iter().any(is_start));
+                self.consider(bundle, proposal);
+            }
+            Item::Overdue(job) | Item::Rest(job) => {
+                self.has_overruled |= self.starts_proposed > 0;
+                self.start_unproposed(job, proposal);
+            }
+        }
+        let skips_line =
+            matches!(item, Item::Rest(job) if !self.tells_why() && self.is_hopeless(job));
+        lane.advance(item, skips_line, &mut self.preemptions.usage);
+        let own_starts = usize::from(!matches!(item, Item::Overdue(_)));
+        if self.plan.stats.evictions > before.evictions
+            || self.plan.stats.starts > before.starts + own_starts
+        {
+            lane.rerank(&mut self.preemptions.usage);
+        }
         true
     }
 
+    /// Starts a job if it fits: at its least size if the policy chooses sizes and has not chosen this one's.
+    pub(crate) fn start_unproposed(&mut self, job: &Job, proposal: &Proposal) {
+        let groups = &job.spec.groups;
+        let is_sized = proposal.sizes_jobs
+            && proposal.rest == Rest::Nothing
+            && groups
+                .iter()
+                .any(|group| group.min_workers < group.max_workers);
+        let least = (is_sized && crate::may_resize(self.view, job))
+            .then(|| Vec::from_iter(groups.iter().map(|group| group.min_workers)));
+        let request = StartRequest {
+            job: job.id,
+            workers: least.as_deref(),
+            slots: None,
+            why: "",
+        };
+        self.start_one(&request, proposal.backfill);
+    }
+
     /// True if no job that asks for the same as this one, in its queue, can start in this round any more.
-    fn is_hopeless(&mut self, job: JobId) -> bool {
+    fn is_hopeless(&mut self, job: &'a Job) -> bool {
+        if !Asked::is_plain_of(job) {
+            return false;
+        }
         if self.stopped {
             return true;
         }
-        let Some(job) = self.view.state.jobs.get(&job) else {
-            return false;
-        };
         let needs = self.view.state.next_spec(job).min_milligpu();
         if needs > self.queues.queue_headroom(&job.spec) {
             return needs
@@ -240,25 +170,18 @@ impl<'a> Round<'a> {
         if self.may_reclaim(job, shape) {
             return false;
         }
-        let failed = &self.memos[shape.0 as usize].failed;
-        if failed.is_empty() {
-            return false;
-        }
+        let memo = &self.memos[shape.0 as usize];
         let mut widest = Leeway::none_of(self.promises.len());
         for (index, promise) in self.promises.iter().enumerate() {
             if promise.told.start_ms.is_some() {
                 widest = widest.with(index);
             }
         }
-        failed.iter().any(|failed| failed.covers(widest))
+        memo.failed.iter().any(|failed| failed.covers(widest))
+            || self
+                .held_back(job, shape, widest)
+                .is_some_and(|holds| self.are_open_ended(holds))
     }
-}
-
-/// The job that a bundle is for: the first that it starts, or else the first that it says something of.
-fn concerned(bundle: &ProposedBundle) -> Option<JobId> {
-    let starts = |action: &&Action| matches!(action, Action::Start { .. });
-    let first = bundle.actions.iter().find(starts);
-    first.or(bundle.actions.first()).map(Action::job)
 }
 
 /// True if a bundle says no more than that a job is to start.

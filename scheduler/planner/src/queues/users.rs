@@ -1,12 +1,11 @@
-//! Users within a queue: what each may still take, and under fair share whose turn it is.
+//! Users within a queue: what each may still take.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_state::{Job, State, held_milligpu, milligpu_of};
 use berth_types::{JobSpec, NO_LIMIT, QueueTerms};
 
-use super::{QueueIndex, Queues};
+use super::Queues;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 
 /// The users of one queue.
@@ -18,28 +17,18 @@ pub(super) struct Users<'a> {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct User {
-    /// Thousandths of GPUs: on average, and now.
-    average: u64,
+    /// Thousandths of GPUs.
     held: u64,
     jobs: u32,
 }
 
 impl<'a> Users<'a> {
-    pub(super) fn of(state: &'a State, queue: &str, now_ms: u64) -> Option<Self> {
+    pub(super) fn of(state: &'a State, queue: &str) -> Option<Self> {
         let terms = state.terms.get(queue)?;
-        let counts = terms.fair_share || terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
-        let user = |(name, average): (&str, u64)| {
-            (
-                name.to_owned(),
-                User {
-                    average,
-                    ..User::default()
-                },
-            )
-        };
+        let counts = terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
         counts.then(|| Self {
             terms,
-            all: state.averages(queue, now_ms).map(user).collect(),
+            all: BTreeMap::new(),
         })
     }
 
@@ -97,7 +86,7 @@ impl Queues<'_> {
         }
     }
 
-    pub(super) fn user_headroom(&self, spec: &JobSpec) -> u64 {
+    pub(crate) fn user_headroom(&self, spec: &JobSpec) -> u64 {
         let limited = self
             .users(spec)
             .filter(|users| users.terms.user_limit_milligpu > 0);
@@ -133,28 +122,15 @@ impl Queues<'_> {
         })
     }
 
-    /// True if the users of a queue take turns.
-    pub(crate) fn is_fair(&self, queue: QueueIndex) -> bool {
-        self.0[queue.0]
-            .users
-            .as_ref()
-            .is_some_and(|users| users.terms.fair_share)
-    }
-
-    /// Puts what concerns jobs of one fair queue in turn: by priority, then by what each user would have had with their earlier
-    /// jobs. Each user's own order stays, and what concerns no job that waits goes first.
-    pub(crate) fn sort_fairly<'j, T>(&self, all: &mut [T], job_of: impl Fn(&T) -> Option<&'j Job>) {
-        let mut asked = BTreeMap::<&str, u64>::new();
-        all.sort_by_cached_key(|item| {
-            let spec = &*job_of(item).filter(|job| job.is_pending())?.spec;
-            let user = self.users(spec)?.get(&spec.user);
-            let before = asked
-                .entry(&spec.user)
-                .or_insert(user.average + user.held + u64::from(user.jobs));
-            let turn = *before;
-            // Jobs without GPUs take turns, too.
-            *before += spec.min_milligpu() + 1;
-            Some((Reverse(spec.priority), turn))
-        });
+    /// The most that a job could ever hold by the limits of its queue and user.
+    pub(crate) fn ceiling(&self, spec: &JobSpec) -> u64 {
+        let of_user = self
+            .users(spec)
+            .map(|users| users.terms.user_limit_milligpu)
+            .filter(|limit| *limit > 0);
+        let of_queue = self
+            .standing(spec)
+            .map_or(NO_LIMIT, |queue| queue.rules.limit_milligpu);
+        of_queue.min(of_user.unwrap_or(NO_LIMIT))
     }
 }

@@ -15,6 +15,14 @@ pub(crate) fn workers_of(job: &Job) -> Vec<TaskPlacement> {
     workers.map(|task| task.placement.clone()).collect()
 }
 
+/// The largest size up to so many workers that a job's gang supports.
+pub(crate) fn listed_size(job: &Job, workers: usize) -> usize {
+    let group = job.only_gang().zip(u32::try_from(workers).ok());
+    group.map_or(workers, |(group, workers)| {
+        group.round_down(workers) as usize
+    })
+}
+
 /// The same places with ranks from 0, as a start has them.
 pub(crate) fn numbered(mut places: Vec<TaskPlacement>) -> Vec<TaskPlacement> {
     for (place, rank) in places.iter_mut().zip(0..) {
@@ -46,7 +54,8 @@ pub(crate) fn keep(job: &Job, least: u32, places: &mut Vec<TaskPlacement>) -> Ve
     let is_possible = keeps.first() == own.members.first()
         && (kept.len() < workers.len() || !new.is_empty())
         && job.can_regroup(!new.is_empty())
-        && (members == own.members.len() || members >= least as usize);
+        && (members == own.members.len()
+            || members >= least as usize && listed_size(job, members) == members);
     if !is_possible {
         return Vec::new();
     }
@@ -96,7 +105,7 @@ impl Round<'_> {
             Some(workers) => (*workers.first()?, *workers.first()?),
             None => (
                 spec.min_workers(),
-                *most_workers(spec, self.queues.headroom(spec)).first()?,
+                *most_workers(spec, self.headroom(job)).first()?,
             ),
         };
         let mut places = workers_of(job);
@@ -107,6 +116,7 @@ impl Round<'_> {
             self.capacity.give(&spec.groups, &places);
             places.extend(more);
         }
+        places.truncate(listed_size(job, places.len()));
         (places.len() >= least as usize).then(|| numbered(places))
     }
 
@@ -118,7 +128,7 @@ impl Round<'_> {
         has: &[TaskPlacement],
         most: u32,
     ) -> Vec<TaskPlacement> {
-        self.search_for(job);
+        self.search_behind_holds(job);
         let leeway = self.leeway(job);
         let shape = self.shapes.get(shape);
         let mut groups = shape.groups.to_vec();
@@ -127,6 +137,7 @@ impl Round<'_> {
             return Vec::new();
         };
         (group.min_workers, group.max_workers) = (1, more);
+        group.sizes.clear();
         let per_node = group.resources.per_node as usize;
         let mut full: Vec<_> = has
             .iter()
@@ -160,7 +171,7 @@ impl Round<'_> {
                 slots: None,
                 why: "",
             };
-            let _ = self.try_bundle(&[job], &[(job, request)], why);
+            let _ = self.try_bundle(&[job], &[(job, request)], &[], why);
         }
     }
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use berth_state::{Job, held_milligpu};
 use berth_types::{AttemptPhase, TaskPlacement};
 
-use super::in_place::{numbered, workers_of};
+use super::in_place::{listed_size, numbered, workers_of};
 use crate::evict::price::resize_ms;
+use crate::guarantees::preemption::can_restart;
 use crate::insight::Configuration;
 use crate::queues::most_workers;
 use crate::round::{Round, StartRequest};
@@ -23,7 +24,9 @@ impl<'a> Round<'a> {
     pub(crate) fn lend(&mut self, is_policys: bool) {
         let state = &self.view.state;
         let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
-        let mut jobs: Vec<&Job> = jobs.filter(|job| can_grow(job)).collect();
+        let mut jobs: Vec<&Job> = jobs
+            .filter(|job| can_grow(job) && self.can_change_now(job))
+            .collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         let tells = |job: &Job| {
             self.view
@@ -45,18 +48,18 @@ impl<'a> Round<'a> {
                 continue;
             }
             self.promise_deferred();
+            self.hold_ahead_of(job);
             let mut places = workers_of(job);
-            let headroom = self
-                .queues
-                .headroom(&job.spec)
-                .saturating_add(held_milligpu(job));
+            let headroom = self.headroom(job).saturating_add(held_milligpu(job));
             let most = most_workers(&job.spec, headroom)[0];
             let more = self.more_places(job, shape, &places, most);
-            if more.is_empty() && most as usize > places.len() {
+            if more.is_empty() && self.holds_against(job).is_empty() && most as usize > places.len()
+            {
                 hopeless.insert(shape);
             }
             let before = places.len();
             places.extend(more);
+            places.truncate(listed_size(job, places.len()));
             if places.len() > before && self.is_faster(job, &places[..before], &places) {
                 self.grow(job, &numbered(places));
             }
@@ -72,7 +75,12 @@ impl<'a> Round<'a> {
             slots: Some(places),
             why,
         };
-        let _ = self.try_bundle(&[job], &[(job, request)], why);
+        let _ = self.try_bundle(&[job], &[(job, request)], &[job.id], why);
+    }
+
+    /// True if another size would cost a job no work now.
+    pub(crate) fn can_change_now(&self, job: &Job) -> bool {
+        job.can_regroup(false) || can_restart(self.view, job)
     }
 
     fn grows_at_ms(&self, job: &Job) -> u64 {
@@ -112,7 +120,9 @@ impl<'a> Round<'a> {
         let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
         let mut jobs: Vec<&Job> = jobs.filter(|job| job.lent_milligpu() > 0).collect();
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
-        jobs.sort_by_cached_key(|job| (resize_ms(job, self.view), job.id));
+        jobs.sort_by_cached_key(|job| {
+            (!self.can_change_now(job), resize_ms(job, self.view), job.id)
+        });
         let tasks = jobs.into_iter().flat_map(|job| {
             let lent = workers_of(job)
                 .into_iter()

@@ -13,8 +13,8 @@ use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{Bundle, CLUSTER_VERSION, ProposalTag};
 use berth_state::{Command, LogEntry, State};
 use berth_types::{
-    AttemptPhase, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, Resources, TaskExit,
-    TaskInventory, TaskKey, TaskPhase,
+    AttemptPhase, CheckpointRecord, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, NodeSpec, Resources,
+    TaskExit, TaskInventory, TaskKey, TaskPhase,
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -226,6 +226,7 @@ impl Lab {
                 CommandResult::Done
             );
         }
+        self.commit(Command::RecordTurns(plan.turns.clone()));
         let bundles = plan.bundles.clone();
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {
@@ -240,6 +241,26 @@ impl Lab {
     pub(crate) fn run(&mut self, job: JobId) {
         let since_ms = self.now_ms;
         self.tell(job, |_| TaskInventory::Running { since_ms });
+    }
+
+    /// Says that a job has completed a checkpoint.
+    pub(crate) fn save(&mut self, job: JobId) {
+        let known = &self.state.jobs[&job];
+        let record = CheckpointRecord {
+            epoch: known.epoch,
+            step: known
+                .checkpoints
+                .first()
+                .map_or(1, |newest| newest.step + 1),
+            path: "/saved".to_owned(),
+            bytes: 1,
+            manifest_sha256: String::new(),
+            save_ms: 0,
+        };
+        assert_eq!(
+            self.commit(Command::RecordCheckpoint { job, record }),
+            CommandResult::Done
+        );
     }
 
     /// Says that all tasks of a job's attempt ended with this code.
@@ -265,8 +286,13 @@ impl Lab {
         });
     }
 
-    /// Ends the attempts that were asked to stop.
+    /// Ends the attempts that were asked to stop, after the checkpoint that they were asked for.
     pub(crate) fn stop_stopping(&mut self) {
+        for job in self.state.active.clone() {
+            if self.state.jobs[&job].is_asked_to_save() {
+                self.save(job);
+            }
+        }
         let stopping: Vec<JobId> = (self.state.active.iter())
             .filter_map(|id| self.state.job(*id))
             .filter(|job| {

@@ -340,7 +340,14 @@ fn nothing_that_fits_is_left(lab: &Lab) {
             let limit = queue.rules.limit_milligpu;
             job.spec.min_milligpu() > limit.saturating_sub(queue.held_milligpu())
         });
-        if job.not_before_ms > lab.now_ms || reserved || is_full {
+        let mut waiting = lab
+            .state
+            .pending
+            .iter()
+            .map(|key| &lab.state.jobs[&key.job].spec);
+        let is_outranked = waiting
+            .any(|other| other.priority > job.spec.priority && lab.state.queue_of(other) == queue);
+        if job.not_before_ms > lab.now_ms || reserved || is_full || is_outranked {
             continue;
         }
         let needs_port = group.max_workers > 1;

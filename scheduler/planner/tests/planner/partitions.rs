@@ -93,7 +93,7 @@ fn a_user_at_a_limit_holds_up_no_other() {
     for change in [by_jobs, by_gpus] {
         let mut lab = lab_with(change);
         let jobs = ["ada", "ada", "ada", "bob"].map(|user| submit(&mut lab, user, |_| {}));
-        assert_eq!(round(&mut lab).0, [jobs[0], jobs[1], jobs[3]]);
+        assert_eq!(round(&mut lab).0, [jobs[0], jobs[3], jobs[1]]);
         assert_eq!(round(&mut lab).0, []);
         lab.end(jobs[0], 0);
         assert_eq!(round(&mut lab).0, [jobs[2]]);

@@ -120,8 +120,11 @@ fn only_a_job_that_keeps_its_work_gives_gpus_back() {
         (Some(true), JobState::Stopping),
     ] {
         let (mut lab, job) = running(1, 4, |spec| spec.borrow = borrow);
+        lab.save(job);
         lab.submit(lab::job(1, 1_000)).unwrap();
         round(&mut lab);
+        assert_eq!(lab.state.jobs[&job].state(), JobState::Running);
+        lab.save(job);
         assert_eq!(lab.state.jobs[&job].state(), state, "{borrow:?}");
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V] [ports=100]
 //! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0]
-//!          [limit=S] [expected=S] [now] [queue=default] [+ workers=… for another group]
+//!          [limit=S] [expected=S] [now] [borrow] [queue=default] [+ workers=… for another group]
 //! policy NAME                 whom later rounds ask, where there are policies; otherwise it is the queue's own order
 //! pool NAME [gpus=8] [max=9] [coming=0]    nodes that there could be, with the label `pool`
 //! queue NAME [quota=0] [weight=1] [limit=N]     sets all rules of a queue; `queues` tells how they stand
@@ -12,6 +12,8 @@
 //! propose ACTION…             the same for one bundle: start:JOB[:N] stop:JOB resize:JOB:N wait:JOB
 //! at S                        moves the clock to S seconds
 //! end JOB [CODE] | fault JOB   tasks end; they could not start, and the node is to blame
+//! save JOB                    it completes a checkpoint
+
 //! stopped                     tasks that were asked to stop end
 //! drain NODE [evict] | undrain NODE | lose NODE
 //! why JOB | use
@@ -92,6 +94,11 @@ impl Script {
                 self.lab.end(job, i32::try_from(code).expect("a code"));
                 String::new()
             }
+            "save" => {
+                self.lab.save(self.jobs[rest[0]]);
+                String::new()
+            }
+
             "fault" => {
                 self.lab.fault(self.jobs[rest[0]]);
                 String::new()
@@ -154,6 +161,7 @@ impl Script {
         spec.time_limit_ms = 1_000 * options.number("limit", 0);
         spec.expected_ms = 1_000 * options.number("expected", 0);
         spec.start_now = words.contains(&"now");
+        spec.borrow = words.contains(&"borrow").then_some(true);
         spec.queue = options.text("queue", "default").to_owned();
         match self.lab.submit(spec) {
             Ok(job) => {

@@ -235,20 +235,31 @@ fn refresh(
             AttemptPhase::Starting | AttemptPhase::Running => {
                 let launched = may_launch && start(launcher, record, (job, attempt), session);
                 let timed = time_signal(job, attempt, session) | order_checks(job, node, session);
-                advise(state, (job, attempt), session, advice) || launched || timed
+                let asked = !advice.standbys.holds_back(job)
+                    && give_notice(job, attempt, session, advice) == Some(true);
+                advise(state, (job, attempt), session, advice) || launched || timed || asked
             }
         };
     }
     added
 }
 
+/// While an attempt has time to save: whether that is news to the session.
+fn give_notice(
+    job: &Job,
+    attempt: &Attempt,
+    session: &mut Session,
+    advice: &mut Advice<'_>,
+) -> Option<bool> {
+    let notice = advice.notice(job, attempt)?;
+    let is_news = session.on_notice.insert((job.id, attempt.epoch));
+    session.out.notices.extend(is_news.then_some(notice));
+    Some(is_news)
+}
+
 /// Has an attempt stopped, once it has had its time to save.
 fn stop(job: &Job, attempt: &Attempt, session: &mut Session, advice: &mut Advice<'_>) -> bool {
-    if let Some(notice) = advice.notice(job, attempt) {
-        let is_news = session.on_notice.insert((job.id, attempt.epoch));
-        if is_news {
-            session.out.notices.push(notice);
-        }
+    if let Some(is_news) = give_notice(job, attempt, session, advice) {
         return is_news;
     }
     let tombstone = Tombstone {

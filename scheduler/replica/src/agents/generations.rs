@@ -60,7 +60,7 @@ impl Generations {
             return Some(RegroupStep::Settle { pause_ms });
         }
         let are_ready = own.joining.iter().all(|rank| self.of(job, *rank).is_some());
-        let are_enough = attempt.size() >= job.spec.min_workers() as usize || own.loss.is_none();
+        let are_enough = !job.is_short() || own.loss.is_none();
         (!own.joining.is_empty() && are_ready && are_enough)
             .then(|| RegroupStep::Admit(own.joining.clone()))
     }

@@ -5,6 +5,8 @@
 //!    `------nothing to save--------------------------------------------------------------------^
 //! ```
 //! The log has the eviction. How much of the time is over is the leader's memory: a new leader gives it anew.
+//!
+//! An eviction that must cost no work has the same notice while the attempt still runs. If its time is up, it is withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use berth_types::{
 
 use super::Agents;
 use crate::leader::Leader;
-use berth_state::{Job, State};
+use berth_state::{Command, Job, State};
 
 /// A job has at least this long to save.
 const LEAST_SAVE_MS: u64 = 30_000;
@@ -36,7 +38,7 @@ pub(super) struct Notices {
 }
 
 impl Notices {
-    /// What the tasks of an attempt that is being stopped are told first; `None` if they are to stop now.
+    /// What the tasks of an attempt that is being evicted are told first; `None` if there is nothing more to wait for.
     pub(super) fn of(
         &mut self,
         job: &Job,
@@ -44,7 +46,7 @@ impl Notices {
         progress: &BTreeMap<JobId, (Epoch, Progress)>,
         now_ms: u64,
     ) -> Option<Notice> {
-        if !is_evicted(attempt) {
+        if !is_evicted_job(job) {
             return None;
         }
         let key = (job.id, attempt.epoch);
@@ -52,8 +54,9 @@ impl Notices {
         let until_ms = *self.until_ms.entry(key).or_insert_with(|| {
             let heard = progress.get(&job.id);
             let speaks = heard.is_some_and(|(epoch, _)| *epoch == attempt.epoch);
-            if (speaks || has_spoken(job, attempt))
-                && is_worth_saving(job, attempt, saved_ms, now_ms)
+            if job.is_asked_to_save()
+                || (speaks || has_spoken(job, attempt))
+                    && is_worth_saving(job, attempt, saved_ms, now_ms)
             {
                 now_ms.saturating_add(time_to_save_ms(job))
             } else if job.spec.batch.is_some() || job.spec.tasks.signal.is_some() {
@@ -88,6 +91,39 @@ impl Agents {
         }
     }
 
+    /// An eviction is withdrawn. A later one gets a notice of its own.
+    pub(super) fn forget_notice(&mut self, state: &State, job: JobId, epoch: Epoch) {
+        let Some(attempt) = state
+            .job(job)
+            .filter(|job| !is_evicted_job(job))
+            .and_then(|job| job.attempt.as_ref())
+        else {
+            return;
+        };
+        self.notices.until_ms.remove(&(job, epoch));
+        for node in live_nodes(attempt) {
+            if let Some((_, session)) = self.of_node(node) {
+                session.on_notice.remove(&(job, epoch));
+            }
+        }
+    }
+
+    /// Starts the time of a notice, also if no node of the job is in contact.
+    fn begin_notices(&mut self, state: &State, now_ms: u64) {
+        let evicted = state
+            .reservations
+            .values()
+            .flat_map(|reservation| &reservation.waits_for);
+        for job in evicted.filter_map(|(id, _)| state.job(*id)) {
+            if let Some(attempt) = &job.attempt
+                && job.is_asked_to_save()
+                && !self.standbys.holds_back(job)
+            {
+                self.notices.of(job, attempt, &self.progress, now_ms);
+            }
+        }
+    }
+
     /// The tasks of an attempt hear that its time is over.
     pub(super) fn end_notice(&mut self, state: &State, job: JobId, epoch: Epoch) {
         if self.notices.end(job, epoch)
@@ -102,6 +138,7 @@ impl Leader<'_> {
     /// Ends the notices whose time is up, and forgets those of attempts that are over.
     pub(crate) fn watch_notices(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
+        self.agents.begin_notices(state, now_ms);
         let notices = &mut self.agents.notices;
         notices
             .saved_ms
@@ -123,6 +160,12 @@ impl Leader<'_> {
         for (job, epoch) in up {
             self.agents.end_notice(state, job, epoch);
         }
+        for (&(job, epoch), until_ms) in &self.agents.notices.until_ms {
+            if *until_ms == 0 && state.job(job).is_some_and(|job| job.is_asked_to_save()) {
+                self.proposals
+                    .push(Command::WithdrawEviction { job, epoch }, None);
+            }
+        }
     }
 }
 
@@ -134,8 +177,10 @@ pub(super) fn is_evicted(attempt: &Attempt) -> bool {
     )
 }
 
+/// True if a job is being evicted and has yet to save.
 pub(super) fn is_evicted_job(job: &Job) -> bool {
-    job.attempt.as_deref().is_some_and(is_evicted)
+    job.is_asked_to_save()
+        || job.attempt.as_deref().is_some_and(is_evicted) && !job.was_stopped_at_checkpoint()
 }
 
 /// True if the log has a word of this attempt on its work. One that says nothing would not hear a request either.

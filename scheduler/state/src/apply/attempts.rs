@@ -10,6 +10,7 @@ pub(super) mod pace;
 mod pods;
 mod regrouping;
 pub(super) mod reservations;
+mod saving;
 pub(super) mod settle;
 pub(super) mod speculation;
 pub(super) mod tasks;

@@ -22,6 +22,19 @@ impl Transition<'_> {
         CommandResult::Bundles(bundles.iter().map(|b| self.apply_bundle(b)).collect())
     }
 
+    /// Jobs that no longer wait, or whose turn is known, stay as they are.
+    pub(super) fn record_turns(&mut self, jobs: &[JobId]) -> CommandResult {
+        let now_ms = self.now();
+        for id in jobs {
+            if let Some(job) = self.state.job_mut(*id).filter(|job| job.is_pending()) {
+                job.delay.turn_ms.get_or_insert(now_ms);
+                let key = job.pending_key();
+                self.state.passed.insert(key);
+            }
+        }
+        CommandResult::Done
+    }
+
     /// With evictions, the starts become reservations and the planner starts the jobs once their places are vacated.
     fn apply_bundle(&mut self, bundle: &Bundle) -> Result<(), Rejection> {
         check_bundle(self.state, bundle)?;
@@ -181,8 +194,15 @@ fn check_eviction<'a>(state: &'a State, eviction: &Eviction) -> Result<&'a Arc<J
     let attempt = known.attempt.as_ref().filter(|a| a.epoch == eviction.epoch);
     let epoch = eviction.epoch;
     let attempt = attempt.ok_or(PlanFault::NotCurrent { job, epoch })?;
-    if matches!(attempt.phase, AttemptPhase::Stopping(_)) || state.has_result(known) {
+    if matches!(attempt.phase, AttemptPhase::Stopping(_))
+        || state.has_result(known)
+        || known.is_asked_to_save()
+    {
         return Err(PlanFault::AlreadyStopping(job));
+    }
+    let is_late = known.saves_on_own_schedule() && !known.has_just_saved(state.time_ms);
+    if eviction.at_checkpoint && state.has_guarantees() && is_late {
+        return Err(PlanFault::NotJustSaved(job));
     }
     if known.fencing.is_some() {
         return Err(PlanFault::WaitsForNode(job));
@@ -227,7 +247,7 @@ fn check_shape(job: JobId, spec: &JobSpec, placements: &[TaskPlacement]) -> Resu
         }
     }
     for (group, count) in spec.groups.iter().zip(workers) {
-        if count < group.min_workers || count > group.max_workers {
+        if !group.supports(count) {
             return Err(PlanFault::GroupSize {
                 job,
                 group: group.name.clone(),

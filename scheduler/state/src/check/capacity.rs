@@ -96,7 +96,7 @@ fn lasting_use(state: &State) -> BTreeMap<NodeId, Lasting> {
         }
     };
     for job in state.jobs.values() {
-        let attempt = job.attempt.iter();
+        let attempt = job.attempt.iter().filter(|_| !job.is_asked_to_save());
         let lasting = attempt.filter(|a| !matches!(a.phase, AttemptPhase::Stopping(_)));
         for task in lasting.flat_map(|a| a.workers()) {
             if !matches!(task.phase, TaskPhase::Ended { .. }) {

@@ -10,6 +10,9 @@ pub(super) fn check(state: &State, report: &mut Report) {
         let (is, should) = (state.pending.len(), derived.pending.len());
         format!("{is} jobs in the pending index, {should} jobs wait")
     });
+    report.expect(derived.passed == state.passed, "PASSED_INDEX", || {
+        format!("{:?} are not {:?}", state.passed, derived.passed)
+    });
     report.expect(derived.lines == state.lines, "PENDING_LINES", || {
         let (is, should) = (state.lines.len(), derived.lines.len());
         format!("{is} lines of pending jobs are not the {should} that there should be")

@@ -1,5 +1,5 @@
 //! What is kept is kept for a job that can use it: one that waits or is being evicted itself, on nodes that take work,
-//! and every attempt waited for is being stopped or lets tasks go.
+//! and every attempt waited for is being stopped, is asked to save first, or lets tasks go.
 
 use berth_types::{AttemptPhase, JobState};
 
@@ -25,7 +25,7 @@ pub(super) fn check(state: &State, report: &mut Report) {
             let sheds = state
                 .jobs
                 .get(waited)
-                .is_some_and(|j| j.epoch == *epoch && j.has_outsiders());
+                .is_some_and(|j| j.epoch == *epoch && (j.has_outsiders() || j.is_asked_to_save()));
             report.expect(stopping || sheds, "RESERVATION_WAITS", || {
                 format!("the place of job {id} waits for job {waited}, which does not stop")
             });

@@ -1,13 +1,25 @@
 //! Queues as callers see them.
 
-use std::collections::BTreeMap;
-
 use berth_types::{DEFAULT_QUEUE, QueueRules, QueueTerms, QueueView};
 
 use crate::{Queue, State};
 
 /// All queues that have rules, by name; only `default` if there is none.
 pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
+    let averages = |name: &str| {
+        state
+            .averages(name, now_ms)
+            .map(|(user, had)| (user.to_owned(), had))
+            .collect()
+    };
+    let terms = |name: &str| QueueTerms {
+        fair_share: state.has_fair_share(name),
+        fair_share_off: false,
+        ..state
+            .terms
+            .get(name)
+            .map_or_else(QueueTerms::default, |terms| QueueTerms::clone(terms))
+    };
     if state.queues.is_empty() {
         let gpus = state.nodes.values().flat_map(|node| &node.gpus);
         return vec![QueueView {
@@ -16,8 +28,8 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             used_milligpu: gpus.map(|gpu| u64::from(gpu.milligpu)).sum(),
             pending: state.pending.len() as u64,
             served_per_mille: 1_000,
-            terms: QueueTerms::default(),
-            averages: BTreeMap::new(),
+            terms: terms(DEFAULT_QUEUE),
+            averages: averages(DEFAULT_QUEUE),
         }];
     }
     let pending = |name: &str| -> u64 {
@@ -39,16 +51,12 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
         QueueView {
             name: name.to_string(),
             rules: queue.rules,
-            averages: state
-                .averages(name, now_ms)
-                .map(|(user, had)| (user.to_owned(), had))
-                .collect(),
+            averages: averages(name),
             used_milligpu: queue.used_milligpu,
             pending: pending(name),
             served_per_mille: u64::try_from(had.checked_div(due).unwrap_or(1_000))
                 .unwrap_or(u64::MAX),
-            terms: (state.terms.get(name))
-                .map_or_else(QueueTerms::default, |t| QueueTerms::clone(t)),
+            terms: terms(name),
         }
     });
     views.collect()

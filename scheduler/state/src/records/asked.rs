@@ -8,7 +8,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::job::{Job, PendingKey};
 
-/// What a pending job asks for. Equal for jobs that fit the same places and go by the same rules.
+/// What a pending job asks for. Equal for jobs of one user that fit the same places and go by the same rules.
 #[derive(Clone, Debug)]
 pub struct Asked {
     queue: Option<Arc<str>>,
@@ -54,7 +54,8 @@ impl Ord for Asked {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_request = || match Arc::ptr_eq(&self.spec, &other.spec) {
             true => Ordering::Equal,
-            false => Request(&self.spec.groups).cmp(&Request(&other.spec.groups)),
+            false => (self.spec.user.cmp(&other.spec.user))
+                .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups))),
         };
         (self.is_plain.cmp(&other.is_plain))
             .then_with(|| self.queue.cmp(&other.queue))
@@ -102,6 +103,7 @@ impl Request<'_> {
             .then_with(|| a.resources.gpu_types.cmp(&b.resources.gpu_types))
             .then_with(|| a.node_labels.cmp(&b.node_labels))
             .then_with(|| a.needs.cmp(&b.needs))
+            .then_with(|| a.sizes.cmp(&b.sizes))
             .then_with(|| Self::selects(a).cmp(&Self::selects(b)))
             .then_with(|| (a.within, a.resources.ports).cmp(&(b.within, b.resources.ports)))
             .then_with(|| a.resources.per_node.cmp(&b.resources.per_node))

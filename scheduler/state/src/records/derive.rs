@@ -36,6 +36,7 @@ impl State {
 
     fn clear_derived(&mut self) {
         self.pending.clear();
+        self.passed.clear();
         self.lines.clear();
         self.active.clear();
         self.resizable.clear();
@@ -125,9 +126,11 @@ impl State {
     }
 
     pub(crate) fn is_resizable(&self, job: &Job) -> bool {
+        let is_opted_in = job.spec.borrow == Some(true) && job.tolerates_restarts();
         job.attempt.is_some()
             && self.cluster_version >= crate::command::RESIZE_SINCE
-            && (job.may_borrow() || job.generation().is_some())
+            && (job.may_borrow() && (is_opted_in || !self.has_guarantees())
+                || job.generation().is_some())
     }
 
     /// Who goes before whom.

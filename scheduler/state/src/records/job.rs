@@ -108,6 +108,12 @@ pub struct Job {
     /// Its script, steps and signals.
     #[serde(default)]
     pub batch: Option<Box<super::BatchProgress>>,
+    /// What it has shown of its checkpoints.
+    #[serde(default)]
+    pub saving: Option<Box<super::Saving>>,
+    /// How long later submissions have kept it waiting.
+    #[serde(default)]
+    pub delay: super::Delay,
 }
 
 /// How many tasks of an attempt are how far.
@@ -240,6 +246,8 @@ impl Job {
             loan: None,
             failed_regroups: 0,
             batch: None,
+            saving: None,
+            delay: super::Delay::default(),
         }
     }
 

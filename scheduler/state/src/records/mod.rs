@@ -9,6 +9,7 @@ mod asked;
 mod batch;
 mod certificates;
 mod copies;
+mod delay;
 mod derive;
 mod job;
 mod marks;
@@ -21,6 +22,7 @@ mod ports;
 mod queue;
 mod resizing;
 mod rollout;
+mod saving;
 mod service;
 mod shape;
 mod sharing;
@@ -49,6 +51,7 @@ pub use asked::Request;
 pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
 pub use copies::Copies;
+pub use delay::Delay;
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use marks::KeyMarks;
 pub use node::{GpuUse, Node};
@@ -56,8 +59,9 @@ pub use notes::{MAX_NOTE_BYTES, Notes};
 pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
 pub use ports::ports_of;
-pub use queue::{Queue, held_milligpu, milligpu_of};
+pub use queue::{COUNTED_MS, Queue, held_milligpu, milligpu_of};
 pub use rollout::Rollout;
+pub use saving::{FRESH_MS, Saving};
 pub(crate) use service::replica_spec;
 pub use service::{ReplicaOf, ServiceProgress};
 pub use shape::NodeShape;
@@ -110,6 +114,9 @@ pub struct State {
     /// Jobs that wait for resources, in the order of their turn. Derived from `jobs`.
     #[serde(skip)]
     pub pending: OrdSet<PendingKey>,
+    /// Those of them whose first-come turn has come. Derived from `jobs`.
+    #[serde(skip)]
+    pub passed: OrdSet<PendingKey>,
     /// The same jobs by what they ask for. Derived from `jobs`.
     #[serde(skip)]
     pub lines: OrdMap<Asked, OrdSet<PendingKey>>,
@@ -338,6 +345,9 @@ impl State {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
             asked::join(&mut self.pending, &mut self.lines, job, queue);
+            if job.delay.turn_ms.is_some() {
+                self.passed.insert(job.pending_key());
+            }
         }
     }
 
@@ -346,6 +356,9 @@ impl State {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
             asked::leave(&mut self.pending, &mut self.lines, job, queue);
+            if job.delay.turn_ms.is_some() {
+                self.passed.remove(&job.pending_key());
+            }
         }
     }
 

@@ -15,12 +15,14 @@ use serde::{Deserialize, Serialize};
 use super::{Job, State};
 
 const HOUR_MS: u64 = 3_600_000;
+/// Most pairs of queue and user whose usage is kept; the one that was idle for longest is forgotten.
+const MAX_SHARES: usize = 20_000;
 /// Share of the past that is left after an hour, in 2^-32: the 168th root of one half.
 const LEFT_PER_HOUR: u64 = 4_277_283_299;
 /// After so many hours less than a thousandth is left.
 const FORGOTTEN_HOURS: u64 = 10 * 168;
 /// How much time counts in all: an hour, and what is left of all those before it.
-const COUNTED_MS: u64 = HOUR_MS * (1 << 32) / ((1 << 32) - LEFT_PER_HOUR);
+pub const COUNTED_MS: u64 = HOUR_MS * (1 << 32) / ((1 << 32) - LEFT_PER_HOUR);
 
 /// A queue's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,23 +137,46 @@ impl State {
         }
     }
 
+    /// Name of the queue whose rules hold for a job, or would if it had any.
+    pub fn queue_name(&self, spec: &JobSpec) -> &str {
+        self.queue_of(spec).map_or(DEFAULT_QUEUE, |name| name)
+    }
+
+    /// True if the users of this queue share it fairly.
+    pub fn has_fair_share(&self, queue: &str) -> bool {
+        let terms = self.terms.get(queue);
+        match self.has_guarantees() {
+            true => terms.is_none_or(|terms| !terms.fair_share_off),
+            false => terms.is_some_and(|terms| terms.fair_share),
+        }
+    }
+
+    /// What the ended attempts of a user have held in a queue, in the unit of [`Queue::had`].
+    pub fn past_usage(&self, queue: &str, user: &str, now_ms: u64) -> u64 {
+        let share = self.shares.get(&(Arc::from(queue), user.to_owned()));
+        share.map_or(0, |share| share.had_by(now_ms))
+    }
+
     /// An attempt is over that has had so many GPU-milliseconds.
     pub(crate) fn charge_user(&mut self, spec: &JobSpec, gpu_ms: u64) {
-        let is_fair = self
-            .terms_of(spec)
-            .is_some_and(|(_, terms)| terms.fair_share);
-        let Some(name) = self
-            .queue_of(spec)
-            .filter(|_| is_fair && gpu_ms > 0)
-            .cloned()
-        else {
+        let name = self.queue_name(spec);
+        if gpu_ms == 0 || !self.has_fair_share(name) {
             return;
-        };
-        let now_ms = self.time_ms;
-        let share = self
-            .shares
-            .entry((name, spec.user.clone()))
-            .or_insert_with(|| Queue::new(now_ms));
+        }
+        let (key, now_ms) = ((Arc::from(name), spec.user.clone()), self.time_ms);
+        if self.has_guarantees()
+            && self.shares.len() >= MAX_SHARES
+            && !self.shares.contains_key(&key)
+        {
+            let idle = self
+                .shares
+                .iter()
+                .min_by_key(|(_, share)| share.had_until_ms);
+            if let Some(idle) = idle.map(|(key, _)| key.clone()) {
+                self.shares.remove(&idle);
+            }
+        }
+        let share = self.shares.entry(key).or_insert_with(|| Queue::new(now_ms));
         share.settle(now_ms);
         share.had = share.had.saturating_add(gpu_ms.saturating_mul(1_000));
     }

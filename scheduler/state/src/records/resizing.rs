@@ -94,10 +94,18 @@ impl Job {
         self.tally.live() as usize > attempt.workers().filter(is_live).count()
     }
 
-    /// True if it regroups, and has fewer workers than it asks for.
+    /// True if its gang can train with so many workers.
+    pub fn trains_with(&self, workers: usize) -> bool {
+        let workers = u32::try_from(workers).unwrap_or(u32::MAX);
+        workers >= self.spec.min_workers()
+            && self
+                .only_gang()
+                .is_none_or(|group| group.round_down(workers) == workers)
+    }
+
+    /// True if it regroups, and has lost workers that it cannot train without.
     pub fn is_short(&self) -> bool {
         let size = self.attempt.as_ref().map_or(0, |attempt| attempt.size());
-        self.generation().is_some_and(|own| !own.is_final)
-            && size < self.spec.min_workers() as usize
+        self.generation().is_some_and(|own| !own.is_final) && !self.trains_with(size)
     }
 }

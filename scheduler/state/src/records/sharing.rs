@@ -15,6 +15,12 @@ impl State {
         let allowed = match spec.share_gpus {
             Some(false) => Sharing::Off,
             Some(true) => of_queue.max(Sharing::User),
+            // A neighbour can crash it, and a bad pair is parted by a restart.
+            None if self.has_guarantees()
+                && (spec.runs_once() || spec.preemptible == Some(false)) =>
+            {
+                Sharing::Off
+            }
             None => of_queue,
         };
         let has_failed_so = || {
@@ -43,7 +49,7 @@ impl State {
         let Some(attempt) = host.attempt.as_ref().filter(|_| is_allowed) else {
             return false;
         };
-        if attempt.generation.is_some() {
+        if attempt.generation.is_some() || host.is_asked_to_save() {
             return false;
         }
         let each = |job: &Job| {

@@ -100,6 +100,10 @@ fn keep_records(job: &mut Job, shift: Shift) {
     if job.attempt.is_some() {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
+    job.delay.turn_ms.iter_mut().for_each(|ms| shift.apply(ms));
+    if let Some(saving) = &mut job.saving {
+        saving.saved_ms = None;
+    }
     // Before the first attempt, that is the time which its owner has named.
     if job.epoch.0 > 0 {
         shift.apply(&mut job.not_before_ms);
@@ -121,6 +125,11 @@ impl State {
         self.shift_timers(shift);
         self.shift_nodes(shift);
         self.each_queue(|queue| shift.apply(&mut queue.had_until_ms));
+        if self.has_guarantees() {
+            each(&mut self.shares, |share| {
+                shift.apply(&mut share.had_until_ms)
+            });
+        }
         if self.rollout.since_ms != 0 {
             shift.apply(&mut Arc::make_mut(&mut self.rollout).since_ms);
         }

@@ -432,6 +432,7 @@ fn evicting(state: &State, job: &Job, dice: Dice) -> Bundle {
     let starts = vec![start(state, gets, placements)];
     Bundle {
         evictions: vec![Eviction {
+            at_checkpoint: false,
             job: victim.id,
             epoch: victim.epoch,
             reason: "random".into(),

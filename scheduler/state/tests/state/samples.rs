@@ -43,6 +43,9 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::messages::commands());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));
+    let (job, epoch) = (JobId(300), Epoch(2));
+    all.push(("RecordTurns", Command::RecordTurns(vec![job])));
+    all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
     all
 }
 
@@ -412,6 +415,7 @@ pub(crate) fn plan() -> Command {
         plan: 5,
         bundles: vec![Bundle {
             evictions: vec![Eviction {
+                at_checkpoint: false,
                 job: JobId(300),
                 epoch: Epoch(2),
                 reason: "room".into(),

@@ -394,6 +394,7 @@ impl Script {
             job,
             epoch,
             reason,
+            at_checkpoint: false,
             keeps: Vec::new(),
         }
     }

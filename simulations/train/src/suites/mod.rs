@@ -1,5 +1,6 @@
 //! Tables of the learned policy as a whole, on days and lists that no weight was trained or chosen on.
 
+pub mod guarantees;
 pub mod layers;
 pub mod mix;
 pub mod rigid;

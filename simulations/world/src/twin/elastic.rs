@@ -133,9 +133,17 @@ impl Model for ElasticModel {
                 speed: Some(Arc::<Elastic>::clone(elastic)),
                 restart_ms: elastic.overhead.restart_ms,
                 saves: !elastic.overhead.eviction_loses,
+                resizes: true,
                 max_workers: most,
                 ..Insight::default()
             })
+        });
+        let insight = insight.or_else(|| {
+            Some(Arc::new(Insight {
+                saves: !elastic.overhead.eviction_loses,
+                resizes: true,
+                ..Insight::default()
+            }))
         });
         Box::new(ElasticJob {
             work_progress: WorkProgress::new(elastic.work_ms, elastic.end, elastic.overhead),

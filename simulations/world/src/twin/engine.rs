@@ -12,6 +12,7 @@ mod outset;
 mod pools;
 mod reports;
 mod round;
+mod saving;
 mod stores;
 mod succession;
 mod usage;
@@ -194,6 +195,10 @@ enum Event {
     Reading,
     /// A job has saved, and should move away.
     Saves { job: usize, starts: u32 },
+    /// A job that ignores requests for a checkpoint saves on its own schedule.
+    SavesByItself { job: usize, starts: u32 },
+    /// The time to save on request is over.
+    MissesRequest { job: usize, starts: u32 },
 }
 
 /// A run under way.
@@ -271,7 +276,7 @@ impl<'a> Run<'a> {
             ailing: Ailing::default(),
             wards: Wards::default(),
             stores: stores::Stores::default(),
-            lane: Lane::new(),
+            lane: Lane::new(setting.guarantees),
             insights: Insights::new(),
             planner: Planner::new(),
             entries: entries.collect(),
@@ -391,6 +396,25 @@ impl<'a> Run<'a> {
                 at_ms: now_ms,
                 key: entry.outcome.key.clone(),
                 what: format!("accounts for {} ms of {held_ms} ms", spent.held()),
+            });
+        }
+        let is_lossless = self
+            .lane
+            .state
+            .job(job_id(index))
+            .is_some_and(|job| job.was_stopped_at_checkpoint());
+        if is_lossless
+            && self.setting.guarantees == super::Guarantees::Checked
+            && spent[TimeClass::Rework] > berth_state::FRESH_MS
+        {
+            let what = format!(
+                "LOST_WORK: job `{}` was stopped at a checkpoint, and has lost {} ms",
+                entry.outcome.key,
+                spent[TimeClass::Rework]
+            );
+            return Err(TwinError::Broken {
+                at_ms: now_ms,
+                what,
             });
         }
         let ledger = spent.times(attempt.milligpu);

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use berth_state::State;
 use berth_state::apply::{Applied, CommandResult, apply};
-use berth_state::command::{Bundle, CLUSTER_VERSION, Command, LogEntry, ProposalTag};
+use berth_state::command::{
+    Bundle, CLUSTER_VERSION, Command, GUARANTEES_SINCE, LogEntry, ProposalTag,
+};
 use berth_types::{JobId, JobSpec, NodeId, NodeSpec, TaskExit, TaskInventory, TaskKey, TaskPhase};
 
-use super::TwinError;
 use super::run_digest::RunDigest;
+use super::{Guarantees, TwinError};
 
 /// Ports that a node leases if its description does not say: gangs need one.
 const PORTS: (u16, u16) = (20_000, 40_000);
@@ -26,10 +28,13 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(guarantees: Guarantees) -> Self {
         Self {
             state: State {
-                cluster_version: CLUSTER_VERSION,
+                cluster_version: match guarantees {
+                    Guarantees::Off => GUARANTEES_SINCE - 1,
+                    Guarantees::On | Guarantees::Checked => CLUSTER_VERSION,
+                },
                 ..State::new()
             },
             ..Self::default()

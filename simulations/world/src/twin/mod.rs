@@ -56,6 +56,8 @@ pub use prices::{Mechanism, Succession, USUAL_STATE_BYTES};
 pub use scaling::Scaling;
 pub use series::{Point, Series};
 pub use service::{Service, ServiceModel};
-pub use setting::{Datasets, Foresight, Outset, Overhead, Overheads, Rounds, Setting};
+pub use setting::{
+    Datasets, Foresight, Guarantees, OWN_SCHEDULE, Outset, Overhead, Overheads, Rounds, Setting,
+};
 pub use trace::{End, Rigid, Trace, TraceJob, Truth};
 pub use warnings::{Score, Trouble, Warning, Warnings};

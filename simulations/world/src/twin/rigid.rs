@@ -41,13 +41,17 @@ impl RigidJob {
             })
         });
         let speed = known.clone().map(|known| known as Arc<dyn Speed>);
-        let is_told = duration.is_some() || overhead.restart_ms > 0 || speed.is_some();
+        let is_told = duration.is_some()
+            || overhead.restart_ms > 0
+            || speed.is_some()
+            || setting.guarantees != super::Guarantees::Off && !overhead.eviction_loses;
         let insight = is_told.then(|| {
             Arc::new(Insight {
                 duration,
                 speed,
                 restart_ms: overhead.restart_ms,
                 saves: !overhead.eviction_loses,
+                resizes: true,
                 ..Insight::default()
             })
         });

@@ -72,6 +72,8 @@ impl RunDigest {
             | Command::SetWindow(_)
             | Command::DeleteWindow(_)
             | Command::RecordPods(_)
+            | Command::RecordTurns(_)
+            | Command::WithdrawEviction { .. }
             | Command::RecordCopy { .. }
             | Command::RecordPace { .. }
             | Command::RecordStraggling { .. }

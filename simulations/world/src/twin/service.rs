@@ -129,6 +129,9 @@ impl ServiceJob {
         self.insight = Some(Arc::new(Insight {
             speed: Some(Arc::new(Demand { load, each })),
             restart_ms: self.service.warm_up_ms,
+            // It has no state to lose.
+            saves: true,
+            resizes: true,
             max_workers: workers.min(f64::from(u32::MAX)) as u32,
             ..Insight::default()
         }));

@@ -33,6 +33,8 @@ pub struct Setting {
     pub faults: Faults,
     /// Checks every invariant after every round; a broken one ends the run. For tests: it looks at everything.
     pub checks: bool,
+    /// Whether the scheduling guarantees hold.
+    pub guarantees: Guarantees,
     /// Keeps who held which GPU when, for a Gantt chart.
     pub timeline: bool,
     /// Ends the run at this virtual time, if it has not ended by itself.
@@ -48,6 +50,21 @@ pub struct Setting {
     /// With whom the jobs of each queue share GPUs; `default` stands for all that have no rules.
     pub share_gpus: BTreeMap<String, Sharing>,
 }
+
+/// The scheduling guarantees in a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Guarantees {
+    /// The cluster has the version before them, so a policy does what its paper says.
+    Off,
+    /// As on masters.
+    #[default]
+    On,
+    /// And every plan is [checked](crate::guarantees) against them, as it also is with [`Setting::checks`].
+    Checked,
+}
+
+/// The label of recorded jobs that ignore requests for a checkpoint, and save only on their own schedule.
+pub const OWN_SCHEDULE: &str = "saves-on-own-schedule";
 
 /// Stores of datasets that are all of one size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +109,7 @@ impl Setting {
             mechanism: super::Mechanism::default(),
             faults: Faults::default(),
             checks: false,
+            guarantees: Guarantees::default(),
             timeline: false,
             until_ms: None,
             outset: None,
@@ -176,9 +194,11 @@ impl Overhead {
 impl Overheads {
     /// What a job of this spec pays.
     pub fn of(&self, spec: &JobSpec) -> Overhead {
-        *self
+        let mut overhead = *self
             .by_family
             .get(super::family(spec))
-            .unwrap_or(&self.usual)
+            .unwrap_or(&self.usual);
+        overhead.eviction_loses |= spec.labels.contains_key(OWN_SCHEDULE);
+        overhead
     }
 }

@@ -269,7 +269,7 @@ impl World<'_> {
             return;
         }
         let process = self.machines[number].keeper.processes.get(&key);
-        let saves = |p: &&Process| key.rank.0 == 0 && p.behaviour.checkpoint_ms.is_some();
+        let saves = |p: &&Process| key.rank.0 == 0 && p.behaviour.saves_on_request();
         if let Some(process) = process.filter(saves) {
             let checkpoint = process.save(self.now());
             self.tell_agent(number, Input::CheckpointReported { key, checkpoint });

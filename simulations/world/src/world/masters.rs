@@ -332,6 +332,11 @@ impl World<'_> {
             }
             berth_planner::decide(&mut Pairing(policy), view, &limits)
         };
+        let verdict = crate::guarantees::check(view, &plan);
+        self.judge(
+            verdict
+                .map_err(|what| Violation::new("every plan keeps the scheduling guarantees", what)),
+        );
         let delay = self.fates.master.between(0, rates.latency_max_ms);
         let plan = Some(Box::new(plan));
         self.calendar

@@ -88,7 +88,7 @@ impl Pace {
         };
         let away: Vec<NodeId> = away.into_iter().collect();
         // Without room elsewhere it stays, and rent is paid anew.
-        let bundle = relocate(state, job, &away, &why)?;
+        let bundle = relocate(state, job, &away, &why, now_ms)?;
         care.buy(self, true);
         let text = format!("moves away from there: {why}");
         Some((Some(bundle), (PaceNote::Cured, text)))

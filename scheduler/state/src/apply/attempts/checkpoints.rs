@@ -62,6 +62,7 @@ impl Transition<'_> {
             account.on_checkpoint(now, record, progress.as_ref())
         });
         self.state.open_loan(job);
+        self.on_saved(job);
         self.move_at_checkpoint(job);
         Ok(())
     }
@@ -122,6 +123,10 @@ impl Transition<'_> {
             });
         if let Some(step) = given {
             self.account(id, |account, _| account.on_fallback(0));
+            if let Some(saving) = self.saving_mut(id) {
+                saving.resumes_badly = true;
+                self.state.review_loan(id);
+            }
             let text = format!(
                 "did not read the checkpoint of step {step} in attempt {epoch}, so its steps are counted from 0 and that \
                  checkpoint is kept; `checkpoint.resume` gives a program the option that it needs for that"

@@ -30,6 +30,12 @@ impl Transition<'_> {
         job.first_started_ms.get_or_insert(now);
         job.failure = None;
         job.uncounted_ms = 0;
+        if let Some(turn_ms) = job.delay.turn_ms.take() {
+            job.delay.waited_ms = job
+                .delay
+                .waited_ms
+                .saturating_add(now.saturating_sub(turn_ms));
+        }
         if let Some(of) = &mut job.replica {
             (of.was_ready, of.unready, of.is_outdated) = (false, None, false);
         }
@@ -149,6 +155,9 @@ impl Transition<'_> {
             .iter()
             .filter(|t| !matches!(t.phase, TaskPhase::Ended { .. }));
         self.touched.extend(live.map(|t| t.placement.node));
+        if let Some(saving) = self.state.job_mut(job).and_then(|job| job.saving.as_mut()) {
+            saving.close();
+        }
         self.drop_joins(job);
         self.drop_copies(job);
         self.look_at_service(job);
@@ -168,9 +177,15 @@ impl Transition<'_> {
 
     pub(in crate::apply) fn evict(&mut self, eviction: &Eviction) {
         let reason = crate::apply::transition::short(&eviction.reason);
-        let text = format!("is evicted: {reason}");
-        self.job_event("job.evicted", eviction.job, &text);
-        self.stop(eviction.job, AttemptEnd::Evicted { reason });
+        match eviction.at_checkpoint && self.state.has_guarantees() {
+            true => self.evict_at_checkpoint(eviction.job, reason),
+            false => self.evict_now(eviction.job, reason),
+        }
+    }
+
+    pub(super) fn evict_now(&mut self, job: JobId, reason: String) {
+        self.job_event("job.evicted", job, &format!("is evicted: {reason}"));
+        self.stop(job, AttemptEnd::Evicted { reason });
     }
 
     /// A job that runs is stopped first; one that waits is over at once. Repeating it changes nothing.

@@ -382,8 +382,8 @@ impl Transition<'_> {
         if !runs(job) {
             return;
         }
-        let (epoch, has_vacated) = (job.epoch, !job.has_outsiders());
-        let are_enough = own.members.len() >= job.spec.min_workers() as usize;
+        let (epoch, has_vacated) = (job.epoch, !job.has_outsiders() && !job.is_asked_to_save());
+        let are_enough = job.trains_with(own.members.len());
         if own.loss.is_some() && !own.is_forming && are_enough {
             self.change(id, form);
         }

@@ -5,6 +5,7 @@
 //! | completed, cancelled, timed out | is finished |
 //! | failed with [`EXIT_REQUEUE`] | is queued again after its back-off, not charged, at most [`MAX_REQUEUES`] times |
 //! | failed after it has shared its GPUs | is queued again at once, not charged, and shares no more |
+//! | failed or hung after a restart that Berth chose, before it has saved again | is queued again at once, not charged, and is left alone from then on |
 //! | failed otherwise, or hung | restarts, the first time at once, then after a doubling back-off, charged to `max_restarts`, or has failed |
 //! | a node could not start it | is queued again after a short growing pause, not charged, at most [`MAX_START_FAULTS`] times in a row unless it has checkpoints |
 //! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
@@ -98,6 +99,30 @@ fn free_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     }
 }
 
+/// Adds an ended attempt to what its job and its user have had.
+fn count_usage(state: &mut State, id: JobId, attempt: &Attempt) {
+    let account = state
+        .accounts
+        .get(&id)
+        .filter(|_| state.cluster_version >= LEDGER_COUNTS_SINCE);
+    let least_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
+    let (now_ms, has_guarantees) = (state.time_ms, state.has_guarantees());
+    let Some(job) = state.job_mut(id) else {
+        return;
+    };
+    let (before, mut gpu_ms) = (job.attained_gpu_ms, attained_gpu_ms(attempt));
+    job.attained_gpu_ms = before.saturating_add(gpu_ms).max(least_gpu_ms);
+    if has_guarantees {
+        gpu_ms = job.attained_gpu_ms - before;
+        job.delay.ran_ms = job
+            .delay
+            .ran_ms
+            .saturating_add(now_ms.saturating_sub(attempt.started_ms));
+    }
+    let spec = Arc::clone(&job.spec);
+    state.charge_user(&spec, gpu_ms);
+}
+
 impl Transition<'_> {
     /// Ends an attempt whose tasks are all gone.
     pub(in crate::apply) fn settle(&mut self, id: JobId) {
@@ -121,17 +146,17 @@ impl Transition<'_> {
         for rank in copies {
             state.speculations.remove(&(id, rank));
         }
-        let counts = state.cluster_version >= LEDGER_COUNTS_SINCE;
+
         let keeps_gpus = state.cluster_version >= crate::command::CURVES_SINCE;
         let heeds_signals = state.cluster_version >= TERMS_SINCE;
-        let account = state.accounts.get(&id).filter(|_| counts);
-        let least_gpu_ms = account.map_or(0, |account| account.released / u64::from(MILLI));
+        count_usage(state, id, &attempt);
         let Some(job) = state.job_mut(id) else {
             return;
         };
         job.failure = None;
         job.lost.clear();
         job.idle_told_ms = None;
+        job.saving.iter_mut().for_each(|saving| saving.close());
         if let Some(own) = &mut job.batch {
             own.close(now);
         }
@@ -146,14 +171,10 @@ impl Transition<'_> {
             true => AttemptEnd::TimedOut,
             false => end,
         };
-        job.attained_gpu_ms = job
-            .attained_gpu_ms
-            .saturating_add(attained_gpu_ms(&attempt))
-            .max(least_gpu_ms);
         let has_served = job.replica.as_ref().is_some_and(|of| of.was_ready);
         let epoch = attempt.epoch;
         remember(job, &attempt, end.clone(), (now, keeps_gpus));
-        self.state.charge_user(&job_spec, attained_gpu_ms(&attempt));
+
         self.of_array(id, |progress| {
             progress.placed = progress.placed.saturating_sub(1);
         });
@@ -213,7 +234,7 @@ impl Transition<'_> {
                     Some(times) => queue(doubled(restart.backoff_ms, times.saturating_sub(1)), why),
                 }
             }
-            AttemptEnd::Failed { .. } if let Some(note) = shared(job) => queue(0, why + &note),
+            _ if let Some(note) = not_charged(job, end) => queue(0, why + &note),
             AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
                 if job.restarts < restart.max_restarts =>
             {
@@ -391,6 +412,9 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
         _ if is_last(job, end) => false,
+        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_unproven_after_change() => {
+            true
+        }
         AttemptEnd::TimedOut => goes_on(job),
         AttemptEnd::Completed | AttemptEnd::Cancelled => false,
         AttemptEnd::Failed { code, .. } => {
@@ -497,6 +521,18 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
             .sum();
         sum.saturating_add(held_ms.saturating_mul(milligpu) / 1000)
     })
+}
+
+/// Why a failure may be Berth's doing, if it may.
+fn not_charged(job: &mut Job, end: &AttemptEnd) -> Option<String> {
+    match end {
+        AttemptEnd::Failed { .. } if let Some(note) = shared(job) => Some(note),
+        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_unproven_after_change() => {
+            job.saving.as_mut()?.resumes_badly = true;
+            Some("; Berth had restarted it, so this is not counted, and it is left alone from now on".to_owned())
+        }
+        _ => None,
+    }
 }
 
 /// Words for a last attempt that had a neighbour on its GPUs.

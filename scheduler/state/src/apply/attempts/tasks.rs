@@ -226,6 +226,7 @@ impl Transition<'_> {
         }
         if in_gang(known, rank) {
             if !self.regroup_without(job, rank, &end) {
+                let end = self.excuse(job, end);
                 self.stop(job, end);
             }
             return;

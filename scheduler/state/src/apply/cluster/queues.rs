@@ -28,7 +28,10 @@ impl Transition<'_> {
             .get(name)
             .map(|terms| QueueTerms::clone(terms));
         let before = before.unwrap_or_default();
-        let terms = before.clone().with(change);
+        let mut terms = before.clone().with(change);
+        if let Some(is_fair) = change.fair_share.filter(|_| self.state.has_guarantees()) {
+            terms.fair_share_off = !is_fair;
+        }
         let faults = [rules.faults(name), terms.faults()].concat();
         if !faults.is_empty() {
             return Err(Rejection::BadQueue(faults));
@@ -44,13 +47,14 @@ impl Transition<'_> {
         if terms.is_default {
             self.leave_default_to(name);
         }
-        if !terms.fair_share {
-            self.forget_shares(name);
-        }
+
         match terms == QueueTerms::default() {
             true => self.state.terms.remove(name),
             false => self.state.terms.insert(name.into(), Arc::new(terms)),
         };
+        if !self.state.has_fair_share(name) {
+            self.forget_shares(name);
+        }
         self.event("queue.set", None, None, text);
         Ok(())
     }
@@ -176,6 +180,15 @@ fn terms_text(terms: &QueueTerms) -> String {
                 exact_duration(terms.idle_limit_ms)
             )
         }),
+        (terms.min_run_ms > 0).then(|| {
+            format!(
+                "; jobs run for {} before they are preempted",
+                exact_duration(terms.min_run_ms)
+            )
+        }),
+        terms
+            .max_delay_ms
+            .map(|ms| format!("; later jobs delay one by at most {}", exact_duration(ms))),
         match terms.share_gpus {
             Sharing::Off => None,
             Sharing::User => Some("; jobs of one user share GPUs".to_owned()),

@@ -52,6 +52,9 @@ pub enum PlanFault {
     /// The attempt to evict is being stopped already.
     #[error("job {0} is being stopped already")]
     AlreadyStopping(JobId),
+    /// The job saves on its own schedule, and has worked on since its checkpoint.
+    #[error("job {0} has worked on since its checkpoint")]
+    NotJustSaved(JobId),
     /// The attempt to evict waits for a lost node, so it would not leave.
     #[error("job {0} waits for a lost node")]
     WaitsForNode(JobId),

@@ -351,6 +351,7 @@ impl Behaviour for AdaptiveJob {
             speed,
             restart_ms: self.job.application.believed_restart_ms,
             saves: true,
+            resizes: true,
             max_workers: self.ramp(),
             restarts: self.restarts.unwrap_or(0),
             change: self.change,

@@ -61,7 +61,17 @@ impl Run<'_> {
                 _ => self.expire(job, now_ms),
             },
             Event::Saves { job, starts } if self.is_current(job, starts) => self.save(job, now_ms),
-            Event::Due { .. } | Event::Expires { .. } | Event::Saves { .. } => Ok(()),
+            Event::SavesByItself { job, starts } if self.is_current(job, starts) => {
+                self.on_own_save(job, now_ms)
+            }
+            Event::MissesRequest { job, starts } if self.is_current(job, starts) => {
+                self.withdraw_eviction(job, now_ms)
+            }
+            Event::Due { .. }
+            | Event::Expires { .. }
+            | Event::Saves { .. }
+            | Event::SavesByItself { .. }
+            | Event::MissesRequest { .. } => Ok(()),
             Event::Mishap(mishap) => self.on_mishap(mishap, now_ms),
             Event::Reading => self.read_nodes(now_ms),
         }
@@ -309,6 +319,14 @@ impl Run<'_> {
         }
         self.start_gauge(index, now_ms);
         self.note_start(index);
+        if self
+            .lane
+            .state
+            .job(job)
+            .is_some_and(|job| job.saves_on_own_schedule())
+        {
+            self.await_own_save(index, now_ms);
+        }
         self.publish(index);
         self.schedule(index, now_ms)
     }

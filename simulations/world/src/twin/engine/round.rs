@@ -6,7 +6,7 @@ use berth_state::command::Command;
 
 use super::instant::running;
 use super::{Run, TwinError};
-use crate::twin::setting::Rounds;
+use crate::twin::setting::{Guarantees, Rounds};
 
 /// Rounds at one instant of which each evicted something, before the next one has to wait for an event: two jobs that
 /// evict each other must not stop time.
@@ -30,7 +30,7 @@ impl Run<'_> {
             let ask = evicting < MAX_EVICTING;
             self.read_gauges(now_ms)?;
             self.hear(now_ms)?;
-            let mut plan = self.plan(now_ms, ask.then_some(&mut *policy));
+            let mut plan = self.plan(now_ms, ask.then_some(&mut *policy))?;
             let (evictions, cut) = (plan.stats.evictions, plan.stats.cut);
             self.wake_ms = plan.wake_ms;
             let targets = std::mem::take(&mut plan.pools);
@@ -45,7 +45,7 @@ impl Run<'_> {
             if let Rounds::Every { .. } = self.setting.rounds {
                 if evictions > 0 {
                     // The policy has had its say: what it reserved starts, nothing else.
-                    let plan = self.plan(now_ms, None);
+                    let plan = self.plan(now_ms, None)?;
                     self.carry_out(plan, now_ms)?;
                     self.check(now_ms)?;
                 }
@@ -53,7 +53,7 @@ impl Run<'_> {
             }
             if evictions > 0 {
                 evicting += 1;
-            } else if !cut || !ask {
+            } else if !cut || !ask || !changed {
                 self.wake_at(self.wake_ms);
                 break;
             }
@@ -131,7 +131,11 @@ impl Run<'_> {
     }
 
     /// A plan for this moment: with the policy's proposal, or with nothing but what is reserved.
-    fn plan(&mut self, now_ms: u64, policy: Option<&mut (dyn Policy + '_)>) -> Plan {
+    fn plan(
+        &mut self,
+        now_ms: u64,
+        policy: Option<&mut (dyn Policy + '_)>,
+    ) -> Result<Plan, TwinError> {
         self.outcome.rounds += 1;
         let round = self.outcome.rounds;
         let view = View {
@@ -144,13 +148,20 @@ impl Run<'_> {
             telemetry: self.ailing.telemetry.clone(),
         };
         let limits = &self.setting.limits;
-        match policy {
+        let plan = match policy {
             Some(policy) => {
                 self.outcome.decisions += 1;
                 self.planner.decide(policy, &view, limits)
             }
             None => self.planner.plan(&view, &Proposal::default(), limits),
+        };
+        if self.setting.checks || self.setting.guarantees == Guarantees::Checked {
+            crate::guarantees::check(&view, &plan).map_err(|what| TwinError::Broken {
+                at_ms: now_ms,
+                what,
+            })?;
         }
+        Ok(plan)
     }
 
     /// True if it changed anything.
@@ -162,6 +173,9 @@ impl Run<'_> {
             .map(|(job, reason)| Command::RejectJob { job, reason })
             .collect();
         let rejects = commands.len();
+        if !plan.turns.is_empty() {
+            commands.push(Command::RecordTurns(plan.turns));
+        }
         if !plan.bundles.is_empty() {
             commands.push(self.lane.apply_plan(plan.bundles.clone()));
         }
@@ -179,7 +193,9 @@ impl Run<'_> {
                 {
                     before.has_time = has_time;
                 }
-                self.vacate(eviction.job, now_ms, &mut commands)?;
+                if self.ask_to_save(eviction.job, now_ms, &mut commands) {
+                    self.vacate(eviction.job, now_ms, &mut commands)?;
+                }
             }
             if !bundle.evictions.is_empty() {
                 continue;

@@ -82,7 +82,7 @@ fn events_within_the_pause_share_a_round() {
     assert_eq!(outcome.rounds, 2);
 }
 
-/// Starts what waits, and wants to be asked again every 20 milliseconds.
+/// Starts what waits, and wants to be asked again every 20 seconds.
 #[derive(Default)]
 struct Restless {
     asked_ms: Vec<u64>,
@@ -100,7 +100,7 @@ impl Policy for Restless {
         let records = (view.insights.values()).filter_map(|insight| insight.record.as_ref());
         self.heard.extend(records.map(|record| record.done));
         Proposal {
-            wake_ms: Some(view.now_ms + 20),
+            wake_ms: Some(view.now_ms + 20_000),
             ..Queue.propose(view, rng)
         }
     }
@@ -108,24 +108,24 @@ impl Policy for Restless {
 
 #[test]
 fn a_policy_is_asked_again_when_it_said_though_nobody_waits() {
-    let jobs = vec![job("a", 0, 1_000, 50), job("b", 200, 1_000, 10)];
+    let jobs = vec![job("a", 0, 1_000, 50_000), job("b", 200_000, 1_000, 10)];
     let mut policy = Restless::default();
     outcome(&setting(cluster(&[1]), jobs), &mut policy).unwrap();
     assert_eq!(
         policy.asked_ms,
-        [0, 20, 40, 200],
+        [0, 20_000, 40_000, 200_000],
         "and not while there are no jobs"
     );
 }
 
-/// Trains for 70 milliseconds, and says how far it is whenever it is asked.
+/// Trains for 70 seconds, and says how far it is whenever it is asked.
 #[derive(Clone, Copy, Debug, Default)]
 struct Talker {
     started_ms: u64,
     now_ms: u64,
 }
 
-const TALKS_MS: u64 = 70;
+const TALKS_MS: u64 = 70_000;
 
 impl Model for Talker {
     fn begin(&self, _job: &TraceJob) -> Box<dyn Behaviour> {
@@ -171,7 +171,7 @@ fn a_training_job_reports_up_to_each_round() {
     let mut policy = Restless::default();
     let outcome = outcome(&setting(cluster(&[1]), vec![talker]), &mut policy).unwrap();
     assert_eq!(times(&outcome), [(Some(0), Some(TALKS_MS))]);
-    assert_eq!(policy.heard, [0.0, 20.0, 40.0, 60.0]);
+    assert_eq!(policy.heard, [0.0, 20e3, 40e3, 60e3]);
 }
 
 #[test]

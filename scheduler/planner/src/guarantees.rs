@@ -1,0 +1,14 @@
+//! What holds under every policy from cluster version 16 on. `docs/operate/priorities.md` states it for users.
+//!
+//! | guarantee | enforced in |
+//! | --- | --- |
+//! | who may be preempted for whom, and only at a checkpoint if it is for speed | [`preemption`] |
+//! | a job keeps its size unless it is known to train the same at another | [`size`] |
+//! | backfill delays neither a higher priority nor an overdue job | [`holds`] |
+//! | a job that later submissions pass becomes overdue | [`first_come`] |
+//! | priority, then overdue jobs, then fair share, then the policy | [`lane`](crate::queues::lane) |
+
+pub(crate) mod first_come;
+pub(crate) mod holds;
+pub(crate) mod preemption;
+pub(crate) mod size;

@@ -1,0 +1,160 @@
+//! Whose first-come turn has come: jobs that would run now but for later submissions. The log keeps the time, and the job is
+//! [overdue](berth_state::State::is_overdue) a bounded time after it.
+//!
+//! Among the waiting jobs of one queue and priority that want the same nodes, that is the oldest as soon as a later job runs there. It is also as many of
+//! each user's oldest as would fit in the place of that user's later jobs. Between users fair share decides beyond that, unless it is off.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use berth_state::{Job, PendingKey, Turns};
+use berth_types::{JobId, TaskPlacement};
+
+use crate::round::Round;
+
+/// Most turns in one plan, which keeps their command small. The next start continues.
+const MAX_TURNS: usize = 2_048;
+
+/// Waiting jobs that compete: queue, priority, classes of nodes, and whether they want GPUs.
+type Rivals<'a> = (&'a str, i32, Vec<u32>, bool);
+
+/// A job that runs, or starts in this round.
+struct Placed<'a> {
+    job: &'a Job,
+    classes: Vec<u32>,
+}
+
+/// Thousandths of GPUs, or of CPUs.
+fn amount(job: &Job, by_gpus: bool) -> u64 {
+    let cpus = job
+        .spec
+        .groups
+        .iter()
+        .map(|group| u64::from(group.min_workers) * u64::from(group.resources.millicpu));
+    if by_gpus {
+        job.spec.min_milligpu()
+    } else {
+        cpus.sum::<u64>()
+    }
+    .max(1)
+}
+
+impl<'a> Round<'a> {
+    /// Finds the turns that this round's starts have brought.
+    pub(crate) fn find_turns(&mut self) {
+        let state = &self.view.state;
+        let starts = self.plan.bundles.iter().flat_map(|bundle| &bundle.starts);
+        let mut placed =
+            Vec::from_iter(starts.filter_map(|start| self.placed(start.job, &start.placements)));
+        let mut passers: BTreeMap<(&str, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
+        for start in &placed {
+            let (latest, classes) = passers
+                .entry((state.queue_name(&start.job.spec), start.job.spec.priority))
+                .or_default();
+            *latest = start.job.id.max(*latest);
+            classes.extend(&start.classes);
+        }
+        let mut passed: BTreeMap<Rivals<'a>, Vec<_>> = BTreeMap::new();
+        for ((queue, priority), (latest, taken)) in passers {
+            let key = |job| PendingKey {
+                priority: Reverse(priority),
+                job,
+            };
+            for line in state
+                .lines
+                .iter()
+                .filter(|(asked, _)| asked.queue().is_none_or(|name| name == queue))
+            {
+                let oldest = line
+                    .1
+                    .range(key(JobId(0))..key(latest))
+                    .find(|key| !self.decided.contains(&key.job));
+                let Some(oldest) = oldest.and_then(|key| state.job(key.job)) else {
+                    continue;
+                };
+                let shape = self.shape_of(oldest);
+                let classes = Vec::from_iter(self.shapes.get(shape).classes());
+                if classes.iter().any(|class| taken.contains(class)) && self.fits_when_empty(shape)
+                {
+                    passed
+                        .entry((queue, priority, classes, oldest.spec.min_milligpu() > 0))
+                        .or_default()
+                        .push(line);
+                }
+            }
+        }
+        if passed.is_empty() {
+            return;
+        }
+        let running = state.active.iter().filter(|id| !self.decided.contains(id));
+        placed.extend(running.filter_map(|id| {
+            let first = state.job(*id)?.attempt.as_ref()?.tasks.first()?;
+            self.placed(*id, std::slice::from_ref(&first.placement))
+        }));
+        placed.sort_unstable_by_key(|placed| placed.job.id);
+        for (rivals, lines) in passed {
+            let from = PendingKey {
+                priority: Reverse(rivals.1),
+                job: JobId(0),
+            };
+            self.find_turns_of(&rivals, Turns::of(lines.into_iter(), Some(from)), &placed);
+        }
+        self.plan.turns.truncate(MAX_TURNS);
+    }
+
+    fn placed(&self, job: JobId, tasks: &[TaskPlacement]) -> Option<Placed<'a>> {
+        Some(Placed {
+            job: self.view.state.job(job)?,
+            classes: self.capacity.classes_of(tasks),
+        })
+    }
+
+    fn find_turns_of(
+        &mut self,
+        (queue, priority, classes, by_gpus): &Rivals<'a>,
+        mut waiting: Turns<'a>,
+        placed: &[Placed<'a>],
+    ) {
+        let state = &self.view.state;
+        let is_fair = state.has_fair_share(queue);
+        let user = |job: &'a Job| if is_fair { job.spec.user.as_str() } else { "" };
+        let competes = |placed: &&Placed<'a>| {
+            placed
+                .classes
+                .iter()
+                .any(|class| classes.binary_search(class).is_ok())
+                && placed.job.spec.priority == *priority
+                && state.queue_name(&placed.job.spec) == *queue
+        };
+        let rivals = Vec::from_iter(placed.iter().filter(competes).map(|placed| placed.job));
+        // By user: what later jobs hold, less what earlier waiting ones would take of it.
+        let mut room: BTreeMap<&str, i128> = BTreeMap::new();
+        for job in &rivals {
+            *room.entry(user(job)).or_default() += i128::from(amount(job, *by_gpus));
+        }
+        let (mut later, mut is_oldest) = (rivals.into_iter().peekable(), true);
+        while let Some((key, line)) = waiting.pop().filter(|(key, _)| key.priority.0 == *priority) {
+            while let Some(earlier) = later.next_if(|job| job.id < key.job) {
+                *room.entry(user(earlier)).or_default() -= i128::from(amount(earlier, *by_gpus));
+            }
+            let Some(job) = later.peek().and(state.job(key.job)) else {
+                return;
+            };
+            let room = room.entry(user(job)).or_default();
+
+            // One that waits for its user's limit does not stand in for other users' jobs.
+            let is_limited = self.queues.at_user_limit(&job.spec).is_some();
+            if *room <= 0 && (!is_oldest || is_limited) {
+                continue;
+            }
+            waiting.move_up(line);
+            if self.contender(job).is_some() {
+                is_oldest &= is_limited;
+                *room -= i128::from(amount(job, *by_gpus));
+                self.plan
+                    .turns
+                    .extend(job.delay.turn_ms.is_none().then_some(job.id));
+            }
+        }
+    }
+}

@@ -1,0 +1,381 @@
+//! Backfill delays neither a higher priority nor an overdue job of its queue.
+//!
+//! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
+//! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
+//!
+//! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use berth_state::command::Bundle;
+use berth_state::{Job, Turns};
+use berth_types::{JobId, NodeId, TaskPlacement};
+
+use crate::backfill::release::{self, Trust, When};
+use crate::capacity::Leeway;
+use crate::capacity::shape::ShapeId;
+use crate::explain::reason::{WaitCode, WaitReason};
+use crate::policy::View;
+use crate::round::Round;
+
+/// Most jobs of one queue for which nodes are searched. Further ones hold the GPUs of all nodes that suit them.
+const MAX_SEARCHES: usize = 32;
+
+/// What is kept for one waiting job.
+struct Hold<'a> {
+    job: &'a Job,
+    scope: Scope,
+    /// Ascending.
+    nodes: Vec<NodeId>,
+    /// Where the job would sit on them, without its GPUs.
+    hosts: Vec<TaskPlacement>,
+    milligpu: u64,
+    /// When the job can start, if time limits tell.
+    start_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Whole nodes, and limits.
+    Nodes,
+    /// Nodes and limits, against jobs with GPUs.
+    Gpus,
+    /// Limits alone: the job waits for its queue's, or a promise keeps its nodes.
+    Limits,
+    /// Its user's limit alone, for which it waits.
+    User,
+}
+
+/// The holds of a round; made when a job is about to pass others.
+#[derive(Default)]
+pub(crate) struct Holds<'a> {
+    all: Vec<Hold<'a>>,
+    queues: BTreeMap<&'a str, Unheld<'a>>,
+    /// The jobs of the bundle under trial, which hold nothing against each other.
+    pub(crate) served: Vec<JobId>,
+}
+
+/// The waiting jobs of a queue that were not looked at yet.
+struct Unheld<'a> {
+    by_priority: Turns<'a>,
+    overdue: VecDeque<&'a Job>,
+    seen: BTreeSet<JobId>,
+    searches: usize,
+    /// Sets of classes whose GPUs are held altogether.
+    closed: BTreeSet<Vec<u32>>,
+}
+
+/// True if `job` must not delay `waiting`.
+fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
+    let state = &view.state;
+    let is_overdue = || {
+        job.replica.is_none()
+            && waiting.pending_key() < job.pending_key()
+            && state.is_overdue(waiting, view.now_ms)
+    };
+    (waiting.spec.priority > job.spec.priority || is_overdue())
+        && state.queue_name(&waiting.spec) == state.queue_name(&job.spec)
+}
+
+impl<'a> Unheld<'a> {
+    /// The next job that precedes `job`.
+    fn next(&mut self, view: &'a View, job: &Job) -> Option<&'a Job> {
+        loop {
+            let higher = self
+                .by_priority
+                .peek()
+                .filter(|key| key.priority.0 > job.spec.priority);
+            let is_next = |overdue: &mut &Job| {
+                precedes(view, overdue, job)
+                    && higher.is_none_or(|key| key.priority.0 <= overdue.spec.priority)
+            };
+            let next = match self.overdue.pop_front_if(is_next) {
+                Some(overdue) => overdue,
+                None => {
+                    let (key, line) = higher.and_then(|_| self.by_priority.pop())?;
+                    if self.closed.is_empty() || !self.by_priority.asked(line).is_plain() {
+                        self.by_priority.move_up(line);
+                    }
+                    view.state.job(key.job)?
+                }
+            };
+            if self.seen.insert(next.id) {
+                return Some(next);
+            }
+        }
+    }
+}
+
+impl<'a> Round<'a> {
+    /// Makes the holds of all jobs that precede this one.
+    pub(crate) fn hold_ahead_of(&mut self, job: &Job) {
+        let (view, state) = (self.view, &self.view.state);
+        let is_outranked = state
+            .pending
+            .get_min()
+            .is_some_and(|key| key.priority.0 > job.spec.priority);
+        if !state.has_guarantees() || !is_outranked && self.overdue.is_empty() {
+            return;
+        }
+        let queue = state.queue_name(&job.spec);
+        let mut unheld = self.holds.queues.remove(queue).unwrap_or_else(|| Unheld {
+            by_priority: Turns::of(
+                state
+                    .lines
+                    .iter()
+                    .filter(|(asked, _)| asked.queue().is_none_or(|name| name == queue)),
+                None,
+            ),
+            overdue: self
+                .overdue
+                .iter()
+                .copied()
+                .filter(|job| state.queue_name(&job.spec) == queue)
+                .collect(),
+            seen: BTreeSet::new(),
+            searches: 0,
+            closed: BTreeSet::new(),
+        });
+        while let Some(waiting) = unheld.next(view, job) {
+            let hold = self.hold_for(waiting, &mut unheld);
+            self.holds.all.extend(hold);
+        }
+        self.holds.queues.insert(queue, unheld);
+    }
+
+    fn hold_for(&mut self, job: &'a Job, unheld: &mut Unheld<'a>) -> Option<Hold<'a>> {
+        let shape = self.contender(job)?;
+        let milligpu = self.shapes.get(shape).least_milligpu();
+        let mut hold = Hold {
+            job,
+            scope: Scope::Limits,
+            nodes: Vec::new(),
+            hosts: Vec::new(),
+            milligpu,
+            start_ms: None,
+        };
+        if self.queues.at_user_limit(&job.spec).is_some() {
+            // One is enough: it takes all that the limit leaves.
+            let is_same = |other: &Hold<'_>| {
+                other.scope == Scope::User
+                    && other.job.spec.user == job.spec.user
+                    && other.job.spec.queue == job.spec.queue
+            };
+            hold.scope = Scope::User;
+            return (!self.holds.all.iter().any(is_same)).then_some(hold);
+        }
+        unheld.searches += 1;
+        if unheld.searches > MAX_SEARCHES {
+            let classes = Vec::from_iter(self.shapes.get(shape).classes());
+            unheld.closed.insert(classes.clone()).then_some(())?;
+            let seats = self
+                .capacity
+                .seats
+                .iter()
+                .filter(|seat| classes.binary_search(&seat.class).is_ok());
+            hold.nodes = seats.map(|seat| seat.node.id).collect();
+            hold.scope = if milligpu > 0 {
+                Scope::Gpus
+            } else {
+                Scope::Nodes
+            };
+        } else if milligpu > self.queues.queue_headroom(&job.spec) {
+            hold.start_ms = self.next_end_in_queue_ms(job);
+        } else {
+            self.find_nodes(&mut hold, shape)?;
+        }
+        Some(hold)
+    }
+
+    /// Beside the nodes of earlier holds, or else on them once those jobs have ended.
+    fn find_nodes(&mut self, hold: &mut Hold<'a>, shape: ShapeId) -> Option<()> {
+        let queue = self.queues.index_of(&hold.job.spec);
+        let earlier = self
+            .holds
+            .all
+            .iter()
+            .filter(|other| self.queues.index_of(&other.job.spec) == queue);
+        let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
+        self.checks += self.capacity.seats.len() as u64;
+        self.capacity.set_closed(&taken, true);
+        let beside = self.soonest(hold.job, shape, Trust::Enforced);
+        self.capacity.set_closed(&taken, false);
+        let (found, _) = beside.or_else(|| self.soonest(hold.job, shape, Trust::Enforced))?;
+        let is_kept = self.promises.iter().any(|promise| {
+            promise.told == found
+                && (promise.trust == Trust::Enforced || !self.has_estimates_on(&found.nodes))
+        });
+        if !is_kept {
+            hold.scope = Scope::Nodes;
+        }
+        hold.hosts = found.placements;
+        hold.hosts.iter_mut().for_each(|task| task.gpus.clear());
+        (hold.nodes, hold.start_ms) = (found.nodes, found.start_ms);
+        Some(())
+    }
+
+    /// True if a job on these nodes has an `expected`. A promise that trusts it may give away what that job will still hold.
+    fn has_estimates_on(&self, nodes: &[NodeId]) -> bool {
+        let running = self
+            .releases
+            .get(&Trust::Enforced)
+            .into_iter()
+            .flatten()
+            .cloned();
+        let planned = release::planned(
+            &self.view.state,
+            &self.plan.bundles,
+            self.view.now_ms,
+            Trust::Enforced,
+        );
+        running.chain(planned).any(|release| {
+            release.spec.expected_ms > 0
+                && release
+                    .placements()
+                    .any(|task| nodes.binary_search(&task.node).is_ok())
+        })
+    }
+
+    /// When the first job of this job's queue reaches its time limit.
+    fn next_end_in_queue_ms(&mut self, job: &Job) -> Option<u64> {
+        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let all = self
+            .releases
+            .entry(Trust::Enforced)
+            .or_insert_with(|| release::releases(state, now_ms, Trust::Enforced));
+        let planned = release::planned(state, &self.plan.bundles, now_ms, Trust::Enforced);
+        let own = all
+            .iter()
+            .cloned()
+            .chain(planned)
+            .filter(|release| state.queue_name(release.spec) == state.queue_name(&job.spec));
+        match own.map(|release| release.when).min()? {
+            When::At(at_ms) => Some(at_ms),
+            When::Unknown(_) | When::Outlived(_) => None,
+        }
+    }
+
+    /// The holds made so far that are in this job's way, by index.
+    pub(crate) fn holds_against(&self, job: &Job) -> Vec<usize> {
+        let ends_ms = release::duration(&job.spec, Trust::Enforced)
+            .map(|ms| ms.saturating_add(self.view.now_ms));
+        let binds = |hold: &Hold<'_>| {
+            let is_in_scope = match hold.scope {
+                Scope::Nodes => true,
+                Scope::Gpus | Scope::Limits => job.spec.min_milligpu() > 0,
+                Scope::User => hold.job.spec.user == job.spec.user,
+            };
+            let ends_before = ends_ms
+                .zip(hold.start_ms)
+                .is_some_and(|(ends_ms, start_ms)| ends_ms <= start_ms);
+            is_in_scope
+                && !ends_before
+                && !self.holds.served.contains(&hold.job.id)
+                && precedes(self.view, hold.job, job)
+        };
+        (0..self.holds.all.len())
+            .filter(|at| binds(&self.holds.all[*at]))
+            .collect()
+    }
+
+    /// True for a job without GPUs that leaves the jobs of these holds, which wait for GPUs, all their CPUs and memory.
+    pub(crate) fn fits_beside(
+        &mut self,
+        holds: &[usize],
+        job: &Job,
+        tasks: &[TaskPlacement],
+    ) -> bool {
+        let holds = || holds.iter().map(|at| &self.holds.all[*at]);
+        if job.spec.min_milligpu() > 0 || holds().any(|hold| hold.milligpu == 0) {
+            return false;
+        }
+        let claims = || {
+            holds()
+                .map(|hold| (hold.job, &hold.hosts[..]))
+                .chain([(job, tasks)])
+        };
+        claims().for_each(|(job, tasks)| self.capacity.take(&job.spec.groups, tasks, Leeway::ALL));
+        let fits = self.capacity.is_sound(&job.spec.groups, tasks);
+        claims().for_each(|(job, tasks)| self.capacity.give(&job.spec.groups, tasks));
+        fits
+    }
+
+    /// True if no time limit is short enough to pass these holds.
+    pub(crate) fn are_open_ended(&self, holds: &[usize]) -> bool {
+        holds
+            .iter()
+            .all(|at| self.holds.all[*at].start_ms.is_none())
+    }
+
+    /// The nodes that these holds close.
+    pub(crate) fn held_nodes(&self, holds: &[usize]) -> Vec<NodeId> {
+        let holds = holds.iter().map(|at| &self.holds.all[*at]);
+        holds
+            .filter(|hold| hold.scope != Scope::Limits)
+            .flat_map(|hold| &hold.nodes)
+            .copied()
+            .collect()
+    }
+
+    /// What a job may still take by the limits of its queue and user, beside what is held for others.
+    pub(crate) fn headroom(&self, job: &Job) -> u64 {
+        let (mut of_queue, mut of_user) = (
+            self.queues.queue_headroom(&job.spec),
+            self.queues.user_headroom(&job.spec),
+        );
+        for hold in self
+            .holds_against(job)
+            .into_iter()
+            .map(|at| &self.holds.all[at])
+        {
+            if hold.scope != Scope::User {
+                of_queue = of_queue.saturating_sub(hold.milligpu);
+            }
+            if hold.job.spec.user == job.spec.user {
+                of_user = of_user.saturating_sub(hold.milligpu);
+            }
+        }
+        of_queue.min(of_user)
+    }
+
+    /// Why a job waits that would fit but for these holds.
+    pub(crate) fn why_held_back(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
+        let first = self.holds.all[*holds.first()?].job;
+        let why = if first.spec.priority > job.spec.priority {
+            "has a higher priority"
+        } else {
+            "is overdue"
+        };
+        let text = format!("it could delay job {}, which {why}", first.label());
+        Some(WaitReason::new(WaitCode::Priority, text))
+    }
+
+    /// Drops all holds if a bundle has started one of their jobs, or has taken nodes by a right that goes before theirs.
+    pub(crate) fn review_holds(&mut self, bundle: &Bundle) {
+        let is_void = |hold: &Hold<'_>| {
+            bundle.starts.iter().any(|start| {
+                let takes_nodes = || {
+                    hold.scope != Scope::Gpus
+                        && start
+                            .placements
+                            .iter()
+                            .any(|task| hold.nodes.binary_search(&task.node).is_ok())
+                };
+                let is_bound = || {
+                    self.view
+                        .state
+                        .job(start.job)
+                        .is_some_and(|job| precedes(self.view, hold.job, job))
+                };
+                start.job == hold.job.id || takes_nodes() && !is_bound()
+            })
+        };
+        if self.holds.all.iter().any(is_void) {
+            self.bar(self.barring.0, Vec::new());
+            self.holds = Holds::default();
+            self.memos
+                .iter_mut()
+                .for_each(|memo| memo.held_back.clear());
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The order within one queue: priority, then overdue jobs, then the user who has had least, then the policy's order.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+use berth_state::{Job, State, Turns};
+use berth_types::{JobId, JobSpec};
+
+use super::Queues;
+use super::usage::Usage;
+use crate::policy::{Action, Proposal, ProposedBundle, Rest};
+
+/// What is looked at next.
+#[derive(Clone, Copy)]
+pub(crate) enum Item<'a> {
+    /// A bundle of the policy, and the job that it is for.
+    Bundle(&'a ProposedBundle, Option<&'a Job>),
+    /// An overdue job.
+    Overdue(&'a Job),
+    /// The first job of a line, which the policy may not have named.
+    Rest(&'a Job),
+}
+
+/// The jobs of one user, or of all if the queue has no fair share.
+struct Strand<'a> {
+    bundles: VecDeque<(&'a ProposedBundle, Option<&'a Job>)>,
+    rest: Turns<'a>,
+    /// Its first waiting job, which breaks ties between users.
+    first: JobId,
+}
+
+/// The least goes first: priority, what the user has had, their first job, and the strand's index. Replicas wait for no user.
+type Rank = (Reverse<i32>, Option<i128>, JobId, usize);
+
+/// What a round has yet to look at of one queue.
+pub(crate) struct Lane<'a> {
+    state: &'a State,
+    overdue: VecDeque<&'a Job>,
+    strands: Vec<Strand<'a>>,
+    due: BinaryHeap<Reverse<Rank>>,
+}
+
+impl<'a> Item<'a> {
+    pub(crate) fn job(self) -> Option<&'a Job> {
+        match self {
+            Item::Bundle(_, job) => job,
+            Item::Overdue(job) | Item::Rest(job) => Some(job),
+        }
+    }
+}
+
+fn priority(job: Option<&Job>) -> i32 {
+    job.map_or(i32::MAX, |job| job.spec.priority)
+}
+
+/// True if the action starts a waiting job.
+pub(crate) fn is_start(action: &Action) -> bool {
+    matches!(action, Action::Start { .. } | Action::Share { .. })
+}
+
+/// The job that a bundle is for: the highest priority that it starts, or else the first that it names.
+fn concerned<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job> {
+    let starts = bundle.actions.iter().filter(|action| is_start(action));
+    let highest = starts
+        .filter_map(|action| state.job(action.job()))
+        .min_by_key(|job| Reverse(job.spec.priority));
+    highest
+        .or_else(|| state.job(bundle.actions.first()?.job()))
+        .map(|job| &**job)
+}
+
+impl<'a> Strand<'a> {
+    fn peek(&self, state: &'a State) -> Option<Item<'a>> {
+        let rest = self.rest.peek();
+        match self.bundles.front() {
+            Some((bundle, job))
+                if !state.has_guarantees()
+                    || rest.is_none_or(|key| key.priority.0 <= priority(*job)) =>
+            {
+                Some(Item::Bundle(bundle, *job))
+            }
+            _ => Some(Item::Rest(state.job(rest?.job)?)),
+        }
+    }
+}
+
+impl<'a> Lane<'a> {
+    /// One for each queue that has rules, or one for all jobs.
+    pub(crate) fn all(
+        state: &'a State,
+        queues: &Queues<'a>,
+        proposal: &'a Proposal,
+        overdue: &[&'a Job],
+        usage: &mut Usage<'a>,
+    ) -> Vec<Self> {
+        let queue = |spec: &JobSpec| queues.index_of(spec).unwrap_or_default().0;
+        let strand = |spec: &'a JobSpec| {
+            (
+                queue(spec),
+                state
+                    .has_fair_share(state.queue_name(spec))
+                    .then_some(spec.user.as_str()),
+            )
+        };
+        let mut parts: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        for bundle in &proposal.bundles {
+            let job = concerned(state, bundle);
+            parts
+                .entry(job.map_or((0, None), |job| strand(&job.spec)))
+                .or_default()
+                .0
+                .push((bundle, job));
+        }
+        if proposal.rest == Rest::InTurn || state.has_guarantees() && !proposal.bundles.is_empty() {
+            for line in &state.lines {
+                parts.entry(strand(line.0.spec())).or_default().1.push(line);
+            }
+        }
+        let lane = |_| Self {
+            state,
+            overdue: VecDeque::new(),
+            strands: Vec::new(),
+            due: BinaryHeap::new(),
+        };
+        let mut lanes = Vec::from_iter((0..queues.len().max(1)).map(lane));
+        for job in overdue {
+            lanes[queue(&job.spec)].overdue.push_back(job);
+        }
+        for ((queue, user), (mut bundles, lines)) in parts {
+            if state.has_guarantees() || user.is_some() {
+                bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
+            }
+            let rest = Turns::of(lines.into_iter(), None);
+            let first = rest.peek().map(|key| key.job).unwrap_or_default();
+            lanes[queue].strands.push(Strand {
+                bundles: bundles.into(),
+                rest,
+                first,
+            });
+        }
+        for lane in &mut lanes {
+            (0..lane.strands.len()).for_each(|strand| lane.line_up(strand, usage));
+        }
+        lanes
+    }
+
+    /// True if the lane may depart from the policy's order for the sake of fairness.
+    pub(crate) fn reorders(&self) -> bool {
+        self.strands.len() > 1 || !self.overdue.is_empty()
+    }
+
+    fn rank(&self, strand: usize, usage: &mut Usage<'a>) -> Option<Rank> {
+        let job = self.strands[strand].peek(self.state)?.job();
+        let competing = job.filter(|job| self.strands.len() > 1 && job.replica.is_none());
+        Some((
+            Reverse(priority(job)),
+            competing.map(|job| usage.of(&job.spec)),
+            self.strands[strand].first,
+            strand,
+        ))
+    }
+
+    fn line_up(&mut self, strand: usize, usage: &mut Usage<'a>) {
+        self.due.extend(self.rank(strand, usage).map(Reverse));
+    }
+
+    /// Ranks the users anew, after a change in what several of them hold.
+    pub(crate) fn rerank(&mut self, usage: &mut Usage<'a>) {
+        for Reverse((.., strand)) in std::mem::take(&mut self.due) {
+            self.line_up(strand, usage);
+        }
+    }
+
+    /// What is next; it stays so until [`advance`](Self::advance).
+    pub(crate) fn peek(&self) -> Option<Item<'a>> {
+        let next = self
+            .due
+            .peek()
+            .and_then(|Reverse((.., strand))| self.strands[*strand].peek(self.state));
+        let rank = |job: &Job| (job.spec.priority, job.replica.is_some());
+        let goes_first = |overdue: &&&Job| {
+            next.and_then(Item::job)
+                .is_none_or(|job| rank(overdue) >= rank(job))
+        };
+        self.overdue
+            .front()
+            .filter(goes_first)
+            .map(|job| Item::Overdue(job))
+            .or(next)
+    }
+
+    /// Moves past the item that `peek` has given. With `skips_line`, also past the jobs that ask for the same.
+    pub(crate) fn advance(&mut self, item: Item<'a>, skips_line: bool, usage: &mut Usage<'a>) {
+        if let Item::Overdue(_) = item {
+            self.overdue.pop_front();
+        } else if let Some(Reverse((.., index))) = self.due.pop() {
+            let strand = &mut self.strands[index];
+            if let Item::Bundle(..) = item {
+                strand.bundles.pop_front();
+            } else if let Some((_, line)) = strand.rest.pop().filter(|_| !skips_line) {
+                strand.rest.move_up(line);
+            }
+            self.line_up(index, usage);
+        }
+    }
+}

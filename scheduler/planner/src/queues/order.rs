@@ -1,0 +1,154 @@
+//! The order of waiting jobs as people are shown it: that in which rounds would start them if everything fitted.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use berth_state::{Job, State};
+use berth_types::JobId;
+
+use super::lane::{Item, Lane, is_start};
+use super::usage::{Usage, weight};
+use super::{QueueIndex, Queues};
+use crate::MAX_WAITING;
+use crate::policy::{Action, Proposal, ProposedBundle, Rest, View};
+
+/// The overdue jobs, by priority and arrival.
+pub(crate) fn overdue(view: &View) -> Vec<&Job> {
+    let passed = view
+        .state
+        .passed
+        .iter()
+        .filter_map(|key| view.state.job(key.job));
+    passed
+        .filter(|job| view.state.is_overdue(job, view.now_ms))
+        .map(|job| &**job)
+        .collect()
+}
+
+/// The first [`MAX_WAITING`] waiting jobs in the planner's order, given a policy's. Jobs that it leaves out follow by arrival.
+pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
+    let state = &view.state;
+    let proposal = Proposal {
+        bundles: ranked.map(ProposedBundle::start).collect(),
+        rest: Rest::InTurn,
+        ..Proposal::default()
+    };
+    let (mut queues, mut usage) = (
+        Queues::of(state, view.now_ms),
+        Usage::new(state, view.now_ms),
+    );
+    let mut lanes = Lane::all(state, &queues, &proposal, &overdue(view), &mut usage);
+    let turn = |queues: &Queues<'_>, queue: usize, lane: &Lane<'_>| {
+        let needs = lane.peek()?.job().map_or(0, |job| job.spec.min_milligpu());
+        Some(Reverse((
+            (!queues.is_empty()).then(|| queues.turn(QueueIndex(queue), needs)),
+            queue,
+        )))
+    };
+    let mut due = BinaryHeap::from_iter(
+        lanes
+            .iter()
+            .enumerate()
+            .filter_map(|(queue, lane)| turn(&queues, queue, lane)),
+    );
+    let reserved = state
+        .reservations
+        .keys()
+        .filter(|id| !state.active.contains(*id));
+    let mut order = Vec::from_iter(reserved.copied());
+    let mut seen = BTreeSet::from_iter(order.iter().copied());
+    while let Some(Reverse((_, queue))) = due.pop().filter(|_| order.len() < MAX_WAITING) {
+        let lane = &mut lanes[queue];
+        let Some(item) = lane.peek() else { continue };
+        if let Some(job) = item
+            .job()
+            .filter(|job| job.is_pending() && seen.insert(job.id))
+        {
+            order.push(job.id);
+            usage.add(&job.spec, weight(job.spec.min_milligpu()));
+            if let Some(standing) = queues.standing_mut(&job.spec) {
+                standing.given += job.spec.min_milligpu();
+            }
+        }
+        lane.advance(item, false, &mut usage);
+        if let Item::Overdue(_) = item {
+            lane.rerank(&mut usage);
+        }
+        due.extend(turn(&queues, queue, lane));
+    }
+    order
+}
+
+/// The waiting jobs that a proposal names, in its order.
+pub(crate) fn proposed(proposal: &Proposal) -> impl Iterator<Item = JobId> {
+    let actions = proposal.bundles.iter().flat_map(|bundle| &bundle.actions);
+    actions
+        .filter(|action| is_start(action) || matches!(action, Action::Wait(_)))
+        .map(Action::job)
+}
+
+/// The planner's order as of one round. Jobs that it does not have follow by priority and arrival.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueOrder {
+    jobs: Vec<JobId>,
+    /// The position and priority of each.
+    known: BTreeMap<JobId, (u32, i32)>,
+}
+
+impl QueueOrder {
+    pub(crate) fn new(state: &State, jobs: Vec<JobId>) -> Self {
+        let known = jobs
+            .iter()
+            .zip(1..)
+            .filter_map(|(id, position)| Some((*id, (position, state.job(*id)?.spec.priority))));
+        Self {
+            known: known.collect(),
+            jobs,
+        }
+    }
+
+    /// From 1, if the job still waits as it did then.
+    pub fn position(&self, job: &Job) -> Option<u32> {
+        let (position, priority) = self.known.get(&job.id)?;
+        (job.is_pending() && job.spec.priority == *priority).then_some(*position)
+    }
+
+    /// All jobs that wait for resources now.
+    pub fn all<'s>(&'s self, state: &'s State) -> impl Iterator<Item = JobId> + 's {
+        let ranked = self.jobs.iter().filter_map(|id| state.job(*id));
+        let mut ranked = ranked.filter(|job| self.position(job).is_some()).peekable();
+        let others = state.pending.iter().filter(|key| {
+            self.known
+                .get(&key.job)
+                .is_none_or(|(_, priority)| *priority != key.priority.0)
+        });
+        let mut others = others.peekable();
+        std::iter::from_fn(move || {
+            let outranks = |id: JobId, next: &Job| {
+                state.job(id).is_some_and(|job| {
+                    job.spec.priority > next.spec.priority
+                        && state.queue_name(&job.spec) == state.queue_name(&next.spec)
+                })
+            };
+            let other =
+                others.next_if(|key| ranked.peek().is_none_or(|next| outranks(key.job, next)));
+            other.map(|key| key.job).or_else(|| Some(ranked.next()?.id))
+        })
+    }
+
+    /// How many jobs of its queue are before a waiting job.
+    pub fn ahead(&self, state: &State, job: &Job) -> u32 {
+        let queue = state.queue_name(&job.spec);
+        let is_rival = |id: &JobId| {
+            state.queues.is_empty()
+                || state
+                    .job(*id)
+                    .is_some_and(|other| state.queue_name(&other.spec) == queue)
+        };
+        let ahead = self
+            .all(state)
+            .take_while(|id| *id != job.id)
+            .filter(is_rival);
+        u32::try_from(ahead.count()).unwrap_or(u32::MAX)
+    }
+}

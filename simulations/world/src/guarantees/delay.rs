@@ -1,0 +1,26 @@
+//! When a job starts before an equal earlier one, the clock of the oldest job that wants those nodes runs.
+
+use berth_planner::{Plan, View};
+
+use super::{Checked, are_alike, left_waiting, same_queue, starts};
+
+pub(super) fn check(view: &View, plan: &Plan) -> Checked {
+    for (job, _) in starts(view, plan) {
+        let earlier =
+            left_waiting(view, plan).take_while(|other| other.pending_key() < job.pending_key());
+        for other in earlier.filter(|other| {
+            other.spec.priority == job.spec.priority && same_queue(view, other, job)
+        }) {
+            if other.delay.turn_ms.is_some() || plan.turns.contains(&other.id) {
+                break;
+            }
+            if are_alike(view, job, other) {
+                return Err(format!(
+                    "DELAY: job {} passes job {}, and no job up to that has its turn",
+                    job.id, other.id
+                ));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! A job does not start while an equal one waits whose user has had less, and would hold fewer GPUs even with all that the plan gives them.
+
+use berth_planner::{Plan, View};
+use berth_state::{COUNTED_MS, Job, held_milligpu, milligpu_of};
+use berth_types::JobState;
+
+use super::{Checked, are_alike, is_left_waiting, same_queue, starts};
+
+pub(super) fn check(view: &View, plan: &Plan) -> Checked {
+    let state = &view.state;
+    // Evictions and bundles of several jobs change what users hold in the middle of a round.
+    if plan
+        .bundles
+        .iter()
+        .any(|bundle| !bundle.evictions.is_empty() || bundle.starts.len() > 1)
+    {
+        return Ok(());
+    }
+    for (job, start) in starts(view, plan) {
+        if job.replica.is_some()
+            || start.beside.is_some()
+            || state.is_overdue(job, view.now_ms)
+            || !state.has_fair_share(state.queue_name(&job.spec))
+        {
+            continue;
+        }
+        let lines = state
+            .lines
+            .iter()
+            .filter(|(asked, _)| asked.spec().user != job.spec.user);
+        for other in lines.filter_map(|(_, line)| state.job(line.get_min()?.job)) {
+            let lasts = |job: &Job| (job.spec.time_limit_ms, job.spec.grace_ms);
+            // Otherwise the job may be backfill.
+            let is_as_short = job.spec.expected_ms == 0
+                && (job.spec.time_limit_ms == 0 || lasts(job) == lasts(other));
+            let may_be_held = other.id > job.id
+                && state
+                    .passed
+                    .range(job.pending_key()..other.pending_key())
+                    .any(|key| state.is_overdue(&state.jobs[&key.job], view.now_ms));
+            if is_as_short
+                && !may_be_held
+                && are_alike(view, job, other)
+                && is_left_waiting(view, plan, other)
+                && usage(view, plan, other).1 < usage(view, plan, job).0
+            {
+                return Err(format!(
+                    "FAIR_SHARE: job {} of {} starts before job {} of {}, who has had less",
+                    job.id, job.spec.user, other.id, other.spec.user
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The least and the most that a job's user may count for during the plan, in thousandths of GPUs.
+fn usage(view: &View, plan: &Plan, job: &Job) -> (u64, u64) {
+    let state = &view.state;
+    let is_own = |other: &Job| other.spec.user == job.spec.user && same_queue(view, other, job);
+    let past =
+        state.past_usage(state.queue_name(&job.spec), &job.spec.user, view.now_ms) / COUNTED_MS;
+    let (mut least, mut most) = (past, past + 1);
+    for other in state
+        .active
+        .iter()
+        .map(|id| &state.jobs[id])
+        .filter(|other| is_own(other))
+    {
+        let ran_ms = other
+            .attempt
+            .as_ref()
+            .map_or(0, |attempt| view.now_ms.saturating_sub(attempt.started_ms));
+        let held = held_milligpu(other);
+        most += held + held * ran_ms / COUNTED_MS + 2;
+        if other.state() == JobState::Running && !other.is_asked_to_save() {
+            least += held - other.lent_milligpu();
+        }
+    }
+    let reserved = state
+        .reservations
+        .values()
+        .map(|reservation| (reservation.job, &reservation.placements));
+    let coming =
+        reserved.chain(starts(view, plan).map(|(_, start)| (start.job, &start.placements)));
+    most += coming
+        .filter(|(id, _)| is_own(&state.jobs[id]))
+        .map(|(_, places)| milligpu_of(places) + 1)
+        .sum::<u64>();
+    (least, most)
+}

@@ -1,0 +1,115 @@
+//! Every eviction has a ground, and one that nobody has asked for changes neither the job's work nor its result.
+
+use berth_planner::View;
+use berth_state::{Bundle, Eviction, Job};
+
+use super::{Checked, same_queue};
+
+pub(super) fn check(view: &View, bundle: &Bundle) -> Checked {
+    for eviction in &bundle.evictions {
+        if let Some(what) = view
+            .state
+            .job(eviction.job)
+            .and_then(|victim| fault(view, bundle, eviction, victim))
+        {
+            return Err(format!(
+                "PREEMPTION: job {} {what} ({})",
+                eviction.job, eviction.reason
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Option<&'static str> {
+    let (state, attempt) = (&view.state, victim.attempt.as_ref()?);
+    let others = bundle
+        .starts
+        .iter()
+        .filter(|start| start.job != victim.id)
+        .filter_map(|start| state.job(start.job));
+    let preemptors = Vec::from_iter(others.filter(|job| {
+        job.spec
+            .pods
+            .as_ref()
+            .is_none_or(|pods| !pods.never_preempts)
+    }));
+    let has_quota = |job: &Job| {
+        state
+            .queues
+            .get(state.queue_name(&job.spec))
+            .is_some_and(|queue| {
+                (1..=queue.rules.quota_milligpu).contains(&job.spec.min_milligpu())
+            })
+    };
+    if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
+        let drains = attempt.tasks.iter().any(|task| {
+            state
+                .nodes
+                .get(&task.placement.node)
+                .is_some_and(|node| node.drain.is_some())
+        });
+        if drains || state.next_specs.contains_key(&victim.id) || victim.is_short() {
+            return None;
+        }
+        let is_known = victim.generation().is_some()
+            || view
+                .insights
+                .get(&victim.id)
+                .is_some_and(|insight| insight.resizes);
+        if restart.placements.len() != attempt.size() && !victim.spec.borrow.unwrap_or(is_known) {
+            return Some("is resized although it has not opted in");
+        }
+        let is_late = |job: &Job| {
+            view.now_ms - job.submitted_ms.min(view.now_ms) >= state.delay_left_ms(job, view.now_ms)
+        };
+        let is_recalled = victim.lent_milligpu() > 0
+            && preemptors.iter().any(|job| has_quota(job) && is_late(job));
+        let is_outranked = restart.placements.len() == attempt.size()
+            && preemptors.iter().any(|job| {
+                same_queue(view, job, victim) && job.spec.priority > victim.spec.priority
+            });
+        return loss(view, eviction, victim)
+            .filter(|_| eviction.keeps.is_empty() && !is_recalled && !is_outranked);
+    }
+    if bundle.starts.is_empty() {
+        return loss(view, eviction, victim);
+    }
+    let min_run_ms = state
+        .terms_of(&victim.spec)
+        .map_or(0, |(_, terms)| terms.min_run_ms);
+    if view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms {
+        return Some("is stopped before its minimum run time");
+    }
+    let (rivals, foreign): (Vec<_>, Vec<_>) = preemptors
+        .into_iter()
+        .partition(|job| same_queue(view, job, victim));
+    let highest = rivals.iter().map(|job| job.spec.priority).max();
+    if highest > Some(victim.spec.priority) || foreign.iter().any(|job| has_quota(job)) {
+        None
+    } else if highest < Some(victim.spec.priority) {
+        Some("is stopped for jobs that may not preempt it")
+    } else if state.delay_left_ms(victim, view.now_ms) == 0
+        && rivals
+            .iter()
+            .all(|job| job.id > victim.id && job.replica.is_none())
+    {
+        Some("is stopped for later jobs, which have delayed it for as long as they may")
+    } else {
+        loss(view, eviction, victim)
+    }
+}
+
+/// What a restart that nobody has asked for would cost.
+fn loss(view: &View, eviction: &Eviction, victim: &Job) -> Option<&'static str> {
+    let spec = &victim.spec;
+    if spec.runs_once() || spec.pods.is_some() || spec.preemptible == Some(false) {
+        Some("is stopped for speed although it must not be")
+    } else if victim.replica.is_some() {
+        None
+    } else {
+        let is_stale = victim.saves_on_own_schedule() && !victim.has_just_saved(view.now_ms);
+        (!eviction.at_checkpoint || is_stale)
+            .then_some("is stopped for speed away from a checkpoint")
+    }
+}
