@@ -171,7 +171,10 @@ impl<'a> Round<'a> {
                     slots: slots.as_deref(),
                     why: &bundle.reason,
                 };
+                // Its slots may be checked several times.
+                let most = self.plan.stats.replaced + 1;
                 self.start_one(&request, proposal.backfill);
+                self.plan.stats.replaced = self.plan.stats.replaced.min(most);
             }
             [Action::Share { job, beside }] => self.start_beside(*job, *beside, &bundle.reason),
             [Action::Part(job)] => self.part(*job, &bundle.reason),

@@ -5,6 +5,7 @@ mod bad_rows;
 mod chaos;
 mod clusters;
 mod gains;
+mod guarantees;
 mod guard;
 mod imports;
 mod interference;

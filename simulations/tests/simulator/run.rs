@@ -11,7 +11,7 @@ use berth_sim::load::{self, Extras, Format, Limits};
 use clap::Parser;
 use serde_json::Value;
 
-const CLUSTER: &str = r#"
+pub(crate) const CLUSTER: &str = r#"
 [gpu_models.a]
 
 [[pools]]
@@ -24,7 +24,7 @@ gpus_per_node = 1
 const HEADER: &str = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n";
 
 /// Runs jobs on a cluster, with further options, and reads the report.
-fn report(cluster: &str, jobs: &str, options: &str) -> Value {
+pub(crate) fn report(cluster: &str, jobs: &str, options: &str) -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
     write(folder.path(), "c.toml", cluster);
     write(folder.path(), "jobs.csv", &(HEADER.to_owned() + jobs));
@@ -56,12 +56,13 @@ fn run_in(folder: &Path, options: &str) -> Value {
     serde_json::from_slice(&text).expect("it is JSON")
 }
 
-fn of(report: &Value, job: usize, key: &str) -> f64 {
+pub(crate) fn of(report: &Value, job: usize, key: &str) -> f64 {
     report["per_job"][job][key].as_f64().expect("a number")
 }
 
 /// A long job, and a short one that takes its GPU after 40 minutes.
-const EVICTED: &str = "0,0,u,long,1,20000,completed,20000\n1,2400,u,short,1,60,completed,60\n";
+pub(crate) const EVICTED: &str =
+    "0,0,u,long,1,20000,completed,20000\n1,2400,u,short,1,60,completed,60\n";
 
 #[test]
 fn an_eviction_costs_a_restart_and_work_only_if_the_job_never_saves() {
@@ -75,7 +76,7 @@ fn an_eviction_costs_a_restart_and_work_only_if_the_job_never_saves() {
     assert_eq!(of(&usual, 0, "restart_gpu_s"), 30.0);
     assert_eq!(of(&usual, 0, "end_s"), 20_000.0 + 60.0 + 30.0);
 
-    let asked = run("--restart-cost 2m --checkpoint-every never");
+    let asked = run("--restart-cost 2m --checkpoint-every never --no-guarantees");
     assert_eq!(of(&asked, 0, "lost_gpu_s"), 2_400.0);
     assert_eq!(of(&asked, 0, "restart_gpu_s"), 120.0);
     assert_eq!(asked["lost_gpu_hours"], 2_400.0 / 3_600.0);

@@ -208,7 +208,10 @@ fn gpus_that_nobody_knows_are_taken_to_be_alike() {
 fn a_policy_that_resizes_jobs_shows_what_it_gains() {
     let small = CLUSTER.split("[wiring]").next().expect("a part").to_owned()
         + "[[pools]]\nname = \"p\"\ngpu = \"t4\"\nnodes = 1\ngpus_per_node = 8\n";
-    let jobs = [job("first", (1, 8)), job("second", (1, 8))];
+    let jobs = ["first", "second"].map(|name| JobSpec {
+        borrow: Some(true),
+        ..job(name, (1, 8))
+    });
     let asked = answer(&snapshot(&small, &jobs), "--policy sia");
     let second = of(&asked, "second");
     assert!(

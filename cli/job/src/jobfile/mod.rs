@@ -253,7 +253,14 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
 }
 
 fn read_sizes(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<u32> {
-    let texts = table.texts("sizes", faults).unwrap_or_default();
+    let text = |item: &Value| {
+        item.as_str()
+            .map_or_else(|| item.to_string(), str::to_owned)
+    };
+    let texts = match table.get("sizes") {
+        Some(Value::Array(items)) => items.iter().map(text).collect(),
+        one => Vec::from_iter(one.map(text)),
+    };
     let mut sizes = std::collections::BTreeSet::new();
     for text in texts.iter().flat_map(|text| text.split(',')) {
         match text.trim().parse() {

@@ -676,3 +676,22 @@ fn tasks_and_elements_watch_no_checkpoints_of_each_other() {
         );
     }
 }
+
+#[test]
+fn sizes_give_the_range_and_must_list_its_bounds() {
+    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), Format::Toml);
+    for sizes in ["[2, 4, 8]", "[8, 2, 4, 4]", "'2, 4,8'"] {
+        let group = &read(&format!("sizes = {sizes}")).unwrap().groups[0];
+        assert_eq!(
+            (group.min_workers, group.max_workers, &group.sizes[..]),
+            (2, 8, &[2, 4, 8][..])
+        );
+    }
+    for keys in [
+        "sizes = [0]",
+        "sizes = [1.5]",
+        "sizes = [1, 4]\nmax_workers = 3",
+    ] {
+        assert!(read(keys).unwrap_err()[0].contains("sizes"), "{keys}");
+    }
+}

@@ -73,8 +73,8 @@ impl Written {
             (Kind::Text | Kind::Path, value) => take_text(value, Some(self)),
             // `command: true` is the program of that name.
             (Kind::Command, value @ Value::Bool(_)) => take_text(value, Some(self)),
-            (Kind::Texts | Kind::Sizes, value @ Value::Number(_)) => take_text(value, Some(self)),
-            (Kind::Texts | Kind::Sizes | Kind::Command, Value::Array(items)) => {
+            (Kind::Texts, value @ Value::Number(_)) => take_text(value, Some(self)),
+            (Kind::Texts | Kind::Command, Value::Array(items)) => {
                 for (index, item) in items.iter_mut().enumerate() {
                     take_text(item, self.item(index));
                 }

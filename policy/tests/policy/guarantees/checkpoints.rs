@@ -163,3 +163,12 @@ fn a_job_gets_only_the_sizes_that_it_lists() {
         );
     }
 }
+
+#[test]
+fn a_job_whose_only_task_fails_while_it_is_asked_to_save_restarts_without_charge() {
+    let (mut site, job) = beside_idle_gpus("learned", borrower);
+    assert_eq!(site.round().stats.evictions, 1);
+    site.lab.end(job, 1);
+    let record = &site.lab.state.jobs[&job];
+    assert!(record.is_pending() && record.restarts == 0);
+}

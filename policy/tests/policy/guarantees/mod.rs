@@ -35,6 +35,7 @@ struct Site {
 
 impl Site {
     /// With a node for each number of GPUs.
+    #[allow(clippy::print_stderr)] // a failure has to say under which policy
     fn new(policy: &str, nodes: &[u16]) -> Self {
         eprintln!("under {policy}");
         let mut lab = Lab::new();

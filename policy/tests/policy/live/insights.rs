@@ -39,15 +39,17 @@ fn a_job_that_reports_is_known_as_in_the_twin() {
 
 #[test]
 fn flow_gives_a_job_that_reports_the_gpus_that_help_it() {
-    // What the policy cannot judge is left to loans.
-    for (reports, borrow, expected) in [(true, false, 4), (false, false, 1), (false, true, 4)] {
+    // A job that may not be resized starts at its largest size. One that shows no sign of saving is never restarted.
+    for (reports, borrow, first, expected) in
+        [(true, true, 1, 4), (true, false, 4, 4), (false, true, 1, 1)]
+    {
         let mut master = under("flow", &[4]);
         master.reports = reports;
         let mut spec = gang("bert-1", 1, 4);
         spec.borrow = Some(borrow);
         let job = master.submit(spec);
         master.run(5_000);
-        assert_eq!(master.workers(job), 1, "nobody knows it yet");
+        assert_eq!(master.workers(job), first, "nobody knows it yet");
         master.run(180_000);
         assert_eq!(master.workers(job), expected, "reports: {reports}");
     }

@@ -215,7 +215,7 @@ fn who_waits_is_told_why_between_two_decisions_as_well() {
             spec.queue = queue.into();
             master.submit(spec)
         });
-        for _ in 0..7 {
+        for _ in 0..5 {
             master.run(10_000);
             match master.ask(Request::GetJob { job: waits }) {
                 Response::Job(view) => assert_eq!(view.reason, "Policy", "{}", view.reason_text),

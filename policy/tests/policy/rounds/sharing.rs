@@ -276,6 +276,7 @@ fn flow_knows_a_job_by_its_family() {
     let mut flow = by_name("flow:interval=0").expect("it is listed");
     let named = |name: &str| JobSpec {
         name: name.to_owned(),
+        borrow: Some(true),
         ..elastic()
     };
     let limits = BatchLimits {

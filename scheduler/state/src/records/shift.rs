@@ -101,9 +101,7 @@ fn keep_records(job: &mut Job, shift: Shift) {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
     job.delay.turn_ms.iter_mut().for_each(|ms| shift.apply(ms));
-    if let Some(saving) = &mut job.saving {
-        saving.saved_ms = None;
-    }
+    // `saving.saved_ms` stays: the job may have worked through the gap, so its checkpoint must not look fresh.
     // Before the first attempt, that is the time which its owner has named.
     if job.epoch.0 > 0 {
         shift.apply(&mut job.not_before_ms);

@@ -231,6 +231,9 @@ fn forget_later_parts(state: &mut State) {
     state.misses.clear();
     state.misses_from = 0;
     state.never_jobs = 0;
+    for id in Vec::from_iter(state.jobs.keys().copied()) {
+        std::sync::Arc::make_mut(&mut state.jobs[&id]).saving = None;
+    }
 }
 
 #[test]

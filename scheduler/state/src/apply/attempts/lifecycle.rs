@@ -143,9 +143,13 @@ impl Transition<'_> {
     pub(in crate::apply) fn stop(&mut self, job: JobId, end: AttemptEnd) {
         let known = self.state.job(job);
         let comes_late = known.is_some_and(|job| self.state.has_result(job));
-        if comes_late && is_from_outside(&end) {
-            return;
+        if !(comes_late && is_from_outside(&end)) {
+            self.stop_tasks(job, end);
         }
+    }
+
+    /// [`stop`](Self::stop) for an end that a task has brought about, which counts even if it was the last task.
+    pub(super) fn stop_tasks(&mut self, job: JobId, end: AttemptEnd) {
         let Some(attempt) = self.state.job_mut(job).and_then(|job| job.attempt.as_mut()) else {
             return;
         };

@@ -226,8 +226,10 @@ impl Transition<'_> {
         }
         if in_gang(known, rank) {
             if !self.regroup_without(job, rank, &end) {
-                let end = self.excuse(job, end);
-                self.stop(job, end);
+                match self.excuse(job, end) {
+                    excused @ AttemptEnd::Evicted { .. } => self.stop_tasks(job, excused),
+                    end => self.stop(job, end),
+                }
             }
             return;
         }

@@ -1,0 +1,127 @@
+//! The scheduling guarantees over whole runs, and that their checkers notice a planner without them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use berth_planner::policy::{Policy, Proposal};
+use berth_planner::{PlanLimits, View, decide};
+use berth_sim::cli::{Arguments, Command};
+use berth_sim::experiment::Workload;
+use berth_world::{guarantees, twin};
+use clap::Parser;
+use rand_chacha::ChaCha8Rng;
+
+use crate::run::{CLUSTER, EVICTED, of, report};
+
+fn eight_gpus() -> String {
+    CLUSTER.replace("gpus_per_node = 1", "gpus_per_node = 8")
+}
+
+#[test]
+fn no_habit_of_a_job_costs_it_work() {
+    for policy in ["learned", "srtf:preempt=yes", "las:queues=600"] {
+        for (habit, restarts) in [
+            ("--own-schedule 100", 1.0),
+            ("--no-requeue 100", 0.0),
+            ("--checkpoint-every never", 0.0),
+        ] {
+            let run = report(
+                CLUSTER,
+                EVICTED,
+                &format!("--policy {policy} --per-job jobs.out {habit}"),
+            );
+            assert_eq!(
+                (of(&run, 0, "lost_gpu_s"), of(&run, 0, "restarts")),
+                (0.0, restarts),
+                "{policy} {habit}"
+            );
+            assert!(of(&run, 0, "end_s") >= 20_000.0, "{policy} {habit}");
+        }
+    }
+}
+
+#[test]
+fn the_wait_of_the_first_job_does_not_grow_with_a_later_sweep() {
+    for policy in ["learned", "sjf"] {
+        for size in [100, 1_000] {
+            let mut jobs =
+                "0,0,u,before,8,300,completed,300\n1,5,u,long,2,90000,completed,90000\n".to_owned();
+            jobs.extend(
+                (2..size).map(|id| {
+                    format!("{id},20,u,sweep,1,{},completed,1000\n", 900 + id * 37 % 600)
+                }),
+            );
+            let run = report(
+                &eight_gpus(),
+                &jobs,
+                &format!("--policy {policy} --per-job jobs.out --checkpoint-every never"),
+            );
+            let (turn_s, max_delay_s, longest_s) = (300.0, 7_200.0, 1_500.0);
+            assert!(
+                of(&run, 1, "queue_s") <= turn_s + max_delay_s + longest_s,
+                "{policy}, {size} jobs"
+            );
+        }
+    }
+}
+
+/// Follows `fifo`, and shows the checkers what a careless policy would get from a planner without the guarantees.
+struct Careless {
+    noticed: BTreeSet<String>,
+}
+
+impl Policy for Careless {
+    fn name(&self) -> &str {
+        "fifo"
+    }
+
+    fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
+        let mut before = view.clone();
+        before.state.cluster_version = berth_types::rules::GUARANTEES_SINCE - 1;
+        let by_name = |name| berth_policy::by_name(name).unwrap();
+        for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
+            let plan = decide(&mut *by_name(name), &before, &PlanLimits::default());
+            if let Err(broken) = guarantees::check(view, &plan) {
+                self.noticed
+                    .extend(broken.split(':').next().map(str::to_owned));
+            }
+        }
+        by_name("fifo").propose(view, rng)
+    }
+}
+
+#[test]
+fn the_checkers_notice_each_broken_guarantee() {
+    let folder = tempfile::tempdir().unwrap();
+    let [cluster, trace] =
+        ["c.toml", "jobs.csv"].map(|name| folder.path().join(name).display().to_string());
+    let mut jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned();
+    jobs.extend((0..90).map(|id| {
+        let (gpus, run_s) = (if id == 10 { 8 } else { 1 }, 600 + id * 371 % 900);
+        let expected_s = if id % 2 == 0 { run_s } else { 0 };
+        format!(
+            "{id},{},u{},f,{gpus},{run_s},completed,{expected_s}\n",
+            id * 50,
+            id / 70
+        )
+    }));
+    std::fs::write(&cluster, eight_gpus()).unwrap();
+    std::fs::write(&trace, jobs).unwrap();
+    let Command::Run(options) =
+        Arguments::parse_from(["berth-sim", "run", "--trace", &trace, "--cluster", &cluster])
+            .command
+    else {
+        panic!("it runs")
+    };
+    let mut setting = Workload::open(&options.workload, "fifo").unwrap().setting;
+    Arc::make_mut(&mut Arc::make_mut(&mut setting.trace).jobs[10].spec).priority = 1;
+    setting.guarantees = twin::Guarantees::Checked;
+    let mut policy = Careless {
+        noticed: BTreeSet::new(),
+    };
+    twin::run(&setting, &mut policy, &mut twin::unwatched).unwrap();
+    assert_eq!(
+        Vec::from_iter(policy.noticed),
+        ["BACKFILL", "DELAY", "FAIR_SHARE", "PREEMPTION"]
+    );
+}
