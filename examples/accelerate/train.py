@@ -25,7 +25,8 @@ if saved:
 name = f"rank {accelerator.process_index} of {accelerator.num_processes}"
 print(f"{name} starts at step {schedule.last_epoch}", flush=True)
 while schedule.last_epoch < int(os.environ.get("STEPS", "60")):
-    for inputs, targets in batches:
+    done = schedule.last_epoch % len(batches)
+    for inputs, targets in accelerator.skip_first_batches(batches, done) if done else batches:
         loss = torch.nn.functional.cross_entropy(model(inputs), targets)
         accelerator.backward(loss)
         optimizer.step()

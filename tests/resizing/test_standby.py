@@ -12,12 +12,15 @@ from cluster import ROOT, Cluster, send, until
 
 PROGRAMS = ROOT / "tests/resizing/programs"
 LIBRARIES = {
-    "heavy": "import os, time\nwhile time.process_time() < 1.1: pass\nPID = os.getpid()\nHOME = os.environ.get('HEAVY_HOME')\nVERSION = 1",
+    "heavy": "import os, time\nwhile time.process_time() < 1.1: pass\nPID = os.getpid()\nHOME = os.environ.get('HEAVY_HOME')\nVERSION = 1\nprint('heavy is imported')",
     "ranked": "import os\nRANK = os.environ['BERTH_ATTEMPT']",
+    "probing": "import os\nos.system('true')",
+    "opening": "try:\n    open('/dev/nvidia-of-a-test')\nexcept OSError:\n    pass",
+    "chatty": "import logging\nlogging.debug('this gives the root logger a handler')",
     "threaded": "import threading\nTHREAD = threading.Thread(target=threading.Event().wait, daemon=True)\nTHREAD.start()",
 }
 PROGRAM = """
-import json, os, signal, sys, time
+import json, logging, os, signal, sys, time
 import berth, heavy, ranked, threaded
 signal.signal(signal.SIGTERM, lambda *_: (print("asked", flush=True), time.sleep(0.3), print("saved", flush=True), sys.exit(0)))
 signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
@@ -44,7 +47,8 @@ class Quick(unittest.TestCase):
         self.program.write_text(PROGRAM)
         command = f"export HEAVY_HOME=$(cat {self.cluster.dir}/home); {venv}/bin/python {self.program} {{out}} 'a b' | cat"
         (self.cluster.dir / "home").write_text("one")
-        self.job = self.cluster.submit(f"set -o pipefail; {command}", checkpoint={"grace": "0s"}, restart={"max_restarts": 9, "backoff": "0s"})
+        env = {"BERTH_STANDBY_PACKAGES": ",".join(LIBRARIES)}
+        self.job = self.cluster.submit(f"set -o pipefail; {command}", checkpoint={"grace": "0s"}, restart={"max_restarts": 0}, env=env)
         self.attempt, self.size = 0, 1
         self.assertFalse(self.next()["warm"])
 
@@ -72,6 +76,7 @@ class Quick(unittest.TestCase):
         wanted = {"warm": True, "attempt": "2", "thread": True, "home": "one", "argv": ["a b"], "name": "__main__"}
         self.assertEqual({name: facts[name] for name in wanted}, wanted, self.job.story())
         self.assertIn("not ranked, since its import reads BERTH_ATTEMPT", self.job.logs())
+        self.assertEqual(self.job.logs().count("heavy is imported"), 1)
         self.assertIn(b"train.py\0", Path(f"/proc/{facts['pid']}/cmdline").read_bytes())
         facts = self.restart()
         self.assertEqual(re.findall("asked|saved", self.job.logs("--attempt", 2)), ["asked", "saved"], "one signal, before cat's")
@@ -79,9 +84,21 @@ class Quick(unittest.TestCase):
         facts = self.next()
         self.assertIn("task 0 exited 1", self.job.events())
         self.assertRegex(self.job.logs("--attempt", 3), r'call last\):\n  File ".*train.py"')
-        self.assertTrue(facts["warm"], "a standby stays for failures")
+        self.assertIn("a failure after a warm start is not counted", self.job.events())
+        self.assertFalse(facts["warm"])
         self.job.cancel()
         until("nothing is left", lambda: subprocess.run(["pgrep", "-f", f"{self.cluster.dir}/venv"], capture_output=True, check=False).returncode)
+
+    def test_imports_that_could_go_otherwise_are_left_to_the_program(self):
+        for lines, said in (
+            ("import probing", "imported heavy; not probing, since its import runs a program"),
+            ("import opening", "imported heavy; not opening, since its import asks for GPUs"),
+            ("import threaded", "imported heavy; not threaded, since its import starts a thread"),
+            ("logging.basicConfig(level='INFO'); import chatty; logging.info('kept')", "imported heavy\nINFO:root:kept"),
+        ):
+            self.program.write_text(PROGRAM.replace("heavy, ranked", f"heavy\n{lines}\nimport ranked"))
+            self.warm_up()
+            self.assertIn(said, self.job.logs())
 
     def test_nothing_is_run_stale(self):
         self.warm_up()

@@ -98,6 +98,7 @@ impl Work {
                 manifest_sha256: "0".repeat(64),
                 save_ms: 900,
             }),
+            trains_on: false,
         })
     }
 

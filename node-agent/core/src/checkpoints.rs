@@ -36,6 +36,8 @@ struct Open {
     shards: u32,
     files: BTreeMap<u32, Vec<CheckpointFile>>,
     save_ms: u64,
+    /// No task has reported it as its answer to a request.
+    trains_on: bool,
     /// Who wants to hear how it went.
     askers: BTreeSet<TaskKey>,
     phase: OpenPhase,
@@ -65,6 +67,7 @@ impl AttemptCheckpoints {
                 OpenPhase::Verified(record) => Some(TaskEvent::CheckpointVerified {
                     job,
                     record: record.clone(),
+                    trains_on: open.trains_on,
                 }),
                 OpenPhase::Collecting | OpenPhase::Joining | OpenPhase::Verifying => None,
             })
@@ -151,8 +154,11 @@ impl AgentCore {
         match result {
             Ok(record) => {
                 open.phase = OpenPhase::Verified(record.clone());
-                self.events
-                    .push(TaskEvent::CheckpointVerified { job, record });
+                self.events.push(TaskEvent::CheckpointVerified {
+                    job,
+                    record,
+                    trains_on: open.trains_on,
+                });
             }
             Err(reason) => {
                 for key in &open.askers {
@@ -229,6 +235,7 @@ impl AttemptCheckpoints {
             save_ms,
             shard,
             shards,
+            trains_on,
         } = reported;
         if shards == 0 || shards > MOST_SHARDS || shard >= shards {
             return Err(format!(
@@ -241,6 +248,7 @@ impl AttemptCheckpoints {
             shards,
             files: BTreeMap::new(),
             save_ms: 0,
+            trains_on: true,
             askers: BTreeSet::new(),
             phase: OpenPhase::Collecting,
         });
@@ -251,6 +259,7 @@ impl AttemptCheckpoints {
             ));
         }
         open.askers.insert(key);
+        open.trains_on &= trains_on;
         if open.phase != OpenPhase::Collecting {
             return Ok(None);
         }
@@ -288,10 +297,12 @@ impl AttemptCheckpoints {
             shards,
             files: BTreeMap::new(),
             save_ms: 0,
+            trains_on: true,
             askers: BTreeSet::new(),
             phase: OpenPhase::Joining,
         });
         open.askers.insert(key);
+        open.trains_on &= reported.trains_on;
         Ok(reported)
     }
 

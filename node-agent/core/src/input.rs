@@ -205,6 +205,8 @@ pub struct ReportedCheckpoint {
     pub files: Vec<CheckpointFile>,
     /// How long saving took.
     pub save_ms: u64,
+    /// The program saves on request, but made this checkpoint unasked and trains on. It answers no request.
+    pub trains_on: bool,
     /// Number of this shard, from 0.
     pub shard: u32,
     /// Number of shards that make the checkpoint, at least 1; all are written on this node.

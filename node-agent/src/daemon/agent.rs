@@ -232,7 +232,10 @@ impl Agent {
 
     pub(crate) fn on_keeper_state(&mut self, incarnation: u64, mut tasks: Vec<KeptTask>) {
         self.sweep_standbys(&mut tasks);
-        for task in &tasks {
+        for task in &mut tasks {
+            if let KeptPhase::Ended(exit) = &mut task.phase {
+                self.mark_warm_start(task.key, exit);
+            }
             self.starts.remove(&task.key);
             self.writers
                 .set(task.key, matches!(task.phase, KeptPhase::Running { .. }));
@@ -413,7 +416,8 @@ impl Agent {
         self.feed(Input::Prepared { key, result });
     }
 
-    pub(crate) fn on_exited(&mut self, key: TaskKey, exit: TaskExit) {
+    pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
+        self.mark_warm_start(key, &mut exit);
         tracing::debug!(job = %key.job, attempt = %key.epoch, rank = %key.rank, code = exit.code, reason = exit.reason, "task ended");
         self.writers.set(key, false);
         self.tasks.remove(&key);

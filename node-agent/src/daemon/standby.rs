@@ -26,6 +26,8 @@ use crate::task::manifest::TaskManifest;
 const KEPT_MILLICPU: u32 = 250;
 /// In its directory.
 const RECIPE: &str = "recipe.json";
+/// A copy of a standby leaves this file in its task's directory, where it outlasts a restart of the agent.
+const WARM_START: &str = "warm-start";
 
 /// What the loop knows of standbys beside the core.
 #[derive(Debug, Default)]
@@ -135,6 +137,23 @@ impl Agent {
             key,
             result: Err(why),
         });
+    }
+
+    /// Says in the end of a failed task whether it had started warm.
+    pub(super) fn mark_warm_start(&self, key: TaskKey, exit: &mut TaskExit) {
+        if exit.code != 0
+            && self
+                .layout
+                .task_dir(key)
+                .join(WARM_START)
+                .symlink_metadata()
+                .is_ok()
+        {
+            exit.reason = match exit.reason.as_str() {
+                "" => TaskExit::WARM_START.to_owned(),
+                how => format!("{}; {how}", TaskExit::WARM_START),
+            };
+        }
     }
 
     /// Takes standbys out of what a keeper has, and ends them: leaders order them anew.

@@ -129,7 +129,7 @@ impl Plan {
             manifest.input = Some(InputStep { id, secret });
         }
         let mut env = environment(launch, &origin, node, &found, &manifest)?;
-        let (mut command, mut missing) = supervised(launch, &found.bash, &node.layout);
+        let (mut command, mut missing) = supervised(launch, &env, &found.bash, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
         if let Some(container) = &manifest.container {
             let at_terminal = matches!(stdin, Stdin::Terminal(_));
@@ -234,9 +234,14 @@ fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) 
 }
 
 /// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
-fn supervised(launch: &LaunchTask, bash: &Bash, layout: &Layout) -> (Vec<String>, Option<String>) {
-    let command =
-        slurm::command(launch, layout).unwrap_or_else(|| bash::command(&launch.command, bash));
+fn supervised(
+    launch: &LaunchTask,
+    env: &Env,
+    bash: &Bash,
+    layout: &Layout,
+) -> (Vec<String>, Option<String>) {
+    let command = slurm::command(launch, layout)
+        .unwrap_or_else(|| bash::command(&python::keep_hooks(&launch.command, env), bash));
     let Some(watch) = launch.watch.as_ref().filter(|_| !run::only_waits(launch)) else {
         return (command, None);
     };

@@ -165,6 +165,8 @@ fn variables_follow_from_job_account_and_node() {
         (&[second_gpu, image], "CUDA_VISIBLE_DEVICES", Some("0")),
         (&[image], "PATH", Some("/d/slurm/image:{image}:/.berth")),
         (&[image], "LANG", None),
+        (&[], "PYTHONUNBUFFERED", Some("1")),
+        (&[watch], "BERTH_PYTHON_HOOKS", Some("/d/python/watch")),
         (&[], "PYTHONPATH", None),
         (&[watch], "PYTHONPATH", Some("/d/python/watch")),
         (&[watch], "BERTH_PROGRESS", Some("auto")),

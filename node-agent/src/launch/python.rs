@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use berth_proto::run::PROGRESS;
-use berth_types::Watch;
+use berth_types::{Watch, shell_words};
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
@@ -31,6 +31,10 @@ const FILES: &[(&str, &str)] = files![
     "berth/launching.py",
     "berth/pace.py",
     "berth/pattern.py",
+    "berth/position.py",
+    "berth/preamble.py",
+    "berth/position_accelerate.py",
+    "berth/position_lightning.py",
     "berth/registrar.py",
     "berth/relay.py",
     "berth/calling.py",
@@ -60,6 +64,24 @@ const FILES: &[(&str, &str)] = files![
 const WATCH: &str = "watch";
 /// Tells it where the job's standby listens.
 pub(super) const STANDBY: &str = "BERTH_STANDBY";
+/// The directory that has to stay first on `PYTHONPATH`.
+const HOOKS: &str = "BERTH_PYTHON_HOOKS";
+const SETS_PATH: &str = "PYTHONPATH=";
+/// Words after which `NAME=VALUE` still sets a variable.
+const BEFORE_ASSIGNMENTS: [&str; 12] = [
+    "export",
+    "env",
+    "/usr/bin/env",
+    "exec",
+    "time",
+    "if",
+    "then",
+    "else",
+    "while",
+    "until",
+    "do",
+    "{",
+];
 
 /// Writes the files that are not there yet, or are of another version.
 pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
@@ -88,11 +110,54 @@ pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
         return;
     }
     let watch = directory.join(WATCH).display().to_string();
+    env.insert(HOOKS.into(), watch.clone());
     let path = match env.get("PYTHONPATH").filter(|path| !path.is_empty()) {
         Some(path) => format!("{watch}:{path}"),
         None => watch,
     };
     env.insert("PYTHONPATH".into(), path);
+}
+
+/// The command with the hooks in front of each `PYTHONPATH` that it sets, if the task has hooks.
+pub(super) fn keep_hooks(command: &[String], env: &BTreeMap<String, String>) -> Vec<String> {
+    let mut command = command.to_vec();
+    let (Some(hooks), Some((program, arguments))) = (env.get(HOOKS), command.split_first_mut())
+    else {
+        return command;
+    };
+    match (program.rsplit('/').next(), arguments) {
+        (Some("sh" | "bash"), [flags, text, ..])
+            if flags.starts_with('-') && flags.ends_with('c') =>
+        {
+            let places = path_values(&shell_words::split(text));
+            for (at, separator) in places.into_iter().rev() {
+                text.insert_str(at, &format!("\"${HOOKS}\"{separator}"));
+            }
+        }
+        (Some("env"), words) => {
+            for word in words.iter_mut().take_while(|word| word.contains('=')) {
+                if let Some(&(at, separator)) = path_values(&[(0, word.as_str())]).first() {
+                    word.insert_str(at, &format!("{hooks}{separator}"));
+                }
+            }
+        }
+        _ => {}
+    }
+    command
+}
+
+/// Where values of `PYTHONPATH` begin, and what goes between the hooks and each. An empty entry would mean the working directory.
+fn path_values(words: &[(usize, &str)]) -> Vec<(usize, &'static str)> {
+    let (mut places, mut may_assign) = (Vec::new(), true);
+    for (at, word) in words {
+        if let Some(value) = word.strip_prefix(SETS_PATH).filter(|_| may_assign) {
+            let is_empty = matches!(value, "" | "''" | "\"\"");
+            places.push((at + SETS_PATH.len(), if is_empty { "" } else { ":" }));
+        }
+        may_assign &= shell_words::is_assignment(word) || BEFORE_ASSIGNMENTS.contains(word);
+        may_assign |= shell_words::is_operator(word);
+    }
+    places
 }
 
 /// `command` under the supervisor of watched checkpoints. With `-I -S`, no module of the job takes the place of one of Python's own.
@@ -124,6 +189,47 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_command_that_sets_the_module_path_keeps_the_hooks() {
+        let env = BTreeMap::from([(HOOKS.to_owned(), "/our hooks".to_owned())]);
+        let printed = |words: &[&str]| {
+            let written = Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
+            assert_eq!(keep_hooks(&written, &BTreeMap::new()), written);
+            let words = keep_hooks(&written, &env);
+            let done = Command::new(&words[0])
+                .args(&words[1..])
+                .envs(&env)
+                .output();
+            String::from_utf8(done.unwrap().stdout)
+                .unwrap()
+                .trim_end()
+                .to_owned()
+        };
+        for (text, expected) in [
+            ("PYTHONPATH=. printenv PYTHONPATH", "/our hooks:."),
+            ("PYTHONPATH= printenv PYTHONPATH", "/our hooks"),
+            (
+                "cd / && A='é b' \\\n PYTHONPATH=\"$(pwd)\" printenv PYTHONPATH",
+                "/our hooks:/",
+            ),
+            (
+                "# it's\nexport PYTHONPATH=a:b; printenv PYTHONPATH",
+                "/our hooks:a:b",
+            ),
+            (
+                "echo PYTHONPATH=. '; PYTHONPATH=.'",
+                "PYTHONPATH=. ; PYTHONPATH=.",
+            ),
+            ("cat <<E\nPYTHONPATH=.\nE", "PYTHONPATH=."),
+        ] {
+            assert_eq!(printed(&["/bin/sh", "-c", text]), expected, "{text}");
+        }
+        assert_eq!(
+            printed(&["env", "A=1", "PYTHONPATH=.", "printenv", "PYTHONPATH"]),
+            "/our hooks:."
+        );
+    }
 
     #[test]
     fn every_file_of_the_package_comes_along() {

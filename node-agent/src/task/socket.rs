@@ -94,6 +94,8 @@ enum FromTask {
         shard: u32,
         #[serde(default = "one")]
         shards: u32,
+        #[serde(default)]
+        trains_on: bool,
     },
     Figures {
         /// Steps and values by name. JSON has `null` for what is not finite.
@@ -390,6 +392,7 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
             seconds,
             shard,
             shards,
+            trains_on,
         } => {
             let checkpoint = ReportedCheckpoint {
                 step,
@@ -398,6 +401,7 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
                 save_ms: (seconds * 1e3) as u64,
                 shard,
                 shards,
+                trains_on,
             };
             Some(Input::CheckpointReported { key, checkpoint })
         }

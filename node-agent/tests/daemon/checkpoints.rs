@@ -28,6 +28,7 @@ async fn verified(master: &FakeMaster, step: u64) -> CheckpointRecord {
             TaskEvent::CheckpointVerified {
                 job: JobId(1),
                 record,
+                ..
             } if record.step == step => Some(record.clone()),
             _ => None,
         })

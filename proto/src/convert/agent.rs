@@ -243,12 +243,15 @@ impl From<&TaskEvent> for v1::TaskEvent {
             }),
             TaskEvent::Progress { key, progress } => Kind::Progress(progress_to(key, progress)),
             TaskEvent::HostLoad(load) => Kind::HostLoad(load.into()),
-            TaskEvent::CheckpointVerified { job, record } => {
-                Kind::CheckpointVerified(v1::CheckpointVerified {
-                    job: job.0,
-                    record: Some(record.into()),
-                })
-            }
+            TaskEvent::CheckpointVerified {
+                job,
+                record,
+                trains_on,
+            } => Kind::CheckpointVerified(v1::CheckpointVerified {
+                job: job.0,
+                record: Some(record.into()),
+                trains_on: *trains_on,
+            }),
             TaskEvent::CheckpointDamaged {
                 job,
                 epoch,
@@ -314,6 +317,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 Kind::CheckpointVerified(c) => TaskEvent::CheckpointVerified {
                     job: JobId(c.job),
                     record: required(c.record, "checkpoint_verified.record")?,
+                    trains_on: c.trains_on,
                 },
                 Kind::CheckpointDamaged(c) => TaskEvent::CheckpointDamaged {
                     job: JobId(c.job),

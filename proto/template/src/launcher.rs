@@ -4,7 +4,7 @@ use berth_types::{GroupSpec, Launcher, MILLI};
 
 use crate::shell::{Script, shell_text};
 use crate::values::Values;
-use crate::{placeholder, resume};
+use crate::{placeholder, prefix, resume};
 
 /// True if something listens on a port.
 const LISTENS: &str = r#"listens() { (exec 3<> "/dev/tcp/$1/$2") 2> /dev/null; }"#;
@@ -40,7 +40,18 @@ pub(crate) fn command(
     values: &Values<'_>,
 ) -> Vec<String> {
     let mut script = Script::new(values);
-    let command = own_command(launcher, group, values, &mut script);
+    // Other launchers take a whole command, which may have its prefix where it is.
+    let takes_script = launcher.drops.iter().any(|word| word == "python");
+    let (prefix, rest) = takes_script
+        .then(|| prefix::split(&group.command, values))
+        .flatten()
+        .unzip();
+    let command = own_command(
+        launcher,
+        rest.as_ref().unwrap_or(&group.command),
+        values,
+        &mut script,
+    );
     let mut worker = Worker {
         launcher,
         group,
@@ -51,6 +62,10 @@ pub(crate) fn command(
     let lines = worker.lines(index == 0);
     let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
     let script = worker.script.finish(lines.join("\n").trim_start());
+    let script = match prefix {
+        Some(prefix) => format!("{prefix} bash -c '{}'", script.replace('\'', r"'\''")),
+        None => script,
+    };
     vec!["bash".to_owned(), "-c".to_owned(), script]
 }
 
@@ -136,11 +151,11 @@ impl Worker<'_> {
 /// The job's command as text for a shell, without the words that the launcher drops.
 fn own_command(
     launcher: &Launcher,
-    group: &GroupSpec,
+    command: &[String],
     values: &Values<'_>,
     script: &mut Script<'_>,
 ) -> String {
-    if let Some(text) = shell_text(&group.command) {
+    if let Some(text) = shell_text(command) {
         let mut text = text.trim();
         for word in &launcher.drops {
             let rest = text.strip_prefix(word.as_str());
@@ -149,7 +164,7 @@ fn own_command(
         }
         return script.fill(&resume::in_text(text, values));
     }
-    let mut words = group.command.as_slice();
+    let mut words = command;
     for dropped in &launcher.drops {
         let count = dropped.split(' ').count();
         if words.len() > count && words[..count].iter().eq(dropped.split(' ')) {

@@ -10,6 +10,7 @@ mod job;
 mod launcher;
 mod misspelt;
 pub mod placeholder;
+mod prefix;
 mod resume;
 mod shell;
 mod values;

@@ -341,6 +341,8 @@ pub struct TaskExit {
 impl TaskExit {
     /// In the reason of a task that its node has stopped on a leader's word.
     pub const STOPPED: &str = "stopped by the scheduler";
+    /// In the reason of a failed task in which a copy of a standby has run.
+    pub const WARM_START: &str = "it started from a standby";
 }
 
 /// What an agent has of one task.
@@ -375,6 +377,9 @@ pub enum TaskEvent {
         job: JobId,
         /// What was saved.
         record: CheckpointRecord,
+        /// The program saves on request, but made this checkpoint unasked and trains on. It answers no request.
+        #[serde(default)]
+        trains_on: bool,
     },
     /// A checkpoint that should have been resumed from is damaged.
     CheckpointDamaged {

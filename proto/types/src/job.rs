@@ -121,6 +121,7 @@ pub struct RestartSpec {
     #[serde(default)]
     pub after_time_limit: Option<bool>,
     /// False starts every attempt cold: no process imports its libraries beforehand.
+    /// Unset means true, except on real GPUs.
     #[serde(default)]
     pub standby: Option<bool>,
     /// False ends the job instead of queueing it again after an eviction or the loss of a node.

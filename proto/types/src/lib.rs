@@ -50,6 +50,7 @@ pub mod script;
 pub mod secret;
 pub mod service;
 pub mod setup;
+pub mod shell_words;
 pub mod sizes;
 pub mod standby;
 pub mod stop;

@@ -197,10 +197,17 @@ impl Agents {
                     }
                 }
             }
-            Command::RecordCheckpoint { job, record } => {
+            Command::RecordCheckpoint {
+                job,
+                record,
+                trains_on,
+            } => {
                 // One that is still asked has only repeated an earlier report.
                 if !state.job(*job).is_some_and(|job| job.is_asked_to_save()) {
                     self.on_saved(state, *job, record.epoch, now_ms);
+                    if !trains_on {
+                        self.end_notice(state, *job, record.epoch);
+                    }
                 }
                 let attempt = state.job(*job).and_then(|job| job.attempt.as_ref());
                 let tasks = attempt

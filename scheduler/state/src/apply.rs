@@ -246,9 +246,11 @@ impl Transition<'_> {
 
     fn about_checkpoint(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::RecordCheckpoint { job, record } => {
-                self.record_checkpoint(*job, record).into()
-            }
+            Command::RecordCheckpoint {
+                job,
+                record,
+                trains_on,
+            } => self.record_checkpoint(*job, record, *trains_on).into(),
             Command::RejectCheckpoint {
                 job,
                 epoch,

@@ -127,6 +127,10 @@ pub enum Command {
         job: JobId,
         /// The checkpoint; only the current epoch's count.
         record: CheckpointRecord,
+        /// The program saves on request, but made this checkpoint unasked and trains on. It answers no request.
+        /// Only from cluster version 16 on.
+        #[serde(default)]
+        trains_on: bool,
     },
     /// A registered checkpoint turned out damaged.
     RejectCheckpoint {

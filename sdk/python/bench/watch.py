@@ -89,7 +89,7 @@ def accelerate(directory: str) -> None:
 
     accelerator = Accelerator(cpu=True, project_config=ProjectConfiguration(directory, automatic_checkpoint_naming=True))
     model, optimizer, batches = accelerator.prepare(*problem())
-    for batch in batches:
+    for batch in accelerator.skip_first_batches(batches, 0):
         accelerator.backward(model(**batch)["loss"])
         optimizer.step()
         optimizer.zero_grad()
@@ -119,7 +119,7 @@ def transformers(directory: str) -> None:
 
 
 def lightning(directory: str) -> None:
-    from berth import agreement, reporter
+    from berth import reporter
     from lightning import LightningModule, Trainer
 
     model, optimizer, batches = problem()
@@ -146,8 +146,8 @@ def lightning(directory: str) -> None:
         METER.seconds += weight * (time.perf_counter() - began)
 
     calls._call_callback_hooks = in_turns
-    # These go by the clock: they are as frequent as with the callback in every step, and must not count twice.
-    agreement.Agreement.meet = METER.around(agreement.Agreement.meet, -1)
+    own[-1].berth_between_batches = METER.around(own[-1].berth_between_batches)
+    # This goes by the clock: it is as frequent as with the callback in every step, and must not count twice.
     reporter.Reporter._say = METER.around(reporter.Reporter._say, -1)
     trainer.fit(module, batches)
 
@@ -156,9 +156,10 @@ def main(directory: str) -> None:
     os.environ.update(BERTH_SOCKET=f"{directory}/task.sock", BERTH_TASK_DIR=directory, BERTH_CHECKPOINT_WATCH="none")
     listen(os.environ["BERTH_SOCKET"])
     sys.path.insert(0, str(Path(__file__).absolute().parents[1]))
-    from berth import reporter, trainers, watch
+    from berth import position, reporter, trainers, watch
 
     reporter.Reporter.stepped = METER.around(reporter.Reporter.stepped)
+    position.Position.take = METER.around(position.Position.take)
     trainers._AccelerateLoop._stepped = METER.around(trainers._AccelerateLoop._stepped)
     watch.install()
     for train in (accelerate, pytorch, transformers, lightning):

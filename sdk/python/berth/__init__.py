@@ -29,7 +29,6 @@ The protocol is in docs/reference/task-socket.md; this package has no dependenci
 
 from typing import TYPE_CHECKING
 
-from . import imports
 from .checkpoint import CheckpointFile, Saved
 from .client import Client
 from .command import BerthError
@@ -56,8 +55,6 @@ __all__ = [
     "init",
 ]
 __version__ = "0.1.0"
-
-imports.listen()
 
 
 def __getattr__(name: str) -> object:

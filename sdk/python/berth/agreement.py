@@ -7,6 +7,7 @@ quick steps it is read one step later, when it has arrived and nobody waits for 
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from typing import Callable
@@ -45,6 +46,12 @@ class Agreement:
         fitting = int(self._steps * MEET_SECONDS / max(time.monotonic() - self._met, 1e-6))
         # A few quick steps say little about the next thousand.
         return [int(self._is_asked()), max(1, min(fitting, 2 * self._steps))]
+
+
+def end_together(is_stopped: bool, processes: int, device: object) -> None:
+    """After a save on request, all ranks exit if rank 0 has been told to stop. A further step would be made twice."""
+    if _broadcast([int(is_stopped), 0], processes, device)()[0]:
+        sys.exit(os.EX_TEMPFAIL)
 
 
 def _broadcast(word: list[int], processes: int, device: object) -> Callable[[], list[int]]:

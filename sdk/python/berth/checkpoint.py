@@ -43,6 +43,8 @@ class Saved:
     accepted: bool | None = None
     #: Why it was refused.
     reason: str = ""
+    #: The program saves on request, but has made this one unasked.
+    trains_on: bool = False
     _answered: threading.Event = field(default_factory=threading.Event, repr=False)
 
     def __bool__(self) -> bool:
@@ -51,7 +53,8 @@ class Saved:
     def to_json(self) -> dict[str, object]:
         """Its report to the agent."""
         files = [file.to_json() for file in self.files]
-        return {"type": "checkpoint", "step": self.step, "path": str(self.path), "files": files, "seconds": self.seconds}
+        report = {"type": "checkpoint", "step": self.step, "path": str(self.path), "files": files, "seconds": self.seconds}
+        return {**report, "trains_on": self.trains_on}
 
     def wait(self, seconds: float | None = None) -> bool:
         """Waits for the agent's answer; true if it accepted the checkpoint by then."""

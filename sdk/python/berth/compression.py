@@ -60,6 +60,8 @@ def _compress(model: Any, kind: str) -> None:
 
     def compressed(state: Any, bucket: Any) -> Any:
         future = compress(state, bucket)
+        if kind == "powersgd":
+            future = future.then(functools.partial(_forget_overflow, state, bucket.index()))
         # Its second exchange begins in a callback, and Gloo needs the same order on all ranks.
         if kind == "powersgd" and not bucket.buffer().is_cuda:
             future.wait()
@@ -69,6 +71,15 @@ def _compress(model: Any, kind: str) -> None:
     compressed.__annotations__ = {}
     model.register_comm_hook(state, compressed)
     return _say(f"gradients are compressed with {kind}")
+
+
+def _forget_overflow(state: Any, bucket: int, future: Any) -> Any:
+    """A `GradScaler` skips a step that overflows, but PowerSGD would carry it into all later ones. Every rank sees the same result."""
+    gradients = future.value()
+    if not gradients.isfinite().all():
+        for memory in (state.error_dict, state.p_memory_dict, state.q_memory_dict):
+            memory.pop(bucket, None)
+    return gradients
 
 
 def complain_if_unused() -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import os
+import signal
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,14 +15,17 @@ from types import TracebackType
 from typing import Any, SupportsFloat
 
 from . import imports, sampling
+from .agreement import end_together
 from .group import Group, dist, is_of_peer, torch
 from .membership import Generation, Membership
 from .replicas import NONE, Replicated, Sharded
-from .task import init
+from .task import ACK_SECONDS, init
 from .vote import Vote
 
 #: After an error of the network Berth has so long to say that a worker is gone.
 LOSS_SECONDS = 60.0
+#: A survivor that cannot go on waits so long to hear whether it is the one to save.
+HEIR_SECONDS = 15.0
 #: In a checkpoint.
 FILE = "gang.pt"
 #: The exit code that asks for another attempt.
@@ -38,6 +45,7 @@ class Step:
         self._figures: dict[str, Any] = {}
         self._error: BaseException | None = None
         self._ends_epoch = ends_epoch
+        self._is_done = False
 
     @property
     def ends_epoch(self) -> bool:
@@ -53,6 +61,7 @@ class Step:
 
     def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _trace: TracebackType | None) -> bool:
         self._error = error if error is not None and is_of_peer(error) else None
+        self._is_done = error is None
         return self._error is not None
 
 
@@ -81,10 +90,12 @@ class Gang:
         self._code, self._has_looped = imports.own_code(), False
         #: Steps done, in all attempts.
         self.step = 0
-        self._group = Group(device)
-        self._membership = Membership(self._task, self._group.abort)
         # torchrun ends all its processes when one fails, and a task is one member.
         self._regroups = self._task.under_berth and not ({"TORCHELASTIC_RUN_ID", "BERTH_ALLOCATION"} & set(os.environ))
+        self._group = Group(device, self._regroups and self._state.survives)
+        self._membership = Membership(self._task, self._group.abort)
+        # The step that the loop's body has.
+        self._open: Step | None = None
         # An optimizer has begun to change the state in this step.
         self._is_torn = False
         self._optimizers: list[Any] = []
@@ -136,6 +147,7 @@ class Gang:
             raise RuntimeError("gang.steps() is one loop over all epochs, since newcomers would repeat what stands between two; use `if step.ends_epoch:` in it")
         each, self._has_looped = len(data) // batch, True
         last = steps if steps is not None else each * (epochs or 0)
+        atexit.register(self._save_as_survivor)
         while self.step < last:
             if batch < self.world_size:
                 raise ValueError(f"batch = {batch} has fewer samples than there are workers ({self.world_size}); ask for fewer workers")
@@ -149,11 +161,44 @@ class Gang:
                 began = time.monotonic()
                 self._seed_step()
                 step = Step(self.step, self.step // each, next(batches), (self.step + 1) % each == 0)
-                self._is_checked = False
-                yield step
+                self._is_checked, self._open = False, step
+                try:
+                    yield step
+                except GeneratorExit:
+                    # A `break`, or an exception in the loop's body.
+                    if self.rank == 0 and not sys.is_finalizing():
+                        self._save_last()
+                    raise
+                self._open = None
                 if step._error is None:
                     self._count(batch, step_ms=(time.monotonic() - began) * 1000, batch=len(own), **step._figures)
                 is_steady = self._between(step._error, self.step == last)
+        atexit.unregister(self._save_as_survivor)
+
+    def _save_as_survivor(self) -> None:
+        """At the end of a process that has lost a peer where it could not go on, as in an evaluation."""
+        error = getattr(sys, "last_value", None)
+        if error is None or not is_of_peer(error):
+            return
+        with _undisturbed():
+            self._group.abort()
+            # All wait, since the first exit ends the attempt before Berth has said who is left.
+            heir = self._membership.rank_after_loss(HEIR_SECONDS) if self._group.survives else None
+            if self.rank == 0 or heir == 0:
+                self._save_last()
+
+    def _save_last(self) -> None:
+        """Saves outside the loop, if this process alone has a whole and sound state."""
+        if self._open is not None and self._open._is_done and self._is_torn:
+            self._updated, self._is_torn = self.step + 1, False
+        if not self._state.survives or self._is_torn or self._updated <= max(self._saved, 0):
+            return
+        with _undisturbed():
+            if all(weights.isfinite().all() for weights in self.parts[0].parameters()):
+                # As the answer to a request, it would have a training resumed that has just stopped early.
+                self.step, self._task._save_by = self._updated, None
+                self._membership.take_rank(0, self.world_size)
+                self._save(self._state.state(), wait=ACK_SECONDS)
 
     def _count(self, samples_each: int, **figures: Any) -> None:
         self.step += 1
@@ -214,7 +259,7 @@ class Gang:
 
     def _tell(self, pause_seconds: float = 0.0) -> None:
         if self._regroups:
-            self._membership.tell(self._group.port, self._state.survives, pause_seconds)
+            self._membership.tell(self._group.port, self._group.survives, pause_seconds)
 
     def _before_update(self, *_args: object) -> None:
         self._group.check()
@@ -241,12 +286,14 @@ class Gang:
                 self._save(self._state.state())
             if is_last:
                 return True
+            if saves:
+                end_together(self._task.stop_requested, self.world_size, "cpu")
             if newest <= self._membership.entered:
                 self._vote.cast(self._membership.newest, self.rank == 0 and self._task.checkpoint_due, self._state.probe)
                 return True
             self._state.leave()
         except RuntimeError as lost:
-            if not (self._regroups and self._state.survives and is_of_peer(lost)):
+            if not (self._group.survives and is_of_peer(lost)):
                 raise
             # Only its neighbours in a ring have noticed.
             self._group.abort()
@@ -274,3 +321,15 @@ class Gang:
         if self.rank == 0 and (self._saved != self.step or self._task.checkpoint_requested):
             self._saved = self.step
             self._task.save_checkpoint(self.step, write, wait=wait)
+
+
+@contextlib.contextmanager
+def _undisturbed() -> Iterator[None]:
+    """Ignores the SIGTERM that follows the exit of another worker. The job's grace still holds."""
+    is_main = threading.current_thread() is threading.main_thread()
+    before = signal.signal(signal.SIGTERM, signal.SIG_IGN) if is_main else None
+    try:
+        yield
+    finally:
+        if is_main:
+            signal.signal(signal.SIGTERM, before or signal.SIG_DFL)

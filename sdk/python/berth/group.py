@@ -8,6 +8,7 @@ import importlib
 import os
 import re
 import socket
+import sys
 import threading
 from typing import Any
 
@@ -18,6 +19,10 @@ dist: Any = importlib.import_module("torch.distributed")
 
 #: Berth gives a change up before this.
 MEET = datetime.timedelta(minutes=11)
+#: Older versions of NCCL can deadlock when they are aborted.
+ABORTS_SINCE = (2, 26)
+#: How long a call of NCCL that does not block may stay unfinished. PyTorch would wait for 30 minutes.
+NCCL_SECONDS = 300
 #: Gloo raises plain `RuntimeError`s.
 OF_PEER = re.compile(r"gloo|NCCL|Connection (closed|reset)|Broken pipe", re.IGNORECASE)
 
@@ -33,12 +38,17 @@ def is_of_peer(error: BaseException) -> bool:
 
 
 class Group:
-    """Each process keeps a store, since any may become rank 0."""
+    """Each process keeps a store, since any may become rank 0. `survives` if the training could go on after the loss of a member."""
 
-    def __init__(self, device: Any) -> None:
+    def __init__(self, device: Any, survives: bool) -> None:
         self._device = device
         self._backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
-        if device.type == "cuda":
+        #: False if a loss has to end the processes. NCCL's own error handling then stays on.
+        self.survives = survives and (device.type != "cuda" or tuple(torch.cuda.nccl.version()[:2]) >= ABORTS_SINCE)
+        if survives and not self.survives and os.environ.get("RANK", "0") == "0":
+            print("berth: with NCCL before 2.26, the loss of a worker restarts the job from its checkpoint", file=sys.stderr)
+        if device.type == "cuda" and self.survives:
+            os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(NCCL_SECONDS))
             # NCCL can be aborted only if its calls do not block, and if the watchdog does not end the process first.
             os.environ.update(TORCH_NCCL_USE_COMM_NONBLOCKING="1", TORCH_NCCL_ASYNC_ERROR_HANDLING="0")
         self._store: Any = None
@@ -69,6 +79,10 @@ class Group:
         new = [_peer(number) for name, number in _connections().items() if name not in before]
         with self._lock:
             self._connections, self._is_aborted = [own for own in new if own is not None], False
+        if self._device.type == "cuda":
+            # NCCL connects at its first exchange, and a communicator that is not there yet cannot be aborted.
+            dist.all_reduce(torch.zeros(1, device=self._device))
+            self.check()
 
     def abort(self) -> None:
         """Frees every thread here that waits for a peer, and every peer that waits for this process. From any thread."""
@@ -80,8 +94,22 @@ class Group:
             for connection in self._connections:
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
-            if self._device.type == "cuda" and dist.is_initialized():
-                dist.group.WORLD._get_backend(self._device).abort()
+            if self._device.type == "cuda" and self.survives and dist.is_initialized():
+                self._abort_nccl()
+
+    def _abort_nccl(self) -> None:
+        """All communicators in one group call, the script's too: the abort of one waits for the kernels of the others."""
+        backends = []
+        for group in list(dist.distributed_c10d._world.pg_names):
+            with contextlib.suppress(RuntimeError):  # a group for CPUs only
+                backends.append(group._get_backend(self._device))
+        default = dist.group.WORLD._get_backend(self._device)
+        default._group_start()
+        try:
+            for backend in reversed(backends):
+                backend.abort()
+        finally:
+            default._group_end()
 
     def check(self) -> None:
         """Raises unless all exchanges so far were real ones. Those of NCCL end without an error when they are aborted."""

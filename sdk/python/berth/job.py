@@ -81,6 +81,15 @@ class Job(str):
         self._command.text("fetch", self, f"--to={os.fspath(to)}", *(["--force"] if force else []))
         return Path(to)
 
+    def result(self, timeout: float | None = None, *, call: int | None = None) -> Any:
+        """Waits for a job of an `Executor`, also of another process, and returns or raises what its function did.
+
+        `call` chooses among the calls of a job that has made several, from 0. Results are pickles: read only jobs that you trust.
+        """
+        from .results import of_job
+
+        return of_job(self, call, timeout)
+
     def cancel(self) -> None:
         """Cancelling a finished job changes nothing."""
         self._command.text("cancel", self)

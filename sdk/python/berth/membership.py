@@ -65,6 +65,17 @@ class Membership:
             elif deadline is not None and time.monotonic() > deadline:
                 return None
 
+    def rank_after_loss(self, seconds: float) -> int | None:
+        """Waits until Berth says who is left; none if it does not, or if this process is not among them."""
+
+        def heard() -> Generation | None:
+            told = self._told
+            return told if told and (told.is_broken or (told.has_loss and told.number > self.entered)) else None
+
+        with self._changed:
+            told = self._changed.wait_for(heard, seconds)
+        return told.rank if told else None
+
     def take_rank(self, rank: int, world_size: int) -> None:
         """Everybody who asks gets these from now on."""
         task = self._task

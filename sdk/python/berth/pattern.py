@@ -27,6 +27,8 @@ SAVING = "saving"
 SAVED_STEP = "saved-step"
 #: This file in the task's directory tells when the last steps were done.
 STEP_TIMES = "step-times"
+#: In the task's directory if the program saves on request. While it does, the file has the time at which it began.
+ANSWER = "answer"
 
 #: Those that tell files of one save, or trainings of one job, from each other are kept.
 _NUMBER = re.compile(

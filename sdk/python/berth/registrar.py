@@ -53,6 +53,8 @@ class Registrar:
         #: The step of the training at a time, if it is known.
         self.step_at: Callable[[int], int | None] = lambda _: None
         self._looked_ns = 0
+        #: When the checkpoint that `take` has returned last was written.
+        self.taken_ns = 0
         # The step of a checkpoint that the program has not gone on from. Those that are not further must not push it out.
         self._to_pass = 0
         resumed = [path for path in resumed if pattern.matches(path)]
@@ -134,6 +136,7 @@ class Registrar:
                     self._done.update((older.found.path, older.found) for older in newest_first[index:])
                     self._done.update((other.path, other) for other in others)
                     self._written.update(self._pending.keys() & self._done.keys())
+                    self.taken_ns = pending.written_ns
                     return saved
             except (formats.Incomplete, FileNotFoundError) as lack:
                 if ended_well is not None or now - pending.changed >= COMPLAIN_SECONDS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import math
 import os
@@ -11,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from . import task as tasks
-from .pattern import COUNTING_SOCKET, RESUMED_STEP, STEP_TIMES
-from .resume import StepTimes
+from .pattern import ANSWER, COUNTING_SOCKET, RESUMED_STEP, STEP_TIMES
+from .resume import StepTimes, file_time_ns
 
 #: Processes with one of these set to another number than 0 leave reporting to the first of their worker.
 LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "HOROVOD_LOCAL_RANK")
@@ -89,10 +90,27 @@ class Reporter:
         """True if Berth waits for a checkpoint."""
         return self._task is not None and self._task.checkpoint_requested
 
-    def saved(self) -> None:
-        """The checkpoint that Berth has asked for is written. Waits for the stop, because more steps would be lost."""
+    def offer_saves(self) -> None:
+        """The program saves on request, so Berth need not stop it at a checkpoint of its own schedule."""
+        self._tell_supervisor("")
+
+    def answer(self) -> None:
+        """The next checkpoint is the one that Berth has asked for."""
+        self._tell_supervisor(str(file_time_ns()))
+
+    def _tell_supervisor(self, text: str) -> None:
+        if self._task is not None:
+            with contextlib.suppress(OSError, KeyError):
+                Path(os.environ["BERTH_TASK_DIR"], ANSWER).write_text(text)
+
+    def saved(self) -> bool:
+        """The checkpoint that Berth has asked for is written. Waits for the stop, because more steps would be lost; true if it came."""
         if self._task is not None:
             self._task._saved_elsewhere()
+            if self._task.stop_requested:
+                return True
+        self.offer_saves()
+        return False
 
     def _note(self, step: int, loss: object) -> None:
         self._step, self._loss, self._stepped = step, loss, time.monotonic()

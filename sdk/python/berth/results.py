@@ -103,12 +103,37 @@ class Collector(threading.Thread):
         return BerthError("`berth wait` has ended before the job", 0)
 
 
+def _answers(folder: Path) -> dict[int, list[Path]]:
+    """The files of each call by its number, in the order of ranks."""
+    answered: dict[int, list[Path]] = {}
+    for file in sorted(folder.rglob("result-*-*"), key=lambda file: (len(file.name), file.name)):
+        answered.setdefault(int(file.name.split("-")[1]), []).append(file)
+    return answered
+
+
+def of_job(job: Job, index: int | None, timeout: float | None) -> Any:
+    """See `Job.result`."""
+    if "calling.py" not in json.dumps(job.details().get("spec")):
+        raise JobError(f"job {job} is no job of your executors, so it has no result; fetch() brings back a job's files", job)
+    details, call = job.wait(timeout), Call("", (0, b"", b""))
+    call.future.job = job
+    with tempfile.TemporaryDirectory(prefix="berth-results-") as folder:
+        try:
+            job.fetch(folder)
+        except BerthError as error:
+            details["fetch_error"] = str(error)
+        calls = [files for _, files in sorted(_answers(Path(folder)).items())] or [[]]
+        if "index" not in details and len(job.elements()) > 1:
+            raise ValueError(f"job {job} is an array; ask one of its elements, such as {job}_0")
+        if (len(calls) > 1) if index is None else not 0 <= index < len(calls):
+            raise ValueError(f"job {job} has made {len(calls)} calls; give `call`, from 0 to {len(calls) - 1}")
+        return _result(call, calls[index or 0], details)
+
+
 def _settle(chunk: Chunk, job: Details) -> list[Call]:
     """Returns the calls that were not begun."""
     folder, left = Path(job["fetched_to"]), []
-    answered: dict[int, list[Path]] = {}
-    for file in sorted(folder.glob("result-*-*"), key=lambda file: (len(file.name), file.name)):
-        answered.setdefault(int(file.name.split("-")[1]), []).append(file)
+    answered = _answers(folder)
     if chunk.is_loose and job["state"] != "cancelled" and "fetch_error" not in job:
         left = [call for call in chunk.calls if call.packed[0] not in answered]
         # A job that has died did so in the first of them.

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from .checkpoint import Saved
 from .pattern import (
+    ANSWER,
     COMPLETE,
     COUNTING_SOCKET,
     ORIGIN,
@@ -157,6 +158,7 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption)
             return -signal.SIGTERM
         _adopt_orphans()
         child = _spawn(command, environ)
+        threading.Thread(target=_warn_of_lost_hooks, args=(relay,), daemon=True).start()
         with ThreadPoolExecutor(1) as pool:
             end = pool.submit(_wait, child)
             try:
@@ -244,6 +246,7 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
         if (reported is None or ended_well is not None) and not (task_dir / SAVING).exists():
             saved = registrar.take(now, _saved_step(task_dir, relay.resumption) or relay.step, relay.processes, ended_well)
             if saved is not None:
+                saved.trains_on = _trains_on(task_dir, registrar.taken_ns)
                 relay.report(saved)
                 reported = saved
     if ended_well and relay.is_first:
@@ -251,6 +254,35 @@ def _register(registrar: Registrar, relay: Relay, end: Future[_End], task_dir: P
     if reported is not None:
         reported.wait(ACK_SECONDS)
         drop_if_refused(reported)
+
+
+def _trains_on(task_dir: Path, written_ns: int) -> bool:
+    try:
+        answered_ns = (task_dir / ANSWER).read_text()
+    except OSError:
+        return False
+    return not answered_ns.isdecimal() or written_ns < int(answered_ns)
+
+
+def _warn_of_lost_hooks(relay: Relay) -> None:
+    """Looks ever more rarely, until a step is reported, for a Python program of the task whose `PYTHONPATH` was replaced."""
+    hooks, task_dir = os.environb.get(b"BERTH_PYTHON_HOOKS"), os.environb[b"BERTH_TASK_DIR"]
+    seconds = 1.0
+    while hooks and relay.step is None:
+        time.sleep(seconds)
+        seconds *= 2
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if not (process / "exe").readlink().name.startswith("python"):
+                    continue
+                # The first of a name counts: a copy of a standby shows that one's variables behind its own.
+                environ = dict(entry.partition(b"=")[::2] for entry in reversed((process / "environ").read_bytes().split(b"\0")))
+                if environ.get(b"BERTH_TASK_DIR") == task_dir and hooks not in environ.get(b"PYTHONPATH", b"").split(b":"):
+                    say(
+                        "a Python program runs without Berth's hooks, since PYTHONPATH was replaced: its steps are not counted, and it "
+                        "does not save before a move. Add to the variable instead: PYTHONPATH=$PYTHONPATH:DIRECTORY"
+                    )
+                    return
 
 
 def _counted_step(task_dir: Path, relay: Relay, time_ns: int) -> int | None:

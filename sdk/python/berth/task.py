@@ -289,7 +289,7 @@ class Task:
         with self.pause(SAVE_SECONDS):
             files = write(directory, temporary, final, writer, own=sharded or step == self._written)
         self._written = step
-        saved = Saved(step, directory, time.monotonic() - started, files)
+        saved = Saved(step, directory, time.monotonic() - started, files, trains_on=save_by is None)
         if self._channel is not None:
             self._report(saved, sharded)
             saved.wait(wait)

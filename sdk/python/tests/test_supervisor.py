@@ -195,6 +195,11 @@ class SupervisorTest(unittest.TestCase):
         os.killpg(process.pid, signal.SIGTERM)
         self.assertIn("may have ended while it wrote", process.communicate(timeout=DEADLINE)[0])
 
+    def test_a_script_that_drops_the_hooks_is_told(self) -> None:
+        process = self.start("env", "PYTHONPATH=.", sys.executable, "-c", "import time; time.sleep(60)", BERTH_PYTHON_HOOKS=str(PACKAGE))
+        assert process.stdout is not None
+        self.assertIn("PYTHONPATH was replaced", process.stdout.readline())
+
     def test_a_script_needs_no_first_line(self) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             script = Path(scratch, "script")

@@ -1,16 +1,16 @@
 """Imports a recipe's libraries in a standby, and tells whether a program would have got the same by importing them itself.
 
 A package is left out if its import depends on what is not known yet, or leaves something behind that a fork cannot copy. Imports cannot
-be undone, so the standby then begins again without it.
+be undone, so the standby then begins again, and stops before that package.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import re
 import sys
+import traceback
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,6 +28,11 @@ UNSEEN = re.compile(
 )
 #: Importing them joins a job's other processes, or changes what is imported after them.
 NEVER = ("mpi4py", "horovod", "gevent", "eventlet", "unsloth", "pycuda")
+#: Files and libraries through which GPUs are found. A standby has none, so it would get another answer than a task.
+OF_GPUS = re.compile(r"^/dev/(nvidia|kfd|dri)|^/proc/driver/nvidia|^/sys/class/kfd|lib(cuda|nvidia-ml|amd_smi|rocm_smi64)\.so")
+#: Modules that start programs only to ask about the host.
+ASK_THE_HOST = ("ctypes.util", "platform", "numpy.testing._private.utils")
+CAPTURE = os.O_RDWR | os.O_CREAT | os.O_TRUNC
 #: Libraries set them if they are missing, and not with `setdefault`.
 DEFAULTS = ("TORCHINDUCTOR_CACHE_DIR",)
 #: Their owners start them again after a fork.
@@ -44,11 +49,11 @@ class Libraries:
     """What has been imported, and what that has depended on. `leave_out` gets packages and a reason, and does not return."""
 
     def __init__(self, recipe: dict[str, Any], left_out: dict[str, str], leave_out: Callable[[list[str], str], NoReturn]) -> None:
-        self._recipe, self._leave_out = recipe, leave_out
+        self._recipe, self._begin_without = recipe, leave_out
         self.left_out = left_out
         self._barred = {*NEVER, *recipe["own"], *left_out}
-        #: Variables that were read: the value at that time, and the packages that were being imported.
-        self.read: dict[str, tuple[str | None, list[str]]] = {}
+        #: Variables that were read.
+        self.read: set[str] = set()
         #: Variables that libraries have set.
         self.set: dict[str, str] = {}
         self._first = dict(os.environ)
@@ -57,33 +62,84 @@ class Libraries:
         self._sought: set[str] = set()
         self._sweepers: set[str] = set()
         self._stamps: dict[str, tuple[int, ...] | None] = {}
+        self._is_watching, self._package = False, ""
+        self._streams: dict[int, int] = {}
+        # The module of a launcher, while it is imported.
+        self._launcher: str | None = None
+        #: What the imports have written to standard output and error. Each copy writes it again.
+        self.output: dict[int, bytes] = {}
+        #: The installed packages that the program asks for and gets.
+        self.packages: list[str] = []
 
     def load(self) -> None:
         """Imports them all."""
-        sockets = _sockets()
         with self._watching():
-            for name in self._recipe["modules"]:
-                package = name.partition(".")[0]
-                if package in self._barred or name in sys.modules:
-                    continue
-                had_driver = _has_driver()
-                try:
-                    importlib.import_module(name)
-                except BaseException as error:  # noqa: BLE001 - whatever it is, the program has to meet it itself
-                    self._leave_out([package], f"its import has raised {type(error).__name__}")
-                if _has_threads() or _sockets() > sockets:
-                    self._leave_out([package], "its import starts a thread or opens a socket or a GPU")
-                # PyTorch's ways to the driver are watched, and its libraries may load it without a call.
-                if _has_driver() and not had_driver and package != "torch":
-                    self._leave_out([package], "its import loads the driver of GPUs")
+            with self._capturing():
+                for name, names in self._recipe["preamble"]:
+                    package = name.partition(".")[0]
+                    # A package that is left out may prepare the later ones.
+                    if package in self._barred:
+                        break
+                    self._import(name, names)
+                    if package in self._recipe["packages"] and package not in self.packages:
+                        self.packages.append(package)
+            # A launcher must not bring in what the program imports only later.
+            self._barred.update(set(self._recipe["packages"]) - set(sys.modules))
+            for name in self._recipe["launchers"].values():
+                if name.partition(".")[0] in self.packages and name not in self.left_out:
+                    self._launcher = name
+                    self._import(name, [])
         self.set = {name: value for name, value in os.environ.items() if self._first.get(name) != value or name in self._defaults}
-        for name, value in self._recipe["changed"].items():
-            if name in self.read and self.set.get(name, self._first.get(name)) != value:
-                self._leave_out(self.read[name][1], f"its import reads {name}, which the program sets")
         files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
         # A directory of packages changes when one is installed.
         packages = [entry for entry in sys.path if entry.endswith("-packages")]
         self._stamps = {file: _stamp(file) for file in [*files, *packages] if isinstance(file, str) and os.path.isabs(file)}
+
+    def _import(self, name: str, names: list[str]) -> None:
+        package, sockets, had_driver = name.partition(".")[0], _sockets(), _has_driver()
+        self._package = package
+        try:
+            __import__(name, fromlist=names)
+        except BaseException as error:  # noqa: BLE001 - whatever it is, the program has to meet it itself
+            self._leave_out(f"its import has raised {type(error).__name__}")
+        if _has_threads() or _sockets() > sockets:
+            self._leave_out("its import starts a thread or opens a socket or a GPU")
+        # PyTorch's ways to the driver are watched, and its libraries may load it without a call.
+        if _has_driver() and not had_driver and package != "torch":
+            self._leave_out("its import loads the driver of GPUs")
+
+    def _leave_out(self, why: str) -> NoReturn:
+        """Begins again without the import that is under way."""
+        self._release_streams()
+        self._begin_without([self._launcher or self._package], why)
+
+    @contextlib.contextmanager
+    def _capturing(self) -> Iterator[None]:
+        files = {number: os.open(os.path.join(self._first["BERTH_TASK_DIR"], f"imports.{number}"), CAPTURE, 0o600) for number in (1, 2)}
+        for number, file in files.items():
+            self._streams[number] = os.dup(number)
+            os.dup2(file, number)
+        yield
+        self._release_streams()
+        for number, file in files.items():
+            self.output[number] = os.pread(file, os.fstat(file).st_size, 0)
+            os.close(file)
+
+    def _release_streams(self) -> None:
+        while self._streams:
+            number, kept = self._streams.popitem()
+            os.dup2(kept, number)
+            os.close(kept)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._is_watching:
+            return
+        if event in ("open", "os.listdir", "os.scandir", "glob.glob", "ctypes.dlopen") and OF_GPUS.search(str(arguments[0])):
+            self._leave_out("its import asks for GPUs")
+        if event in ("subprocess.Popen", "os.system", "os.posix_spawn"):
+            callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+            if not any(name in ASK_THE_HOST for name in callers):
+                self._leave_out("its import runs a program")
 
     def changed_file(self) -> str | None:
         """One of the libraries that is not as it was."""
@@ -100,11 +156,6 @@ class Libraries:
                 return name
         return None
 
-    def unseen_change(self) -> str | None:
-        """A variable that the program sets, perhaps before compiled code has read it."""
-        changed = self._recipe["changed"].items()
-        return next((name for name, value in changed if UNSEEN.match(name) and self.set.get(name) != value), None)
-
     def hidden_module(self, directory: str) -> str | None:
         """One that the program would find in its own directory instead."""
         with contextlib.suppress(OSError):
@@ -119,14 +170,14 @@ class Libraries:
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> None:
         """Python asks this before each import."""
         if name in self._barred:
-            self._leave_out(_importing(), f"it imports {name}")
+            self._leave_out(f"it imports {name}")
         self._sought.add(name)
         if name == "torch.cuda":
             self._bar_cuda(sys.modules.get("torch._C"))
 
     def _bar_cuda(self, torch: object) -> None:
         def refuse(*_args: object) -> NoReturn:
-            self._leave_out(_importing(), "its import asks for GPUs")
+            self._leave_out("its import asks for GPUs")
 
         self._cuda = {name: getattr(torch, name) for name in ("_cuda_getDeviceCount", "_cuda_init") if hasattr(torch, name)}
         for name in self._cuda:
@@ -152,7 +203,10 @@ class Libraries:
 
         kind.__getitem__, kind.__iter__, kind.setdefault = getting, sweeping, defaulting
         sys.meta_path.insert(0, self)
+        sys.addaudithook(self._audit)
+        self._is_watching = True
         yield
+        self._is_watching = False
         sys.meta_path.remove(self)
         kind.__getitem__, kind.__iter__, kind.setdefault = get, sweep, default
         for name, function in self._cuda.items():
@@ -163,9 +217,9 @@ class Libraries:
         if reader in self._sweepers and name in self._first:
             return
         if not VOLATILE.match(name):
-            self.read.setdefault(name, (self._first.get(name), _importing()))
+            self.read.add(name)
         elif reader not in RANKS:
-            self._leave_out(_importing(), f"its import reads {name}")
+            self._leave_out(f"its import reads {name}")
 
 
 def changed_code(files: dict[str, int]) -> str | None:
@@ -187,10 +241,6 @@ def _modules() -> list[str]:
             names.append(str(frame.f_globals.get("__name__")))
         frame = frame.f_back
     return names
-
-
-def _importing() -> list[str]:
-    return list(dict.fromkeys(name.partition(".")[0] for name in _modules()))
 
 
 def _stamp(file: str) -> tuple[int, ...] | None:

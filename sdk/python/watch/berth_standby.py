@@ -1,6 +1,6 @@
 """A job's standby on a node: `berth_standby.py RECIPE SOCKET`, started by the agent as the job's user.
 
-It imports what the job's program had imported (`berth/imports.py`), and forks for each program of a later task that asks at the socket
+It imports what the job's program begins with (`berth/imports.py`), and forks for each program of a later task that asks at the socket
 (`berth_proxy.py`). Whatever could make that differ from a cold start is a reason to refuse, which the task's log then gives.
 """
 
@@ -30,6 +30,8 @@ MOST_STARTS = 8
 #: For a program's variables and arguments in /proc. Linux takes 128 KiB for one.
 ROOM = (" " * 120_000, " " * 2_000)
 REQUEST_SECONDS = 2.0
+#: In a task's directory. It tells the agent that a failure of the task may be the standby's doing.
+WARM_START = "warm-start"
 
 
 class Standby:
@@ -40,6 +42,8 @@ class Standby:
         self._text = Path(recipe).read_text()
         root = str(Path(memory["task_dir"]).parents[3])
         self._recipe = json.loads(self._text.replace("\\u0000", json.dumps(root)[1:-1]))
+        # An older package lists all that was imported, whatever had run before.
+        self._recipe = {"preamble": [], "packages": [], "end": "its package `berth` is upgraded", **self._recipe}
 
     def begin(self) -> NoReturn:
         """Starts the interpreter anew, with the program's variables: the loader and libraries read them at their start."""
@@ -103,10 +107,11 @@ class Standby:
             request = marshal.loads(stream.read(struct.unpack("<I", head)[0]))
         connection.settimeout(None)
         name = _name(request)
-        if name != self._recipe["program"] and name not in self._recipe["launchers"]:
+        # A launcher of the job's own may prepare libraries before it imports them.
+        if name != self._recipe["program"] and not self._recipe["launchers"].get(name) and not self._spawns(request):
             connection.sendall(marshal.dumps({}))
             return None
-        is_launcher = name != self._recipe["program"] and bool(self._recipe["launchers"][name])
+        is_launcher = name != self._recipe["program"] and bool(self._recipe["launchers"].get(name))
         if why := self._obstacle(connection, request, is_launcher, [listener.fileno(), connection.fileno(), *files]):
             _refuse(connection, name, why)
             return None
@@ -123,11 +128,22 @@ class Standby:
             _refuse(connection, name, f"the standby's copy cannot take its place: {error}")
             os._exit(1)
         berth_become.recipe = self._text
+        with contextlib.suppress(OSError, KeyError):
+            Path(os.environ["BERTH_TASK_DIR"], WARM_START).touch()
+            for number, text in {} if is_launcher else self._libraries.output.items():
+                os.write(number, text)
         return list(request["arguments"])
 
+    def _spawns(self, request: dict[str, Any]) -> bool:
+        """True for the script whose workers, started by `multiprocessing`, have told the recipe."""
+        script = os.path.abspath(os.path.join(request["directory"], command(request["arguments"])[1]))
+        return self._recipe["program"] == "multiprocessing" and script == next(iter(self._recipe["files"]), None)
+
     def _news(self, name: str) -> str:
-        left_out = "".join(f"; not {package}, since {why}" for package, why in self._libraries.left_out.items())
-        return f"{name} starts from a standby that has imported {len(sys.modules)} modules{left_out}"
+        return f"{name} starts from a standby that has imported {', '.join(self._libraries.packages)}{self._left_out()}"
+
+    def _left_out(self) -> str:
+        return "".join(f"; not {package}, since {why}" for package, why in self._libraries.left_out.items())
 
     def _obstacle(self, connection: socket.socket, request: dict[str, Any], is_launcher: bool, own: list[int]) -> str | None:
         """Why the program has to start cold, if it has to. Where the standby can do better next time, it says so and begins again."""
@@ -139,8 +155,8 @@ class Standby:
         if file := libraries.changed_file():
             _refuse(connection, name, f"{file} has changed")
             self._begin_without(own)
-        if not is_launcher and (variable := libraries.unseen_change()):
-            return f"it sets {variable}, which libraries read at their import; set it in the job's `env` instead"
+        if not libraries.packages:
+            return f"a standby can import no library before {self._recipe['end']}{self._left_out()}"
         if variable := libraries.other_variable(request["env"], is_launcher):
             return f"{variable} is not what it was, and libraries read it at their import"
         if module := libraries.hidden_module(berth_become.first_path(request["arguments"], request["directory"])):

@@ -383,7 +383,7 @@ pub static RESTART: &[Key] = &[
         "standby",
         Kind::Flag,
         "true",
-        "Have the libraries of a Python program imported before its next attempt starts",
+        "Have the libraries of a Python program imported before its next attempt starts; off by default on real GPUs",
     ),
     key(
         "cure_slow",

@@ -45,12 +45,14 @@ pub struct LocalEnv {
     pub etc_hosts: String,
 }
 
-/// All variables of a task. What Berth says of identity and rendezvous wins over the job file; `OMP_NUM_THREADS` and
-/// the inherited names are only defaults.
+/// All variables of a task. What Berth says of identity and rendezvous wins over the job file; `OMP_NUM_THREADS`,
+/// `PYTHONUNBUFFERED` and the inherited names are only defaults.
 pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, String> {
     let mut env = local.base.clone();
     if launch.batch.is_none() {
         env.insert("OMP_NUM_THREADS".into(), threads(launch).to_string());
+        // Python buffers what goes into a file, and a task that is stopped or crashes loses its last lines.
+        env.insert("PYTHONUNBUFFERED".into(), "1".into());
     }
     let asked = launch.env.iter();
     env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));

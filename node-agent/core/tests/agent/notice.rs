@@ -34,6 +34,7 @@ fn save(bench: &mut Bench) -> Vec<Effect> {
         save_ms: 5,
         shard: 0,
         shards: 1,
+        trains_on: false,
     };
     let key = key(1, 2, 0);
     bench.step(Input::CheckpointReported { key, checkpoint })

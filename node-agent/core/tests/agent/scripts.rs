@@ -501,6 +501,7 @@ fn saved(shard: u32, shards: u32) -> ReportedCheckpoint {
         save_ms: 5 + u64::from(shard),
         shard,
         shards,
+        trains_on: false,
     }
 }
 

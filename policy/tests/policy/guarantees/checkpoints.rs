@@ -2,7 +2,7 @@
 
 use berth_state::Command;
 use berth_state::apply::CommandResult;
-use berth_types::{JobId, JobSpec, Watch};
+use berth_types::{JobId, JobSpec, TaskExit, TaskInventory, Watch};
 
 use super::{HOUR, MINUTE, Site, policies};
 
@@ -171,4 +171,55 @@ fn a_job_whose_only_task_fails_while_it_is_asked_to_save_restarts_without_charge
     site.lab.end(job, 1);
     let record = &site.lab.state.jobs[&job];
     assert!(record.is_pending() && record.restarts == 0);
+}
+
+#[test]
+fn a_checkpoint_that_was_under_way_does_not_answer_a_request() {
+    let (mut site, job) = beside_idle_gpus("fifo", borrower);
+    site.round();
+    let mut record = site.lab.state.jobs[&job].checkpoints[0].clone();
+    record.step += 1;
+    site.lab.commit(Command::RecordCheckpoint {
+        job,
+        record,
+        trains_on: true,
+    });
+    assert!(site.is_undisturbed(job) && site.lab.state.jobs[&job].is_asked_to_save());
+    site.lab.save(job);
+    assert!(site.lab.state.jobs[&job].was_stopped_at_checkpoint());
+}
+
+#[test]
+fn standbys_are_opt_in_on_real_gpus_and_end_with_one_failure_that_is_not_charged() {
+    let mut site = Site::new("fifo", &[4]);
+    let [plain, job] = [None, Some(true)].map(|standby| {
+        site.start(2, |spec| {
+            (spec.restart.standby, spec.restart.max_restarts) = (standby, 0)
+        })
+    });
+    let mut node = berth_state::Node::clone(site.lab.state.nodes.values().next().unwrap());
+    for simulated_gpus in [false, true] {
+        let mut spec = berth_types::NodeSpec::clone(&node.spec);
+        spec.simulated_gpus = simulated_gpus;
+        node.spec = spec.into();
+        assert_eq!(
+            site.lab.state.jobs[&plain].may_start_warm(&node),
+            simulated_gpus
+        );
+        assert!(site.lab.state.jobs[&job].may_start_warm(&node));
+    }
+    let failed = |_| {
+        TaskInventory::Ended(TaskExit {
+            code: 1,
+            at_ms: 0,
+            reason: TaskExit::WARM_START.to_owned(),
+            node_fault: false,
+            usage: None,
+        })
+    };
+    site.lab.tell(job, failed);
+    site.pass(MINUTE);
+    assert!(site.runs(job) && !site.lab.state.jobs[&job].may_start_warm(&node));
+    site.lab.tell(job, failed);
+    assert_eq!(site.lab.state.finished_by_class[1], 1);
 }

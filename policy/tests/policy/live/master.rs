@@ -220,6 +220,7 @@ impl Master {
                     manifest_sha256: "ab".repeat(32),
                     save_ms: 1,
                 },
+                trains_on: false,
             };
             events.extend(first.filter(|_| self.saves).map(record));
             let hot = self.hot.iter().filter(|(node, _)| *node == session);

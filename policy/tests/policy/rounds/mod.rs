@@ -171,7 +171,11 @@ impl Cluster {
             manifest_sha256: "ab".repeat(32),
             save_ms: 1,
         };
-        self.commit(Command::RecordCheckpoint { job, record });
+        self.commit(Command::RecordCheckpoint {
+            job,
+            record,
+            trains_on: false,
+        });
     }
 
     /// All placed jobs run, and would save on request.

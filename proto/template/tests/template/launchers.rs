@@ -64,3 +64,45 @@ fn a_head_runs_the_command_once_its_service_is_ready() {
     assert_eq!(run(&filled, &[]), "prepare\nready\ncommand\n");
     assert!(filled.commands[1][2].ends_with("\nsleep infinity"));
 }
+
+#[test]
+fn variables_before_a_script_are_set_for_its_launcher() {
+    for value in ODD {
+        for command in [
+            shell("A={V} python train.py {V}"),
+            list(&["env", "A={V}", "python", "train.py", "{V}"]),
+        ] {
+            let spec = under(
+                "printf '[%s]' \"$A\" {command}",
+                sweep(command, &[("V", &[value])]),
+            );
+            assert_eq!(
+                run(&first(&spec), &[]),
+                format!("[{value}][train.py][{value}]")
+            );
+        }
+    }
+}
+
+#[test]
+fn uv_runs_the_launcher() {
+    for (prefix, rest, script) in [
+        ("uv run", "train.py -p 1", "train.py -p 1"),
+        (
+            "A=1 ~/bin/uv run --frozen --with 'a b' --extra=gpu",
+            "python train.py",
+            "train.py",
+        ),
+        ("uv run -p 3.12", "-m train", "-m train"),
+        ("uv run --", "--tee 3 train.py", "--tee 3 train.py"),
+    ] {
+        let spec = under(
+            "start {command}",
+            sweep(shell(&format!("{prefix} {rest}")), &[]),
+        );
+        assert_eq!(
+            first(&spec).commands[0][2],
+            format!("{prefix}  bash -c 'start {script}'")
+        );
+    }
+}

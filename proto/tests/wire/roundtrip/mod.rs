@@ -692,6 +692,7 @@ fn reports_with_every_event() {
         TaskEvent::CheckpointVerified {
             job: JobId(1),
             record: checkpoint(),
+            trains_on: true,
         },
         TaskEvent::CheckpointDamaged {
             job: JobId(1),

@@ -258,7 +258,11 @@ impl Lab {
             save_ms: 0,
         };
         assert_eq!(
-            self.commit(Command::RecordCheckpoint { job, record }),
+            self.commit(Command::RecordCheckpoint {
+                job,
+                record,
+                trains_on: false
+            }),
             CommandResult::Done
         );
     }
@@ -306,7 +310,7 @@ impl Lab {
         }
     }
 
-    fn tell(&mut self, job: JobId, says: impl Fn(Epoch) -> TaskInventory) {
+    pub(crate) fn tell(&mut self, job: JobId, says: impl Fn(Epoch) -> TaskInventory) {
         let record = Arc::clone(self.state.job(job).expect("the job is there"));
         let attempt = record.attempt.as_ref().expect("it is placed");
         for task in &attempt.tasks {

@@ -175,7 +175,11 @@ fn who_has_saved_is_stopped_before_who_has_not() {
         manifest_sha256: "ab".repeat(32),
         save_ms: 1,
     };
-    let saved = lab.commit(Command::RecordCheckpoint { job: old, record });
+    let saved = lab.commit(Command::RecordCheckpoint {
+        job: old,
+        record,
+        trains_on: false,
+    });
     assert_eq!(saved, CommandResult::Done);
     let owner = lab.submit(job("owner", 1)).expect("it is sound");
     assert_eq!(round(&mut lab), [(vec![old], owner)]);

@@ -82,7 +82,6 @@ impl Notices {
 impl Agents {
     pub(super) fn on_saved(&mut self, state: &State, job: JobId, epoch: Epoch, now_ms: u64) {
         self.notices.saved_ms.insert(job, now_ms);
-        self.end_notice(state, job, epoch);
         if let Some(job) = state.job(job)
             && let Some(attempt) = job.attempt.as_ref().filter(|a| a.epoch == epoch)
             && self.intervals.review(state, job, attempt)

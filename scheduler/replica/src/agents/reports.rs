@@ -125,12 +125,23 @@ impl Leader<'_> {
                 TaskEvent::Membership(key, said) => self.on_membership(id, key, said),
                 TaskEvent::Imports(key, imports) => self.on_imports(id, key, imports),
                 TaskEvent::Standbys(ready) => self.on_standbys(id, ready),
-                TaskEvent::CheckpointVerified { job, record }
+                TaskEvent::CheckpointVerified { job, record, .. }
                     if self.is_left_behind(id, job, record.epoch) => {}
-                TaskEvent::CheckpointVerified { job, record } => {
+                TaskEvent::CheckpointVerified {
+                    job,
+                    record,
+                    trains_on,
+                } => {
+                    let trains_on = trains_on && self.state.has_guarantees();
                     let checkpoint = record.key(job);
-                    self.proposals
-                        .push(Command::RecordCheckpoint { job, record }, None);
+                    self.proposals.push(
+                        Command::RecordCheckpoint {
+                            job,
+                            record,
+                            trains_on,
+                        },
+                        None,
+                    );
                     self.on_checkpoint_written(id, checkpoint);
                 }
                 TaskEvent::CheckpointDamaged {

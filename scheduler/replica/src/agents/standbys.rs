@@ -45,6 +45,12 @@ pub(super) struct Told {
 }
 
 impl Standbys {
+    /// What a node may import for a job.
+    fn imports_on(&self, state: &State, node: NodeId, id: JobId) -> Option<&Arc<Imports>> {
+        let (imports, node) = (self.imports.get(&id)?, state.nodes.get(&node)?);
+        state.job(id)?.may_start_warm(node).then_some(imports)
+    }
+
     /// True while an evicted job is not to hear of it.
     pub(super) fn holds_back(&self, job: &Job) -> bool {
         self.held.contains_key(&job.id) && super::notices::is_evicted_job(job)
@@ -73,7 +79,7 @@ impl Standbys {
                 .and_then(|job| job.generation())
                 .is_some_and(|own| !own.joining.is_empty());
             let is_old = !self.young.contains_key(id) || grows || session.standbys.contains_key(id);
-            self.imports.contains_key(id) && is_old
+            self.imports_on(state, node.id, **id).is_some() && is_old
         };
         let mut wanted =
             BTreeMap::from_iter(node.jobs.keys().filter(is_due).map(|id| (*id, false)));
@@ -82,7 +88,7 @@ impl Standbys {
         for (id, is_planned) in &wanted {
             self.lingering.remove(&(node.id, *id));
             let told = Told {
-                imports: self.imports.get(id).cloned(),
+                imports: self.imports_on(state, node.id, *id).cloned(),
                 is_planned: *is_planned,
             };
             if session.standbys.get(id) != Some(&told)
@@ -109,7 +115,8 @@ impl Standbys {
             }
             let since_ms = *self.lingering.entry((node.id, *id)).or_insert(now_ms);
             let may_come = |job: &Arc<Job>| {
-                node.jobs.contains_key(id) || job.state() != berth_types::JobState::Running
+                job.may_start_warm(node)
+                    && (node.jobs.contains_key(id) || job.state() != berth_types::JobState::Running)
             };
             let stays = now_ms < since_ms + LINGER_MS && state.job(*id).is_some_and(may_come);
             if !stays {
@@ -187,8 +194,9 @@ impl Agents {
             let lacks = |session: &Session| {
                 // What it has is replaced if the job has told other imports since.
                 let told = session.standbys.get(&id);
-                let is_stale = told
-                    .is_some_and(|told| told.imports.as_ref() != self.standbys.imports.get(&id));
+                let is_stale = told.is_some_and(|told| {
+                    told.imports.as_ref() != self.standbys.imports_on(state, node, id)
+                });
                 let ready = session.ready_for.as_ref();
                 ready.is_some_and(|ready| is_stale || !ready.contains(&id))
             };

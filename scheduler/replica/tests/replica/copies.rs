@@ -74,7 +74,14 @@ impl Saving {
         };
         let (job, on) = (self.job, self.on);
         let saved = record.key(job);
-        self.report(on, TaskEvent::CheckpointVerified { job, record });
+        self.report(
+            on,
+            TaskEvent::CheckpointVerified {
+                job,
+                record,
+                trains_on: false,
+            },
+        );
         saved
     }
 

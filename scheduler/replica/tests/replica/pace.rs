@@ -230,7 +230,11 @@ fn a_job_moves_away_from_a_slow_rank_once_that_costs_less_than_waiting_did() {
         save_ms: 5,
     };
     let job = training.gang.job;
-    let saved = TaskEvent::CheckpointVerified { job, record };
+    let saved = TaskEvent::CheckpointVerified {
+        job,
+        record,
+        trains_on: false,
+    };
     training.report(training.gang.nodes[0], vec![saved]);
     training.steps(2, [400, 400, 400, 800]);
     assert_eq!(training.events("job.cured").len(), 1);
@@ -341,7 +345,11 @@ fn a_gang_that_is_slow_as_a_whole_goes_on_elsewhere() {
         manifest_sha256: "ab".repeat(32),
         save_ms: 5,
     };
-    let saved = TaskEvent::CheckpointVerified { job, record };
+    let saved = TaskEvent::CheckpointVerified {
+        job,
+        record,
+        trains_on: false,
+    };
     training.report(training.gang.nodes[0], vec![saved]);
     (0..2).for_each(|_| step(&mut training, 500));
     let events = training.events("job.slow");

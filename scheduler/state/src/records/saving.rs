@@ -3,7 +3,7 @@
 use berth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
-use super::Job;
+use super::{Job, Node};
 
 /// A checkpoint counts as just completed for so long after it was recorded: time for a planning round and its commit.
 pub const FRESH_MS: u64 = 3_000;
@@ -23,6 +23,9 @@ pub struct Saving {
     pub stopped: Option<Epoch>,
     /// The job has failed after such a stop, or has ignored a checkpoint. Berth no longer restarts it unasked.
     pub resumes_badly: bool,
+    /// The attempt in which a task that started from a standby has failed. The job starts cold from then on.
+    #[serde(default)]
+    pub failed_warm: Option<Epoch>,
 }
 
 impl Job {
@@ -53,6 +56,32 @@ impl Job {
         self.saving
             .as_ref()
             .is_some_and(|saving| saving.stopped == Some(self.epoch))
+    }
+
+    /// True if the newest attempt is that of [`Saving::failed_warm`].
+    pub(crate) fn has_failed_warm(&self) -> bool {
+        self.saving
+            .as_ref()
+            .is_some_and(|saving| saving.failed_warm == Some(self.epoch))
+    }
+
+    /// True if a standby on this node may import the job's libraries. On real GPUs the job has to opt in.
+    pub fn may_start_warm(&self, node: &Node) -> bool {
+        let has_failed = self
+            .saving
+            .as_ref()
+            .is_some_and(|saving| saving.failed_warm.is_some());
+        let wants_gpus = self
+            .spec
+            .groups
+            .iter()
+            .any(|group| group.resources.milligpu > 0);
+        !has_failed
+            && self
+                .spec
+                .restart
+                .standby
+                .unwrap_or(!wants_gpus || node.spec.simulated_gpus)
     }
 
     /// See [`Saving::resumes_badly`].

@@ -643,6 +643,7 @@ fn job_command(state: &State, now_ms: u64, dice: Dice) -> Command {
                 manifest_sha256: "ab".repeat(32),
                 save_ms: 1,
             },
+            trains_on: false,
         },
     }
 }

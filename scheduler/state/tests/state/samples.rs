@@ -499,7 +499,11 @@ fn job_commands() -> Vec<(&'static str, Command)> {
         ("RecordTasks", reports(job, epoch)),
         (
             "RecordCheckpoint",
-            Command::RecordCheckpoint { job, record },
+            Command::RecordCheckpoint {
+                job,
+                record,
+                trains_on: false,
+            },
         ),
         (
             "RejectCheckpoint",

@@ -546,6 +546,7 @@ impl Script {
                     manifest_sha256: "ab".repeat(32),
                     save_ms: words.number("save", 5),
                 },
+                trains_on: false,
             },
             "damaged" => Command::RejectCheckpoint {
                 job,

@@ -39,6 +39,35 @@ def submitted(future):
 
 
 class ExecutorTest(unittest.TestCase):
+    def test_a_result_is_read_by_the_id_of_its_job(self):
+        client = berth.Client()
+        with berth.Executor() as executor:
+            good, bad = executor.submit(pow, 2, 5), executor.submit(int, "x")
+        self.assertEqual(client.get(str(good.job)).result(), 32)
+        self.assertEqual(client.get(good.job.partition("_")[0]).result(), 32)
+        self.assertRaisesRegex(ValueError, "invalid literal", client.get(str(bad.job)).result)
+        self.assertRaisesRegex(ValueError, "from 0 to 0", good.job.result, call=1)
+        self.assertRaisesRegex(berth.JobError, "has no result", client.start({"command": "true"}).result)
+
+    def test_modules_that_the_function_imports_are_those_of_the_submission(self):
+        def late():
+            from late_package import first
+
+            return first.value()
+
+        with tempfile.TemporaryDirectory() as folder, berth.Executor(hold=True) as executor:
+            sys.path.append(folder)
+            self.addCleanup(sys.path.remove, folder)
+            package = Path(folder, "late_package")
+            package.mkdir()
+            (package / "first.py").write_text("def value():\n    from .second import VALUE\n    return VALUE")
+            (package / "second.py").write_text("VALUE = 'submitted'")
+            future = executor.submit(late)
+            submitted(future)
+            (package / "second.py").write_text("VALUE = 'edited'")
+            berth.Client().command.text("release", future.job.partition("_")[0])
+            self.assertEqual(future.result(), "submitted")
+
     def test_the_example_has_99_results_and_one_exception(self):
         said = subprocess.check_output([sys.executable, EXAMPLE], text=True)
         self.assertIn(f"99 results, which add up to {sum(x * x for x in range(100)) - 169}\n", said)

@@ -112,6 +112,7 @@ impl Process {
             save_ms: 10,
             shard: 0,
             shards: 1,
+            trains_on: false,
         }
     }
 

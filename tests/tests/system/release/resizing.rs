@@ -41,3 +41,23 @@ fn long_frameworks_start_from_standbys() {
 fn long_gangs_lose_nothing() {
     passes("training", "test_in_place.Long");
 }
+
+#[test]
+fn a_plain_loop_trains_the_same_among_other_jobs() {
+    passes("training", "test_among_other_jobs.Quick");
+}
+
+#[test]
+fn long_frameworks_train_the_same_among_other_jobs() {
+    passes("torch", "test_among_other_jobs.Long");
+}
+
+#[test]
+fn long_frameworks_resume_at_their_next_sample() {
+    passes("torch", "test_positions");
+}
+
+#[test]
+fn overflows_and_lost_peers_cost_no_work() {
+    passes("training", "test_mishaps");
+}

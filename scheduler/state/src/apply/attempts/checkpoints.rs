@@ -27,6 +27,7 @@ impl Transition<'_> {
         &mut self,
         job: JobId,
         record: &CheckpointRecord,
+        trains_on: bool,
     ) -> Result<(), Rejection> {
         let known = self.known_job(job)?;
         if record.epoch != known.epoch {
@@ -62,7 +63,7 @@ impl Transition<'_> {
             account.on_checkpoint(now, record, progress.as_ref())
         });
         self.state.open_loan(job);
-        self.on_saved(job);
+        self.on_saved(job, trains_on);
         self.move_at_checkpoint(job);
         Ok(())
     }
@@ -140,7 +141,12 @@ impl Transition<'_> {
     /// than the one before is left behind at once, others when they have failed a second start.
     pub(in crate::apply) fn leave_bad_checkpoint(&mut self, id: JobId, end: &AttemptEnd) {
         let failed = matches!(end, AttemptEnd::Failed { code, .. } if *code != EXIT_REQUEUE);
-        let Some(job) = self.state.jobs.get(&id).filter(|_| failed) else {
+        let Some(job) = self
+            .state
+            .jobs
+            .get(&id)
+            .filter(|job| failed && !job.has_failed_warm())
+        else {
             return;
         };
         let Some((past, step)) = job.past.last().and_then(|p| Some((p, p.resumed_step?))) else {

@@ -12,8 +12,8 @@
 use std::sync::Arc;
 
 use berth_types::{
-    AttemptEnd, AttemptPhase, Generation, JobId, Rank, TaskPhase, TaskPlacement, TaskRecord,
-    TimeClass,
+    AttemptEnd, AttemptPhase, Generation, JobId, Rank, TaskExit, TaskPhase, TaskPlacement,
+    TaskRecord, TimeClass,
 };
 
 use super::settle::{EXIT_REQUEUE, MAX_NODE_FAULTS};
@@ -236,7 +236,7 @@ impl Transition<'_> {
         };
         let loss = job.generation().and_then(|own| own.loss.clone());
         match &loss {
-            Some(AttemptEnd::Failed { .. }) => job.restarts = job.restarts.saturating_sub(1),
+            Some(end) if is_own_failure(job, end) => job.restarts = job.restarts.saturating_sub(1),
             Some(_) => job.node_faults = job.node_faults.saturating_sub(1),
             None if matches!(end, AttemptEnd::NodeLost { .. }) => {}
             None => job.failed_regroups = job.failed_regroups.saturating_add(1),
@@ -317,10 +317,10 @@ impl Transition<'_> {
     }
 
     fn charge(&mut self, id: JobId, end: &AttemptEnd) {
-        match (self.state.job_mut(id), end) {
-            (Some(job), AttemptEnd::Failed { .. }) => job.restarts += 1,
-            (Some(job), _) => job.node_faults += 1,
-            (None, _) => {}
+        match self.state.job_mut(id) {
+            Some(job) if is_own_failure(job, end) => job.restarts += 1,
+            Some(job) => job.node_faults += 1,
+            None => {}
         }
     }
 
@@ -402,13 +402,21 @@ fn form(own: &mut Generation) {
 fn can_lose(job: &Job, own: &Generation, end: &AttemptEnd) -> bool {
     let is_charged = own.loss.is_some();
     let is_affordable = match end {
-        AttemptEnd::Failed { code, .. } => {
+        AttemptEnd::Failed { code, .. } if is_own_failure(job, end) => {
             *code != EXIT_REQUEUE && (is_charged || job.restarts < job.spec.restart.max_restarts)
         }
         _ => job.node_faults < MAX_NODE_FAULTS,
     };
     let is_steady = !own.is_forming && !own.is_final && job.fencing.is_none();
     is_affordable && is_steady && own.survives && own.members.len() > 1
+}
+
+/// True if the loss of a member counts towards `max_restarts`. One that started from a standby counts like a node's fault.
+fn is_own_failure(job: &Job, end: &AttemptEnd) -> bool {
+    let AttemptEnd::Failed { code, reason, .. } = end else {
+        return false;
+    };
+    *code == EXIT_REQUEUE || !(job.has_failed_warm() && reason.contains(TaskExit::WARM_START))
 }
 
 fn runs(job: &Job) -> bool {

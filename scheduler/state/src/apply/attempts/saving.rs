@@ -7,8 +7,10 @@
 //! ```
 //! No GPU stays reserved for a checkpoint that may be hours away, and a job that completes meanwhile is completed.
 
-use berth_types::{AttemptEnd, Epoch, JobId};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, LostNodeRule, TaskExit};
 
+use super::lifecycle::is_to_run_again;
+use super::settle::EXIT_REQUEUE;
 use crate::Saving;
 use crate::apply::{Rejection, transition::Transition};
 
@@ -41,7 +43,7 @@ impl Transition<'_> {
     }
 
     /// The newest attempt has completed a checkpoint.
-    pub(super) fn on_saved(&mut self, id: JobId) {
+    pub(super) fn on_saved(&mut self, id: JobId, trains_on: bool) {
         let now_ms = self.now();
         let runs = self
             .state
@@ -51,6 +53,10 @@ impl Transition<'_> {
             return;
         };
         saving.saved_ms = Some(now_ms);
+        // This one was under way before the job heard the request. A stop now would lose the steps since.
+        if trains_on && saving.is_requested {
+            return;
+        }
         if let Some(reason) = saving.stops_for.take() {
             self.stop_at_checkpoint(id, reason);
             self.review(id);
@@ -85,6 +91,31 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Notes the first attempt that fails with a task from a standby. That task need not be the first whose end is heard.
+    pub(super) fn note_warm_failure(&mut self, id: JobId, exit: &TaskExit) {
+        let is_warm = exit.reason.contains(TaskExit::WARM_START)
+            && !exit.node_fault
+            && exit.code != EXIT_REQUEUE;
+        let Some(job) = self.state.job(id).filter(|_| is_warm) else {
+            return;
+        };
+        let counts = match job.attempt.as_ref().map(|attempt| &attempt.phase) {
+            Some(AttemptPhase::Stopping(AttemptEnd::Failed {
+                code: EXIT_REQUEUE, ..
+            })) => false,
+            // An end for good has not waited for lost nodes to be fenced, so it must stay one.
+            Some(AttemptPhase::Stopping(AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. })) => {
+                job.spec.restart.on_lost_node == LostNodeRule::Restart || is_to_run_again(job)
+            }
+            Some(AttemptPhase::Stopping(_)) | None => false,
+            Some(AttemptPhase::Starting | AttemptPhase::Running) => true,
+        };
+        let epoch = job.epoch;
+        if counts && let Some(saving) = self.saving_mut(id) {
+            saving.failed_warm.get_or_insert(epoch);
+        }
+    }
+
     /// A task that fails while its job is asked to save may have failed because of that. The job is not charged, nor asked again.
     pub(super) fn excuse(&mut self, id: JobId, end: AttemptEnd) -> AttemptEnd {
         match end {
@@ -92,7 +123,7 @@ impl Transition<'_> {
                 if self.state.job(id).is_some_and(|job| job.is_asked_to_save()) =>
             {
                 if let Some(saving) = self.saving_mut(id) {
-                    saving.own_schedule |= code != super::settle::EXIT_REQUEUE;
+                    saving.own_schedule |= code != EXIT_REQUEUE;
                 }
                 let reason =
                     format!("task {rank} exited {code} while it was asked for a checkpoint");

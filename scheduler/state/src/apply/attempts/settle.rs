@@ -6,6 +6,7 @@
 //! | failed with [`EXIT_REQUEUE`] | is queued again after its back-off, not charged, at most [`MAX_REQUEUES`] times |
 //! | failed after it has shared its GPUs | is queued again at once, not charged, and shares no more |
 //! | failed or hung after a restart that Berth chose, before it has saved again | is queued again at once, not charged, and is left alone from then on |
+//! | failed or hung after a start from a standby | is queued again at once, not charged, and starts cold from then on |
 //! | failed otherwise, or hung | restarts, the first time at once, then after a doubling back-off, charged to `max_restarts`, or has failed |
 //! | a node could not start it | is queued again after a short growing pause, not charged, at most [`MAX_START_FAULTS`] times in a row unless it has checkpoints |
 //! | a node was lost, or a GPU failed | is queued again at once, not charged, all together at most [`MAX_NODE_FAULTS`] times |
@@ -412,7 +413,9 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
     match end {
         _ if is_replica_failure(job, end) => true,
         _ if is_last(job, end) => false,
-        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_unproven_after_change() => {
+        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. }
+            if job.has_failed_warm() || job.is_unproven_after_change() =>
+        {
             true
         }
         AttemptEnd::TimedOut => goes_on(job),
@@ -526,6 +529,10 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
 /// Why a failure may be Berth's doing, if it may.
 fn not_charged(job: &mut Job, end: &AttemptEnd) -> Option<String> {
     match end {
+        AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.has_failed_warm() => Some(
+            "; a failure after a warm start is not counted, and it starts cold from now on"
+                .to_owned(),
+        ),
         AttemptEnd::Failed { .. } if let Some(note) = shared(job) => Some(note),
         AttemptEnd::Failed { .. } | AttemptEnd::Hung { .. } if job.is_unproven_after_change() => {
             job.saving.as_mut()?.resumes_badly = true;

@@ -178,6 +178,9 @@ impl Transition<'_> {
             None if exit.node_fault => AttemptEnd::NotStarted { reason },
             None => AttemptEnd::Failed { rank, code, reason },
         };
+        if matches!(end, AttemptEnd::Failed { .. }) {
+            self.note_warm_failure(job, exit);
+        }
         self.put_cause_first(job, &end, exit.at_ms);
         self.attempt_failed(job, rank, end);
     }

@@ -56,6 +56,7 @@ impl Run<'_> {
                         manifest_sha256: String::new(),
                         save_ms: told.save_ms,
                     },
+                    trains_on: false,
                 });
             }
         }

@@ -39,7 +39,11 @@ impl Run<'_> {
             manifest_sha256: String::new(),
             save_ms: told.map_or(0, |told| told.save_ms),
         };
-        out.push(Command::RecordCheckpoint { job: id, record });
+        out.push(Command::RecordCheckpoint {
+            job: id,
+            record,
+            trains_on: false,
+        });
         true
     }
 

@@ -163,7 +163,11 @@ impl Run<'_> {
             manifest_sha256: String::new(),
             save_ms: 0,
         };
-        let saved = vec![Command::RecordCheckpoint { job, record }];
+        let saved = vec![Command::RecordCheckpoint {
+            job,
+            record,
+            trains_on: false,
+        }];
         let applied = self.lane.commit(now_ms, saved)?;
         self.follow(&applied, now_ms, None)?;
         let attempt = self
