@@ -173,6 +173,19 @@ impl Shared {
     }
 }
 
+/// The error of an answer that is not the expected one.
+fn refusal(answer: Answer) -> ApiError {
+    match answer {
+        Answer::Error(error) => error,
+        _ => ApiError::new(
+            ErrorKind::Internal,
+            "WRONG_ANSWER",
+            "the answer does not belong to the call",
+            "report this",
+        ),
+    }
+}
+
 fn no_leader() -> Status {
     to_status(&ApiError::new(
         ErrorKind::Unavailable,

@@ -42,7 +42,7 @@ pub(crate) enum SecretAction {
         /// The file; made if it is missing
         file: PathBuf,
     },
-    /// Encrypt all secrets under the first key, so that the others can be deleted
+    /// Encrypt all secrets and batch scripts under the first key, so that the others can be deleted
     Reseal,
 }
 

@@ -263,6 +263,13 @@ pub enum Request {
     ListPods(crate::pods::PodQuery),
     /// From a bridge: what it has seen.
     ReportPods(Box<crate::pods::PodReport>),
+    /// From a master itself: a page of the scripts of unfinished jobs, sealed.
+    ListScripts {
+        /// Only of jobs with a larger id.
+        after: JobId,
+    },
+    /// From a master itself: the same script under another key.
+    ResealScript(crate::secret::SealedScript),
 }
 
 /// Which jobs to list.
@@ -418,6 +425,8 @@ pub enum Response {
     Windows(Vec<crate::Window>),
     /// To [`Request::ListPods`].
     Pods(Box<crate::pods::PodWork>),
+    /// To [`Request::ListScripts`]; empty after the last page.
+    Scripts(Vec<crate::secret::SealedScript>),
 }
 
 /// A workflow that the cluster has.

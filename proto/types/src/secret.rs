@@ -32,6 +32,17 @@ pub struct SealedSecret {
     pub set_ms: u64,
 }
 
+/// The script and environment of a batch job, as masters keep them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedScript {
+    /// The job.
+    pub job: crate::JobId,
+    /// Its owner, to whom the encryption is bound.
+    pub user: String,
+    /// Encrypted, if the cluster has a key.
+    pub sealed: SecretValue,
+}
+
 /// A new value of a secret, or its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretChange {

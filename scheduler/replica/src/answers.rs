@@ -295,6 +295,7 @@ impl Leader<'_> {
                 user: user.clone(),
             })),
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
+            Request::ResealScript(script) => Ok(Command::ResealScript(script.clone())),
             Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
             Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
@@ -356,6 +357,9 @@ impl Leader<'_> {
                 Ok(page) => page,
                 Err(lookup) => return self.look_up(lookup, origin, request, out),
             },
+            Request::ListScripts { after } => {
+                Response::Scripts(super::secrets::scripts(self.state, *after))
+            }
             Request::ListPods(asked) => self.list_pods(*asked),
             Request::Route(report) => self.on_gateway_report(report),
             Request::ListJobs(filter) => match self.list(filter, out, origin, &request) {

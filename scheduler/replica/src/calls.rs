@@ -278,6 +278,9 @@ fn since(request: &Request) -> u32 {
         | Request::Route(_)
         | Request::ChangeKey(_)
         | Request::ListKeys { .. } => SERVICES_SINCE,
+        Request::ListScripts { .. } | Request::ResealScript(_) => {
+            berth_state::command::GUARANTEES_SINCE
+        }
         Request::ListPods(_) | Request::ReportPods(_) => PODS_SINCE,
         Request::Overview(_)
         | Request::GetCurves { .. }

@@ -3,7 +3,30 @@
 use std::sync::Arc;
 
 use berth_state::State;
-use berth_types::{Fault, JobSpec, SealedSecret, TaskSecret};
+use berth_types::secret::SealedScript;
+use berth_types::{Fault, JobId, JobSpec, SealedSecret, TaskSecret};
+
+/// A page of scripts ends once it has so many bytes, so that it fits a message between masters.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The next page of the scripts that the state has.
+pub(super) fn scripts(state: &State, after: JobId) -> Vec<SealedScript> {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for (id, job) in state.jobs.range(JobId(after.0.saturating_add(1))..) {
+        if bytes >= PAGE_BYTES || page.len() >= berth_types::api::MAX_PAGE as usize {
+            break;
+        }
+        if let Some(parcel) = job.batch.as_ref().and_then(|batch| batch.parcel.as_deref()) {
+            bytes += parcel.0.len();
+            page.push(SealedScript {
+                job: *id,
+                user: job.spec.user.clone(),
+                sealed: parcel.clone(),
+            });
+        }
+    }
+    page
+}
 
 /// Those of a user, or of everybody.
 pub(super) fn list(state: &State, user: Option<&str>) -> Vec<SealedSecret> {

@@ -5,9 +5,11 @@
 use std::sync::Arc;
 
 use berth_tls::SealingKeys;
-use berth_types::api::{ApiError, ErrorKind};
+use berth_types::api::{ApiError, ErrorKind, Request, Response};
 use berth_types::script::PARCEL;
-use berth_types::{Fault, HeldFor, JobSpec, SecretValue};
+use berth_types::secret::SealedScript;
+use berth_types::{Fault, HeldFor, JobId, JobSpec, SecretValue};
+use futures_util::future::join_all;
 
 use crate::shared::Shared;
 
@@ -34,11 +36,71 @@ pub(super) fn seal(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> 
             "ask an admin about `secret_keys`",
         )
     })?;
-    let (mark, bytes) = keys
-        .seal(&spec.user, PARCEL, &parcel)
-        .map_or((OPEN, parcel), |sealed| (SEALED, sealed));
-    batch.parcel = SecretValue([&[mark][..], &bytes.0].concat());
+    batch.parcel = sealed(&keys, &spec.user, parcel);
     Ok(())
+}
+
+fn sealed(keys: &SealingKeys, user: &str, parcel: SecretValue) -> SecretValue {
+    let (mark, bytes) = keys
+        .seal(user, PARCEL, &parcel)
+        .map_or((OPEN, parcel), |sealed| (SEALED, sealed));
+    SecretValue([&[mark][..], &bytes.0].concat())
+}
+
+/// Puts every script under the first key, and returns how many there are. A repeated call skips those that are done.
+pub(super) async fn reseal_all(shared: &Shared, keys: &SealingKeys) -> Result<usize, ApiError> {
+    let (mut after, mut count) = (JobId(0), 0);
+    loop {
+        let page = match shared.call(Request::ListScripts { after }).await? {
+            Response::Scripts(page) => page,
+            other => return Err(super::refusal(other)),
+        };
+        let Some(last) = page.last() else {
+            return Ok(count);
+        };
+        (after, count) = (last.job, count + page.len());
+        // At once, so that they share log entries.
+        let done = join_all(page.into_iter().map(|script| reseal(shared, keys, script))).await;
+        done.into_iter().collect::<Result<(), ApiError>>()?;
+    }
+}
+
+async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Result<(), ApiError> {
+    let SealedScript {
+        job,
+        user,
+        sealed: old,
+    } = script;
+    if let Some((&SEALED, bytes)) = old.0.split_first()
+        && keys.is_under_first(&user, PARCEL, &SecretValue(bytes.to_vec()))
+    {
+        return Ok(());
+    }
+    let parcel = open(keys, &user, &old).ok_or_else(|| {
+        let what = format!("no key of this master opens the script of job {job}");
+        let hint = format!("put its key back into the file, or run `berth cancel {job}`");
+        ApiError::new(ErrorKind::FailedPrecondition, "NO_SECRET_KEY", what, hint)
+    })?;
+    let sealed = sealed(keys, &user, parcel);
+    if sealed.0.first() == Some(&OPEN) {
+        let (what, hint) = (
+            "this cluster has no key for secrets",
+            "run `berth secret new-key FILE`, and set `secret_keys` to it",
+        );
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "NO_SECRET_KEY",
+            what,
+            hint,
+        ));
+    }
+    match shared
+        .call(Request::ResealScript(SealedScript { job, user, sealed }))
+        .await?
+    {
+        Response::Done(_) => Ok(()),
+        other => Err(super::refusal(other)),
+    }
 }
 
 pub(super) fn open(keys: &SealingKeys, user: &str, kept: &SecretValue) -> Option<SecretValue> {

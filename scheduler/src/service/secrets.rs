@@ -180,8 +180,11 @@ impl v1::secrets_server::Secrets for Secrets {
 
     async fn reseal(&self, _: Request<v1::ResealRequest>) -> Result<Response<v1::Done>, Status> {
         let (keys, kept) = (self.keys()?, self.kept(None).await?);
+        let scripts = super::parcels::reseal_all(&self.0, &keys)
+            .await
+            .map_err(|error| to_status(&error))?;
         let text = format!(
-            "all secrets ({}) are sealed under the first key",
+            "all secrets ({}) and batch scripts ({scripts}) are sealed under the first key",
             kept.len()
         );
         // A call that is repeated goes on where the last one ran out of time.

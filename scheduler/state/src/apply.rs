@@ -204,6 +204,7 @@ impl Transition<'_> {
             Command::SetTime { now_ms } => self.set_time(*now_ms).into(),
             Command::ChangeJob(order) => self.change_job(order).into(),
             Command::ChangeSecret(change) => self.change_secret(change).into(),
+            Command::ResealScript(script) => self.reseal_script(script),
             Command::RecordSupply(note) => self.record_supply(note).into(),
             Command::RecordUsage(reports) => self.record_usage(reports),
             Command::Serve(order) => self.serve(order).into(),

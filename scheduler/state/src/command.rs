@@ -327,6 +327,8 @@ pub enum Command {
         /// The attempt.
         epoch: Epoch,
     },
+    /// The same script under another key.
+    ResealScript(berth_types::secret::SealedScript),
 }
 
 /// A leader's order about an attempt that regroups.
@@ -489,6 +491,7 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
+            Command::ResealScript(_) => GUARANTEES_SINCE,
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
             Command::RecordPods(_) => PODS_SINCE,

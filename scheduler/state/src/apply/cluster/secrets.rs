@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use berth_types::secret::variable_fault;
+use berth_types::secret::{SealedScript, variable_fault};
 use berth_types::{Fault, SealedSecret, SecretChange};
 
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::{CommandResult, Rejection, transition::Transition};
 
 /// Most secrets of a cluster; bounds a master's memory.
 pub const MAX_SECRETS: usize = 20_000;
@@ -13,6 +13,18 @@ pub const MAX_SECRETS: usize = 20_000;
 const MAX_OF_USER: usize = 100;
 
 impl Transition<'_> {
+    /// A script never changes, so only the end of its job can have come between.
+    pub(in crate::apply) fn reseal_script(&mut self, script: &SealedScript) -> CommandResult {
+        let batch = self
+            .state
+            .job_mut(script.job)
+            .and_then(|job| job.batch.as_mut());
+        if let Some(parcel) = batch.and_then(|batch| batch.parcel.as_mut()) {
+            *parcel = Arc::new(script.sealed.clone());
+        }
+        CommandResult::Done
+    }
+
     pub(in crate::apply) fn change_secret(
         &mut self,
         change: &SecretChange,
