@@ -18,7 +18,7 @@ use super::leader::Leader;
 use super::members::hand_over;
 use super::{Effect, PeerMessage, Replica};
 use berth_state::apply::EARLIEST_MS;
-use berth_state::command::Command;
+use berth_state::command::{Command, GUARANTEES_SINCE};
 
 /// Masters' clocks may differ by this. Whoever keeps them by NTP stays below a hundredth of it.
 pub const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
@@ -260,16 +260,31 @@ impl Replica {
         let by_log_ms = self.state.time_ms.saturating_add(passed_ms);
         let wall_ms = self.clock.at(self.clock.wall);
         let is_off = matches!(verdict, Agreement::Off { .. });
+        let waits_for_versions = waited_ms < 2 * ASK_MS
+            && !self.state.has_guarantees()
+            && self.versions.common(&self.raft) == 0;
         let now_ms = match agree(by_log_ms, wall_ms) {
             true if is_off || self.clock.is_live => by_log_ms,
             true => by_log_ms.max(wall_ms),
             false if is_off || !self.may_set_time() => by_log_ms,
+            false if waits_for_versions => return Office::Waits,
+            false if by_log_ms < wall_ms && self.must_stamp_gap(wall_ms) => wall_ms,
             false => return self.propose_time(by_log_ms, wall_ms),
         };
         self.clock.state = self.clock.distance(now_ms);
         self.clock.is_live = true;
         self.now_ms = now_ms;
         Office::Taken
+    }
+
+    /// True if data of an older release was just opened, and some masters have not said yet that they are upgraded. `SetTime` would
+    /// rewrite recorded times then, so the gap counts as time that has passed, unless that would end a job at its limit.
+    fn must_stamp_gap(&self, wall_ms: u64) -> bool {
+        let mut deadlines = self.state.active_jobs().filter_map(|job| job.deadline_ms());
+        !self.clock.is_live
+            && !self.state.has_guarantees()
+            && self.versions.common(&self.raft) < GUARANTEES_SINCE
+            && deadlines.all(|at_ms| at_ms > wall_ms)
     }
 
     /// True if every master can apply it, and the wall clock can be right.
@@ -288,7 +303,14 @@ impl Replica {
 
     /// Stamped with the old time, so that what has passed counts; whatever follows in the log counts from the new one.
     fn propose_time(&mut self, before_ms: u64, now_ms: u64) -> Office {
-        let commands = vec![Command::SetTime { now_ms }];
+        // The version comes first, since older ones move recorded times along.
+        let version = self.versions.common(&self.raft);
+        let raise = (version > self.state.cluster_version)
+            .then_some(Command::SetClusterVersion { version });
+        let commands = raise
+            .into_iter()
+            .chain([Command::SetTime { now_ms }])
+            .collect();
         if !(self.proposals).propose_alone(&mut self.raft, before_ms, commands) {
             return Office::Waits;
         }

@@ -27,6 +27,16 @@ pub(super) struct Versions {
 }
 
 impl Versions {
+    /// The newest version that all masters can apply. One that has said nothing may be of any age.
+    pub(super) fn common(&self, raft: &berth_raft::Raft) -> u32 {
+        let members = raft.membership();
+        let others =
+            (members.voters.iter().chain(&members.learners)).filter(|id| **id != raft.id());
+        others
+            .map(|id| self.heard.get(&MasterId(*id)).copied().unwrap_or(0))
+            .fold(CLUSTER_VERSION, u32::min)
+    }
+
     /// A leader's own count begins anew with each term of office.
     pub(super) fn forget(&mut self) {
         self.heard.clear();
@@ -60,12 +70,7 @@ impl Leader<'_> {
         if now >= CLUSTER_VERSION {
             return;
         }
-        let members = self.raft.membership();
-        let others = (members.voters.iter().chain(&members.learners))
-            .filter(|id| **id != self.config.id.0)
-            .map(|id| self.versions.heard.get(&MasterId(*id)).copied());
-        // A master that has said nothing may be of any age.
-        let version = others.fold(CLUSTER_VERSION, |least, v| least.min(v.unwrap_or(0)));
+        let version = self.versions.common(self.raft);
         if version > now {
             self.versions.proposed = version;
             self.proposals

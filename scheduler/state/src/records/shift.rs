@@ -128,7 +128,7 @@ impl State {
                 shift.apply(&mut share.had_until_ms)
             });
         }
-        if self.rollout.since_ms != 0 {
+        if !self.has_guarantees() || self.rollout.since_ms > now_ms {
             shift.apply(&mut Arc::make_mut(&mut self.rollout).since_ms);
         }
         if let Some(trial) = &mut Arc::make_mut(&mut self.rollout).trial {
@@ -188,8 +188,13 @@ impl State {
     }
 
     fn shift_nodes(&mut self, shift: Shift) {
+        let keeps_records = self.has_guarantees();
         each(&mut self.nodes, |node| {
-            shift.apply(&mut Arc::make_mut(node).since_ms);
+            // Timers run from it only while the node is lost, draining or awaited.
+            let is_timer = node.lost || node.drain.is_some() || !node.reason.is_empty();
+            if is_timer || !keeps_records || node.since_ms > shift.now_ms {
+                shift.apply(&mut Arc::make_mut(node).since_ms);
+            }
         });
         each(&mut self.health, |health| {
             Arc::make_mut(health).shift(shift);
