@@ -53,7 +53,7 @@ pub(crate) enum End {
 pub(crate) struct Outlets {
     pub(crate) storage: Sender<Persist>,
     pub(crate) history: history::Tasks,
-    pub(crate) snapshots: Sender<snapshots::Copy>,
+    pub(crate) snapshots: Sender<snapshots::Work>,
     pub(crate) planning: Planning,
     pub(crate) provider: Provider,
     pub(crate) peers: Peers,
@@ -337,8 +337,12 @@ impl EventLoop {
             } => self.on_leader(leader, term, is_self),
             Effect::MastersChanged(masters) => self.on_masters(masters),
             Effect::TakeSnapshot { index, state } => {
-                let _ = self.out.snapshots.send((index, state));
+                let _ = self
+                    .out
+                    .snapshots
+                    .send(snapshots::Work::Encode(index, state));
             }
+            Effect::CheckState(state) => _ = self.out.snapshots.send(snapshots::Work::Check(state)),
             Effect::Stopped(reason) => {
                 error!(reason, "this master has stopped for good");
                 self.end = Some(End::Fatal(reason));

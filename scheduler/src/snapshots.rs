@@ -1,4 +1,4 @@
-//! The snapshot thread: encodes a shared copy of the state while the event loop goes on.
+//! The snapshot thread: encodes or checks a shared copy of the state while the event loop goes on.
 
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
@@ -6,24 +6,36 @@ use std::time::Instant;
 
 use berth_replica::Input;
 use berth_state::{State, codec};
-use tracing::info;
+use tracing::{error, info};
 
 use crate::history::{Task, Tasks};
 use crate::inbox::{Inbox, Message};
 
-/// A state and the log index that it stands at.
-pub(crate) type Copy = (u64, Box<State>);
+/// What to do with a copy of the state.
+pub(crate) enum Work {
+    /// Encode it; it stands at this log index.
+    Encode(u64, Box<State>),
+    /// Check its invariants.
+    Check(Box<State>),
+}
 
 /// Starts the thread. It ends when the sender is dropped.
 pub(crate) fn start(
     history: Tasks,
     inbox: Inbox,
-) -> std::io::Result<(Sender<Copy>, JoinHandle<()>)> {
-    let (sender, copies) = channel::<Copy>();
+) -> std::io::Result<(Sender<Work>, JoinHandle<()>)> {
+    let (sender, copies) = channel::<Work>();
     let thread = std::thread::Builder::new()
         .name("berth-snapshot".into())
         .spawn(move || {
-            while let Ok((index, state)) = copies.recv() {
+            while let Ok(work) = copies.recv() {
+                let (index, state) = match work {
+                    Work::Encode(index, state) => (index, state),
+                    Work::Check(state) => {
+                        inbox.send_blocking(Message::Input(check(&state)));
+                        continue;
+                    }
+                };
                 let started = Instant::now();
                 let data = codec::encode_state(&state);
                 drop(state);
@@ -43,4 +55,15 @@ pub(crate) fn start(
             }
         })?;
     Ok((sender, thread))
+}
+
+fn check(state: &State) -> Input {
+    let violation = state.first_violation();
+    if let Some(violation) = &violation {
+        error!(
+            violation,
+            "an invariant is broken: this master plans no more, and running jobs go on"
+        );
+    }
+    Input::StateChecked(violation)
 }

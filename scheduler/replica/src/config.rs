@@ -49,7 +49,7 @@ pub struct ReplicaConfig {
     pub max_batches_in_flight: usize,
     /// Calls that may wait here before new ones are refused.
     pub max_waiting_calls: usize,
-    /// Invariants are checked every so many applied entries; 0 is never.
+    /// Invariants are also checked on the event loop, every so many applied entries; 0 is never.
     pub check_every: u64,
     /// Name of the policy that the shell asks; shown in the status.
     pub policy: String,

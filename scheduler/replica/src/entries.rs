@@ -38,14 +38,7 @@ impl Replica {
         if entry.kind == EntryKind::Membership {
             self.tell_peers(out);
         }
-        let every = self.config.check_every;
-        if every > 0 && entry.index.is_multiple_of(every) && self.alarm.is_none() {
-            self.alarm = self
-                .state
-                .check()
-                .err()
-                .and_then(|broken| broken.first().map(ToString::to_string));
-        }
+        self.check_entry(entry.index);
     }
 
     fn apply_entry(&mut self, index: u64, entry: &LogEntry, out: &mut Vec<Effect>) {

@@ -104,6 +104,8 @@ pub enum Input {
         /// What was found, in the order asked for.
         jobs: Vec<FinishedJob>,
     },
+    /// Answer to [`Effect::CheckState`]: the first broken invariant.
+    StateChecked(Option<String>),
     /// Answer to [`Effect::TakeSnapshot`].
     SnapshotTaken {
         /// The index of the question.
@@ -205,6 +207,8 @@ pub enum Effect {
         /// A shared copy.
         state: Box<State>,
     },
+    /// Run [`State::first_violation`] on this shared copy off the event loop, then feed [`Input::StateChecked`].
+    CheckState(Box<State>),
     /// The replica has stopped for good; what to tell the operator.
     Stopped(String),
 }

@@ -110,7 +110,7 @@ impl Replica {
             calls: &mut self.calls,
             versions: &mut self.versions,
             told: &self.told,
-            alarm: self.alarm.as_deref(),
+            alarm: self.alarm.violation.as_deref(),
             agents,
             rounds,
             findings,

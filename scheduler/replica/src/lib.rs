@@ -13,11 +13,12 @@
 //! Each concern is one file: `leadership` (who leads), `calls` (clients), `proposals` (commands on their way), `entries` (commands
 //! that are applied), `answers` (reads), `agents`, `rounds` (planning), `pools` (nodes that come and go), `members` (masters),
 //! `rollout` (the learned policy), `services` (their gateways and replicas), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
-//! `snapshots`.
+//! `snapshots`, `alarm` (broken invariants).
 
 pub mod pace;
 
 mod agents;
+mod alarm;
 mod answers;
 mod calls;
 mod clock;
@@ -106,7 +107,7 @@ pub struct Replica {
     snapshot_at: Option<u64>,
     bootstrapping: bool,
     /// Found by this master's own check: stops its planning.
-    alarm: Option<String>,
+    alarm: alarm::Alarm,
     stopped: Option<String>,
 }
 
@@ -156,7 +157,7 @@ impl Replica {
             told: Told::default(),
             snapshot_at: None,
             bootstrapping: false,
-            alarm: None,
+            alarm: alarm::Alarm::default(),
             stopped: None,
         };
         let mut out = Vec::new();
@@ -266,6 +267,7 @@ impl Replica {
             Input::Provided { node, wanted, ok } => {
                 self.if_leading(|leader| leader.on_provided(&node, wanted, ok));
             }
+            Input::StateChecked(violation) => self.on_state_checked(violation),
             Input::HistoryFound { token, jobs } => self.on_history_found(token, jobs, out),
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
         }
@@ -297,6 +299,7 @@ impl Replica {
         self.tell_version(out);
         self.tell_clock(out);
         self.watch_disk();
+        self.ask_for_check(out);
         self.if_leading(|leader| leader.on_tick(out));
     }
 

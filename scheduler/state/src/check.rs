@@ -1,6 +1,6 @@
 //! The invariants of the replicated state, derived anew from its records: one per file.
 //!
-//! Runs in tests and simulations after every entry, and sampled in production, where a violation stops scheduling and
+//! Runs in tests and simulations after every entry, and every minute in production, where a violation stops scheduling and
 //! raises an alarm but leaves running jobs alone.
 
 mod capacity;
@@ -48,6 +48,11 @@ pub struct Violation {
 const MAX_VIOLATIONS: usize = 32;
 
 impl State {
+    /// The text of an alarm, if an invariant is broken.
+    pub fn first_violation(&self) -> Option<String> {
+        self.check().err()?.first().map(ToString::to_string)
+    }
+
     /// Every broken invariant, up to a few.
     pub fn check(&self) -> Result<(), Vec<Violation>> {
         let mut report = Report::default();

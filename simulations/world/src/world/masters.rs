@@ -265,6 +265,8 @@ impl World<'_> {
                 self.calendar
                     .after(delay, Event::SnapshotTaken { host, index, data });
             }
+            // The checkers look at the invariants far more often.
+            Effect::CheckState(_) => {}
             Effect::Stopped(reason) => self.on_stopped(number, &reason),
         }
     }
@@ -459,7 +461,7 @@ fn kind_of(effect: &Effect) -> u64 {
         Effect::Publish(_) => 8,
         Effect::LeaderChanged { .. } => 9,
         Effect::MastersChanged(_) => 10,
-        Effect::TakeSnapshot { .. } => 11,
+        Effect::TakeSnapshot { .. } | Effect::CheckState(_) => 11,
         Effect::Stopped(_) => 12,
     }
 }
