@@ -642,6 +642,9 @@ pub(crate) struct Restore {
     /// If there are several: each master of the new cluster; give the same list for every one of them
     #[arg(long, value_name = "ID=HOST:PORT")]
     pub(crate) master: Vec<String>,
+    /// Job ids to skip: more than were issued after the backup, and the same for every master [default: 1000000]
+    #[arg(long, value_name = "IDS")]
+    pub(crate) bump: Option<u64>,
 }
 
 /// `berth init`.

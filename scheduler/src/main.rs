@@ -69,6 +69,9 @@ struct RestoreArgs {
     /// Storage backend.
     #[arg(long, default_value = "redb", value_parser = Backend::from_str)]
     storage: Backend,
+    /// How many job ids to skip; the same for every master.
+    #[arg(long, value_name = "IDS", default_value_t = berth_state::DEFAULT_BUMP, value_parser = clap::value_parser!(u64).range(1..=berth_state::MAX_BUMP))]
+    bump: u64,
 }
 
 fn master(text: &str) -> Result<(MasterId, MasterInfo), String> {
@@ -120,16 +123,18 @@ fn restore(args: RestoreArgs) -> ExitCode {
         id: MasterId(args.id),
         masters: args.masters,
         backend: args.storage,
+        bump: args.bump,
     };
     match restore::restore(&plan) {
         Ok(Restored {
             jobs,
             finished,
             index,
+            next_job,
         }) => {
             let (dir, id) = (plan.data_dir.display(), plan.id);
             println!(
-                "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}"
+                "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; job ids go on at {next_job}"
             );
             ExitCode::SUCCESS
         }

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use berth_raft::{Membership, Persist, Snapshot, SnapshotMeta};
 use berth_raft_store::{Backend, StoreError, StoreOptions};
@@ -14,9 +13,6 @@ use berth_state::codec::CodecError;
 use berth_types::MasterId;
 use berth_types::api::MasterInfo;
 use thiserror::Error;
-
-/// Attempts of a restored cluster count from so much further on. No job restarts so often between backup and disaster.
-const EPOCH_LEAP: u32 = 1_000;
 
 /// What to make.
 #[derive(Clone, Debug)]
@@ -31,6 +27,8 @@ pub struct Restore {
     pub masters: Vec<(MasterId, MasterInfo)>,
     /// Which storage backend.
     pub backend: Backend,
+    /// How many job ids to skip: more than were issued after the backup.
+    pub bump: u64,
 }
 
 /// What was made.
@@ -42,6 +40,8 @@ pub struct Restored {
     pub finished: u64,
     /// Log index that the backup stood at.
     pub index: u64,
+    /// Id of the next job.
+    pub next_job: u64,
 }
 
 /// Why nothing was made.
@@ -140,11 +140,7 @@ fn make(plan: &Restore, dir: &Path) -> Result<Restored, RestoreError> {
     let mut state = codec::decode_state(&data)?;
     // The old masters are gone; the new ones listen where they were told to.
     state.masters = plan.masters.iter().cloned().collect();
-    // Tasks that the old cluster started after the backup may still run, of jobs and attempts that get these numbers again.
-    state.epoch_floor = state.epoch_floor.saturating_add(EPOCH_LEAP);
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now_ms = u64::try_from(now_ms.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-    state.await_nodes(now_ms);
+    state.restore(plan.bump);
     let (jobs, finished, index) = (state.jobs.len(), state.finished, meta.index - 1);
     let mut hard_state = recovered.hard_state;
     hard_state.commit = meta.index + 1;
@@ -168,5 +164,6 @@ fn make(plan: &Restore, dir: &Path) -> Result<Restored, RestoreError> {
         jobs,
         finished,
         index,
+        next_job: state.next_job,
     })
 }

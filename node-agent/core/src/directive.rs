@@ -80,12 +80,21 @@ impl AgentCore {
         for key in directive.show_stacks {
             self.on_show_stacks(key, effects);
         }
+        self.describe(&directive.describe);
         // Last, so that it covers tasks that this directive starts.
         if self.tasks.values().any(|t| t.memo.fence && t.may_live()) {
             effects.push(Effect::RenewLease {
                 lease_ms: self.lease.left_ms(now_ms),
             });
         }
+    }
+
+    fn describe(&mut self, keys: &[TaskKey]) {
+        let known = keys
+            .iter()
+            .filter_map(|key| Some(self.tasks.get(key)?.description(*key)));
+        self.events
+            .extend(known.map(|task| TaskEvent::Described(Box::new(task))));
     }
 
     /// Ends the session if the directive is of an older term or another cluster.

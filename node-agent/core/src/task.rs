@@ -8,6 +8,7 @@
 //! With an epilog, the last task of an attempt is `Leaving` between its end and that of the epilog.
 //! `Ended` leaves only by `forget`. A stop of a task with a process asks (TERM), then kills (KILL) until it is gone.
 
+use berth_types::orphan::TaskDescription;
 use std::sync::Arc;
 
 use berth_types::{LaunchTask, LostNodeRule, TaskExit, TaskInventory, TaskProgress};
@@ -40,6 +41,14 @@ pub struct TaskMemo {
     pub nodes: u32,
     /// Its checkpoints go to a directory that the job named, and not to this node's own.
     pub shares_directory: bool,
+    /// Its CPUs in thousandths.
+    pub millicpu: u32,
+    /// Its memory.
+    pub mem_bytes: u64,
+    /// Its group is no gang.
+    pub independent: bool,
+    /// Its job is an allocation.
+    pub allocation: bool,
 }
 
 impl TaskMemo {
@@ -58,6 +67,10 @@ impl TaskMemo {
             }),
             nodes: u32::try_from(launch.node_names.len()).unwrap_or(u32::MAX),
             shares_directory: !launch.checkpoint_dir.is_empty(),
+            millicpu: launch.millicpu,
+            mem_bytes: launch.mem_bytes,
+            independent: launch.group.independent,
+            allocation: launch.rules.allocation,
         }
     }
 }
@@ -182,6 +195,25 @@ impl Task {
             | Phase::Recording(_)
             | Phase::Leaving { .. }
             | Phase::Ended(_) => false,
+        }
+    }
+
+    /// For a leader that has no record of it.
+    pub(crate) fn description(&self, key: berth_types::TaskKey) -> TaskDescription {
+        let memo = &self.memo;
+        TaskDescription {
+            key,
+            job_name: memo.job_name.clone(),
+            user: memo.user.clone(),
+            gpus: memo.gpus.clone(),
+            millicpu: memo.millicpu,
+            mem_bytes: memo.mem_bytes,
+            since_ms: match self.inventory() {
+                TaskInventory::Running { since_ms } => since_ms,
+                TaskInventory::Preparing | TaskInventory::Ended(_) => 0,
+            },
+            independent: memo.independent,
+            allocation: memo.allocation,
         }
     }
 

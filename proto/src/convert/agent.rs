@@ -1,5 +1,6 @@
 //! What masters and agents say to each other.
 
+use berth_types::orphan::TaskDescription;
 use berth_types::{
     AgentReport, CheckpointInterval, Directive, Epoch, Identity, JobId, Notice, Rank, Shares,
     SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
@@ -126,6 +127,7 @@ impl From<&Directive> for v1::Directive {
             generations: wire(&d.generations),
             standbys: wire(&d.standbys),
             drop_standbys: d.drop_standbys.iter().map(|job| job.0).collect(),
+            describe: wire(&d.describe),
             deliveries: wire(&d.deliveries),
             stop_notes: wire(&d.stop_notes),
             masters: d.masters.clone(),
@@ -167,6 +169,7 @@ impl TryFrom<v1::Directive> for Directive {
             generations: list(d.generations, "generations")?,
             standbys: list(d.standbys, "standbys")?,
             drop_standbys: d.drop_standbys.into_iter().map(JobId).collect(),
+            describe: list(d.describe, "describe")?,
             deliveries: list(d.deliveries, "deliveries")?,
             stop_notes: d.stop_notes.into_iter().map(Into::into).collect(),
             masters: d.masters,
@@ -280,6 +283,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
             TaskEvent::Standbys(jobs) => Kind::Standbys(v1::Standbys {
                 jobs: jobs.iter().map(|job| job.0).collect(),
             }),
+            TaskEvent::Described(task) => Kind::Described(task.as_ref().into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -332,6 +336,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 Kind::Standbys(said) => {
                     TaskEvent::Standbys(said.jobs.into_iter().map(JobId).collect())
                 }
+                Kind::Described(task) => TaskEvent::Described(Box::new(task.try_into()?)),
                 Kind::Readiness(said) => super::service::readiness_from(said)?,
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {
@@ -356,6 +361,44 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 },
             },
         )
+    }
+}
+
+impl From<&TaskDescription> for v1::TaskDescription {
+    fn from(t: &TaskDescription) -> Self {
+        Self {
+            key: Some((&t.key).into()),
+            job_name: t.job_name.clone(),
+            user: t.user.clone(),
+            gpus: t.gpus.iter().copied().map(u32::from).collect(),
+            millicpu: t.millicpu,
+            mem_bytes: t.mem_bytes,
+            since_ms: t.since_ms,
+            independent: t.independent,
+            allocation: t.allocation,
+        }
+    }
+}
+
+impl TryFrom<v1::TaskDescription> for TaskDescription {
+    type Error = DecodeError;
+
+    fn try_from(t: v1::TaskDescription) -> Result<Self, DecodeError> {
+        let gpus = t
+            .gpus
+            .into_iter()
+            .map(|gpu| super::narrow(gpu, "described.gpus"));
+        Ok(Self {
+            key: required(t.key, "described.key")?,
+            job_name: t.job_name,
+            user: t.user,
+            gpus: gpus.collect::<Result<_, _>>()?,
+            millicpu: t.millicpu,
+            mem_bytes: t.mem_bytes,
+            since_ms: t.since_ms,
+            independent: t.independent,
+            allocation: t.allocation,
+        })
     }
 }
 

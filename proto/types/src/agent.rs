@@ -314,6 +314,9 @@ pub struct Directive {
     /// Jobs that need no standby any more.
     #[serde(default)]
     pub drop_standbys: Vec<JobId>,
+    /// Tasks of which a restored leader has no record. Each is answered by [`TaskEvent::Described`].
+    #[serde(default)]
+    pub describe: Vec<TaskKey>,
     /// Signals that people have sent.
     #[serde(default)]
     pub deliveries: Vec<crate::Delivery>,
@@ -431,6 +434,8 @@ pub enum TaskEvent {
     Imports(TaskKey, Arc<crate::Imports>),
     /// The jobs for which the node is as ready as it will get: all of them, when that changes, and in each inventory.
     Standbys(Vec<JobId>),
+    /// Answers [`Directive::describe`].
+    Described(Box<crate::orphan::TaskDescription>),
 }
 
 /// What an agent tells the leader.

@@ -37,6 +37,7 @@ pub mod messages;
 pub mod node;
 pub mod options;
 pub mod origin;
+pub mod orphan;
 pub mod pace;
 pub mod pattern;
 pub mod planning;

@@ -8,7 +8,7 @@
 //! ```
 //! What an agent must be told is always derived from the replicated state and from what this session was told before, so
 //! a new session or a new leader needs no memory. A task that the state does not know is never stopped: an empty or
-//! restored master kills nothing.
+//! restored master kills nothing, and records what it finds (`orphans`).
 //!
 //! Each side of a conversation is one file: `session` (who is connected, and registrations), `reports` (what agents say),
 //! `directives` (what they are told), `notices` (evictions that wait for a checkpoint), `intervals` (how often to save),
@@ -25,6 +25,7 @@ mod health;
 mod host;
 mod intervals;
 mod notices;
+mod orphans;
 mod pace;
 mod pods;
 mod readiness;
@@ -86,6 +87,7 @@ pub(super) struct Agents {
     intervals: Intervals,
     copying: Copying,
     patience: Patience,
+    census: orphans::Census,
     generations: generations::Generations,
     standbys: standbys::Standbys,
 }
@@ -97,6 +99,7 @@ impl Agents {
         Agents {
             heard_ms: known.map(|node| (node.id, now_ms)).collect(),
             reported: Reported::new(now_ms),
+            census: orphans::Census::new(state, now_ms),
             ..Agents::default()
         }
     }
@@ -216,6 +219,9 @@ impl Agents {
                     .unwrap_or_default();
                 let copies = state.speculations_of(*job).map(|(_, copy)| &copy.task);
                 let nodes = tasks.iter().chain(copies).map(|t| t.placement.node);
+                let orphan = state.restored.orphans.get(job).into_iter();
+                let nodes = nodes
+                    .chain(orphan.flat_map(|orphan| orphan.tasks.values().map(|task| task.node())));
                 for node in nodes.collect::<BTreeSet<_>>() {
                     let Some((id, session)) = self.of_node(node) else {
                         continue;

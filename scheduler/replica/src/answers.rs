@@ -3,6 +3,7 @@
 mod logs;
 mod pods;
 mod status;
+mod unplanned;
 mod views;
 
 use berth_types::api::{
@@ -304,7 +305,7 @@ impl Leader<'_> {
     }
 
     fn known(&self, job: JobId) -> Result<JobId, ApiError> {
-        let exists = job.0 > 0 && job.0 < self.state.next_job;
+        let exists = self.state.was_issued(job);
         exists.then_some(job).ok_or_else(|| no_such_job(job))
     }
 
@@ -491,6 +492,9 @@ impl Leader<'_> {
             let next = self.view_of(next);
             (view.reason, view.reason_text) = (next.reason, next.reason_text);
         }
+        if let Some(why) = self.why_unplanned(job) {
+            (view.reason, view.reason_text) = (why.reason, why.text);
+        }
         let heard = self.heard_curves(job);
         (view.figures).extend(heard.filter_map(|(name, own)| Some((name.clone(), own.last()?.1))));
         let waits = query::next_element(self.state, job).map_or(job, |next| next);
@@ -602,7 +606,7 @@ impl Leader<'_> {
     }
 
     fn look_up_job(&mut self, job: JobId, origin: Origin, request: Request, out: &mut Vec<Effect>) {
-        if job.0 == 0 || job.0 >= self.state.next_job {
+        if !self.state.was_issued(job) {
             origin.respond(Response::Error(no_such_job(job)), out);
             return;
         }
@@ -715,7 +719,7 @@ impl Leader<'_> {
     }
 
     pub(super) fn why(&self, job: &Job) -> WhyView {
-        if let Some(why) = self.why_replicas(job) {
+        if let Some(why) = self.why_replicas(job).or_else(|| self.why_unplanned(job)) {
             return why;
         }
         if let Some(next) = query::next_element(self.state, job) {

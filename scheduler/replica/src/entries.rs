@@ -119,6 +119,9 @@ impl Leader<'_> {
                 self.rounds.want();
                 self.on_registered(&spec.name, out);
             }
+            (Command::RecordOrphans(node, tasks), _) => {
+                _ = self.on_orphans_recorded(*node, tasks, out)
+            }
             (Command::MarkNodeLost { node, .. }, _) => {
                 self.rounds.want();
                 if let Some(name) = self.state.nodes.get(node).map(|n| n.spec.name.clone()) {

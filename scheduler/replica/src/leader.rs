@@ -150,6 +150,7 @@ impl Leader<'_> {
         self.keep_time();
         self.tend_rollout();
         self.clock.yield_office(self.raft);
+        self.take_census();
         self.watch_nodes();
         self.end_waits();
         self.watch_health();
@@ -159,11 +160,16 @@ impl Leader<'_> {
         self.watch_standbys();
         self.watch_waits();
         self.tend_services();
-        self.watch_stragglers();
-        self.replace_lost_tasks();
+        let knows_all_tasks = !self.awaits_inventories();
+        if knows_all_tasks {
+            self.watch_stragglers();
+            self.replace_lost_tasks();
+        }
         self.ask_for_copies();
         self.expire_attempts();
-        self.tend_pools(out);
+        if knows_all_tasks {
+            self.tend_pools(out);
+        }
         self.advance_members(out);
     }
 

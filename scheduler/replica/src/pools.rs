@@ -328,7 +328,7 @@ impl Pools {
     /// Those that were given back, and those that will not come back by themselves.
     fn let_go(&mut self, pool: &PoolConfig, members: &Members<'_>, state: &State, now_ms: u64) {
         let idle = members.given_back.iter();
-        let idle = idle.filter(|node| node.jobs.is_empty());
+        let idle = idle.filter(|node| node.is_idle());
         let gone = members.gone.iter().filter(|_| !members.are_cut_off());
         let mut unneeded = idle.chain(gone).peekable();
         if unneeded.peek().is_none() {

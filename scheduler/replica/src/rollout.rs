@@ -134,7 +134,7 @@ impl Leader<'_> {
 
     pub(super) fn explain_policy(&self, job: JobId) -> Response {
         if !self.state.jobs.contains_key(&job) {
-            return Response::Error(match job.0 > 0 && job.0 < self.state.next_job {
+            return Response::Error(match self.state.was_issued(job) {
                 true => not_found("JOB_FINISHED", format!("job {job} is over"), ""),
                 false => no_such_job(job),
             });

@@ -116,6 +116,9 @@ impl Rounds {
 impl Leader<'_> {
     /// Starts a round if one is due. True if the policy was asked.
     pub(super) fn start_round(&mut self, out: &mut Vec<Effect>) -> bool {
+        if self.awaits_inventories() {
+            return false;
+        }
         let now_ms = self.now_ms;
         let rounds = &mut *self.rounds;
         if rounds

@@ -20,7 +20,7 @@ impl Leader<'_> {
         workers: RangeInclusive<u32>,
         user: &str,
     ) -> Result<Command, ApiError> {
-        let exists = job.0 > 0 && job.0 < self.state.next_job;
+        let exists = self.state.was_issued(job);
         let Some(record) = self.state.job(job) else {
             return Err(match exists {
                 true => finished(job),

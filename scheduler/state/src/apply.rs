@@ -149,7 +149,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
 impl Transition<'_> {
     fn carry_out(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::Bootstrap { .. } => self.about_masters(command),
+            Command::Bootstrap { .. } | Command::SetMaster { .. } => self.about_masters(command),
             Command::SubmitJob { key, hash, spec } => self.submit_job(*key, *hash, spec).into(),
             Command::SubmitWorkflow(order) => self.submit_workflow(order).into(),
             Command::CancelJob { job, user } => self.cancel_job(*job, user).into(),
@@ -168,7 +168,6 @@ impl Transition<'_> {
             Command::RecordProgress { progress } => self.record_progress(progress),
             Command::ExpireAttempt { job, epoch } => self.expire_attempt(*job, *epoch).into(),
             Command::RejectJob { job, reason } => self.reject_job(*job, reason).into(),
-            Command::SetMaster { .. } => self.about_masters(command),
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
             Command::IssueCertificate { .. } => self.about_certificate(command),
             Command::RevokeCertificates { .. } => self.about_certificate(command),
@@ -205,6 +204,7 @@ impl Transition<'_> {
             Command::ChangeJob(order) => self.change_job(order).into(),
             Command::ChangeSecret(change) => self.change_secret(change).into(),
             Command::ResealScript(script) => self.reseal_script(script),
+            Command::RecordOrphans(node, tasks) => self.record_orphans(*node, tasks).into(),
             Command::RecordSupply(note) => self.record_supply(note).into(),
             Command::RecordUsage(reports) => self.record_usage(reports),
             Command::Serve(order) => self.serve(order).into(),

@@ -18,6 +18,7 @@ mod keys;
 mod ledger;
 mod nodes;
 mod order;
+mod orphans;
 mod outbox;
 mod pods;
 mod ports;
@@ -72,6 +73,7 @@ impl State {
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);
         order::check(self, &mut report);
+        orphans::check(self, &mut report);
         outbox::check(self, &mut report);
         pods::check(self, &mut report);
         health::check(self, &mut report);

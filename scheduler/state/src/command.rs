@@ -329,6 +329,8 @@ pub enum Command {
     },
     /// The same script under another key.
     ResealScript(berth_types::secret::SealedScript),
+    /// A node has these tasks, which were started after the backup from which the cluster was restored.
+    RecordOrphans(NodeId, Vec<berth_types::orphan::TaskDescription>),
 }
 
 /// A leader's order about an attempt that regroups.
@@ -491,7 +493,7 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::ResealScript(_) => GUARANTEES_SINCE,
+            Command::ResealScript(_) | Command::RecordOrphans(..) => GUARANTEES_SINCE,
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
             Command::RecordPods(_) => PODS_SINCE,

@@ -39,7 +39,13 @@ pub use tiles::node_tiles;
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
     let (reason, reason_text) = reason::of(state, job, reason);
-    let current = job.attempt.iter().flat_map(|a| a.tasks.iter());
+    let orphan = state.orphan_attempt(job);
+    let current = job
+        .attempt
+        .as_deref()
+        .into_iter()
+        .chain(&orphan)
+        .flat_map(|a| a.tasks.iter());
     let past = job.past.iter().flat_map(|p| p.nodes.iter().copied());
     let places = state.places_of(job.id);
     let holders = state.copies_of(job.id).flat_map(|(_, c)| c.holders());
@@ -59,7 +65,9 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         started_ms: job.first_started_ms,
         ended_ms: None,
         outcome: None,
-        attempt: (job.attempt.as_deref()).map(|a| state.with_results(job.id, a.clone())),
+        attempt: (job.attempt.as_deref())
+            .map(|a| state.with_results(job.id, a.clone()))
+            .or(orphan.clone()),
         past: job.past.clone(),
         restarts: job.restarts,
         checkpoints: job.checkpoints.clone(),
@@ -217,7 +225,10 @@ pub fn list_jobs(
             ) || s.is_final()
         });
     // Arrays and services have no attempts of their own.
-    let only_active = only_active && state.arrays.is_empty() && state.served.is_empty();
+    let only_active = only_active
+        && state.arrays.is_empty()
+        && state.served.is_empty()
+        && state.restored.orphans.is_empty();
     let mut jobs: Box<dyn Iterator<Item = &Arc<Job>>> = if only_active {
         let active = state.active.range(..before).rev();
         Box::new(active.filter_map(|id| state.jobs.get(id)))
@@ -312,21 +323,36 @@ fn node_reason(state: &State, node: &Node, connected: bool) -> String {
 
 /// A node; `connected` is what the leader knows, and how it isolates tasks is for the leader to add.
 pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Telemetry) -> NodeView {
+    let mut used_milligpu = Vec::from_iter(
+        node.gpus
+            .iter()
+            .map(|gpu| gpu.milligpu.min(berth_types::MILLI)),
+    );
+    let orphans = node
+        .orphans
+        .iter()
+        .filter_map(|key| state.orphan_task(node.id, *key));
+    for share in orphans.flat_map(|task| &task.record.placement.gpus) {
+        if let Some(used) = used_milligpu.get_mut(usize::from(share.gpu)) {
+            *used = share.milligpu;
+        }
+    }
+    let jobs = node
+        .jobs
+        .keys()
+        .copied()
+        .chain(node.orphans.iter().map(|key| key.job));
     NodeView {
         id: node.id,
         spec: Arc::clone(&node.spec),
         state: node.state(),
         reason: node_reason(state, node, connected),
         since_ms: node.since_ms,
-        used_milligpu: node
-            .gpus
-            .iter()
-            .map(|gpu| gpu.milligpu.min(berth_types::MILLI))
-            .collect(),
+        used_milligpu,
         used_millicpu: node.used_millicpu,
         used_mem_bytes: node.used_mem_bytes,
-        tasks: u32::try_from(node.tasks()).unwrap_or(u32::MAX),
-        jobs: node.jobs.keys().copied().collect(),
+        tasks: u32::try_from(node.tasks() + node.orphans.len()).unwrap_or(u32::MAX),
+        jobs: BTreeSet::from_iter(jobs).into_iter().collect(),
         connected,
         isolation: Isolation::default(),
         health: health::views(state, node.id, state.time_ms),
@@ -339,7 +365,8 @@ pub fn waiting(state: &State) -> u64 {
     let arrays = (state.arrays.iter()).filter_map(|id| state.jobs.get(id)?.array.as_ref());
     let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
     let services: usize = state.served.values().map(|ids| ids.len()).sum();
-    (state.jobs.len() - state.active.len() - state.arrays.len() - services) as u64 + to_come
+    let running = state.active.len() + state.restored.orphans.len();
+    (state.jobs.len() - running - state.arrays.len() - services) as u64 + to_come
 }
 
 /// Number of jobs in each state; finished ones since the cluster's start.
@@ -351,6 +378,7 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
         }
     };
     add(JobState::Pending, waiting(state));
+    add(JobState::Running, state.restored.orphans.len() as u64);
     for job in state.active.iter().filter_map(|id| state.jobs.get(id)) {
         add(job.state(), 1);
     }

@@ -54,6 +54,7 @@ async fn a_backup_becomes_a_new_cluster() {
             id: MasterId(7),
             masters: config.masters.clone(),
             backend: Backend::Sled,
+            bump: 500,
         };
         let restored = restore(&plan).expect("restored");
         assert_eq!((restored.jobs, restored.finished), (100, 1));
@@ -66,7 +67,7 @@ async fn a_backup_becomes_a_new_cluster() {
         let status = ok(master.cluster().status(v1::StatusRequest {})).await;
         assert_eq!((status.masters.len(), status.masters[0].id), (1, 7));
         assert_eq!(status.alarm, "");
-        submit(&mut jobs, 200, &spec("new", 1000)).await;
+        assert_eq!(submit(&mut jobs, 200, &spec("new", 1000)).await, 602);
         drop(jobs);
         master.stop().await;
     })
@@ -84,6 +85,7 @@ fn a_damaged_backup_makes_nothing() {
         id: MasterId(1),
         masters: configs(dir.path(), &free_ports(1)).remove(0).masters,
         backend: Backend::Redb,
+        bump: 500,
     };
     assert!(matches!(restore(&plan), Err(RestoreError::Store(_))));
     assert!(!plan.data_dir.exists() && !dir.path().join("m1.restoring").exists());

@@ -52,6 +52,19 @@ async fn restored(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Meas
     is(&client, before.running, JobState::Running).await?;
     is(&client, before.waiting, JobState::Pending).await?;
     runs_itself(cluster, &client, unknown).await?;
+    is(&client, unknown, JobState::Running).await?;
+    ensure!(
+        procfs::alive(unknown_task.pid),
+        "a new job has stopped job {unknown}"
+    );
+    client.cancel(unknown).await?;
+    client
+        .wait_state(unknown, JobState::Cancelled, SOON)
+        .await?;
+    ensure!(
+        !procfs::alive(unknown_task.pid),
+        "job {unknown} is cancelled and runs on"
+    );
     client.cancel(before.running).await?;
     client
         .wait_state(
@@ -130,11 +143,12 @@ async fn rebuilt(cluster: &mut Cluster, file: &str, measured: &mut Measured) -> 
     Ok(())
 }
 
-/// A new job may get a number that the old cluster gave to a job which still runs, and must not be taken for that one.
+/// A new job gets no id that the old cluster has issued.
 async fn runs_itself(cluster: &Cluster, client: &Client, unknown: u64) -> anyhow::Result<()> {
     let fresh = Ledger::new(cluster.dir(), "fresh");
     let new = spec::shell("new", &fresh.script("true"));
     let new = client.submit(&new).await?;
+    ensure!(new > unknown, "the id {new} was issued before");
     client
         .wait_state(new, JobState::Completed, SOON)
         .await

@@ -99,6 +99,7 @@ pub(crate) fn restore(args: &Restore) -> Outcome {
     command.arg("restore").arg("--backup").arg(&args.file);
     command.arg("--data-dir").arg(&args.data_dir);
     command.arg("--id").arg(args.id.to_string());
+    command.args(args.bump.map(|ids| format!("--bump={ids}")));
     for master in args.master.iter().chain(&only) {
         command.arg("--master").arg(master);
     }

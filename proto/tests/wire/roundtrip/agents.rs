@@ -44,6 +44,7 @@ fn reports_of_resizing() {
         TaskEvent::Membership(key, said),
         TaskEvent::Imports(key, imports()),
         TaskEvent::Standbys(vec![JobId(4)]),
+        TaskEvent::Described(Box::new(description())),
     ];
     survives::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
@@ -118,6 +119,7 @@ fn directives() {
         }],
         drop_standbys: vec![JobId(9)],
         check_orders: service::orders(key),
+        describe: vec![key],
         deliveries: super::batch::deliveries(),
         stop_notes: super::batch::stop_notes(),
     });
@@ -138,5 +140,19 @@ fn order() -> GenerationOrder {
         port: 6,
         has_loss: true,
         is_broken: false,
+    }
+}
+
+fn description() -> berth_types::orphan::TaskDescription {
+    berth_types::orphan::TaskDescription {
+        key: Default::default(),
+        job_name: "train".into(),
+        user: "ada".into(),
+        gpus: vec![1, 3],
+        millicpu: 4,
+        mem_bytes: 5,
+        since_ms: 6,
+        independent: true,
+        allocation: false,
     }
 }

@@ -118,7 +118,10 @@ impl Leader<'_> {
         }
         let is_over = |key: &CheckpointKey| {
             // What a restored master does not know is left alone.
-            key.job.0 < state.next_job && !is_registered(state, key)
+            let is_adopted = state.restored.orphans.contains_key(&key.job);
+            let is_known = state.was_issued(key.job)
+                && (is_adopted || !state.may_be_orphan(key.job, key.epoch));
+            is_known && !is_registered(state, key)
         };
         let (over, kept): (Vec<_>, Vec<_>) = store.copies.iter().partition(|key| is_over(key));
         store.copies = kept;

@@ -99,6 +99,7 @@ fn says_nothing(directive: &Directive) -> bool {
     directive.launch.is_empty()
         && directive.stop.is_empty()
         && directive.forget.is_empty()
+        && directive.describe.is_empty()
         && directive.checks.is_empty()
         && directive.show_stacks.is_empty()
         && directive.shares.is_empty()
@@ -140,6 +141,7 @@ impl Advice<'_> {
 fn may_launch(state: &State, node: &Node, session: &Session) -> bool {
     let mut stale = session.stale.iter();
     !node.lost
+        && !session.has_unrecorded
         && node.incarnation == session.incarnation
         && stale.all(|key| is_awaited(state, Some(node.id), *key))
 }
@@ -215,6 +217,7 @@ fn refresh(
     };
     let may_launch = may_launch(state, record, session);
     let mut added = speculation::refresh(launcher, record, session, may_launch);
+    added |= super::orphans::stop(state, record, session);
     added |= advice
         .standbys
         .refresh(launcher, record, session, advice.now_ms);

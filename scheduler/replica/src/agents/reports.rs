@@ -51,6 +51,7 @@ impl Leader<'_> {
                 }
             }
         }
+        self.find_orphans(id);
         let missing = self.missing_tasks(id);
         self.take_events(id, inventory.events);
         for (node, key) in missing {
@@ -90,6 +91,7 @@ impl Leader<'_> {
                 epoch: attempt.epoch,
                 rank: task.placement.rank,
             })
+            .chain(node.orphans.iter().copied())
             .filter(|key| !session.known.contains(key))
             .map(|key| (node.id, key))
             .collect()
@@ -112,9 +114,13 @@ impl Leader<'_> {
         self.heed_fitness(id);
     }
 
-    fn take_events(&mut self, id: u64, events: Vec<TaskEvent>) {
+    pub(super) fn take_events(&mut self, id: u64, events: Vec<TaskEvent>) {
         for event in events {
+            let Some(event) = self.defer_for_orphan(id, event) else {
+                continue;
+            };
             match event {
+                TaskEvent::Described(task) => self.on_described(id, *task),
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
                 TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
@@ -217,7 +223,7 @@ impl Leader<'_> {
                     // Others may have waited for its place.
                     self.agents.touched.extend(session.node);
                 }
-                let known_to_state = key.job.0 < self.state.next_job;
+                let known_to_state = self.state.was_issued(key.job);
                 if !awaited && known_to_state {
                     session.known.remove(&key);
                     session.ended.remove(&key);

@@ -61,6 +61,8 @@ pub(super) struct Session {
     pub(super) answer_due: bool,
     pub(super) sent_ms: u64,
     pub(super) registering: bool,
+    /// It has orphans that the log has yet to record.
+    pub(super) has_unrecorded: bool,
     /// What the node says of itself, if it has.
     pub(super) host: Option<HostReport>,
     /// What it keeps of other nodes' checkpoints, if it has said so.
@@ -164,6 +166,7 @@ impl Leader<'_> {
             answer_due: true,
             sent_ms: 0,
             registering: false,
+            has_unrecorded: false,
             host: None,
             copy_store: None,
             checking: BTreeSet::new(),
@@ -279,6 +282,9 @@ impl Leader<'_> {
             return;
         };
         self.agents.dirty.remove(&id);
+        if session.has_unrecorded {
+            self.agents.census.unheard.extend(session.node);
+        }
         if let Some(node) = session
             .node
             .filter(|node| self.agents.by_node.get(node) == Some(&id))

@@ -37,7 +37,9 @@ impl Leader<'_> {
             if agents.marking.contains(id) {
                 continue;
             }
-            if !agents.heard_ms.contains_key(id) && node.is_awaited(self.now_ms) {
+            if !agents.heard_ms.contains_key(id)
+                && (node.is_awaited(self.now_ms) || agents.census.unheard.contains(id))
+            {
                 continue;
             }
             let heard = *agents.heard_ms.entry(*id).or_insert(self.now_ms);

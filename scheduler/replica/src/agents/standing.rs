@@ -17,8 +17,14 @@ pub(super) enum Standing {
 }
 
 pub(super) fn judge(state: &State, node: Option<NodeId>, key: TaskKey) -> Standing {
+    match node.and_then(|node| state.orphan_task(node, key)) {
+        Some(task) if task.is_live() => return Standing::Current,
+        Some(_) => return Standing::Stale,
+        None if state.may_be_orphan(key.job, key.epoch) => return Standing::Unknown,
+        None => {}
+    }
     let Some(job) = state.job(key.job) else {
-        return if key.job.0 < state.next_job {
+        return if state.was_issued(key.job) {
             Standing::Stale
         } else {
             Standing::Unknown
@@ -51,6 +57,7 @@ pub(super) fn is_given_up(state: &State, node: NodeId, key: TaskKey) -> bool {
 
 /// True while the state still waits for the end of this task on this node, whether it runs or is being stopped.
 pub(super) fn is_awaited(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
-    let task = node.and_then(|node| state.task_on(node, key));
+    let of_orphan = |node| Some(&state.orphan_task(node, key)?.record);
+    let task = node.and_then(|node| state.task_on(node, key).or_else(|| of_orphan(node)));
     task.is_some_and(|t| !matches!(t.phase, TaskPhase::Ended { .. }))
 }

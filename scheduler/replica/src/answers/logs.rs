@@ -11,15 +11,15 @@ pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank)
     if let Some(error) = super::pods::for_kubectl(job, "read and enter them") {
         return Response::Error(error);
     }
-    let newest = job
-        .attempt
-        .as_ref()
+    let orphan = state.orphan_attempt(job);
+    let attempt = job.attempt.as_deref().or(orphan.as_ref());
+    let newest = attempt
         .map(|a| a.epoch)
         .or(job.past.last().map(|p| p.epoch));
     let Some(epoch) = epoch.or(newest) else {
         return nothing_printed(job);
     };
-    let current = job.attempt.as_ref().filter(|a| a.epoch == epoch);
+    let current = attempt.filter(|a| a.epoch == epoch);
     let nodes: Vec<NodeId> = match (current, job.past.iter().find(|p| p.epoch == epoch)) {
         (Some(attempt), _) => attempt.tasks.iter().map(|t| t.placement.node).collect(),
         (None, Some(past)) => past.nodes.clone(),

@@ -67,7 +67,7 @@ impl Leaving {
     pub(super) fn ask(&mut self, pool: &str, state: &State, now_ms: u64) -> Vec<String> {
         let is_idle = |name: &str| {
             let node = state.node_named(name);
-            node.is_none_or(|node| node.jobs.is_empty())
+            node.is_none_or(|node| node.is_idle())
         };
         let mut asked = Vec::new();
         for (name, departure) in &mut self.0 {

@@ -84,7 +84,7 @@ impl Pools {
 
 /// A job that waits for a lost node still expects something of it.
 fn is_gone(pool: &PoolConfig, node: &Node, now_ms: u64) -> bool {
-    is_late(pool, node, now_ms) && node.jobs.is_empty()
+    is_late(pool, node, now_ms) && node.is_idle()
 }
 
 /// So does an operator who keeps it out of service.

@@ -25,7 +25,7 @@ pub(super) fn spare(
     let mut checkpoints = LocalCheckpoints::new(state, going.map(|node| node.id).collect());
     let idle = members.present.iter().rev().filter(|node| {
         let is_wanted = keep.contains(&node.id) || reserved.contains(&node.id);
-        !node.lost && node.drain.is_none() && node.jobs.is_empty() && !is_wanted
+        !node.lost && node.drain.is_none() && node.is_idle() && !is_wanted
     });
     let idle = idle.filter(|node| checkpoints.release(node));
     idle.take(count as usize).map(|node| node.id).collect()

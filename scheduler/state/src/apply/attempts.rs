@@ -6,6 +6,7 @@ mod curves;
 pub(super) mod fencing;
 pub(super) mod ledger;
 pub(super) mod lifecycle;
+mod orphans;
 pub(super) mod pace;
 mod pods;
 mod regrouping;

@@ -149,6 +149,11 @@ pub enum Rejection {
     /// The job has asked never to be queued again.
     #[error("job {0} runs only once")]
     RunsOnce(JobId),
+    /// The job has an orphan.
+    #[error(
+        "job {0} started after the backup from which the cluster was restored, and cannot be changed"
+    )]
+    Orphaned(JobId),
     /// Too many queues.
     #[error("{0} queues are the limit")]
     TooManyQueues(usize),
@@ -361,6 +366,7 @@ impl Rejection {
                 "ELEMENT_TO_COME",
                 "change the whole array, or cancel the element",
             ),
+            Rejection::Orphaned(_) => (FailedPrecondition, "JOB_ORPHANED", "wait, or cancel it"),
             Rejection::RunsOnce(_) => (FailedPrecondition, "JOB_RUNS_ONCE", "submit it again"),
             Rejection::NoSuchQueue(_) => (
                 NotFound,

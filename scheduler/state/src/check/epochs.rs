@@ -5,9 +5,13 @@ use crate::{MAX_PAST, State};
 
 pub(super) fn check(state: &State, report: &mut Report) {
     for (id, job) in &state.jobs {
-        let known = *id == job.id && id.0 > 0 && id.0 < state.next_job;
+        let known = *id == job.id && state.was_issued(*id);
         report.expect(known, "JOB_ID", || format!("job {id} was never issued"));
-        let current = job.attempt.as_ref().map(|a| a.epoch);
+        let current = job
+            .attempt
+            .as_ref()
+            .map(|a| a.epoch)
+            .or(job.is_orphaned().then_some(job.epoch));
         report.expect(
             current.is_none_or(|e| e == job.epoch),
             "EPOCH_CURRENT",
@@ -22,7 +26,7 @@ pub(super) fn check(state: &State, report: &mut Report) {
         report.expect(ordered && below && bounded, "EPOCH_PAST", || {
             format!("past epochs of job {id} are out of order or too many")
         });
-        let counted = job.attempt.is_some() || job.epoch.0 == 0 || !job.past.is_empty();
+        let counted = current.is_some() || job.epoch.0 == 0 || !job.past.is_empty();
         report.expect(counted, "EPOCH_LOST", || {
             format!("epoch {} of job {id} is nowhere", job.epoch)
         });

@@ -4,7 +4,12 @@ use super::Report;
 use crate::State;
 
 pub(super) fn check(state: &State, report: &mut Report) {
-    let issued = state.next_job.saturating_sub(1);
+    let skipped = state
+        .restored
+        .skipped
+        .iter()
+        .map(|(first, end)| end.saturating_sub(*first));
+    let issued = skipped.fold(state.next_job.saturating_sub(1), u64::saturating_sub);
     let arrays = state.jobs.values().filter_map(|job| job.array.as_ref());
     let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
     let known = (state.jobs.len() as u64).saturating_add(state.finished);

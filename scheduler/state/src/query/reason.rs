@@ -89,6 +89,7 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
 pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
     if let Some(hold) = &job.hold {
         let code = match hold.cause {
+            HoldCause::Orphaned => "Orphaned",
             HoldCause::User => "JobHeldUser",
             HoldCause::Unmet => "DependencyNeverSatisfied",
             HoldCause::Loop | HoldCause::Idle => "JobHeldAdmin",

@@ -21,6 +21,7 @@ impl State {
         for reservation in &reservations {
             self.derive_reservation(reservation.job, reservation);
         }
+        self.derive_orphans();
         self.derive_queues();
         let kubelets = self.nodes.values().filter(|node| node.kubelet.is_some());
         let unwell = Vec::from_iter(
@@ -62,6 +63,7 @@ impl State {
             node.reserved_millicpu = 0;
             node.reserved_mem_bytes = 0;
             node.jobs.clear();
+            node.orphans.clear();
             node.ports.clear();
             node.resting = false;
             node.named = false;

@@ -319,6 +319,7 @@ impl Job {
         }
         match (&self.attempt, &self.fencing) {
             (_, Some(_)) => JobState::Fencing,
+            (None, None) if self.is_orphaned() => JobState::Running,
             (None, None) => JobState::Pending,
             (Some(attempt), None) => match attempt.phase {
                 AttemptPhase::Starting => JobState::Starting,

@@ -21,6 +21,7 @@ pub(crate) mod persistent;
 mod ports;
 mod queue;
 mod resizing;
+mod restored;
 mod rollout;
 mod saving;
 mod service;
@@ -54,12 +55,13 @@ pub use copies::Copies;
 pub use delay::Delay;
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use marks::KeyMarks;
-pub use node::{GpuUse, Node};
+pub use node::{GpuUse, Node, RESTORED_MS};
 pub use notes::{MAX_NOTE_BYTES, Notes};
 pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
 pub use ports::ports_of;
 pub use queue::{COUNTED_MS, Queue, held_milligpu, milligpu_of};
+pub use restored::{DEFAULT_BUMP, MAX_BUMP, Orphan, OrphanTask, Restored};
 pub use rollout::Rollout;
 pub use saving::{FRESH_MS, Saving};
 pub(crate) use service::replica_spec;
@@ -254,6 +256,9 @@ pub struct State {
     /// The jobs of pods, by UID. Derived from `jobs`.
     #[serde(skip)]
     pub pods: OrdMap<String, JobId>,
+    /// What came after the backup from which the cluster was restored.
+    #[serde(default)]
+    pub restored: Restored,
 }
 
 /// Index into [`State::finished_by_class`].

@@ -1,11 +1,11 @@
 //! A node's replicated record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::api::Drain;
 use berth_types::pods::Kubelet;
-use berth_types::{JobId, NodeId, NodeSpec, NodeState, Rank};
+use berth_types::{JobId, NodeId, NodeSpec, NodeState, Rank, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -74,12 +74,15 @@ pub struct Node {
     /// What its agent offers, if the kubelet makes `spec` something else.
     #[serde(default)]
     pub of_agent: Option<Arc<NodeSpec>>,
+    /// Live tasks of [orphans](super::Orphan). Derived.
+    #[serde(skip)]
+    pub orphans: BTreeSet<TaskKey>,
 }
 
 /// Why nothing is known of a node that is not lost.
 const RESTORED: &str = "not heard of since the cluster was restored";
 /// Agents may have to be told where the restored masters listen, and their tasks go on meanwhile.
-const RESTORED_MS: u64 = 600_000;
+pub const RESTORED_MS: u64 = 600_000;
 
 impl State {
     /// False if a job may really have other GPUs of a node than its places say, because a device plugin has picked them.
@@ -95,7 +98,9 @@ impl State {
     }
 
     /// The cluster was restored from a backup just now: nodes have more time than usual to be heard of.
-    pub fn await_nodes(&mut self, now_ms: u64) {
+    pub(super) fn await_nodes(&mut self) {
+        // State time, which the first leader moves to the present.
+        let now_ms = self.time_ms;
         let known: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in known {
             if let Some(node) = self.node_mut(id).filter(|node| !node.lost) {
@@ -135,6 +140,7 @@ impl Node {
             named: false,
             kubelet: None,
             of_agent: None,
+            orphans: BTreeSet::new(),
         }
     }
 
@@ -165,6 +171,11 @@ impl Node {
     /// True if this GPU is out of service.
     pub fn is_blocked(&self, gpu: u16) -> bool {
         self.gpus.get(usize::from(gpu)).is_some_and(|g| g.blocked)
+    }
+
+    /// True if nothing runs here.
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && self.orphans.is_empty()
     }
 
     /// How many tasks hold resources here.

@@ -37,6 +37,8 @@ pub enum HoldCause {
     Loop,
     /// It left GPUs idle for longer than its queue allows.
     Idle,
+    /// An attempt of it runs that the restored backup lacks.
+    Orphaned,
 }
 
 /// How far an array is.

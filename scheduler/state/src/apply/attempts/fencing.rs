@@ -176,6 +176,7 @@ impl Transition<'_> {
         if news {
             self.note_gone(id);
         }
+        self.fence_orphans(id, by_operator);
         for job in waiting {
             let fencing = self.state.jobs.get(&job).and_then(|j| j.fencing.as_ref());
             let by_cost = self.state.away.waits.contains_key(&job);

@@ -209,6 +209,10 @@ impl Transition<'_> {
             own.cancelled_by = crate::apply::transition::short(user);
         }
         let known = self.known_job(job)?;
+        if known.is_orphaned() {
+            self.cancel_orphan(job, user);
+            return Ok(());
+        }
         if known.array.is_some() {
             self.cancel_array(job, user);
             return Ok(());

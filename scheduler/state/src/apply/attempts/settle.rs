@@ -191,7 +191,7 @@ impl Transition<'_> {
         self.go_on(id, &end, is_warned);
     }
 
-    fn go_on(&mut self, id: JobId, end: &AttemptEnd, is_warned: bool) {
+    pub(super) fn go_on(&mut self, id: JobId, end: &AttemptEnd, is_warned: bool) {
         match self.next(id, end) {
             Some(Next::Finish(outcome, reason)) if is_warned => {
                 self.finish(id, outcome, format!("{reason}, {AFTER_SIGNAL}"));
@@ -299,6 +299,7 @@ impl Transition<'_> {
     /// Moves a job without an attempt from the state into the history.
     pub(in crate::apply) fn finish(&mut self, id: JobId, outcome: Outcome, reason: String) {
         self.drop_reservation(id);
+        self.drop_orphan(id);
         let (kind, verb) = outcome.event();
         let text = format!("{verb}: {reason}");
         self.job_event(kind, id, &text);
@@ -481,7 +482,12 @@ fn doubled(first_ms: u64, times: u32) -> u64 {
     first_ms.saturating_mul(1 << times.min(MAX_DOUBLINGS))
 }
 
-fn remember(job: &mut Job, attempt: &Attempt, end: AttemptEnd, (now_ms, keeps_gpus): (u64, bool)) {
+pub(super) fn remember(
+    job: &mut Job,
+    attempt: &Attempt,
+    end: AttemptEnd,
+    (now_ms, keeps_gpus): (u64, bool),
+) {
     let gpus = if keeps_gpus {
         attempt.gpus()
     } else {

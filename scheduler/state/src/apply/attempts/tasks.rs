@@ -43,6 +43,9 @@ impl Transition<'_> {
         }
         let mut changed = BTreeSet::new();
         for (key, inventory) in tasks {
+            if let TaskInventory::Ended(exit) = inventory {
+                self.record_orphan_exit(node, *key, exit);
+            }
             if self.record_task(node, *key, inventory) {
                 changed.insert(key.job);
             }

@@ -137,15 +137,26 @@ impl Transition<'_> {
 
     /// Makes a job of an element out of its turn, because somebody wants something of it alone. It is held if its array is.
     pub(super) fn summon(&mut self, id: JobId) -> Result<(), Rejection> {
+        let (array, _) = self.state.array_of(id).ok_or(Rejection::NoSuchJob(id))?;
+        let waits = !array.waits_for.is_empty() || array.spec.awaited_image().is_some();
+        if waits
+            || array
+                .array
+                .as_ref()
+                .is_some_and(|progress| !progress.is_below_limit())
+        {
+            return Err(Rejection::NotItsTurn(self.state.label(id)));
+        }
+        self.make_out_of_turn(id)
+    }
+
+    /// Makes a job of an element, whatever its array waits for.
+    pub(in crate::apply) fn make_out_of_turn(&mut self, id: JobId) -> Result<(), Rejection> {
         let found = self.state.array_of(id).and_then(|(array, position)| {
             let index = array.spec.array.as_ref()?.indices.at(position)?;
             Some((Arc::clone(array), array.array.clone()?, position, index))
         });
         let (array, mut progress, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
-        let waits = !array.waits_for.is_empty() || array.spec.awaited_image().is_some();
-        if waits || !progress.is_below_limit() {
-            return Err(Rejection::NotItsTurn(self.state.label(id)));
-        }
         if self.state.jobs.len() >= MAX_UNFINISHED {
             return Err(Rejection::QueueFull(MAX_UNFINISHED));
         }

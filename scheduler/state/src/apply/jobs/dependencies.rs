@@ -24,7 +24,7 @@ impl Transition<'_> {
     ) -> Result<(), Rejection> {
         for dependency in after {
             let id = dependency.job;
-            if id.0 == 0 || id.0 >= self.state.next_job {
+            if !self.state.was_issued(id) {
                 return Err(Rejection::NoSuchDependency(id));
             }
             let is_over = !self.state.jobs.contains_key(&id) && !self.state.is_to_come(id);

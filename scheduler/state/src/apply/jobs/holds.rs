@@ -15,7 +15,9 @@ impl Transition<'_> {
         let text = short(why);
         let told = match cause {
             HoldCause::User => format!("is {text}"),
-            HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle => format!("is held: {text}"),
+            HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle | HoldCause::Orphaned => {
+                format!("is held: {text}")
+            }
         };
         self.job_event("job.held", id, &told);
         if cause != HoldCause::User {
@@ -25,7 +27,7 @@ impl Transition<'_> {
     }
 
     /// The same without an event.
-    pub(super) fn keep_back(&mut self, id: JobId, hold: Hold) {
+    pub(in crate::apply) fn keep_back(&mut self, id: JobId, hold: Hold) {
         self.drop_reservation(id);
         self.state.leave_pending(id);
         if let Some(job) = self.state.job_mut(id) {

@@ -30,6 +30,7 @@ impl Transition<'_> {
 
     fn change_known_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
         let (job, user) = (order.job, order.user.as_str());
+        self.refuse_orphan(job)?;
         match &order.change {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),
@@ -50,6 +51,14 @@ impl Transition<'_> {
             JobChange::Signal(signal, to) => self.signal_job(job, *signal, *to),
             JobChange::Amend(amendment) => self.amend_job(job, amendment, user),
             JobChange::Revise(revision) => self.revise_job(job, revision, user),
+        }
+    }
+
+    /// Too little is known of an orphan to change it.
+    pub(super) fn refuse_orphan(&self, id: JobId) -> Result<(), Rejection> {
+        match self.state.restored.orphans.contains_key(&id) {
+            true => Err(Rejection::Orphaned(id)),
+            false => Ok(()),
         }
     }
 

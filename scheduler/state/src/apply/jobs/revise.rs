@@ -17,7 +17,8 @@ impl Transition<'_> {
         user: &str,
     ) -> Result<(), Rejection> {
         let known = self.known_job(id)?;
-        let waits = |job: &Job| job.attempt.is_none() && job.fencing.is_none();
+        let waits =
+            |job: &Job| job.attempt.is_none() && job.fencing.is_none() && !job.is_orphaned();
         if !waits(known) {
             return Err(Rejection::Runs(id));
         }

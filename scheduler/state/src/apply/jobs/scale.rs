@@ -19,6 +19,7 @@ impl Transition<'_> {
         workers: RangeInclusive<u32>,
         user: &str,
     ) -> Result<(), Rejection> {
+        self.refuse_orphan(job)?;
         let known = self.known_job(job)?;
         if known.spec.service.is_some() {
             return self.scale_service(job, workers, user);

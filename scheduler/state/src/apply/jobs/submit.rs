@@ -92,7 +92,7 @@ impl Transition<'_> {
     /// An unfinished job, or what to say about its id.
     pub(in crate::apply) fn known_job(&self, job: JobId) -> Result<&Arc<Job>, Rejection> {
         self.state.jobs.get(&job).ok_or({
-            if job.0 == 0 || job.0 >= self.state.next_job {
+            if !self.state.was_issued(job) {
                 Rejection::NoSuchJob(job)
             } else {
                 Rejection::AlreadyFinished(job)

@@ -1,0 +1,45 @@
+//! Reasons that the planner cannot give, because it is not asked.
+
+use berth_state::{Job, query};
+use berth_types::api::WhyView;
+
+use crate::leader::Leader;
+
+impl Leader<'_> {
+    /// For an orphan, and for a waiting job while nothing is planned.
+    pub(super) fn why_unplanned(&self, job: &Job) -> Option<WhyView> {
+        let ((reason, text), unblock) = match self.alarm {
+            _ if job.is_orphaned() => (query::of_order(self.state, job)?, ""),
+            _ if !job.is_pending() => return None,
+            Some(alarm) => (
+                ("Alarm", format!("scheduling is stopped: {alarm}")),
+                "an operator who looks into the alarm",
+            ),
+            None if self.awaits_inventories() => {
+                let nodes = match self.unheard_nodes().as_slice() {
+                    [] => String::new(),
+                    names => format!(": {}", names.join(", ")),
+                };
+                let text = format!(
+                    "the cluster was restored, and nodes have yet to report what they run{nodes}"
+                );
+                (
+                    ("Restoring", text),
+                    "their agents, `berth drain` of those that are gone, or ten minutes",
+                )
+            }
+            None => return None,
+        };
+        Some(WhyView {
+            job: job.id,
+            state: job.state(),
+            reason: reason.to_owned(),
+            text,
+            unblock: unblock.to_owned(),
+            ahead: None,
+            evidence: Vec::new(),
+            turn: String::new(),
+            expected: None,
+        })
+    }
+}

@@ -1,0 +1,235 @@
+//! What a cluster that was restored from a backup knows of the time after that backup.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::{
+    Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Rank, TaskKey, TaskPhase,
+    TaskPlacement, TaskRecord,
+};
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use super::{Claim, HoldCause, Job, State, persistent};
+use crate::command::{CLUSTER_VERSION, Command, LogEntry, ProposalTag};
+
+/// Job ids that a restore skips by default.
+pub const DEFAULT_BUMP: u64 = 1_000_000;
+/// Most ids that are skipped at once.
+pub const MAX_BUMP: u64 = 1_000_000_000;
+/// Attempts of a restored cluster count from so much further on. No job restarts so often between backup and disaster.
+const EPOCH_LEAP: u32 = 1_000;
+
+/// Empty in a cluster that was never restored.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The first job id after the last restore.
+    pub first_job: u64,
+    /// Ids that the lost cluster may have issued, and that no agent has reported: the start of each range, and the id after it.
+    #[serde(with = "persistent::map")]
+    pub skipped: OrdMap<u64, u64>,
+    /// By job.
+    #[serde(with = "persistent::map")]
+    pub orphans: OrdMap<JobId, Arc<Orphan>>,
+}
+
+/// An attempt that the backup lacks, as far as agents have reported it. Its epoch is its job's newest.
+///
+/// It is no [`Attempt`]: ranks may be missing, and nothing could launch them again. So no plan touches it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Orphan {
+    /// By rank.
+    pub tasks: BTreeMap<Rank, OrphanTask>,
+    /// When its first task started.
+    pub started_ms: u64,
+    /// Its first failure, or why it is being stopped.
+    pub end: Option<AttemptEnd>,
+    /// Its tasks are being stopped.
+    pub stops: bool,
+    /// The end of rank 0 stops the other tasks.
+    pub allocation: bool,
+}
+
+/// A task of an [`Orphan`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OrphanTask {
+    /// Where it is, and how far.
+    pub record: TaskRecord,
+    /// Its CPUs in thousandths.
+    pub millicpu: u32,
+    /// Its memory.
+    pub mem_bytes: u64,
+    /// Its failure does not stop the other tasks.
+    pub independent: bool,
+}
+
+impl OrphanTask {
+    /// True until its end is recorded.
+    pub fn is_live(&self) -> bool {
+        !matches!(self.record.phase, TaskPhase::Ended { .. })
+    }
+
+    /// Its node.
+    pub fn node(&self) -> NodeId {
+        self.record.placement.node
+    }
+
+    pub(crate) fn claim(&self) -> Claim<'_> {
+        let placement = &self.record.placement;
+        Claim {
+            rank: placement.rank,
+            node: placement.node,
+            gpus: &placement.gpus,
+            millicpu: self.millicpu,
+            mem_bytes: self.mem_bytes,
+        }
+    }
+}
+
+impl Job {
+    /// True while it has an [`Orphan`].
+    pub fn is_orphaned(&self) -> bool {
+        self.hold
+            .as_ref()
+            .is_some_and(|hold| hold.cause == HoldCause::Orphaned)
+    }
+}
+
+impl State {
+    /// Makes the first state of a new cluster out of a backup's. Every master comes to the same.
+    pub fn restore(&mut self, bump: u64) {
+        // All masters of the new cluster are made by this binary.
+        let commands = vec![Command::SetClusterVersion {
+            version: CLUSTER_VERSION,
+        }];
+        crate::apply::apply(
+            self,
+            0,
+            &LogEntry {
+                tag: ProposalTag::default(),
+                stamp_ms: 0,
+                commands,
+            },
+        );
+        self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_LEAP);
+        self.skip_ids(self.next_job.saturating_add(bump));
+        self.restored.first_job = self.next_job;
+        self.await_nodes();
+    }
+
+    fn skip_ids(&mut self, until: u64) {
+        if until > self.next_job {
+            self.restored.skipped.insert(self.next_job, until);
+            self.next_job = until;
+        }
+    }
+
+    fn skipped_range(&self, id: JobId) -> Option<(u64, u64)> {
+        let (first, end) = self.restored.skipped.range(..=id.0).next_back()?;
+        (id.0 < *end).then_some((*first, *end))
+    }
+
+    /// An agent has reported a job with this id. One beyond the skipped ids shows that too few were skipped.
+    pub(crate) fn claim_id(&mut self, id: JobId) {
+        if id.0 >= self.next_job {
+            self.skip_ids(id.0.saturating_add(DEFAULT_BUMP));
+        }
+        if let Some((first, end)) = self.skipped_range(id) {
+            self.restored.skipped.remove(&first);
+            let parts = [(first, id.0), (id.0 + 1, end)];
+            self.restored
+                .skipped
+                .extend(parts.into_iter().filter(|(first, end)| first < end));
+        }
+    }
+
+    /// True if the state or the history knows a job of this id.
+    pub fn was_issued(&self, id: JobId) -> bool {
+        id.0 > 0 && id.0 < self.next_job && self.skipped_range(id).is_none()
+    }
+
+    /// True if the lost cluster may have started this attempt after the backup, and it has not ended since.
+    pub fn may_be_orphan(&self, id: JobId, epoch: Epoch) -> bool {
+        let is_of_backup = id.0 < self.restored.first_job;
+        if self.restored.first_job == 0 || id.0 == 0 || epoch.0 == 0 {
+            return false;
+        }
+        match self.job(id) {
+            Some(job) if job.is_orphaned() => epoch >= job.epoch,
+            Some(job) => {
+                let has_tasks =
+                    job.array.is_none() && job.service.is_none() && job.spec.pods.is_none();
+                is_of_backup && has_tasks && job.epoch.0 <= self.epoch_floor && epoch > job.epoch
+            }
+            None if self.was_issued(id) => is_of_backup && self.is_to_come(id),
+            None => id.0 < self.next_job.saturating_add(MAX_BUMP),
+        }
+    }
+
+    /// The record of a task of an orphan, if it is on this node.
+    pub fn orphan_task(&self, node: NodeId, key: TaskKey) -> Option<&OrphanTask> {
+        let task = self.restored.orphans.get(&key.job)?.tasks.get(&key.rank)?;
+        (task.node() == node && self.job(key.job)?.epoch == key.epoch).then_some(task)
+    }
+
+    /// A job's orphan as callers see it. A rank that no agent has reported counts as lost, on node 0.
+    pub fn orphan_attempt(&self, job: &Job) -> Option<Attempt> {
+        let orphan = self.restored.orphans.get(&job.id)?;
+        let record = |rank: Rank| match orphan.tasks.get(&rank) {
+            Some(task) => task.record.clone(),
+            None => TaskRecord {
+                placement: TaskPlacement {
+                    rank,
+                    group: 0,
+                    node: NodeId(0),
+                    gpus: Vec::new(),
+                },
+                phase: TaskPhase::Ended {
+                    code: -1,
+                    at_ms: orphan.started_ms,
+                },
+            },
+        };
+        let end = orphan.end.clone().filter(|_| orphan.stops);
+        Some(Attempt {
+            epoch: job.epoch,
+            phase: end.map_or(AttemptPhase::Running, AttemptPhase::Stopping),
+            tasks: (0..=orphan.tasks.last_key_value()?.0.0)
+                .map(Rank)
+                .map(record)
+                .collect(),
+            master_port: 0,
+            started_ms: orphan.started_ms,
+            resumed_step: None,
+            placed_because: "it ran there when the cluster was restored".to_owned(),
+            ports: Vec::new(),
+            usage: None,
+            beside: None,
+            generation: None,
+        })
+    }
+
+    /// What a task of an orphan holds counts as reserved, since the backup may still have another task in its place.
+    pub(crate) fn reserve_for_orphan(&mut self, key: TaskKey, task: &OrphanTask) {
+        if let Some(node) = self.node_mut(task.node()) {
+            node.reserve(task.claim());
+            node.orphans.insert(key);
+        }
+    }
+
+    pub(super) fn derive_orphans(&mut self) {
+        for (job, orphan) in self.restored.orphans.clone() {
+            let epoch = self.job(job).map_or(Epoch(0), |job| job.epoch);
+            for (rank, task) in orphan.tasks.iter().filter(|(_, task)| task.is_live()) {
+                self.reserve_for_orphan(
+                    TaskKey {
+                        job,
+                        epoch,
+                        rank: *rank,
+                    },
+                    task,
+                );
+            }
+        }
+    }
+}
