@@ -188,6 +188,9 @@ pub(crate) enum Command {
         /// Hold them there until `berth release`
         #[arg(long)]
         hold: bool,
+        /// Start jobs that have ended from their beginning, not from their checkpoints
+        #[arg(long)]
+        fresh: bool,
     },
     /// Change how many elements of an array may run at a time
     Limit {

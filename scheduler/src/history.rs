@@ -429,6 +429,7 @@ mod tests {
             ended_ms: 9,
             node_names: Vec::new(),
             ledger: None,
+            places: Vec::new(),
         }
     }
 

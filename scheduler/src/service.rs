@@ -7,6 +7,7 @@ pub(crate) mod backup;
 mod cluster;
 mod earlier;
 pub(crate) mod guard;
+mod inheritance;
 mod job_certificates;
 mod jobs;
 mod logs;

@@ -4,22 +4,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::api::MAX_PAGE;
+use berth_types::inheritance::Inheritance;
 use berth_types::{Dependency, Indices, JobFilter, JobId, JobSpec, JobState, JobView, When};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::page;
 
+/// How a job is submitted again.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Rerun {
+    /// It waits until it is released.
+    pub held: bool,
+    /// It does not go on from its checkpoints.
+    pub fresh: bool,
+}
+
 /// Submits a finished job again, an element as an array of that one, and of an array the elements that did not complete. Returns
-/// the new job, and the indices if it is an array. `again` has the successors of jobs that it may come after.
+/// the new job, and its spec. `again` has the successors of jobs that it may come after.
 pub async fn submit_again(
     client: &Client,
     job: &JobView,
-    held: bool,
+    Rerun { held, fresh }: Rerun,
     again: &BTreeMap<JobId, JobId>,
-) -> Result<(JobId, Option<Indices>), Error> {
+) -> Result<(JobId, JobSpec), Error> {
     if job.state == JobState::Completed {
         let what = format!("job {} has completed", job.id);
+        return Err(Error::invalid(
+            what,
+            "`berth submit` runs its file once more",
+        ));
+    }
+    if job.spec.is_lost() {
+        let what = format!(
+            "the command of job {} was lost in a restore, or is not shown to you",
+            job.id
+        );
         return Err(Error::invalid(
             what,
             "`berth submit` runs its file once more",
@@ -36,6 +56,16 @@ pub async fn submit_again(
             None => unfinished(client, job, &array.indices).await?,
         };
     }
+    let from_jobs = match fresh {
+        true => Vec::new(),
+        false => sources(client, job, &spec).await?,
+    };
+    spec.checkpoint.inherits = (!from_jobs.is_empty()).then(|| {
+        Arc::new(Inheritance {
+            from_jobs,
+            ..Inheritance::default()
+        })
+    });
     let starts = &mut spec.starts;
     (starts.held, starts.begin_ms, starts.workflow) = (held, 0, String::new());
     // If it has run, what it came after was met. Unless that runs again, too, it is not waited for once more.
@@ -62,7 +92,90 @@ pub async fn submit_again(
         (origin.input, origin.terminal) = (None, None);
     }
     let (id, _) = client.submit_new(&spec).await?;
-    Ok((id, spec.array.map(|array| array.indices)))
+    Ok((id, spec))
+}
+
+/// The jobs with the newest checkpoints: this one or a later run of it, or of an array the latest such run of each element.
+async fn sources(client: &Client, job: &JobView, spec: &JobSpec) -> Result<Vec<JobId>, Error> {
+    let Some(array) = &spec.array else {
+        let last = last_run(client, job).await?;
+        return Ok(Vec::from_iter(
+            (!last.checkpoints.is_empty()).then_some(last.id),
+        ));
+    };
+    let first = client
+        .job(job.element.map_or(job.id, |element| element.array))
+        .await?;
+    let mut newest = BTreeMap::new();
+    let mut note = |run: &JobView| {
+        if let Some(element) = run
+            .element
+            .filter(|element| array.indices.position(element.index).is_some())
+            && !run.checkpoints.is_empty()
+        {
+            newest.entry(element.index).or_insert(run.id);
+        }
+    };
+    let mut runs = later_runs(client, &first).await?;
+    runs.sort_by_key(|run| std::cmp::Reverse(run.id));
+    for run in runs.iter().chain([&first]) {
+        let states = vec![JobState::Failed, JobState::Cancelled, JobState::TimedOut];
+        let filter = JobFilter {
+            array: Some(run.id),
+            states,
+            finished: true,
+            limit: u32::MAX,
+            ..JobFilter::default()
+        };
+        page(client, &filter).await?.0.iter().for_each(&mut note);
+    }
+    // Elements that were cancelled before they started have no record of what they had inherited.
+    for source in first
+        .spec
+        .checkpoint
+        .inherits
+        .iter()
+        .flat_map(|inherits| &inherits.from_jobs)
+    {
+        note(&client.job(*source).await?);
+    }
+    Ok(newest.into_values().collect())
+}
+
+/// The last of the jobs that went on from this one. Going on from an earlier one would write over its work.
+async fn last_run(client: &Client, job: &JobView) -> Result<JobView, Error> {
+    let mut last = job.clone();
+    if job.checkpoints.is_empty() {
+        return Ok(last);
+    }
+    let mut heirs = later_jobs(client, job, |later| {
+        later.spec.checkpoint.inherits.is_some()
+    })
+    .await?;
+    heirs.sort_by_key(|heir| heir.id);
+    for heir in heirs {
+        if heir
+            .spec
+            .checkpoint
+            .inherits
+            .as_ref()
+            .is_some_and(|inherits| inherits.from_jobs == [last.id])
+        {
+            last = heir;
+        }
+    }
+    let (id, heir) = (job.id, last.id);
+    match last.state {
+        JobState::Completed => Err(Error::invalid(
+            format!("job {id} went on as job {heir}, which has completed"),
+            "--fresh runs it once more",
+        )),
+        state if state.is_final() => Ok(last),
+        _ => Err(Error::invalid(
+            format!("job {id} goes on as job {heir} already"),
+            "wait for its end, or cancel it",
+        )),
+    }
 }
 
 /// What has to complete in place of this job: the runs that are under way, if it is an array and they have all that is left of it.
@@ -128,8 +241,17 @@ async fn completed(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error
 /// Arrays that were submitted after this one as parts of the same whole, the newest first.
 pub(crate) async fn later_runs(client: &Client, array: &JobView) -> Result<Vec<JobView>, Error> {
     let whole = |job: &JobView| Some(job.spec.array.as_ref()?.whole(job.id).id);
+    later_jobs(client, array, |job| whole(job) == whole(array)).await
+}
+
+/// Later jobs of the same name that pass a test.
+async fn later_jobs(
+    client: &Client,
+    first: &JobView,
+    passes: impl Fn(&JobView) -> bool,
+) -> Result<Vec<JobView>, Error> {
     let mut filter = JobFilter {
-        name_prefix: Some(array.spec.name.clone()),
+        name_prefix: Some(first.spec.name.clone()),
         finished: true,
         limit: MAX_PAGE,
         ..JobFilter::default()
@@ -137,8 +259,10 @@ pub(crate) async fn later_runs(client: &Client, array: &JobView) -> Result<Vec<J
     let mut runs = Vec::new();
     loop {
         let (jobs, next) = client.list(&filter).await?;
-        let is_passed = jobs.iter().any(|job| job.id <= array.id);
-        let is_later_run = |job: &JobView| job.id > array.id && whole(job) == whole(array);
+        let is_passed = jobs
+            .iter()
+            .any(|job| job.id == first.id && job.state.is_final());
+        let is_later_run = |job: &JobView| job.id > first.id && passes(job);
         runs.extend(jobs.into_iter().filter(is_later_run));
         if is_passed || next.is_none() {
             return Ok(runs);

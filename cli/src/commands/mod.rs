@@ -65,9 +65,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Scale(args) => change::scale(context, &args).await,
         Command::Hold(jobs) => change::change(context, &jobs.ids, change::hold()).await,
         Command::Release(jobs) => change::change(context, &jobs.ids, change::release()).await,
-        Command::Requeue { jobs, hold } => {
-            change::change(context, &jobs.ids, change::requeue(hold)).await
-        }
+        Command::Requeue { jobs, hold, fresh } => change::rerun(context, &jobs, hold, fresh).await,
         Command::TimeLimit { id, limit, yes } => change::time_limit(context, id, limit, yes).await,
         Command::Doctor(args) => crate::doctor::run(context, &args).await,
         Command::Limit { id, limit } => change::change(context, &[id], Change::Limit(limit)).await,

@@ -290,6 +290,7 @@ fn environment(
         socket: node.layout.task_socket().display().to_string(),
         checkpoint_dir: prepared.checkpoint_dir.clone(),
         resume_from: resume_from.unwrap_or_default(),
+        resume_step: prepared.resume.as_ref().map(|record| record.step),
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
         gpu_numbers: cuda_numbers(launch, node, manifest),

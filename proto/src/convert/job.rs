@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::inheritance::Inheritance;
 use berth_types::{
     CheckpointSpec, GroupSpec, JobSpec, LostNodeRule, Needs, Resources, RestartSpec, StartRules,
     TaskRules,
@@ -110,6 +111,12 @@ impl From<&CheckpointSpec> for v1::CheckpointSpec {
             copies: c.copies,
             watch: c.watch.as_deref().map(Into::into),
             resume: c.resume.clone(),
+            from_jobs: c
+                .inherits
+                .iter()
+                .flat_map(|inherits| &inherits.from_jobs)
+                .map(|job| job.0)
+                .collect(),
         }
     }
 }
@@ -124,6 +131,12 @@ impl From<v1::CheckpointSpec> for CheckpointSpec {
             copies: c.copies,
             watch: c.watch.map(|watch| Arc::new(watch.into())),
             resume: c.resume,
+            inherits: (!c.from_jobs.is_empty()).then(|| {
+                Arc::new(Inheritance {
+                    from_jobs: c.from_jobs.into_iter().map(berth_types::JobId).collect(),
+                    checkpoints: Vec::new(),
+                })
+            }),
         }
     }
 }

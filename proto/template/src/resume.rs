@@ -3,11 +3,14 @@
 //! Which checkpoint is whole, and where it lies, is known only on the node. So the placeholder becomes a reference to the variable
 //! that says so.
 
-use berth_types::job::{RESUME, RESUME_PATH};
+use berth_types::job::{RESUME, RESUME_PATH, RESUME_STEP};
 use berth_types::{Fault, JobSpec};
 
 use crate::shell::{self, shell_text};
 use crate::values::Values;
+
+/// An agent of an older release does not set the variable.
+const STEP: &str = "\"${BERTH_RESUME_STEP:?needs a newer agent}\"";
 
 /// What is wrong with `checkpoint.resume`, or with the lack of it.
 pub(crate) fn fault(spec: &JobSpec) -> Option<Fault> {
@@ -17,10 +20,18 @@ pub(crate) fn fault(spec: &JobSpec) -> Option<Fault> {
         Some(text) => places(text).next().is_some(),
         None => command.iter().any(|word| word == RESUME),
     };
-    let is_parameter = || {
-        let mut axes = spec.array.iter().flat_map(|array| &array.axes);
-        axes.any(|axis| axis.names.iter().any(|name| name == "resume"))
-    };
+    let is_parameter = || has_parameter(spec, "resume");
+    if let Some(written) = resume
+        .iter()
+        .find_map(|word| unknown_placeholder(spec, word))
+    {
+        let what = format!("`{written}` stands for nothing");
+        return Some(Fault::new(
+            "checkpoint.resume",
+            what,
+            "write {path}, {step} or a parameter",
+        ));
+    }
     let (what, hint) = match (resume.is_empty(), commands().any(is_used)) {
         (true, true) if !is_parameter() => (
             "missing, and the command has {resume}",
@@ -38,6 +49,20 @@ pub(crate) fn fault(spec: &JobSpec) -> Option<Fault> {
         _ => return None,
     };
     Some(Fault::new("checkpoint.resume", what, hint))
+}
+
+fn has_parameter(spec: &JobSpec, name: &str) -> bool {
+    let mut axes = spec.array.iter().flat_map(|array| &array.axes);
+    axes.any(|axis| axis.names.iter().any(|own| own == name))
+}
+
+/// A value that is nothing but an unknown name in braces. Within a longer text, braces may be the program's own.
+fn unknown_placeholder<'w>(spec: &JobSpec, word: &'w str) -> Option<&'w str> {
+    let value = word.rsplit('=').next()?;
+    let name = value.strip_prefix('{')?.strip_suffix('}')?;
+    let is_known = [RESUME_PATH, RESUME_STEP].contains(&value) || has_parameter(spec, name);
+    let is_formatted = name.starts_with("step:");
+    ((crate::placeholder::is_identifier(name) || is_formatted) && !is_known).then_some(value)
 }
 
 /// Where the placeholder is a word of a text for a shell.
@@ -61,10 +86,13 @@ fn optional(values: &Values<'_>) -> String {
         Some(_) => "BERTH_RESUME_PATH",
         None => "BERTH_RESUME_FROM",
     };
+    let literal = |part: &str| quoted(&values.text(part, str::to_owned));
+    let with_step = |part: &str| match has_parameter(values.spec, "step") {
+        true => literal(part),
+        false => Vec::from_iter(part.split(RESUME_STEP).map(literal)).join(STEP),
+    };
     let words = checkpoint.resume.iter().map(|word| {
-        let parts = word
-            .split(RESUME_PATH)
-            .map(|part| quoted(&values.text(part, str::to_owned)));
+        let parts = word.split(RESUME_PATH).map(with_step);
         let word = Vec::from_iter(parts).join(&format!("\"${variable}\""));
         format!("${{{variable}:+{word}}}")
     });

@@ -30,6 +30,8 @@ pub const MAX_GRACE_MS: u64 = 3_600_000;
 pub const RESUME: &str = "{resume}";
 /// In [`CheckpointSpec::resume`]: the checkpoint.
 pub const RESUME_PATH: &str = "{path}";
+/// In [`CheckpointSpec::resume`]: the checkpoint's step.
+pub const RESUME_STEP: &str = "{step}";
 
 /// What happens to an attempt when a node that holds part of it is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,6 +168,9 @@ pub struct CheckpointSpec {
     /// Arguments that [`RESUME`] in a command stands for if there is a checkpoint. In them, [`RESUME_PATH`] is where it lies.
     #[serde(default)]
     pub resume: Vec<String>,
+    /// Checkpoints of ended jobs that it goes on from.
+    #[serde(default)]
+    pub inherits: Option<Arc<crate::inheritance::Inheritance>>,
 }
 
 impl Default for CheckpointSpec {
@@ -178,6 +183,7 @@ impl Default for CheckpointSpec {
             copies: None,
             watch: None,
             resume: Vec::new(),
+            inherits: None,
         }
     }
 }

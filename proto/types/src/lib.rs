@@ -29,6 +29,7 @@ pub mod hostlist;
 pub mod id;
 pub mod identity;
 pub mod image;
+pub mod inheritance;
 pub mod job;
 pub mod launcher;
 pub mod layout;

@@ -31,6 +31,15 @@ impl JobSpec {
         if self.preemptible.is_some() || self.groups.iter().any(|group| !group.sizes.is_empty()) {
             return GUARANTEES_SINCE;
         }
+        if self.checkpoint.inherits.is_some()
+            || self
+                .checkpoint
+                .resume
+                .iter()
+                .any(|word| word.contains(crate::job::RESUME_STEP))
+        {
+            return GUARANTEES_SINCE;
+        }
         if self.pods.is_some() {
             return crate::pods::PODS_SINCE;
         }

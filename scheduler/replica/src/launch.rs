@@ -528,7 +528,11 @@ fn order(
         checkpoint_keep: spec.checkpoint.keep,
         resume_from: Arc::clone(&gang.resume_from),
         holders,
-        restart_count: attempt.epoch.0.saturating_sub(1),
+        // Programs resume only if this is above 0, as it is after a requeue under Slurm.
+        restart_count: attempt
+            .epoch
+            .0
+            .saturating_sub(spec.inherited().is_empty().into()),
         lost_node: spec.restart.on_lost_node,
         grace_ms: spec.grace_ms,
         addresses: Arc::clone(&gang.addresses),

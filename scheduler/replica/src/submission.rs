@@ -99,12 +99,38 @@ fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<Jo
         return Err(invalid(faults));
     }
     misspelt::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
+    inherits_within_reach(state, spec).map_err(|fault| invalid(vec![fault]))?;
     secrets::are_set(state, spec).map_err(invalid)?;
     let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
     let spec = query::with_layouts(state, &spec).map_or(spec, Arc::new);
     partition::within_user_limit(state, &spec).map_err(|fault| ("QUEUE_REFUSES", vec![fault]))?;
     query::can_ever_fit(state, &spec).map_err(|faults| ("JOB_NEVER_FITS", faults))?;
     Ok(spec)
+}
+
+/// A job that passed over its inherited checkpoint would start afresh, and write over the files of the earlier run.
+fn inherits_within_reach(state: &State, spec: &JobSpec) -> Result<(), Fault> {
+    let mut newest = spec
+        .inherited()
+        .chunk_by(|a, b| a.job == b.job)
+        .filter_map(<[_]>::first);
+    let lost = newest.find_map(|one| {
+        Some((
+            one.job,
+            state.nodes.get(&one.node?).filter(|node| node.lost)?,
+        ))
+    });
+    lost.map_or(Ok(()), |(job, node)| {
+        let what = format!(
+            "the checkpoint of job {job} is on node {}, which is lost",
+            node.name()
+        );
+        Err(Fault::new(
+            "checkpoint.from_jobs",
+            what,
+            "wait for the node, or use `berth requeue --fresh`",
+        ))
+    })
 }
 
 fn all_admitted(state: &State, workflow: &Workflow) -> Result<Workflow, ApiError> {

@@ -45,7 +45,11 @@ pub(super) async fn job(
             return Err(ApiError::faults("INVALID_JOB", faults.collect()));
         }
         super::parcels::seal(shared, spec)?;
-        if spec.setup.is_some() || spec.notify.is_some() || shared.people.sends_accounts.is_some() {
+        if spec.setup.is_some()
+            || spec.checkpoint.inherits.is_some()
+            || spec.notify.is_some()
+            || shared.people.sends_accounts.is_some()
+        {
             // Boxed, or every call would carry room for fetching from other masters.
             Box::pin(Vouched::default().complete(shared, spec)).await?;
         }
@@ -156,7 +160,7 @@ struct Vouched {
 }
 
 impl Vouched {
-    /// Sets the account, unpins the image, and makes sure that the upload has arrived and that messages may be sent.
+    /// Sets the account and inherited checkpoints, unpins the image, and makes sure that the upload has arrived and that messages may be sent.
     async fn complete(&mut self, shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> {
         let wish = spec
             .notify
@@ -167,6 +171,7 @@ impl Vouched {
         if !faults.is_empty() {
             return Err(ApiError::faults("INVALID_JOB", faults));
         }
+        super::inheritance::resolve(shared, spec).await?;
         let setup = spec.setup.take().map(Arc::unwrap_or_clone);
         let mut setup = setup.unwrap_or_default();
         if let (None, Some(rules)) = (&self.account, &shared.people.sends_accounts) {

@@ -177,7 +177,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         past: job.past.clone(),
         restarts: job.restarts,
         checkpoints: job.checkpoints.clone(),
-        places: Vec::new(),
+        places: finished.places.clone(),
         progress: job.progress.as_deref().copied(),
         node_names: finished.node_names.iter().cloned().collect(),
         at_stake_ms: None,

@@ -19,6 +19,8 @@ ORIGIN = "BERTH_CHECKPOINT_ORIGIN"
 #: Step of the checkpoint that was put back, and where it lies.
 RESUMED_STEP = "BERTH_RESUMED_STEP"
 RESUME_PATH = "BERTH_RESUME_PATH"
+#: What `{step}` in `checkpoint.resume` stands for.
+RESUME_STEP = "BERTH_RESUME_STEP"
 #: The socket of a supervisor that takes steps which are counted from the program's start.
 COUNTING_SOCKET = "BERTH_COUNTING_SOCKET"
 #: This file is in the task's directory while a framework saves whose files do not tell when it is done.
@@ -39,6 +41,17 @@ _NUMBER = re.compile(
 def numbers(path: Path) -> list[int]:
     """Those in its name."""
     return [int(number) for number in re.findall(r"\d+", path.name)]
+
+
+def named_step(name: str) -> int | None:
+    """The number by which a program finds a checkpoint: one that is called a step, or else the last that counts up.
+
+    Ranks, shards, metrics such as `loss=0.25` and models such as `gpt2` have no such number.
+    """
+    name = _NUMBER.sub(lambda number: "" if number["kept"] else number[0], name.lower())
+    found = re.findall(r"(?:step|iter|iteration|update)s?[-_=]?(\d+)", name)
+    found = found or re.findall(r"(?:^|[-_=/]|(?<!\d)\.|checkpoint|ckpt|model|epoch)(\d+)(?![\da-z]|\.\d)", name)
+    return int(found[-1]) if found else None
 
 
 class Stamp(NamedTuple):

@@ -29,12 +29,14 @@ from .pattern import (
     COUNTING_SOCKET,
     ORIGIN,
     RESUME_PATH,
+    RESUME_STEP,
     RESUMED_STEP,
     SAVED_STEP,
     SAVING,
     STEP_TIMES,
     WATCH,
     Pattern,
+    named_step,
 )
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
@@ -85,6 +87,9 @@ def main(arguments: list[str]) -> int:
     step, trained, parts = (snapshot.step, snapshot.trained, snapshot.parts) if snapshot else (0, 0, [])
     os.environ[RESUMED_STEP] = str(step)
     os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
+    if snapshot:
+        named = named_step(str(snapshot.path.relative_to(pattern.base))) if glob.escape(pattern.rest) != pattern.rest else None
+        os.environ[RESUME_STEP] = str(trained if named is None else named)
     try:
         registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained)
         # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
@@ -120,7 +125,8 @@ def _put_back(pattern: Pattern) -> Snapshot | None:
         return None
     snapshot = Snapshot(Path(directory), pattern)
     # Ranks that go on from different checkpoints make different numbers of steps, and wait for each other in vain.
-    snapshot.put_back(os.environ["BERTH_ATTEMPT"], newer_stays=not _is_one_of_several(pattern.base))
+    attempt = f"{os.environ.get('BERTH_JOB_ID')}/{os.environ['BERTH_ATTEMPT']}"
+    snapshot.put_back(attempt, newer_stays=not _is_one_of_several(pattern.base))
     return snapshot
 
 

@@ -325,6 +325,7 @@ fn read_checkpoint(
         copies: table.integer("copies", faults),
         watch: read_watch(table, faults).map(Arc::new),
         resume: read_resume(table, faults),
+        inherits: None,
     }
 }
 

@@ -32,6 +32,7 @@ pub fn spec_value(spec: &JobSpec) -> Value {
             "watch": watch.map(|watch| &watch.pattern),
             "complete": watch.map(|watch| &watch.complete).filter(|file| !file.is_empty()),
             "resume": spec.checkpoint.resume,
+            "from_jobs": spec.checkpoint.inherits.as_ref().map(|own| Vec::from_iter(own.from_jobs.iter().map(ToString::to_string))),
         },
         "restart": restart_value(&spec.restart),
         "time_limit_seconds": limit,

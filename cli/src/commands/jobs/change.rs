@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use berth_client::lookup::{elements, find, id_of};
-use berth_client::rerun::submit_again;
+use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
 use berth_job::summary::label;
 use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
@@ -12,14 +12,24 @@ use berth_tls::now_ms;
 use berth_types::{ErrorKind, JobId, JobView};
 use serde_json::{Value, json};
 
-use crate::args::{Cancel, NewLimit, Scale};
+use crate::args::{Cancel, NewLimit, Scale, Several};
 use crate::console::agrees;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::View;
 
-/// `berth hold`, `berth release` and `berth requeue`. Tries all of them; fails if one failed.
+/// `berth requeue`.
+pub(crate) async fn rerun(context: &Context, jobs: &Several, hold: bool, fresh: bool) -> Outcome {
+    change_each(context, &jobs.ids, requeue(hold), fresh).await
+}
+
+/// `berth hold`, `berth release` and the like.
 pub(crate) async fn change(context: &Context, ids: &[String], change: Change) -> Outcome {
+    change_each(context, ids, change, false).await
+}
+
+/// Tries all of them; fails if one failed.
+async fn change_each(context: &Context, ids: &[String], change: Change, fresh: bool) -> Outcome {
     let client = context.client()?;
     let user = context.user();
     let (mut done, mut code, mut again) = (Vec::new(), 0, BTreeMap::new());
@@ -29,11 +39,24 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
                 Some((id, _)) => id,
                 None => id_of(&client, text).await?,
             };
+            if fresh && !client.job(id).await?.state.is_final() {
+                let what = format!("--fresh is for jobs that have ended, and job {text} has not");
+                return Err(Failure::usage(what, "cancel it first, or drop --fresh"));
+            }
             match (client.change(id, change.clone(), &user).await, &change) {
                 (Err(Error::Api(error)), Change::Requeue(how))
                     if error.reason == "JOB_FINISHED" =>
                 {
-                    run_again(&client, id, how.hold, &mut again).await
+                    run_again(
+                        &client,
+                        id,
+                        Rerun {
+                            held: how.hold,
+                            fresh,
+                        },
+                        &mut again,
+                    )
+                    .await
                 }
                 (told, _) => Ok((id, told?)),
             }
@@ -65,13 +88,34 @@ pub(crate) async fn change(context: &Context, ids: &[String], change: Change) ->
 async fn run_again(
     client: &Client,
     id: JobId,
-    hold: bool,
+    how: Rerun,
     again: &mut BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, String), Failure> {
     let job = client.job(id).await?;
-    let (new, indices) = submit_again(client, &job, hold, again).await?;
+    let (new, spec) = submit_again(client, &job, how, again).await?;
     again.insert(id, new);
-    let what = match indices {
+    let starts = match spec
+        .checkpoint
+        .inherits
+        .as_ref()
+        .map(|inherits| inherits.from_jobs.as_slice())
+    {
+        None => "starts from its beginning".to_owned(),
+        Some([source]) if job.spec.array.is_none() => {
+            let step = client
+                .job(*source)
+                .await?
+                .checkpoints
+                .first()
+                .map_or(0, |newest| newest.step);
+            format!("goes on from its checkpoint of step {step}")
+        }
+        Some(sources) => format!(
+            "goes on from the checkpoints of {} of its elements",
+            sources.len()
+        ),
+    };
+    let what = match spec.array.map(|array| array.indices) {
         Some(indices) if indices.at(1).is_none() => format!("job {new}_{indices}"),
         Some(indices) => format!("array {new}, with the elements {indices}"),
         None => format!("job {new}"),
@@ -81,7 +125,7 @@ async fn run_again(
         None => "",
     };
     let text = format!(
-        "job {} had ended, and starts from its beginning as {what}{files}",
+        "job {} had ended, and {starts} as {what}{files}",
         label(&job)
     );
     Ok((new, text))

@@ -29,6 +29,8 @@ pub struct LocalEnv {
     pub checkpoint_dir: String,
     /// The checkpoint directory to resume from; empty for a fresh start.
     pub resume_from: String,
+    /// The step of that checkpoint.
+    pub resume_step: Option<u64>,
     /// The task's own directory, where its logs are.
     pub task_dir: String,
     /// Stable names of the node's GPUs by their index in its offer; empty where GPUs are declared.
@@ -100,6 +102,8 @@ pub fn task_env(launch: &LaunchTask, local: &LocalEnv) -> BTreeMap<String, Strin
     set("BERTH_NODE_NAME", own_name(launch));
     set("BERTH_CHECKPOINT_DIR", local.checkpoint_dir.clone());
     set("BERTH_RESUME_FROM", local.resume_from.clone());
+    let step = local.resume_step.map(|step| step.to_string());
+    set("BERTH_RESUME_STEP", step.unwrap_or_default());
     set("BERTH_SOCKET", local.socket.clone());
     set("BERTH_TASK_DIR", local.task_dir.clone());
     if launch.batch.is_some() {

@@ -132,6 +132,7 @@ fn spec() -> JobSpec {
             copies: Some(2),
             watch: Some(start::watch()),
             resume: Vec::new(),
+            inherits: Some(start::inheritance()),
         },
         restart: restart(),
         time_limit_ms: 1,

@@ -72,3 +72,10 @@ fn a_launcher_without_its_template_says_where_to_get_one() {
     let error = Launcher::try_from(launcher).unwrap_err();
     assert!(error.hint.contains("berth launchers show"), "{error:?}");
 }
+
+pub(super) fn inheritance() -> Arc<berth_types::inheritance::Inheritance> {
+    Arc::new(berth_types::inheritance::Inheritance {
+        from_jobs: vec![berth_types::JobId(3)],
+        checkpoints: Vec::new(),
+    })
+}

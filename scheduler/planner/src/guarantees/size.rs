@@ -52,6 +52,7 @@ pub(crate) fn trained_size(state: &State, job: &Job) -> Option<u32> {
                 .unwrap_or(last)
                 .size()
         }
+        (None, None) => job.spec.inherited().first()?.workers as usize,
         (None, _) => return None,
     };
     u32::try_from(size)

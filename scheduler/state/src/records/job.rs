@@ -180,6 +180,9 @@ pub struct FinishedJob {
     /// What its attempts held, and for what; none of a job that ended before the cluster kept a ledger.
     #[serde(default)]
     pub ledger: Option<Ledger>,
+    /// The nodes that wrote its checkpoints to their own disks. Copies go with the job.
+    #[serde(default)]
+    pub places: Vec<berth_types::CheckpointPlaces>,
 }
 
 impl Tally {

@@ -191,6 +191,10 @@ impl Job {
 pub fn element_spec(spec: &JobSpec) -> Arc<JobSpec> {
     Arc::new(JobSpec {
         array: None,
+        checkpoint: berth_types::CheckpointSpec {
+            inherits: None,
+            ..spec.checkpoint.clone()
+        },
         starts: StartRules {
             workflow: spec.starts.workflow.clone(),
             ..StartRules::default()

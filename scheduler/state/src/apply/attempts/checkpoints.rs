@@ -68,6 +68,35 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Registers the checkpoints that a new job was submitted with. An array only passes them on.
+    pub(in crate::apply) fn inherit(&mut self, job: &mut crate::Job) {
+        let inherited = job
+            .spec
+            .inherited()
+            .iter()
+            .filter(|_| job.spec.array.is_none());
+        for one in inherited.take(MAX_CHECKPOINTS) {
+            let is_older = job
+                .checkpoints
+                .last()
+                .is_none_or(|newer| newer.step > one.record.step);
+            if one.record.epoch.0 != 0 || !is_older {
+                continue;
+            }
+            job.checkpoints.push(one.record.clone());
+            if one
+                .node
+                .is_some_and(|node| self.state.nodes.contains_key(&node))
+            {
+                self.state
+                    .copies
+                    .entry(one.record.key(job.id))
+                    .or_default()
+                    .origin = one.node;
+            }
+        }
+    }
+
     pub(in crate::apply) fn reject_checkpoint(
         &mut self,
         job: JobId,

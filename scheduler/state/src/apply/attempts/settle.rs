@@ -323,12 +323,15 @@ impl Transition<'_> {
         };
         self.state.note_miss(id, id, outcome);
         self.ended.push(id);
+        let mut places = self.state.places_of(id);
+        places.retain(|place| self.state.has_guarantees() && place.written_on.is_some());
+        places.iter_mut().for_each(|place| place.copied_to.clear());
         self.forget_copies(id);
         self.state.finished = self.state.finished.saturating_add(1);
         if let Some(count) = self.state.finished_by_class.get_mut(outcome_class(outcome)) {
             *count = count.saturating_add(1);
         }
-        let node_names = self.names_of(&job);
+        let node_names = self.names_of(&job, &places);
         let mut job = Arc::unwrap_or_clone(job);
         if let Some(own) = &mut job.batch {
             (own.parcel, own.signals) = (None, Vec::new());
@@ -341,11 +344,17 @@ impl Transition<'_> {
             ended_ms: self.state.time_ms,
             node_names,
             ledger,
+            places,
         });
     }
 
-    fn names_of(&self, job: &Job) -> Vec<(NodeId, String)> {
+    fn names_of(
+        &self,
+        job: &Job,
+        places: &[berth_types::CheckpointPlaces],
+    ) -> Vec<(NodeId, String)> {
         let mut nodes: Vec<NodeId> = job.past.iter().flat_map(|p| p.nodes.clone()).collect();
+        nodes.extend(places.iter().filter_map(|place| place.written_on));
         nodes.sort_unstable();
         nodes.dedup();
         let named = nodes.into_iter().map(|n| (n, self.node_name(n)));

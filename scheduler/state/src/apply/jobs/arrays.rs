@@ -130,6 +130,16 @@ impl Transition<'_> {
         let whole = array.spec.array.as_ref();
         let whole = whole.filter(|own| progress.has_values && !own.axes.is_empty());
         job.parameters = whole.map(|own| Arc::new(own.values(index)));
+        if let Some(part) = array
+            .spec
+            .checkpoint
+            .inherits
+            .as_ref()
+            .and_then(|all| all.of_element(index))
+        {
+            Arc::make_mut(&mut job.spec).checkpoint.inherits = Some(Arc::new(part));
+            self.inherit(&mut job);
+        }
         self.state.derive_order(&job);
         self.state.jobs.insert(id, Arc::new(job));
         (id, waits_of(progress, index))
@@ -394,6 +404,7 @@ impl Transition<'_> {
         });
         self.state.leave_order(element);
         self.state.jobs.remove(&element);
+        self.forget_copies(element);
     }
 
     /// Elements that are no jobs never will be.

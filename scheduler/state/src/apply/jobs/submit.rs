@@ -51,6 +51,7 @@ impl Transition<'_> {
         if let Some(batch) = spec.batch.as_ref().filter(|own| !own.parcel.0.is_empty()) {
             job.batch.get_or_insert_default().parcel = Some(Arc::new(batch.parcel.clone()));
         }
+        self.inherit(&mut job);
         job.array = self.begin_array(&job);
         job.service = spec.service.as_ref().map(|_| Box::default());
         job.not_before_ms = spec.starts.begin_ms;

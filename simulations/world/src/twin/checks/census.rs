@@ -65,6 +65,7 @@ mod tests {
                 ended_ms: 1,
                 node_names: Vec::new(),
                 ledger: None,
+                places: Vec::new(),
             }],
             ..Applied::default()
         }
