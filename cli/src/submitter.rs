@@ -18,7 +18,8 @@ pub(crate) struct LocalFiles;
 
 impl Files for LocalFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
-        std::fs::read_to_string(path)
+        berth_job::jobfile::decode(&std::fs::read(path)?)
+            .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
     fn list(&self, directory: &Path) -> Vec<PathBuf> {

@@ -31,6 +31,10 @@ enum Use {
 /// Every fault of a job: [its own](JobSpec::faults), and those of its placeholders.
 pub fn faults(spec: &JobSpec) -> Vec<Fault> {
     let mut faults = spec.faults();
+    if let Some(fault) = url_fault("checkpoint.dir", &spec.checkpoint.dir) {
+        faults.retain(|other| other.field != fault.field);
+        faults.push(fault);
+    }
     faults.extend(crate::resume::fault(spec));
     if !faults.is_empty() || spec.batch.is_some() || is_plain(spec) {
         return faults;
@@ -61,6 +65,26 @@ pub fn faults(spec: &JobSpec) -> Vec<Fault> {
         result_faults(spec, &parameters, &mut faults);
     }
     faults
+}
+
+/// Refuses a URL where a directory belongs: it would become a local folder such as `s3:`.
+pub fn url_fault(field: &str, path: &str) -> Option<Fault> {
+    let (scheme, _) = path.split_once("://")?;
+    let hint = match field.ends_with("checkpoint.dir") {
+        true => {
+            "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
+         Berth copies checkpoints between nodes, and upload the result at the end of the command"
+        }
+        false => "give a directory on the nodes",
+    };
+    // The rest may hold credentials.
+    (!scheme.contains('/')).then(|| {
+        Fault::new(
+            field,
+            format!("`{}://…` is a URL", scheme.escape_debug()),
+            hint,
+        )
+    })
 }
 
 /// True for most jobs: they run as they were written.
@@ -326,7 +350,9 @@ fn result_faults(spec: &JobSpec, parameters: &Parameters<'_>, faults: &mut Vec<F
             starts.find(|path| !text.is_empty() && !path.starts_with('/') && !is_url(path))
         {
             let what = format!("`{}` is not absolute", path.escape_debug());
-            faults.push(Fault::new(field, what, "start with `/`"));
+            faults.push(
+                url_fault(field, path).unwrap_or_else(|| Fault::new(field, what, "start with `/`")),
+            );
         }
     }
     for (index, group) in spec.groups.iter().enumerate() {

@@ -16,7 +16,7 @@ mod shell;
 mod values;
 mod workflow;
 
-pub use check::{faults, needs_filling, unsplit};
+pub use check::{faults, needs_filling, unsplit, url_fault};
 pub use job::{Filled, Instance, fill, fill_view, pasted, with_port};
 pub use shell::{is_shell_text, shell_text};
 pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};

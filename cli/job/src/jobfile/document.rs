@@ -97,7 +97,10 @@ pub fn parse(bytes: &[u8], format: Format) -> Result<Document, Vec<Fault>> {
 }
 
 /// The text with `\n` as line end. Editors and shells on Windows write `\r\n`, a byte order mark, and UTF-16; old ones on a Mac `\r`.
-fn decode(bytes: &[u8]) -> Result<String, String> {
+///
+/// # Errors
+/// If it is neither UTF-8 nor UTF-16.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let pairs = bytes[2..].chunks_exact(2);
         let whole = pairs.remainder().is_empty();

@@ -42,7 +42,7 @@ use berth_types::{
 
 use crate::Files;
 use crate::launchers::{self, LauncherFile, Launchers};
-pub use document::{Document, Format, MAX_FILE_BYTES, parse, set};
+pub use document::{Document, Format, MAX_FILE_BYTES, decode, parse, set};
 use paths::{Paths, Scope};
 use reader::Table;
 use serde_json::Value;

@@ -216,6 +216,7 @@ impl<'a> Paths<'a> {
         faults: &mut Vec<Fault>,
     ) -> String {
         let path = self.expand(key, text, faults);
+        faults.extend(berth_template::url_fault(key.0, &path));
         match self.begins_absolute(&path) {
             true => path,
             false => self.joined(&path),

@@ -44,7 +44,8 @@ pub(crate) struct LauncherFile {
 
 impl LauncherFile {
     pub(super) fn read(name: &str, text: &str) -> Result<Self, String> {
-        let mut file: Self = toml::from_str(text).map_err(|e| e.to_string())?;
+        let text = crate::jobfile::decode(text.as_bytes())?;
+        let mut file: Self = toml::from_str(&text).map_err(|e| e.to_string())?;
         let known = |name: &String| keys::JOB.iter().any(|key| key.name == name);
         if let Some(name) = file.job.keys().find(|name| !known(name)) {
             return Err(format!("[job] has `{name}`, which is no key of a job file"));
