@@ -2,6 +2,7 @@
 //!
 //! An address gets its messages in order, and one that does not answer holds up no other.
 
+mod cause;
 mod mail;
 mod webhook;
 
@@ -21,6 +22,8 @@ use crate::shared::Shared;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Of one try.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// A notification goes without its error line if the node takes longer.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// First and longest pause between two tries.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 /// A message that is older is given up when it fails.
@@ -91,7 +94,12 @@ async fn send_all(shared: &Shared) {
 }
 
 /// Returns its address once the log has what became of it.
-async fn deliver(shared: &Shared, room: &Semaphore, message: Message) -> String {
+async fn deliver(shared: &Shared, room: &Semaphore, mut message: Message) -> String {
+    if let Some(job) = message.failed_job
+        && let Ok(Some(line)) = timeout(CAUSE_TIMEOUT, cause::error_line(shared, job)).await
+    {
+        message.text = format!("{}\n{line}", message.text);
+    }
     let page = shared.messages.page.as_deref();
     let letter = Letter {
         id: format!(

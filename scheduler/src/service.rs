@@ -10,7 +10,7 @@ pub(crate) mod guard;
 mod inheritance;
 mod job_certificates;
 mod jobs;
-mod logs;
+pub(crate) mod logs;
 mod messages;
 mod nodes;
 mod parcels;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_proto::v1::{LogStream, LogsRequest};
+use berth_types::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobView};
 use futures_util::future::join_all;
 
@@ -13,42 +14,10 @@ use crate::client::Client;
 use crate::logs::{copy, of_attempt};
 use crate::workers::{self, MAX_FOLLOWED};
 
-/// So much of the end of a log is read. The traces of a launcher follow those of its processes.
-const TAIL_BYTES: u64 = 64 << 10;
-/// Lines that are shown, and characters of each.
-const SHOWN: (usize, usize) = (10, 400);
+/// Lines that are shown.
+const SHOWN: usize = 10;
 /// A node that does not answer by then is left out.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// What follows from the failure of somebody else, in small letters.
-const SYMPTOMS: [&str; 16] = [
-    "reset by peer",
-    "closed by peer",
-    "connection closed",
-    "broken pipe",
-    "remote process exited",
-    "ncclremoteerror",
-    "ncclinternalerror",
-    "ncclsystemerror",
-    "distbackenderror",
-    "connection refused",
-    "distnetworkerror",
-    "collective operation timeout",
-    "childfailederror",
-    "calledprocesserror",
-    "signalexception",
-    "rendezvous",
-];
-
-/// Errors that are no exceptions.
-const CRASHES: [&str; 6] = [
-    "out of memory",
-    "CUDA error",
-    "what():",
-    "Segmentation fault",
-    "Bus error",
-    "Floating point exception",
-];
-
 /// Words with which programs give up.
 const ALARMS: [&str; 6] = ["nan", "error", "fatal", "abort", "aborting", "stopping"];
 
@@ -112,7 +81,7 @@ pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<
         let out = tail_of(client, of_attempt(job.id, epoch, rank), LogStream::Stdout).await;
         let out = out.filter(|out| !out.is_empty() && *out != found.1);
         if let Some(out) = out {
-            let half = |lines: &[String]| lines[lines.len().saturating_sub(SHOWN.0 / 2)..].to_vec();
+            let half = |lines: &[String]| lines[lines.len().saturating_sub(SHOWN / 2)..].to_vec();
             lines = [half(&out), half(&lines)].concat();
         }
     }
@@ -140,7 +109,7 @@ fn origin(all: &[(u32, Vec<String>)]) -> Option<usize> {
     let own = Vec::from_iter(own);
     let has_alarm = |lines: &Vec<String>| {
         let is_alarm = |word: &str| ALARMS.iter().any(|alarm| word.eq_ignore_ascii_case(alarm));
-        let mut last = lines.iter().rev().take(SHOWN.0);
+        let mut last = lines.iter().rev().take(SHOWN);
         !lines.iter().any(|line| is_symptom(line))
             && last.any(|line| line.split(|c: char| !c.is_alphabetic()).any(is_alarm))
     };
@@ -168,38 +137,12 @@ async fn tail_of(client: &Client, task: LogsRequest, stream: LogStream) -> Optio
     };
     let mut bytes = Vec::new();
     let read = tokio::time::timeout(PATIENCE, copy(client, request, &mut bytes)).await;
-    let text = String::from_utf8_lossy(&bytes);
-    // Of a progress bar, what was drawn last.
-    let lines =
-        (text.lines()).filter_map(|line| line.rsplit('\r').find(|part| !part.trim().is_empty()));
-    let lines = Vec::from_iter(lines.map(|line| line.chars().take(SHOWN.1).collect()));
+    let lines = lines_of(&bytes);
     (matches!(read, Ok(Ok(()))) || !lines.is_empty()).then_some(lines)
 }
 
-fn is_symptom(line: &str) -> bool {
-    let line = line.to_lowercase();
-    SYMPTOMS.iter().any(|symptom| line.contains(symptom))
-}
-
-/// The last line that names an error of the worker's own, such as `torch.OutOfMemoryError: CUDA out of memory`.
-fn error_in(lines: &[String]) -> Option<usize> {
-    let is_name = |word: &str| {
-        let name = word.trim_end_matches(':');
-        name.len() > "Error".len() && (name.ends_with("Error") || name.ends_with("Exception"))
-    };
-    // PyTorch puts `[rank3]:` before each line.
-    let is_error = |line: &String| {
-        let is_traced = line.contains("raise ") || line.contains("except ");
-        !is_traced && line.split_whitespace().take(2).any(is_name)
-            || CRASHES.iter().any(|words| line.contains(words))
-    };
-    lines
-        .iter()
-        .rposition(|line| is_error(line) && !is_symptom(line))
-}
-
 fn shown(lines: &[String]) -> Vec<String> {
-    let from = lines.len().saturating_sub(SHOWN.0);
+    let from = lines.len().saturating_sub(SHOWN);
     let earlier = error_in(lines).filter(|at| *at < from);
     let earlier = earlier
         .into_iter()

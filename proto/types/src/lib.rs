@@ -19,6 +19,7 @@ pub mod checkpoint;
 pub mod compression;
 pub mod curves;
 pub mod diagnosis;
+pub mod error_line;
 pub mod fault;
 pub mod gateway;
 pub mod generation;

@@ -141,6 +141,9 @@ pub struct Message {
     pub job: Option<JobId>,
     /// For people.
     pub text: String,
+    /// The failed job or element whose error line the sender adds.
+    #[serde(default)]
+    pub failed_job: Option<JobId>,
 }
 
 /// About messages. Written to the log: the list is append-only.

@@ -18,7 +18,7 @@ const WINDOW_BYTES: u64 = 256 * 1024;
 /// Credit is given back in steps, not for every chunk.
 const CREDIT_STEP_BYTES: u64 = WINDOW_BYTES / 4;
 
-pub(super) async fn logs(
+pub(crate) async fn logs(
     shared: &Shared,
     request: Request<v1::LogsRequest>,
 ) -> Result<Answers<v1::LogChunk>, Status> {

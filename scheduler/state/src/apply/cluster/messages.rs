@@ -8,7 +8,52 @@ use berth_types::{Fault, JobId, Outcome};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
-use crate::{MAX_MESSAGES, MAX_SUBSCRIBERS};
+use crate::{Job, MAX_MESSAGES, MAX_SUBSCRIBERS};
+
+/// Failed elements whose values a notification names, and characters for each: Discord takes 2,000 in all.
+const NAMED: (usize, usize) = (5, 160);
+
+/// The job itself, or the first failed element of an array.
+fn first_failed(job: &Job) -> Option<JobId> {
+    match job.array.as_ref().zip(job.spec.array.as_ref()) {
+        Some((progress, array)) => {
+            Some(job.element_at(array.indices.position(*progress.failed.first()?)?))
+        }
+        None => Some(job.id),
+    }
+}
+
+/// The end of an array with the names and values of failed elements. Events have only indices, since everybody reads those.
+fn with_failed_elements(job: &Job, text: &str) -> Option<String> {
+    let (progress, array) = job.array.as_ref().zip(job.spec.array.as_ref())?;
+    let (counts, rest) = text.split_once("; failed: ")?;
+    let element = |index: &u32| {
+        let values = array
+            .values(*index)
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}"));
+        let mut values = Vec::from_iter(values)
+            .join(", ")
+            .replace(char::is_control, " ");
+        if values.len() > NAMED.1 {
+            values.replace_range(values.floor_char_boundary(NAMED.1).., "…");
+        }
+        match values.is_empty() {
+            true => format!("{}_{index}", job.id),
+            false => format!("{}_{index} ({values})", job.id),
+        }
+    };
+    let named = Vec::from_iter(progress.failed.iter().take(NAMED.0).map(element));
+    let more = match (progress.failures() as usize).saturating_sub(named.len()) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let rest = rest.find(';').map_or("", |at| &rest[at..]);
+    Some(format!(
+        "{counts}; failed: {}{more}{rest}",
+        named.join(", ")
+    ))
+}
 
 /// What operators hear of.
 fn occasion_of(kind: &str) -> Option<Occasion> {
@@ -93,6 +138,8 @@ impl Transition<'_> {
 
     fn send(&mut self, user: &str, to: &[String], (kind, job): (&str, Option<JobId>), text: &str) {
         let at_ms = self.now();
+        let failed = job.filter(|_| kind == "job.failed" && self.state.has_guarantees());
+        let failed_job = failed.and_then(|job| first_failed(self.state.job(job)?));
         for to in to {
             let is_full = self.state.outbox.waiting.len() >= MAX_MESSAGES.0;
             let Some(own) = self.subscription(user) else {
@@ -113,6 +160,7 @@ impl Transition<'_> {
                 kind: kind.to_owned(),
                 job,
                 text: text.to_owned(),
+                failed_job,
             };
             outbox.waiting.insert(message.id, Arc::new(message));
         }
@@ -146,7 +194,14 @@ impl Transition<'_> {
             Outcome::Completed | Outcome::Cancelled => &[Occasion::End],
             _ => &[Occasion::End, Occasion::Failure],
         };
-        self.tell_owner(id, on, outcome.event().0, text);
+        let job = self.state.job(id).filter(|_| self.state.has_guarantees());
+        let of_array = job.and_then(|job| with_failed_elements(job, text));
+        self.tell_owner(
+            id,
+            on,
+            outcome.event().0,
+            of_array.as_deref().unwrap_or(text),
+        );
     }
 
     /// Once in an attempt, and once for an array. A replica waits for requests.

@@ -1,0 +1,66 @@
+//! The error line of a failed job. It is read from the node when a notification is sent, so the log never has a task's output.
+
+use berth_proto::v1::{LogStream, LogsRequest};
+use berth_types::api::{Request, Response};
+use berth_types::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
+use berth_types::{AttemptEnd, JobId};
+use futures_util::StreamExt;
+
+use crate::shared::Shared;
+
+/// Ranks that are read if the first to fail only tells of a peer.
+const MAX_RANKS: usize = 16;
+
+/// Such as `7_3, rank 0: ValueError: bad rate`.
+pub(super) async fn error_line(shared: &Shared, job: JobId) -> Option<String> {
+    let Ok(Response::Job(view)) = shared.call(Request::GetJob { job }).await else {
+        return None;
+    };
+    let attempt = view.past.last()?;
+    let AttemptEnd::Failed { rank, .. } = attempt.end else {
+        return None;
+    };
+    let told = |rank: u32, line: &str| {
+        let line = line.replace(char::is_control, " ");
+        format!(
+            "{}, rank {rank}: {}",
+            berth_job::summary::label(&view),
+            line.trim()
+        )
+    };
+    let others = (0..)
+        .take(attempt.nodes.len().min(MAX_RANKS))
+        .filter(|other| *other != rank.0);
+    let (mut last, mut blames_peer) = (None, false);
+    for rank in Vec::from_iter([rank.0].into_iter().chain(others)) {
+        for stream in [LogStream::Stderr, LogStream::Stdout] {
+            let lines = tail(shared, job, rank, stream).await;
+            if let Some(at) = error_in(&lines) {
+                return Some(told(rank, &lines[at]));
+            }
+            blames_peer |= lines.iter().any(|line| is_symptom(line));
+            last = last.or_else(|| lines.last().map(|line| told(rank, line)));
+        }
+        if !blames_peer {
+            break;
+        }
+    }
+    last
+}
+
+async fn tail(shared: &Shared, job: JobId, rank: u32, stream: LogStream) -> Vec<String> {
+    let request = LogsRequest {
+        job: job.0,
+        rank,
+        stream: stream.into(),
+        tail_bytes: Some(TAIL_BYTES),
+        ..LogsRequest::default()
+    };
+    let mut bytes = Vec::new();
+    if let Ok(mut chunks) = crate::service::logs::logs(shared, tonic::Request::new(request)).await {
+        while let Some(Ok(chunk)) = chunks.next().await {
+            bytes.extend_from_slice(&chunk.data);
+        }
+    }
+    lines_of(&bytes)
+}
