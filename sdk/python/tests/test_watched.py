@@ -14,7 +14,7 @@ from unittest import mock
 
 from berth import formats, snapshot
 from berth.checkpoint import Saved
-from berth.pattern import Pattern
+from berth.pattern import Pattern, named_step
 from berth.registrar import Registrar
 
 
@@ -40,6 +40,21 @@ FORMATS: list[tuple[str, str, int, dict[str, bytes]]] = [
     ("own-*", "done", 7, {"own-7/weights": b"w", "own-7/done": b""}),
     ("own-*", "{name}.done", 7, {"own-7": b"w", "own-7.done": b""}),
 ]
+
+
+class NamedSteps(unittest.TestCase):
+    def test_the_step_is_the_number_by_which_a_program_finds_its_checkpoint(self) -> None:
+        for name, step in {
+            "d20/model_001200.pt": 1200,
+            "optim_001200_rank3.pt": 1200,
+            "checkpoint0099.pth": 99,
+            "checkpoint_3_1200-model_part-0-shard7.pt": 1200,
+            "epoch=3-step=1200-v1.ckpt": 1200,
+            "run-1200-loss=0.25.pt": 1200,
+            "llama-7b-last.pt": None,
+            "gpt2.pt": None,
+        }.items():
+            self.assertEqual(named_step(name), step, name)
 
 
 class WatchedTest(unittest.TestCase):

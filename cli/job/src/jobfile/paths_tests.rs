@@ -168,3 +168,20 @@ fn variables_that_multiply_each_other_are_refused() {
     let text = format!("[env]\n{}", String::from_iter((0..8).map(link)));
     assert!(read(&text).unwrap_err()[0].contains("bytes"));
 }
+
+#[test]
+fn a_url_is_no_directory_however_it_gets_there() {
+    for keys in [
+        "checkpoint.dir = 's3://b/run'",
+        "checkpoint.dir = '$OUT/run'\nenv.OUT = 'gs://b'",
+        "checkpoint.dir = '{out}/run'\nparameters.out = ['/a', 'hdfs://b']",
+    ] {
+        let faults = read(keys).unwrap_err();
+        assert!(
+            faults.len() == 1 && faults[0].contains("is a URL") && faults[0].contains("mount"),
+            "{faults:?}"
+        );
+    }
+    assert!(read("work_dir = 's3://b'").is_err());
+    assert!(read("checkpoint.dir = 'runs/12:30'").is_ok());
+}

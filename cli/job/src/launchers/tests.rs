@@ -251,3 +251,18 @@ fn a_launchers_file_gives_the_same_job_without_a_job_file() {
     let faults = adopt(&mut JobSpec::default(), "x", "about = 1", 7, "").unwrap_err();
     assert_eq!(faults[0].field, "launcher");
 }
+
+#[test]
+fn a_file_from_windows_is_the_same_launcher() {
+    let text = "about = 'x'\nprepare = '''\nexport A=1\nexport B=2\n'''\n";
+    for saved in [
+        format!("\u{feff}{}", text.replace('\n', "\r\n")),
+        text.replace('\n', "\r"),
+    ] {
+        let mut spec = JobSpec::default();
+        LauncherFile::read("site", &saved)
+            .unwrap()
+            .attach(&mut spec, "");
+        assert_eq!(spec.launcher.unwrap().prepare, "export A=1\nexport B=2\n");
+    }
+}

@@ -132,6 +132,46 @@ impl Cluster {
         self.carry_out(id, effects);
     }
 
+    pub(crate) fn state(&self) -> &berth_state::State {
+        self.replicas[&self.leader()].state()
+    }
+
+    /// All masters stop. Three days later, the first `present` of them start from this state.
+    pub(crate) fn reopen(&mut self, state: &berth_state::State, present: u64, check_every: u64) {
+        self.now_ms += 3 * 86_400_000;
+        self.replicas.clear();
+        self.directives.clear();
+        for id in (1..=present).map(MasterId) {
+            let membership = berth_raft::Membership::of_voters(state.masters.keys().map(|id| id.0));
+            let meta = berth_raft::SnapshotMeta {
+                index: 9,
+                term: 9,
+                membership: membership.clone(),
+            };
+            let snapshot = Some(berth_raft::Snapshot {
+                meta,
+                data: berth_state::codec::encode_state(state),
+            });
+            let mut recovered = Recovered {
+                snapshot,
+                membership,
+                ..Recovered::default()
+            };
+            (recovered.hard_state.term, recovered.hard_state.commit) = (9, 9);
+            let config = ReplicaConfig {
+                id,
+                seed: id.0,
+                proposer: 2_000 + id.0,
+                check_every,
+                ..ReplicaConfig::default()
+            };
+            let (replica, effects) = Replica::new(config, recovered).unwrap();
+            self.replicas.insert(id, replica);
+            self.carry_out(id, effects);
+        }
+        self.run(3_000);
+    }
+
     pub(crate) fn leader(&self) -> MasterId {
         let serving = self.replicas.iter().find(|(_, r)| r.is_serving());
         *serving.expect("somebody leads").0
@@ -208,6 +248,9 @@ impl Cluster {
                     self.replies.insert(call, response);
                 }
                 Effect::Provide { node, wanted, .. } => self.requests.push((node, wanted)),
+                Effect::CheckState(state) => self
+                    .inputs
+                    .push_back((id, Input::StateChecked(state.first_violation()))),
                 Effect::Stopped(reason) => panic!("replica {id} stopped: {reason}"),
                 _ => {}
             }

@@ -13,6 +13,8 @@ mod gpus;
 mod pace;
 mod patience;
 mod pools;
+mod reopened;
+mod restore;
 mod service;
 mod speculation;
 

@@ -15,6 +15,7 @@ mod messages;
 mod pods;
 mod random;
 mod reads;
+mod recovery;
 mod regrouping;
 mod revisions;
 mod samples;

@@ -37,6 +37,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::trials::commands());
     all.extend(crate::batch::commands());
     all.extend(crate::pods::commands());
+    all.extend(crate::recovery::commands());
     all.extend(crate::revisions::commands());
     all.extend(crate::services::commands());
     all.extend(crate::regrouping::commands());

@@ -227,3 +227,86 @@ async fn the_doctor_names_a_node_that_is_gone() {
     let parts = ["n1: driver", "pretended", "fault", "n2", "cure:", "exit 1"];
     prints(&cluster, script, &parts).await;
 }
+
+/// Saves 100 steps further than it was told, and fails.
+const SAVES_AND_FAILS: &str = r#"echo 'out=out$BERTH_ARRAY_INDEX; [ -z "$1" ] || cat $out/step-$1/done; step=$((${1:-0} + 100))
+    echo "from ${1:-nothing}, restart $SLURM_RESTART_COUNT"; mkdir -p $out/step-$step; echo saved $step > $out/step-$step/done; exit 1' > work
+    keys=('command = "sh work {resume}"' 'checkpoint.complete = "done"' 'checkpoint.resume = "{step}"')
+"#;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_requeued_job_goes_on_from_its_checkpoint_on_another_node() {
+    let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out/*"'; berth drain n2; berth submit a.toml --logs || true
+        berth undrain n2; berth drain n1; rm -r out; berth requeue 1; till 'is 2 failed'; berth logs 2
+        berth requeue 1 --hold; berth requeue 1 || berth requeue 3 --fresh || berth release 3; till 'is 3 failed'; berth logs 3
+        berth requeue 3 --fresh; till 'is 4 failed'; berth logs 4
+        sed -i s/{step}/{setp}/ a.toml; berth validate a.toml || true"#;
+    let parts = [
+        "from nothing, restart 0",
+        "checkpoint of step 100 as job 2",
+        "saved 100\nfrom 100, restart 1",
+        "goes on as job 3 already",
+        "--fresh is for jobs that have ended",
+        "from 200",
+        "from its beginning",
+        "from nothing",
+        "`{setp}` stands for nothing",
+    ];
+    prints(
+        &small().await,
+        &format!("{SAVES_AND_FAILS}{script}"),
+        &parts,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_requeued_element_goes_on_from_its_latest_run() {
+    let script = r#"job a.toml "${keys[@]}" 'checkpoint.watch = "out$BERTH_ARRAY_INDEX/*"' 'array = "0-1"'; berth submit a.toml --wait || true
+        berth requeue 1_1; till 'is 4 failed'; berth requeue 1; till 'is 6 failed'; berth logs 6_0; berth logs 6_1"#;
+    let parts = ["of 2 of its elements", "from 100", "from 200"];
+    prints(
+        &small().await,
+        &format!("{SAVES_AND_FAILS}{script}"),
+        &parts,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_wait_through_a_rotation_of_the_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = dir.path().join("keys");
+    let mut new_key = Command::new(berth_tests::programs::Programs::find().unwrap().berth);
+    assert!(
+        new_key
+            .args(["secret", "new-key"])
+            .arg(&keys)
+            .output()
+            .await
+            .unwrap()
+            .status
+            .success()
+    );
+    let mut plan = berth_tests::Plan {
+        masters: 1,
+        agents: 1,
+        ..Default::default()
+    };
+    plan.settings.tables = format!("secret_keys = {keys:?}\n");
+    let script = r#"berth slurm install slurm; PATH=$PWD/slurm:$PATH
+        sbatch --hold --wrap 'echo plain'; sbatch --hold --array 4 --wrap 'echo element'
+        berth secret new-key $keys; cp $keys both; sed -i 2d $keys; berth secret reseal || cp both $keys
+        berth secret reseal; sed -i 2d $keys; berth release 1 2; berth wait 1 2; cat slurm-1.out slurm-2_4.out"#;
+    let parts = [
+        "opens the script of job 1",
+        "batch scripts (2)",
+        "plain\nelement",
+    ];
+    prints(
+        &Cluster::start(plan).await.unwrap(),
+        &format!("keys={keys:?}; {script}"),
+        &parts,
+    )
+    .await;
+}
