@@ -233,7 +233,11 @@ fn check_turn<'a>(
 }
 
 /// Ranks without gaps, groups in order, each as large as it may be.
-fn check_shape(job: JobId, spec: &JobSpec, placements: &[TaskPlacement]) -> Result<(), PlanFault> {
+pub(super) fn check_shape(
+    job: JobId,
+    spec: &JobSpec,
+    placements: &[TaskPlacement],
+) -> Result<(), PlanFault> {
     let mut workers = vec![0u32; spec.groups.len()];
     let mut group = 0;
     for (rank, placement) in placements.iter().enumerate() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::{FinishedJob, State, outcome_class};
-use berth_types::{Dependency, JobId, Outcome, When};
+use berth_types::{Dependency, JobId, Outcome, StartRules, When};
 
 use super::Checked;
 use crate::report::Violation;
@@ -24,13 +24,26 @@ impl Order {
             if job.spec.starts.after.is_empty() || !self.seen.insert(job.id) {
                 continue;
             }
-            for dependency in &job.spec.starts.after {
-                Violation::unless(is_met(state, *dependency), PROMISE, || {
-                    format!("job {} has started, and {dependency:?} is not met", job.id)
-                })?;
-            }
+            let starts = &job.spec.starts;
+            Violation::unless(may_start(state, starts), PROMISE, || {
+                format!(
+                    "job {} has started, and {:?} is not met",
+                    job.id, starts.after
+                )
+            })?;
         }
         Ok(())
+    }
+}
+
+fn may_start(state: &State, starts: &StartRules) -> bool {
+    let mut met = starts
+        .after
+        .iter()
+        .map(|dependency| is_met(state, *dependency));
+    match starts.one_of {
+        true => met.any(|is_met| is_met),
+        false => met.all(|is_met| is_met),
     }
 }
 
@@ -85,4 +98,38 @@ pub(crate) fn is_sum(array: &FinishedJob, by_job: &BTreeMap<JobId, FinishedJob>)
     (completed, failed, timed_out) == (own_completed, own_failed, own_timed_out)
         && cancelled <= own_cancelled
         && total == all
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn one_met_dependency_is_enough_only_with_one_of() {
+        let mut state = State::new();
+        state.jobs.insert(
+            JobId(2),
+            Arc::new(berth_state::Job::new(JobId(2), Arc::default(), 0)),
+        );
+        for (jobs, one_of, expected) in [
+            ([1, 2], true, true),
+            ([1, 2], false, false),
+            ([2, 2], true, false),
+        ] {
+            let after = jobs
+                .map(|job| Dependency {
+                    job: JobId(job),
+                    when: When::Any,
+                })
+                .into();
+            let starts = StartRules {
+                after,
+                one_of,
+                ..StartRules::default()
+            };
+            assert_eq!(may_start(&state, &starts), expected, "{starts:?}");
+        }
+    }
 }

@@ -73,6 +73,8 @@ impl RunDigest {
             | Command::DeleteWindow(_)
             | Command::RecordPods(_)
             | Command::RecordTurns(_)
+            | Command::ResealScript(_)
+            | Command::RecordOrphans(..)
             | Command::WithdrawEviction { .. }
             | Command::RecordCopy { .. }
             | Command::RecordPace { .. }

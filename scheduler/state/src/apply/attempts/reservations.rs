@@ -75,6 +75,20 @@ impl Transition<'_> {
         state.queue_reserves(id, 0, milligpu_of(&reservation.placements));
     }
 
+    /// A job starts only in the place that is kept for it, so it would wait for ever beside one of a size that it no longer asks for.
+    pub(in crate::apply) fn drop_misfit_reservation(&mut self, id: JobId) {
+        let state = &*self.state;
+        let kept = state
+            .reservations
+            .get(&id)
+            .filter(|kept| !kept.joins && state.has_guarantees());
+        if let Some((kept, job)) = kept.zip(state.job(id))
+            && crate::apply::plan::check_shape(id, state.next_spec(job), &kept.placements).is_err()
+        {
+            self.drop_reservation(id);
+        }
+    }
+
     /// A node can no longer be counted on: the jobs that were to start there are planned anew.
     pub(in crate::apply) fn drop_reservations_on(&mut self, node: NodeId) {
         self.drop_reservations_for(|r| r.placements.iter().any(|p| p.node == node));

@@ -82,6 +82,9 @@ impl Transition<'_> {
             for job in self.state.active.clone() {
                 self.state.review_loan(job);
             }
+            for (job, _) in self.state.reservations.clone() {
+                self.drop_misfit_reservation(job);
+            }
             let text = format!("every master can apply version {version} now");
             self.event("cluster.version", None, None, text);
             let nodes = self.state.nodes.values().filter(|node| !node.lost);

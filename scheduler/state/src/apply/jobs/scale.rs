@@ -35,6 +35,7 @@ impl Transition<'_> {
         self.job_event("job.scaled", job, &text);
         if contradicts {
             self.state.next_specs.insert(job, Arc::new(wanted));
+            self.drop_misfit_reservation(job);
         } else {
             self.change_spec(job, Arc::new(wanted));
         }
