@@ -28,7 +28,7 @@ pub(crate) use queue::QueueAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 pub(crate) use slurm::SlurmAction;
-pub(crate) use values::{NewLimit, is_unlimited};
+pub(crate) use values::{NewLimit, is_unlimited, time_limit};
 pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
 
 use self::values::duration;
@@ -138,6 +138,9 @@ pub(crate) enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
+    /// End the step of the calling process if that dies
+    #[command(hide = true)]
+    GuardStep,
     /// Serve programs of MPI that are tasks of this job
     #[command(hide = true)]
     Pmi,
@@ -412,7 +415,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "SIZE", conflicts_with = "job")]
     pub(crate) mem: Option<String>,
     /// Longest time that it may take, such as 2h
-    #[arg(short, long, value_name = "LIMIT", conflicts_with = "job")]
+    #[arg(short, long, value_name = "LIMIT")]
     pub(crate) time: Option<String>,
     /// Queue
     #[arg(short, long, conflicts_with = "job")]

@@ -7,6 +7,7 @@ use berth_client::Client;
 use berth_client::address::{Address, Sources};
 use berth_proto::run::JOB_TLS;
 use berth_tls::Dialler;
+use berth_types::step::LEADER_FILE;
 
 use crate::args::Global;
 use crate::failure::Failure;
@@ -60,13 +61,14 @@ impl Context {
         let is_own = std::env::var("BERTH_JOB_ID").is_ok_and(|own| own == job);
         let is_told = self.global.addr.is_some() || self.global.dir.is_some();
         let dir = std::env::var_os("BERTH_TASK_DIR").map(|dir| Path::new(&dir).join(JOB_TLS));
-        match dir.filter(|dir| is_own && !is_told && dir.is_dir()) {
-            Some(dir) => {
-                let client = Client::new(self.address()?.masters, self.global.timeout);
-                Ok(client.with(Dialler::from_dir(&dir)?))
-            }
-            None => self.client(),
-        }
+        let client = match dir.filter(|dir| is_own && !is_told && dir.is_dir()) {
+            Some(dir) => Client::new(self.address()?.masters, self.global.timeout)
+                .with(Dialler::from_dir(&dir)?),
+            None => self.client()?,
+        };
+        let socket = std::env::var_os("BERTH_SOCKET").filter(|_| is_own && !is_told);
+        Ok(client
+            .with_leader_file(socket.map(|socket| Path::new(&socket).with_file_name(LEADER_FILE))))
     }
 
     /// Who submits and cancels: whom the certificate names, or else this host's user.

@@ -18,6 +18,7 @@ mod failure;
 mod local;
 mod made_up;
 mod page;
+mod pmi;
 mod show;
 mod slurm;
 mod step;

@@ -33,7 +33,7 @@ pub async fn run(
         }
     };
     let link = async {
-        let (mut watchdog, mut trouble) = (Watchdog::of_service_manager(), None);
+        let mut trouble = None;
         loop {
             let report = next(false);
             let answer = client
@@ -49,13 +49,20 @@ pub async fn run(
                 _ => {}
             }
             trouble = now;
-            watchdog.turned();
             let holds = report.counts.iter().any(|counts| counts.held > 0);
             let _ = tokio::time::timeout(
                 if holds { EVERY.1 } else { EVERY.0 },
                 gateway.urgent.notified(),
             )
             .await;
+        }
+    };
+    // Not part of `link`: without a leader, one call takes as long as the service manager waits.
+    let alive = async {
+        let mut watchdog = Watchdog::of_service_manager();
+        loop {
+            watchdog.turned();
+            tokio::time::sleep(EVERY.0).await;
         }
     };
     // Without a service manager there is nobody to tell.
@@ -67,6 +74,7 @@ pub async fn run(
     tokio::select! {
         () = Arc::clone(&gateway).serve(listener, end) => {}
         () = link => {}
+        () = alive => {}
     }
     // Otherwise the leader forgets it after a while.
     let _ = tokio::time::timeout(EVERY.0, client.route(&next(true))).await;

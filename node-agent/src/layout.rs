@@ -4,6 +4,7 @@
 //! D/agent.lock                         held while an agent runs
 //! D/fence                              newest directive seen
 //! D/masters                            where leaders said that masters listen
+//! D/leader                             the leader's address, rewritten while there is one
 //! D/gpus.json                          numbers of the GPUs that a driver listed
 //! D/task.sock                          BERTH_SOCKET
 //! D/keeper/{lock,pid,sock,records,log,cgroup} the keeper

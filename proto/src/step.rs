@@ -12,10 +12,7 @@ const ID_LENGTH: usize = 9;
 /// The id that `berth` gives the step of a task's standard input, and that it has if an older job names none. It counts within its task.
 pub const INPUT_ID: &str = "stdinput0";
 
-/// Output that may be on its way to the caller, and input that may be on its way to the program.
-pub const WINDOW_BYTES: u64 = 256 << 10;
-/// Most bytes of data in one message.
-pub const CHUNK_BYTES: usize = 32 << 10;
+pub use berth_types::step::{CHUNK_BYTES, WINDOW_BYTES};
 
 /// What came is no message.
 #[derive(Debug, Error)]

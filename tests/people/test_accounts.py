@@ -97,7 +97,7 @@ class OneNode(Scenario):
         other = self.ada.start("echo ready; sleep 600")
         own = "berth run id -un; berth rsh $BERTH_ADDRESS id -un"
         self.assertEqual(self.ada.run(own, allocation=True, workers=2), "ada\nada\nada")
-        self.assertIn("--time is for a new job", self.ada.refused("berth run -t 1s id", allocation=True))
+        self.assertIn("--queue is for a new job", self.ada.refused("berth run -q other id", allocation=True))
         for line in (f"job {other}", f"shell {other} -- id", "jobs", "secret list", "cert renew", "hold $BERTH_JOB_ID"):
             with self.subTest(line):
                 told = self.ada.refused(f"berth --tls-dir $BERTH_TASK_DIR/job-tls {line}", allocation=True)

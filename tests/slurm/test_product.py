@@ -56,6 +56,30 @@ class Scripts(Case):
         self.says(f"{step}; {again}; cat out; is 1 COMPLETED; sacct -nP -j 1.0 -o state; kill $!", "on", "on", "COMPLETED")
 
 
+class Steps(Case):
+    def test_each_has_one_record_however_it_ends(self) -> None:
+        script = """
+            sbatch -QW -N2 -o out <<'X'
+#!/bin/bash
+srun true; berth run -n4 false; berth run -t 1s sleep 600
+berth run -n1 sh -c 'touch one; exec sleep 600' & await [ -e one ]; scancel -s USR2 $SLURM_JOB_ID.3; wait
+berth run -n1 sh -c 'touch two; exec sleep 600' & await [ -e two ]; kill -9 $!; await '! squeue -hs -o %i | grep -F .4'
+X
+            berth events --job 1 | grep -c 'step [0-9]'; berth job 1 | grep -c 'time limit'; sacct -nP -j 1 -o jobname,state,exitcode | tail -5"""
+        self.says(script, "10", "1", "true|COMPLETED|0:0", "false|FAILED|1:0", "sleep|TIMEOUT|0:15", "sh|CANCELLED|0:12", "sh|CANCELLED|0:15")
+
+    def test_a_step_in_a_step_stays_in_the_job_and_never_waits_for_its_caller(self) -> None:
+        inner = "berth run -g1 -c1 printenv BERTH_JOB_ID BERTH_STEP_ID BERTH_STEP_HOLDS"
+        script = f"berth run -g1 -c1 {inner}; for outer in 'berth run' srun; do \\$outer {inner} 2>&1 | grep -c 'step around it'; done"
+        self.says(f'sbatch -QW -c2 --gres=gpu:2 -o out --wrap "{script}"; cat out', "1", "1", "0:2:2000", "1", "1")
+
+
+class TimeLimit(Case):
+    def test_it_ends_the_step_and_the_script_goes_on(self) -> None:
+        script = "sbatch -QW -N2 -o out --wrap 'srun -t1 sleep 600; echo saved'; grep -c 'STEP 1.0 .* DUE TO TIME LIMIT' out; tail -1 out"
+        self.says(f"{script}; sacct -nP -j 1 -o state", "1", "saved", "COMPLETED", "COMPLETED", "TIMEOUT")
+
+
 class Images(Case):
     def test_steps_have_images_of_their_own(self):
         with tempfile.TemporaryDirectory() as name:

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-types", "proto/types"),
     ("berth-codec", "proto/codec"),
+    ("berth-step", "proto/step"),
     ("berth-config", "proto/config"),
     ("berth-template", "proto/template"),
     ("berth-raft", "raft"),
@@ -28,6 +29,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
 pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("berth-types", &[]),
     ("berth-codec", &[]),
+    ("berth-step", &["berth-types"]),
     ("berth-config", &["berth-types"]),
     ("berth-template", &["berth-types"]),
     ("berth-host", &[]),
@@ -73,6 +75,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-world",
         &[
+            "berth-step",
             "berth-pods",
             "berth-types",
             "berth-state",
@@ -105,6 +108,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-agent",
         &[
+            "berth-step",
             "berth-accounts",
             "berth-agent-core",
             "berth-codec",
@@ -124,6 +128,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-client",
         &[
+            "berth-step",
             "berth-template",
             "berth-proto",
             "berth-tls",
@@ -135,6 +140,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-cli",
         &[
+            "berth-step",
             "berth-gateway",
             "berth-job",
             "berth-slurm",

@@ -4,8 +4,9 @@
 //! hold afterwards. So a call that got no answer is simply made again, at the next master.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,9 @@ const NO_MASTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// First and longest pause after all masters were tried in vain.
 pub(crate) const PAUSE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(100));
+
+/// Longest pause of a client that waits out an outage. All running steps do, and must not swamp masters that return.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(3);
 
 /// No master takes a connection, for this reason.
 struct NoConnection(String);
@@ -71,6 +75,13 @@ pub struct Client {
     timeout: Duration,
     /// The cluster has at least this version.
     pub(crate) version: AtomicU32,
+    /// Set once calls wait for as long as masters are away. It is told of a long wait.
+    waits: OnceLock<fn(&Error)>,
+    has_told_wait: AtomicBool,
+    /// Held while dialling, so that the links of a step share one connection.
+    dialling: tokio::sync::Mutex<()>,
+    /// Names the leader, for when no master of `addresses` is left.
+    leader_file: Option<PathBuf>,
 }
 
 impl Client {
@@ -94,6 +105,10 @@ impl Client {
             current: AtomicUsize::new(0),
             timeout,
             version: AtomicU32::new(1),
+            waits: OnceLock::new(),
+            has_told_wait: AtomicBool::new(false),
+            dialling: tokio::sync::Mutex::default(),
+            leader_file: None,
         }
     }
 
@@ -101,6 +116,17 @@ impl Client {
     pub fn with(mut self, dialler: Dialler) -> Self {
         self.dialler = dialler;
         self
+    }
+
+    /// Also dials the address in this file if no master answers: a job may outlive the masters that it was told of.
+    pub fn with_leader_file(mut self, file: Option<PathBuf>) -> Self {
+        self.leader_file = file;
+        self
+    }
+
+    /// From now on calls wait for as long as masters are away. `tell` hears once of a call that outlasts the timeout.
+    pub fn wait_for_masters(&self, tell: fn(&Error)) {
+        self.waits.get_or_init(|| tell);
     }
 
     /// One like it that calls for this person, which only a page may do.
@@ -124,6 +150,10 @@ impl Client {
     /// A connection to the current master or, if there is none yet, to the first that takes one. Nothing is remembered of
     /// those that do not: they may be back for the next command.
     async fn connect(&self, within: Duration) -> Result<(usize, Connection), NoConnection> {
+        let _turn = match self.waits.get() {
+            Some(_) => Some(self.dialling.lock().await),
+            None => None,
+        };
         let first = self.current.load(Ordering::Relaxed);
         if let Some(channel) = self.channels()[first].clone() {
             return Ok((first, channel));
@@ -165,6 +195,19 @@ impl Client {
         Err(NoConnection(last))
     }
 
+    /// Puts a connection to the leader that the file names in the place of the master that is asked next.
+    async fn dial_leader(&self) -> Option<()> {
+        let address = std::fs::read_to_string(self.leader_file.as_ref()?).ok();
+        let address = address.filter(|address| !self.addresses.contains(address))?;
+        let channel = self
+            .dialler
+            .connect(&address, channel::CONNECT_TIMEOUT)
+            .await
+            .ok()?;
+        self.channels()[self.current.load(Ordering::Relaxed)] = Some(channel);
+        Some(())
+    }
+
     /// A master is of no use now. Of several calls that find this out, only the first moves on to the next.
     fn leave(&self, master: usize) {
         self.channels()[master] = None;
@@ -195,6 +238,24 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let start = Instant::now();
+        loop {
+            let (error, tell) = match (self.call_in_time(&mut make).await, self.waits.get()) {
+                (Err(error), Some(tell)) if error.is_outage() => (error, tell),
+                (result, _) => return result,
+            };
+            if start.elapsed() >= self.timeout && !self.has_told_wait.swap(true, Ordering::Relaxed)
+            {
+                tell(&error);
+            }
+            tokio::time::sleep((start.elapsed() / 4).clamp(PAUSE.1, OUTAGE_PAUSE)).await;
+        }
+    }
+
+    async fn call_in_time<T, F>(&self, mut make: impl FnMut(Channel) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         self.check_addresses()?;
         let start = Instant::now();
         let mut pause = PAUSE.0;
@@ -219,7 +280,10 @@ impl Client {
                     Ok(Ok(answer)) => return Ok(answer.into_inner()),
                     Ok(Err(status)) => {
                         let error = from_status(&status);
-                        if error.kind != ErrorKind::Unavailable {
+                        // The leader has answered, so another connection would not help.
+                        let is_node =
+                            self.waits.get().is_some() && error.reason == "NODE_UNREACHABLE";
+                        if is_node || error.kind != ErrorKind::Unavailable {
                             return Err(error.into());
                         }
                         last = error.message.clone();
@@ -235,12 +299,13 @@ impl Client {
                 }
                 self.leave(master);
             }
+            self.dial_leader().await;
             let limit = if alive {
                 self.timeout
             } else {
                 self.timeout.min(NO_MASTER_TIMEOUT)
             };
-            if start.elapsed() + pause > limit {
+            if self.waits.get().is_some() || start.elapsed() + pause > limit {
                 let addresses = self.addresses.clone();
                 let unreachable = Error::Unreachable {
                     addresses,

@@ -74,6 +74,11 @@ impl Error {
         Self::File { path, source }
     }
 
+    /// True if the call has reached no leader, or the leader not the node.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable { .. }) || self.is_refusal(ErrorKind::Unavailable)
+    }
+
     /// True if a master refused the call with an error of this kind.
     pub fn is_refusal(&self, kind: ErrorKind) -> bool {
         matches!(self, Self::Api(error) if error.kind == kind)

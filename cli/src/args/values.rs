@@ -21,7 +21,7 @@ pub(crate) fn is_unlimited(text: &str) -> bool {
 }
 
 /// Milliseconds of a time limit as job files have it; 0 for `none`.
-pub(super) fn time_limit(text: &str) -> Result<u64, String> {
+pub(crate) fn time_limit(text: &str) -> Result<u64, String> {
     match is_unlimited(text) {
         true => Ok(0),
         false => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),

@@ -44,7 +44,7 @@ impl Shells {
             .cloned();
         let (_, mut handle) = found.ok_or_else(Refusal::unknown)?;
         if let Some(size) = size(asked)? {
-            handle.send(Request::Size(size));
+            handle.send(Request::Size(size.rows, size.columns));
         }
         if let Some(keys) = asked.owned("keys") {
             handle.taken.mark_unchanged();
@@ -77,11 +77,14 @@ pub(super) async fn open(
             ..StepOf::default()
         },
     );
-    handle.send(Request::Begin(Box::new(Begin {
-        terminal: size(asked)?,
-        env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
-        ..Begin::default()
-    })));
+    handle.send(Request::Begin(
+        Box::new(Begin {
+            terminal: size(asked)?,
+            env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
+            ..Begin::default()
+        }),
+        0,
+    ));
     lock(&page.shells.0).insert(id.clone(), (person.name, handle.clone()));
     let (tell, told) = mpsc::channel(1);
     tokio::spawn(async move {

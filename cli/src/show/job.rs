@@ -182,9 +182,8 @@ pub(crate) fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     if let Some(attempt) = &job.attempt {
         text.push_str(&attempt_text(screen, job, attempt));
     }
-    if !job.past.is_empty() {
-        text.push_str(&past_text(screen, job));
-    }
+    text.push_str(&steps_text(screen, job, now_ms));
+    text.push_str(&past_text(screen, job));
     if !job.checkpoints.is_empty() {
         text.push_str("\ncheckpoints\n");
         let rows = job.checkpoints.iter().map(|c| checkpoint_row(job, c));
@@ -368,7 +367,52 @@ fn generation_text(own: &berth_types::Generation) -> String {
     }
 }
 
+/// The newest steps; the JSON view has all.
+fn steps_text(screen: &Screen, job: &JobView, now_ms: u64) -> String {
+    const SHOWN: usize = 20;
+    let steps = Vec::from_iter(
+        job.steps
+            .iter()
+            .filter(|step| step.number != berth_types::script::SCRIPT_STEP),
+    );
+    let title = match steps.len() {
+        0 => return String::new(),
+        1..=SHOWN => "steps".to_owned(),
+        _ => format!("last {SHOWN} steps"),
+    };
+    let rows = steps[steps.len().saturating_sub(SHOWN)..]
+        .iter()
+        .map(|step| {
+            let state = match (step.exit, step.ended_ms) {
+                (Some(exit), _) => exit.text(),
+                (None, Some(_)) => "ended with its attempt".to_owned(),
+                (None, None) => "running".to_owned(),
+            };
+            let time = span(
+                step.ended_ms
+                    .unwrap_or(now_ms)
+                    .saturating_sub(step.started_ms),
+            );
+            vec![
+                step.number.to_string(),
+                step.epoch.to_string(),
+                step.tasks.to_string(),
+                time,
+                step.name.clone(),
+                state,
+            ]
+        });
+    let headings = ["STEP", "ATTEMPT", "TASKS", "TIME", "NAME", "STATE"];
+    format!(
+        "\n{title}\n{}",
+        screen.table(&headings, rows, &headings[..4])
+    )
+}
+
 fn past_text(screen: &Screen, job: &JobView) -> String {
+    if job.past.is_empty() {
+        return String::new();
+    }
     let mut headings = vec!["ATTEMPT", "STARTED", "TIME", "FROM STEP", "NODES", "END"];
     headings.extend(usage::HEADINGS.into_iter().filter(|_| screen.wide()));
     let rows = job.past.iter().map(|past| {

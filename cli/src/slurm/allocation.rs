@@ -18,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::host::Host;
 use super::{Done, described, refuse};
+use crate::step::outage;
 
 /// First and longest pause before a job that waits is looked at again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
@@ -119,6 +120,7 @@ pub(super) async fn granted(
     id: JobId,
     options: &Options,
 ) -> Done<Allocation> {
+    outage::outlast(client);
     let patience = options
         .get("immediate")
         .and_then(|text| text.parse().ok())
@@ -137,7 +139,11 @@ pub(super) async fn granted(
             format!("Job allocation {id} has been revoked")
         }
     };
-    client.cancel(id, &host.context.user()).await?;
+    // With a client that gives up: the user wants to leave.
+    host.context
+        .client()?
+        .cancel(id, &host.context.user())
+        .await?;
     refuse(why)
 }
 
@@ -227,10 +233,17 @@ impl Allocation {
             attempt: self.epoch.0,
             exit: Some(exit.into()),
         };
-        match client
-            .change(self.job.id, Change::Finish(finish), &host.context.user())
-            .await
-        {
+        let (user, mut terminate) = (host.context.user(), signal(SignalKind::terminate())?);
+        let left = format!(
+            "Job allocation {0} is not released: `scancel {0}` does that",
+            self.job.id
+        );
+        let answer = tokio::select! {
+            answer = client.change(self.job.id, Change::Finish(finish), &user) => answer,
+            _ = tokio::signal::ctrl_c() => return refuse(left),
+            _ = terminate.recv() => return refuse(left),
+        };
+        match answer {
             Ok(_) | Err(Error::Api(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }

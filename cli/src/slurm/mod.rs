@@ -14,7 +14,6 @@ mod scancel;
 mod scontrol;
 pub(crate) mod site;
 mod srun;
-mod streams;
 mod tasks;
 
 use std::io::Write;

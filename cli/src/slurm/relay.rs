@@ -1,33 +1,27 @@
-//! A step on its nodes: it gets its places there, all or none, and is then recorded and begun. [`running`] sees it to its end.
+//! `srun` as a front end of the step engine: what `berth-tasks` is to run on each node. [`messages`] has Slurm's words and signals.
 
-mod running;
+mod messages;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
-use berth_client::attach::{Ended, Request, StepConnection, StepHandle, new_step_id};
-use berth_client::{Client, Error};
-use berth_proto::step::encode;
-use berth_proto::v1::change_job_request::Change;
-use berth_proto::v1::{self, AttachTo, Begin, PlannedTask, StepOf, TaskPlan, ToTasks, to_tasks};
+use berth_client::Client;
+use berth_proto::v1::{self, Begin, PlannedTask, StepOf, TaskPlan};
 use berth_slurm::environment::Env;
 use berth_slurm::options::Options;
 use berth_slurm::step::{self, Facts, Output, Part, Seat, Task};
-use berth_slurm::{Refusal, job};
+use berth_slurm::{Refusal, job, values};
+use berth_step::engine::{OnFailure, Spec};
 use berth_types::pattern::Placeholders;
 use berth_types::script::TASKS_COMMAND;
 use berth_types::{MILLI, StepExit, StepRecord};
-use futures_util::future::{FutureExt, LocalBoxFuture, join_all};
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::mpsc;
 
 use super::allocation::Allocation;
 use super::host::Host;
 use super::{Done, refuse};
+use crate::step::driver::{self, Launch, Order, Placed, Unfinished};
+use crate::step::streams::{Streams, input};
 use crate::step::terminal;
-
-/// First and longest pause before busy nodes are asked again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+use messages::Srun;
 
 pub(super) struct Step<'a> {
     host: &'a Host,
@@ -41,16 +35,6 @@ pub(super) struct Step<'a> {
     umask: u32,
     /// Its own, which is not the job's.
     image: Option<v1::StepImage>,
-}
-
-/// The connections to a step's nodes.
-struct Links<'a> {
-    /// The job's worker on each.
-    workers: Vec<u32>,
-    handles: Vec<StepHandle>,
-    ends: FuturesUnordered<LocalBoxFuture<'a, (usize, Result<Ended, Error>)>>,
-    /// What a node has printed; true for standard error.
-    heard: mpsc::UnboundedReceiver<(usize, Vec<u8>, bool)>,
 }
 
 impl<'a> Step<'a> {
@@ -118,187 +102,118 @@ impl<'a> Step<'a> {
     }
 
     pub(super) async fn run(&self) -> Done<StepExit> {
-        let mut links = self.places().await?;
-        let begun = self.begin(&links).await;
-        let (key, number, tasks) = match begun {
-            Ok(begun) => begun,
-            Err(stop) => {
-                links.give_up().await;
-                return Err(stop);
-            }
+        let order = self.order()?;
+        let mut srun = Srun::new(self, order.spec.hosts_by_rank.clone());
+        let outcome = driver::run(&self.host.context, self.client, order, &mut srun).await;
+        srun.finish().await?;
+        let why = match outcome {
+            Ok(exit) => return Ok(exit),
+            Err(Unfinished::Interrupted(failure)) => return Err(failure.into()),
+            Err(Unfinished::Busy) => "Requested nodes are busy".to_owned(),
+            Err(Unfinished::NotBegun(failure)) => failure.to_string(),
         };
-        let exit = running::to_its_end(self, links, number, &tasks).await;
-        self.record_end(
-            key,
-            exit.as_ref().map_or(
-                StepExit {
-                    code: 1,
-                    ..StepExit::default()
-                },
-                |exit| *exit,
-            ),
-        )
-        .await;
-        exit
-    }
-
-    async fn record_end(&self, key: String, exit: StepExit) {
-        let record = StepRecord {
-            key,
-            exit: Some(exit),
-            ..StepRecord::default()
-        };
-        // Masters refuse it only once the job is over.
-        if let Err(error @ Error::Unreachable { .. }) = self
-            .client
-            .change(
-                self.held.job.id,
-                Change::EndStep((&record).into()),
-                &self.host.context.user(),
-            )
-            .await
-        {
-            self.host
-                .error(&format!("the end of the step is not recorded: {error}"));
-        }
+        refuse(format!(
+            "Unable to create step for job {}: {why}",
+            self.held.job.id
+        ))
     }
 
     fn seats(&self) -> impl Iterator<Item = &Seat> {
         self.parts.iter().flat_map(|part| &part.seats)
     }
 
-    /// Waits until other steps leave room.
-    async fn places(&self) -> Done<Links<'a>> {
-        let (began, id) = (Instant::now(), self.held.job.id);
-        let patience = self
-            .options
-            .get("immediate")
-            .map(|text| Duration::from_secs(text.parse().unwrap_or(0)));
-        let (mut busy, mut told) = (BTreeSet::new(), false);
-        let mut why = String::new();
-        loop {
-            if let Some(chosen) = step::choose_all(&self.parts, &busy) {
-                let mut links = self.link(chosen);
-                let Err((node, error)) = links.ready().await else {
-                    return Ok(links);
-                };
-                busy.insert(links.workers[node]);
-                links.give_up().await;
-                match error {
-                    Error::Api(error) if error.reason == "GPUS_BUSY" => why = error.message,
-                    error => return refuse(format!("Unable to create step for job {id}: {error}")),
-                }
-                continue;
-            }
-            let is_fetching = why.contains("image");
-            if !is_fetching && patience.is_some_and(|most| began.elapsed() >= most) {
-                return refuse(format!(
-                    "Unable to create step for job {id}: Requested nodes are busy"
-                ));
-            }
-            if !is_fetching && !self.options.has("quiet") && !std::mem::replace(&mut told, true) {
-                self.host.info(&format!("Job {id} step creation temporarily disabled, retrying (Requested nodes are busy)"));
-            }
-            // Steps that were started together do not ask at the same times.
-            let pause = (began.elapsed() / 8).clamp(PAUSE.0, PAUSE.1);
-            tokio::time::sleep(pause + pause * (std::process::id() % 16) / 32).await;
-            busy.clear();
-        }
-    }
-
-    fn link(&self, workers: Vec<u32>) -> Links<'a> {
-        let (tell, heard) = mpsc::unbounded_channel();
-        let (mut handles, ends) = (Vec::new(), FuturesUnordered::new());
-        for (node, (rank, seat)) in workers.iter().zip(self.seats()).enumerate() {
-            let to = AttachTo {
-                job: self.held.job.id.0,
-                attempt: Some(self.held.epoch.0),
-                rank: *rank,
-                target: None,
-            };
-            let wanted = StepOf {
-                id: new_step_id(),
-                start: true,
-                gpus: Some(seat.gpus).filter(|gpus| seat.keeps_gpus || *gpus == 0),
-                millicpu: seat.keeps_cpus.then_some(seat.cpus * MILLI),
-                task_millicpu: seat.of_cpus * MILLI,
-                image: self.image.clone(),
-            };
-            let (connection, handle) = StepConnection::new(to, wanted);
-            let (tell, client) = (tell.clone(), self.client);
-            handles.push(handle);
-            let hear = move |data: &[u8], error| _ = tell.send((node, data.to_vec(), error));
-            ends.push(async move { (node, connection.run(client, hear).await) }.boxed_local());
-        }
-        Links {
-            workers,
-            handles,
-            ends,
-            heard,
-        }
-    }
-
-    /// Returns its key, its number and its tasks.
-    async fn begin(&self, links: &Links<'_>) -> Done<(String, u32, Vec<Task>)> {
-        let hosts = self.hosts(&links.workers);
+    fn order(&self) -> Done<Order> {
+        let (options, parts) = (&self.options, self.parts.clone());
         // What cannot be read is refused before a step is recorded.
-        self.tasks(0, &hosts)?;
-        let (key, job) = (new_step_id(), &self.held.job);
+        let workers = step::choose_all(&parts, &BTreeSet::new()).expect("the job has enough nodes");
+        let (tasks, _) = self.tasks(0, &self.hosts(&workers))?;
+        let millis = |name: &str| {
+            options
+                .get(name)
+                .map(|seconds| u64::from(seconds.parse::<u32>().unwrap_or(0)) * 1_000)
+        };
+        let wanted = self.seats().map(|seat| StepOf {
+            gpus: Some(seat.gpus).filter(|gpus| seat.keeps_gpus || *gpus == 0),
+            millicpu: seat.keeps_cpus.then_some(seat.cpus * MILLI),
+            task_millicpu: seat.of_cpus * MILLI,
+            image: self.image.clone(),
+            ..StepOf::default()
+        });
         let program = self.parts[0].command[0]
             .rsplit('/')
             .next()
             .unwrap_or_default();
-        let record = StepRecord {
-            key: key.clone(),
-            epoch: self.held.epoch,
-            name: self.options.get("job-name").unwrap_or(program).to_owned(),
-            workers: links.workers.clone(),
-            tasks: self.seats().map(|seat| seat.tasks).sum(),
-            cpus: self.seats().map(|seat| seat.cpus).sum(),
-            gpus: self.seats().map(|seat| seat.gpus).sum(),
-            ..StepRecord::default()
-        };
-        let unable = |why: &dyn std::fmt::Display| {
-            Refusal::new(format!("Unable to create step for job {}: {why}", job.id))
-        };
-        let user = self.host.context.user();
-        self.client
-            .change(job.id, Change::BeginStep((&record).into()), &user)
-            .await
-            .map_err(|error| unable(&error))?;
-        let steps = self.client.job(job.id).await?.steps;
-        let number = steps
-            .iter()
-            .find(|own| own.key == key)
-            .ok_or_else(|| unable(&"it has too many at once"))?
-            .number;
-        let (tasks, mut variables) = self.tasks(number, &hosts)?;
+        Ok(Order {
+            job: self.held.job.id,
+            spec: Spec {
+                hosts_by_rank: tasks.iter().map(|task| task.node).collect(),
+                is_relayed: true,
+                on_failure: match options.get("kill-on-bad-exit") {
+                    None | Some("0") => OnFailure::Continue,
+                    Some(_) => OnFailure::Stop,
+                },
+                wait_ms: millis("wait").filter(|ms| *ms > 0),
+                patience_ms: millis("immediate"),
+                time_limit_ms: options.read("time", values::time_limit)?.unwrap_or(0),
+                ..Spec::default()
+            },
+            placer: Box::new(move |busy| step::choose_all(&parts, busy)),
+            wanted: wanted.collect(),
+            record: StepRecord {
+                epoch: self.held.epoch,
+                name: options.get("job-name").unwrap_or(program).to_owned(),
+                tasks: self.seats().map(|seat| seat.tasks).sum(),
+                cpus: self.seats().map(|seat| seat.cpus).sum(),
+                gpus: self.seats().map(|seat| seat.gpus).sum(),
+                ..StepRecord::default()
+            },
+            unrecorded: None,
+        })
+    }
+
+    fn launch(&self, placed: Placed) -> Done<Launch> {
+        let (hosts, options) = (self.hosts(&placed.workers), &self.options);
+        let (tasks, mut variables) = self.tasks(placed.number, &hosts)?;
+        variables.extend(placed.variables);
         if let Some(address) = self.host.address_towards(&hosts) {
             let names = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"];
             variables.extend(names.map(|name| (name.to_owned(), address.to_string())));
         }
         let mut plan = self.plan(&tasks, variables)?;
-        (plan.key, plan.step) = (key.clone(), number);
+        (plan.key, plan.step) = (placed.key, placed.number);
         let mut planned = vec![Vec::new(); hosts.len()];
         let seats = Vec::from_iter(self.seats());
         for (rank, task) in (0..).zip(&tasks) {
             planned[task.node].push(self.planned(rank, task, seats[task.node]));
         }
-        for ((node, handle), tasks) in (0..).zip(&links.handles).zip(planned) {
-            handle.send(Request::Begin(Box::new(Begin {
-                command: vec![TASKS_COMMAND.to_owned()],
-                ..Begin::default()
-            })));
-            send(
-                handle,
-                to_tasks::Kind::Plan(TaskPlan {
+        let begin = Begin {
+            command: vec![TASKS_COMMAND.to_owned()],
+            ..Begin::default()
+        };
+        let programs = (0..).zip(planned).map(|(node, tasks)| {
+            (
+                begin.clone(),
+                Some(TaskPlan {
                     node,
                     tasks,
                     ..plan.clone()
                 }),
-            );
-        }
-        Ok((key, number, tasks))
+            )
+        });
+        let readers = tasks
+            .iter()
+            .filter(|task| !matches!(task.streams[0], Output::Own(_)));
+        let label = (options.has("label") && !options.has("pty"))
+            .then(|| (tasks.len() - 1).to_string().len());
+        let keeps_lines = tasks.len() > 1 && !options.has("unbuffered") && !options.has("pty");
+        Ok(Launch {
+            programs: programs.collect(),
+            input: input(readers.clone().next().map(|task| &task.streams[0]))
+                .map_err(Refusal::new)?,
+            streams: Streams::open(&tasks, label, keeps_lines, self.appends()?)
+                .map_err(Refusal::new)?,
+            readers: readers.map(|task| task.node).collect(),
+        })
     }
 
     fn hosts(&self, workers: &[u32]) -> Vec<String> {
@@ -444,43 +359,5 @@ impl<'a> Step<'a> {
             output,
             error,
         }
-    }
-}
-
-fn send(handle: &StepHandle, kind: to_tasks::Kind) {
-    let message = encode(&ToTasks { kind: Some(kind) });
-    for start in (0..message.len()).step_by(berth_proto::step::CHUNK_BYTES) {
-        handle.send(Request::Input(message.slice(
-            start..message.len().min(start + berth_proto::step::CHUNK_BYTES),
-        )));
-    }
-}
-
-impl Links<'_> {
-    /// Waits until each node has a place for the step. The error is that of the first which has none.
-    async fn ready(&mut self) -> Result<(), (usize, Error)> {
-        let each = self.handles.iter().map(|handle| async {
-            // Its end tells why.
-            if handle
-                .ready
-                .clone()
-                .wait_for(Option::is_some)
-                .await
-                .is_err()
-            {
-                std::future::pending::<()>().await;
-            }
-        });
-        tokio::select! {
-            _ = join_all(each) => Ok(()),
-            Some((node, end)) = self.ends.next() => Err((node, end.map_or_else(|error| error, |ended| Error::Failed { what: ended.reason, hint: String::new() }))),
-        }
-    }
-
-    async fn give_up(&mut self) {
-        self.handles
-            .iter()
-            .for_each(|handle| handle.send(Request::Cancel));
-        while self.ends.next().await.is_some() {}
     }
 }

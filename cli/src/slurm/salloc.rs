@@ -133,7 +133,7 @@ async fn within(
     Ok(StepExit {
         code: number(status.code()),
         signal: number(status.signal()),
-        usage: None,
+        ..StepExit::default()
     })
 }
 

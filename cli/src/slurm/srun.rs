@@ -63,6 +63,9 @@ fn components(words: &[String]) -> Done<Vec<Said>> {
 async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
     let named = Named::of(id).ok_or_else(|| Refusal::invalid("jobid"))?;
     let client = host.client_in(own_id(host, &named))?;
+    if host.variable("SLURM_JOB_ID").is_some() {
+        crate::step::outage::outlast(&client);
+    }
     let job = match meant(host, &client, &named).await {
         Err(error) if error.is_refusal(ErrorKind::NotFound) => {
             return refuse(format!(
@@ -128,13 +131,16 @@ async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
     {
         *options = std::mem::take(options).with("whole", "");
     }
+    // The time limit is the job's.
+    said[0].0 = std::mem::take(&mut said[0].0).with("time", "0");
     let mut env = host.env.clone();
     env.append(&mut held.variables());
     let exit = step(host, &client, &held, &said, (&env.clone(), env)).await;
     if exit.is_err() {
+        // With a client that gives up: the user may want to leave, and the job ends without this, too.
         held.finish(
             host,
-            &client,
+            &host.context.client()?,
             StepExit {
                 code: 1,
                 ..StepExit::default()

@@ -5,7 +5,6 @@
 
 mod environment;
 mod mpi;
-mod pmi;
 mod program;
 
 use std::collections::BTreeMap;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use berth_proto::step::{CHUNK_BYTES, Incoming, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{FromTasks, TaskPlan, ToTasks, from_tasks, to_tasks};
+use berth_types::step::DEADLINE_VARIABLE;
 use berth_types::{HostUsage, JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -94,7 +94,7 @@ pub(super) async fn run(host: &Host) -> Done {
                 exits.push(exit);
             }
             Event::Signal(signal) => {
-                is_stopped |= signal == Signal::TERM;
+                is_stopped |= signal == Signal::TERM && !is_out_of_time(host);
                 programs
                     .values()
                     .for_each(|own| own.pass_to_session(signal));
@@ -115,6 +115,14 @@ pub(super) async fn run(host: &Host) -> Done {
         let _ = kill_current_process_group(Signal::KILL);
     }
     Ok(0)
+}
+
+/// A timeout is for `srun` to record, which hears of it from the step's host.
+fn is_out_of_time(host: &Host) -> bool {
+    let deadline_s = host
+        .variable(DEADLINE_VARIABLE)
+        .and_then(|text| text.parse::<u64>().ok());
+    deadline_s.is_some_and(|deadline_s| crate::show::time::now_ms() / 1_000 + 1 >= deadline_s)
 }
 
 fn listen(events: &UnboundedSender<Event>) -> Option<()> {

@@ -1,8 +1,13 @@
-//! Programs beside running tasks, seen from here: `berth shell`, `berth run` within an allocation and `berth run --pty`.
+//! Programs beside running tasks, seen from here: steps, `berth shell` and `berth run --pty`.
 //!
-//! [`terminal`] makes the terminal here that of the program there;
-//! [`ranks`] starts several that work together; [`forward`] brings ports here.
+//! [`driver`] runs the step engine for `srun` and for `berth run`, whose front end is [`ranks`]; [`guard`] ends what a killed caller
+//! leaves; [`terminal`] makes the terminal here that of the program there; [`forward`] brings ports here.
 
+pub(crate) mod driver;
 pub(crate) mod forward;
+pub(crate) mod guard;
+pub(crate) mod holds;
+pub(crate) mod outage;
 pub(crate) mod ranks;
+pub(crate) mod streams;
 pub(crate) mod terminal;

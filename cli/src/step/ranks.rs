@@ -1,26 +1,20 @@
-//! Several programs on the workers of a job, which work together: a step.
+//! `berth run` in a job, as a front end of the step engine. Each rank has a host of its own, so its image needs no `berth`.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use berth_client::Client;
-use berth_client::attach::{Ended, Request, StepConnection, StepHandle, new_step_id};
-use berth_proto::v1::{AttachTo, Begin, Cast, Place, Ready, StepOf};
-use futures_util::future::join_all;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use berth_proto::v1::{Begin, Cast, Place, StepOf};
+use berth_slurm::step::{Output, Task};
+use berth_step::engine::{Input, Notice, OnFailure, Spec};
+use berth_types::{Epoch, JobId, MILLI, StepRecord};
+use rustix::process::Signal;
 
-use super::terminal::{signal_on, type_on};
-use crate::console::{note, write_output};
+use super::driver::{self, FrontEnd, Launch, Order, Placed, Unfinished};
+use super::holds::Holds;
+use super::streams::{Streams, input};
+use crate::console::note;
+use crate::context::Context;
 use crate::failure::Failure;
-
-/// First and longest pause before busy workers are asked again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// How others are asked to end once one has failed: SIGTERM, and if that is of no use SIGKILL.
-const TERM: u32 = 15;
-const KILL: u32 = 9;
-/// Between the two.
-const GRACE: Duration = Duration::from_secs(30);
 
 /// What to run where.
 #[derive(Clone, Debug)]
@@ -34,7 +28,10 @@ pub(crate) struct Step {
     /// What each has for itself; `None`: whatever others have.
     pub(crate) share: Option<Share>,
     pub(crate) begin: Begin,
-    pub(crate) number: u32,
+    /// None if 0.
+    pub(crate) time_limit_ms: u64,
+    /// What the steps around its caller hold.
+    pub(crate) holds: Holds,
     /// Puts the rank before each line.
     pub(crate) label: bool,
 }
@@ -50,11 +47,14 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// How many fit on a worker.
-    fn per_worker(self) -> u32 {
-        let by = |all: u32, each: u32| all.checked_div(each).unwrap_or(u32::MAX);
-        let fits = by(self.of_gpus, self.gpus).min(by(self.of_millicpu, self.millicpu));
-        fits.max(1)
+    /// How many fit on a worker of which so many GPUs and thousandths of CPUs are held.
+    fn per_worker(self, (gpus, millicpu): (u32, u32)) -> u32 {
+        let by = |all: u32, held: u32, each: u32| {
+            all.saturating_sub(held)
+                .checked_div(each)
+                .unwrap_or(u32::MAX)
+        };
+        by(self.of_gpus, gpus, self.gpus).min(by(self.of_millicpu, millicpu, self.millicpu))
     }
 
     /// Its part of the worker's CPUs, in thousandths. Those that are not counted go with the GPUs.
@@ -68,21 +68,40 @@ impl Share {
 impl Step {
     /// The workers on which its ranks go, in order, without those that are busy. `None` if there is no room for now.
     fn seats(&self, busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
-        let free: Vec<u32> = (0..self.workers).filter(|w| !busy.contains(w)).collect();
-        let count = u32::try_from(free.len()).unwrap_or(u32::MAX);
-        if count == 0 {
+        let free = (0..self.workers).filter(|worker| !busy.contains(worker));
+        let room = Vec::from_iter(free.map(|worker| {
+            let held = self.holds.0.get(&worker).copied().unwrap_or_default();
+            (
+                worker,
+                self.share.map_or(u32::MAX, |share| share.per_worker(held)),
+            )
+        }));
+        let fit = |each: u32| {
+            room.iter()
+                .map(|(_, most)| u64::from(each.min(*most)))
+                .sum::<u64>()
+                >= self.ranks.into()
+        };
+        if !fit(self.ranks) {
             return None;
         }
-        let most = self.share.map_or(u32::MAX, Share::per_worker);
-        let each = self.ranks.div_ceil(count);
-        let seats = free.into_iter();
-        let seats = seats.flat_map(|worker| std::iter::repeat_n(worker, each as usize));
-        (each <= most).then(|| seats.take(self.ranks as usize).collect())
+        let each = (1..=self.ranks).find(|each| fit(*each))?;
+        let seats = room
+            .iter()
+            .flat_map(|(worker, most)| std::iter::repeat_n(*worker, each.min(*most) as usize));
+        Some(seats.take(self.ranks as usize).collect())
     }
 
-    /// Its ranks would not fit if nothing else ran.
+    /// Its ranks would not fit if no other step ran than those around it.
     fn too_many(&self) -> Failure {
-        let each = self.share.map_or(0, Share::per_worker);
+        let each = self.share.map_or(0, |share| share.per_worker((0, 0)));
+        if each.saturating_mul(self.workers) >= self.ranks {
+            let what = "this step needs CPUs or GPUs that the step around it holds, and would wait for ever";
+            return Failure::usage(
+                what,
+                "add --overlap to one of them, or ask for less with -n, --gpus and --cpus",
+            );
+        }
         let what = format!(
             "{} programs, and the job's {} workers have room for {each} each",
             self.ranks, self.workers
@@ -93,241 +112,126 @@ impl Step {
         )
     }
 
-    fn to(&self, rank: u32) -> AttachTo {
-        AttachTo {
-            job: self.job,
-            attempt: Some(self.attempt),
-            rank,
-            target: None,
-        }
-    }
-
-    fn wanted(&self) -> StepOf {
-        StepOf {
-            id: new_step_id(),
-            start: true,
+    fn order(&self) -> Order {
+        let wanted = StepOf {
             gpus: self.share.map(|share| share.gpus),
             millicpu: self.share.map(|share| share.millicpu),
             task_millicpu: self.share.map_or(0, |share| share.of_millicpu),
-            image: None,
-        }
-    }
-
-    /// Runs it to its end. Returns the worst code.
-    pub(crate) async fn run(&self, client: &Client) -> Result<u8, Failure> {
-        let (mut busy, mut pause, mut told) = (BTreeSet::new(), PAUSE.0, false);
-        loop {
-            let Some(seats) = self.seats(&busy) else {
-                if busy.is_empty() {
-                    return Err(self.too_many());
-                }
-                if !std::mem::replace(&mut told, true) {
-                    note(
-                        "other programs have the job's CPUs or GPUs: this one waits. With --cpus and --gpus each takes a part, and --overlap shares all",
-                    );
-                }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE.1);
-                busy.clear();
-                continue;
-            };
-            match self.try_on(client, &seats).await? {
-                Tried::Ended(code) => return Ok(code),
-                Tried::Busy(workers) => busy.extend(workers),
-            }
-        }
-    }
-
-    async fn try_on(&self, client: &Client, seats: &[u32]) -> Result<Tried, Failure> {
-        let lines = RefCell::new(Lines::new(self.label));
-        let mut handles = Vec::new();
-        let mut running = FuturesUnordered::new();
-        for (rank, seat) in (0u32..).zip(seats) {
-            let (connection, handle) = StepConnection::new(self.to(*seat), self.wanted());
-            handles.push(handle);
-            let lines = &lines;
-            running.push(async move {
-                let print = |data: &[u8], error| lines.borrow_mut().print(rank, data, error);
-                (
-                    rank,
-                    connection.run(client, print).await.map_err(Failure::from),
-                )
-            });
-        }
-        // All of them have a place before the first begins.
-        let mut ready = Box::pin(all_ready(&handles));
-        let readies = {
-            tokio::select! {
-                readies = &mut ready => readies,
-                Some((rank, end)) = running.next() => match end {
-                    Err(failure) if is_busy(&failure) => {
-                        drop(ready);
-                        handles.iter().for_each(|handle| handle.send(Request::Cancel));
-                        let mut busy = vec![seats[rank as usize]];
-                        while let Some((rank, end)) = running.next().await {
-                            if end.is_err_and(|failure| is_busy(&failure)) {
-                                busy.push(seats[rank as usize]);
-                            }
-                        }
-                        return Ok(Tried::Busy(busy));
-                    }
-                    Err(failure) => return Err(failure),
-                    Ok(end) => return Err(Failure::local(
-                        format!("rank {rank} is over before it began: {}", end.reason),
-                        "",
-                    )),
-                },
-            }
+            ..StepOf::default()
         };
-        self.begin(&handles, &readies);
-        let passing = async {
-            let typing = type_on(handles[0].clone(), false);
-            tokio::join!(typing, signal_on(handles.clone()));
-        };
-        let ends = self.ends(running, &handles);
-        tokio::select! {
-            code = ends => code.map(Tried::Ended),
-            () = passing => Err(Failure::local("signals cannot be heard", "")),
+        let program = self
+            .begin
+            .command
+            .first()
+            .and_then(|path| path.rsplit('/').next());
+        let step = self.clone();
+        Order {
+            job: JobId(self.job),
+            spec: Spec {
+                hosts_by_rank: (0..self.ranks as usize).collect(),
+                on_failure: OnFailure::StopWithIt,
+                time_limit_ms: self.time_limit_ms,
+                ..Spec::default()
+            },
+            placer: Box::new(move |busy| step.seats(busy)),
+            record: StepRecord {
+                epoch: Epoch(self.attempt),
+                name: program.unwrap_or_default().to_owned(),
+                tasks: self.ranks,
+                cpus: wanted.millicpu().saturating_mul(self.ranks).div_ceil(MILLI),
+                gpus: wanted.gpus().saturating_mul(self.ranks),
+                ..StepRecord::default()
+            },
+            wanted: vec![wanted; self.ranks as usize],
+            // Older masters record no steps, and none are recorded in a job's grace, when a script may still save its work.
+            unrecorded: Some(std::process::id()),
         }
     }
 
-    fn begin(&self, handles: &[StepHandle], readies: &[Ready]) {
-        let places: Vec<Place> = readies.iter().filter_map(|r| r.place.clone()).collect();
-        let master_port = readies.first().map_or(0, |ready| ready.port);
-        for (rank, handle) in (0u32..).zip(handles) {
-            let cast = Cast {
-                rank,
-                places: places.clone(),
-                master_port,
-                step: self.number,
-                cpu_share: self.share.map_or(0, Share::of_cpus),
-            };
-            handle.send(Request::Begin(Box::new(Begin {
-                cast: Some(cast),
-                ..self.begin.clone()
-            })));
-            // What is typed goes to the first rank.
-            if rank > 0 {
-                handle.send(Request::EndInput);
-            }
-        }
-    }
-
-    /// Waits for all of them. Once one has failed, the others are asked to end: they would wait for it.
-    async fn ends<F>(
-        &self,
-        mut running: FuturesUnordered<F>,
-        handles: &[StepHandle],
-    ) -> Result<u8, Failure>
-    where
-        F: Future<Output = (u32, Result<Ended, Failure>)>,
-    {
-        let mut worst = 0;
-        let mut kill_at = None;
-        loop {
-            let killing = async {
-                match kill_at {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let next = tokio::select! {
-                next = running.next() => next,
-                () = killing => {
-                    handles.iter().for_each(|handle| handle.send(Request::Signal(KILL)));
-                    kill_at = Some(tokio::time::Instant::now() + GRACE);
-                    continue;
-                }
-            };
-            let Some((rank, end)) = next else {
-                return Ok(worst);
-            };
-            let end = end?;
-            if end.code == 0 || worst != 0 {
-                continue;
-            }
-            worst = exit_code(end.code);
-            let reason = match end.reason.as_str() {
-                "" => format!("exited {}", end.code),
-                reason => reason.to_owned(),
-            };
-            if self.ranks > 1 {
-                note(&format!(
-                    "rank {rank} has failed: {reason}; the others are stopped"
-                ));
-                handles
-                    .iter()
-                    .for_each(|handle| handle.send(Request::Signal(TERM)));
-                kill_at = Some(tokio::time::Instant::now() + GRACE);
-            } else if !end.reason.is_empty() {
-                note(&reason);
-            }
+    /// Runs it to its end. Returns the code of the first rank that fails.
+    pub(crate) async fn run(mut self, context: &Context, client: &Client) -> Result<u8, Failure> {
+        self.seats(&BTreeSet::new())
+            .ok_or_else(|| self.too_many())?;
+        match driver::run(context, client, self.order(), &mut self).await {
+            Ok(exit) => Ok(exit_code(exit.shell_code())),
+            Err(Unfinished::Busy) => Err(self.too_many()),
+            Err(Unfinished::NotBegun(failure) | Unfinished::Interrupted(failure)) => Err(failure),
         }
     }
 }
 
-enum Tried {
-    Ended(u8),
-    /// These workers have no room.
-    Busy(Vec<u32>),
+impl FrontEnd for Step {
+    fn launch(&mut self, placed: Placed) -> Result<Launch, String> {
+        let places: Vec<Place> = placed
+            .readies
+            .iter()
+            .filter_map(|ready| ready.place.clone())
+            .collect();
+        self.begin.env.extend(placed.variables);
+        let programs = (0..self.ranks).map(|rank| {
+            let cast = Cast {
+                rank,
+                places: places.clone(),
+                master_port: placed.readies.first().map_or(0, |ready| ready.port),
+                step: placed.number,
+                cpu_share: self.share.map_or(0, Share::of_cpus),
+            };
+            (
+                Begin {
+                    cast: Some(cast),
+                    ..self.begin.clone()
+                },
+                None,
+            )
+        });
+        let tasks = vec![Task::default(); self.ranks as usize];
+        Ok(Launch {
+            programs: programs.collect(),
+            streams: Streams::open(&tasks, self.label.then_some(0), false, false)?,
+            input: input(Some(&Output::Caller))?,
+            readers: vec![0],
+        })
+    }
+
+    async fn tell(&mut self, notice: Notice) {
+        match notice {
+            Notice::Waiting => note(
+                "other programs have the job's CPUs or GPUs: this one waits. With --cpus and --gpus each takes a part, and --overlap shares all",
+            ),
+            Notice::Failed(failures) => {
+                for (rank, exit, reason) in failures {
+                    let reason = Some(reason).filter(|reason| !reason.is_empty());
+                    if self.ranks > 1 {
+                        let reason = reason.unwrap_or_else(|| format!("exited {}", exit.code));
+                        note(&format!(
+                            "rank {rank} has failed: {reason}; the others are stopped"
+                        ));
+                    } else if let Some(reason) = reason {
+                        note(&reason);
+                    }
+                }
+            }
+            Notice::Lost(rank, why) => note(&format!("rank {rank} is lost: {why}")),
+            Notice::TimedOut => note("the step has reached its time limit"),
+            Notice::Terminating | Notice::Killing => {}
+        }
+    }
+
+    async fn on_signal(&mut self, signal: Signal) -> Option<Input> {
+        Some(Input::Signal(signal.as_raw().unsigned_abs(), None))
+    }
+
+    fn on_output_lost(&self, error: &std::io::Error) -> bool {
+        if error.kind() != std::io::ErrorKind::BrokenPipe {
+            note(&format!("output is lost: {error}"));
+        }
+        false
+    }
 }
 
 /// As a shell tells it.
 pub(crate) fn exit_code(code: i32) -> u8 {
     u8::try_from(code).unwrap_or(crate::failure::exit::NOT_STARTED)
-}
-
-fn is_busy(failure: &Failure) -> bool {
-    matches!(failure, Failure::Api(error) if error.reason == "GPUS_BUSY")
-}
-
-async fn all_ready(handles: &[StepHandle]) -> Vec<Ready> {
-    let each = handles.iter().map(|handle| async {
-        let mut ready = handle.ready.clone();
-        match ready.wait_for(Option::is_some).await {
-            Ok(ready) => ready.clone().unwrap_or_default(),
-            // Its end tells why.
-            Err(_) => std::future::pending().await,
-        }
-    });
-    join_all(each).await
-}
-
-/// Output of several programs: as it comes, or by lines with their ranks.
-struct Lines {
-    label: bool,
-    open: BTreeMap<(u32, bool), Vec<u8>>,
-}
-
-impl Lines {
-    fn new(label: bool) -> Self {
-        let open = BTreeMap::new();
-        Self { label, open }
-    }
-
-    fn print(&mut self, rank: u32, data: &[u8], error: bool) {
-        if !self.label {
-            return write_output(data, error);
-        }
-        let open = self.open.entry((rank, error)).or_default();
-        open.extend_from_slice(data);
-        while let Some(end) = open.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = open.drain(..=end).collect();
-            write_output(&[format!("{rank}: ").as_bytes(), &line].concat(), error);
-        }
-    }
-}
-
-impl Drop for Lines {
-    /// What has no line end.
-    fn drop(&mut self) {
-        for ((rank, error), line) in std::mem::take(&mut self.open) {
-            if !line.is_empty() {
-                let line = [format!("{rank}: ").as_bytes(), &line, b"\n"].concat();
-                write_output(&line, error);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -342,7 +246,8 @@ mod tests {
             ranks,
             share,
             begin: Begin::default(),
-            number: 0,
+            time_limit_ms: 0,
+            holds: Holds::default(),
             label: false,
         }
     }
@@ -359,6 +264,10 @@ mod tests {
         };
         let busy = BTreeSet::from([0]);
         let none = BTreeSet::new();
+        let inner = |ranks| Step {
+            holds: Holds([(0, (3, 0))].into()),
+            ..step(2, ranks, share(1, 4))
+        };
         let cases = [
             (step(2, 2, share(4, 4)), &none, Some(vec![0, 1])),
             (step(2, 4, share(1, 4)), &none, Some(vec![0, 0, 1, 1])),
@@ -366,6 +275,8 @@ mod tests {
             (step(2, 2, share(4, 4)), &busy, None),
             (step(1, 3, None), &none, Some(vec![0, 0, 0])),
             (step(1, 1, None), &busy, None),
+            (inner(4), &none, Some(vec![0, 1, 1, 1])),
+            (inner(6), &none, None),
         ];
         for (step, busy, seats) in cases {
             assert_eq!(step.seats(busy), seats, "{step:?}");

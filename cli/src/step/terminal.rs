@@ -7,9 +7,14 @@ use berth_client::attach::{Request, StepHandle};
 use berth_proto::step::WINDOW_BYTES;
 use berth_proto::v1::TerminalSize;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+
+use super::outage;
+use crate::failure::Failure;
 
 /// Typed at the start of a line, as in ssh, it gives up.
 const ESCAPE: &[u8] = b"~.";
@@ -88,7 +93,7 @@ pub(crate) async fn type_on(handle: StepHandle, is_raw: bool) {
             at_line_start = data.ends_with(b"\r") || data.ends_with(b"\n");
         }
         sent += data.len() as u64;
-        handle.send(Request::Input(data));
+        handle.send(Request::Input(data.into()));
         let has_room = |taken: &u64| sent < *taken + WINDOW_BYTES;
         if taken.wait_for(has_room).await.is_err() {
             break;
@@ -98,43 +103,44 @@ pub(crate) async fn type_on(handle: StepHandle, is_raw: bool) {
     std::future::pending::<()>().await;
 }
 
-/// Tells the program when the terminal here gets another size.
-pub(crate) async fn resize_on(handle: StepHandle) {
-    let Ok(mut changes) = signal(SignalKind::window_change()) else {
-        return std::future::pending().await;
-    };
-    while changes.recv().await.is_some() {
-        handle.send(Request::Size(size()));
+/// The signals that are meant for the programs there. From now on they do not end this process.
+pub(crate) fn signals() -> mpsc::UnboundedReceiver<Signal> {
+    let (tell, heard) = mpsc::unbounded_channel();
+    for kind in [
+        Signal::INT,
+        Signal::TERM,
+        Signal::HUP,
+        Signal::QUIT,
+        Signal::USR1,
+        Signal::USR2,
+        Signal::WINCH,
+    ] {
+        if let Ok(mut stream) = signal(SignalKind::from_raw(kind.as_raw())) {
+            let tell = tell.clone();
+            tokio::spawn(async move {
+                while stream.recv().await.is_some() && tell.send(kind).is_ok() {}
+            });
+        }
     }
+    heard
 }
 
-/// Passes signals on that are meant for the program.
-pub(crate) async fn signal_on(handles: Vec<StepHandle>) {
-    let kinds = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-        SignalKind::quit(),
-        SignalKind::user_defined1(),
-        SignalKind::user_defined2(),
-    ];
-    let (tell, mut heard) = mpsc::channel(1);
-    for kind in kinds {
-        let Ok(mut signals) = signal(kind) else {
-            continue;
+/// Passes on signals and the terminal's size. Returns if the caller is to end and cannot say so.
+pub(crate) async fn signal_on(handle: StepHandle) -> Failure {
+    let (mut signals, mut undelivered) = (signals(), FuturesUnordered::new());
+    loop {
+        let signal = tokio::select! {
+            Some(signal) = signals.recv() => signal,
+            Some(outcome) = undelivered.next() => match outcome {
+                Some(failure) => return failure,
+                None => continue,
+            },
+            else => return Failure::local("signals cannot be heard", ""),
         };
-        let tell = tell.clone();
-        tokio::spawn(async move {
-            while signals.recv().await.is_some() {
-                if tell.send(kind.as_raw_value()).await.is_err() {
-                    return;
-                }
-            }
+        handle.send(match signal {
+            Signal::WINCH => Request::Size(size().rows, size().columns),
+            _ => Request::Signal(signal.as_raw().unsigned_abs()),
         });
-    }
-    while let Some(number) = heard.recv().await {
-        for handle in &handles {
-            handle.send(Request::Signal(u32::try_from(number).unwrap_or_default()));
-        }
+        undelivered.push(outage::gives_up(signal, vec![handle.clone()]));
     }
 }

@@ -139,6 +139,7 @@ impl EventLoop {
         self.watchdog.turned();
         self.agent.feed(Input::Tick);
         self.agent.retire_directories();
+        self.agent.publish_leader();
         self.agent.look_at_standbys();
         self.agent.sampler.tick(&self.agent.core, &self.out);
         if started.elapsed() >= READY_AFTER {
@@ -197,7 +198,10 @@ impl EventLoop {
     fn on_said(&mut self, session: u64, message: v1::MasterMessage) {
         match message.kind {
             Some(Kind::Directive(directive)) => match Directive::try_from(directive) {
-                Ok(directive) => self.agent.on_directive(session, directive),
+                Ok(directive) => {
+                    self.agent.on_led(session);
+                    self.agent.on_directive(session, directive);
+                }
                 Err(error) => tracing::warn!(%error, "a directive cannot be understood"),
             },
             Some(Kind::ImportImage(order)) => self.agent.on_import(order),

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::attach::pipes::Pipes;
 use crate::attach::target::Lookup;
 use crate::daemon::agent::Agent;
+use crate::step::leader;
 
 /// How long events wait for others before they are reported together.
 const COALESCE: Duration = Duration::from_millis(1);
@@ -23,6 +24,8 @@ pub(super) struct Session {
     pub(super) id: u64,
     address: String,
     is_registered: bool,
+    /// When the leader's address is next published; `None` until a directive shows that this master leads.
+    publish_at: Option<Instant>,
     outbox: mpsc::Sender<v1::AgentMessage>,
     /// Dropped with the session, which ends the stream.
     _close: oneshot::Sender<()>,
@@ -41,6 +44,7 @@ impl Agent {
             address,
             outbox,
             is_registered: false,
+            publish_at: None,
             _close: close,
         });
         self.feed(Input::Connected { session: id });
@@ -51,6 +55,28 @@ impl Agent {
             self.drop_session();
             self.feed(Input::Disconnected { session: id });
         }
+    }
+
+    pub(crate) fn on_led(&mut self, id: u64) {
+        if let Some(session) = self.session.as_mut().filter(|session| session.id == id) {
+            session.publish_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Tells the processes of steps that there is a leader, and where.
+    pub(crate) fn publish_leader(&mut self) {
+        let now = Instant::now();
+        let is_due = |session: &&mut Session| session.publish_at.is_some_and(|at| at <= now);
+        let Some(session) = self.session.as_mut().filter(is_due) else {
+            return;
+        };
+        session.publish_at = Some(now + leader::EVERY);
+        let (address, socket) = (session.address.clone(), self.layout().task_socket());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = leader::publish(&socket, &address) {
+                tracing::debug!(%error, "steps are not told of the leader");
+            }
+        });
     }
 
     pub(crate) fn connected(&self) -> bool {

@@ -11,6 +11,7 @@
 //! A task's standard [`input`] is a step that takes input and prints nothing.
 
 pub mod input;
+pub(crate) mod leader;
 mod program;
 mod readers;
 mod serve;
@@ -24,6 +25,7 @@ use std::time::Duration;
 
 use berth_agent_core::env::step_env;
 use berth_proto::v1;
+use berth_types::step::DEADLINE_VARIABLE;
 use berth_types::{
     Epoch, GpuShare, GroupOfTask, JobId, LaunchTask, MILLI, Rank, Seats, TaskKey, TaskRules,
 };
@@ -94,6 +96,10 @@ fn environment(begin: &v1::Begin) -> BTreeMap<String, String> {
         |name: &str, value| name == "OMP_NUM_THREADS" && threads.as_ref() == Some(value);
     let asked = (begin.env.iter()).filter(|(name, value)| !is_inherited(name, value));
     env.extend(asked.map(|(name, value)| (name.clone(), value.clone())));
+    if begin.time_limit_ms > 0 {
+        let deadline_s = crate::clock::wall_ms().saturating_add(begin.time_limit_ms) / 1_000;
+        env.insert(DEADLINE_VARIABLE.to_owned(), deadline_s.to_string());
+    }
     env
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use berth_types::script::TASKS_COMMAND;
+use berth_types::step::ID_VARIABLE;
 use berth_types::{Recipients, TaskKey};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 
@@ -41,18 +42,29 @@ pub(crate) fn deliver(
     let own = processes_of(key.job, manifest.uid(), &tasks_dir).filter_map(Process::of);
     let own =
         Vec::from_iter(own.filter(|process| marked_task(process.pid, &tasks_dir) == Some(key)));
-    let is_of_step = |process: &Process| {
+    let is_of_srun = |process: &Process| {
         own.iter()
             .any(|other| other.is_named(TASKS_COMMAND) && Some(other.pid) == process.parent)
+    };
+    // A task of `berth run` is the first process that has its step's number.
+    let is_of_step = |process: &Process| {
+        let is_outside = |other: &Process| {
+            Some(other.pid) == process.parent && other.number(ID_VARIABLE).is_none()
+        };
+        is_of_srun(process) || (process.number(ID_VARIABLE).is_some() && own.iter().any(is_outside))
     };
     let script = script(&own, first, &script_file(layout, key)).filter(|_| key.rank.0 == 0);
     let gets_it = |process: &&Process| match to {
         Recipients::Step(step) => {
-            is_of_step(process) && process.has(&format!("SLURM_STEP_ID={step}"))
+            is_of_step(process)
+                && process
+                    .number(ID_VARIABLE)
+                    .or_else(|| process.number("SLURM_STEP_ID"))
+                    == Some(step)
         }
         // A task that runs no script is a step by itself.
         _ if manifest.warned.is_none() => {
-            !process.is_berth() && (warn::is_handled_by(process.pid, number) || is_of_step(process))
+            !process.is_berth() && (warn::is_handled_by(process.pid, number) || is_of_srun(process))
         }
         Recipients::Steps => is_of_step(process),
         Recipients::Script => Some(process.pid) == script,
@@ -134,10 +146,11 @@ impl Process {
             .any(|name| self.is_named(name))
     }
 
-    fn has(&self, variable: &str) -> bool {
+    fn number(&self, variable: &str) -> Option<u32> {
         let all =
             fs::read(format!("/proc/{}/environ", self.pid.as_raw_nonzero())).unwrap_or_default();
-        all.split(|byte| *byte == 0)
-            .any(|own| own == variable.as_bytes())
+        String::from_utf8_lossy(&all)
+            .split('\0')
+            .find_map(|pair| pair.strip_prefix(variable)?.strip_prefix('=')?.parse().ok())
     }
 }

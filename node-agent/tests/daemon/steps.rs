@@ -25,7 +25,7 @@ impl<'a> Caller<'a> {
             target: Some(open_pipe::Target::Step(step)),
         }));
         let caller = Self { master, pipe };
-        caller.say(to_step::Kind::Resume(Resume { taken: 0 }));
+        caller.say(to_step::Kind::Resume(Resume::default()));
         caller
     }
 

@@ -111,6 +111,7 @@ impl From<StepExit> for v1::StepExit {
         Self {
             code: e.code,
             signal: e.signal,
+            timed_out: e.timed_out,
             cpu_ms: e.usage.map(|usage| usage.cpu_ms),
             mem_peak_bytes: e.usage.map_or(0, |usage| usage.mem_peak_bytes),
         }
@@ -122,6 +123,7 @@ impl From<v1::StepExit> for StepExit {
         Self {
             code: e.code,
             signal: e.signal,
+            timed_out: e.timed_out,
             usage: e.cpu_ms.map(|cpu_ms| HostUsage {
                 cpu_ms,
                 mem_peak_bytes: e.mem_peak_bytes,

@@ -48,6 +48,7 @@ mod security;
 mod service;
 mod setup;
 mod start;
+mod step;
 mod usage;
 mod views;
 mod workflow;

@@ -56,6 +56,7 @@ pub mod setup;
 pub mod shell_words;
 pub mod sizes;
 pub mod standby;
+pub mod step;
 pub mod stop;
 pub mod suitability;
 pub mod supply;

@@ -232,6 +232,9 @@ impl JobChange {
     pub fn since(&self) -> u32 {
         match self {
             JobChange::TimeLimit { .. } => TERMS_SINCE,
+            JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
+                GUARANTEES_SINCE
+            }
             JobChange::BeginStep(_)
             | JobChange::EndStep(..)
             | JobChange::Finish(..)

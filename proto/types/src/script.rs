@@ -122,6 +122,9 @@ pub struct StepExit {
     pub signal: u32,
     /// CPU time of all, and the most memory of one.
     pub usage: Option<HostUsage>,
+    /// The step's own time limit has stopped it.
+    #[serde(default)]
+    pub timed_out: bool,
 }
 
 impl StepExit {
@@ -130,6 +133,7 @@ impl StepExit {
         exits.fold(Self::default(), |all, own| Self {
             code: all.code.max(own.code),
             signal: all.signal.max(own.signal),
+            timed_out: all.timed_out || own.timed_out,
             usage: all
                 .usage
                 .into_iter()
@@ -139,6 +143,31 @@ impl StepExit {
                     mem_peak_bytes: one.mem_peak_bytes.max(other.mem_peak_bytes),
                 }),
         })
+    }
+
+    /// Of a program that has exited with this code.
+    pub fn of_code(code: u32) -> Self {
+        Self {
+            code,
+            ..Self::default()
+        }
+    }
+
+    /// Of a program that this signal has ended.
+    pub fn of_signal(signal: u32) -> Self {
+        Self {
+            signal,
+            ..Self::default()
+        }
+    }
+
+    /// For people, such as `exited with 3`.
+    pub fn text(self) -> String {
+        match (self.timed_out, self.signal) {
+            (true, _) => "reached its time limit".to_owned(),
+            (false, 0) => format!("exited with {}", self.code),
+            (false, signal) => format!("ended by signal {signal}"),
+        }
     }
 
     /// As a shell tells it.

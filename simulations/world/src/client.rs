@@ -32,6 +32,8 @@ pub(crate) enum Purpose {
     List,
     /// Read something else.
     Look,
+    /// A call that records a step.
+    Step,
     /// An operator's change.
     Operate(Operation),
     /// A call of the sender of messages.

@@ -60,6 +60,8 @@ pub struct JobCounts {
     pub restarts: u64,
     /// Generations beyond each attempt's first.
     pub regroups: u64,
+    /// Steps that ran to their own end although a connection broke meanwhile.
+    pub resumed_steps: u64,
 }
 
 /// One seed's run.

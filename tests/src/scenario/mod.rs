@@ -25,7 +25,9 @@ mod frozen_leader;
 mod hang;
 mod late_task;
 mod learning;
+mod long_outage;
 mod members;
+mod outage;
 mod pool;
 mod power_cut;
 mod quota;
@@ -200,6 +202,10 @@ scenarios! {
         "the last task of a sweep gets nowhere on its node: a copy elsewhere has its result, and the original is stopped";
     "steps": steps,
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
+    "outage": outage,
+        "a script, an allocation and a service go through kills, a frozen leader, ten seconds without masters and a restore: none fails or restarts";
+    "long-outage": long_outage,
+        "the same with more faults, and five minutes without masters";
     "workflow-killed": workflow_killed,
         "the client, or the leader too, is killed while a workflow is submitted: the cluster has all of its jobs or none";
     "learning": learning,

@@ -74,7 +74,7 @@ async fn moved(cluster: &mut Cluster) -> anyhow::Result<Measured> {
 }
 
 /// Three new masters, each made from the same backup with the same list of masters.
-async fn restored(cluster: &mut Cluster, file: &str) -> anyhow::Result<()> {
+pub(super) async fn restored(cluster: &mut Cluster, file: &str) -> anyhow::Result<()> {
     cluster.move_masters().await?;
     let masters: Vec<(u64, String)> = (cluster.masters.values())
         .map(|master| (master.id, format!("{}={}", master.id, master.address)))

@@ -12,7 +12,7 @@ use crate::spec::{self, Shape};
 use crate::streams::{self, Streams, is_whole};
 use crate::wait;
 
-const NAME: &str = "chat";
+pub(super) const NAME: &str = "chat";
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let settings = Settings {
@@ -29,7 +29,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     cluster.explain(result)
 }
 
-async fn submit(cluster: &Cluster, command: &str) -> anyhow::Result<Output> {
+pub(super) async fn submit(cluster: &Cluster, command: &str) -> anyhow::Result<Output> {
     let file = json!({
         "kind": "service", "name": NAME, "command": command, "gpus": 1, "replicas": 2, "ready": "/health",
         "restart": { "max_restarts": 1, "backoff": "100ms" },
@@ -72,7 +72,7 @@ async fn settled(
 }
 
 /// A node that came before the masters agreed on their version says so only with its next heartbeat.
-async fn until_nodes_take_services(cluster: &Cluster) -> anyhow::Result<()> {
+pub(super) async fn until_nodes_take_services(cluster: &Cluster) -> anyhow::Result<()> {
     let client = cluster.client()?;
     let look = async || {
         let nodes = client.nodes().await.map_err(|error| format!("{error:#}"))?;

@@ -17,7 +17,7 @@ const LINES: usize = 60;
 const PAUSE: &str = "0.1";
 /// When the first kill comes, and the time to the next.
 const BETWEEN: Duration = Duration::from_millis(1_200);
-/// A program whose caller was killed is asked to end after 5 s.
+/// A program whose caller was killed is stopped by that caller's guard.
 const ENDS_WITHIN: Duration = Duration::from_secs(8);
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {

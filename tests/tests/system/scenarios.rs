@@ -66,6 +66,8 @@ scenarios! {
     a_pool_grows_and_shrinks: "pool",
     a_late_task_has_a_copy: "late-task",
     programs_started_in_a_job: "steps",
+    running_work_outlives_the_masters: "outage",
+    long_outage_of_the_masters: "long-outage",
     a_workflow_is_whole_whoever_is_killed: "workflow-killed",
     masters_learn: "learning",
     jobs_share_a_gpu_that_they_hardly_use: "sharing",

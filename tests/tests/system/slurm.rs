@@ -46,3 +46,11 @@ fn scripts_and_steps_have_what_berth_adds() {
         &["-m", "unittest", "test_product.Scripts"],
     ));
 }
+
+#[test]
+fn berth_run_and_srun_make_the_same_steps() {
+    passes(&mut python(
+        "python3",
+        &["-m", "unittest", "test_product.Steps"],
+    ));
+}

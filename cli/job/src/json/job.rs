@@ -121,6 +121,7 @@ fn step_value(step: &berth_types::StepRecord) -> Value {
         "started_at": rfc3339(step.started_ms),
         "ended_at": step.ended_ms.map(rfc3339),
         "exit_code": step.exit.map(berth_types::StepExit::shell_code),
+        "timed_out": step.exit.is_some_and(|exit| exit.timed_out),
         "cpu_seconds": usage.map(|own| seconds(own.cpu_ms)),
         "memory_peak_bytes": usage.map(|own| own.mem_peak_bytes),
     })

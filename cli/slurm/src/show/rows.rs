@@ -415,6 +415,7 @@ fn state_of(end: &AttemptEnd) -> &'static str {
 pub(super) fn step_state(step: &StepRecord) -> &'static str {
     match (step.ended_ms, step.exit) {
         (None, _) => "RUNNING",
+        (_, Some(exit)) if exit.timed_out => "TIMEOUT",
         (
             _,
             Some(StepExit {

@@ -32,6 +32,7 @@ pub(crate) async fn run(context: &Context, args: &[String]) -> Outcome {
         Failure::usage(format!("no worker of job {job} is on `{host}`"), hint)
     })?;
     let client = context.client_in(&job)?;
+    crate::step::outage::outlast(&client);
     let rank = u32::try_from(rank).unwrap_or(u32::MAX);
     let job = once_started(&client, find(&client, &job).await?, Some(rank)).await?;
     let attempt = running_attempt(&job)?;
@@ -46,7 +47,7 @@ pub(crate) async fn run(context: &Context, args: &[String]) -> Outcome {
         },
         ..Begin::default()
     };
-    beside(&client, task_of(&job, attempt, rank), begin, false).await
+    beside(context, &client, task_of(&job, attempt, rank), begin, false).await
 }
 
 /// The host, without the name of a user, and the command. Options may stand before and behind the host.

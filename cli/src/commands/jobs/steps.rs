@@ -10,29 +10,27 @@ use berth_client::attach::{
 };
 use berth_client::follow::{Whose, to_the_end, warn, warning};
 use berth_client::lookup::{find, is_hidden};
-use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
+use berth_types::step::ID_VARIABLE;
 use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, Terminal};
 
 use super::list::exit_code as job_code;
 use super::submit;
-use crate::args::{Forward, Run, Shell};
+use crate::args::{Forward, Run, Shell, time_limit};
 use crate::console::write_output;
 use crate::console::{note, note_in_raw_mode};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
+use crate::step::guard::{Guard, Guarded};
+use crate::step::holds::Holds;
 use crate::step::ranks::{Share, Step, exit_code};
-use crate::step::{forward as ports, terminal};
+use crate::step::{forward as ports, outage, terminal};
 
 /// Set for the command of an allocation.
 const ALLOCATION: &str = "BERTH_ALLOCATION";
 /// How often a job that waits is looked at, and after which time it is told why it does.
 const LOOK: Duration = Duration::from_millis(50);
 const TELL_AFTER: Duration = Duration::from_secs(2);
-/// Longest that a short note on a step may hold up its end.
-const NOTED_WITHIN: Duration = Duration::from_secs(1);
-/// Longest command in such a note.
-const MAX_TOLD: usize = 80;
 /// Beginnings of names that a program's place decides, and not its caller.
 const PLACED: [&str; 9] = [
     "BERTH_",
@@ -49,7 +47,11 @@ const PLACED: [&str; 9] = [
 /// `berth run`.
 pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
     let own = std::env::var("BERTH_JOB_ID").ok();
-    let own = own.filter(|_| std::env::var_os(ALLOCATION).is_some());
+    let own = own.filter(|_| {
+        [ALLOCATION, ID_VARIABLE]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some())
+    });
     match args.job.clone().or(own) {
         Some(job) => in_job(context, &job, args).await,
         None if args.pty => at_terminal(context, args).await,
@@ -61,14 +63,23 @@ pub(crate) async fn run(context: &Context, args: Run) -> Outcome {
 async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
     check_flags(&args)?;
     let client = context.client_in(id)?;
+    if std::env::var("BERTH_JOB_ID").is_ok_and(|own| own == id) {
+        outage::outlast(&client);
+    }
+    let time_limit_ms = args
+        .time
+        .as_deref()
+        .map_or(Ok(0), time_limit)
+        .map_err(|why| Failure::usage(format!("--time: {why}"), ""))?;
     let job = once_started(&client, find(&client, id).await?, None).await?;
     let attempt = running_attempt(&job)?;
     if args.pty {
         let begin = Begin {
+            time_limit_ms,
             command: args.command,
             ..Begin::default()
         };
-        return beside(&client, task_of(&job, attempt, 0), begin, true).await;
+        return beside(context, &client, task_of(&job, attempt, 0), begin, true).await;
     }
     let workers = u32::try_from(attempt.tasks.len()).unwrap_or(u32::MAX);
     let ranks = args.workers.unwrap_or(workers);
@@ -98,32 +109,17 @@ async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
             work_dir: work_dir.map_or(String::new(), |dir| dir.display().to_string()),
             ..Begin::default()
         },
-        number: std::process::id(),
+        time_limit_ms,
+        holds: Holds::around(job.id.0),
         label: args.label,
     };
-    let name = shortened(&args.command.join(" "));
-    let began = Instant::now();
-    let told = |text: String| remember(context, &client, job.id, text);
-    let on = match ranks {
-        1 => "1 worker".to_owned(),
-        ranks => format!("{ranks} workers"),
-    };
-    let starts = told(format!("runs `{name}` on {on}"));
-    let (code, ()) = tokio::join!(step.run(&client), starts);
-    let took = began.elapsed().as_secs_f64();
-    let how = match &code {
-        Ok(code) => format!("ended with {code}"),
-        Err(failure) => format!("failed: {failure}"),
-    };
-    told(format!("`{name}` {how} after {took:.1} s")).await;
-    code
+    step.run(context, &client).await
 }
 
 /// Refuses what only a job of its own can have.
 fn check_flags(args: &Run) -> Result<(), Failure> {
     let given = [
         ("mem", args.mem.is_some()),
-        ("time", args.time.is_some()),
         ("queue", args.queue.is_some()),
         ("launcher", args.launcher.is_some()),
         ("image", args.image.is_some()),
@@ -141,20 +137,6 @@ fn check_flags(args: &Run) -> Result<(), Failure> {
                 "set it in that job's file, or use `berth submit`",
             ))
         })
-}
-
-/// An event of the job. A cluster without a leader does not hold the program up.
-async fn remember(context: &Context, client: &Client, job: JobId, text: String) {
-    let user = context.user();
-    let noted = client.change(job, Change::Step(text), &user);
-    let _ = tokio::time::timeout(NOTED_WITHIN, noted).await;
-}
-
-fn shortened(text: &str) -> String {
-    match text.char_indices().nth(MAX_TOLD) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
 }
 
 /// What each of the programs has for itself, where so many share a worker.
@@ -219,11 +201,19 @@ pub(crate) async fn shell(context: &Context, args: Shell) -> Outcome {
         command: args.command,
         ..Begin::default()
     };
-    beside(&client, task_of(&job, attempt, args.rank), begin, false).await
+    beside(
+        context,
+        &client,
+        task_of(&job, attempt, args.rank),
+        begin,
+        false,
+    )
+    .await
 }
 
 /// Runs one program beside a task, at the terminal here if there is one.
 pub(crate) async fn beside(
+    context: &Context,
     client: &Client,
     to: AttachTo,
     mut begin: Begin,
@@ -239,7 +229,7 @@ pub(crate) async fn beside(
         start: true,
         ..StepOf::default()
     };
-    let ended = converse(client, to, step, Some(begin), at_terminal).await?;
+    let ended = converse(context, client, to, step, Some(begin), at_terminal).await?;
     Ok(tell(&ended))
 }
 
@@ -262,17 +252,31 @@ fn tell(ended: &Ended) -> u8 {
 
 /// Types and prints until the program is over, or somebody leaves it.
 async fn converse(
+    context: &Context,
     client: &Client,
     to: AttachTo,
     step: StepOf,
     begin: Option<Begin>,
     at_terminal: bool,
 ) -> Result<Ended, Failure> {
+    outage::outlast(client);
+    let mut guard = Guard::start(context);
+    guard.watch(&Guarded {
+        job: to.job,
+        attempt: to.attempt,
+        hosts: vec![(to.rank, step.id.clone())],
+        ..Guarded::default()
+    });
     let (connection, handle) = StepConnection::new(to, step);
     if let Some(begin) = begin {
-        handle.send(Request::Begin(Box::new(begin)));
+        let limit_ms = begin.time_limit_ms;
+        handle.send(Request::Begin(Box::new(begin), limit_ms));
     }
-    let serving = connection.run(client, write_output);
+    let serving = async {
+        let ended = connection.run(client, write_output).await;
+        guard.dismiss();
+        ended
+    };
     tokio::pin!(serving);
     // Until it begins, Ctrl-C ends the command here.
     let mut ready = handle.ready.clone();
@@ -283,16 +287,14 @@ async fn converse(
     let raw = at_terminal.then(terminal::Raw::begin).flatten();
     let is_raw = raw.is_some();
     let typing = terminal::type_on(handle.clone(), is_raw);
-    let sizes = terminal::resize_on(handle.clone());
-    let signals = terminal::signal_on(vec![handle]);
     let ended = tokio::select! {
         ended = &mut serving => Some(ended.map_err(Failure::from)),
         () = typing => None,
-        () = async { tokio::join!(sizes, signals); } => None,
+        failure = terminal::signal_on(handle) => Some(Err(failure)),
     };
     drop(raw);
     ended.unwrap_or_else(|| {
-        let what = "left; what runs there ends in a minute";
+        let what = "left; what runs there is stopped";
         Err(Failure::local(what, ""))
     })
 }
@@ -336,11 +338,13 @@ async fn at_terminal(context: &Context, args: Run) -> Outcome {
         id,
         ..StepOf::default()
     };
+    let to = task_of(&started, attempt, 0);
     let ended = tokio::select! {
-        ended = converse(&client, task_of(&started, attempt, 0), step, None, true) => ended,
+        ended = converse(context, &client, to, step, None, true) => ended,
         never = warn(&client, job, note_in_raw_mode) => match never {},
     };
-    if let Some(text) = client.job(job).await.ok().as_ref().and_then(warning) {
+    let last = tokio::time::timeout(TELL_AFTER, client.job(job)).await;
+    if let Some(text) = last.ok().and_then(Result::ok).as_ref().and_then(warning) {
         note(&text);
     }
     Ok(exit_code(ended?.code))

@@ -11,15 +11,16 @@ use berth_proto::v1::{TaskPlan, from_tasks};
 use berth_slurm::environment::Env;
 
 use super::super::host::Host;
-use super::{pmi, tell};
+use super::tell;
 use crate::commands::pmix::{self, library::Event, library::Server};
+use crate::pmi;
 
 const LIBRARY: &str = "libpmix.so.2";
 
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
 pub(super) enum Mpi {
     None,
-    Pmi(Arc<pmi::Node>),
+    Pmi(Arc<pmi::Server>),
     Pmix {
         server: Server,
         fenced: Sender<Vec<u8>>,
@@ -32,7 +33,7 @@ impl Mpi {
     /// Many scripts say `--mpi=pmix` for programs that have no MPI, so a node without the library only warns.
     pub(super) fn start(host: &Host, plan: &TaskPlan) -> Self {
         match plan.mpi.as_str() {
-            "pmi2" => Self::Pmi(Arc::new(pmi::Node::new(plan))),
+            "pmi2" => Self::Pmi(Arc::new(pmi::Server::of_step(plan, |kind| tell(0, kind)))),
             "pmix" => serve_pmix(plan, &library(host, plan)).unwrap_or_else(|why| {
                 host.warn(&[format!("PMIx is not served, so each rank of an MPI would run alone; PMIX_LIBRARY names the library: {why}")]);
                 Self::None

@@ -20,9 +20,9 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::super::host::Host;
-use super::super::streams::create;
 use super::mpi::Mpi;
 use super::{Event, environment, tell};
+use crate::step::streams::create;
 
 /// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
 const LATE: (Timespec, u32) = (
@@ -222,7 +222,7 @@ fn see_through(
     StepExit {
         code,
         signal,
-        usage: None,
+        ..StepExit::default()
     }
 }
 

@@ -76,6 +76,7 @@ pub(super) fn steps() -> Vec<StepRecord> {
         exit: Some(StepExit {
             code: 10,
             signal: 11,
+            timed_out: true,
             usage,
         }),
     };

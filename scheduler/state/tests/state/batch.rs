@@ -170,3 +170,13 @@ fn a_reservation_needs_an_end_after_its_start() {
     let delete = || Command::DeleteWindow("course".into());
     assert!(run(&mut state, delete()) && !run(&mut state, delete()));
 }
+
+#[test]
+fn a_step_s_timeout_is_stored_only_once_all_masters_know_it() {
+    let exit = StepExit {
+        timed_out: true,
+        ..StepExit::of_signal(15)
+    };
+    let command = order(JobChange::EndStep("one".into(), exit));
+    assert_eq!(command.since(), berth_types::rules::GUARANTEES_SINCE);
+}

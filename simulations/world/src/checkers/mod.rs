@@ -17,6 +17,7 @@
 //! | [`finished`] | a job's end is what its processes did |
 //! | [`order`] | a job starts after those that it waits for; an array ends as its elements |
 //! | [`workflows`] | a workflow is accepted whole or not at all |
+//! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
 //! | [`leaks`] | when all is over, nothing is held |
 
 pub(crate) mod copies;
@@ -32,6 +33,7 @@ pub(crate) mod leaders;
 pub(crate) mod leaks;
 pub(crate) mod order;
 pub(crate) mod prefix;
+pub(crate) mod steps;
 pub(crate) mod submissions;
 pub(crate) mod tombstones;
 pub(crate) mod workflows;

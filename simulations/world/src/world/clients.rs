@@ -51,7 +51,7 @@ impl World<'_> {
             let request = request_of(&operation);
             return Some((Purpose::Operate(operation), request));
         }
-        if let Some(call) = self.about_pods(number) {
+        if let Some(call) = self.about_pods(number).or_else(|| self.about_steps(number)) {
             return call;
         }
         if let Some(call) = (self.about_messages(number)).or_else(|| self.about_services(number)) {
@@ -349,6 +349,7 @@ impl World<'_> {
                 }
             }
             (Purpose::Send, _) => self.on_messages(answer),
+            (Purpose::Step, _) => self.on_step_answered(client, &call.request, &answer),
             (Purpose::Bridge(own), _) => self.on_bridge_answered(*own, &call.request, answer),
             (Purpose::Route, _) => self.on_routes(answer),
             (Purpose::Operate(operation), _) => self.on_operated(operation.clone(), &answer),

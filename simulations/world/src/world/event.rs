@@ -215,6 +215,8 @@ pub(crate) enum Event {
     },
     /// A fault that lasts is over.
     Relief(Relief),
+    /// Steps, their callers and their connections move on.
+    Steps,
     /// Checks and sweeps.
     Look,
 }

@@ -186,6 +186,7 @@ impl World<'_> {
         let quiet = self.clients.iter().all(|c| c.is_idle()) && self.newest.1.jobs.is_empty();
         if quiet
             && self.pods.are_done()
+            && self.steps.are_done()
             && self.replacing.is_none()
             && self.all_agree()
             && self.all_forgotten()

@@ -6,6 +6,7 @@
 //!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
 //!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
 //!                     services.rs (services and their gateway), messages.rs (messages and figures), pods.rs (bridges)
+//!                     steps.rs (steps in running jobs)
 //! ```
 
 pub(crate) mod agents;
@@ -24,6 +25,7 @@ mod replay;
 pub(crate) mod resizing;
 mod services;
 mod setup;
+mod steps;
 mod streams;
 mod workflows;
 
@@ -115,6 +117,7 @@ pub(crate) struct World<'p> {
     pub(crate) gateway: services::Gateway,
     pub(crate) sender: messages::Sender,
     pub(crate) pods: pods::Pods,
+    pub(crate) steps: steps::Steps,
     /// The first broken promise.
     pub(crate) violation: Option<Violation>,
     /// The run is over.
@@ -225,6 +228,7 @@ impl World<'_> {
             Event::CallTimesOut(caller) => self.on_call_times_out(caller),
             Event::Strike { kind, pace_ms } => self.on_strike(kind, pace_ms),
             Event::Relief(relief) => self.on_relief(relief),
+            Event::Steps => self.on_steps(),
             Event::Look => self.on_look(),
         }
     }
@@ -241,6 +245,7 @@ impl World<'_> {
             spawned: self.counts.spawned,
             restarts: self.checkers.restarts(),
             regroups: self.counts.regroups,
+            resumed_steps: self.steps.resumed,
         };
         SeedReport {
             seed: self.options.seed,

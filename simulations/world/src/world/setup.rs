@@ -46,6 +46,7 @@ impl<'p> World<'p> {
         world.add_services();
         world.add_sender();
         world.add_pods();
+        world.add_steps();
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
             world
@@ -94,6 +95,7 @@ impl<'p> World<'p> {
             gateway: Default::default(),
             sender: Default::default(),
             pods: Default::default(),
+            steps: Default::default(),
             violation: None,
             done: false,
             load,

@@ -95,3 +95,12 @@ fn a_thousand_tasks_keep_every_promise() {
     assert!(report.healed_ms.is_some(), "it came to its end");
     assert!(report.jobs.spawned >= 2_000, "{:?}", report.jobs);
 }
+
+#[test]
+fn steps_run_to_their_end_through_broken_connections() {
+    let reports = [22, 30, 38].map(|seed| run_seed(seed, &plain, false));
+    for report in &reports {
+        assert_eq!(report.violation, None, "seed {}", report.seed);
+    }
+    assert!(reports.iter().any(|report| report.jobs.resumed_steps > 0));
+}

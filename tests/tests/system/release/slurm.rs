@@ -54,3 +54,11 @@ fn steps_have_images_in_namespaces() {
         python("python3", &["-m", "unittest", "test_product.Images"]).env("APPTAINER", apptainer),
     );
 }
+
+#[test]
+fn long_step_time_limit() {
+    passes(&mut python(
+        "python3",
+        &["-m", "unittest", "test_product.TimeLimit"],
+    ));
+}

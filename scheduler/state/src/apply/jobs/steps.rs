@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::rules::REVISIONS_SINCE;
+use berth_types::rules::{GUARANTEES_SINCE, REVISIONS_SINCE};
 use berth_types::script::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Delivery, Epoch, Fault, HeldFor, JobId, MILLI, Rank,
@@ -64,8 +64,20 @@ impl Transition<'_> {
                 exit: None,
                 ..step.clone()
             });
+            let (name, tasks) = (short(&step.name), step.tasks);
+            let plural = if tasks == 1 { "" } else { "s" };
+            self.step_event(
+                id,
+                &format!("step {number} runs `{name}` as {tasks} task{plural}"),
+            );
         }
         Ok(())
+    }
+
+    fn step_event(&mut self, id: JobId, text: &str) {
+        if self.state.cluster_version >= GUARANTEES_SINCE {
+            self.job_event("job.step", id, text);
+        }
     }
 
     /// The first word counts.
@@ -84,6 +96,7 @@ impl Transition<'_> {
             return Ok(());
         };
         self.close_step(id, at, exit);
+        self.step_event(id, &format!("step {number} {}", exit.text()));
         if is_all && number == 0 {
             self.end_attempt_with(id, epoch, exit);
         }
@@ -198,6 +211,7 @@ impl Transition<'_> {
             code: if signal.is_some() { 0 } else { code },
             signal: signal.unwrap_or(0),
             usage: told.usage,
+            timed_out: false,
         };
         self.close_step(id, at, exit);
     }

@@ -1,21 +1,18 @@
-//! The standard streams of a step's tasks, at `srun`.
+//! The standard streams of a step's tasks, at its caller.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use berth_slurm::options::Options;
 use berth_slurm::step::{Output, Task};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::{Done, refuse};
-
 /// Output without a line end is held back up to this.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-pub(super) struct Streams {
+pub(crate) struct Streams {
     /// Standard output and error here, then files.
     sinks: Vec<Box<dyn Write>>,
     /// For output and errors of each rank: its sink, and a line that is not complete.
@@ -24,10 +21,11 @@ pub(super) struct Streams {
     label: Option<usize>,
     keeps_lines: bool,
     failure: Option<io::Error>,
+    has_failed: bool,
 }
 
 /// A file for output, with its directories.
-pub(super) fn create(file: &str, append: bool) -> io::Result<File> {
+pub(crate) fn create(file: &str, append: bool) -> io::Result<File> {
     Path::new(file)
         .parent()
         .map(std::fs::create_dir_all)
@@ -39,7 +37,13 @@ pub(super) fn create(file: &str, append: bool) -> io::Result<File> {
 }
 
 impl Streams {
-    pub(super) fn open(tasks: &[Task], options: &Options, append: bool) -> Done<Self> {
+    /// `label` is the width of ranks before lines. With `keeps_lines`, lines of different tasks are not mixed.
+    pub(crate) fn open(
+        tasks: &[Task],
+        label: Option<usize>,
+        keeps_lines: bool,
+        append: bool,
+    ) -> Result<Self, String> {
         let mut sinks: Vec<Box<dyn Write>> = vec![Box::new(io::stdout()), Box::new(io::stderr())];
         let (mut files, mut by_rank) = (BTreeMap::new(), Vec::new());
         for task in tasks {
@@ -50,28 +54,27 @@ impl Streams {
                 };
                 *sink = *files.entry(file).or_insert(sinks.len());
                 if *sink == sinks.len() {
-                    sinks.push(Box::new(create(file, append).or_else(|error| {
-                        refuse(format!("Could not open {file}: {error}"))
-                    })?));
+                    sinks.push(Box::new(
+                        create(file, append)
+                            .map_err(|error| format!("Could not open {file}: {error}"))?,
+                    ));
                 }
             }
             by_rank.push(own);
         }
-        let label = (options.has("label") && !options.has("pty"))
-            .then(|| (tasks.len() - 1).to_string().len());
-        let keeps_lines = label.is_some()
-            || (tasks.len() > 1 && !options.has("unbuffered") && !options.has("pty"));
+        let keeps_lines = keeps_lines || label.is_some();
         Ok(Self {
             sinks,
             by_rank,
             label,
             keeps_lines,
             failure: None,
+            has_failed: false,
         })
     }
 
-    pub(super) fn print(&mut self, rank: u32, is_error: bool, data: &[u8]) {
-        let open = &mut self.by_rank[rank as usize][usize::from(is_error)].1;
+    pub(crate) fn print(&mut self, rank: usize, is_error: bool, data: &[u8]) {
+        let open = &mut self.by_rank[rank][usize::from(is_error)].1;
         let is_end = |byte: &u8| *byte == b'\n' || (*byte == b'\r' && self.label.is_none());
         let end = data
             .iter()
@@ -86,19 +89,19 @@ impl Streams {
     }
 
     /// What a task has left without a line end.
-    pub(super) fn finish(&mut self, rank: u32) {
+    pub(crate) fn finish(&mut self, rank: usize) {
         for is_error in [false, true] {
             self.write(rank, is_error, usize::MAX);
         }
     }
 
     /// Why output was lost, once.
-    pub(super) fn failure(&mut self) -> Option<io::Error> {
+    pub(crate) fn failure(&mut self) -> Option<io::Error> {
         self.failure.take()
     }
 
-    fn write(&mut self, rank: u32, is_error: bool, bytes: usize) {
-        let (sink, open) = &mut self.by_rank[rank as usize][usize::from(is_error)];
+    fn write(&mut self, rank: usize, is_error: bool, bytes: usize) {
+        let (sink, open) = &mut self.by_rank[rank][usize::from(is_error)];
         let mut text = Vec::from_iter(open.drain(..bytes.min(open.len())));
         if let Some(width) = self.label {
             let start = format!("{rank:>width$}: ");
@@ -117,18 +120,22 @@ impl Streams {
         }
         let sink = &mut self.sinks[*sink];
         if let Err(error) = sink.write_all(&text).and_then(|()| sink.flush()) {
-            (*sink, self.failure) = (Box::new(io::sink()), Some(error));
+            // A full disk may have room again later.
+            self.failure = Some(error)
+                .filter(|_| !self.has_failed)
+                .or(self.failure.take());
+            self.has_failed = true;
         }
     }
 }
 
 /// What is typed or piped here, or a file, in pieces. The last is empty.
-pub(super) fn input(from: Option<&Output>) -> Done<mpsc::Receiver<Bytes>> {
+pub(crate) fn input(from: Option<&Output>) -> Result<mpsc::Receiver<Bytes>, String> {
     let (tell, typed) = mpsc::channel(1);
     let mut source: Box<dyn Read + Send> = match from {
         Some(Output::Shared(file)) => Box::new(
             File::open(file)
-                .or_else(|error| refuse(format!("Could not open stdin file {file}: {error}")))?,
+                .map_err(|error| format!("Could not open stdin file {file}: {error}"))?,
         ),
         // Reading a terminal from the background would stop this process.
         Some(_)

@@ -1,22 +1,21 @@
-//! `--mpi=pmi2`: both versions of MPICH's process management interface, over the socket that `PMI_FD` names.
+//! The server for both versions of MPICH's process management interface: for `srun --mpi=pmi2` and for the launcher `pmi`.
 //!
 //! The first has lines of `name=value` with spaces between them. The second has `name=value;` behind a length of six characters.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use berth_proto::v1::{TaskPlan, from_tasks};
 
-use super::tell;
-
-/// What the tasks of one node have in common.
-pub(crate) struct Node {
-    pub(super) name: String,
+/// Serves the tasks of a step on one node, or all tasks of a gang.
+pub(crate) struct Server {
+    pub(crate) name: String,
     /// Tasks on all nodes, and on this one.
-    pub(super) size: usize,
+    pub(crate) size: usize,
     local: usize,
+    /// Carries fences and aborts to the step's caller. A gang has one server, and needs none.
+    upstream: Option<fn(from_tasks::Kind)>,
     tables: Mutex<Tables>,
     changed: Condvar,
 }
@@ -48,8 +47,19 @@ fn mapping(nodes_by_rank: &[u32]) -> String {
     format!("(vector{})", blocks.collect::<String>())
 }
 
-impl Node {
-    pub(super) fn new(plan: &TaskPlan) -> Self {
+impl Server {
+    pub(crate) fn of_gang(size: usize) -> Self {
+        Self {
+            name: "berth".to_owned(),
+            size,
+            local: size,
+            upstream: None,
+            tables: Mutex::default(),
+            changed: Condvar::new(),
+        }
+    }
+
+    pub(crate) fn of_step(plan: &TaskPlan, upstream: fn(from_tasks::Kind)) -> Self {
         let size = plan.nodes_by_rank.len();
         let all = [
             ("PMI_process_mapping", mapping(&plan.nodes_by_rank)),
@@ -59,6 +69,7 @@ impl Node {
             name: format!("{}.{}", plan.job, plan.step),
             size,
             local: plan.tasks.len(),
+            upstream: Some(upstream),
             tables: Mutex::new(Tables {
                 all: all.map(|(key, value)| (key.to_owned(), value)).into(),
                 ..Tables::default()
@@ -79,22 +90,26 @@ impl Node {
 
     fn fence(&self) {
         let mut tables = self.tables();
+        let before = tables.fences;
         tables.waiting += 1;
         if tables.waiting == self.local {
             tables.waiting = 0;
-            tell(
-                0,
-                from_tasks::Kind::Fence(std::mem::take(&mut tables.new).into()),
-            );
+            let new = std::mem::take(&mut tables.new);
+            match self.upstream {
+                Some(tell) => tell(from_tasks::Kind::Fence(new.into())),
+                None => {
+                    tables.fences += 1;
+                    self.changed.notify_all();
+                }
+            }
         }
-        let before = tables.fences;
         drop(
             self.changed
                 .wait_while(tables, |tables| tables.fences == before),
         );
     }
 
-    pub(super) fn release(&self, data: &[u8]) {
+    pub(crate) fn release(&self, data: &[u8]) {
         let (text, mut tables) = (String::from_utf8_lossy(data), self.tables());
         let words = Vec::from_iter(text.split_terminator('\0').map(str::to_owned));
         tables.all.extend(
@@ -109,13 +124,14 @@ impl Node {
     }
 
     /// Until the task closes its side.
-    pub(super) fn serve(&self, rank: u32, mut stream: &UnixStream) -> Option<()> {
+    pub(crate) fn serve(&self, rank: u32, mut stream: impl Read + Write + Copy) -> Option<()> {
         let mut from = BufReader::new(stream);
         loop {
             let mut line = String::new();
             from.read_line(&mut line).ok().filter(|bytes| *bytes > 0)?;
-            writeln!(stream, "{}", self.first_version(&line)?).ok()?;
-            if line.contains("pmi_version=2") {
+            let answer = self.first_version(&line)? + "\n";
+            stream.write_all(answer.as_bytes()).ok()?;
+            if answer.starts_with("cmd=response_to_init rc=0 pmi_version=2") {
                 break;
             }
         }
@@ -136,14 +152,26 @@ impl Node {
             line.split_whitespace()
                 .find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
         };
+        let is_gang = self.upstream.is_none();
         Some(match said("cmd")? {
+            "initack" => format!(
+                "cmd=initack rc=0\ncmd=set size={}\ncmd=set rank={}\ncmd=set debug=0",
+                self.size,
+                said("pmiid")?
+            ),
+            // The second version needs to know which ranks share a node.
+            "init" if is_gang => {
+                "cmd=response_to_init rc=0 pmi_version=1 pmi_subversion=1".to_owned()
+            }
             "init" => format!(
                 "cmd=response_to_init rc=0 pmi_version={} pmi_subversion={}",
                 said("pmi_version")?,
                 said("pmi_subversion")?
             ),
             "get_maxes" => {
-                "cmd=maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max=1024".to_owned()
+                // The limits of MPICH's own server, and of Slurm's.
+                let bytes = if is_gang { 4_096 } else { 1_024 };
+                format!("cmd=maxes rc=0 kvsname_max=256 keylen_max=64 vallen_max={bytes}")
             }
             "get_appnum" => "cmd=appnum rc=0 appnum=0".to_owned(),
             "get_my_kvsname" => format!("cmd=my_kvsname rc=0 kvsname={}", self.name),
@@ -160,8 +188,14 @@ impl Node {
                 self.fence();
                 "cmd=barrier_out rc=0".to_owned()
             }
-            "finalize" => "cmd=finalize_ack rc=0".to_owned(),
-            "abort" => return abort(said("exitcode")),
+            "finalize" => {
+                // A gang's server ends with the first rank, which must not leave while others wait for an answer.
+                if is_gang {
+                    self.fence();
+                }
+                "cmd=finalize_ack rc=0".to_owned()
+            }
+            "abort" => return self.abort(said("exitcode")),
             other => format!("cmd={other}_result rc=-1 msg=not_supported"),
         })
     }
@@ -208,7 +242,7 @@ impl Node {
                 answer = found(tables.of_node.get(key));
             }
             "finalize" => {}
-            "abort" => return abort(None),
+            "abort" => return self.abort(None),
             _ => answer = "rc=-1;errmsg=not supported;".to_owned(),
         }
         let thread = said("thrid")
@@ -216,18 +250,43 @@ impl Node {
             .unwrap_or_default();
         Some(format!("cmd={command}-response;{thread}{answer}").replace('\u{1}', ";;"))
     }
-}
 
-fn abort(code: Option<&str>) -> Option<String> {
-    tell(
-        0,
-        from_tasks::Kind::Abort(code.and_then(|code| code.parse().ok()).unwrap_or(1)),
-    );
-    None
+    /// Without a caller to tell, the task ends by itself, and its gang with it.
+    fn abort(&self, code: Option<&str>) -> Option<String> {
+        self.upstream?(from_tasks::Kind::Abort(
+            code.and_then(|code| code.parse().ok()).unwrap_or(1),
+        ));
+        None
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Server;
+
+    #[test]
+    fn the_ranks_of_a_gang_find_each_other_and_leave_together() {
+        let server = Server::of_gang(2);
+        let ask = |line: &str| server.first_version(line).unwrap();
+        assert!(ask("cmd=initack pmiid=1").contains("cmd=set size=2\ncmd=set rank=1\n"));
+        assert!(ask("cmd=put kvsname=berth key=P0 value=tcp#10.0.0.1$5").contains("rc=0"));
+        for line in ["cmd=barrier_in", "cmd=finalize"] {
+            std::thread::scope(|scope| {
+                let first = scope.spawn(|| ask(line));
+                while server.tables().waiting == 0 {
+                    assert!(!first.is_finished(), "{line}");
+                    std::thread::yield_now();
+                }
+                assert_eq!(ask(line), first.join().unwrap());
+            });
+        }
+        assert!(ask("cmd=get kvsname=berth key=P0").ends_with("value=tcp#10.0.0.1$5"));
+        assert!(ask("cmd=get kvsname=berth key=P1").contains("rc=1"));
+        assert!(ask("cmd=spawn nprocs=2").contains("rc=-1"));
+        assert_eq!(server.first_version("cmd=abort exitcode=3"), None);
+        assert_eq!(server.first_version("nonsense"), None);
+    }
+
     #[test]
     fn ranks_are_mapped_as_mpich_reads_it() {
         assert_eq!(super::mapping(&[0, 0, 1, 1, 2]), "(vector,(0,2,2),(2,1,1))");
