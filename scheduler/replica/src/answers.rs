@@ -500,7 +500,8 @@ impl Leader<'_> {
         let waits = query::next_element(self.state, job).map_or(job, |next| next);
         view.position = self.rounds.order.position(waits);
         let standing = self.rounds.foreseen.get(&waits.id);
-        view.expected = (standing.filter(|_| waits.is_pending())).and_then(|own| own.expected);
+        view.expected = (standing.filter(|_| waits.is_pending()))
+            .and_then(|own| self.if_credible(own.expected));
         if let Some(service) = &mut view.service {
             self.complete_service(job, service);
         }
@@ -754,7 +755,7 @@ impl Leader<'_> {
             turn: standing
                 .map(|standing| standing.text.clone())
                 .unwrap_or_default(),
-            expected: standing.and_then(|standing| standing.expected),
+            expected: standing.and_then(|standing| self.if_credible(standing.expected)),
         }
     }
 }

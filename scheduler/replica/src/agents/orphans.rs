@@ -19,6 +19,8 @@ use crate::leader::Leader;
 
 /// An agent of an older release describes nothing. After so long, its tasks are taken to hold all of its GPUs.
 const DESCRIBE_MS: u64 = 5_000;
+/// Nodes that joined after the backup are on no list. Their agents dial several times within this.
+const NEWCOMERS_MS: u64 = 2_000;
 /// Keeps a command below the size of an entry, also with the longest names.
 const TASKS_PER_COMMAND: usize = 100;
 
@@ -27,7 +29,8 @@ const TASKS_PER_COMMAND: usize = 100;
 pub(super) struct Census {
     /// Nodes of the backup that have not reported to this leader.
     pub(super) unheard: BTreeSet<NodeId>,
-    until_ms: u64,
+    since_ms: u64,
+    awaits_newcomers: bool,
     /// By session.
     unrecorded: BTreeMap<u64, Unrecorded>,
     /// Ends and checkpoints of orphans, by session, that wait until the log can take them.
@@ -43,15 +46,17 @@ struct Unrecorded {
 impl Census {
     pub(super) fn new(state: &State, now_ms: u64) -> Self {
         let awaited = state.nodes.values().filter(|node| node.is_awaited(now_ms));
+        let unheard = BTreeSet::from_iter(awaited.map(|node| node.id));
         Self {
-            unheard: awaited.map(|node| node.id).collect(),
-            until_ms: now_ms + RESTORED_MS,
+            awaits_newcomers: !unheard.is_empty(),
+            unheard,
+            since_ms: now_ms,
             ..Self::default()
         }
     }
 
     fn is_open(&self) -> bool {
-        !self.unheard.is_empty() || !self.unrecorded.is_empty()
+        self.awaits_newcomers || !self.unheard.is_empty() || !self.unrecorded.is_empty()
     }
 }
 
@@ -143,6 +148,7 @@ impl Leader<'_> {
     /// Proposes what agents have described, and takes up the events that have waited.
     pub(crate) fn take_census(&mut self) {
         let (census, sessions) = (&mut self.agents.census, &self.agents.sessions);
+        census.awaits_newcomers &= self.now_ms < census.since_ms + NEWCOMERS_MS;
         let is_expected = |node: &NodeId| {
             self.state
                 .nodes
@@ -151,7 +157,7 @@ impl Leader<'_> {
         };
         census
             .unheard
-            .retain(|node| self.now_ms < census.until_ms && is_expected(node));
+            .retain(|node| self.now_ms < census.since_ms + RESTORED_MS && is_expected(node));
         census.unrecorded.retain(|id, _| sessions.contains_key(id));
         census.deferred.retain(|(id, _)| sessions.contains_key(id));
         for (id, asked) in &mut census.unrecorded {

@@ -1,11 +1,16 @@
 //! Reasons that the planner cannot give, because it is not asked.
 
 use berth_state::{Job, query};
-use berth_types::api::WhyView;
+use berth_types::api::{ExpectedStart, WhyView};
 
 use crate::leader::Leader;
 
 impl Leader<'_> {
+    /// Policies estimate starts as if the GPUs of orphans were free.
+    pub(super) fn if_credible(&self, expected: Option<ExpectedStart>) -> Option<ExpectedStart> {
+        expected.filter(|_| self.state.restored.orphans.is_empty())
+    }
+
     /// For an orphan, and for a waiting job while nothing is planned.
     pub(super) fn why_unplanned(&self, job: &Job) -> Option<WhyView> {
         let ((reason, text), unblock) = match self.alarm {

@@ -142,7 +142,14 @@ fn a_waiting_job_that_has_started_since_runs_once_and_restarts_from_its_checkpoi
         manifest_sha256: String::new(),
         save_ms: 1,
     };
-    cluster.agent_sends(2, vec![TaskEvent::CheckpointVerified { job, record }]);
+    cluster.agent_sends(
+        2,
+        vec![TaskEvent::CheckpointVerified {
+            job,
+            record,
+            trains_on: false,
+        }],
+    );
     assert!(
         cluster
             .told(2)
@@ -225,4 +232,22 @@ fn a_node_that_never_reports_holds_up_planning_for_ten_minutes() {
     cluster.returns(1, Vec::new());
     assert!(cluster.job(JobId(1)).reason_text.ends_with(": n2"));
     assert!((0..15).any(|_| !cluster.orders().0.is_empty()));
+}
+
+#[test]
+fn a_node_that_joined_after_the_backup_is_heard_before_its_job_starts_again() {
+    let (mut cluster, job) = (restored(vec![gang(1)], false), JobId(1));
+    cluster.replicas.remove(&cluster.leader());
+    while !cluster
+        .replicas
+        .values()
+        .any(|replica| replica.is_serving())
+    {
+        cluster.run(20);
+    }
+    cluster.returns(1, Vec::new());
+    cluster.returns(2, Vec::new());
+    cluster.returns(3, vec![(key(job, 1, 0), running())]);
+    assert_eq!(cluster.orders(), (vec![], vec![]));
+    assert_eq!(cluster.state().node_named("n3").unwrap().orphans.len(), 1);
 }

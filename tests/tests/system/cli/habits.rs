@@ -310,3 +310,20 @@ async fn scripts_wait_through_a_rotation_of_the_key() {
     )
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
+    let cluster = small().await;
+    let (client, mut spec) = (
+        cluster.client().unwrap(),
+        berth_tests::spec::shell("first", "sleep 600"),
+    );
+    spec.user = "ada".into();
+    let first = client.submit(&spec).await.unwrap();
+    spec.checkpoint.get_or_insert_default().from_jobs = vec![first];
+    for (user, why) in [("ada", "has not ended"), ("bob", "is another user")] {
+        spec.user = user.into();
+        let refusal = format!("{:?}", client.submit(&spec).await.unwrap_err());
+        assert!(refusal.contains(why), "{refusal}");
+    }
+}
