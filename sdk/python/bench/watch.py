@@ -153,7 +153,7 @@ def lightning(directory: str) -> None:
 
 
 def main(directory: str) -> None:
-    os.environ.update(BERTH_SOCKET=f"{directory}/task.sock", BERTH_TASK_DIR=directory, BERTH_CHECKPOINT_WATCH="none")
+    os.environ.update(BERTH_SOCKET=f"{directory}/task.sock", BERTH_TASK_DIR=directory, BERTH_CHECKPOINT_WATCH="none", BERTH_PROGRESS="auto")
     listen(os.environ["BERTH_SOCKET"])
     sys.path.insert(0, str(Path(__file__).absolute().parents[1]))
     from berth import position, reporter, trainers, watch
