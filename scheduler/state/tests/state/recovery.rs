@@ -148,6 +148,7 @@ fn an_inherited_checkpoint_is_resumed_from_and_proves_nothing_of_the_new_job() {
         Command::RecordCheckpoint {
             job,
             record: record(Epoch(2), 1_010),
+            trains_on: false,
         },
     );
     assert!(
@@ -222,6 +223,7 @@ fn after_a_restore() -> impl Strategy<Value = Command> {
                 12 => Command::RecordCheckpoint {
                     job,
                     record: record(epoch, 5),
+                    trains_on: false,
                 },
                 _ => make::start(1_001, &[1]),
             }
