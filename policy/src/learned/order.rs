@@ -24,6 +24,8 @@ use crate::preempt::{MAX_PLACED, bundle};
 
 /// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
 const MAX_BLOCKED: usize = 256;
+/// A job is preempted for speed only if it can then wait so long before it is overdue.
+const LEAST_SLACK_MS: u64 = 900_000;
 /// Most running jobs that are tried for one start.
 const MAX_VICTIMS: usize = 4_096;
 /// While somebody waits, urgencies are compared again after so long.
@@ -210,6 +212,9 @@ impl<'v> Round<'v, '_> {
             (clearing.evicted.iter()).any(|victim| victim.spec.priority == job.spec.priority);
         let why = match head.tier {
             Tier::Serves => "a service needs the GPUs",
+            _ if is_for_speed && self.view.state.is_overdue(job, self.view.now_ms) => {
+                "a job that later ones have passed is overdue"
+            }
             _ if is_for_speed => FOR_SPEED,
             _ => "",
         };
@@ -246,7 +251,9 @@ impl<'v> Round<'v, '_> {
         }
         let all = self.victims.take().unwrap_or_else(|| self.find_victims());
         let serves = head.tier == Tier::Serves;
-        let most = if serves {
+        // All later jobs queue up behind an overdue one, so it takes the place of whoever can afford to wait.
+        let is_overdue = self.view.state.is_overdue(job, self.view.now_ms);
+        let most = if serves || is_overdue {
             f64::INFINITY
         } else {
             head.urgency.sum() - MARGIN
@@ -260,7 +267,11 @@ impl<'v> Round<'v, '_> {
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
-            victim.job.spec.priority < priority || victim.yields || serves && victim.lends
+            let can_wait =
+                || self.view.state.delay_left_ms(victim.job, self.view.now_ms) >= LEAST_SLACK_MS;
+            victim.job.spec.priority < priority
+                || victim.yields && (serves || can_wait())
+                || serves && victim.lends
         };
         let victims = all.iter().take_while(below).filter(may_go);
         let victims = victims
