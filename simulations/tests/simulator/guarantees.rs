@@ -107,9 +107,17 @@ fn the_checkers_notice_each_broken_guarantee() {
     }));
     std::fs::write(&cluster, eight_gpus()).unwrap();
     std::fs::write(&trace, jobs).unwrap();
-    let Command::Run(options) =
-        Arguments::parse_from(["berth-sim", "run", "--trace", &trace, "--cluster", &cluster])
-            .command
+    let Command::Run(options) = Arguments::parse_from([
+        "berth-sim",
+        "run",
+        "--policy",
+        "fifo",
+        "--trace",
+        &trace,
+        "--cluster",
+        &cluster,
+    ])
+    .command
     else {
         panic!("it runs")
     };

@@ -208,11 +208,17 @@ fn gpus_that_nobody_knows_are_taken_to_be_alike() {
 fn a_policy_that_resizes_jobs_shows_what_it_gains() {
     let small = CLUSTER.split("[wiring]").next().expect("a part").to_owned()
         + "[[pools]]\nname = \"p\"\ngpu = \"t4\"\nnodes = 1\ngpus_per_node = 8\n";
-    let jobs = ["first", "second"].map(|name| JobSpec {
-        borrow: Some(true),
-        ..job(name, (1, 8))
-    });
-    let asked = answer(&snapshot(&small, &jobs), "--policy sia");
+    let mut now = snapshot(&small, &[job("first", (1, 8)), job("second", (1, 8))]);
+    let kept = answer(&now, "--policy sia");
+    assert_eq!(
+        of(&kept, "second").wait_changed_s,
+        of(&kept, "second").wait_s,
+        "no job has opted in"
+    );
+    for id in [1, 2].map(berth_types::JobId) {
+        Arc::make_mut(&mut Arc::make_mut(&mut now.state.jobs[&id]).spec).borrow = Some(true);
+    }
+    let asked = answer(&now, "--policy sia");
     let second = of(&asked, "second");
     assert!(
         second.wait_s > Some(60.0),

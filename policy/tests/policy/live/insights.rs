@@ -39,9 +39,9 @@ fn a_job_that_reports_is_known_as_in_the_twin() {
 
 #[test]
 fn flow_gives_a_job_that_reports_the_gpus_that_help_it() {
-    // A job that may not be resized starts at its largest size. One that shows no sign of saving is never restarted.
+    // A job that may not be resized starts at its largest size. What the policy cannot judge is left to loans.
     for (reports, borrow, first, expected) in
-        [(true, true, 1, 4), (true, false, 4, 4), (false, true, 1, 1)]
+        [(true, true, 1, 4), (true, false, 4, 4), (false, true, 1, 4)]
     {
         let mut master = under("flow", &[4]);
         master.reports = reports;

@@ -211,11 +211,13 @@ fn who_waits_is_told_why_between_two_decisions_as_well() {
         let mut master = guarded(&[4]);
         set(&mut master, mode);
         let [_, waits, _] = ["vision", "vision", "default"].map(|queue| {
+            // The policy has a choice only once the running job has saved.
+            master.run(10_000);
             let mut spec = gang("bert", 4, 5);
             spec.queue = queue.into();
             master.submit(spec)
         });
-        for _ in 0..5 {
+        for _ in 0..7 {
             master.run(10_000);
             match master.ask(Request::GetJob { job: waits }) {
                 Response::Job(view) => assert_eq!(view.reason, "Policy", "{}", view.reason_text),

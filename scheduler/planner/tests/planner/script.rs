@@ -94,6 +94,11 @@ impl Script {
                 self.lab.end(job, i32::try_from(code).expect("a code"));
                 String::new()
             }
+            "cancel" => {
+                let (job, user) = (self.jobs[rest[0]], String::new());
+                self.lab.commit(Command::CancelJob { job, user });
+                String::new()
+            }
             "save" => {
                 self.lab.save(self.jobs[rest[0]]);
                 String::new()
