@@ -20,6 +20,23 @@ pub struct Rerun {
     pub fresh: bool,
 }
 
+fn check_requeueable(job: &JobView) -> Result<(), Error> {
+    let what = if job.state == JobState::Completed {
+        format!("job {} has completed", job.id)
+    } else if job.spec.is_lost() {
+        format!(
+            "the command of job {} was lost in a restore, or is not shown to you",
+            job.id
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(
+        what,
+        "`berth submit` runs its file once more",
+    ))
+}
+
 /// Submits a finished job again, an element as an array of that one, and of an array the elements that did not complete. Returns
 /// the new job, and its spec. `again` has the successors of jobs that it may come after.
 pub async fn submit_again(
@@ -28,23 +45,7 @@ pub async fn submit_again(
     Rerun { held, fresh }: Rerun,
     again: &BTreeMap<JobId, JobId>,
 ) -> Result<(JobId, JobSpec), Error> {
-    if job.state == JobState::Completed {
-        let what = format!("job {} has completed", job.id);
-        return Err(Error::invalid(
-            what,
-            "`berth submit` runs its file once more",
-        ));
-    }
-    if job.spec.is_lost() {
-        let what = format!(
-            "the command of job {} was lost in a restore, or is not shown to you",
-            job.id
-        );
-        return Err(Error::invalid(
-            what,
-            "`berth submit` runs its file once more",
-        ));
-    }
+    check_requeueable(job)?;
     let mut spec = match job.element {
         Some(element) => JobSpec::clone(&client.job(element.array).await?.spec),
         None => JobSpec::clone(&job.spec),

@@ -335,6 +335,16 @@ async fn welcome(claim: Claim, outbox: &Outbox, out: &EventSender) -> Result<Tas
     Ok(key)
 }
 
+fn step_times(times: &Times) -> StepTimes {
+    StepTimes {
+        total_us: micros(times.total_ms),
+        compute_us: micros(times.compute_ms),
+        input_us: micros(times.input_ms),
+        network_us: micros(times.network_ms),
+        samples: times.samples,
+    }
+}
+
 /// What a task that has said who it is tells the core.
 fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
     match said {
@@ -372,13 +382,7 @@ fn fact(key: TaskKey, rank: u32, said: FromTask) -> Option<Input> {
                 samples: samples.unwrap_or(0),
                 loss_micros: loss.filter(|l| l.is_finite()).map(|l| (l * 1e6) as i64),
                 step_us: step_ms.filter(|ms| ms.is_finite()).map(micros),
-                times: times.map(|times| StepTimes {
-                    total_us: micros(times.total_ms),
-                    compute_us: micros(times.compute_ms),
-                    input_us: micros(times.input_ms),
-                    network_us: micros(times.network_ms),
-                    samples: times.samples,
-                }),
+                times: times.as_ref().map(step_times),
                 pause_ms,
                 balances,
                 batch,

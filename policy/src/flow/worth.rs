@@ -279,15 +279,10 @@ impl Worth {
         let mut options = match known {
             Some(known) => known.options.clone(),
             None => {
+                let listed = job.job.only_gang().map(|group| &group.sizes);
+                let listed = listed.filter(|sizes| !sizes.is_empty() && !job.is_other);
                 let sizes = kinds.clone().flat_map(|(index, kind)| {
-                    let mut sizes = kind.sizes();
-                    if let Some(group) = job
-                        .job
-                        .only_gang()
-                        .filter(|group| !group.sizes.is_empty() && !job.is_other)
-                    {
-                        sizes.clone_from(&group.sizes);
-                    }
+                    let mut sizes = listed.map_or_else(|| kind.sizes(), Vec::clone);
                     if least == most && !sizes.contains(&least) {
                         sizes.push(least);
                     }

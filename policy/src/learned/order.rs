@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{
-    CapacityCache, Job, Preemptions, ShapeId, can_restart, may_preempt, would_lose,
+    CapacityCache, Job, Preemptions, ShapeId, can_restart, can_wait, may_preempt, would_lose,
 };
 use berth_types::{AttemptEnd, JobId, NodeId};
 
@@ -24,8 +24,6 @@ use crate::preempt::{MAX_PLACED, bundle};
 
 /// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
 const MAX_BLOCKED: usize = 256;
-/// A job is preempted for speed only if it can then wait so long before it is overdue.
-const LEAST_SLACK_MS: u64 = 900_000;
 /// Most running jobs that are tried for one start.
 const MAX_VICTIMS: usize = 4_096;
 /// While somebody waits, urgencies are compared again after so long.
@@ -267,10 +265,8 @@ impl<'v> Round<'v, '_> {
         let below =
             |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
         let may_go = |victim: &&Victim<'v>| {
-            let can_wait =
-                || self.view.state.delay_left_ms(victim.job, self.view.now_ms) >= LEAST_SLACK_MS;
             victim.job.spec.priority < priority
-                || victim.yields && (serves || can_wait())
+                || victim.yields && (serves || can_wait(self.view, victim.job))
                 || serves && victim.lends
         };
         let victims = all.iter().take_while(below).filter(may_go);

@@ -26,18 +26,29 @@ pub const REVISIONS_SINCE: u32 = 15;
 pub const GUARANTEES_SINCE: u32 = 16;
 
 impl JobSpec {
+    fn needs_guarantees(&self) -> bool {
+        self.preemptible.is_some()
+            || self.groups.iter().any(|group| !group.sizes.is_empty())
+            || self.checkpoint.inherits.is_some()
+            || (self.checkpoint.resume.iter()).any(|word| word.contains(crate::job::RESUME_STEP))
+    }
+
+    fn has_rules(&self) -> bool {
+        let places = |group: &GroupSpec| {
+            let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
+            names || group.within.is_some() || group.resources.ports > 0
+        };
+        self.array.is_some()
+            || self.starts != StartRules::default()
+            || self.ends_with.is_some()
+            || self.tasks != TaskRules::default()
+            || self.restart.after_time_limit.is_some()
+            || self.groups.iter().any(places)
+    }
+
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
-        if self.preemptible.is_some() || self.groups.iter().any(|group| !group.sizes.is_empty()) {
-            return GUARANTEES_SINCE;
-        }
-        if self.checkpoint.inherits.is_some()
-            || self
-                .checkpoint
-                .resume
-                .iter()
-                .any(|word| word.contains(crate::job::RESUME_STEP))
-        {
+        if self.needs_guarantees() {
             return GUARANTEES_SINCE;
         }
         if self.pods.is_some() {
@@ -93,17 +104,7 @@ impl JobSpec {
         {
             return AS_WRITTEN_SINCE;
         }
-        let places = |group: &GroupSpec| {
-            let names = !group.nodes.is_empty() || !group.exclude_nodes.is_empty();
-            names || group.within.is_some() || group.resources.ports > 0
-        };
-        let has_rules = self.array.is_some()
-            || self.starts != StartRules::default()
-            || self.ends_with.is_some()
-            || self.tasks != TaskRules::default()
-            || self.restart.after_time_limit.is_some()
-            || self.groups.iter().any(places);
-        match (&self.setup, has_rules) {
+        match (&self.setup, self.has_rules()) {
             (Some(_), _) => crate::setup::SETUP_SINCE,
             (None, true) => RULES_SINCE,
             (None, false) => 1,

@@ -244,10 +244,8 @@ impl<'a> Round<'a> {
         let mut keeps = BTreeMap::new();
         let found = self.place_all(requests).and_then(|mut found| {
             for ((job, request), (placed, _)) in requests.iter().zip(&mut found) {
-                keeps.insert(
-                    job.id,
-                    self.kept_tasks(job, request, placed, lossless.contains(&job.id))?,
-                );
+                let kept = self.kept_tasks(job, request, placed, lossless.contains(&job.id))?;
+                keeps.insert(job.id, kept);
             }
             Ok(found)
         });
@@ -286,11 +284,9 @@ impl<'a> Round<'a> {
                 keeps: keeps.remove(&job.id).unwrap_or_default(),
             })
             .collect();
-        self.reserved += if evictions.is_empty() {
-            0
-        } else {
-            starts.len()
-        };
+        if !evictions.is_empty() {
+            self.reserved += starts.len();
+        }
         self.push(Bundle { evictions, starts });
         Ok(())
     }

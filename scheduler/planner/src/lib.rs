@@ -52,7 +52,7 @@ pub use evict::price::{lost_gpu_ms, resize_ms, start_ms, would_lose};
 pub use evict::{held, is_evictable};
 pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{WhyParts, why};
-pub use guarantees::preemption::{Ground, Preemptions, can_restart, may_preempt};
+pub use guarantees::preemption::{Ground, Preemptions, can_restart, can_wait, may_preempt};
 pub use guarantees::size::{kept_size, may_resize};
 pub use place::elsewhere::Elsewhere;
 pub use place::relocate::relocate;

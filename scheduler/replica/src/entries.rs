@@ -109,11 +109,8 @@ impl Leader<'_> {
             }
             (Command::ApplyPlan { .. }, _) => self.rounds.on_plan_applied(true),
             (Command::RegisterNode { spec, .. }, CommandResult::Rejected(why)) => {
-                self.close_session_of(
-                    &spec.name,
-                    &format!("the registration was refused: {why}"),
-                    out,
-                );
+                let why = format!("the registration was refused: {why}");
+                self.close_session_of(&spec.name, &why, out);
             }
             (Command::RegisterNode { spec, .. }, _) => {
                 self.rounds.want();
@@ -125,11 +122,8 @@ impl Leader<'_> {
             (Command::MarkNodeLost { node, .. }, _) => {
                 self.rounds.want();
                 if let Some(name) = self.state.nodes.get(node).map(|n| n.spec.name.clone()) {
-                    self.close_session_of(
-                        &name,
-                        "this node was out of contact and counts as lost",
-                        out,
-                    );
+                    let why = "this node was out of contact and counts as lost";
+                    self.close_session_of(&name, why, out);
                 }
             }
             (Command::RecordTasks { tasks, .. }, _) => {

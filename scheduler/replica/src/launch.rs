@@ -487,6 +487,14 @@ fn waits_for_steps(spec: &JobSpec, task: &TaskRecord) -> bool {
     spec.tasks.allocation && (task.placement.rank.0 > 0 || !has_command)
 }
 
+/// Above 0 for a requeued job that inherits checkpoints, as under Slurm: programs resume only then.
+fn restart_count(spec: &JobSpec, attempt: &Attempt) -> u32 {
+    attempt
+        .epoch
+        .0
+        .saturating_sub(spec.inherited().is_empty().into())
+}
+
 fn order(
     state: &State,
     gang: &Gang,
@@ -528,11 +536,7 @@ fn order(
         checkpoint_keep: spec.checkpoint.keep,
         resume_from: Arc::clone(&gang.resume_from),
         holders,
-        // Programs resume only if this is above 0, as it is after a requeue under Slurm.
-        restart_count: attempt
-            .epoch
-            .0
-            .saturating_sub(spec.inherited().is_empty().into()),
+        restart_count: restart_count(spec, attempt),
         lost_node: spec.restart.on_lost_node,
         grace_ms: spec.grace_ms,
         addresses: Arc::clone(&gang.addresses),

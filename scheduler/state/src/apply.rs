@@ -171,11 +171,9 @@ impl Transition<'_> {
             Command::SetClusterVersion { version } => self.set_cluster_version(*version).into(),
             Command::IssueCertificate { .. } => self.about_certificate(command),
             Command::RevokeCertificates { .. } => self.about_certificate(command),
-            Command::RecordHealth { node, findings } => self.record_health(*node, findings).into(),
-            Command::OrderHealth { node, gpu, order } => {
-                self.order_health(*node, *gpu, order).into()
-            }
-            Command::ReviewHealth { node, gpu } => self.review_health(*node, *gpu).into(),
+            Command::RecordHealth { .. }
+            | Command::OrderHealth { .. }
+            | Command::ReviewHealth { .. } => self.about_health(command),
             Command::SetQueue { name, change } => self.set_queue(name, change).into(),
             Command::DeleteQueue { name } => self.delete_queue(name).into(),
             Command::RecordPace {
@@ -217,6 +215,17 @@ impl Transition<'_> {
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn about_health(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::RecordHealth { node, findings } => self.record_health(*node, findings).into(),
+            Command::OrderHealth { node, gpu, order } => {
+                self.order_health(*node, *gpu, order).into()
+            }
+            Command::ReviewHealth { node, gpu } => self.review_health(*node, *gpu).into(),
+            _ => CommandResult::Done,
         }
     }
 

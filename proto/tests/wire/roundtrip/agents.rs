@@ -72,16 +72,9 @@ fn directives() {
         checkpoints_recorded: vec![(JobId(6), Epoch(7), 8)],
         lease_ms: 9,
         masters: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()],
-        checks: vec![
-            HealthCheck {
-                gpu: Some(7),
-                number: 2,
-            },
-            HealthCheck {
-                gpu: None,
-                number: 1,
-            },
-        ],
+        checks: [(Some(7), 2), (None, 1)]
+            .map(|(gpu, number)| HealthCheck { gpu, number })
+            .into(),
         show_stacks: vec![key],
         shares: vec![Shares {
             job: JobId(1),

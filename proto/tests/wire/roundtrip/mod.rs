@@ -115,6 +115,19 @@ fn restart() -> RestartSpec {
     }
 }
 
+fn checkpoint_spec() -> CheckpointSpec {
+    CheckpointSpec {
+        dir: "/ckpt".into(),
+        keep: 1,
+        every_ms: Some(60_000),
+        grace_ms: Some(0),
+        copies: Some(2),
+        watch: Some(start::watch()),
+        resume: Vec::new(),
+        inherits: Some(start::inheritance()),
+    }
+}
+
 fn spec() -> JobSpec {
     JobSpec {
         name: "digits".into(),
@@ -124,16 +137,7 @@ fn spec() -> JobSpec {
         groups: vec![group()],
         env: map(&[("A", ""), ("B", "1")]),
         work_dir: "/work".into(),
-        checkpoint: CheckpointSpec {
-            dir: "/ckpt".into(),
-            keep: 1,
-            every_ms: Some(60_000),
-            grace_ms: Some(0),
-            copies: Some(2),
-            watch: Some(start::watch()),
-            resume: Vec::new(),
-            inherits: Some(start::inheritance()),
-        },
+        checkpoint: checkpoint_spec(),
         restart: restart(),
         time_limit_ms: 1,
         expected_ms: 2,

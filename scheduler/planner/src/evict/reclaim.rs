@@ -245,11 +245,8 @@ impl<'a> Round<'a> {
         let left: Vec<_> = (left.into_iter())
             .map(|(job, mut tasks)| {
                 tasks.truncate(listed_size(job, tasks.len()));
-                (
-                    job,
-                    [u32::try_from(tasks.len()).unwrap_or(u32::MAX)],
-                    numbered(tasks),
-                )
+                let workers = [u32::try_from(tasks.len()).unwrap_or(u32::MAX)];
+                (job, workers, numbered(tasks))
             })
             .collect();
 

@@ -39,7 +39,7 @@ impl<'a> Preemptions<'a> {
 
     /// Why `victim` may be stopped for `job`, if it may. Quotas are the planner's own business.
     pub fn ground(&mut self, victim: &'a Job, job: &'a Job) -> Option<Ground> {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let state = &self.view.state;
         let is_raised = job
             .spec
             .pods
@@ -61,8 +61,7 @@ impl<'a> Preemptions<'a> {
         if outranks && job.attempt.is_none() {
             return Some(Ground::Priority);
         }
-        let can_wait =
-            job.id < victim.id || state.delay_left_ms(victim, now_ms) >= LEAST_DELAY_LEFT_MS;
+        let can_wait = job.id < victim.id || can_wait(self.view, victim);
         let goes_first = outranks || job.replica.is_some();
         (can_restart(self.view, victim) && (goes_first || can_wait && self.is_fair(victim, job)))
             .then_some(Ground::Speed)
@@ -76,6 +75,11 @@ impl<'a> Preemptions<'a> {
             || self.usage.of(&victim.spec)
                 > self.usage.of(&job.spec) + weight(job.spec.min_milligpu())
     }
+}
+
+/// True if a running job would not soon be overdue after a preemption.
+pub fn can_wait(view: &View, job: &Job) -> bool {
+    view.state.delay_left_ms(job, view.now_ms) >= LEAST_DELAY_LEFT_MS
 }
 
 /// False for pods with `preemptionPolicy: Never`.

@@ -554,21 +554,19 @@ impl Script {
                 step: step(),
                 reason: "sha256 differs".into(),
             },
-            "progress" => Command::RecordProgress {
-                progress: vec![(
-                    job,
-                    epoch,
-                    Progress {
-                        step: step(),
-                        step_us: words
-                            .options
-                            .get("step_us")
-                            .map(|us| us.parse().expect("µs")),
-                        at_ms: self.now_ms,
-                        ..Progress::default()
-                    },
-                )],
-            },
+            "progress" => {
+                let progress = Progress {
+                    step: step(),
+                    step_us: words
+                        .options
+                        .get("step_us")
+                        .map(|us| us.parse().expect("µs")),
+                    at_ms: self.now_ms,
+                    ..Progress::default()
+                };
+                let progress = vec![(job, epoch, progress)];
+                Command::RecordProgress { progress }
+            }
             other => panic!("no command `{other}`"),
         }
     }

@@ -34,21 +34,10 @@ fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Opt
             .as_ref()
             .is_none_or(|pods| !pods.never_preempts)
     }));
-    let has_quota = |job: &Job| {
-        state
-            .queues
-            .get(state.queue_name(&job.spec))
-            .is_some_and(|queue| {
-                (1..=queue.rules.quota_milligpu).contains(&job.spec.min_milligpu())
-            })
-    };
     if let Some(restart) = bundle.starts.iter().find(|start| start.job == victim.id) {
-        let drains = attempt.tasks.iter().any(|task| {
-            state
-                .nodes
-                .get(&task.placement.node)
-                .is_some_and(|node| node.drain.is_some())
-        });
+        let mut nodes =
+            (attempt.tasks.iter()).filter_map(|task| state.nodes.get(&task.placement.node));
+        let drains = nodes.any(|node| node.drain.is_some());
         if drains || state.next_specs.contains_key(&victim.id) || victim.is_short() {
             return None;
         }
@@ -64,7 +53,9 @@ fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Opt
             view.now_ms - job.submitted_ms.min(view.now_ms) >= state.delay_left_ms(job, view.now_ms)
         };
         let is_recalled = victim.lent_milligpu() > 0
-            && preemptors.iter().any(|job| has_quota(job) && is_late(job));
+            && preemptors
+                .iter()
+                .any(|job| has_quota(view, job) && is_late(job));
         let is_outranked = restart.placements.len() == attempt.size()
             && preemptors.iter().any(|job| {
                 same_queue(view, job, victim) && job.spec.priority > victim.spec.priority
@@ -85,7 +76,7 @@ fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Opt
         .into_iter()
         .partition(|job| same_queue(view, job, victim));
     let highest = rivals.iter().map(|job| job.spec.priority).max();
-    if highest > Some(victim.spec.priority) || foreign.iter().any(|job| has_quota(job)) {
+    if highest > Some(victim.spec.priority) || foreign.iter().any(|job| has_quota(view, job)) {
         None
     } else if highest < Some(victim.spec.priority) {
         Some("is stopped for jobs that may not preempt it")
@@ -112,4 +103,9 @@ fn loss(view: &View, eviction: &Eviction, victim: &Job) -> Option<&'static str> 
         (!eviction.at_checkpoint || is_stale)
             .then_some("is stopped for speed away from a checkpoint")
     }
+}
+
+fn has_quota(view: &View, job: &Job) -> bool {
+    let queue = view.state.queues.get(view.state.queue_name(&job.spec));
+    queue.is_some_and(|queue| (1..=queue.rules.quota_milligpu).contains(&job.spec.min_milligpu()))
 }
