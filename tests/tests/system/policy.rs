@@ -44,7 +44,7 @@ impl Bench {
     /// Runs a job that takes one or two workers, and tells how many it got. It is cancelled then.
     async fn workers_in(&self, queue: &str) -> usize {
         let text = format!(
-            "name = \"elastic\"\nqueue = \"{queue}\"\ncommand = \"exec sleep 600\"\nmin_workers = 1\nmax_workers = 2\ngpus = 1\ncpus = 0.1\n"
+            "name = \"elastic\"\nqueue = \"{queue}\"\ncommand = \"exec sleep 600\"\nmin_workers = 1\nmax_workers = 2\nborrow = true\ngpus = 1\ncpus = 0.1\n"
         );
         let file = self.cluster.dir().join("elastic.toml");
         std::fs::write(&file, text).unwrap();
