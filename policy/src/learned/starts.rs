@@ -90,10 +90,15 @@ fn left_s(ranking: &mut Ranking<'_, '_>, job: &Job, now_ms: u64) -> [f64; FUTURE
     let most_s = job
         .deadline_ms()
         .map_or(f64::MAX, |ms| ms.saturating_sub(now_ms) as f64 / 1000.0);
+    // Without a forecast: what the job says of itself, or else as long again.
+    let stated = [job.spec.expected_ms, job.spec.time_limit_ms]
+        .into_iter()
+        .find(|ms| *ms > worked_ms);
+    let stated_s = stated.map_or(worked_ms, |ms| ms - worked_ms) as f64 / 1000.0;
     std::array::from_fn(|future| {
         let share = (first + future as f64 / FUTURES as f64).fract();
         forecast
-            .map_or(0.0, |forecast| forecast.quantile_s(worked_ms, share))
+            .map_or(stated_s, |forecast| forecast.quantile_s(worked_ms, share))
             .min(most_s)
     })
 }

@@ -124,7 +124,12 @@ impl<'a> Round<'a> {
                 slots: None,
                 why: "",
             };
+            if self.view.state.next_spec(job).min_workers() as usize > held(job).len() {
+                self.hold_ahead_of(job);
+            }
             let _ = self.try_bundle(&[job], &[(job, request)], &[], why);
+            // They must not keep the next job from shrinking.
+            self.drop_holds();
         }
     }
 
@@ -372,7 +377,9 @@ impl<'a> Round<'a> {
                     (self.leeway(job), self.headroom(job))
                 };
             let wanted = request.milligpu(self.view.state.next_spec(job));
-            if wanted.max(self.shapes.get(shape).least_milligpu()) > headroom {
+            if wanted.max(self.shapes.get(shape).least_milligpu()) > headroom
+                || !self.has_job_slot(job)
+            {
                 refused = true;
                 break;
             }

@@ -10,5 +10,6 @@
 
 pub(crate) mod first_come;
 pub(crate) mod holds;
+mod limits;
 pub(crate) mod preemption;
 pub(crate) mod size;

@@ -18,15 +18,15 @@ use berth_types::{
 };
 
 use crate::explain::reason::{self, WaitCode, WaitReason};
-use berth_state::{Job, State, held_milligpu, milligpu_of};
+use berth_state::{COUNTED_MS, Job, State, held_milligpu, milligpu_of};
 
 /// A queue in a round.
 #[derive(Clone, Debug)]
 struct Standing<'a> {
     name: &'a str,
     rules: QueueRules,
-    /// GPUs that it has held on average, in thousandths.
-    average: u64,
+    /// What it has had, unrounded: minutes count in a new cluster.
+    had: u64,
     /// What its jobs held or had kept for them when the round began.
     held: u64,
     /// What this round gives to its jobs, and takes back: places are tried out with what jobs hold given back for a while.
@@ -63,7 +63,7 @@ impl<'a> Queues<'a> {
         let standing = state.queues.iter().map(|(name, queue)| Standing {
             name,
             rules: queue.rules,
-            average: queue.average_milligpu(now_ms),
+            had: queue.had_by(now_ms),
             held: queue.held_milligpu(),
             lent: queue.lent_milligpu,
             given: 0,
@@ -189,7 +189,8 @@ impl<'a> Queues<'a> {
     /// The turn of a queue whose next job needs so much.
     pub(crate) fn turn(&self, queue: QueueIndex, milligpu: u64) -> Turn {
         let standing = &self.0[queue.0];
-        let had = u128::from(standing.average) + u128::from(standing.lasting());
+        let had =
+            u128::from(standing.had) + u128::from(standing.lasting()) * u128::from(COUNTED_MS);
         Turn {
             borrows: !standing.covers(milligpu),
             served: (had << 32) / u128::from(standing.rules.weight.max(1)),

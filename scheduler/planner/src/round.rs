@@ -199,6 +199,11 @@ impl<'a> Round<'a> {
         }
         let starts = actions.iter().filter(|action| is_start(action));
         let mut jobs = Vec::from_iter(starts.filter_map(|action| self.startable(action.job())));
+        if jobs.iter().any(|job| job.spec.user != jobs[0].spec.user) {
+            // Each gets its chance when it is its user's turn.
+            self.starts_proposed += 1;
+            return;
+        }
         jobs.sort_by_key(|job| job.pending_key());
         for job in jobs {
             self.start_unproposed(job, proposal);

@@ -86,6 +86,10 @@ impl<'a> Round<'a> {
         placed: Placed,
     ) -> Option<Placed> {
         self.hold_ahead_of(job);
+        if !self.has_job_slot(job) {
+            self.has_overruled = true;
+            return None;
+        }
         let holds = self.holds_against(job);
         if holds.is_empty() || self.fits_beside(&holds, job, &placed.tasks) {
             return Some(placed);

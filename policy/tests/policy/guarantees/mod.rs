@@ -1,6 +1,7 @@
 //! The statements of `docs/operate/priorities.md`, under every policy.
 
 mod checkpoints;
+mod limits;
 mod order;
 mod preemption;
 

@@ -5,7 +5,7 @@ use berth_types::JobSpec;
 use super::{HOUR, MINUTE, Site, policies};
 
 /// No job is preempted in these tests.
-fn site(policy: &str, nodes: &[u16]) -> Site {
+pub(super) fn site(policy: &str, nodes: &[u16]) -> Site {
     let mut site = Site::new(policy, nodes);
     site.set_queue("default", |queue| queue.min_run_ms = Some(1_000 * HOUR));
     site

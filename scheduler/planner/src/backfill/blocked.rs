@@ -157,6 +157,10 @@ impl<'a> Round<'a> {
         Some(WaitReason::new(WaitCode::Resources, text))
     }
 
+    pub(crate) fn coming_releases(&mut self, trust: Trust) -> Cow<'_, [Release<'_>]> {
+        release::coming(&mut self.releases, self.view, &self.plan.bundles, trust)
+    }
+
     /// Where and when a job can start soonest.
     pub(crate) fn soonest(
         &mut self,
@@ -165,17 +169,7 @@ impl<'a> Round<'a> {
         trust: Trust,
     ) -> Option<(HeadReservation, Remainder)> {
         self.search_for(job);
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
-        let known =
-            (self.releases.entry(trust)).or_insert_with(|| release::releases(state, now_ms, trust));
-        let mut releases: Cow<'_, [Release<'_>]> = Cow::Borrowed(known);
-        let planned = release::planned(state, &self.plan.bundles, now_ms, trust);
-        let planned: Vec<Release<'_>> = planned.collect();
-        if !planned.is_empty() {
-            let releases = releases.to_mut();
-            releases.extend(planned);
-            releases.sort_unstable_by_key(Release::turn);
-        }
+        let releases = release::coming(&mut self.releases, self.view, &self.plan.bundles, trust);
         let request = self.shapes.get(shape);
         promise::promise(&self.capacity, &releases, request, job.id, &mut self.checks)
     }

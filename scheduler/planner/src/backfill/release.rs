@@ -1,9 +1,14 @@
 //! When running attempts will give back what they hold.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
 use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, TaskPlacement};
 
 use berth_state::command::Bundle;
 use berth_state::{Job, State};
+
+use crate::policy::View;
 
 /// An attempt without a known duration that has run for longer than this may be one that never ends, such as a
 /// service; it is expected to end after all others.
@@ -28,6 +33,15 @@ pub(crate) enum When {
     Unknown(u64),
     /// Unknown, and it has run so long already that it may never end.
     Outlived(u64),
+}
+
+impl When {
+    pub(crate) fn at_ms(self) -> Option<u64> {
+        match self {
+            Self::At(at_ms) => Some(at_ms),
+            Self::Unknown(_) | Self::Outlived(_) => None,
+        }
+    }
 }
 
 /// Something that will give back what it holds.
@@ -123,6 +137,40 @@ pub(crate) fn planned<'r>(
                 held: Held::Places(&start.placements),
             })
         })
+}
+
+/// What a waiting job can count on, in order: what runs, which `cache` remembers, and this round's starts.
+///
+/// A service may never end, so nodes are not kept idle for the end of a replica.
+pub(crate) fn coming<'r, 'a: 'r>(
+    cache: &'r mut BTreeMap<Trust, Vec<Release<'a>>>,
+    view: &'a View,
+    bundles: &'r [Bundle],
+    trust: Trust,
+) -> Cow<'r, [Release<'r>]> {
+    let (state, now_ms) = (&view.state, view.now_ms);
+    let ends = |release: &Release<'_>| {
+        release.when.at_ms().is_some()
+            || state
+                .job(release.job)
+                .is_none_or(|job| job.replica.is_none())
+    };
+    let known: &'r [Release<'r>] = cache
+        .entry(trust)
+        .or_insert_with(|| {
+            releases(state, now_ms, trust)
+                .into_iter()
+                .filter(ends)
+                .collect()
+        })
+        .as_slice();
+    let mut all = Vec::from_iter(planned(state, bundles, now_ms, trust).filter(ends));
+    if all.is_empty() {
+        return Cow::Borrowed(known);
+    }
+    all.extend_from_slice(known);
+    all.sort_by_key(Release::turn);
+    Cow::Owned(all)
 }
 
 fn yet_to_start(spec: &JobSpec, now_ms: u64, since_ms: u64, trust: Trust) -> When {

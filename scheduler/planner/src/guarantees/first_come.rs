@@ -73,7 +73,13 @@ impl<'a> Round<'a> {
                     continue;
                 };
                 let shape = self.shape_of(oldest);
-                let classes = Vec::from_iter(self.shapes.get(shape).classes());
+                // For a limit it competes with the jobs on all nodes.
+                let is_limited = oldest.spec.min_milligpu() > self.queues.headroom(&oldest.spec)
+                    || self.queues.free_job_slots(&oldest.spec) == 0;
+                let classes = match is_limited {
+                    true => Vec::from_iter((0..).take(self.capacity.classes.len())),
+                    false => Vec::from_iter(self.shapes.get(shape).classes()),
+                };
                 if classes.iter().any(|class| taken.contains(class)) && self.fits_when_empty(shape)
                 {
                     passed

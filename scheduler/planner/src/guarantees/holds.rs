@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use berth_state::command::Bundle;
 use berth_state::{Job, Turns};
-use berth_types::{JobId, NodeId, TaskPlacement};
+use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
-use crate::backfill::release::{self, Trust, When};
+use crate::backfill::release::{self, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
@@ -24,6 +24,7 @@ const MAX_SEARCHES: usize = 32;
 /// What is kept for one waiting job.
 struct Hold<'a> {
     job: &'a Job,
+    shape: ShapeId,
     scope: Scope,
     /// Ascending.
     nodes: Vec<NodeId>,
@@ -40,9 +41,9 @@ enum Scope {
     Nodes,
     /// Nodes and limits, against jobs with GPUs.
     Gpus,
-    /// Limits alone: the job waits for its queue's, or a promise keeps its nodes.
+    /// Limits alone, since a promise keeps its nodes.
     Limits,
-    /// Its user's limit alone, for which it waits.
+    /// Its user's limit, for which it waits. If time limits tell until when, also nodes against lower priorities.
     User,
 }
 
@@ -63,6 +64,8 @@ struct Unheld<'a> {
     searches: usize,
     /// Sets of classes whose GPUs are held altogether.
     closed: BTreeSet<Vec<u32>>,
+    /// Shapes and users whose further jobs can only take the place of one that has a hold.
+    saturated: BTreeSet<(usize, &'a str)>,
 }
 
 /// True if `job` must not delay `waiting`.
@@ -135,6 +138,7 @@ impl<'a> Round<'a> {
             seen: BTreeSet::new(),
             searches: 0,
             closed: BTreeSet::new(),
+            saturated: BTreeSet::new(),
         });
         while let Some(waiting) = unheld.next(view, job) {
             let hold = self.hold_for(waiting, &mut unheld);
@@ -146,8 +150,14 @@ impl<'a> Round<'a> {
     fn hold_for(&mut self, job: &'a Job, unheld: &mut Unheld<'a>) -> Option<Hold<'a>> {
         let shape = self.contender(job)?;
         let milligpu = self.shapes.get(shape).least_milligpu();
+        let kind = (shape.index(), job.spec.user.as_str());
+        if unheld.saturated.contains(&kind) || self.is_saturated(job, shape) {
+            unheld.saturated.insert(kind);
+            return None;
+        }
         let mut hold = Hold {
             job,
+            shape,
             scope: Scope::Limits,
             nodes: Vec::new(),
             hosts: Vec::new(),
@@ -161,8 +171,19 @@ impl<'a> Round<'a> {
                     && other.job.spec.user == job.spec.user
                     && other.job.spec.queue == job.spec.queue
             };
+            if self.holds.all.iter().any(is_same) {
+                return None;
+            }
+            let relief = self.relief(job, milligpu);
+            hold.start_ms = relief.at_ms;
+            if relief.at_ms.is_some()
+                && !relief.frees_its_place
+                && self.holds.all.len() < MAX_SEARCHES
+            {
+                self.find_nodes(&mut hold);
+            }
             hold.scope = Scope::User;
-            return (!self.holds.all.iter().any(is_same)).then_some(hold);
+            return Some(hold);
         }
         unheld.searches += 1;
         if unheld.searches > MAX_SEARCHES {
@@ -179,16 +200,44 @@ impl<'a> Round<'a> {
             } else {
                 Scope::Nodes
             };
-        } else if milligpu > self.queues.queue_headroom(&job.spec) {
-            hold.start_ms = self.next_end_in_queue_ms(job);
+            // None of the jobs that it stands for starts before something ends.
+            hold.start_ms = self
+                .coming_releases(Trust::Enforced)
+                .first()
+                .and_then(|first| first.when.at_ms());
         } else {
-            self.find_nodes(&mut hold, shape)?;
+            hold.start_ms = self.relief(job, milligpu).at_ms;
+            self.find_nodes(&mut hold)?;
         }
         Some(hold)
     }
 
+    /// True if as many equal jobs have holds as limits and GPUs ever let run at once.
+    fn is_saturated(&self, job: &Job, shape: ShapeId) -> bool {
+        let is_equal = |hold: &&Hold<'_>| {
+            hold.shape == shape
+                && (&hold.job.spec.user, &hold.job.spec.queue) == (&job.spec.user, &job.spec.queue)
+        };
+        let equal = self.holds.all.iter().filter(is_equal).count() as u64;
+        let request = self.shapes.get(shape);
+        let most_milligpu = || {
+            let classes = Vec::from_iter(request.classes());
+            let seats = self
+                .capacity
+                .seats
+                .iter()
+                .filter(|seat| classes.binary_search(&seat.class).is_ok());
+            let gpus: usize = seats.map(|seat| seat.node.spec.gpus.len()).sum();
+            (gpus as u64 * u64::from(MILLI)).min(self.queues.ceiling(&job.spec))
+        };
+        equal > 0
+            && (equal >= self.queues.free_job_slots(&job.spec)
+                || (equal + 1) * request.least_milligpu() > most_milligpu())
+    }
+
     /// Beside the nodes of earlier holds, or else on them once those jobs have ended.
-    fn find_nodes(&mut self, hold: &mut Hold<'a>, shape: ShapeId) -> Option<()> {
+    fn find_nodes(&mut self, hold: &mut Hold<'a>) -> Option<()> {
+        let shape = hold.shape;
         let queue = self.queues.index_of(&hold.job.spec);
         let earlier = self
             .holds
@@ -210,7 +259,11 @@ impl<'a> Round<'a> {
         }
         hold.hosts = found.placements;
         hold.hosts.iter_mut().for_each(|task| task.gpus.clear());
-        (hold.nodes, hold.start_ms) = (found.nodes, found.start_ms);
+        hold.nodes = found.nodes;
+        hold.start_ms = hold
+            .start_ms
+            .zip(found.start_ms)
+            .map(|(limits, nodes)| limits.max(nodes));
         Some(())
     }
 
@@ -236,34 +289,21 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// When the first job of this job's queue reaches its time limit.
-    fn next_end_in_queue_ms(&mut self, job: &Job) -> Option<u64> {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
-        let all = self
-            .releases
-            .entry(Trust::Enforced)
-            .or_insert_with(|| release::releases(state, now_ms, Trust::Enforced));
-        let planned = release::planned(state, &self.plan.bundles, now_ms, Trust::Enforced);
-        let own = all
-            .iter()
-            .cloned()
-            .chain(planned)
-            .filter(|release| state.queue_name(release.spec) == state.queue_name(&job.spec));
-        match own.map(|release| release.when).min()? {
-            When::At(at_ms) => Some(at_ms),
-            When::Unknown(_) | When::Outlived(_) => None,
-        }
-    }
-
     /// The holds made so far that are in this job's way, by index.
     pub(crate) fn holds_against(&self, job: &Job) -> Vec<usize> {
         let ends_ms = release::duration(&job.spec, Trust::Enforced)
             .map(|ms| ms.saturating_add(self.view.now_ms));
         let binds = |hold: &Hold<'_>| {
+            let is_own = || hold.job.spec.user == job.spec.user;
             let is_in_scope = match hold.scope {
                 Scope::Nodes => true,
-                Scope::Gpus | Scope::Limits => job.spec.min_milligpu() > 0,
-                Scope::User => hold.job.spec.user == job.spec.user,
+                Scope::Gpus | Scope::Limits => {
+                    job.spec.min_milligpu() > 0
+                        || is_own() && self.queues.free_job_slots(&job.spec) < NO_LIMIT
+                }
+                Scope::User => {
+                    is_own() || !hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority
+                }
             };
             let ends_before = ends_ms
                 .zip(hold.start_ms)
@@ -315,6 +355,15 @@ impl<'a> Round<'a> {
             .flat_map(|hold| &hold.nodes)
             .copied()
             .collect()
+    }
+
+    /// False if all jobs that its user may still start are held for others.
+    pub(crate) fn has_job_slot(&self, job: &Job) -> bool {
+        let free = self.queues.free_job_slots(&job.spec);
+        let is_own = |at: &usize| self.holds.all[*at].job.spec.user == job.spec.user;
+        free == NO_LIMIT
+            || job.attempt.is_some()
+            || free.max(1) > self.holds_against(job).into_iter().filter(is_own).count() as u64
     }
 
     /// What a job may still take by the limits of its queue and user, beside what is held for others.
@@ -371,11 +420,15 @@ impl<'a> Round<'a> {
             })
         };
         if self.holds.all.iter().any(is_void) {
-            self.bar(self.barring.0, Vec::new());
-            self.holds = Holds::default();
-            self.memos
-                .iter_mut()
-                .for_each(|memo| memo.held_back.clear());
+            self.drop_holds();
         }
+    }
+
+    pub(crate) fn drop_holds(&mut self) {
+        self.bar(self.barring.0, Vec::new());
+        self.holds = Holds::default();
+        self.memos
+            .iter_mut()
+            .for_each(|memo| memo.held_back.clear());
     }
 }

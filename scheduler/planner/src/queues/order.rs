@@ -60,10 +60,9 @@ pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
     while let Some(Reverse((_, queue))) = due.pop().filter(|_| order.len() < MAX_WAITING) {
         let lane = &mut lanes[queue];
         let Some(item) = lane.peek() else { continue };
-        if let Some(job) = item
-            .job()
-            .filter(|job| job.is_pending() && seen.insert(job.id))
-        {
+        if let Some(job) = item.job().filter(|job| {
+            job.is_pending() && job.not_before_ms <= view.now_ms && seen.insert(job.id)
+        }) {
             order.push(job.id);
             usage.add(&job.spec, weight(job.spec.min_milligpu()));
             if let Some(standing) = queues.standing_mut(&job.spec) {
@@ -127,6 +126,7 @@ impl QueueOrder {
             let outranks = |id: JobId, next: &Job| {
                 state.job(id).is_some_and(|job| {
                     job.spec.priority > next.spec.priority
+                        && job.not_before_ms <= state.time_ms
                         && state.queue_name(&job.spec) == state.queue_name(&next.spec)
                 })
             };

@@ -86,6 +86,20 @@ impl Queues<'_> {
         }
     }
 
+    /// How many more jobs a job's user may run.
+    pub(crate) fn free_job_slots(&self, spec: &JobSpec) -> u64 {
+        let limited = self
+            .users(spec)
+            .filter(|users| users.terms.user_limit_jobs > 0);
+        limited.map_or(NO_LIMIT, |users| {
+            users
+                .terms
+                .user_limit_jobs
+                .saturating_sub(users.get(&spec.user).jobs)
+                .into()
+        })
+    }
+
     pub(crate) fn user_headroom(&self, spec: &JobSpec) -> u64 {
         let limited = self
             .users(spec)

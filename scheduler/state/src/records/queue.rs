@@ -79,7 +79,8 @@ impl Queue {
         self.had_until_ms = self.had_until_ms.max(now_ms);
     }
 
-    fn had_by(&self, now_ms: u64) -> u64 {
+    /// [`had`](Self::had) as of this time.
+    pub fn had_by(&self, now_ms: u64) -> u64 {
         let (mut had, mut at_ms) = (self.had, self.had_until_ms);
         let own = self.used_milligpu.saturating_sub(self.lent_milligpu);
         let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);

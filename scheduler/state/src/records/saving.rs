@@ -94,7 +94,10 @@ impl Job {
     /// False if Berth must never restart the job unasked. Evicted pods come back as a new job.
     pub fn tolerates_restarts(&self) -> bool {
         let spec = &self.spec;
-        !spec.runs_once()
+        // The checkpoint of one independent task says nothing of the others.
+        let saves_as_one = spec.groups.iter().any(|group| group.gang) || self.replica.is_some();
+        saves_as_one
+            && !spec.runs_once()
             && spec.pods.is_none()
             && spec.preemptible != Some(false)
             && !self.resumes_badly()

@@ -114,6 +114,8 @@ fn soonest<'a>(
         capacity.take(&record.spec.groups, &other.placements, Leeway::ALL);
         all.push((end_from(record, now_ms), record, other.placements.clone()));
     }
+    // Nobody can count on the end of a service.
+    all.retain(|(end_ms, other, _)| *end_ms < NEVER || other.replica.is_none());
     let without = first_fit(capacity.clone(), &mut all, waiting, now_ms);
     capacity.take(&job.spec.groups, &start.placements, Leeway::ALL);
     all.extend(
