@@ -78,6 +78,7 @@ pub struct Client {
     /// Set once calls wait for as long as masters are away. It is told of a long wait.
     waits: OnceLock<fn(&Error)>,
     has_told_wait: AtomicBool,
+    has_waited: AtomicBool,
     /// Held while dialling, so that the links of a step share one connection.
     dialling: tokio::sync::Mutex<()>,
     /// Names the leader, for when no master of `addresses` is left.
@@ -107,6 +108,7 @@ impl Client {
             version: AtomicU32::new(1),
             waits: OnceLock::new(),
             has_told_wait: AtomicBool::new(false),
+            has_waited: AtomicBool::new(false),
             dialling: tokio::sync::Mutex::default(),
             leader_file: None,
         }
@@ -127,6 +129,11 @@ impl Client {
     /// From now on calls wait for as long as masters are away. `tell` hears once of a call that outlasts the timeout.
     pub fn wait_for_masters(&self, tell: fn(&Error)) {
         self.waits.get_or_init(|| tell);
+    }
+
+    /// True if a call has [waited](Self::wait_for_masters) for masters.
+    pub fn has_waited(&self) -> bool {
+        self.has_waited.load(Ordering::Relaxed)
     }
 
     /// One like it that calls for this person, which only a page may do.
@@ -244,6 +251,7 @@ impl Client {
                 (Err(error), Some(tell)) if error.is_outage() => (error, tell),
                 (result, _) => return result,
             };
+            self.has_waited.store(true, Ordering::Relaxed);
             if start.elapsed() >= self.timeout && !self.has_told_wait.swap(true, Ordering::Relaxed)
             {
                 tell(&error);

@@ -44,7 +44,20 @@ impl Host {
 
     /// For calls about this job. A job asks about itself with its own certificate.
     pub(super) fn client_in(&self, job: JobId) -> Done<Client> {
-        Ok(self.context.client_in(&job.to_string())?)
+        Ok(self.patient(self.context.client_in(&job.to_string())?))
+    }
+
+    /// With the user's own certificate.
+    pub(super) fn client(&self) -> Done<Client> {
+        Ok(self.patient(self.context.client()?))
+    }
+
+    /// Within a task, calls wait for masters: a script must not fail because they are away.
+    pub(super) fn patient(&self, client: Client) -> Client {
+        if self.variable("BERTH_TASK_DIR").is_some() {
+            crate::step::outage::outlast(&client);
+        }
+        client
     }
 
     /// For calls that a job's certificate is good for, whichever job it is.

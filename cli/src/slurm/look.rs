@@ -50,7 +50,7 @@ pub(super) async fn jobs(
             elements: true,
             ..filter
         };
-        return Ok(listed(&host.context.client()?, filter, since_ms, detail).await?);
+        return Ok(listed(&host.client()?, filter, since_ms, detail).await?);
     }
     let ids = Vec::from_iter(std::collections::BTreeSet::from_iter(
         selection.named.iter().map(|own| own.job),
@@ -58,7 +58,7 @@ pub(super) async fn jobs(
     let client = if let [id] = ids[..] {
         host.client_in(id)?
     } else {
-        host.context.client()?
+        host.client()?
     };
     let mut all = BTreeMap::new();
     for some in ids.chunks(AT_ONCE) {
@@ -121,7 +121,7 @@ async fn listed(
 }
 
 pub(super) async fn cluster(host: &Host) -> Done<Cluster> {
-    let client = host.any_client()?;
+    let client = host.patient(host.any_client()?);
     let (nodes, queues, windows) =
         tokio::try_join!(client.nodes(), client.queues(), client.reservations())?;
     Ok(Cluster {
@@ -339,7 +339,7 @@ pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
     let (options, _) = read(&SSHARE, words)?;
     helped(&options, accounts::SHARE_FIELDS)?;
     print(&accounts::shares(
-        &host.any_client()?.queues().await?,
+        &host.patient(host.any_client()?).queues().await?,
         &options,
         &host.site(&options, &[]),
     )?)?;
@@ -348,7 +348,7 @@ pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
 
 pub(super) async fn sacctmgr(host: &Host, words: &[String]) -> Done {
     let (options, rest) = read(&SACCTMGR, words)?;
-    let (client, site) = (host.context.client()?, host.site(&options, &[]));
+    let (client, site) = (host.client()?, host.site(&options, &[]));
     let own = JobFilter {
         user: Some(site.user.clone()),
         finished: true,

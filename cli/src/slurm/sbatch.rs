@@ -61,7 +61,7 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     asked.spec.starts.held |= options.has("test-only");
     // Slurm's own warnings come first. Clients that read both streams together expect the id next.
     let later = Vec::from_iter(asked.warnings.extract_if(.., |text| text == FOREIGN));
-    let client = host.context.client()?;
+    let client = host.client()?;
     send_uploads(&client, [&mut asked.spec], true).await?;
     let submitted = allocation::submit(host, &client, asked, after).await;
     let id =
@@ -276,6 +276,7 @@ pub(super) async fn tell_test(host: &Host, client: &Client, id: JobId) -> Done {
 
 /// The script's code, the highest of an array's, and 1 if a signal has ended it.
 async fn wait(client: &Client, id: JobId) -> Done {
+    crate::step::outage::outlast(client);
     let job = to_the_end(client, id, None::<&mut Vec<u8>>, Whose::First).await?;
     let mut all = Vec::new();
     if job.array.is_some() {

@@ -147,6 +147,11 @@ async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
             },
         )
         .await?;
+    } else if let Ok(exit) = exit
+        && client.has_waited()
+    {
+        // Masters that were restored from a backup may not know the step whose end ends the job.
+        held.finish(host, &client, exit).await?;
     }
     exit
 }

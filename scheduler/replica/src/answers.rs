@@ -306,7 +306,23 @@ impl Leader<'_> {
 
     fn known(&self, job: JobId) -> Result<JobId, ApiError> {
         let exists = self.state.was_issued(job);
-        exists.then_some(job).ok_or_else(|| no_such_job(job))
+        exists.then_some(job).ok_or_else(|| self.unknown_job(job))
+    }
+
+    /// After a restore, nodes may yet report it.
+    fn unknown_job(&self, job: JobId) -> ApiError {
+        if !self.awaits_inventories() {
+            return no_such_job(job);
+        }
+        let text = format!(
+            "job {job} is not in the backup, and not all nodes have reported what they run"
+        );
+        ApiError::new(
+            ErrorKind::Unavailable,
+            "RESTORING",
+            text,
+            "try again in a while",
+        )
     }
 
     pub(super) fn node_id(&self, name: &str) -> Result<NodeId, ApiError> {
@@ -608,7 +624,7 @@ impl Leader<'_> {
 
     fn look_up_job(&mut self, job: JobId, origin: Origin, request: Request, out: &mut Vec<Effect>) {
         if !self.state.was_issued(job) {
-            origin.respond(Response::Error(no_such_job(job)), out);
+            origin.respond(Response::Error(self.unknown_job(job)), out);
             return;
         }
         self.look_up(HistoryLookup::Job(job), origin, request, out);

@@ -330,6 +330,7 @@ async fn wait(
     whose: Option<Whose>,
     input: Option<&Source>,
 ) -> Result<Option<JobView>, Failure> {
+    crate::step::outage::outlast(client);
     let logs = whose.is_some();
     let passing_on = async {
         match input {

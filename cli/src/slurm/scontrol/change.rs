@@ -112,7 +112,7 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
         })
         .await;
     }
-    let client = host.context.client()?;
+    let client = host.client()?;
     if let Some(name) = settings
         .take("reservationname", 3)
         .or(settings.take("reservations", 12))
@@ -132,7 +132,7 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
 }
 
 async fn looked_up(host: &Host, after: &Dependencies) -> Done<Conditions> {
-    let (client, mut jobs) = (host.context.client()?, Vec::new());
+    let (client, mut jobs) = (host.client()?, Vec::new());
     for (named, when) in &after.jobs {
         let ids = jobs_of(host, &client, named).await?;
         jobs.extend(ids.into_iter().map(|job| Dependency { job, when: *when }));
@@ -288,7 +288,7 @@ async fn reserve(
 }
 
 pub(super) async fn delete(host: &Host, words: &[String]) -> Done {
-    let (mut settings, client) = (Settings::of(words)?, host.context.client()?);
+    let (mut settings, client) = (Settings::of(words)?, host.client()?);
     match (
         settings.take("reservationname", 3),
         settings.take("partitionname", 3),

@@ -5,7 +5,7 @@ use berth_types::api::{Drain, Request, Response};
 use berth_types::orphan::TaskDescription;
 use berth_types::{
     AgentReport, ArraySpec, CheckpointRecord, Epoch, Indices, JobChange, JobId, JobSpec, JobState,
-    TaskEvent, TaskInventory, TaskKey,
+    StepExit, StepRecord, TaskEvent, TaskInventory, TaskKey,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, running};
@@ -250,4 +250,30 @@ fn a_node_that_joined_after_the_backup_is_heard_before_its_job_starts_again() {
     cluster.returns(3, vec![(key(job, 1, 0), running())]);
     assert_eq!(cluster.orders(), (vec![], vec![]));
     assert_eq!(cluster.state().node_named("n3").unwrap().orphans.len(), 1);
+}
+
+#[test]
+fn the_caller_of_an_orphan_waits_for_its_node_runs_steps_and_releases_it() {
+    let mut cluster = restored(Vec::new(), false);
+    let early = cluster.ask(cluster.leader(), Request::GetJob { job: LOST });
+    assert!(matches!(early, Response::Error(error) if error.reason == "RESTORING"));
+    cluster.returns(1, vec![(key(LOST, 1, 0), running())]);
+    cluster.returns(2, Vec::new());
+    let step = StepRecord {
+        key: "a".into(),
+        epoch: Epoch(1),
+        workers: vec![0],
+        ..StepRecord::default()
+    };
+    for (change, stopped) in [
+        (JobChange::BeginStep(step.into()), vec![]),
+        (JobChange::Finish(Epoch(1), StepExit::default()), vec![LOST]),
+    ] {
+        let (job, user) = (LOST, "bob".into());
+        cluster.ask(cluster.leader(), Request::ChangeJob { job, change, user });
+        assert_eq!(cluster.orders(), (vec![], stopped));
+        assert_eq!(cluster.state().job(LOST).unwrap().steps().count(), 1);
+    }
+    cluster.report(1, key(LOST, 1, 0), exit(143));
+    assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
 }

@@ -17,6 +17,7 @@ pub(super) fn check(state: &State, report: &mut Report) {
             || format!("job {id} has a step's number twice"),
         );
         let epoch = job.attempt.as_ref().map(|attempt| attempt.epoch);
+        let epoch = epoch.or(job.is_orphaned().then_some(job.epoch));
         let mut running = job.steps().filter(|step| step.ended_ms.is_none());
         report.expect(
             running.all(|step| Some(step.epoch) == epoch),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::script::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Rank, TaskKey, TaskPhase,
     TaskPlacement, TaskRecord,
@@ -19,6 +20,8 @@ pub const DEFAULT_BUMP: u64 = 1_000_000;
 pub const MAX_BUMP: u64 = 1_000_000_000;
 /// Attempts of a restored cluster count from so much further on. No job restarts so often between backup and disaster.
 const EPOCH_LEAP: u32 = 1_000;
+/// Steps likewise, since scripts name files by them.
+const STEP_LEAP: u32 = 100_000;
 
 /// Empty in a cluster that was never restored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -87,6 +90,14 @@ impl OrphanTask {
 }
 
 impl Job {
+    pub(crate) fn skip_step_numbers(&mut self) {
+        let batch = self.batch.get_or_insert_default();
+        batch.next_step = batch
+            .next_step
+            .saturating_add(STEP_LEAP)
+            .min(SCRIPT_STEP - 1);
+    }
+
     /// True while it has an [`Orphan`].
     pub fn is_orphaned(&self) -> bool {
         self.hold
@@ -114,6 +125,11 @@ impl State {
         self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_LEAP);
         self.skip_ids(self.next_job.saturating_add(bump));
         self.restored.first_job = self.next_job;
+        for id in self.active.clone() {
+            if let Some(job) = self.job_mut(id).filter(|job| job.spec.tasks.allocation) {
+                job.skip_step_numbers();
+            }
+        }
         self.await_nodes();
     }
 

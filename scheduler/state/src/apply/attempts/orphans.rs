@@ -76,6 +76,9 @@ impl Transition<'_> {
         let job = self.state.job_mut(id)?;
         job.epoch = task.key.epoch;
         job.first_started_ms.get_or_insert(started_ms);
+        if task.allocation {
+            job.skip_step_numbers();
+        }
         // Its port is unknown, so no gateway could reach it.
         let end = job.replica.is_some().then(|| AttemptEnd::Evicted {
             reason: "the cluster was restored".to_owned(),
@@ -241,6 +244,13 @@ impl Transition<'_> {
         Some(())
     }
 
+    pub(in crate::apply) fn stop_orphan(&mut self, id: JobId, end: AttemptEnd) {
+        if let Some(orphan) = self.orphan_mut(id).filter(|orphan| !orphan.stops) {
+            (orphan.stops, orphan.end) = (true, Some(end));
+            self.review_orphan(id);
+        }
+    }
+
     pub(in crate::apply) fn cancel_orphan(&mut self, id: JobId, user: &str) {
         if let Some(orphan) = self
             .orphan_mut(id)
@@ -310,6 +320,10 @@ impl Transition<'_> {
         for rank in ranks {
             self.end_orphan_task(TaskKey { job, epoch, rank }, -1, None);
         }
+        let now = self.now();
+        if let Some(batch) = &mut self.state.job_mut(job)?.batch {
+            batch.close(now);
+        }
         self.state.restored.orphans.remove(&job).map(drop)
     }
 }
@@ -339,5 +353,6 @@ fn spec_of(task: &TaskDescription) -> JobSpec {
         ..JobSpec::default()
     };
     spec.restart.max_restarts = 0;
+    spec.tasks.allocation = task.allocation;
     spec
 }

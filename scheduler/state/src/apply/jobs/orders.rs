@@ -30,7 +30,16 @@ impl Transition<'_> {
 
     fn change_known_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
         let (job, user) = (order.job, order.user.as_str());
-        self.refuse_orphan(job)?;
+        let is_of_step = matches!(
+            order.change,
+            JobChange::Step(_)
+                | JobChange::BeginStep(_)
+                | JobChange::EndStep(..)
+                | JobChange::Finish(..)
+        );
+        if !is_of_step {
+            self.refuse_orphan(job)?;
+        }
         match &order.change {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),

@@ -36,7 +36,16 @@ impl Transition<'_> {
         if self.known_job(id)?.steps().any(|own| own.key == step.key) {
             return Ok(());
         }
-        let attempt = self.live_attempt(id)?;
+        let known = self.known_job(id)?;
+        // Nodes do not report the group of an orphan's task.
+        if known.spec.groups.len() > 1 {
+            self.refuse_orphan(id)?;
+        }
+        let orphan = self.state.orphan_attempt(known);
+        let attempt = match &orphan {
+            Some(orphan) if orphan.phase == AttemptPhase::Running => orphan,
+            _ => self.live_attempt(id)?,
+        };
         if attempt.epoch != step.epoch {
             let epoch = step.epoch;
             return Err(Rejection::StaleEpoch { job: id, epoch });
@@ -140,7 +149,8 @@ impl Transition<'_> {
         exit: StepExit,
     ) -> Result<(), Rejection> {
         let spec = &self.known_job(id)?.spec;
-        if !(spec.is_held_for(HeldFor::Caller) || spec.is_held_for(HeldFor::Step)) {
+        if !(spec.is_lost() || spec.is_held_for(HeldFor::Caller) || spec.is_held_for(HeldFor::Step))
+        {
             let fault = Fault::new(
                 "finish",
                 "the job ends with its own command",
@@ -153,9 +163,6 @@ impl Transition<'_> {
     }
 
     fn end_attempt_with(&mut self, id: JobId, epoch: Epoch, exit: StepExit) {
-        if !self.live_attempt(id).is_ok_and(|own| own.epoch == epoch) {
-            return;
-        }
         let end = match exit.shell_code() {
             0 => AttemptEnd::Completed,
             code => AttemptEnd::Failed {
@@ -164,8 +171,12 @@ impl Transition<'_> {
                 reason: String::new(),
             },
         };
-        self.stop(id, end);
-        self.review(id);
+        if self.live_attempt(id).is_ok_and(|own| own.epoch == epoch) {
+            self.stop(id, end);
+            self.review(id);
+        } else if self.state.job(id).is_some_and(|job| job.epoch == epoch) {
+            self.stop_orphan(id, end);
+        }
     }
 
     /// An attempt was placed. Its script counts as a step.
