@@ -75,7 +75,7 @@ pub fn url_fault(field: &str, path: &str) -> Option<Fault> {
             "mount the bucket on all nodes, as with JuiceFS or rclone, and give that path; or drop the key, so that \
          Berth copies checkpoints between nodes, and upload the result at the end of the command"
         }
-        false => "give a directory on the nodes",
+        false => "give a path on the nodes",
     };
     // The rest may hold credentials.
     (!scheme.contains('/')).then(|| {

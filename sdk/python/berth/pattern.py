@@ -43,13 +43,16 @@ def numbers(path: Path) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", path.name)]
 
 
-def named_step(name: str) -> int | None:
-    """The number by which a program finds a checkpoint: one that is called a step, or else the last that counts up.
+def named_step(name: str, pattern: str = "*") -> int | None:
+    """The number by which a program finds a checkpoint: what the pattern's `*` stands for, a step, or the last that counts up.
 
-    Ranks, shards, metrics such as `loss=0.25` and models such as `gpt2` have no such number.
+    Ranks, shards, dates, metrics such as `loss=0.25` and models such as `gpt2` have no such number.
     """
+    if pattern.count("*") == 1 and (alone := re.fullmatch(re.escape(pattern).replace(r"\*", r"(\d+)"), name)):
+        return int(alone[1])
     name = _NUMBER.sub(lambda number: "" if number["kept"] else number[0], name.lower())
-    found = re.findall(r"(?:step|iter|iteration|update)s?[-_=]?(\d+)", name)
+    name = re.sub(r"\de-\d+|(?<!\d)20\d\d-?(0[1-9]|1[0-2])-?[0-3]\d(?!\d)", "", name)
+    found = re.findall(r"(?:step|iter|iteration|update|\bba)s?[-_=]?(\d+)", name)
     found = found or re.findall(r"(?:^|[-_=/]|(?<!\d)\.|checkpoint|ckpt|model|epoch)(\d+)(?![\da-z]|\.\d)", name)
     return int(found[-1]) if found else None
 

@@ -88,7 +88,8 @@ def main(arguments: list[str]) -> int:
     os.environ[RESUMED_STEP] = str(step)
     os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
     if snapshot:
-        named = named_step(str(snapshot.path.relative_to(pattern.base))) if glob.escape(pattern.rest) != pattern.rest else None
+        is_series = glob.escape(pattern.rest) != pattern.rest
+        named = named_step(str(snapshot.path.relative_to(pattern.base)), pattern.rest) if is_series else None
         os.environ[RESUME_STEP] = str(trained if named is None else named)
     try:
         registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained)

@@ -51,10 +51,14 @@ class NamedSteps(unittest.TestCase):
             "checkpoint_3_1200-model_part-0-shard7.pt": 1200,
             "epoch=3-step=1200-v1.ckpt": 1200,
             "run-1200-loss=0.25.pt": 1200,
+            "run_1200_lr1e-4.pt": 1200,
+            "run_1200_20240131.pt": 1200,
+            "ep3-ba1200-rank0.pt": 1200,
             "llama-7b-last.pt": None,
             "gpt2.pt": None,
         }.items():
             self.assertEqual(named_step(name), step, name)
+        self.assertEqual(named_step("net1200_8.pt", "net*_8.pt"), 1200)
 
 
 class WatchedTest(unittest.TestCase):

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_template::url_fault;
 use berth_types::{Fault, Image, Mount, Setup, Upload};
 
 use super::Submitter;
@@ -26,6 +27,8 @@ pub(super) fn read(
     };
     let [output, error] = ["output", "error"].map(|key| filled(key, Scope::Job));
     let [upload, image] = ["upload", "image"].map(|key| filled(key, Scope::Submission));
+    faults.extend(output.iter().filter_map(|path| url_fault("output", path)));
+    faults.extend(error.iter().filter_map(|path| url_fault("error", path)));
     let [download, secrets, secret_files, mounts] =
         ["download", "secrets", "secret_files", "mounts"]
             .map(|key| table.texts(key, faults).unwrap_or_default());

@@ -93,6 +93,12 @@ fn uv_runs_the_launcher() {
             "python train.py",
             "train.py",
         ),
+        ("uv sync && exec uv -q --project . run", "t.py", "t.py"),
+        (
+            "cd 'a b' && . venv/bin/activate; export PYTHONPATH=.;",
+            "python t.py",
+            "t.py",
+        ),
         ("uv run -p 3.12", "-m train", "-m train"),
         ("uv run --", "--tee 3 train.py", "--tee 3 train.py"),
     ] {
