@@ -100,9 +100,20 @@ impl<'a> Round<'a> {
             return None;
         }
         self.search_behind_holds(job);
-        let found = self
-            .find(job, shape, &request.within(&job.spec, headroom), leeway)
-            .ok()?;
+        let within = request.within(&job.spec, headroom);
+        let mut found = self.find(job, shape, &within, leeway).ok()?;
+        if found.is_none()
+            && let Some(claims) = self.exact_claims(&holds)
+        {
+            self.search_for(job);
+            for (other, tasks) in &claims {
+                self.capacity.take(&other.spec.groups, tasks, Leeway::ALL);
+            }
+            found = self.find(job, shape, &within, leeway).ok().flatten();
+            for (other, tasks) in &claims {
+                self.capacity.give(&other.spec.groups, tasks);
+            }
+        }
         if found.is_none() && request.is_least(&job.spec) && !self.is_barred(job) {
             self.memos[shape.index()].held_back.push((leeway, holds));
         }

@@ -108,3 +108,35 @@ fn later_jobs_on_other_nodes_use_up_a_limit_only_until_the_bound() {
         assert!(site.runs(large));
     }
 }
+
+#[test]
+fn the_rest_of_a_reserved_node_is_used() {
+    for policy in POLICIES {
+        let mut site = site(policy, &[8]);
+        site.set_queue("default", |queue| queue.user_limit_milligpu = Some(4_000));
+        let first = site.start(2, |spec| spec.time_limit_ms = 10 * HOUR);
+        let urgent = site.submit(4, |spec| spec.priority = 9);
+        site.start(2, |spec| spec.user = "other".into());
+        site.submit(3, |spec| spec.user = "third".into());
+        site.pass(MINUTE);
+        site.lab.end(first, 0);
+        site.pass(MINUTE);
+        assert!(site.runs(urgent));
+    }
+}
+
+#[test]
+fn the_first_minutes_count_between_queues() {
+    for policy in POLICIES {
+        let mut site = site(policy, &[1]);
+        for name in ["a", "b"] {
+            site.set_queue(name, |queue| queue.weight = Some(1));
+        }
+        let first = site.start(1, |spec| spec.queue = "a".into());
+        let [_, next] = ["a", "b"].map(|name| site.submit(1, |spec| spec.queue = name.into()));
+        site.lab.now_ms += MINUTE;
+        site.lab.end(first, 0);
+        site.pass(0);
+        assert!(site.runs(next));
+    }
+}

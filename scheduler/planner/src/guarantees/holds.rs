@@ -28,7 +28,7 @@ struct Hold<'a> {
     scope: Scope,
     /// Ascending.
     nodes: Vec<NodeId>,
-    /// Where the job would sit on them, without its GPUs.
+    /// Where the job would sit on them.
     hosts: Vec<TaskPlacement>,
     milligpu: u64,
     /// When the job can start, if time limits tell.
@@ -258,7 +258,7 @@ impl<'a> Round<'a> {
             hold.scope = Scope::Nodes;
         }
         hold.hosts = found.placements;
-        hold.hosts.iter_mut().for_each(|task| task.gpus.clear());
+
         hold.nodes = found.nodes;
         hold.start_ms = hold
             .start_ms
@@ -338,6 +338,20 @@ impl<'a> Round<'a> {
         let fits = self.capacity.is_sound(&job.spec.groups, tasks);
         claims().for_each(|(job, tasks)| self.capacity.give(&job.spec.groups, tasks));
         fits
+    }
+
+    /// The placements of these holds, if the rest of their nodes may be used. Several jobs that wait for nodes could need it.
+    pub(crate) fn exact_claims(
+        &self,
+        holds: &[usize],
+    ) -> Option<Vec<(&'a Job, Vec<TaskPlacement>)>> {
+        let is_exact = |hold: &Hold<'_>| {
+            hold.scope == Scope::User || holds.len() == 1 && !hold.hosts.is_empty()
+        };
+        let holds = holds.iter().map(|at| &self.holds.all[*at]);
+        holds
+            .map(|hold| is_exact(hold).then(|| (hold.job, hold.hosts.clone())))
+            .collect()
     }
 
     /// True if no time limit is short enough to pass these holds.
