@@ -151,7 +151,8 @@ impl<'a> Round<'a> {
 
     pub(crate) fn is_spent(&self) -> bool {
         let stats = &self.plan.stats;
-        stats.starts >= self.limits.max_starts
+        stats.cut
+            || stats.starts >= self.limits.max_starts
             || stats.looked_at >= self.limits.max_looked_at
             || self.checks >= self.limits.max_node_checks
     }

@@ -434,6 +434,8 @@ impl<'a> Round<'a> {
             })
         };
         if self.holds.all.iter().any(is_void) {
+            // New holds may leave other nodes open, which those who were held back must be offered first.
+            self.plan.stats.cut |= self.memos.iter().any(|memo| !memo.held_back.is_empty());
             self.drop_holds();
         }
     }
