@@ -67,6 +67,8 @@ pub(super) struct Agents {
     named: BTreeMap<String, BTreeSet<u64>>,
     by_node: BTreeMap<NodeId, u64>,
     heard_ms: BTreeMap<NodeId, u64>,
+    /// When the last directive was sent. It renews the lease also of a node whose answers do not arrive.
+    renewed_ms: BTreeMap<NodeId, u64>,
     dirty: BTreeSet<u64>,
     touched: BTreeSet<NodeId>,
     /// Reports to be proposed, by node.

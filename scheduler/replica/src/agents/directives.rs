@@ -66,6 +66,9 @@ impl Leader<'_> {
             }
             session.answer_due = false;
             session.sent_ms = now;
+            agents
+                .renewed_ms
+                .extend(session.node.map(|node| (node, now)));
             let (cluster_id, lease_ms) = (self.state.cluster_id, self.config.lease_ms);
             let (mut masters, mut revoked) = (Vec::new(), BTreeMap::new());
             let mut revoked_people = BTreeMap::new();

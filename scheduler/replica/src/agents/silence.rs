@@ -44,6 +44,7 @@ impl Leader<'_> {
             }
             let heard = *agents.heard_ms.entry(*id).or_insert(self.now_ms);
             let silent = self.now_ms.saturating_sub(heard);
+            let renewed = || agents.renewed_ms.get(id).map_or(heard, |ms| heard.max(*ms));
             if !node.lost && silent >= self.config.node_timeout_ms {
                 let reason = format!("no word from its agent for {:.1} s", silent as f64 / 1000.0);
                 self.proposals
@@ -51,7 +52,7 @@ impl Leader<'_> {
                 agents.marking.insert(*id);
             } else if node.lost
                 && !node.fenced
-                && silent >= self.config.lease_ms + self.config.fence_margin_ms
+                && self.now_ms >= renewed() + self.config.lease_ms + self.config.fence_margin_ms
             {
                 self.proposals.push(
                     Command::FenceNode {

@@ -23,7 +23,7 @@ pub(crate) const JUST_HEARD_MS: u64 = 100;
 
 impl World<'_> {
     /// True while the operator's word that a machine is dead is on its way.
-    fn is_being_fenced(&self, number: usize) -> bool {
+    pub(super) fn is_being_fenced(&self, number: usize) -> bool {
         let operator = &self.clients[self.operator()];
         let sent = operator.call.iter().filter_map(|call| match &call.purpose {
             Purpose::Operate(operation) => Some(operation),

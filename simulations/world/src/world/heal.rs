@@ -214,7 +214,10 @@ impl World<'_> {
             .filter(|n| n.lost)
             .map(|n| n.spec.name.clone())
             .collect();
-        let (quiet, now) = (away.is_empty() && lost.is_empty(), self.now());
+        let is_kept_off =
+            |number: &usize| !self.machines[*number].power && self.is_being_fenced(*number);
+        let quiet = away.is_empty() && lost.is_empty() || away.iter().any(is_kept_off);
+        let now = self.now();
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
