@@ -43,14 +43,14 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(state: &State, now_ms: u64) -> Self {
+    pub(super) fn new(state: &State, now_ms: u64, term: u64, office: u8) -> Self {
         Self {
             agents: Agents::new(state, now_ms),
             rounds: Rounds::new(),
             findings: Findings::default(),
             pools: Pools::new(now_ms),
             services: Services::default(),
-            changes: Changes::default(),
+            changes: Changes::new(term, office),
             next_looked_at: JobId(0),
             replacing: BTreeMap::new(),
             last_slow_ms: now_ms,

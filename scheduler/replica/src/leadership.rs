@@ -52,7 +52,9 @@ impl Replica {
             changed = !matches!(office, Office::Waits);
             if let Office::Taken = office {
                 self.versions.forget();
-                self.lead = Some(Memory::new(&self.state, self.now_ms));
+                self.offices = self.offices.wrapping_add(1);
+                let term = self.raft.term();
+                self.lead = Some(Memory::new(&self.state, self.now_ms, term, self.offices));
             }
         }
         let now = (

@@ -98,6 +98,8 @@ pub struct Replica {
     now_ms: u64,
     /// What it remembers while it leads and serves.
     lead: Option<Memory>,
+    /// How often this master has begun to serve as the leader.
+    offices: u8,
     proposals: Proposals,
     disk: Disk,
     calls: Calls,
@@ -150,6 +152,7 @@ impl Replica {
             clock: Clock::default(),
             now_ms: 0,
             lead: None,
+            offices: 0,
             proposals,
             disk: Disk::default(),
             calls,

@@ -35,7 +35,19 @@ fn three_hundred_seeds_keep_every_promise() {
 }
 
 /// Seeds that once broke a promise, and what it was about.
-const MENDED: [(u64, &str); 2] = [
+const MENDED: [(u64, &str); 5] = [
+    (
+        4_805_060,
+        "a rank that was stopped was taken for the cause, after its agent had restarted",
+    ),
+    (
+        4_805_447,
+        "a bridge missed a job when the leader took office twice in one term",
+    ),
+    (
+        4_805_686,
+        "the checker took the copy of an independent task for the holder of a port",
+    ),
     (
         701_364,
         "the copy of a lost task took the place of one that was still being stopped",

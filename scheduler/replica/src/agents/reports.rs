@@ -18,6 +18,9 @@ use berth_state::command::Command;
 /// An agent's words on why a task ended; more would only make entries large.
 const MAX_REASON_BYTES: usize = 512;
 
+/// Exit code of a task that SIGTERM has ended.
+const EXIT_SIGTERM: i32 = 143;
+
 impl Leader<'_> {
     /// Sorts everything that a newly connected agent has into current, stale, and unknown.
     pub(super) fn take_inventory(&mut self, id: u64, inventory: AgentReport) {
@@ -203,7 +206,8 @@ impl Leader<'_> {
                 .rfind(|at| exit.reason.is_char_boundary(*at));
             exit.reason.truncate(whole.unwrap_or(0));
             // The earliest failure counts as the cause. What was stopped for it came later, whatever its node's clock says.
-            if exit.reason.contains(TaskExit::STOPPED) {
+            // An agent that has restarted since no longer knows that it sent the signal.
+            if exit.reason.contains(TaskExit::STOPPED) || exit.code == EXIT_SIGTERM {
                 let failed_ms = self.state.job(key.job).and_then(|job| failed_at_ms(job));
                 exit.at_ms = exit.at_ms.max(failed_ms.unwrap_or(0));
             }

@@ -7,7 +7,6 @@ use berth_types::JobChange;
 use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Request, Response};
 use berth_types::pods::PodQuery;
 
-use super::views::COUNT_BITS;
 use crate::leader::Leader;
 
 /// More bridges than this at a time get everything in each answer.
@@ -30,7 +29,7 @@ impl Leader<'_> {
             told.states.remove(&asked.changed_after).as_ref(),
         );
         told.count += 1;
-        work.version = (self.raft.term() << COUNT_BITS) + told.count;
+        work.version = self.changes.base + told.count;
         told.states.insert(work.version, self.state.clone());
         told.states
             .retain(|version, _| version + MAX_AGE > work.version);

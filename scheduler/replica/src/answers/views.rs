@@ -13,12 +13,11 @@ use super::HISTORY_PAGE;
 use crate::HistoryLookup;
 use crate::leader::Leader;
 
-/// A version has its leader's term above so many bits.
-pub(super) const COUNT_BITS: u32 = 40;
-
 /// When nodes have changed. Nothing is kept until somebody asks.
 #[derive(Default)]
 pub(crate) struct Changes {
+    /// Versions count from here, so that none of an earlier leadership is taken for one of this.
+    pub(super) base: u64,
     /// The first version, and the newest.
     versions: Option<(u64, u64)>,
     nodes: BTreeMap<NodeId, u64>,
@@ -26,6 +25,14 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
+    /// A master takes office again within its term after it has set the cluster's time; `office` tells these apart.
+    pub(crate) fn new(term: u64, office: u8) -> Self {
+        Self {
+            base: (term << 40) + (u64::from(office) << 32),
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn note(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<Event>]) {
         if let Some((_, newest)) = &mut self.versions {
             *newest += 1;
@@ -39,7 +46,7 @@ impl Changes {
 impl Leader<'_> {
     pub(super) fn overview(&mut self, request: &OverviewRequest) -> Response {
         let (state, after, (from, more)) = (self.state, request.changed_after, request.more);
-        let begin = self.raft.status().term << COUNT_BITS;
+        let begin = self.changes.base;
         let (first, version) = *self.changes.versions.get_or_insert((begin, begin));
         let is_whole = !(first..=version).contains(&after);
         let nodes = if is_whole {

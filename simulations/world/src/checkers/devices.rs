@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{MILLI, TaskKey};
+use berth_types::{LaunchTask, MILLI, TaskKey};
 
 use super::Checked;
 use crate::machine::Machine;
@@ -48,20 +48,23 @@ pub(crate) fn check(machines: &[Machine], number: usize, key: TaskKey) -> Checke
             },
         )?;
     }
-    let port = machine
-        .keeper
-        .processes
+    let processes = &machine.keeper.processes;
+    let port = processes
         .get(&key)
-        .map(|process| process.launch.master_port);
-    let clash =
-        machine.keeper.processes.values().find(|p| {
-            p.key.job != key.job && p.key.rank.0 == 0 && Some(p.launch.master_port) == port
-        });
-    let clash = clash.filter(|_| key.rank.0 == 0 && port != Some(0));
+        .and_then(|process| leased_port(&process.launch));
+    let clash = processes.values().find(|other| {
+        other.key.job != key.job && port.is_some() && leased_port(&other.launch) == port
+    });
     Violation::unless(clash.is_none(), "no port is leased twice", || {
         format!(
             "{key:?} has port {port:?} on machine {number}, and so has {:?}",
             clash.map(|p| p.key)
         )
     })
+}
+
+/// The rendezvous port that a task holds on its machine. A copy of an independent task only connects to its gang's.
+fn leased_port(launch: &LaunchTask) -> Option<u16> {
+    let is_first = launch.key.rank.0 == 0 && !launch.env.contains_key("BERTH_COPY");
+    Some(launch.master_port).filter(|port| is_first && *port != 0)
 }
