@@ -29,7 +29,7 @@ pub(super) async fn report(context: &Context, args: &BenchSubmit) -> Outcome {
     let Some(dir) = &target.dir else {
         return Err(Failure::usage(
             "the masters' processes are not known",
-            "name the local cluster by --dir, or name none and one is brought up",
+            "select a local cluster with --dir, or select none to use a temporary one",
         ));
     };
     let client = target.client(context)?;
@@ -59,14 +59,16 @@ pub(super) async fn report(context: &Context, args: &BenchSubmit) -> Outcome {
             .filter_map(|(id, p)| Some((*id, p.memory_bytes()?)));
         readings.push(reading.collect());
     }
-    for name in drained {
-        client.undrain(&name).await?;
-    }
     let mut started = None;
     if target.own {
         started = Some(start_again(dir, &own_cluster(args)).await?);
     } else {
-        cancel_all(&client, &context.user(), jobs).await?;
+        let cancelled = cancel_all(&client, &context.user(), jobs).await;
+        // Nodes return after the cancellation, or they would start the jobs.
+        for name in drained {
+            client.undrain(&name).await?;
+        }
+        cancelled?;
     }
     context.screen.print(&view(context, &readings, started))?;
     Ok(0)

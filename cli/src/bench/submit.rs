@@ -55,13 +55,16 @@ pub(super) async fn measure(context: &Context, args: &BenchSubmit) -> Outcome {
     let client = target.client(context)?;
     let drained = hold(&client, args, target.own).await?;
     let result = under_load(args, &client, &context.user(), target.dir.as_deref()).await;
+    let cancelled = match &result {
+        Ok((_, jobs)) if !target.own => cancel_all(&client, &context.user(), *jobs).await,
+        _ => Ok(()),
+    };
+    // Nodes return after the cancellation, or they would start the jobs.
     for name in drained {
         client.undrain(&name).await?;
     }
-    let (view, jobs) = result?;
-    if !target.own {
-        cancel_all(&client, &context.user(), jobs).await?;
-    }
+    cancelled?;
+    let (view, _) = result?;
     context.screen.print(&view)?;
     Ok(0)
 }
@@ -86,7 +89,7 @@ pub(super) async fn hold(
                 "the cluster has {} nodes in service, which would run the jobs",
                 names.len()
             ),
-            "--held takes them out of service meanwhile; or name no cluster, and one without nodes is brought up",
+            "add --held to drain them during the benchmark, or select no cluster to use a temporary one",
         ));
     }
     for name in &names {
