@@ -53,5 +53,5 @@ async fn start(address: &Address, nodes: u32, jobs: u32) -> Result<(), Failure> 
 /// Keeps about so many jobs unfinished, until something fails.
 pub(crate) async fn run(address: Address, nodes: u32, jobs: u32) -> Failure {
     let ended = start(&address, nodes, jobs).await.err();
-    ended.unwrap_or_else(|| Failure::local("the made-up jobs have ended", "start it again"))
+    ended.unwrap_or_else(|| Failure::local("the simulated jobs have ended", "start it again"))
 }

@@ -73,7 +73,7 @@ impl Top {
     async fn about_chosen(&self, client: &Client) -> Result<Vec<String>, Failure> {
         let Some(id) = self.chosen else {
             return Ok(vec![
-                "no job runs or waits; `berth run` starts one".to_owned(),
+                "no running or pending jobs; `berth run` starts one".to_owned(),
             ]);
         };
         let job = client.with_tasks(client.job(id).await?).await?;

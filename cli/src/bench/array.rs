@@ -181,11 +181,11 @@ fn view(
             ("an array", format!("{jobs}: {}", told(elements))),
             ("its elements", ratio),
             (
-                "100,000 wait",
+                "100k pending",
                 format!("accepted in {accepted_ms:.1} ms; memory of a master: {memory}"),
             ),
             (
-                "a step",
+                "job step",
                 format!(
                     "{RANKS} ranks in a running job, to the first line: p50 {}, p99 {} over {} runs",
                     millis(quantile(0.5)),

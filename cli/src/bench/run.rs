@@ -233,7 +233,7 @@ fn view(args: &BenchRun, trivial: &Trivial, latency_us: &Histogram<u64>) -> View
             ("jobs", format!("{jobs} in {:.2} s", trivial.seconds)),
             ("rate", format!("{rate:.0} a second")),
             ("cpu", format!("{} per job", cpu_text(each))),
-            ("of it", parts.join(", ")),
+            ("breakdown", parts.join(", ")),
             ("first line", first_line),
         ]),
         value: json!({

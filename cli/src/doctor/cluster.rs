@@ -28,7 +28,7 @@ pub(super) fn of_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosis> 
             .map(i64::unsigned_abs)
             .filter(|ms| *ms > MAX_CLOCK_MS)
         {
-            let finding = format!("that of master {id} is {} s off the others'", ms / 1_000);
+            let finding = format!("master {id} is {} s off the other masters", ms / 1_000);
             all.push(Diagnosis::new(
                 "clock",
                 Fault,
@@ -63,8 +63,8 @@ pub(super) fn hides_gpus(node: &NodeView) -> bool {
 }
 
 fn of_device_plugin(node: &NodeView) -> Option<Diagnosis> {
-    let cure = "with a DRA driver instead of the device plugin it takes plain jobs, too";
-    let finding = || Diagnosis::new("jobs", Untested, "it takes pods alone", cure);
+    let cure = "use a DRA driver instead of the device plugin to run other jobs too";
+    let finding = || Diagnosis::new("jobs", Untested, "the node runs only pods", cure);
     node.spec.admission.only_pods.then(finding)
 }
 
@@ -73,7 +73,12 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
     if !node.connected || node.state == NodeState::Lost {
         let cure =
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
-        return vec![Diagnosis::new("agent", Fault, "it is not in contact", cure)];
+        return vec![Diagnosis::new(
+            "agent",
+            Fault,
+            "not connected to the masters",
+            cure,
+        )];
     }
     let mut all = Vec::from_iter(of_device_plugin(node));
     if !takes_jobs(node) {
@@ -112,23 +117,23 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         all.push(Diagnosis::new(
             "control groups",
             Warning,
-            format!("tasks have none ({})", node.isolation.note),
+            format!("tasks run without a cgroup ({})", node.isolation.note),
             cure,
         ));
     }
     if are_declared(node) {
-        let cure = "set gpus = \"auto\" where there is a driver of NVIDIA";
+        let cure = "set gpus = \"auto\" on nodes with an NVIDIA driver";
         all.push(Diagnosis::new(
             "driver",
             Warning,
-            "its GPUs are declared or pretended, and nobody reads them",
+            "its GPUs are declared or simulated, so there is no NVML telemetry",
             cure,
         ));
     } else if node.spec.gpus.len() > 1 && !hides_gpus(node) {
         let finding =
             "a job can open the GPUs of others; only CUDA_VISIBLE_DEVICES keeps it to its own";
         let cure = format!(
-            "run the agent as root, with control groups; `berth node {name}` says what is missing"
+            "run the agent as root, with cgroups; `berth node {name}` says what is missing"
         );
         all.push(Diagnosis::new("GPUs of a job", Warning, finding, cure));
     }
@@ -140,7 +145,7 @@ fn cure_of_gpu(seen: &str, name: &str, gpu: u16) -> String {
     match seen {
         _ if seen.contains("MIG") => "turn partitioning off: `nvidia-smi -i N -mig 0`".to_owned(),
         _ if seen.contains("its memory") || seen.contains("occupied") => {
-            "end the program that holds its memory; the GPU returns by itself".to_owned()
+            "stop the process that holds its memory; the GPU returns by itself".to_owned()
         }
         _ if seen.contains("does not answer") => {
             "`berth doctor --local` there looks at the driver".to_owned()

@@ -109,14 +109,14 @@ impl Trials<'_> {
         match job.outcome {
             Some(Outcome::Completed) => Ok(job),
             Some(Outcome::Rejected) => Err(untested(
-                "there is no room for its job now".to_owned(),
+                "no free resources for the test job".to_owned(),
                 "try again later",
             )),
             Some(Outcome::Failed { code })
                 if NO_TORCH.contains(&code) && check.starts_with("all-reduce") =>
             {
                 Err(untested(
-                    "no PyTorch that suits was found".to_owned(),
+                    "no suitable PyTorch was found".to_owned(),
                     "activate an environment that the nodes have, or name an --image",
                 ))
             }
@@ -265,10 +265,9 @@ fn of_part(seen: &GpusSeen, is_hidden: bool) -> Diagnosis {
             format!("a job with one GPU can open {open}"),
             "restart the keeper once the node is idle: `berth-agent keeper-stop`",
         ),
-        None if is_hidden => Diagnosis::ok(
-            "GPUs of a job",
-            "a job with one GPU can open that one alone",
-        ),
+        None if is_hidden => {
+            Diagnosis::ok("GPUs of a job", "a job with one GPU can open only that GPU")
+        }
         None => Diagnosis::ok("GPUs of a job", "a job with one GPU can use the driver"),
     }
 }

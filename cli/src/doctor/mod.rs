@@ -117,14 +117,14 @@ async fn of_cluster(context: &Context, args: &Doctor) -> Result<Findings, Failur
     }
     nodes.retain(|node| cluster::takes_jobs(node) && !node.spec.admission.only_pods);
     if named.is_empty() && nodes.len() > USUAL_NODES {
-        let finding = format!("{} more nodes got none", nodes.len() - USUAL_NODES);
+        let finding = format!("{} more nodes got no test job", nodes.len() - USUAL_NODES);
         findings.extend(at(
             CLUSTER,
             [Diagnosis::new(
                 "jobs",
                 Verdict::Untested,
                 finding,
-                "name them",
+                "name those nodes as arguments of `berth doctor`",
             )],
         ));
         nodes.truncate(USUAL_NODES);
@@ -151,12 +151,11 @@ fn view(findings: &Findings) -> View {
     let mut text = String::new();
     for (one, places) in alike {
         let (verdict, places) = (one.verdict.name(), hostlist::fold(places));
-        text += &printable(&format!(
-            "{verdict:9} {places}: {}: {}",
-            one.check, one.finding
-        ));
+        // The JSON keeps the check's released name.
+        let check = one.check.replace("control groups", "cgroups");
+        text += &printable(&format!("{verdict:9} {places}: {check}: {}", one.finding));
         if !one.cure.is_empty() {
-            text += &format!("\n{:9} cure: {}", "", printable(&one.cure));
+            text += &format!("\n{:9} fix: {}", "", printable(&one.cure));
         }
         text.push('\n');
     }

@@ -251,7 +251,10 @@ pub(crate) fn write_agent(
     }
     if let Some(cpus) = &settings.cpus {
         let number = cpus.parse::<f64>().map_err(|_| {
-            Failure::usage(format!("`{cpus}` is no number of CPUs"), "such as 8 or 0.5")
+            Failure::usage(
+                format!("`{cpus}` is not a number of CPUs"),
+                "such as 8 or 0.5",
+            )
         })?;
         config["cpus"] = json!(number);
     }

@@ -45,10 +45,9 @@ pub(crate) fn told(nodes: &[NodeView]) -> String {
     let noun = if gpus.len() == 1 { "GPU" } else { "GPUs" };
     match gpus.first() {
         None => "no GPUs".to_owned(),
-        Some(_) if nodes.iter().any(are_declared) => format!(
-            "{} pretended {noun}, which programs do not find",
-            gpus.len()
-        ),
+        Some(_) if nodes.iter().any(are_declared) => {
+            format!("{} simulated {noun} (not visible to CUDA)", gpus.len())
+        }
         Some(_) => {
             let models = BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()));
             let models = Vec::from_iter(models).join(", ");
@@ -65,7 +64,7 @@ pub(crate) fn tell_if_narrowed(nodes: &[NodeView]) {
     let count = named.split(',').filter(|name| !name.is_empty()).count();
     if !are_declared(node) && count < node.spec.gpus.len() {
         note(&format!(
-            "note: CUDA_VISIBLE_DEVICES does not count, and jobs may get any GPU; `berth node quarantine {} --gpu N` keeps one from them",
+            "note: CUDA_VISIBLE_DEVICES is ignored, and jobs may get any GPU; `berth node quarantine {} --gpu N` excludes one",
             node.spec.name
         ));
     }

@@ -157,11 +157,11 @@ impl Work {
             )
         });
         let last = match self.end(now_ms) {
-            Some(1) => "RuntimeError: CUDA out of memory (made up)\n",
+            Some(1) => "RuntimeError: CUDA out of memory (simulated)\n",
             _ => "",
         };
         format!(
-            "this job is made up, and runs no program\n{}{last}",
+            "this job is simulated, and runs no program\n{}{last}",
             String::from_iter(lines)
         )
     }

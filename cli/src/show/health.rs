@@ -57,12 +57,12 @@ pub(super) fn line(health: &HealthView) -> String {
         text.push_str(&format!(", strikes {}", health.strikes));
     }
     if health.by_hand {
-        text.push_str(", until it is returned by hand");
+        text.push_str(", until `berth node return`");
     } else if health.until_ms > 0 {
         let until = rfc3339(health.until_ms);
         let what = match health.stage {
-            HealthStage::Testing => "asked again",
-            _ => "tested",
+            HealthStage::Testing => "test retry",
+            _ => "next test",
         };
         text.push_str(&format!(", {what} at {until}"));
     }
@@ -119,7 +119,7 @@ pub(super) fn telemetry(screen: &Screen, node: &NodeView) -> String {
         "GPU", "DRIVER", "UTIL", "MEMORY", "TEMP", "POWER", "CLOCK", "ECC", "REPLAYS", "XIDS",
     ];
     let table = screen.table(&headings, rows, &["GPU", "UTIL", "TEMP", "POWER", "CLOCK"]);
-    format!("\nreadings\n{table}")
+    format!("\ntelemetry\n{table}")
 }
 
 fn condition(condition: berth_types::GpuCondition) -> &'static str {

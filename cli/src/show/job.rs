@@ -223,7 +223,7 @@ fn progress_text(p: &Progress) -> String {
         text.push_str(&format!(", loss {:.6}", loss as f64 / 1e6));
     }
     if let Some(us) = p.step_us {
-        text.push_str(&format!(", {:.3} s a step", us as f64 / 1e6));
+        text.push_str(&format!(", {:.3} s per step", us as f64 / 1e6));
     }
     text
 }
@@ -257,7 +257,7 @@ fn group_text(group: &GroupSpec) -> String {
     let mut needs = vec![
         count(r.milligpu.into(), "GPU"),
         match r.cpus_by_gpus {
-            true => "their share of the CPUs".to_owned(),
+            true => "proportional CPUs".to_owned(),
             false => count(r.millicpu.into(), "CPU"),
         },
     ];
@@ -267,7 +267,7 @@ fn group_text(group: &GroupSpec) -> String {
     if !r.gpu_types.is_empty() {
         needs.push(r.gpu_types.join("|"));
     }
-    let gang = if group.gang { ", all or none" } else { "" };
+    let gang = if group.gang { ", gang" } else { "" };
     let command = match (shell_text(&group.command), group.command.as_slice()) {
         (Some(text), _) => text.trim().to_owned(),
         (None, words) => Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "),
@@ -300,7 +300,7 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
                 .map(|other| format!("its GPUs, last with job {other}"))
                 .unwrap_or_default(),
         ),
-        ("on loan", loan_text(job)),
+        ("borrowed", loan_text(job)),
         (
             "gang",
             attempt
@@ -324,9 +324,9 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
             TaskPhase::Assigned => "assigned".into(),
             TaskPhase::Running { since_ms } => format!("running since {}", rfc3339(since_ms)),
             TaskPhase::Ended { code, .. } if attempt.member(p.rank).is_none() => {
-                format!("has left, with {code}")
+                format!("left the gang with exit code {code}")
             }
-            TaskPhase::Ended { code, .. } => format!("ended with {code}"),
+            TaskPhase::Ended { code, .. } => format!("exited with code {code}"),
         };
         vec![
             p.rank.to_string(),
@@ -343,7 +343,7 @@ fn attempt_text(screen: &Screen, job: &JobView, attempt: &Attempt) -> String {
 pub(crate) fn loan_text(job: &JobView) -> String {
     match job.lent_milligpu {
         0 => String::new(),
-        lent => format!("{} of its GPUs, until others wait for them", milli(lent)),
+        lent => format!("{} of its GPUs, until other jobs need them", milli(lent)),
     }
 }
 
@@ -422,7 +422,7 @@ fn past_text(screen: &Screen, job: &JobView) -> String {
         row
     });
     let table = screen.table(&headings, rows, &["ATTEMPT", "TIME", "FROM STEP"]);
-    format!("\nattempts before\n{table}")
+    format!("\nprevious attempts\n{table}")
 }
 
 fn past_row(job: &JobView, p: &PastAttempt) -> Vec<String> {

@@ -17,14 +17,14 @@ const MAIN_LOSSES: usize = 3;
 
 fn meaning(class: TimeClass) -> &'static str {
     match class {
-        TimeClass::Assembly => "until every rank ran",
-        TimeClass::Startup => "until the first step began",
-        TimeClass::Productive => "work that counts",
+        TimeClass::Assembly => "waiting for all ranks to start",
+        TimeClass::Startup => "initialising, before the first step",
+        TimeClass::Productive => "useful work (goodput)",
         TimeClass::Checkpoint => "saving checkpoints",
         TimeClass::Rework => "work that had to be done again",
-        TimeClass::Straggling => "waiting for a slow rank",
-        TimeClass::Hung => "no rank got any further",
-        TimeClass::Idle => "held, though nothing ran any more",
+        TimeClass::Straggling => "waiting for a straggler",
+        TimeClass::Hung => "no rank made progress",
+        TimeClass::Idle => "allocated, with nothing running",
         TimeClass::Failed => "work lost when the job failed",
     }
 }
@@ -50,13 +50,13 @@ pub(crate) fn of_job(screen: &Screen, ledger: &JobLedger) -> View {
     if ledger.lent > 0 {
         let lent = hours(ledger.lent);
         text.push_str(&format!(
-            "\n{lent} GPU-hours were on loan, and count for no quota or share\n"
+            "\n{lent} GPU-hours were borrowed, and do not count towards quota or fair share\n"
         ));
     }
     if ledger.unsaved > 0 {
         let unsaved = hours(ledger.unsaved);
         text.push_str(&format!(
-            "\n{unsaved} GPU-hours are in no checkpoint yet: stopping the job now would lose them\n"
+            "\n{unsaved} GPU-hours are not checkpointed yet: stopping the job now would lose them\n"
         ));
     }
     View {
@@ -135,7 +135,7 @@ pub(crate) fn report(screen: &Screen, report: &Report) -> View {
     }
 }
 
-const USED: [&str; 5] = ["GPU BUSY", "GPU MEMORY", "ENERGY", "CPU-HOURS", "CPU BUSY"];
+const USED: [&str; 5] = ["GPU UTIL", "GPU MEMORY", "ENERGY", "CPU-HOURS", "CPU UTIL"];
 
 fn used_cells(used: &Usage) -> [String; 5] {
     let cpu_hours = (used.task_ms > 0).then(|| format!("{:.3}", used.held_cpu_ms as f64 / 3.6e6));

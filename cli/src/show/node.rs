@@ -173,8 +173,8 @@ pub(crate) fn detail(screen: &Screen, node: &NodeView) -> View {
         ("ports", format!("{}-{ports}", spec.port_first)),
         ("agent", spec.agent_version.clone()),
         ("isolation", node.isolation.to_string()),
-        ("takes", only_for(node)),
-        ("serves", abilities(node).join(", ")),
+        ("accepts", only_for(node)),
+        ("supports", abilities(node).join(", ")),
         ("tasks", node.tasks.to_string()),
         ("jobs", jobs.join(" ")),
     ]);

@@ -199,7 +199,7 @@ pub(crate) fn event(e: &Event, nodes: &BTreeMap<NodeId, String>) -> View {
 /// Why a job waits, or sits where it sits.
 pub(crate) fn why(w: &WhyView) -> View {
     let ahead = w.ahead.map(|n| match n {
-        0 => "none: it is the next one".into(),
+        0 => "none (first in the queue)".into(),
         n => n.to_string(),
     });
     let mut text = facts(&[
@@ -213,7 +213,7 @@ pub(crate) fn why(w: &WhyView) -> View {
         ),
         ("would start", would_start(w)),
         ("ahead", ahead.unwrap_or_default()),
-        ("turn", w.turn.clone()),
+        ("queue order", w.turn.clone()),
         (
             "expected",
             w.expected.map(expected_text).unwrap_or_default(),
@@ -248,15 +248,15 @@ fn expected_text(expected: berth_types::ExpectedStart) -> String {
     let now_ms = super::time::now_ms();
     let wait = |at_ms: u64| berth_types::units::duration(at_ms.saturating_sub(now_ms).max(1_000));
     let error = match expected.between_ms {
-        None => "too few starts were seen here to say how sure that is".to_owned(),
+        None => "too little history for an interval".to_owned(),
         Some((earliest_ms, latest_ms)) => format!(
-            "in {} to {} four times of five, by {} earlier estimates",
+            "80% interval {} to {}, from {} earlier estimates",
             wait(earliest_ms),
             wait(latest_ms),
             expected.measured
         ),
     };
-    format!("to start in about {}; {error}", wait(expected.at_ms))
+    format!("to start in about {} ({error})", wait(expected.at_ms))
 }
 
 /// What would start it. Whoever comes first in the queue may take what that makes free.
@@ -264,9 +264,11 @@ fn would_start(w: &WhyView) -> String {
     match (w.unblock.as_str(), w.ahead) {
         ("", _) => String::new(),
         (change, None | Some(0)) => change.to_owned(),
-        (change, Some(1)) => format!("{change}, unless the job ahead of it takes that place first"),
+        (change, Some(1)) => {
+            format!("{change}, unless the job ahead of it takes those resources first")
+        }
         (change, Some(n)) => {
-            format!("{change}, unless one of the {n} jobs ahead of it takes that place first")
+            format!("{change}, unless one of the {n} jobs ahead of it takes those resources first")
         }
     }
 }
@@ -285,7 +287,7 @@ pub(crate) fn placed(job: &berth_types::JobView) -> Option<View> {
         ("attempt", attempt.epoch.to_string()),
         ("nodes", nodes.clone()),
         ("because", attempt.placed_because.clone()),
-        ("on loan", super::job::loan_text(job)),
+        ("borrowed", super::job::loan_text(job)),
     ]);
     Some(View {
         text,

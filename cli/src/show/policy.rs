@@ -38,11 +38,11 @@ pub(crate) fn rollout(screen: &Screen, p: &PolicyView) -> View {
                 .unwrap_or_default(),
         ),
         (
-            "notes",
+            "state",
             Vec::from_iter(
                 p.learned
                     .iter()
-                    .map(|(subject, count)| format!("{count} on {subject}")),
+                    .map(|(subject, count)| format!("{count} entries for {subject}")),
             )
             .join(", "),
         ),
@@ -111,20 +111,16 @@ fn tally_text(screen: &Screen, p: &PolicyView) -> String {
         (
             "jobs",
             format!(
-                "{jobs} to start, stop or change, {differing} of them otherwise than by {}",
-                p.configured
+                "{jobs} to start, stop or change, {differing} of them decided differently by the baseline"
             ),
         ),
-        (
-            "regret",
-            format!("{:.1}% of what all jobs' shares are worth", regret * 100.0),
-        ),
+        ("regret", format!("{:.1}% of total utility", regret * 100.0)),
     ]);
     if fallen > 0 {
         let rows = fallbacks.iter();
         let rows = rows.map(|(reason, count)| vec![reason.clone(), count.to_string()]);
         text.push('\n');
-        text.push_str(&screen.table(&["FELL BACK FOR", "DECISIONS"], rows, &["DECISIONS"]));
+        text.push_str(&screen.table(&["FALLBACK REASON", "DECISIONS"], rows, &["DECISIONS"]));
     }
     text
 }
@@ -144,7 +140,7 @@ fn canary(mode: &PolicyMode) -> Value {
 
 /// All artifacts.
 pub(crate) fn artifacts(screen: &Screen, p: &PolicyView) -> View {
-    let headings = ["ARTIFACT", "SCHEMA", "SHA256", "DECIDES", "RESULTS"];
+    let headings = ["ARTIFACT", "SCHEMA", "SHA256", "ACTIVE", "RESULTS"];
     let decides = |a: &PolicyArtifact| a.version == p.stage.artifact;
     let rows = p.artifacts.iter().map(|a| {
         vec![
@@ -198,14 +194,14 @@ fn card(a: &PolicyArtifact) -> Value {
 /// Why the learned policy wants what it wants for a job.
 pub(crate) fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
     let counted = match e.counted {
-        true => "the learned policy's word",
-        false => "the configured policy's word",
+        true => "learned policy",
+        false => "configured policy",
     };
     // The network scores sizes and GPU models, and some jobs have no choice of them.
     let score = match e.configuration.as_str() {
         "" => String::new(),
         own => format!(
-            "{:+.3}: {own} is worth {:.2} times what `flow` makes of it",
+            "{:+.3}: the utility of {own} is {:.2} times the `flow` baseline's estimate",
             e.score,
             e.score.exp()
         ),
@@ -215,12 +211,12 @@ pub(crate) fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
         ("decided", rfc3339(e.at_ms)),
         ("learned", e.learned.clone()),
         ("configured", e.configured.clone()),
-        ("counted", counted.to_owned()),
+        ("decided by", counted.to_owned()),
         ("artifact", e.artifact.clone()),
         ("score", score),
     ]);
     if !e.features.is_empty() {
-        let headings = ["FEATURE", "VALUE", "MOVED THE SCORE BY"];
+        let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
         let row = |name: &str, value: String, moved: f64| {
             vec![name.to_owned(), value, format!("{moved:+.3}")]
         };
@@ -228,7 +224,7 @@ pub(crate) fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
         let rows = rows.map(|f| row(&f.name, format!("{:.3}", f.value), f.moved));
         // What all features add where each is as usual: then the column adds up to the score.
         let usual = e.score - e.features.iter().map(|f| f.moved).sum::<f64>();
-        let rows = rows.chain([row("(as usual)", String::new(), usual)]);
+        let rows = rows.chain([row("(base value)", String::new(), usual)]);
         text.push('\n');
         text.push_str(&screen.table(&headings, rows, &headings[1..]));
     }

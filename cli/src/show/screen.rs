@@ -18,11 +18,11 @@ pub(crate) enum Format {
     /// A table for people.
     #[default]
     Table,
-    /// The same with more columns.
+    /// A table with more columns.
     Wide,
     /// JSON with stable keys.
     Json,
-    /// The same as YAML.
+    /// YAML with the same keys as the JSON.
     Yaml,
     /// Ids or names only, one per line.
     Name,

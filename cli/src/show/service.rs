@@ -57,7 +57,7 @@ pub(super) fn text(screen: &Screen, job: &JobView) -> String {
     };
     let traffic = |t: Traffic| {
         format!(
-            "{} in the last {}, {} missed, {} wait",
+            "{} in the last {}, {} failed or late, {} queued",
             t.requests,
             span(t.span_ms),
             t.missed,

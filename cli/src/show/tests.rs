@@ -187,8 +187,8 @@ submitted: 2023-11-14T22:13:20.000Z
 started:   2023-11-14T22:13:20.000Z
 time:      1:05, and 1:10 in the last 2 attempts
 restarts:  1 of 3
-progress:  step 150, 9600 samples, loss 0.250000, 0.020 s a step
-group: worker: 4 x (0.5 GPUs, 1 CPU, 1 GiB), all or none: python3 train.py
+progress:  step 150, 9600 samples, loss 0.250000, 0.020 s per step
+group: worker: 4 x (0.5 GPUs, 1 CPU, 1 GiB), gang: python3 train.py
 
 attempt 2
 phase:     running
@@ -201,7 +201,7 @@ RANK  NODE  GPUS   STATE
    1  n2    0.5*1  running since 2023-11-14T22:13:21.000Z
    2  n3    0.5*1  running since 2023-11-14T22:13:21.000Z
 
-attempts before
+previous attempts
 ATTEMPT  STARTED                   TIME  FROM STEP  NODES   END
       1  2023-11-14T22:13:20.000Z  0:05          -  n[1-2]  rank 2: exit code 137, signal 9 (out of memory)
 
@@ -402,7 +402,7 @@ fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
         turn: String::new(),
         expected: None,
     });
-    let says = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes that place first\n";
+    let says = "would start: the end of job 37, unless one of the 45 jobs ahead of it takes those resources first\n";
     assert!(behind.text.contains(says), "{}", behind.text);
 }
 
@@ -423,7 +423,7 @@ fn why_and_masters_and_events_are_shown() {
 job:         42 (pending)
 because:     Resources: needs 4 GPUs on one node
 would start: when job 7 ends
-ahead:       none: it is the next one
+ahead:       none (first in the queue)
   3 nodes sim x2: 1 GPU free of 6
 ";
     assert_eq!(why.text, expected);

@@ -7,7 +7,7 @@ use super::screen::facts;
 use super::time::{bytes, span};
 
 /// Of [`cells`].
-pub(super) const HEADINGS: [&str; 4] = ["GPU BUSY", "GPU MEMORY", "CPU BUSY", "MEMORY"];
+pub(super) const HEADINGS: [&str; 4] = ["GPU UTIL", "GPU MEMORY", "CPU UTIL", "MEMORY"];
 
 pub(super) fn percent(share: Option<f64>) -> String {
     share.map_or("-".to_owned(), |share| format!("{:.0}%", 100.0 * share))
@@ -71,33 +71,40 @@ pub(super) fn text(job: &JobView) -> String {
     let Some(used) = total(job) else {
         return String::new();
     };
-    let alone = used
-        .utilisation()
-        .map(|busy| format!("{} busy, at most {}%", percent(Some(busy)), used.peak_pct));
-    let shared = used
-        .shared_utilisation()
-        .map(|busy| format!("{} busy together with another job", percent(Some(busy))));
+    let alone = used.utilisation().map(|busy| {
+        format!(
+            "{} utilisation, peak {}%",
+            percent(Some(busy)),
+            used.peak_pct
+        )
+    });
+    let shared = used.shared_utilisation().map(|busy| {
+        format!(
+            "{} utilisation while shared with another job",
+            percent(Some(busy))
+        )
+    });
     let gpu_memory = used.gpu_mem_mean_bytes().map(|mean| {
         format!(
-            "{} on average, at most {}",
+            "{} on average, peak {}",
             bytes(mean),
             of(used.gpu_mem_peak_bytes, used.gpu_mem_total_bytes)
         )
     });
     let cpu = used.cpus().map(|cpus| {
         format!(
-            "{}: {cpus:.1} CPUs for each worker, {} of what it had",
+            "{}: {cpus:.1} CPUs per worker, {} of the allocation",
             span(used.cpu_ms),
             percent(used.cpu_utilisation())
         )
     });
     let memory = (used.mem_peak_bytes > 0).then(|| {
         format!(
-            "at most {} for each worker",
+            "peak {} per worker",
             of(used.mem_peak_bytes, held_mem_bytes(job))
         )
     });
-    let mut text = "\nused\n".to_owned();
+    let mut text = "\nresource usage\n".to_owned();
     text.push_str(&facts(&[
         (
             "GPUs",
@@ -116,7 +123,7 @@ pub(super) fn text(job: &JobView) -> String {
     ]));
     let advice = advice(job);
     if !advice.is_empty() {
-        text.push_str("\na better request\n");
+        text.push_str("\nsuggested request\n");
     }
     for one in advice {
         text.push_str(&format!("{} = {}  # {}\n", one.key, one.value, one.because));

@@ -28,7 +28,7 @@ const INSTEAD: [(&str, &str); 7] = [
     ),
     (
         "reconfigure setdebug setdebugflags schedloglevel shutdown takeover abort",
-        "masters and agents are services with files of their own",
+        "masters and agents are services with their own configuration files",
     ),
     (
         "reboot cancel_reboot power",
@@ -119,7 +119,7 @@ fn write_script(host: &Host, words: &[String]) -> Done {
         .filter(|_| is_own && abbreviates(what, "batch_script", 5));
     let Some(Ok(text)) = dir.map(|dir| std::fs::read(Path::new(&dir).join(SCRIPT_FILE))) else {
         return refuse(
-            "masters keep scripts sealed: only the job itself can write its own, on its first node",
+            "masters do not disclose scripts: only the job itself can write its own, on its first node",
         );
     };
     match file

@@ -161,9 +161,9 @@ fn command(name: &str, change: &QueueChange) -> String {
 
 fn view(imported: &Imported, is_applied: bool) -> View {
     let mut text = if is_applied {
-        "# These queues are made:\n"
+        "# Created queues:\n"
     } else {
-        "# Queues, which --apply makes:\n"
+        "# Queues that --apply would create:\n"
     }
     .to_owned();
     text.extend(

@@ -307,7 +307,7 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
                 .steps;
             let step = steps.iter().find(|step| step.key == record.key);
             step.map(|step| step.number)
-                .ok_or_else(|| "it has too many at once".to_owned())
+                .ok_or_else(|| "the job has too many concurrent steps".to_owned())
         };
         self.spawn(number.map(move |number| {
             Some(Event::Engine(Input::BeginRecorded(

@@ -103,7 +103,7 @@ impl Step {
             );
         }
         let what = format!(
-            "{} programs, and the job's {} workers have room for {each} each",
+            "{} processes, but the job's {} workers have room for {each} each",
             self.ranks, self.workers
         );
         Failure::usage(
@@ -196,7 +196,7 @@ impl FrontEnd for Step {
     async fn tell(&mut self, notice: Notice) {
         match notice {
             Notice::Waiting => note(
-                "other programs have the job's CPUs or GPUs: this one waits. With --cpus and --gpus each takes a part, and --overlap shares all",
+                "other steps hold the job's CPUs or GPUs: this one waits. Divide them with --cpus and --gpus, or share them with --overlap",
             ),
             Notice::Failed(failures) => {
                 for (rank, exit, reason) in failures {

@@ -135,7 +135,7 @@ pub(crate) async fn signal_on(handle: StepHandle) -> Failure {
                 Some(failure) => return failure,
                 None => continue,
             },
-            else => return Failure::local("signals cannot be heard", ""),
+            else => return Failure::local("cannot install signal handlers", ""),
         };
         handle.send(match signal {
             Signal::WINCH => Request::Size(size().rows, size().columns),

@@ -84,7 +84,7 @@ pub(super) fn ranks(job: &JobView, paces: &JobCurves, tiles: &Tiles) -> String {
     let figures = job.figures.iter();
     let figures = figures.map(|(name, own)| format!("{name} {}  ", curves::number(own.value())));
     let table = TABLE.table(
-        &["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "SLOW"],
+        &["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "STRAGGLER"],
         rows,
         &[],
     );
@@ -137,7 +137,7 @@ impl Frame {
         let gpus = || all.values().flat_map(|(_, node)| &node.gpus);
         let held = gpus().filter(|gpu| gpu.milligpu > 0).count();
         let mut lines = vec![format!(
-            "{} nodes, {held} of {} GPUs held; {} jobs run, {} wait  {}",
+            "nodes: {}; GPUs: {held} of {} allocated; jobs: {} running, {} pending  {}",
             all.len(),
             gpus().count(),
             last.running,

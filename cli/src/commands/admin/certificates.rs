@@ -34,13 +34,13 @@ pub(crate) fn init(context: &Context, args: &Init) -> Outcome {
     let value = json!({ "authority": dir, "admin": args.admin, "tls_dir": own });
     let (dir, own) = (dir.display(), own.display());
     let text = format!(
-        "made a cluster authority in {dir}\n\
+        "created the cluster's certificate authority in {dir}\n\
          \n\
          1. Copy ca.pem and ca-key.pem to each master, and set `tls_dir` to their directory in its file.\n\
-         2. Be the admin {}: export BERTH_TLS_DIR={own}\n\
-         3. Let nodes and people in: berth token create --role node --name NAME\n\
+         2. Act as the admin {}: export BERTH_TLS_DIR={own}\n\
+         3. Let nodes and users join: berth token create --role node --name NAME\n\
          \n\
-         Whoever has ca-key.pem is the cluster: keep it on masters and in a safe place, nowhere else.\n",
+         Anyone with ca-key.pem controls the cluster: keep it on masters and in a safe place, nowhere else.\n",
         args.admin
     );
     let names = vec![own.to_string()];
@@ -64,7 +64,7 @@ pub(crate) async fn token(context: &Context, action: TokenAction) -> Outcome {
     if lifetime_ms == 0 {
         // Masters take it for nothing said.
         return Err(Failure::usage(
-            "--for: nobody could join in no time",
+            "--for must be greater than zero",
             "give a duration such as 1h",
         ));
     }
@@ -82,7 +82,7 @@ pub(crate) async fn token(context: &Context, action: TokenAction) -> Outcome {
     };
     let text = format!(
         "{token}\n\n\
-         It is good for {span}. Join with it:\n\
+         It is valid for {span}. Join with it:\n\
          berth join --addr {masters}{several} --token {token}\n",
         token = answer.token,
         span = span(lifetime_ms),
@@ -103,7 +103,7 @@ fn metrics_token(context: &Context, args: &TokenMetrics) -> Outcome {
     let text = format!(
         "{token}\n\n\
          This is the only time that it is shown: put it into a file that only Prometheus can read.\n\
-         Copy {} into `tls_dir` of every master and agent. To end the token, delete its line there.\n",
+         Copy {} into `tls_dir` of every master and agent. To revoke the token, delete its line there.\n",
         file.display()
     );
     let value = json!({ "token": token, "name": args.name, "file": file });
@@ -156,8 +156,8 @@ fn told(context: &Context, joined: &Joined, dir: &Path) -> String {
     let identity = &joined.identity;
     let mut text = format!("joined as {identity}: see {}\n", dir.display());
     let config = match identity.role {
-        Role::Node => "the agent's file",
-        Role::Master => "the master's file",
+        Role::Node => "the agent's configuration file",
+        Role::Master => "the master's configuration file",
         Role::Gateway | Role::Page | Role::Bridge => {
             return text
                 + &format!(
@@ -204,7 +204,7 @@ async fn first_that_answers(
             Err(error) => return Err(error.into()),
         }
     }
-    let none = || Failure::usage("no master is named", "give --addr HOST:PORT");
+    let none = || Failure::usage("no master address was given", "give --addr HOST:PORT");
     Err(last.map_or_else(none, Failure::from))
 }
 
@@ -287,7 +287,7 @@ fn show_own(context: &Context) -> Result<(), Failure> {
     };
     let left = leaf.until_ms.saturating_sub(now_ms());
     let expires = match left {
-        0 => format!("{}: it has ended", rfc3339(leaf.until_ms)),
+        0 => format!("{} (expired)", rfc3339(leaf.until_ms)),
         left => format!("{}, in {}", rfc3339(leaf.until_ms), span(left)),
     };
     let identity = &leaf.identity;
@@ -344,7 +344,7 @@ fn list(screen: &Screen, certificates: &[CertificateView]) -> View {
         .collect();
     View {
         text: screen.table(
-            &["ROLE", "NAME", "SERIAL", "ISSUED", "ENDS IN", "STATE"],
+            &["ROLE", "NAME", "SERIAL", "ISSUED", "EXPIRES IN", "STATE"],
             rows,
             &["SERIAL"],
         ),
@@ -387,7 +387,7 @@ pub(crate) async fn keep_fresh(context: &Context) {
         let until = dialler.leaf().map_or(0, |leaf| leaf.until_ms);
         let left = span(until.saturating_sub(now_ms()));
         note(&format!(
-            "warning: your certificate ends in {left} and could not be renewed: {failure}"
+            "warning: your certificate expires in {left} and could not be renewed: {failure}"
         ));
         let _ = std::io::stderr().flush();
     }

@@ -53,7 +53,7 @@ async fn first(client: &Client, since: Since) -> Result<u64, Failure> {
         .filter(|oldest_ms| *oldest_ms > at_ms)
     {
         note(&format!(
-            "events from before {} are gone: `berth events --job ID` tells those of a job",
+            "events from before {} are no longer kept: `berth events --job ID` still shows a job's events",
             rfc3339(oldest_ms)
         ));
     }

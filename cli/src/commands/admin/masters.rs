@@ -126,7 +126,7 @@ async fn until_replaced(client: &Client, old: u64, new: u64) -> Result<(), Failu
                     "master {new} has not caught up after {} s",
                     CATCH_UP_WITHIN.as_secs()
                 ),
-                "look at `berth masters` and at its log; it goes on by itself",
+                "look at `berth masters` and at its log; it keeps catching up in the background",
             ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

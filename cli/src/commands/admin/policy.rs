@@ -51,14 +51,14 @@ pub(crate) async fn run(context: &Context, action: Option<PolicyAction>) -> Outc
         (PolicyChange::RollBack, _) => format!("{text}: {}", policy::stage_words(&now.stage)),
         (PolicyChange::Promote(_), PolicyMode::Off) => {
             format!(
-                "{text}, once it is on: `berth policy shadow` asks it without letting it decide"
+                "{text}, once the learned policy is enabled: `berth policy shadow` evaluates it without applying its decisions"
             )
         }
         (PolicyChange::Mode(PolicyMode::Canary(Canary::Queue(queue))), _) => {
             let queues = client.queues().await?;
             let hint = match queues.iter().any(|known| known.name == *queue) {
                 true => "",
-                false => "; no job and no rule has this queue now",
+                false => "; this queue is not configured and has no jobs",
             };
             text + hint
         }
@@ -80,7 +80,7 @@ async fn show(context: &Context, artifact: Option<&str>) -> Outcome {
         Some(version) => {
             let found = view.artifacts.iter().find(|a| a.version == version);
             let found = found.ok_or_else(|| {
-                let hint = "see `berth policy list` for those that are there";
+                let hint = "`berth policy list` shows the loaded artifacts";
                 Failure::Named {
                     what: format!("artifact {version} is not loaded"),
                     hint: hint.into(),

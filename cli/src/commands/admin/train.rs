@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, candidate: Option<&Path>, dry_run: bo
         |name: &str| std::fs::read(scratch.path().join(name)).map_err(|e| Failure::file(name, e));
     let training: Training = serde_json::from_slice(&read(Training::FILE)?).map_err(|e| {
         Failure::local(
-            format!("{TRAINER} cannot be understood: {e}"),
+            format!("cannot parse the output of {TRAINER}: {e}"),
             "install the version of it that belongs to this berth",
         )
     })?;

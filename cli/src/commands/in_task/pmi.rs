@@ -16,7 +16,8 @@ const STACK_BYTES: usize = 128 << 10;
 pub(crate) fn variable<T: std::str::FromStr>(name: &str) -> Result<T, Failure> {
     let value = std::env::var(name).ok().and_then(|text| text.parse().ok());
     value.ok_or_else(|| {
-        let hint = "it works in the tasks of a gang alone, with the launcher of the same name";
+        let hint =
+            "this command works only inside a gang's tasks, with the launcher of the same name";
         Failure::usage(format!("{name} is not set"), hint)
     })
 }

@@ -18,7 +18,7 @@ const OWN_TMPDIR: &str = "export TMPDIR=\"$BERTH_TASK_DIR\"";
 pub(crate) async fn run(context: &Context, args: &[String]) -> Outcome {
     let variable = |name: &str| {
         std::env::var(name).map_err(|_| {
-            let hint = "it works in the tasks of a job alone; `berth shell ID` works elsewhere";
+            let hint = "this command works only inside a job; `berth shell ID` works elsewhere";
             Failure::usage(format!("{name} is not set"), hint)
         })
     };

@@ -129,7 +129,7 @@ fn of_directory(spec: &JobSpec, here: &Path, directory: &Path) -> Option<String>
         return None;
     }
     Some(format!(
-        "note: it starts in {}, and `{}` lies beside the job file: add --set work_dir={}, or `work_dir = \".\"` to the job file",
+        "note: the job starts in {}, but `{}` is next to the job file: add --set work_dir={}, or `work_dir = \".\"` to the job file",
         here.display(),
         missed_file(spec, directory)?,
         directory.display()

@@ -47,7 +47,7 @@ fn told(job: &JobView, cause: &Cause) -> String {
             format!("worker {rank}{on} failed first; its last lines (`{logs} --rank {rank}`):")
         }
         true => format!(
-            "worker {rank}{on} lost a connection, and no other has said why (`{logs} --all`); its last lines:"
+            "worker {rank}{on} lost a connection, and no other worker reported an error (`{logs} --all`); its last lines:"
         ),
     };
     for line in lines {

@@ -108,10 +108,10 @@ async fn run_again(
                 .checkpoints
                 .first()
                 .map_or(0, |newest| newest.step);
-            format!("goes on from its checkpoint of step {step}")
+            format!("resumes from its checkpoint of step {step}")
         }
         Some(sources) => format!(
-            "goes on from the checkpoints of {} of its elements",
+            "resumes from the checkpoints of {} of its elements",
             sources.len()
         ),
     };
@@ -121,7 +121,7 @@ async fn run_again(
         None => format!("job {new}"),
     };
     let files = match super::upload::of(&job.spec) {
-        Some(_) => "; it has the files that were uploaded then, and `berth submit` takes today's",
+        Some(_) => "; it reuses the original upload (`berth submit` uploads the current files)",
         None => "",
     };
     let text = format!(
@@ -148,7 +148,7 @@ pub(crate) async fn time_limit(
         (NewLimit::Whole(ms), _) => ms,
         (NewLimit::More(_), 0) => {
             let what = format!("job {} has no time limit to add to", label(&job));
-            return Err(Failure::usage(what, "give the whole time, without +"));
+            return Err(Failure::usage(what, "give the total limit, without +"));
         }
         (NewLimit::More(ms), before_ms) => before_ms.saturating_add(ms),
     };
@@ -157,10 +157,10 @@ pub(crate) async fn time_limit(
         .as_ref()
         .map_or(0, |attempt| now_ms().saturating_sub(attempt.started_ms));
     let what = format!(
-        "job {} has run for longer, and would end at once",
+        "job {} has already run longer than that, and would end at once",
         label(&job)
     );
-    if (1..=run_ms).contains(&limit_ms) && !yes && !agrees(&format!("{what}. Go on?"))? {
+    if (1..=run_ms).contains(&limit_ms) && !yes && !agrees(&format!("{what}. Continue?"))? {
         return Err(Failure::usage(
             what,
             "+ before the time adds it to the limit; --yes ends the job",
@@ -267,10 +267,10 @@ async fn cancel_one(
     if !yes && !confirmed(&job)? {
         return Err(Failure::Named {
             what: format!(
-                "`{id}` is no job's whole id; it is taken to mean {} ({})",
+                "`{id}` matches job {} ({}), but cancelling by name or partial id needs confirmation",
                 job.id, job.spec.name
             ),
-            hint: format!("say `berth cancel {}` if that is meant", job.id),
+            hint: format!("add --yes, or run `berth cancel {}`", job.id),
         });
     }
     let text = client.cancel(job.id, user).await?;

@@ -30,11 +30,11 @@ fn tell_missed(missed: Missed) {
         Missed::Element(name, error) => format!("{name}: {error}"),
         Missed::Worker(rank, error) => format!("worker {rank}: {error}"),
         Missed::Differs(rank, path) => format!(
-            "worker {rank} has another {}: fetch it with --rank {rank} --to DIRECTORY",
+            "worker {rank} has a different {}: fetch it with --rank {rank} --to DIRECTORY",
             path.display()
         ),
         Missed::Exists(path) => format!(
-            "{} is here with another content: add --force, or --to DIRECTORY",
+            "{} already exists with different content: add --force, or --to DIRECTORY",
             path.display()
         ),
     });

@@ -32,7 +32,7 @@ pub(super) fn open() -> std::io::Result<Option<Source>> {
     };
     match is_ours.then(|| Source::new(file)).transpose() {
         Err(error) if stdin.is_terminal() => {
-            note(&format!("what is typed here is not passed on: {error}"));
+            note(&format!("terminal input is not forwarded: {error}"));
             Ok(None)
         }
         source => source,
@@ -62,5 +62,5 @@ pub(super) async fn pass_on(
             "upgrade it, or let the job read a file; `< /dev/null` runs it without input"
         }
     };
-    Failure::local(format!("job {id} is given up: {error}"), hint)
+    Failure::local(format!("giving up on job {id}: {error}"), hint)
 }

@@ -59,7 +59,7 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
             tell_what_is_left_out(&client, &filter, jobs.len(), next).await?;
         }
         if for_people && !args.watch && curves::has_more(&context.screen, &jobs) {
-            note("there are more figures: add -o wide");
+            note("there are more metrics: add -o wide");
         }
         if !args.watch {
             return Ok(0);
@@ -99,7 +99,7 @@ async fn tell_what_is_left_out(
         && told.pending > 0
     {
         note(&format!(
-            "{} elements wait; those that are no jobs yet are left out: `berth job {array}` tells of them",
+            "{} elements are pending, and not all are listed yet: see `berth job {array}`",
             told.pending
         ));
     }
@@ -171,7 +171,7 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
     for text in &args.state {
         states.push(state_from(text).ok_or_else(|| {
             Failure::usage(
-                format!("`{text}` is no state"),
+                format!("`{text}` is not a job state"),
                 "pending, starting, running, stopping, fencing, completed, failed, cancelled or timed_out; \
                  or PD, CF, R, CG, FN, CD, F, CA, TO",
             )
@@ -302,7 +302,7 @@ pub(crate) async fn workflow(context: &Context, id: &str) -> Outcome {
     let name = &job.spec.starts.workflow;
     if name.is_empty() {
         return Err(Failure::Named {
-            what: format!("job {} was submitted by itself", job.id),
+            what: format!("job {} is not part of a workflow", job.id),
             hint: "a job file with several [jobs.NAME] makes a workflow".to_owned(),
         });
     }

@@ -37,14 +37,15 @@ pub(crate) async fn run(context: &Context, action: Option<NotifyAction>) -> Outc
                 wait_ms: wait.map_or(before.wait_ms, ms),
                 idle_ms: idle.map_or(before.idle_ms, ms),
             };
-            client.subscribe(&user, Some(&notify)).await? + "; `berth notify test` sends one"
+            client.subscribe(&user, Some(&notify)).await?
+                + "; `berth notify test` sends a test notification"
         }
         Some(NotifyAction::Off) => client.subscribe(&user, None).await?,
         Some(NotifyAction::Test) => test(&client, &user, &own).await?,
         Some(NotifyAction::Key) if own.signing_key.is_empty() => {
             let hint = "an admin sets `secret_keys` on the masters";
             return Err(Failure::local(
-                "the masters have no key, and sign nothing",
+                "notifications are not signed, because the masters have no key",
                 hint,
             ));
         }
@@ -65,11 +66,14 @@ async fn test(client: &Client, user: &str, before: &Subscription) -> Result<Stri
                 "correct it with `berth notify set --to`",
             ));
         } else if now.waiting == 0 {
-            return Ok("it has arrived".to_owned());
+            return Ok("the test notification was delivered".to_owned());
         }
     }
-    let hint = "it is tried again for a day; the leader's log says what fails";
-    Err(Failure::local("it has not arrived yet", hint))
+    let hint = "delivery is retried for a day; the leader's log says what fails";
+    Err(Failure::local(
+        "the test notification has not been delivered yet",
+        hint,
+    ))
 }
 
 fn view(own: &Subscription) -> Result<View, Failure> {
@@ -93,16 +97,16 @@ fn view(own: &Subscription) -> Result<View, Failure> {
             (
                 "on",
                 on.unwrap_or_else(|| {
-                    "nothing; `berth notify set --to ADDRESS` changes that".into()
+                    "nothing; `berth notify set --to ADDRESS` turns notifications on".into()
                 }),
             ),
             ("to", to.join(", ")),
             ("waiting", own.waiting.to_string()),
             (
-                "last arrived",
+                "last delivery",
                 own.arrived_ms.map(rfc3339).unwrap_or_default(),
             ),
-            ("last given up", failed.unwrap_or_default()),
+            ("last failure", failed.unwrap_or_default()),
         ]),
         value: json!({
             "notify": wish.as_ref().map(notify_value),

@@ -79,7 +79,7 @@ pub(super) fn read_all_file(
         None => {
             return Err(Failure::usage(
                 format!("{name}: neither .toml nor .yaml, and no script"),
-                "name it so, or give it as standard input: `berth submit - < FILE`",
+                "rename it, or pass it on standard input: `berth submit - < FILE`",
             ));
         }
     };

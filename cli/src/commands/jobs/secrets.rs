@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &Context, args: Secret) -> Outcome {
         } => {
             if !value.is_empty() || name.contains('=') {
                 return Err(Failure::usage(
-                    "others can read a command line, so a value may not stand there",
+                    "a secret's value cannot be an argument, because other users can read command lines",
                     HOW,
                 ));
             }

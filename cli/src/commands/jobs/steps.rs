@@ -130,8 +130,9 @@ fn check_flags(args: &Run) -> Result<(), Failure> {
         .iter()
         .find(|(_, is_given)| *is_given)
         .map_or(Ok(()), |(flag, _)| {
-            let what =
-                format!("--{flag} is for a new job, and this starts programs in one that runs");
+            let what = format!(
+                "--{flag} is for a new job, but this command starts a step in a running job"
+            );
             Err(Failure::usage(
                 what,
                 "set it in that job's file, or use `berth submit`",
@@ -154,7 +155,7 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
     let gpus = match &args.gpus {
         None => of_gpus / each,
         Some(text) if text.contains('.') => {
-            let what = format!("--gpus {text}: programs in a job take whole GPUs");
+            let what = format!("--gpus {text}: job steps take whole GPUs");
             return Err(Failure::usage(what, "add --overlap to share them"));
         }
         Some(text) => {
@@ -179,7 +180,7 @@ fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
         }
     };
     if gpus == 0 && of_gpus > 0 && args.gpus.is_none() {
-        let what = format!("{each} programs on each worker, which has {of_gpus} GPUs");
+        let what = format!("{each} processes on each worker, which has {of_gpus} GPUs");
         let hint = "start fewer with -n, or add --gpus 0 or --overlap";
         return Err(Failure::usage(what, hint));
     }
@@ -294,7 +295,7 @@ async fn converse(
     };
     drop(raw);
     ended.unwrap_or_else(|| {
-        let what = "left; what runs there is stopped";
+        let what = "disconnected; the remote command is being stopped";
         Err(Failure::local(what, ""))
     })
 }
@@ -386,7 +387,7 @@ pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
     if is_hidden(&job) {
         let (id, owner) = (job.id, &job.spec.user);
         return Err(Failure::local(
-            format!("job {id} is {owner}'s"),
+            format!("job {id} belongs to {owner}"),
             format!("ask {owner} or an admin"),
         ));
     }

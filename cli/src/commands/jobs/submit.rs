@@ -45,8 +45,8 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     }
     if let Some(key) = args.key.filter(|k| k.get_version_num() != 7) {
         return Err(Failure::usage(
-            format!("--key {key} is no UUIDv7"),
-            "leave it out to have one made",
+            format!("--key {key} is not a UUIDv7"),
+            "omit --key to generate one",
         ));
     }
     let client = context.client()?;
@@ -344,7 +344,7 @@ async fn wait(
         failure = passing_on => return Err(failure),
         never = warn(client, id, note) => match never {},
         _ = tokio::signal::ctrl_c() => {
-            note(&format!("job {id} goes on; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
+            note(&format!("job {id} continues; `berth cancel {id}` ends it, `berth logs -f {id}` shows it"));
             return Ok(None);
         }
     };

@@ -21,13 +21,13 @@ pub(crate) fn validate(context: &Context, args: &Validate) -> Outcome {
     let names: Vec<&str> = jobs.iter().map(|job| job.spec.name.as_str()).collect();
     let (sentence, value) = match jobs.as_slice() {
         [job] => (
-            format!("{file} is sound: {}", workers(&job.spec)),
+            format!("{file} is valid: {}", workers(&job.spec)),
             json!({ "file": file, "sound": true, "spec": job_value(job) }),
         ),
         jobs => {
             let specs: Vec<Value> = jobs.iter().map(job_value).collect();
             (
-                format!("{file} is sound: {} jobs, {}", jobs.len(), names.join(", ")),
+                format!("{file} is valid: {} jobs, {}", jobs.len(), names.join(", ")),
                 json!({ "file": file, "sound": true, "jobs": specs }),
             )
         }

@@ -92,9 +92,9 @@ pub(crate) async fn metrics(context: &Context, id: &str) -> Outcome {
         .print(&curves::table(&context.screen, &all))?;
     if all.figures.is_empty() && context.screen.for_people() {
         note(&match (is_hidden(&job), &job.array) {
-            (true, _) => "only its owner and admins see its figures".to_owned(),
-            (_, Some(_)) => format!("`berth jobs --array {}` has those of its elements", job.id),
-            _ => "it has reported none; `task.progress(step, accuracy=0.9)` in Python does"
+            (true, _) => "only the job's owner and admins can see its metrics".to_owned(),
+            (_, Some(_)) => format!("`berth jobs --array {}` shows the metrics of the array's elements", job.id),
+            _ => "the job has reported no metrics; report them with `task.progress(step, accuracy=0.9)` in Python"
                 .to_owned(),
         });
     }

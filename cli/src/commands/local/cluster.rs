@@ -97,7 +97,7 @@ pub(crate) async fn up(context: &Context, args: &Up) -> Outcome {
     context.screen.say(&sentence, value, &dir)?;
     if context.screen.for_people() {
         note(&format!(
-            "the cluster has {}; `berth ui` shows it in a browser",
+            "the cluster has {}; `berth ui` opens the web UI",
             gpus::told(&nodes)
         ));
     }
@@ -121,10 +121,12 @@ fn counted(n: usize, what: &str) -> String {
 }
 
 fn directory(context: &Context) -> Result<PathBuf, Failure> {
-    context
-        .sources
-        .directory()
-        .ok_or_else(|| Failure::usage("no directory is named", "add --dir DIR, or set BERTH_DIR"))
+    context.sources.directory().ok_or_else(|| {
+        Failure::usage(
+            "no cluster directory was given",
+            "add --dir DIR, or set BERTH_DIR",
+        )
+    })
 }
 
 /// `berth down`.
@@ -136,7 +138,7 @@ pub(crate) fn down(context: &Context, args: &Down) -> Outcome {
     }
     let shown = dir.display().to_string();
     let sentence = match ended.len() {
-        0 => format!("nothing of the cluster in {shown} ran"),
+        0 => format!("the cluster in {shown} was not running"),
         _ => format!("ended {}", ended.join(", ")),
     };
     context

@@ -55,7 +55,7 @@ pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
     let running = async {
         started.ready(READY_WITHIN).await?;
         note(&format!(
-            "all but one node and all jobs are made up; Ctrl-C ends and deletes them\nexport BERTH_DIR={}",
+            "all jobs and all nodes but one are simulated; Ctrl-C ends and deletes them\nexport BERTH_DIR={}",
             dir.display()
         ));
         let jobs = args.jobs.unwrap_or(2 * args.nodes);

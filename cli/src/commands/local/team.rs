@@ -16,7 +16,7 @@ const ADDRESS: &str = "127.0.0.1:7600";
 
 pub(super) async fn up(context: &Context, within: Duration) -> Outcome {
     if !rustix::process::geteuid().is_root() {
-        let what = "--team runs everybody's jobs under their own accounts, which takes root";
+        let what = "--team runs everybody's jobs under their own accounts, which requires root";
         return Err(Failure::usage(what, "sudo berth up --team"));
     }
     let said = Command::new("systemctl")

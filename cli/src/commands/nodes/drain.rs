@@ -61,7 +61,7 @@ fn has_work(job: &JobView) -> bool {
 }
 
 fn agreed(err: &mut impl Write) -> Result<bool, Failure> {
-    write!(err, "move them away? [y/N] ")?;
+    write!(err, "evict them? [y/N] ")?;
     err.flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
@@ -89,7 +89,14 @@ fn told(screen: &Screen, jobs: &[JobView]) -> String {
         ]
     });
     let table = screen.table(
-        &["JOB", "NAME", "USER", "GPUS", "AT STAKE", "WHAT HAPPENS"],
+        &[
+            "JOB",
+            "NAME",
+            "USER",
+            "GPUS",
+            "UNSAVED WORK",
+            "WHAT HAPPENS",
+        ],
         rows,
         &["JOB", "GPUS"],
     );
@@ -99,19 +106,21 @@ fn told(screen: &Screen, jobs: &[JobView]) -> String {
     };
     let (lost, at_risk) = (sum(false), sum(true));
     let many = match jobs.len() {
-        1 => "1 job moves".to_owned(),
-        n => format!("{n} jobs move"),
+        1 => "1 job".to_owned(),
+        n => format!("{n} jobs"),
     };
     let mut text = format!(
-        "{many} away, once there is room elsewhere\n{table}thrown away: {lost:.1} GPU-hours"
+        "{many} will be evicted, to restart once there is room elsewhere\n{table}lost work: {lost:.1} GPU-hours"
     );
     let unknown = jobs.iter().filter(|job| job.at_stake_ms.is_none()).count();
     if unknown > 0 {
-        text.push_str(&format!(", and what is unknown of {unknown}"));
+        text.push_str(&format!(
+            ", plus an unknown amount for {unknown} of the jobs"
+        ));
     }
     if jobs.iter().any(|job| job.saves_first) {
         text.push_str(&format!(
-            ", and up to {at_risk:.1} more if nothing is saved in time"
+            ", and up to {at_risk:.1} more if no checkpoint is saved in time"
         ));
     }
     text + "\n"
@@ -119,11 +128,11 @@ fn told(screen: &Screen, jobs: &[JobView]) -> String {
 
 fn then(job: &JobView) -> String {
     let from = match job.checkpoints.first() {
-        Some(checkpoint) => format!("goes on from step {}", checkpoint.step),
+        Some(checkpoint) => format!("resumes from step {}", checkpoint.step),
         None => "starts from the beginning".to_owned(),
     };
     match job.saves_first {
-        true => format!("is asked to save first; otherwise {from}"),
+        true => format!("is asked to checkpoint first; otherwise {from}"),
         false => from,
     }
 }
@@ -170,11 +179,11 @@ mod tests {
         };
         let told = told(&Screen::new(Format::Table, true), &[lost, saves]);
         let expected = "\
-2 jobs move away, once there is room elsewhere
-JOB  NAME    USER  GPUS  AT STAKE                  WHAT HAPPENS
+2 jobs will be evicted, to restart once there is room elsewhere
+JOB  NAME    USER  GPUS  UNSAVED WORK              WHAT HAPPENS
   7  digits  ada    1.5  120.0 min, 3.0 GPU-hours  starts from the beginning
-  8  digits  ada    1.5  1.0 min, 0.0 GPU-hours    is asked to save first; otherwise goes on from step 100
-thrown away: 3.0 GPU-hours, and up to 0.0 more if nothing is saved in time
+  8  digits  ada    1.5  1.0 min, 0.0 GPU-hours    is asked to checkpoint first; otherwise resumes from step 100
+lost work: 3.0 GPU-hours, and up to 0.0 more if no checkpoint is saved in time
 ";
         assert_eq!(told, expected);
     }

@@ -84,7 +84,7 @@ pub(crate) fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
     for list in lists {
         names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|why| {
             Failure::usage(
-                format!("`{list}` is no list of nodes: {why}"),
+                format!("`{list}` is not a valid node list: {why}"),
                 "such as n1, n[1-3] or n[1-3,7],login",
             )
         })?);
@@ -184,7 +184,7 @@ fn choose(name: &str, nodes: Vec<NodeView>) -> Result<NodeView, Failure> {
         _ => {
             let names = hostlist::fold(found.iter().map(|n| n.spec.name.as_str()));
             Err(Failure::Named {
-                what: format!("`{name}` means several nodes: {names}"),
+                what: format!("`{name}` matches several nodes: {names}"),
                 hint: "give the whole name".into(),
             })
         }

@@ -99,7 +99,7 @@ pub(crate) async fn run(context: &Context, args: args::Gateway) -> Outcome {
     let end = async {
         asked.await;
         note(
-            "it takes no more connections, and ends with its last answer; a second signal ends it now",
+            "the gateway is draining, and exits when its open requests finish; a second signal stops it now",
         );
     };
     let at_once = async {

@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, args: Key) -> Outcome {
                 .say(&secret, json!({ "name": name, "key": secret }), &secret)?;
             if context.screen.for_people() {
                 note(&format!(
-                    "it opens all services of {user}, and is not shown again"
+                    "this API key gives access to all services of {user}, and is not shown again"
                 ));
             }
         }

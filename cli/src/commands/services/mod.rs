@@ -43,7 +43,7 @@ async fn follow(client: &Client, id: JobId) -> Outcome {
     loop {
         let job = client.job(id).await?;
         let Some(service) = job.service.as_ref().filter(|_| !job.state.is_final()) else {
-            let what = format!("service {id} is over: {}", job.reason_text);
+            let what = format!("service {id} has ended: {}", job.reason_text);
             return Err(Failure::local(
                 what,
                 format!("`berth logs {id}` shows what its last replica printed"),

@@ -29,7 +29,7 @@ pub(crate) fn run(args: &Pmix) -> Outcome {
     let failed = |why: String| {
         let hint =
             "the job needs an MPI with PMIx 4 or newer; `env.PMIX_LIBRARY` names its libpmix.so";
-        Failure::local(format!("PMIx cannot be served: {why}"), hint)
+        Failure::local(format!("cannot start the PMIx server: {why}"), hint)
     };
     let (events, happened) = channel();
     let server = Server::start(
@@ -76,7 +76,12 @@ fn meet(worker: u32) -> Result<Workers, Failure> {
         0 => TcpListener::bind((&*host, port)).and_then(|port| Workers::meet(port, count, &key)),
         _ => Workers::join((&host, port), worker, &key),
     };
-    met.map_err(|e| Failure::local(format!("workers cannot meet at {host}:{port}: {e}"), ""))
+    met.map_err(|e| {
+        Failure::local(
+            format!("the workers' rendezvous failed at {host}:{port}: {e}"),
+            "",
+        )
+    })
 }
 
 fn lost(error: std::io::Error) -> Failure {
