@@ -73,12 +73,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
     if !node.connected || node.state == NodeState::Lost {
         let cure =
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
-        return vec![Diagnosis::new(
-            "agent",
-            Fault,
-            "not connected to the masters",
-            cure,
-        )];
+        return vec![Diagnosis::new("agent", Fault, "not connected", cure)];
     }
     let mut all = Vec::from_iter(of_device_plugin(node));
     if !takes_jobs(node) {
