@@ -36,7 +36,7 @@ const SHARE_PARTS: f64 = 1e5;
 const INTERVAL_MS: u64 = 360_000;
 
 /// Why a job waits that gets nothing.
-const WAITS: &str = "others are owed more of this round";
+const WAITS: &str = "other jobs are further below their share in this round";
 
 /// What the program maximises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -117,7 +117,7 @@ impl Policy for Las {
         preempt::by_rank(
             view,
             &ranked,
-            "has had more service than who takes its place",
+            "preempted for a job with less attained service",
         )
     }
 }

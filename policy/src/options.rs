@@ -32,7 +32,7 @@ pub enum NameError {
         known: String,
     },
     /// What stands behind the name is no list of settings.
-    #[error("`{text}` is no setting; settings look like `las:queues=18000,starvation=8`")]
+    #[error("`{text}` is not a setting; settings look like `las:queues=18000,starvation=8`")]
     Syntax {
         /// What stands there.
         text: String,
@@ -48,7 +48,7 @@ pub enum NameError {
         hint: String,
     },
     /// A setting's value does not hold.
-    #[error("policy `{policy}`: {key}={value} does not hold; it takes {wants}")]
+    #[error("policy `{policy}`: {key}={value} is invalid; it takes {wants}")]
     Value {
         /// The policy.
         policy: String,

@@ -214,9 +214,9 @@ mod tests {
             ("las:queues=7200/3250", Some("ascending numbers")),
             ("las:starvation=-1", Some("a number from 0")),
             ("best-fit:x=1", Some("it has none")),
-            ("fifo:strict", Some("is no setting")),
+            ("fifo:strict", Some("is not a setting")),
             ("learned:artifact=x", Some("files are not read here")),
-            ("fifo:backfill=none,backfill=easy", Some("is no setting")),
+            ("fifo:backfill=none,backfill=easy", Some("is not a setting")),
             ("soft:min_run=60+lass", Some("did you mean `las`?")),
         ] {
             let said = by_name(asked).err().map(|error| error.to_string());

@@ -107,7 +107,7 @@ fn preempting(view: &View, estimates: &mut Estimates) -> Proposal {
     preempt::by_rank(
         view,
         &ranked,
-        "has more time before it than who takes its place",
+        "preempted for a job with a shorter remaining runtime",
     )
 }
 

@@ -443,5 +443,5 @@ impl Raft {
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
-        .unwrap_or_else(|| "raft-rs gave up without a reason".to_owned())
+        .unwrap_or_else(|| "raft-rs panicked without a message".to_owned())
 }

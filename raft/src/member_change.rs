@@ -133,7 +133,7 @@ impl Raft {
             .flatten();
         let Some((change, after)) = decoded else {
             return Err(self.stop(format!(
-                "entry {} is no membership change that can be read",
+                "entry {} is not a readable membership change",
                 entry.index
             )));
         };

@@ -78,14 +78,14 @@ impl Membership {
             }
             MembershipChange::AddLearner(id) => next.learners.push(id),
             MembershipChange::Promote(id) if !self.learners.contains(&id) => {
-                return Err(format!("{id} is no learner"));
+                return Err(format!("{id} is not a learner"));
             }
             MembershipChange::Promote(id) => {
                 next.learners.retain(|l| *l != id);
                 next.voters.push(id);
             }
             MembershipChange::Remove(id) if !self.contains(id) => {
-                return Err(format!("{id} is no member"));
+                return Err(format!("{id} is not a member"));
             }
             MembershipChange::Remove(id) if self.voters == [id] => {
                 return Err(format!("{id} is the last voter"));

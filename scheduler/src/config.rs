@@ -159,7 +159,7 @@ struct Faults<'a>(&'a [Fault]);
 impl fmt::Display for Faults<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let n = self.0.len();
-        write!(f, "{n} fault{}", if n == 1 { "" } else { "s" })?;
+        write!(f, "{n} error{}", if n == 1 { "" } else { "s" })?;
         self.0.iter().try_for_each(|fault| write!(f, "\n  {fault}"))
     }
 }
@@ -286,7 +286,7 @@ fn time_of_day(text: &str) -> Result<jiff::civil::Time, (String, String)> {
     let hint = "hours and minutes of this host's clock, such as \"02:30\"";
     format!("{text:0>5}")
         .parse()
-        .map_err(|_| (format!("`{text}` is no time of day"), hint.to_owned()))
+        .map_err(|_| (format!("`{text}` is not a time of day"), hint.to_owned()))
 }
 
 fn id_of_master(section: &mut Section<'_>, key: &'static str) -> Option<u64> {
@@ -373,7 +373,10 @@ fn check_masters(config: &Config, top: &Section<'_>) {
                 .ends_with(&format!(":{}", config.listen.port())) =>
         {
             fault(
-                format!("master {} is said to listen at {}", config.id, info.address),
+                format!(
+                    "master {} is listed with the address {}",
+                    config.id, info.address
+                ),
                 "give it the port of `listen`",
             )
         }
@@ -385,12 +388,16 @@ const EXAMPLE: &str = "give host:port, such as 127.0.0.1:7101";
 
 /// Where to listen: on this host alone without TLS.
 fn own_address(text: &str, tls: bool) -> Result<SocketAddr, (String, String)> {
-    let mut addresses = text
-        .to_socket_addrs()
-        .map_err(|e| (format!("`{text}` is no address: {e}"), EXAMPLE.to_owned()))?;
-    let address = addresses
-        .next()
-        .ok_or((format!("`{text}` names no address"), EXAMPLE.to_owned()))?;
+    let mut addresses = text.to_socket_addrs().map_err(|e| {
+        (
+            format!("`{text}` is not an address: {e}"),
+            EXAMPLE.to_owned(),
+        )
+    })?;
+    let address = addresses.next().ok_or((
+        format!("`{text}` resolves to no address"),
+        EXAMPLE.to_owned(),
+    ))?;
     if tls || address.ip().is_loopback() {
         return Ok(address);
     }
@@ -411,7 +418,7 @@ fn metrics_address(text: &str) -> Result<SocketAddr, (String, String)> {
 /// Where a master listens: on this host without TLS. Need not be known to this host's name service now.
 pub(crate) fn master_address(text: &str, tls: bool) -> Result<(), (String, String)> {
     if !channel::is_address(text) {
-        return Err((format!("`{text}` is no address"), EXAMPLE.to_owned()));
+        return Err((format!("`{text}` is not an address"), EXAMPLE.to_owned()));
     }
     if tls || channel::is_loopback(text) {
         return Ok(());

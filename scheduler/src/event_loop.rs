@@ -246,10 +246,10 @@ impl EventLoop {
             if self.disk_hangs {
                 warn!(
                     waits_ms,
-                    leads, "the disk takes nothing; a leader hands over"
+                    leads, "disk writes are stalled; a leader transfers leadership"
                 );
             } else {
-                info!("the disk takes writes again");
+                info!("disk writes have resumed");
             }
         }
     }

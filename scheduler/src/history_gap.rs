@@ -50,7 +50,7 @@ pub(crate) async fn fill(
             };
             match fetch(&dialler, &info.address, from, to).await {
                 Ok(records) if !records.is_empty() => {
-                    info!(master = %id, from, records = records.len(), "took over finished jobs");
+                    info!(master = %id, from, records = records.len(), "fetched finished jobs");
                     if import(&tasks, records).await {
                         (in_vain, pause) = (0, PAUSE);
                         continue;

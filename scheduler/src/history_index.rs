@@ -53,7 +53,7 @@ impl Index {
         let mut options = File::options();
         let file = options.read(true).write(true).create(true).truncate(false);
         let file = file.open(path).inspect_err(|error| {
-            warn!(%error, file = %path.display(), "there is no index of finished jobs: lists of few of them are slow");
+            warn!(%error, file = %path.display(), "there is no index of finished jobs: filtered listings are slow");
         });
         Self(file.ok())
     }
@@ -71,7 +71,7 @@ impl Index {
             let written =
                 place(job.seq).map(|at| file.write_all_at(&Row::of(job).encode(job.seq), at));
             if let Some(Err(error)) = written {
-                warn!(%error, "the index of finished jobs cannot be written: lists of few of them are slow");
+                warn!(%error, "the index of finished jobs cannot be written: filtered listings are slow");
                 return;
             }
         }

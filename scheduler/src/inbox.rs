@@ -76,7 +76,7 @@ impl Inbox {
             Err(TrySendError::Full(_)) => Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "OVERLOADED",
-                "this master has more to do than it can",
+                "this master is overloaded",
                 "slow down and try again with the same key",
             )),
             Err(TrySendError::Disconnected(_)) => Err(stopping()),

@@ -22,7 +22,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Threads that decode calls and encode answers. The replica, storage, planning and history have their own.
 const WORKERS: usize = 2;
 
-/// A Berth master: accepts jobs, agrees with the other masters, and tells agents what to run.
+/// A Berth master: accepts jobs, replicates the cluster state with Raft, and tells agents what to run.
 #[derive(Parser)]
 #[command(
     name = "berth-scheduler",
@@ -39,7 +39,7 @@ struct Args {
         required = true
     )]
     config: Option<PathBuf>,
-    /// Check the configuration and end.
+    /// Check the configuration and exit.
     #[arg(long)]
     check: bool,
     #[command(subcommand)]
@@ -48,19 +48,19 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make the data directory of a master of a new cluster from a backup.
+    /// Restore a backup into the data directory of a new cluster's master.
     Restore(RestoreArgs),
 }
 
 #[derive(clap::Args)]
 struct RestoreArgs {
-    /// The backup.
+    /// The backup file.
     #[arg(long, value_name = "FILE")]
     backup: PathBuf,
-    /// The directory to make; must not exist or be empty.
+    /// The directory to create; must not exist or be empty.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The master whose directory it is.
+    /// The id of the master that will use the directory.
     #[arg(long)]
     id: u64,
     /// Each master of the new cluster; the same list for every one of them.
@@ -76,7 +76,7 @@ struct RestoreArgs {
 
 fn master(text: &str) -> Result<(MasterId, MasterInfo), String> {
     let (id, address) = text.split_once('=').ok_or("write ID=HOST:PORT")?;
-    let id = id.parse().map_err(|_| format!("`{id}` is no number"))?;
+    let id = id.parse().map_err(|_| format!("`{id}` is not a number"))?;
     let address = address.to_owned();
     Ok((MasterId(id), MasterInfo { address }))
 }
@@ -100,7 +100,7 @@ fn main() -> ExitCode {
         }
     };
     if args.check {
-        println!("{} is sound", path.display());
+        println!("{} is valid", path.display());
         return ExitCode::SUCCESS;
     }
     log_to_stderr(config.log_format);
@@ -176,7 +176,7 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
     let master = Master::start(config).await?;
     info!(address = %master.address(), "serving");
     if let Err(error) = service::ready(&format!("serving at {}", master.address())) {
-        info!(%error, "the service manager was not told");
+        info!(%error, "cannot notify the service manager");
     }
     master
         .run_until(async {

@@ -261,7 +261,7 @@ impl Master {
         let joined = match tokio::time::timeout(DISK_TIMEOUT, joined).await {
             Ok(joined) => joined.unwrap_or(Err("closing")),
             Err(_) => {
-                warn!("the disk takes nothing: stopping without it");
+                warn!("disk writes are stalled: stopping without waiting for them");
                 Ok(())
             }
         };

@@ -121,7 +121,7 @@ async fn deliver(shared: &Shared, room: &Semaphore, mut message: Message) -> Str
         match tried.unwrap_or_else(|_| Err(for_now("no answer"))) {
             Ok(()) => break String::new(),
             Err(Failed::ForNow(why, least)) if !is_old => {
-                warn!(id = message.id, receiver, why, "a message is tried again");
+                warn!(id = message.id, receiver, why, "retrying a notification");
                 sleep(pause.max(least).min(PAUSE.1)).await;
                 pause = (pause * 2).min(PAUSE.1);
             }

@@ -110,7 +110,7 @@ async fn read(shared: &Shared, request: Request) -> Result<Response, ApiError> {
 
 /// The replica gave another answer than was asked for.
 fn nonsense() -> ApiError {
-    let (reason, what) = ("NO_METRICS", "the metrics make no sense");
+    let (reason, what) = ("NO_METRICS", "unexpected answer to a request for metrics");
     ApiError::new(ErrorKind::Internal, reason, what, "report this")
 }
 
@@ -118,11 +118,11 @@ fn of_master(registry: &mut Registry, shared: &Shared, is_leader: bool) {
     gauge(
         registry,
         "leader",
-        "1 if this master leads",
+        "1 if this master is the leader",
         i64::from(is_leader),
     );
     if let Some(ahead_ms) = shared.clocks().ahead_ms.get(&shared.id) {
-        let help = "Seconds by which this master's clock is ahead of the middle one of all masters";
+        let help = "Seconds by which this master's clock is ahead of the median of all masters";
         real(
             registry,
             "clock_ahead_seconds",
@@ -134,7 +134,7 @@ fn of_master(registry: &mut Registry, shared: &Shared, is_leader: bool) {
     gauge(
         registry,
         "disk_waits_milliseconds",
-        "for how long this master's disk has taken nothing; 0 while it does its work",
+        "How long this master's disk writes have been stalled; 0 while the disk is healthy",
         signed(waits_ms),
     );
 }

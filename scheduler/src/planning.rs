@@ -134,17 +134,14 @@ fn tell(round: u64, verdict: &Verdict) {
     let fallback = verdict.fallback.map(|fallback| fallback.as_str());
     let (jobs, differing, regret) = (verdict.jobs, verdict.differing, verdict.regret);
     match fallback {
-        Some(fallback) => info!(
-            round,
-            fallback, regret, "the learned policy was passed over"
-        ),
+        Some(fallback) => info!(round, fallback, regret, "fell back from the learned policy"),
         None => debug!(
             round,
-            jobs, differing, regret, "the learned policy was asked"
+            jobs, differing, regret, "evaluated the learned policy"
         ),
     }
     if let Some(reason) = &verdict.demotion {
-        warn!(round, reason, "the learned policy should decide no more");
+        warn!(round, reason, "the learned policy should be demoted");
     }
 }
 

@@ -52,8 +52,8 @@ impl Provider {
             let pool = &settings.config.name;
             let result = run(&settings, &node, wanted).await;
             match &result {
-                Ok(()) => info!(pool, node, ?wanted, "the provider has done it"),
-                Err(why) => warn!(pool, node, ?wanted, why, "the provider has not done it"),
+                Ok(()) => info!(pool, node, ?wanted, "the provider command succeeded"),
+                Err(why) => warn!(pool, node, ?wanted, why, "the provider command failed"),
             }
             let ok = result.is_ok();
             let answer = Input::Provided { node, wanted, ok };
@@ -93,7 +93,7 @@ async fn run(pool: &PoolSettings, node: &str, wanted: ProviderRequest) -> Result
     }
     let _ = timeout(LAST_WORDS, listen(&mut stderr, &mut words)).await;
     let words = String::from_utf8_lossy(&words);
-    let last = words.trim().lines().last().unwrap_or("without a word");
+    let last = words.trim().lines().last().unwrap_or("no error output");
     match status {
         Ok(status) => Err(format!("{status}: {last}")),
         Err(error) => Err(named(error)),

@@ -40,9 +40,9 @@ impl Room {
         if is_short != self.is_short {
             let dir = self.dir.display();
             if is_short {
-                error!(%dir, free_bytes, reserve_bytes, "the disk is nearly full: this master writes and leads no more until there is room");
+                error!(%dir, free_bytes, reserve_bytes, "the disk is nearly full: this master stops writing and leading until space is freed");
             } else {
-                info!(%dir, free_bytes, "the disk has room again: this master goes on");
+                info!(%dir, free_bytes, "the disk has free space again: this master resumes");
             }
             self.is_short = is_short;
         }

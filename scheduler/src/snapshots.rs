@@ -62,7 +62,7 @@ fn check(state: &State) -> Input {
     if let Some(violation) = &violation {
         error!(
             violation,
-            "an invariant is broken: this master plans no more, and running jobs go on"
+            "an invariant is broken: this master stops scheduling, and running jobs continue"
         );
     }
     Input::StateChecked(violation)

@@ -125,7 +125,7 @@ async fn train(shared: &Shared, folder: &Path, policy: &str) -> Result<(), Strin
     }
     let read = |name: &str| std::fs::read(folder.join(name)).map_err(failed);
     let training: Training = serde_json::from_slice(&read(Training::FILE)?)
-        .map_err(|error| format!("{TRAINER} cannot be understood: {error}"))?;
+        .map_err(|error| format!("cannot parse the output of {TRAINER}: {error}"))?;
     for one in training.changes(read(Training::CANDIDATE)?) {
         change(shared, one, &training.summary).await?;
     }

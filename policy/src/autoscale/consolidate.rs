@@ -20,7 +20,7 @@ use super::Dream;
 const MOST: usize = 16;
 /// Time between two looks while nothing happens: jobs save and get older.
 const APART_MS: u64 = 60_000;
-const WHY: &str = "moves beside others, so that its node can be given back";
+const WHY: &str = "consolidation, so that its node can be scaled down";
 
 /// Nodes whose jobs would fit elsewhere.
 #[derive(Debug, Default)]

@@ -40,7 +40,7 @@ use hot::Hot;
 pub use worth::{Option_, Prospect, Worth, crowd};
 
 /// Why a job waits that gets nothing.
-const WAITS: &str = "others get on further with these GPUs";
+const WAITS: &str = "other jobs make more progress with these GPUs";
 
 /// Parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -286,11 +286,11 @@ fn words(deed: Option<&Deed>, job: &Job) -> String {
     match deed {
         Some(Deed::Start(1)) => "starts with 1 worker".to_owned(),
         Some(Deed::Start(workers)) => format!("starts with {workers} workers"),
-        Some(Deed::Change(1)) => "starts anew with 1 worker".to_owned(),
-        Some(Deed::Change(workers)) => format!("starts anew with {workers} workers"),
-        Some(Deed::Stop) => "stops for others".to_owned(),
+        Some(Deed::Change(1)) => "restarts with 1 worker".to_owned(),
+        Some(Deed::Change(workers)) => format!("restarts with {workers} workers"),
+        Some(Deed::Stop) => "is preempted".to_owned(),
         None if job.is_pending() => "waits".to_owned(),
-        None => "goes on as it is".to_owned(),
+        None => "keeps its allocation".to_owned(),
     }
 }
 
@@ -314,7 +314,7 @@ fn of_order(
             job: *id,
             at_ms: view.now_ms,
             learned: format!(
-                "{deed}, as number {number} in the order; it is expected to run for {minutes} more min"
+                "{deed}, at position {number} in the order; predicted remaining runtime: {minutes} min"
             ),
             configured: words(theirs.get(id), job),
             score: urgency.score,
@@ -363,7 +363,10 @@ fn explained(
         let mut learned = words(ours.get(&job.id), job);
         let pace = examined.fleet.pace(&examined.fleet.jobs[prospect.job]);
         if pace < 1.0 {
-            learned += &format!("; hot GPUs leave it {:.0} % of its speed", pace * 100.0);
+            learned += &format!(
+                "; thermal throttling limits it to {:.0} % of its speed",
+                pace * 100.0
+            );
         }
         let width = weights.len();
         let row_of = &examined.rows[row * width..(row + 1) * width];

@@ -53,7 +53,7 @@ impl Standing {
         }
         (decisions >= SETTLED && regret > MAX_REGRET).then(|| {
             format!(
-                "its last {decisions} decisions gave away {:.1}% of what all jobs' shares are worth, at most {:.0}% is let pass",
+                "the mean regret of its last {decisions} decisions is {:.1}% of total utility, above the limit of {:.0}%",
                 regret * 100.0,
                 MAX_REGRET * 100.0
             )

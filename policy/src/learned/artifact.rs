@@ -58,7 +58,7 @@ pub struct Artifact {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ArtifactError {
     /// No file of this kind.
-    #[error("no artifact of a learned policy: {why}; hint: berth-train writes them")]
+    #[error("not a learned policy artifact: {why}; hint: berth-train writes them")]
     Unreadable {
         /// What is wrong.
         why: String,
@@ -177,9 +177,9 @@ impl Artifact {
             .metadata()
             .as_ref()
             .and_then(|entries| entries.get(CARD));
-        let card = card.ok_or_else(|| unreadable("its metadata has no card".into()))?;
-        let Sealed { card, sha256 } =
-            serde_json::from_str(card).map_err(|e| unreadable(format!("its card: {e}")))?;
+        let card = card.ok_or_else(|| unreadable("its metadata has no model card".into()))?;
+        let Sealed { card, sha256 } = serde_json::from_str(card)
+            .map_err(|e| unreadable(format!("invalid model card: {e}")))?;
         if card.schema != SCHEMA {
             let Card {
                 version, schema, ..
@@ -188,7 +188,7 @@ impl Artifact {
         }
         if card.usual.as_ref().is_some_and(|usual| !usual.is_sound()) {
             return Err(unreadable(format!(
-                "its card does not have {COUNT} means and deviations"
+                "its model card does not have {COUNT} means and deviations"
             )));
         }
         let mut artifact = Self {

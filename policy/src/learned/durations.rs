@@ -201,13 +201,13 @@ impl Durations {
         self.forecasts.clear();
     }
 
-    /// Whose jobs the forecast of a kind mostly rests on, and about how many of them.
+    /// Which jobs the forecast of a kind mostly rests on, and about how many of them.
     pub(super) fn basis(&self, kind: &Kind) -> Option<(&'static str, u32)> {
         let names = [
-            "all jobs",
-            "jobs of its size",
-            "jobs of its user",
-            "jobs of its user and name",
+            "across the cluster",
+            "of this size",
+            "of this user",
+            "of this user and name",
         ];
         names
             .into_iter()

@@ -37,7 +37,7 @@ const REST_MS: u64 = 300_000;
 const RUNS_PER_START: u64 = 10;
 /// Evictions after which the rest that a job is due grows no more, as a power of two.
 const MOST_DOUBLINGS: usize = 4;
-const FOR_SPEED: &str = "work that should end sooner goes first";
+const FOR_SPEED: &str = "preempted for a job that is predicted to finish sooner";
 
 /// What a round has decided about order.
 #[derive(Clone, Debug, Default)]
@@ -211,7 +211,7 @@ impl<'v> Round<'v, '_> {
         let why = match head.tier {
             Tier::Serves => "a service needs the GPUs",
             _ if is_for_speed && self.view.state.is_overdue(job, self.view.now_ms) => {
-                "a job that later ones have passed is overdue"
+                "preempted for an overdue job"
             }
             _ if is_for_speed => FOR_SPEED,
             _ => "",

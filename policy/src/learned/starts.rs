@@ -186,21 +186,21 @@ fn text(view: &View, ranking: &mut Ranking<'_, '_>, head: &Head<'_>) -> String {
     let (state, now_ms) = (&view.state, view.now_ms);
     let rule = match head.tier {
         Tier::Usual | Tier::Brief if state.has_fair_share(state.queue_name(&head.job.spec)) => {
-            "users share fairly; of one user's jobs, the one with the least GPU time left goes first, and waiting counts, too"
+            "ordered by fair share between users, then by least remaining GPU time, with ageing"
         }
         Tier::Overdue => {
-            "it has waited far longer than it would have in the order of arrival, and only brief jobs pass it"
+            "it has waited far longer than it would under FIFO, so only short jobs may overtake it"
         }
         Tier::First => {
-            "it has waited far longer than it would have in the order of arrival, and goes first within its priority"
+            "it has waited far longer than it would under FIFO, so it goes first within its priority"
         }
         Tier::Serves => return "a replica goes first within its priority".to_owned(),
         Tier::Gathers => {
-            "nodes are gathered for it, and only new jobs that fit on one node pass it"
+            "nodes are being reserved for it, and only new single-node jobs may overtake it"
         }
-        Tier::Behind => "a gang that has waited long gathers nodes first",
+        Tier::Behind => "nodes are first reserved for a gang that has waited long",
         Tier::Usual | Tier::Brief => {
-            "within a priority, the job with the least GPU time left goes first, and waiting counts, too"
+            "ordered by priority, then by least remaining GPU time, with ageing"
         }
     };
     let (worked_ms, basis) = (
@@ -208,19 +208,20 @@ fn text(view: &View, ranking: &mut Ranking<'_, '_>, head: &Head<'_>) -> String {
         ranking.known.basis(head.job),
     );
     let Some((forecast, (whose, count))) = ranking.known.forecast(head.job).zip(basis) else {
-        return format!("{rule}; too few jobs have ended here to say how long it runs");
+        return format!("{rule}; no runtime prediction yet: too few jobs have finished");
     };
     let [low, middle, high] = [0.1, 0.5, 0.9]
         .map(|share| words((1000.0 * forecast.quantile_s(worked_ms, share).max(1.0)) as u64));
-    let text = match head.job.spec.expected_ms {
-        0 => format!("{rule}; by {whose} ({count} have ended), it runs for about {middle}"),
-        _ => format!(
-            "{rule}; by its `expected` and how far its user's estimates have held, it runs for about {middle}"
-        ),
+    let source = match (head.job.spec.expected_ms, count) {
+        (0, 1) => format!("1 job {whose}"),
+        (0, _) => format!("{count} jobs {whose}"),
+        _ => "its `expected` and the accuracy of its user's past estimates".to_owned(),
     };
+    let remaining = if worked_ms > 0 { "remaining " } else { "" };
+    let text = format!("{rule}; predicted {remaining}runtime: {middle}");
     match low == high {
-        true => text,
-        false => format!("{text}, and for {low} to {high} four times of five"),
+        true => format!("{text} (from {source})"),
+        false => format!("{text} (80 % interval {low} to {high}, from {source})"),
     }
 }
 
@@ -228,10 +229,10 @@ fn sharing_text(view: &View, ranking: &Ranking<'_, '_>, job: &Job) -> &'static s
     match view.state.sharing(job) {
         Sharing::Off => "",
         _ if ranking.known.families.need(job).is_some() => {
-            "; it may share GPUs, but no running job of its shape was seen to leave it enough"
+            "; it may share GPUs, but no running job of its shape has a low enough measured utilisation"
         }
         _ => {
-            "; it may share GPUs once a job of its family and size has ended, or was read for three minutes"
+            "; it may share GPUs once a job of its family and size has finished, or was measured for three minutes"
         }
     }
 }

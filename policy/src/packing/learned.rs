@@ -37,7 +37,7 @@ pub struct Weights(pub [f32; COUNT]);
 #[derive(Debug, Error)]
 pub enum WeightsError {
     /// No JSON, or not of this kind.
-    #[error("no weights for packing: {0}; hint: berth-train packing writes them")]
+    #[error("invalid packing weights: {0}; hint: berth-train packing writes them")]
     Unreadable(#[from] serde_json::Error),
     /// The names are others.
     #[error(

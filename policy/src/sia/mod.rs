@@ -49,7 +49,7 @@ impl Default for SiaConfig {
 }
 
 /// Why a job waits that gets nothing.
-const WAITS: &str = "others make more of the GPUs";
+const WAITS: &str = "other jobs get more goodput from the GPUs";
 
 /// Costs are in hundredths, as the paper's simulator rounds them.
 const HUNDREDTHS: f64 = 100.0;

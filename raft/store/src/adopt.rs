@@ -28,7 +28,7 @@ pub(crate) fn adopt(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), 
     remove_copies(dir)?;
     let bytes = size(&dir.join(sled_engine::DIR))?;
     check_room(dir, bytes)?;
-    tracing::info!(bytes, "taking over a store of format 1");
+    tracing::info!(bytes, "migrating a store of format 1");
     let sled = SledEngine::open(&dir.join(sled_engine::DIR), false, cache_bytes, member)?;
     if let Err(error) = copy(&sled, dir, cache_bytes, member) {
         remove_copies(dir)?;
@@ -36,7 +36,7 @@ pub(crate) fn adopt(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<(), 
     }
     durable_sled::end(sled);
     let took_ms = began.elapsed().as_millis();
-    tracing::info!(took_ms, "took it over");
+    tracing::info!(took_ms, "migrated the store");
     Ok(())
 }
 
@@ -67,7 +67,7 @@ fn check_room(dir: &Path, needed: u64) -> Result<(), StoreError> {
         return Ok(());
     }
     Err(StoreError::Invalid(format!(
-        "taking over {} needs {} MiB of free room, and there are {} MiB: make room and start again",
+        "migrating {} needs {} MiB of free disk space, and there are {} MiB: free some and start again",
         dir.display(),
         needed >> 20,
         free >> 20

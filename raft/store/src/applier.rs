@@ -135,7 +135,7 @@ fn run(engine: &dyn Engine, mut image: Image, groups: &Receiver<Group>, shared: 
             apply(engine, &mut image, &group)
         }));
         let outcome = outcome
-            .unwrap_or_else(|_| Err(StoreError::Failed("the storage engine gave up".to_owned())));
+            .unwrap_or_else(|_| Err(StoreError::Failed("the storage engine panicked".to_owned())));
         let mut progress = shared.lock();
         match outcome {
             Ok(()) if group.flush => progress.flushed = group.seq,

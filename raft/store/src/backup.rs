@@ -226,7 +226,7 @@ fn read(path: &Path) -> Result<Backup, StoreError> {
             history,
             bytes: total,
         })
-        .ok_or_else(|| unusable("its parts do not fit"))
+        .ok_or_else(|| unusable("its parts are inconsistent"))
 }
 
 fn decode(body: &mut Bytes) -> Option<(Header, Bytes, Vec<HistoryRecord>)> {

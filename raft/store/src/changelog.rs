@@ -240,14 +240,16 @@ fn read(
     take: &mut dyn FnMut(ChangeSet) -> Result<(), StoreError>,
 ) -> Result<End, StoreError> {
     let bytes = file::read_if_exists(path)?
-        .ok_or_else(|| StoreError::corrupt("a file of changes is gone", path, member))?;
+        .ok_or_else(|| StoreError::corrupt("a change log file is missing", path, member))?;
     let bytes = Bytes::from(bytes);
     let (mut at, mut next) = (0, first);
     while let Some(found) = frame::read(&bytes, at).filter(|r| r.seq == next) {
         at += found.bytes();
         next += 1;
         let set = ChangeSet::decode(found.payload);
-        take(set.map_err(|_| StoreError::corrupt("a change makes no sense", path, member))?)?;
+        take(
+            set.map_err(|_| StoreError::corrupt("a change log record is invalid", path, member))?,
+        )?;
     }
     Ok(End {
         at: at as u64,

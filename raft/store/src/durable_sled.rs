@@ -122,7 +122,7 @@ pub(crate) fn end(sled: SledEngine) {
     let thread = std::thread::Builder::new().name("berth-store-end".to_owned());
     let started = thread.spawn(move || done.send(sled.end()));
     if started.is_err() || !matches!(ended.recv_timeout(END_PATIENCE), Ok(Ok(()))) {
-        tracing::warn!("sled does not end in order; nothing rests on its files");
+        tracing::warn!("sled did not shut down cleanly; no data depends on its files");
     }
 }
 
@@ -170,7 +170,7 @@ fn build(dir: &Path, cache_bytes: u64, member: PeerId) -> Result<SledEngine, Sto
     // It was empty a moment ago, so whatever sled complains of is the disk.
     SledEngine::open(&sled, true, cache_bytes, member).map_err(|e| match e {
         StoreError::Corrupt { what, .. } => StoreError::Engine {
-            what: "build sled anew",
+            what: "rebuild sled",
             message: what,
         },
         other => other,

@@ -46,7 +46,7 @@ pub enum StoreError {
         message: String,
     },
     /// A file that is no usable backup.
-    #[error("{} is no usable backup: {what}", path.display())]
+    #[error("{} is not a usable backup: {what}", path.display())]
     Backup {
         /// What is wrong with it.
         what: String,

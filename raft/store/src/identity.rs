@@ -77,7 +77,7 @@ impl Identity {
             return Ok(None);
         };
         let damaged = |what: &str| StoreError::corrupt(what, &path, self.member);
-        let text = String::from_utf8(bytes).map_err(|_| damaged("the format file is no text"))?;
+        let text = String::from_utf8(bytes).map_err(|_| damaged("the format file is not text"))?;
         let (body, sum) = text.split_at(text.rfind("crc32 ").unwrap_or(0));
         if sum != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
             return Err(damaged("the format file is torn or empty"));

@@ -67,7 +67,7 @@ impl RedbEngine {
             }
             Err(_) => {
                 return Err(StoreError::corrupt(
-                    "redb gave up on its file",
+                    "redb panicked on its file",
                     path,
                     member,
                 ));

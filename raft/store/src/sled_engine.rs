@@ -65,7 +65,7 @@ impl SledEngine {
         } = self;
         // sled asserts where it could return an error.
         let ended = catch_unwind(AssertUnwindSafe(|| drop((log, history, db))));
-        ended.map_err(|_| StoreError::Failed("sled gave up at its end".to_owned()))?;
+        ended.map_err(|_| StoreError::Failed("sled panicked while closing".to_owned()))?;
         await_end(&dir.join(DB_FILE))
     }
 
@@ -214,7 +214,7 @@ fn try_open(dir: &Path, cache_bytes: u64) -> Result<sled::Db, OpenError> {
             panic
                 .downcast_ref::<String>()
                 .cloned()
-                .unwrap_or_else(|| "sled gave up".to_owned()),
+                .unwrap_or_else(|| "sled panicked".to_owned()),
         )),
     }
 }

@@ -32,7 +32,10 @@ impl<'a> Round<'a> {
             };
             if !reservation.waits_for.is_empty() {
                 let ids: Vec<JobId> = reservation.waits_for.iter().map(|(job, _)| *job).collect();
-                let text = format!("its place is being vacated by {}", reason::jobs(&ids));
+                let text = format!(
+                    "its reserved resources are being vacated by {}",
+                    reason::jobs(&ids)
+                );
                 self.wait(*id, WaitReason::new(WaitCode::Resources, text));
                 continue;
             }
@@ -47,7 +50,7 @@ impl<'a> Round<'a> {
                 Some((epoch, port))
             });
             let Some((epoch, master_port)) = leased else {
-                let text = "a node of its reserved place is out of service or has no free port";
+                let text = "a node reserved for it is out of service or has no free port";
                 self.wait(*id, WaitReason::new(WaitCode::ReqNodeNotAvail, text));
                 continue;
             };
@@ -90,8 +93,8 @@ impl<'a> Round<'a> {
                     continue;
                 }
                 let why = match drain.reason.as_str() {
-                    "" => format!("{} drains", node.spec.name),
-                    reason => format!("{} drains ({reason})", node.spec.name),
+                    "" => format!("{} is draining", node.spec.name),
+                    reason => format!("{} is draining ({reason})", node.spec.name),
                 };
                 let request = StartRequest {
                     job: *id,
@@ -412,8 +415,8 @@ fn eviction_reason(job: JobId, requests: &[(&Job, StartRequest<'_>)], why: &str)
         .map(|(other, _)| other.id)
         .filter(|other| *other != job);
     match others.next() {
-        Some(other) => format!("makes room for job {other}"),
-        None => "gets another number of workers".to_owned(),
+        Some(other) => format!("preempted for job {other}"),
+        None => "resized by the policy".to_owned(),
     }
 }
 

@@ -208,7 +208,7 @@ impl<'a> Queues<'a> {
         let first = heads.min().filter(|first| *first < own)?;
         let why = match own.borrows && !first.borrows {
             true => "whose quota covers what it asks for",
-            false => "which has had less for its weight",
+            false => "which has used less of its fair share",
         };
         let name = self.0[first.queue.0].name;
         (first.queue != own.queue).then(|| format!("behind queue {name}, {why}"))
@@ -227,7 +227,7 @@ impl<'a> Queues<'a> {
             }
         );
         if queue.lent > 0 {
-            text = format!("{text}, {} on loan", reason::milli(queue.lent));
+            text = format!("{text}, {} borrowed", reason::milli(queue.lent));
         }
         if queue.rules.limit_milligpu != NO_LIMIT {
             let limit = reason::milli(queue.rules.limit_milligpu);

@@ -238,7 +238,7 @@ impl<'a> Round<'a> {
             return;
         };
         let why = if why.is_empty() {
-            "the policy lets it wait"
+            "delayed by the scheduling policy"
         } else {
             why
         };
@@ -262,7 +262,7 @@ impl<'a> Round<'a> {
             if self.limits.explain {
                 let wait = reason::about(wait_ms);
                 let text = match record.epoch.0 {
-                    0 => format!("it is to begin in {wait}"),
+                    0 => format!("its begin time is in {wait}"),
                     _ => format!("its back-off after {} ends in {wait}", last_end(record)),
                 };
                 self.wait(job, WaitReason::new(WaitCode::BeginTime, text));

@@ -63,7 +63,7 @@ pub(crate) fn in_the_way(
     };
     let (name, ends) = (&first.name, reason::about(first.until_ms - now_ms));
     let text = match first.from_ms.saturating_sub(now_ms) {
-        0 => format!("its nodes are set aside for {kind} {name}, which ends in {ends}"),
+        0 => format!("its nodes are reserved for {kind} {name}, which ends in {ends}"),
         ms => format!(
             "it could still run when {kind} {name} begins in {}; a shorter time limit would let it start",
             reason::about(ms)

@@ -80,7 +80,7 @@ pub(super) fn response_to(
                 && let Some(spec) = state.job(*job).and_then(|job| job.spec.service.as_ref()) =>
         {
             Response::Done(format!(
-                "service {job} is to have {} replicas",
+                "service {job} is set to {} replicas",
                 spec.replicas_text()
             ))
         }
@@ -149,12 +149,12 @@ fn change_text(job: JobId, change: &JobChange) -> String {
         JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
         JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
         JobChange::Limit(limit) => {
-            format!("at most {limit} elements of array {job} have places at a time")
+            format!("at most {limit} elements of array {job} run at a time")
         }
         JobChange::Step(_)
         | JobChange::BeginStep(_)
         | JobChange::EndStep(..)
-        | JobChange::Finish(..) => format!("noted for job {job}"),
+        | JobChange::Finish(..) => format!("recorded for job {job}"),
         JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
         JobChange::Amend(_) | JobChange::Revise(_) => format!("job {job} is changed"),
         JobChange::CancelElements(indices) => {
@@ -204,11 +204,11 @@ fn done_text(request: &Request) -> String {
         }
         Request::RemoveMaster { id } => format!("master {id} is removed"),
         Request::OrderMessages(order) => crate::messages::done_text(order),
-        Request::SetQueue { name, .. } => format!("the rules of queue {name} hold from now on"),
-        Request::SetWindow(window) => format!("reservation {} holds from now on", window.name),
+        Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
+        Request::SetWindow(window) => format!("reservation {} is set", window.name),
         Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
         Request::DeleteQueue { name } => {
-            format!("queue {name} has no rules any more; its jobs go by those of `default`")
+            format!("the settings of queue {name} are deleted; its jobs use those of `default`")
         }
         Request::ChangePolicy { change, .. } => super::rollout::done_text(change),
         Request::RevokeCertificates { identity } => format!(
@@ -673,7 +673,7 @@ impl Replica {
                 Some(ledger) => Response::Ledger(ledger),
                 None => Response::Error(not_found(
                     "NO_LEDGER",
-                    format!("there is no ledger of job {job}"),
+                    format!("there is no accounting record of job {job}"),
                     "it ended before every master of the cluster kept one",
                 )),
             },

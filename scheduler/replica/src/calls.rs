@@ -124,7 +124,7 @@ fn not_upgraded() -> Response {
     Response::Error(ApiError::new(
         ErrorKind::FailedPrecondition,
         "CLUSTER_NOT_UPGRADED",
-        "some masters are too old for this, or were not there since the cluster started",
+        "some masters are too old for this, or have not connected since the cluster started",
         "upgrade every master, or start it; then it works at once",
     ))
 }
@@ -137,7 +137,7 @@ impl Replica {
             let error = ApiError::new(
                 ErrorKind::ResourceExhausted,
                 "TOO_MANY_CALLS",
-                "too many calls wait here",
+                "too many requests are queued on this master",
                 "slow down",
             );
             out.push(Effect::Reply {
@@ -495,7 +495,7 @@ impl Replica {
                 Some(ms) => {
                     let (id, seconds) = (self.config.id, ms / 1_000);
                     let text = format!(
-                        "the disk of master {id} has taken nothing for {seconds} s: it is full or hangs; it may still happen"
+                        "the disk of master {id} has completed no write for {seconds} s: it is full or hangs; it may still happen"
                     );
                     unavailable("DISK_TAKES_NOTHING", &text)
                 }

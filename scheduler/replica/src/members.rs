@@ -22,7 +22,7 @@ fn no_such_master(id: MasterId) -> Response {
     Response::Error(ApiError::new(
         ErrorKind::NotFound,
         "NO_SUCH_MASTER",
-        format!("master {id} is no member"),
+        format!("master {id} is not a member"),
         "list them with `berth masters`",
     ))
 }
@@ -71,7 +71,7 @@ impl Leader<'_> {
         if id.0 == 0 {
             return Err(refused(
                 "BAD_MASTER_ID",
-                "0 is no master id".into(),
+                "0 is not a valid master id".into(),
                 "choose a number that was never used",
             ));
         }
@@ -122,7 +122,7 @@ impl Leader<'_> {
             let error = ApiError::new(
                 ErrorKind::Unavailable,
                 "LEADER_IS_LEAVING",
-                format!("master {id} leads and hands over first"),
+                format!("master {id} is the leader and is transferring leadership first"),
                 "try again in a moment",
             );
             return Err(Response::Error(error));

@@ -60,9 +60,11 @@ impl Leader<'_> {
 pub(crate) fn done_text(order: &MessageOrder) -> String {
     match order {
         MessageOrder::Subscribe { user, notify: None } => {
-            format!("{user} gets messages only of jobs that ask for them")
+            format!("{user} gets notifications only for jobs that ask for them")
         }
-        MessageOrder::Subscribe { user, .. } => format!("{user} gets these messages from now on"),
-        _ => "the message is on its way".to_owned(),
+        MessageOrder::Subscribe { user, .. } => {
+            format!("{user} gets these notifications from now on")
+        }
+        _ => "the notification is on its way".to_owned(),
     }
 }

@@ -473,7 +473,7 @@ impl Leader<'_> {
         if !self.pools.leaving.has(name) {
             return Ok(());
         }
-        let what = format!("node {name} is being taken away: its pool has given it back");
+        let what = format!("node {name} is being removed: its pool is scaling down");
         let hint =
             "jobs that need a node get another one; raise `min_nodes` of the pool to keep more";
         let kind = ErrorKind::FailedPrecondition;

@@ -28,20 +28,20 @@ pub(super) struct Findings {
 
 pub(super) fn done_text(change: &PolicyChange) -> String {
     match change {
-        PolicyChange::Mode(mode) => format!("the learned policy is at {mode}"),
+        PolicyChange::Mode(mode) => format!("the learned policy is in mode {mode}"),
         PolicyChange::Load(artifact) => format!(
-            "artifact {} is on every master; `berth policy promote {}` lets the learned policy decide by it",
+            "artifact {} is on every master; `berth policy promote {}` makes the learned policy use it",
             artifact.version, artifact.version
         ),
         PolicyChange::Promote(version) => {
-            format!("the learned policy decides by artifact {version} from now on")
+            format!("the learned policy uses artifact {version} from now on")
         }
         PolicyChange::Try(version) => format!(
             "candidate {version} is in shadow, and goes on to canary and live while it does well; `berth policy rollback` drops it"
         ),
         PolicyChange::Drop(version) => format!("candidate {version} is dropped"),
         PolicyChange::RollBack => {
-            "the learned policy is back at the mode and artifact before".to_owned()
+            "the learned policy is rolled back to its previous mode and artifact".to_owned()
         }
     }
 }
@@ -84,7 +84,7 @@ impl Leader<'_> {
             {
                 Command::ChangePolicy(PolicyOrder {
                     change: PolicyChange::Mode(PolicyMode::Live),
-                    reason: "the configuration names it".to_owned(),
+                    reason: "set by the configuration".to_owned(),
                     user: String::new(),
                 })
             }
@@ -143,7 +143,9 @@ impl Leader<'_> {
             return Response::PolicyExplained(Box::new(known.clone()));
         }
         let hint = match self.state.rollout.stage.mode {
-            PolicyMode::Off => "it is off: `berth policy shadow` asks it without letting it decide",
+            PolicyMode::Off => {
+                "it is off: `berth policy shadow` records its decisions without applying them"
+            }
             PolicyMode::Canary(_) => {
                 "it decides when jobs come or go and once a minute, about jobs that wait and gangs of workers with a whole GPU each that its canary covers"
             }

@@ -97,7 +97,6 @@ fn group_index(spec: &JobSpec, name: Option<&str>) -> Result<u16, ApiError> {
 pub(super) fn done_text(job: JobId, workers: &RangeInclusive<u32>) -> String {
     let workers = workers_text(workers);
     format!(
-        "job {job} is to run with {workers}; if it runs, it changes once there is room. A training that restarts for that and \
-         sets its batch for each worker then has another global batch"
+        "job {job} is set to {workers}; a running job is resized once resources are free. If it restarts for that and uses a per-worker batch size, its global batch size changes"
     )
 }

@@ -172,7 +172,10 @@ fn too_slow(job: &Job, now_ms: u64) -> Option<ServiceOrder> {
         >= timeout_ms;
     (is_over && attempt.phase == AttemptPhase::Running).then(|| {
         let timeout = berth_types::units::exact_duration(timeout_ms);
-        let seen = of.unready.as_deref().unwrap_or("no check was answered");
+        let seen = of
+            .unready
+            .as_deref()
+            .unwrap_or("no readiness check was answered");
         ServiceOrder::RecordReadiness {
             job: job.id,
             epoch: attempt.epoch,

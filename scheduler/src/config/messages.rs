@@ -36,7 +36,7 @@ pub(super) fn read(mut section: Section<'_>) -> Messages {
         let whole = format!("{scheme}{}", host.trim_end_matches('/'));
         let origin = origin_of(&whole).filter(|origin| *origin == whole && !origin.ends_with('/'));
         let hint = "such as \"hooks.slack.com\", \"*.example.org\" or \"http://127.0.0.1:9000\"";
-        let wrong = || (format!("`{host}` is no host"), hint.to_owned());
+        let wrong = || (format!("`{host}` is not a host"), hint.to_owned());
         section.checked("hosts", origin.map(normal).ok_or_else(wrong))
     });
     Messages {

@@ -77,7 +77,11 @@ fn read_pool(section: &mut Section<'_>) -> Option<PoolSettings> {
         let path = section.required(key, "set it", Section::filled);
         let path = path.map(PathBuf::from);
         if path.as_ref().is_some_and(|path| !path.is_absolute()) {
-            section.fault(key, "is no absolute path", "such as /etc/berth/scale-up");
+            section.fault(
+                key,
+                "is not an absolute path",
+                "such as /etc/berth/scale-up",
+            );
         }
         path
     };

@@ -67,7 +67,7 @@ pub(super) async fn send(
     key: Option<SigningKey>,
     authorities: Option<&Path>,
 ) -> Result<(), Failed> {
-    let no_address = || Failed::ForGood("this is no address".to_owned());
+    let no_address = || Failed::ForGood("invalid address".to_owned());
     let uri: Uri = letter.message.to.parse().map_err(|_| no_address())?;
     let authority = uri.authority().ok_or_else(no_address)?;
     let (host, is_tls) = (

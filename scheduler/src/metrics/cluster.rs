@@ -60,7 +60,7 @@ fn of_cluster(registry: &mut Registry, status: &StatusView) {
     gauge(
         registry,
         "gpus_used_milli",
-        "GPUs in use, in thousandths",
+        "Allocated GPUs, in thousandths",
         signed(used),
     );
     gauge(
@@ -72,19 +72,19 @@ fn of_cluster(registry: &mut Registry, status: &StatusView) {
     counter(
         registry,
         "rounds",
-        "Planning rounds of this leader",
+        "Scheduling rounds of this leader",
         status.rounds.0,
     );
     real(
         registry,
         "round_seconds",
-        "How long the last planning round took",
+        "Duration of the last scheduling round",
         status.rounds.1 as f64 / 1e6,
     );
     gauge(
         registry,
         "alarm",
-        "1 if planning has stopped because the state contradicts itself: see `berth status`",
+        "1 if scheduling has stopped because the cluster state is inconsistent: see `berth status`",
         i64::from(!status.alarm.is_empty()),
     );
 }
@@ -100,7 +100,7 @@ fn of_masters(registry: &mut Registry, status: &StatusView) {
     each(
         registry,
         "master_reachable",
-        "1 if the leader hears this master",
+        "1 if the leader is in contact with this master",
         each_master(|_, master| f64::from(u8::from(master.reachable || master.leader))),
     );
     each(
@@ -158,7 +158,7 @@ fn of_nodes(registry: &mut Registry, nodes: &[NodeView]) {
     each(
         registry,
         "node_gpus_used",
-        "GPUs of the node that jobs hold",
+        "Allocated GPUs of the node",
         nodes.iter().map(|node| {
             let used = node.used_milligpu.iter().map(|milli| u64::from(*milli));
             (vec![name(node)], whole(used.sum()))
@@ -167,7 +167,7 @@ fn of_nodes(registry: &mut Registry, nodes: &[NodeView]) {
     each(
         registry,
         "node_gpus_out_of_service",
-        "GPUs of the node that get no tasks, for their health",
+        "Unhealthy GPUs of the node, which get no tasks",
         nodes.iter().map(|node| {
             let out = |h: &&berth_types::HealthView| h.gpu.is_some() && !h.stage.is_usable();
             (
@@ -183,19 +183,19 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
     each(
         registry,
         "queue_jobs_waiting",
-        "Jobs of the queue that wait",
+        "Pending jobs of the queue",
         (queues.iter()).map(|queue| (labels(queue), queue.pending as f64)),
     );
     each(
         registry,
         "queue_gpus_used",
-        "GPUs that jobs of the queue hold",
+        "GPUs allocated to jobs of the queue",
         (queues.iter()).map(|queue| (labels(queue), whole(queue.used_milligpu))),
     );
     each(
         registry,
         "queue_gpus_quota",
-        "GPUs that the queue gets whenever it asks",
+        "Guaranteed GPU quota of the queue",
         (queues.iter()).map(|queue| (labels(queue), whole(queue.rules.quota_milligpu))),
     );
     let limited = queues
@@ -204,7 +204,7 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
     each(
         registry,
         "queue_gpus_limit",
-        "GPUs that the queue never gets more of; absent without a limit",
+        "GPU limit of the queue; absent without a limit",
         limited.map(|queue| (labels(queue), whole(queue.rules.limit_milligpu))),
     );
 }
@@ -234,7 +234,7 @@ fn of_time(registry: &mut Registry, report: Report) {
     each(
         registry,
         "gpu_time_seconds",
-        "GPU time of the last 24 hours by what it was for; users with little are one without a name",
+        "GPU time of the last 24 hours by category; users with little usage are summed under an empty name",
         all.chain(series("", "", &others)),
     );
 }
@@ -248,7 +248,7 @@ fn of_policy(registry: &mut Registry, policy: &PolicyView) {
     }
     registry.register(
         "policy_mode",
-        "1 for how much say the learned policy has",
+        "1 for the current rollout mode of the learned policy",
         mode,
     );
     let tally = &policy.tally;
@@ -259,10 +259,11 @@ fn of_policy(registry: &mut Registry, policy: &PolicyView) {
         let labels = vec![("reason", reason.clone())];
         fallbacks.get_or_create(&labels).inc_by(*count);
     }
-    let help = "Decisions of the learned policy that did not count, by reason";
+    let help = "Decisions of the learned policy that fell back to the configured policy, by reason";
     registry.register("policy_fallbacks", help, fallbacks);
     let help = "Jobs about which the learned and the configured policy did not agree";
     counter(registry, "policy_differing_jobs", help, tally.differing);
-    let help = "Share of the worth of all jobs' shares that the learned policy gave away lately";
+    let help =
+        "Mean regret of the learned policy's recent decisions, as a fraction of total utility";
     real(registry, "policy_regret", help, tally.regret);
 }

@@ -175,7 +175,7 @@ pub(crate) fn caller<T>(request: &tonic::Request<T>) -> Option<Arc<Leaf>> {
 pub(crate) fn speaks_for(leaf: Option<&Leaf>, name: &str) -> Guarded {
     match leaf {
         Some(leaf) if leaf.identity.name != name => {
-            let message = format!("{} may not speak for `{name}`", leaf.identity);
+            let message = format!("{} may not act as `{name}`", leaf.identity);
             let hint = "give it the name in its certificate, or a certificate for its name";
             Err(denied("NAME", message, hint))
         }

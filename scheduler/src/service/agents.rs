@@ -43,7 +43,7 @@ impl v1::agents_server::Agents for Agents {
         let Some(Kind::Register(register)) = first.and_then(|m| m.kind) else {
             return Err(refuse(
                 "NOT_REGISTERED",
-                "the agent's first message is no registration",
+                "the agent's first message is not a registration",
             ));
         };
         let reads_groups = register.reads_launch_groups;
@@ -211,7 +211,7 @@ impl Reader {
                 Some(Kind::Imported(done)) => self.shared.sessions.on_imported(&self.node, done),
                 Some(Kind::Register(_)) => break "it registered twice".to_owned(),
                 // A kind that this master does not know yet.
-                None => warn!(node = self.node, "an agent said something unknown"),
+                None => warn!(node = self.node, "an agent sent an unknown message"),
             }
         };
         info!(

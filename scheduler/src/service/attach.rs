@@ -35,7 +35,7 @@ pub(super) async fn attach(
     let first = tokio::time::timeout(FIRST_WORD, messages.message()).await;
     let first = first.map_err(|_| refused("nothing was asked for"))??;
     let Some(Asked::To(to)) = first.and_then(|first| first.kind) else {
-        return Err(refused("the first message does not say where to"));
+        return Err(refused("the first message names no target"));
     };
     let job = JobId(to.job);
     crate::audit::note_action(|| match to.target {

@@ -81,7 +81,7 @@ fn find_element(job: &JobView, index: u32) -> Result<JobId, ApiError> {
     let array = job.id;
     let Some(elements) = &job.spec.array else {
         let hint = format!("write `{array}`");
-        return Err(not_found(format!("job {array} is no array"), hint));
+        return Err(not_found(format!("job {array} is not an array"), hint));
     };
     let position = elements.indices.position(index).ok_or_else(|| {
         let hint = format!("its elements are {}", elements.indices);

@@ -190,7 +190,8 @@ impl Guard {
                 "call from an account of the master's host, or with a certificate",
             )
         };
-        let uid = uid.ok_or_else(|| unknown("the kernel does not say who calls".to_owned()))?;
+        let uid =
+            uid.ok_or_else(|| unknown("the kernel did not report the caller's uid".to_owned()))?;
         let Ok(Ok(Some(account))) =
             tokio::task::spawn_blocking(move || berth_accounts::by_uid(uid)).await
         else {
@@ -239,10 +240,10 @@ fn ended(leaf: &Leaf) -> ApiError {
         ErrorKind::Unauthenticated,
         "CERTIFICATE_EXPIRED",
         format!(
-            "the certificate of {} has ended, {} min ago by this master's clock",
+            "the certificate of {} expired {} min ago by this master's clock",
             leaf.identity,
             now_ms().saturating_sub(leaf.until_ms) / 60_000
         ),
-        "join again with a new token from an admin; if it cannot have ended, a clock is wrong: `berth masters` shows the masters'",
+        "join again with a new token from an admin; if it cannot have expired, a clock is wrong: `berth masters` shows the masters' clocks",
     )
 }

@@ -34,7 +34,7 @@ impl v1::messages_server::Messages for Messages {
                 .iter()
                 .find(|one| one.is_of_cluster() && !is_admin)
             {
-                let what = format!("only admins are told of `{}`", one.name());
+                let what = format!("only admins are notified of `{}`", one.name());
                 return Err(to_status(&denied("ROLE", what, "leave it out")));
             }
             let faults = self.0.messages.faults(notify);

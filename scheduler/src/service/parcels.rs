@@ -77,7 +77,7 @@ async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Re
         return Ok(());
     }
     let parcel = open(keys, &user, &old).ok_or_else(|| {
-        let what = format!("no key of this master opens the script of job {job}");
+        let what = format!("no key of this master decrypts the script of job {job}");
         let hint = format!("put its key back into the file, or run `berth cancel {job}`");
         ApiError::new(ErrorKind::FailedPrecondition, "NO_SECRET_KEY", what, hint)
     })?;

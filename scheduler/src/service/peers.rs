@@ -164,7 +164,7 @@ async fn deliver(shared: &Shared, from: MasterId, message: Bytes) -> Result<(), 
         // A newer master says more than this one understands; what matters is said in ways that both know.
         Err(PeerDecodeError::Kind) => return Ok(()),
         Err(error) => {
-            warn!(master = %from, %error, "a master said something that cannot be read");
+            warn!(master = %from, %error, "a master sent a malformed message");
             return Err(Status::invalid_argument(error.to_string()));
         }
     };

@@ -37,7 +37,7 @@ pub(super) fn open_for_tasks(shared: &Shared, directive: &mut Directive) {
         let unknown = |name: &str| {
             let hint = "set it again, or ask an admin about `secret_keys`";
             format!(
-                "master {} has no key that opens the secret `{name}`: {hint}",
+                "master {} has no key that decrypts the secret `{name}`: {hint}",
                 shared.id
             )
         };
@@ -184,7 +184,7 @@ impl v1::secrets_server::Secrets for Secrets {
             .await
             .map_err(|error| to_status(&error))?;
         let text = format!(
-            "all secrets ({}) and batch scripts ({scripts}) are sealed under the first key",
+            "all secrets ({}) and batch scripts ({scripts}) are encrypted with the first key",
             kept.len()
         );
         // A call that is repeated goes on where the last one ran out of time.
@@ -202,7 +202,7 @@ impl v1::secrets_server::Secrets for Secrets {
                 .open(&user, &name, &old)
                 .and_then(|value| keys.seal(&user, &name, &value));
             if sealed.is_none() {
-                let what = format!("no key of this master opens the secret {name} of {user}");
+                let what = format!("no key of this master decrypts the secret {name} of {user}");
                 let hint = format!(
                     "put its key back into the file, or run `berth secret delete --user {user} {name}`"
                 );

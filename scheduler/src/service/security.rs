@@ -144,7 +144,7 @@ impl v1::security_server::Security for Security {
         let lifetime_ms = match request.lifetime_ms {
             0 => TOKEN_MS,
             ms if ms > MAX_TOKEN_MS => {
-                let hint = "at most a week: a token is for now, a certificate renews itself";
+                let hint = "at most a week: a token is only for joining, and certificates renew themselves";
                 return Err(out_of_range("lifetime_ms", format!("{ms} ms"), hint.into()));
             }
             ms => ms,

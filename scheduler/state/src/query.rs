@@ -137,7 +137,7 @@ pub fn element_to_come(state: &State, id: JobId) -> Option<JobView> {
     let index = elements.indices.at(position)?;
     let before = (
         "Priority",
-        "elements of its array before it go first".to_owned(),
+        "earlier elements of its array go first".to_owned(),
     );
     let (code, reason) = of_order(state, array)
         .filter(|_| next_element(state, array).is_none())

@@ -24,7 +24,7 @@ const MARGINS: (f64, f64) = (-4.0, 20.0);
 
 /// The scalers, as they are named in results, and what each is.
 pub const SCALERS: [(&str, &str); 11] = [
-    ("fixed", "always the same number"),
+    ("fixed", "fixed replica count"),
     ("hpa", "Kubernetes' HPA with default windows"),
     ("kpa", "Knative's KPA with default windows"),
     (
@@ -38,14 +38,14 @@ pub const SCALERS: [(&str, &str); 11] = [
     ("forecast", "Berth's forecast without the network"),
     ("learned", "Berth with the shipped weights"),
     ("learned-own", "Berth after learning on the first half"),
-    ("clairvoyant", "knows what will come"),
+    ("clairvoyant", "oracle that knows the future load"),
     (
         "learned-untuned",
-        "Berth with the shipped weights, told the target and nothing else",
+        "Berth with the shipped weights, given only the target",
     ),
     (
         "reactive",
-        "Berth's rule for services without a history, as it is",
+        "Berth's reactive rule for services without a history, untuned",
     ),
 ];
 

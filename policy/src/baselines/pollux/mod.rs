@@ -33,7 +33,7 @@ use search::search;
 const INTERVAL_MS: u64 = 60_000;
 
 /// Why a job waits that gets nothing.
-const WAITS: &str = "others make more of the GPUs";
+const WAITS: &str = "other jobs get more goodput from the GPUs";
 
 /// Goodput by a genetic search.
 #[derive(Debug)]

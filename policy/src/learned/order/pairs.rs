@@ -122,7 +122,7 @@ impl<'v> Round<'v, '_> {
         self.order.started.insert(job.id);
         let [own, theirs] = [need, other].map(|need| (100.0 * need.utilisation).round());
         let why = format!(
-            "it was put on the GPUs of job {}: alone, that kept them {theirs} % busy, and this one {own} %",
+            "shares the GPUs of job {}: GPU utilisation when alone is {theirs} % for that job and {own} % for this one",
             host.id
         );
         self.order.first.push(alone(
@@ -164,7 +164,7 @@ impl<'v> Round<'v, '_> {
         let is_to_go = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
         let is_bad = own + theirs < WORTH_KEEPING || own.min(theirs) < LEAST_SPEED * WORTH_MOVING;
         let why = format!(
-            "beside job {}, it had {:.0} % of its speed, and that one {:.0} %",
+            "while sharing GPUs with job {}, it ran at {:.0} % of its speed, and that job at {:.0} %",
             other.id,
             100.0 * own,
             100.0 * theirs

@@ -55,7 +55,7 @@ fn a_job_leaves_a_gpu_that_holds_it_up_and_that_is_told() {
         let Response::PolicyExplained(why) = master.ask(Request::ExplainPolicy { job }) else {
             panic!("it has decided about the job");
         };
-        let says = "starts anew with 4 workers; hot GPUs leave it 40 % of its speed";
+        let says = "restarts with 4 workers; thermal throttling limits it to 40 % of its speed";
         assert_eq!(why.learned == says, is_hot, "{}", why.learned);
     }
 }

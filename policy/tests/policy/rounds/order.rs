@@ -233,9 +233,7 @@ fn a_start_is_expected_when_those_ahead_should_have_ended() {
         );
         assert_eq!((standing.ahead, expected.between_ms), (ahead, None));
         assert!(
-            standing
-                .text
-                .contains("jobs of its user and name (30 have ended)"),
+            standing.text.contains("from 30 jobs of this user and name"),
             "{standing:?}"
         );
     }

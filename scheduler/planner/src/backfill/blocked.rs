@@ -177,7 +177,7 @@ impl<'a> Round<'a> {
     fn promise_text(&self, shape: ShapeId, told: &HeadReservation) -> String {
         let mut text = reason::does_not_fit(&self.capacity, self.shapes.get(shape));
         let nodes = reason::node_names(&self.capacity, &told.nodes);
-        text.push_str(&format!("; next for {nodes}"));
+        text.push_str(&format!("; next in line for {nodes}"));
         if !told.waits_for.is_empty() {
             text.push_str(&format!(" once {} ended", reason::jobs(&told.waits_for)));
         }
@@ -191,7 +191,7 @@ impl<'a> Round<'a> {
     /// Why a shape does not fit, told once per round and shape.
     fn why_blocked(&mut self, shape: ShapeId) -> WaitReason {
         if !self.limits.explain {
-            return WaitReason::new(WaitCode::Resources, "does not fit into what is free");
+            return WaitReason::new(WaitCode::Resources, "not enough free resources");
         }
         if let Some(reason) = &self.memos[shape.0 as usize].reason {
             return reason.clone();
@@ -200,7 +200,7 @@ impl<'a> Round<'a> {
             self.told += 1;
             self.tell_blocked(shape)
         } else {
-            WaitReason::new(WaitCode::Resources, "does not fit into what is free")
+            WaitReason::new(WaitCode::Resources, "not enough free resources")
         };
         self.memos[shape.0 as usize].reason = Some(reason.clone());
         reason
@@ -230,7 +230,7 @@ impl<'a> Round<'a> {
             .is_some()
         {
             let mut text = format!(
-                "what it needs is kept for job {} ahead of it",
+                "the resources that it needs are reserved for job {} ahead of it",
                 head.told.job
             );
             if let Some(start_ms) = head.told.start_ms {

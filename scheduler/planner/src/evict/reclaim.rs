@@ -356,7 +356,7 @@ fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
 }
 
 fn loan_reason(job: &Job) -> String {
-    format!("lent GPUs go back for job {}", job.id)
+    format!("borrowed GPUs are reclaimed for job {}", job.id)
 }
 
 /// Which parts have to go for a shape to fit, and where it fits then: the first of them, and of those only what is in the

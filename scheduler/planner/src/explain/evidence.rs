@@ -115,7 +115,7 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
     match state {
         1 => return format!("{head}: out of service, draining"),
         2 => return format!("{head}: out of service, lost"),
-        3 => return format!("{head}: out of service for its health"),
+        3 => return format!("{head}: out of service, unhealthy"),
         _ => {}
     }
     let mut text = if tally.gpus > 0 {
@@ -129,7 +129,7 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
         head
     };
     if tally.out > 0 {
-        text = format!("{text}, {} out of service for their health", tally.out);
+        text = format!("{text}, {} unhealthy", tally.out);
     }
     let devices = group.resources.devices();
     if devices > 1 {
@@ -156,7 +156,7 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
 /// Why a class does not suit a group at all.
 fn mismatch(class: &Class<'_>, group: &GroupSpec) -> Option<String> {
     Some(match group.constraints().mismatch(class.spec)? {
-        Mismatch::Name => "`nodes` and `exclude_nodes` leave it out".to_owned(),
+        Mismatch::Name => "excluded by `nodes` or `exclude_nodes`".to_owned(),
         Mismatch::Admission(why) => why.to_owned(),
         Mismatch::Label(name, value) => format!("no label {name}={value}"),
         Mismatch::Gpus(0) => format!("no {}", reason::gpus_wanted(group)),
@@ -195,12 +195,12 @@ pub(crate) fn unmet(state: &State, groups: &[GroupSpec]) -> (String, String) {
         let what = format!("no {within} has room for {} workers", group.min_workers);
         return (
             what,
-            "fewer workers, or a wider place in `within`".to_owned(),
+            "fewer workers, or a wider topology level in `within`".to_owned(),
         );
     }
     let what = match groups.len() {
         0 | 1 => "all known nodes together do not have that many",
-        _ => "all known nodes together cannot seat all groups at once",
+        _ => "all known nodes together cannot fit all groups at once",
     };
     (what.to_owned(), "fewer workers, or more nodes".to_owned())
 }
@@ -215,7 +215,7 @@ fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> 
     let named = || mismatches().filter(|mismatch| *mismatch != Some(Mismatch::Name));
     let Some(first) = named().next() else {
         let what = "`nodes` and `exclude_nodes` leave no node".to_owned();
-        return Some((what, "other names in them".to_owned()));
+        return Some((what, "a change to `nodes` or `exclude_nodes`".to_owned()));
     };
     if let Some(Mismatch::Admission(why)) = first
         && named().all(|mismatch| matches!(mismatch, Some(Mismatch::Admission(_))))

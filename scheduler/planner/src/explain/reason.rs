@@ -191,12 +191,12 @@ pub(crate) fn does_not_fit(capacity: &Capacity<'_>, shape: &Shape<'_>) -> String
             );
         }
         Some((_, 0)) if most < MILLI => text.push_str("; no GPU has that much free"),
-        Some((_, 0)) => text.push_str("; no GPU that suits is wholly free"),
+        Some((_, 0)) => text.push_str("; no matching GPU is completely free"),
         Some((seat, free)) => {
             let gpus = plural("GPU", free);
             let _ = write!(text, "; best node {} has {free} {gpus} free", seat.name());
         }
-        None => text.push_str("; no node that suits has room"),
+        None => text.push_str("; no matching node has enough free resources"),
     }
     text
 }
@@ -337,7 +337,7 @@ fn one_node(capacity: &Capacity<'_>, placed: &Placed, what: &str, name: &str) ->
     if none {
         format!("best fit: {what} on {name}{gang}")
     } else if shared {
-        format!("best fit: {what} on {name}, beside others{gang}")
+        format!("best fit: {what} on {name}, sharing GPUs{gang}")
     } else {
         let what = what.split(' ').next().unwrap_or(what);
         format!(

@@ -65,7 +65,7 @@ fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> W
     }
     if job.lent_milligpu() > 0 {
         text = format!(
-            "{text}; {} of its GPUs are on loan",
+            "{text}; {} of its GPUs are borrowed",
             reason::milli(job.lent_milligpu())
         );
     }
@@ -92,7 +92,7 @@ fn fencing(state: &State, job: &Job, now_ms: u64) -> WhyParts {
         };
     }
     let unblock = if fencing.is_some_and(|fencing| fencing.operator_only) {
-        format!("the return of {names}, or an operator who says that nothing runs there any more")
+        format!("the return of {names}, or `berth node fence` by an operator")
     } else {
         format!("the return of {names}, or the end of its lease")
     };
@@ -148,8 +148,8 @@ impl<'a> Pending<'a> {
         }
         let ids: Vec<JobId> = job.waits_for.iter().map(|before| before.job).collect();
         match ids.as_slice() {
-            [] => "the end of elements that run, or room for more".to_owned(),
-            ids => format!("what becomes of {}", reason::jobs(ids)),
+            [] => "the end of running elements, or free resources for more".to_owned(),
+            ids => format!("a state change of {}", reason::jobs(ids)),
         }
     }
 
@@ -177,10 +177,10 @@ impl<'a> Pending<'a> {
         if let Some(reservation) = self.state.reservations.get(&self.job.id) {
             let ids: Vec<JobId> = reservation.waits_for.iter().map(|(job, _)| *job).collect();
             return match ids.as_slice() {
-                [] => starts_next_round("its place is kept and free"),
+                [] => starts_next_round("its reserved resources are free"),
                 ids => {
                     let jobs = reason::jobs(ids);
-                    let text = format!("its place is being vacated by {jobs}");
+                    let text = format!("its reserved resources are being vacated by {jobs}");
                     (WaitCode::Resources, text, format!("the end of {jobs}"))
                 }
             };
@@ -188,14 +188,10 @@ impl<'a> Pending<'a> {
         if self.job.not_before_ms > self.now_ms {
             let wait = reason::about(self.job.not_before_ms - self.now_ms);
             let text = match self.job.epoch.0 {
-                0 => format!("it is to begin in {wait}"),
+                0 => format!("its begin time is in {wait}"),
                 _ => format!("its back-off after its last attempt ends in {wait}"),
             };
-            return (
-                WaitCode::BeginTime,
-                text,
-                "nothing but that time".to_owned(),
-            );
+            return (WaitCode::BeginTime, text, "the end of that wait".to_owned());
         }
         (self.above_limit())
             .or_else(|| self.set_aside())
@@ -230,7 +226,7 @@ impl<'a> Pending<'a> {
     fn overdue(&self) -> Option<String> {
         Some(match self.state.overdue_at_ms(self.job)?.saturating_sub(self.now_ms) {
 0 => "it is overdue: later jobs of its priority start only where they do not delay it".to_owned(),
-left_ms => format!("later jobs have passed it; it is overdue in {}, and then goes first", reason::about(left_ms)),
+left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then goes first", reason::about(left_ms)),
 })
     }
 
@@ -273,7 +269,7 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
         let missing = needs.saturating_sub(queues.headroom(spec));
         let WaitReason { code, text } = queues.why_at_limit(spec, needs);
         let unblock = format!(
-            "jobs of queue {} that end and leave {} more GPUs, or a higher limit",
+            "jobs of queue {} releasing {} more GPUs, or a higher limit",
             queues.name_of(spec),
             reason::milli(missing)
         );
@@ -309,7 +305,7 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
             .map(|node| self.why_away(node))
             .collect();
         let away = reason::names(away.iter().map(String::as_str));
-        let text = format!("{needs}; that takes nodes that are out of service: {away}");
+        let text = format!("{needs}; required nodes are out of service: {away}");
         Some((
             WaitCode::ReqNodeNotAvail,
             text,
@@ -326,8 +322,8 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
             NodeState::Draining => {
                 let why: String = drain.unwrap_or_default().chars().take(MAX_REASON).collect();
                 return match why.as_str() {
-                    "" => format!("{name} (drains)"),
-                    why => format!("{name} (drains: {why})"),
+                    "" => format!("{name} (draining)"),
+                    why => format!("{name} (draining: {why})"),
                 };
             }
             NodeState::Ready => {}
@@ -371,7 +367,7 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
         let releases = release::releases(self.state, self.now_ms, Trust::Expected);
         let soonest = promise::promise(&capacity, &releases, shape, self.job.id, &mut 0);
         let unblock = soonest.map_or_else(
-            || "other jobs that end".to_owned(),
+            || "the end of other jobs".to_owned(),
             |(told, _)| self.unblock(&capacity, shape, &told),
         );
         (WaitCode::Resources, text, unblock)
@@ -390,7 +386,7 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
                     "the start of the job ahead, or an enforced time limit that ends before it";
                 (WaitCode::Priority, text, unblock.to_owned())
             }
-            _ => starts_next_round("it fits and has not had its turn yet"),
+            _ => starts_next_round("it fits and has not been scheduled yet"),
         }
     }
 
@@ -402,7 +398,7 @@ left_ms => format!("later jobs have passed it; it is overdue in {}, and then goe
         told: &HeadReservation,
     ) -> String {
         let mut text = match told.waits_for.as_slice() {
-            [] => "nothing but its turn".to_owned(),
+            [] => "reaching the head of the queue".to_owned(),
             jobs => format!("the end of {}", reason::jobs(jobs)),
         };
         if let Some(start_ms) = told.start_ms {
@@ -428,6 +424,6 @@ fn starts_next_round(what: &str) -> (WaitCode, String, String) {
     (
         WaitCode::Priority,
         what.to_owned(),
-        "nothing but the next round".to_owned(),
+        "the next scheduling round".to_owned(),
     )
 }

@@ -132,9 +132,13 @@ fn hopeless(state: &State, job: &Job, own: &Generation, now_ms: u64) -> Option<S
         _ if own.is_forming && !own.survives && !own.leaving.is_empty() => (
             own.since_ms,
             LEAVE_MS.max(job.spec.grace_ms),
-            "its workers have not met",
+            "its workers did not complete the rendezvous",
         ),
-        _ if own.is_forming => (own.since_ms, CHANGE_MS, "its workers have not met"),
+        _ if own.is_forming => (
+            own.since_ms,
+            CHANGE_MS,
+            "its workers did not complete the rendezvous",
+        ),
         _ if own.loss.is_some() && job.is_short() && !state.reservations.contains_key(&job.id) => (
             own.since_ms,
             REPLACE_MS,

@@ -205,7 +205,7 @@ impl Leader<'_> {
             }
         }
         for (node, jobs) in paces.blame_nodes(state) {
-            let text = format!("{jobs} jobs are slowed down by their ranks here");
+            let text = format!("{jobs} jobs have stragglers on this node");
             let (sign, points) = (Sign::SlowsJobs, POINTS);
             let evidence = Evidence::Sign { sign, points, text };
             let findings = vec![Finding {
@@ -261,7 +261,7 @@ impl Pace {
         self.hang = hang;
         Some(match (hang, silent_ms) {
             (Some(note), Some(silent_ms)) => (note, words::silence(&self.beat, silent_ms)),
-            _ => (PaceNote::Recovered, "makes steps again".to_owned()),
+            _ => (PaceNote::Recovered, "is making progress again".to_owned()),
         })
     }
 }

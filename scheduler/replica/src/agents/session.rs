@@ -125,7 +125,7 @@ impl Replica {
             Some(mut leader) => leader.on_agent_connected(id, hello, out),
             None => out.push(Effect::CloseAgent {
                 session: id,
-                reason: "this master does not lead".to_owned(),
+                reason: "this master is not the leader".to_owned(),
                 leader: self.told.leader(&self.raft),
             }),
         }

@@ -46,7 +46,10 @@ impl Leader<'_> {
             let silent = self.now_ms.saturating_sub(heard);
             let renewed = || agents.renewed_ms.get(id).map_or(heard, |ms| heard.max(*ms));
             if !node.lost && silent >= self.config.node_timeout_ms {
-                let reason = format!("no word from its agent for {:.1} s", silent as f64 / 1000.0);
+                let reason = format!(
+                    "no heartbeat from its agent for {:.1} s",
+                    silent as f64 / 1000.0
+                );
                 self.proposals
                     .push(Command::MarkNodeLost { node: *id, reason }, None);
                 agents.marking.insert(*id);

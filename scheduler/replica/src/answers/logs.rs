@@ -8,7 +8,7 @@ use super::not_found;
 
 /// Which node has the log files of a task.
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
-    if let Some(error) = super::pods::for_kubectl(job, "read and enter them") {
+    if let Some(error) = super::pods::for_kubectl(job, "read their logs or run commands in them") {
         return Response::Error(error);
     }
     let orphan = state.orphan_attempt(job);
@@ -60,7 +60,7 @@ fn nothing_printed(job: &Job) -> Response {
     let (text, hint) = match &job.spec.array {
         Some(array) => (
             format!(
-                "job {} is an array, and only its elements print something",
+                "job {} is an array, and only its elements have logs",
                 job.id
             ),
             format!(
@@ -71,7 +71,7 @@ fn nothing_printed(job: &Job) -> Response {
         ),
         None if job.service.is_some() => (
             format!(
-                "job {} is a service, and only its replicas print something",
+                "job {} is a service, and only its replicas have logs",
                 job.id
             ),
             format!("`berth job {}` lists them", job.id),

@@ -45,14 +45,15 @@ pub(super) fn evidence(load: &Load, spec: &ServiceSpec, traffic: Traffic) -> Vec
     });
     if measure.late_alone > terms.budget {
         let percent = 100.0 * measure.late_alone;
-        lines.push(format!("{percent:.0}% are late even at a replica that has nothing else to do: more replicas cannot meet the target"));
+        lines.push(format!("{percent:.0}% are late even on an otherwise idle replica: more replicas cannot meet the target"));
     }
     let who = match decision.basis {
         Basis::Idle => return lines,
         Basis::Learned => "the learned policy".to_owned(),
         Basis::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
         Basis::Guard => {
-            "too much was missed for too long, so for an hour the reactive rule".to_owned()
+            "the latency target was missed for too long, so for an hour the reactive rule"
+                .to_owned()
         }
         Basis::NoHistory => format!(
             "with {} of the {LEAST_MINUTES} minutes that a forecast needs, the reactive rule",

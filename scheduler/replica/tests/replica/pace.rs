@@ -178,7 +178,7 @@ fn a_slow_rank_s_gpu_says_what_holds_it_down() {
     training.report(training.gang.nodes[3], vec![TaskEvent::Gpu(digests)]);
     training.steps(10, [400, 400, 400, 700]);
     let events = training.events("job.slow");
-    let expected = "is held down at 1200 of 1980 MHz by heat, 91 °C";
+    let expected = "is throttled at 1200 of 1980 MHz by heat, 91 °C";
     assert!(
         matches!(&events[..], [text] if text.ends_with(expected)),
         "{events:?}"
@@ -207,7 +207,7 @@ fn ranks_that_take_any_part_of_a_batch_get_one_by_their_speed() {
     let cured = training.events("job.cured");
     assert_eq!(cured.len(), 1, "{cured:?}");
     let gained = training.events("job.recovered");
-    let expected = "needs 515 ms for a step since its cure, 800 ms before";
+    let expected = "needs 515 ms for a step since the mitigation, 800 ms before";
     assert!(
         matches!(&gained[..], [text] if text.ends_with(expected)),
         "{gained:?}"
@@ -318,7 +318,7 @@ fn a_node_that_slows_two_jobs_down_is_to_blame_itself() {
     steps(&mut training, 12, 700);
     assert_eq!(training.events("job.slow").len(), 2);
     let events = training.events("node.suspect");
-    let why = "2 jobs are slowed down by their ranks here";
+    let why = "2 jobs have stragglers on this node";
     assert!(
         matches!(&events[..], [text] if text.contains(&format!("n{shared} ")) && text.ends_with(why)),
         "{events:?}"

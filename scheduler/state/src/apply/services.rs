@@ -166,7 +166,7 @@ impl Transition<'_> {
                 "choose another name, or delete that one",
             )),
             None if self.state.keys.values().any(|other| other.sha256 == *hash) => Some(
-                Fault::new("sha256", "that is another key", "draw a new one"),
+                Fault::new("sha256", "that is another key", "generate a new one"),
             ),
             None => is_full.then(|| {
                 Fault::new(

@@ -30,7 +30,7 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
             return both("NodeDown", text);
         }
         let until = match fencing.operator_only {
-            true => "is back, or an operator says `berth node fence`",
+            true => "is back, or an operator runs `berth node fence`",
             false => "is back or fenced",
         };
         let text = format!(
@@ -76,12 +76,14 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
     }
     if let Some(reservation) = state.reservations.get(&job.id) {
         let left = reservation.waits_for.len();
-        let text = format!("its place is kept; {left} evicted attempts have yet to leave it");
+        let text = format!(
+            "resources are reserved for it; {left} evicted attempts have yet to release them"
+        );
         return both("Resources", text);
     }
     match planner {
         Some((code, text)) => both(code, text.to_owned()),
-        None => both("None", "the next planning round looks at it".to_owned()),
+        None => both("None", "waits for the next scheduling round".to_owned()),
     }
 }
 
@@ -108,7 +110,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
     if !job.waits_for.is_empty() {
         let told = |d: &Dependency| {
             let what = match d.when {
-                When::Ok | When::Each => "to end well",
+                When::Ok | When::Each => "to succeed",
                 When::Any => "to end",
                 When::Failed => "to fail",
                 When::Started => "to start",
@@ -128,7 +130,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
     let waiting = array.left + array.live.saturating_sub(array.placed);
     let text = match array.limit {
         limit if limit > 0 && array.live >= limit => {
-            format!("{waiting} elements wait; at most {limit} may have places at a time")
+            format!("{waiting} elements wait; at most {limit} may run at a time")
         }
         _ => format!("{waiting} elements wait"),
     };

@@ -60,7 +60,7 @@ fn the_reason_is_what_is_known_for_certain_then_what_the_planner_says() {
     assert!(reason(state, 4).1.contains("n2"), "{:?}", reason(state, 4));
     assert_eq!(reason(state, 5), ("Preempted".into(), "room".into()));
     assert_eq!(code(6), "Resources");
-    assert!(reason(state, 6).1.contains("kept"));
+    assert!(reason(state, 6).1.contains("reserved"));
     let job = state.job(JobId(2)).expect("waits");
     assert_eq!(job_view(state, job, None).reason, "None");
 }

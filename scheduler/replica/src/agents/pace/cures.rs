@@ -63,7 +63,7 @@ impl Pace {
         let slow: Vec<Slow> = self.gang.slow().copied().collect();
         let who: Vec<String> = slow.iter().map(|s| words::who(state, job, s)).collect();
         let why = format!(
-            "{} cost it {:.1} s so far, and the cure costs {:.1} s",
+            "{} cost it {:.1} s so far, and the mitigation costs {:.1} s",
             who.join(", "),
             lost_ms as f64 / 1000.0,
             offer.price_ms as f64 / 1000.0
@@ -71,7 +71,7 @@ impl Pace {
         if offer.cure == Cure::Rebalance {
             care.buy(self, false);
             self.share(job, shares?, agents);
-            let text = format!("gives slow ranks less of each batch: {why}");
+            let text = format!("gives stragglers less of each batch: {why}");
             return Some((None, (PaceNote::Cured, text)));
         }
         let away: BTreeSet<NodeId> = match offer.cure {
@@ -90,7 +90,7 @@ impl Pace {
         // Without room elsewhere it stays, and rent is paid anew.
         let bundle = relocate(state, job, &away, &why, now_ms)?;
         care.buy(self, true);
-        let text = format!("moves away from there: {why}");
+        let text = format!("moves away from the slow nodes: {why}");
         Some((Some(bundle), (PaceNote::Cured, text)))
     }
 

@@ -67,8 +67,9 @@ impl Care {
         }
         let (now_ms, before_ms) = (since(from, last)?, bought.before_ms);
         self.bought = None;
-        let text =
-            format!("needs {now_ms:.0} ms for a step since its cure, {before_ms:.0} ms before");
+        let text = format!(
+            "needs {now_ms:.0} ms for a step since the mitigation, {before_ms:.0} ms before"
+        );
         Some((PaceNote::Recovered, text))
     }
 }

@@ -70,7 +70,7 @@ fn held_down(telemetry: &Telemetry, job: &Job, slow: &Slow) -> Option<String> {
             None => String::new(),
         };
         let gpu = digest.gpu;
-        Some(format!("; its GPU {gpu} is held down{clock} {by}{heat}"))
+        Some(format!("; its GPU {gpu} is throttled{clock} {by}{heat}"))
     })
 }
 

@@ -101,9 +101,14 @@ impl Transition<'_> {
             return Err(Rejection::BadNotify(faults));
         }
         if user.is_empty() || user.len() > berth_types::job::MAX_NAME_LEN {
-            return Err(bad_user("is empty or too long", "say who is to be told"));
+            return Err(bad_user("is empty or too long", "name the user to notify"));
         }
-        let full = || bad_user("too many users have asked for messages", "ask an admin");
+        let full = || {
+            bad_user(
+                "too many users have subscribed to notifications",
+                "ask an admin",
+            )
+        };
         self.subscription(user).ok_or_else(full)?.notify = notify.cloned();
         Ok(())
     }

@@ -208,7 +208,7 @@ fn faults(artifact: &PolicyArtifact) -> Vec<Fault> {
     }
     let bytes = artifact.file.len();
     if bytes == 0 || bytes > MAX_ARTIFACT_BYTES {
-        let hint = format!("from 1 to {MAX_ARTIFACT_BYTES} bytes travel through the log");
+        let hint = format!("an artifact must have 1 to {MAX_ARTIFACT_BYTES} bytes");
         faults.push(Fault::new("load", format!("{bytes} bytes"), hint));
     }
     let card = artifact.recipe.len() + artifact.results.len() + artifact.sha256.len();

@@ -26,7 +26,7 @@ impl Transition<'_> {
         revision.apply(&mut spec);
         let mut faults = spec.faults_at(self.state.cluster_version);
         if spec.service.is_some() || known.replica.is_some() || spec.pods.is_some() {
-            let what = "services and pods are not revised";
+            let what = "services and pods cannot be updated";
             faults.push(Fault::new("job", what, "submit it again"));
         }
         if let Some(after) = &revision.after {
@@ -74,7 +74,7 @@ impl Transition<'_> {
     fn fault_of_order(&self, job: &Job, after: &Conditions) -> Option<Fault> {
         let (what, hint) = if job.spec.starts.one_at_a_time {
             (
-                "the job waits for its turn among those of its name",
+                "the job waits for earlier jobs of the same name",
                 "submit it again",
             )
         } else if after.jobs.iter().any(|own| own.when == When::Each) {

@@ -150,13 +150,13 @@ pub enum PlanFault {
         port: u16,
     },
     /// A place is kept for the job already.
-    #[error("a place is kept for job {0} already")]
+    #[error("resources are already reserved for job {0}")]
     AlreadyReserved(JobId),
     /// Another place is kept for the job.
-    #[error("another place is kept for job {0}")]
+    #[error("another placement is reserved for job {0}")]
     ReservedElsewhere(JobId),
     /// The place that is kept is not vacated yet.
-    #[error("job {by} has not yet left the place that is kept for job {job}")]
+    #[error("job {by} has not yet released the resources reserved for job {job}")]
     NotVacated {
         /// The job.
         job: JobId,
