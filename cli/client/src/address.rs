@@ -1,4 +1,4 @@
-//! Where the masters are: from flags, the environment, a local cluster's directory, a file, or the default.
+//! Where the masters are: from flags, the environment, a local cluster's directory, the user's or the site's file, or the default.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +14,9 @@ use crate::local_cluster::Cluster;
 
 /// Where `berth dev` listens, and who says nothing else asks.
 pub const DEFAULT: &str = "127.0.0.1:7600";
-/// Keys of the user's configuration file.
+/// Names the masters for all users of a host, also where the environment is cleared.
+const SITE_CONFIG: &str = "/etc/berth/client.toml";
+/// Keys of both configuration files.
 const KEYS: &[&str] = &["addresses", "dir", "tls_dir"];
 
 /// Everything that may name the masters.
@@ -32,6 +34,8 @@ pub struct Sources {
     pub env_dir: Option<PathBuf>,
     /// The user's configuration file, which need not exist.
     pub config: Option<PathBuf>,
+    /// The site's configuration file, which need not exist.
+    pub site_config: Option<PathBuf>,
 }
 
 /// The masters, and the local cluster's directory if it is one.
@@ -43,8 +47,15 @@ pub struct Address {
     pub dir: Option<PathBuf>,
     /// Directory of the certificate to show them.
     pub tls_dir: Option<PathBuf>,
-    /// True if nobody named any: the default.
+    /// True if the user named none. `berth bench` then starts its own cluster, and leaves the site's alone.
     pub default: bool,
+}
+
+/// What a configuration file says.
+#[derive(Default)]
+struct Config {
+    address: Option<Address>,
+    tls_dir: Option<PathBuf>,
 }
 
 impl Address {
@@ -78,7 +89,7 @@ impl Sources {
         let set = |name: &str| std::env::var(name).ok().filter(|v| !v.trim().is_empty());
         let config_home = set("XDG_CONFIG_HOME")
             .map(PathBuf::from)
-            .or_else(|| set("HOME").map(|home| Path::new(&home).join(".config")));
+            .or_else(|| std::env::home_dir().map(|home| home.join(".config")));
         Self {
             addr,
             dir,
@@ -88,6 +99,7 @@ impl Sources {
             env_addr: set("BERTH_ADDR"),
             env_dir: set("BERTH_DIR").map(PathBuf::from),
             config: config_home.map(|c| c.join("berth/config.toml")),
+            site_config: Some(SITE_CONFIG.into()),
         }
     }
 
@@ -96,7 +108,7 @@ impl Sources {
         self.dir.clone().or_else(|| self.env_dir.clone())
     }
 
-    /// Finds the masters: a flag before the environment before the file before the default.
+    /// Finds the masters: a flag before the environment before the user's file before the site's before the default.
     pub fn resolve(&self) -> Result<Address, Error> {
         let mut address = self.masters()?;
         // The processes of a local cluster are on this host and have no authority.
@@ -108,11 +120,22 @@ impl Sources {
         Ok(address)
     }
 
-    /// The certificate that goes with the configuration file's masters, if these are some of them or on another host.
+    /// The certificate that goes with a configuration file's masters, if these are some of them or on another host.
     fn listed(&self, address: &Address) -> Option<PathBuf> {
-        let file = self.config.as_deref().and_then(from_config)?.ok()?;
-        let known = |m: &String| file.masters.contains(m) || !channel::is_loopback(m);
-        file.tls_dir.filter(|_| address.masters.iter().all(known))
+        let [user, site] = [&self.config, &self.site_config]
+            .map(|path| read_config(path.as_deref()).unwrap_or_default());
+        let (listed, tls_dir) = match user.address {
+            Some(listed) => (listed, user.tls_dir),
+            None => {
+                let personal = || self.personal_tls_dir().ok().filter(|dir| dir.is_dir());
+                (
+                    site.address?,
+                    user.tls_dir.or(site.tls_dir).or_else(personal),
+                )
+            }
+        };
+        let known = |m: &String| listed.masters.contains(m) || !channel::is_loopback(m);
+        tls_dir.filter(|_| address.masters.iter().all(known))
     }
 
     /// `--tls-dir`, or else `BERTH_TLS_DIR`.
@@ -154,12 +177,13 @@ impl Sources {
         if let Some(dir) = &self.env_dir {
             return from_dir(dir);
         }
-        if let Some(address) = self.config.as_deref().and_then(from_config) {
-            return address;
+        if let Some(address) = read_config(self.config.as_deref())?.address {
+            return Ok(address);
         }
+        let site = read_config(self.site_config.as_deref())?.address;
         Ok(Address {
             default: true,
-            ..from_list(DEFAULT, "the default", None)?
+            ..site.map_or_else(|| from_list(DEFAULT, "the default", None), Ok)?
         })
     }
 }
@@ -182,7 +206,7 @@ fn from_list(list: &str, source: &str, dir: Option<PathBuf>) -> Result<Address, 
         .collect();
     if let Some(bad) = masters.iter().find(|m| !is_address(m)) {
         return Err(Error::invalid(
-            format!("{source}: `{bad}` is no address"),
+            format!("{source}: `{bad}` is not an address"),
             "give host:port, several with commas between",
         ));
     }
@@ -220,57 +244,56 @@ fn from_dir(dir: &Path) -> Result<Address, Error> {
     })
 }
 
-/// `None` if there is no such file or it names no masters.
-fn from_config(path: &Path) -> Option<Result<Address, Error>> {
-    let text = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return None,
-        Err(e) => return Some(Err(Error::file(path, e))),
+/// A file that does not exist says nothing.
+fn read_config(path: Option<&Path>) -> Result<Config, Error> {
+    // Also a file in a directory that is closed to this user.
+    let Some(path) = path.filter(|path| path.exists()) else {
+        return Ok(Config::default());
     };
+    let text = std::fs::read_to_string(path).map_err(|e| Error::file(path, e))?;
     let wrong = |what: String, hint: String| {
-        Some(Err(Error::invalid(
-            format!("{}: {what}", path.display()),
-            hint,
-        )))
+        Err(Error::invalid(format!("{}: {what}", path.display()), hint))
     };
     let table: serde_json::Map<String, Value> = match toml::from_str(&text) {
         Ok(table) => table,
         Err(e) => return wrong(e.to_string(), String::new()),
     };
     if let Some(key) = table.keys().find(|k| !KEYS.contains(&k.as_str())) {
-        let hint = nearest(key, KEYS.iter().copied())
+        // The daemons' files call them `masters`.
+        let hint = (key == "masters")
+            .then_some("addresses")
+            .or_else(|| nearest(key, KEYS.iter().copied()))
             .map_or(format!("known keys: {}", KEYS.join(", ")), |n| {
                 format!("did you mean `{n}`?")
             });
         return wrong(format!("unknown key `{key}`"), hint);
     }
     let source = path.display().to_string();
-    match (table.get("addresses"), table.get("dir")) {
-        (Some(Value::Array(list)), _) => {
-            let texts: Vec<&str> = list.iter().filter_map(Value::as_str).collect();
-            if texts.len() < list.len() {
-                return wrong(
-                    "`addresses` holds something that is no text".into(),
-                    String::new(),
-                );
-            }
-            let tls_dir = match table.get("tls_dir") {
-                None => None,
-                Some(Value::String(dir)) => Some(PathBuf::from(dir)),
-                Some(_) => {
-                    return wrong("`tls_dir` is no text".into(), "tls_dir = \"/path\"".into());
-                }
-            };
-            let address = from_list(&texts.join(","), &source, None);
-            Some(address.map(|address| Address { tls_dir, ..address }))
+    let tls_dir = match table.get("tls_dir") {
+        None => None,
+        Some(Value::String(dir)) => Some(PathBuf::from(dir)),
+        Some(_) => {
+            return wrong(
+                "`tls_dir` is not a string".into(),
+                "tls_dir = \"/path\"".into(),
+            );
         }
-        (None, Some(Value::String(dir))) => Some(from_dir(Path::new(dir))),
+    };
+    let address = match (table.get("addresses"), table.get("dir")) {
+        (Some(Value::Array(list)), _) if list.iter().all(Value::is_string) => {
+            let texts: Vec<&str> = list.iter().filter_map(Value::as_str).collect();
+            Some(from_list(&texts.join(","), &source, None)?)
+        }
+        (None, Some(Value::String(dir))) => Some(from_dir(Path::new(dir))?),
         (None, None) => None,
-        _ => wrong(
-            "`addresses` or `dir` is of the wrong type".into(),
-            "addresses = [\"host:port\"] or dir = \"/path\"".into(),
-        ),
-    }
+        _ => {
+            return wrong(
+                "`addresses` or `dir` is of the wrong type".into(),
+                "addresses = [\"host:port\"] or dir = \"/path\"".into(),
+            );
+        }
+    };
+    Ok(Config { address, tls_dir })
 }
 
 #[cfg(test)]
@@ -336,6 +359,37 @@ mod tests {
             ..Sources::default()
         };
         assert_eq!(local.resolve().unwrap().tls_dir, None);
+    }
+
+    #[test]
+    fn the_site_names_the_masters_and_each_user_has_their_own_certificate() {
+        let home = tempfile::tempdir().unwrap();
+        let [user, site, tls] =
+            ["config.toml", "site.toml", "tls"].map(|name| home.path().join(name));
+        std::fs::write(&site, "\u{feff}addresses = ['site:1']\r\n").unwrap();
+        let sources = Sources {
+            config: Some(user.clone()),
+            site_config: Some(site.clone()),
+            ..Sources::default()
+        };
+        let found = || {
+            let address = sources.resolve().unwrap();
+            (address.masters.concat(), address.tls_dir)
+        };
+        assert_eq!(found(), ("site:1".into(), None));
+        assert!(sources.resolve().unwrap().default);
+        std::fs::create_dir(&tls).unwrap();
+        assert_eq!(found(), ("site:1".into(), Some(tls)));
+        std::fs::write(&user, "tls_dir = '/mine'").unwrap();
+        assert_eq!(found(), ("site:1".into(), Some("/mine".into())));
+        std::fs::write(&site, "masters = ['site:1']").unwrap();
+        let error = format!("{:?}", sources.resolve().unwrap_err());
+        assert!(
+            error.contains("site.toml") && error.contains("`addresses`?"),
+            "{error}"
+        );
+        std::fs::write(&user, "addresses = ['user:1']").unwrap();
+        assert_eq!(found(), ("user:1".into(), None));
     }
 
     #[test]

@@ -234,7 +234,10 @@ impl Client {
         }
         for address in &self.addresses {
             channel::endpoint(address).map_err(|e| {
-                Error::invalid(format!("`{address}` is no address: {e}"), "give host:port")
+                Error::invalid(
+                    format!("`{address}` is not an address: {e}"),
+                    "give host:port",
+                )
             })?;
         }
         Ok(())

@@ -24,7 +24,7 @@ async fn find_element(client: &Client, array: JobId, index: u32) -> Result<JobVi
     let job = client.job(array).await?;
     let Some(spec) = &job.spec.array else {
         return Err(Error::NotFound {
-            what: format!("job {array} is no array"),
+            what: format!("job {array} is not an array"),
             hint: format!("`berth job {array}` shows it"),
         });
     };
@@ -141,7 +141,7 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
             let and_more = if more { ", …" } else { "" };
             Err(Error::NotFound {
                 what: format!(
-                    "`{text}` means several jobs: {}{and_more}",
+                    "`{text}` matches several jobs: {}{and_more}",
                     names.join(", ")
                 ),
                 hint: "give the whole id".into(),
@@ -203,7 +203,7 @@ pub(crate) mod tests {
         let several = choose("4", vec![job(42, "a"), job(43, "b")], true).unwrap_err();
         assert_eq!(
             several.to_string(),
-            "`4` means several jobs: 42 (a), 43 (b), …"
+            "`4` matches several jobs: 42 (a), 43 (b), …"
         );
         assert!(matches!(several, Error::NotFound { .. }));
         let none = choose("9", Vec::new(), false).unwrap_err();

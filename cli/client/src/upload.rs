@@ -96,7 +96,7 @@ impl Listing {
     pub fn of(root: &Path) -> Result<Self, Error> {
         let Some(root) = root.canonicalize().ok().filter(|root| root.is_dir()) else {
             return Err(Error::invalid(
-                format!("upload: {} is no directory", root.display()),
+                format!("upload: {} is not a directory", root.display()),
                 "a relative path starts at the job file",
             ));
         };
@@ -165,7 +165,7 @@ impl Listing {
         let notes: Vec<String> = lost
             .map(|(name, _)| {
                 format!(
-                    "{} travels as a link, without what it leads to",
+                    "{} is uploaded as a symbolic link, without its target",
                     name.display()
                 )
             })
