@@ -91,7 +91,7 @@ tests:
           - exp_labels: {severity: info, job: "7", name: bert, user: ada}
             exp_annotations:
               summary: Job 7 (bert) of ada holds GPUs and hardly uses them
-              description: They were busy for 1 % of the last hour. It may hang, wait for data, or be an open notebook.
+              description: GPU utilisation was 1 % over the last hour. It may hang, wait for data, or be an open notebook.
 
   - name: without any master there is no leader
     interval: 1m
@@ -101,5 +101,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No master leads
-              description: Running jobs go on, but nothing starts and `fence` jobs stop soon. Start the masters that are down; most of them must run.
+              summary: The cluster has no leader
+              description: Running jobs go on, but nothing starts and `fence` jobs stop soon. Start the masters that are down; a majority must run.

@@ -9,15 +9,15 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No master leads
-          description: Running jobs go on, but nothing starts and `fence` jobs stop soon. Start the masters that are down; most of them must run.
+          summary: The cluster has no leader
+          description: Running jobs go on, but nothing starts and `fence` jobs stop soon. Start the masters that are down; a majority must run.
 
       - alert: BerthPlanningStopped
         expr: berth_alarm == 1
         labels: {severity: critical}
         annotations:
           summary: The cluster starts no jobs
-          description: The leader found its state to contradict itself and has stopped planning. Running jobs go on. `berth status` says what is wrong.
+          description: The leader found its state inconsistent and has stopped scheduling. Running jobs go on. `berth status` says what is wrong.
 
       - alert: BerthMasterDown
         expr: up{job="berth-masters"} == 0
@@ -25,7 +25,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Master {{ $labels.master }} does not answer
-          description: The cluster works as long as most masters do.
+          description: The cluster works as long as a majority of masters does.
 
       - alert: BerthMasterBehind
         expr: berth_master_entries_behind > 10000
@@ -40,7 +40,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The disk of master {{ $labels.master }} takes nothing
+          summary: The disk of master {{ $labels.master }} accepts no writes
           description: It hangs or is nearly full. The master does not lead meanwhile.
 
       - alert: BerthMasterClockWrong
@@ -82,7 +82,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: GPU {{ $labels.gpu }} of node {{ $labels.Hostname }} is slow because it is too hot
+          summary: GPU {{ $labels.gpu }} of node {{ $labels.Hostname }} is thermally throttled
           description: It slows down the whole job that uses it. Check fans and air flow.
 
       - alert: BerthNodeWithoutMetrics
@@ -115,4 +115,4 @@ groups:
         labels: {severity: info}
         annotations:
           summary: Job {{ $labels.job }} ({{ $labels.name }}) of {{ $labels.user }} holds GPUs and hardly uses them
-          description: They were busy for {{ $value | humanize }} % of the last hour. It may hang, wait for data, or be an open notebook.
+          description: GPU utilisation was {{ $value | humanize }} % over the last hour. It may hang, wait for data, or be an open notebook.

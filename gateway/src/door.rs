@@ -219,7 +219,7 @@ impl Gateway {
             // A page in a browser can call this machine, also under a name of its own.
             let is_foreign = |name| head.headers.get(name).is_some_and(|value| !is_local(value));
             if is_foreign(HOST) || is_foreign(ORIGIN) {
-                let message = "without keys, this gateway serves only who calls it as localhost; behind a proxy, start it with --keys";
+                let message = "without keys, this gateway serves only requests addressed to localhost; behind a proxy, start it with --keys";
                 return Err(Refusal::new(StatusCode::FORBIDDEN, "not_local", message));
             }
             return Ok(None);
@@ -268,7 +268,7 @@ impl Gateway {
                 Refusal::new(
                     StatusCode::REQUEST_TIMEOUT,
                     "body_too_slow",
-                    "the body has stopped coming",
+                    "timed out reading the request body",
                 )
             })?;
             let Some(frame) = frame

@@ -43,7 +43,7 @@ pub async fn run(
             let now = answer.err().map(|error| error.to_string());
             match (&trouble, &now) {
                 (None, Some(why)) => tell(&format!(
-                    "no leader answers, so requests go where they went: {why}"
+                    "no leader answers, so the last known routes stay in use: {why}"
                 )),
                 (Some(_), None) => tell("a leader answers"),
                 _ => {}

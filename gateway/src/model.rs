@@ -40,7 +40,7 @@ impl Model {
         };
         let from = raw.as_ptr().addr() - body.as_ptr().addr();
         Ok(Some(Self {
-            name: serde_json::from_str(raw).map_err(|_| "`model` is no text".to_owned())?,
+            name: serde_json::from_str(raw).map_err(|_| "`model` is not a string".to_owned())?,
             at: from..from + raw.len(),
             is_json: true,
         }))

@@ -139,7 +139,7 @@ const GAUGES: [Gauge; 3] = [
     ),
     (
         "berth_gateway_open_requests",
-        "Requests that are open at ready replicas",
+        "In-flight requests at ready replicas",
         |state| {
             state
                 .replicas
@@ -177,7 +177,7 @@ impl Collector for Metrics {
                 ConstGauge::new(value).encode(family.encode_family(&labels(service))?)?;
             }
         }
-        let help = "From a request's coming to the first byte of its answer's body";
+        let help = "Time from a request's arrival to the first byte of the response body";
         let mut family = encoder.encode_descriptor(
             "berth_gateway_first_byte_seconds",
             help,

@@ -178,7 +178,9 @@ fn broken(job: berth_types::JobId, error: &hyper::Error) -> Refusal {
         false => Refusal::new(
             StatusCode::BAD_GATEWAY,
             "replica_failed",
-            format!("replica {job} broke off, and may have begun: {error}"),
+            format!(
+                "replica {job} dropped the connection, and may have started on the request: {error}"
+            ),
         ),
     }
 }
@@ -254,7 +256,7 @@ impl Body for Relayed {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let frame = match Pin::new(&mut self.body).poll_frame(context) {
             Poll::Ready(frame) => frame.map(|frame| frame.map_err(Error::from)),
-            Poll::Pending if self.is_silent(context) => Some(Err("the replica is silent".into())),
+            Poll::Pending if self.is_silent(context) => Some(Err("the replica timed out".into())),
             Poll::Pending => return Poll::Pending,
         };
         self.has_spoken = true;

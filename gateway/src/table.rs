@@ -96,7 +96,7 @@ impl Table {
             .map(|service| service.name.to_string());
         let message = match Vec::from_iter(names).join(", ") {
             names if names.is_empty() => format!("{what}: there is no service"),
-            names => format!("{what}: there is {names}"),
+            names => format!("{what}; available: {names}"),
         };
         Refusal::new(StatusCode::NOT_FOUND, code, message)
     }

@@ -49,10 +49,10 @@ struct Args {
     /// The DRA driver that publishes them
     #[arg(long, value_name = "NAME", default_value_t = Settings::default().driver)]
     driver: String,
-    /// The Lease by which one of several bridges works, in the namespace of the context or pod
+    /// The Lease for leader election among bridges, in the namespace of the context or pod
     #[arg(long, value_name = "NAME", default_value = "berth-kube")]
     lease: String,
-    /// Another bridge takes over after so long a silence
+    /// Another bridge takes over if the Lease is not renewed for this long
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = humantime::parse_duration)]
     lease_duration: Duration,
     /// Make the masters forget all pods and kubelets, and exit. Stop all bridges and their pods first

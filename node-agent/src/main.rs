@@ -14,7 +14,7 @@ use berth_agent::step;
 use clap::{Parser, Subcommand, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
-/// The node agent of Berth: runs tasks, and outlives every master.
+/// The node agent of Berth: runs tasks, and keeps them running when masters fail.
 #[derive(Debug, Parser)]
 #[command(name = "berth-agent", version, args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -23,7 +23,7 @@ struct Arguments {
     /// Configuration file.
     #[arg(long, default_value = "/etc/berth/agent.toml")]
     config: PathBuf,
-    /// Only check the configuration, and print every fault.
+    /// Only check the configuration, and print every error.
     #[arg(long)]
     check: bool,
     /// How to log to stderr.
@@ -39,12 +39,12 @@ enum LogFormat {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Be the parent of this node's tasks; started by the agent.
+    /// Supervise this node's tasks; started by the agent.
     Keeper {
         /// The agent's data directory.
         #[arg(long)]
         dir: PathBuf,
-        /// Where tasks' control groups go: `own`, `off`, `not-given`, or a directory.
+        /// Parent of the tasks' cgroups: `own`, `off`, `not-given`, or a directory.
         #[arg(long, default_value = "off")]
         cgroup: String,
     },
@@ -63,7 +63,7 @@ enum Command {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
         grace: Duration,
     },
-    /// Look at whether this machine is fit to be a node, and print lines of JSON; started by `berth doctor`.
+    /// Check whether this machine can be a node, and print lines of JSON; started by `berth doctor`.
     Doctor {
         /// Only tell which GPUs this process finds.
         #[arg(long)]
@@ -196,7 +196,7 @@ fn serve(arguments: &Arguments) -> Result<ExitCode> {
         };
         let cpus = f64::from(node.millicpu) / 1_000.0;
         say(&format!(
-            "{} is sound: node {} at {} offers {cpus} {}, {:.1} GiB of memory and {gpus}",
+            "{} is valid: node {} at {} offers {cpus} {}, {:.1} GiB of memory and {gpus}",
             arguments.config.display(),
             node.name,
             node.address,

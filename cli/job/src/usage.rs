@@ -51,7 +51,7 @@ fn for_network(job: &JobView) -> Option<Advice> {
         key: "gradient_compression",
         value: "\"fp16\"".to_owned(),
         because: format!(
-            "{:.0} % of a step was waiting for gradients; it changes the arithmetic",
+            "{:.0} % of a step was waiting for gradients; compression changes numerical results",
             100.0 * share
         ),
     })
@@ -87,7 +87,7 @@ fn for_resources(job: &JobView) -> Vec<Advice> {
             say(
                 "cpus",
                 enough.to_string(),
-                format!("a worker kept {cpus:.1} busy, on average"),
+                format!("a worker used {cpus:.1} CPUs on average"),
             );
         }
     }
@@ -106,7 +106,7 @@ fn for_resources(job: &JobView) -> Vec<Advice> {
     let minutes = (2 * ran_ms).div_ceil(60_000).max(10);
     if is_whole && 2 * minutes * 60_000 <= job.spec.time_limit_ms {
         let because = format!(
-            "it ran for {}, and a short limit fits into gaps",
+            "it ran for {}, and a short limit helps backfill",
             berth_types::units::duration(ran_ms)
         );
         say("time_limit", format!("\"{minutes}m\""), because);
@@ -137,11 +137,11 @@ fn for_gpus(job: &JobView, asked: &Resources, last: &PastAttempt, used: &Usage) 
     } else if busy >= MOSTLY_IDLE {
         return None;
     } else if lacks_cpus {
-        let because = format!("all its CPUs were busy, and its GPUs {percent} %");
+        let because = format!("all its CPUs were busy, and GPU utilisation was {percent} %");
         ("cpus", (2.0 * used.cpus()?).round().to_string(), because)
     } else if has_room && asked.milligpu >= MILLI && job.spec.share_gpus.is_none() {
         let because =
-            format!("its GPUs were {percent} % busy, with over half of their memory free");
+            format!("GPU utilisation was {percent} %, with over half of the GPU memory free");
         ("share_gpus", "true".to_owned(), because)
     } else {
         return None;

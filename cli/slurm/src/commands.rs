@@ -37,7 +37,7 @@ const ASKING_REFUSED: &[(&str, &str)] = &[
     ),
     ("reboot", "drain the nodes and reboot them"),
     ("x11=?", "use `berth forward` for a port of the job"),
-    ("uid= gid=", "jobs run as who submits them"),
+    ("uid= gid=", "jobs run as the submitting user"),
     ("autocomplete=", "see `berth completion`"),
 ];
 /// Variables that stand for options of `sbatch` and `salloc`, behind `SBATCH_` and `SALLOC_`.

@@ -297,7 +297,7 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
     let named = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
     if named > 0 && layout.nodes > named {
         return Err(Refusal::new(format!(
-            "--nodelist names {named} of {} nodes: name all that will do, or none",
+            "--nodelist names {named} of {} nodes: list every acceptable node, or none",
             layout.nodes
         )));
     }

@@ -130,7 +130,7 @@ impl Settings {
             || queue.as_ref().is_some_and(|own| own.contains(','))
         {
             return Err(Refusal::new(
-                "`singleton` and several partitions are said with the submission",
+                "`singleton` and several partitions can only be set at submission",
             ));
         }
         let update = JobUpdate {

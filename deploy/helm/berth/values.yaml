@@ -79,8 +79,8 @@ gateway:
   resources:
     requests: {cpu: 100m, memory: 64Mi}
 
-# The team's page believes the name that its proxy sends, so it listens on loopback and needs a sign-in proxy in its pod.
-# Without one, each person runs `berth ui`.
+# The shared web UI trusts the user name that its proxy sends, so it listens on loopback and needs a sign-in proxy in its pod.
+# Without one, each person runs `berth ui`. `ui` is an alias of `page`, and overrides it key by key.
 page:
   enabled: false
   # The proxy's container. It listens on `proxyPort`, passes requests to 127.0.0.1:7680, and sends $BERTH_PROXY_SECRET.

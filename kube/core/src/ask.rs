@@ -50,9 +50,9 @@ fn still_waits(pod: &Pod, task: &PodTask) -> Result<(), String> {
     let what = if pod.end.is_some() || pod.is_deleting {
         "is gone"
     } else if !pod.waits() {
-        "waits no more"
+        "is no longer pending"
     } else if millicpu > task.millicpu || amounts.of("memory") > task.mem_bytes {
-        "asks for more now"
+        "requests more resources now"
     } else {
         return Ok(());
     };
@@ -105,7 +105,7 @@ impl Bridge {
         if !self.selectors.contains_key(&hash) {
             if self.selectors.len() >= MAX_SELECTORS {
                 return Err(Why::waiting(format!(
-                    "pods with {MAX_SELECTORS} different demands on nodes have waited lately, which is the limit"
+                    "pods with {MAX_SELECTORS} different node constraints were pending recently, which is the limit"
                 )));
             }
             self.mirror.due.all_nodes = true;

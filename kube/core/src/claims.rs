@@ -66,7 +66,7 @@ impl Bridge {
             let device = device.filter(|_| !is_out && !site.is_taken(*gpu));
             device
                 .map(|own| own.id.clone())
-                .ok_or_else(|| format!("GPU {gpu} of node {} is not to be had", task.node))
+                .ok_or_else(|| format!("GPU {gpu} of node {} is unavailable", task.node))
         });
         for name in pod.claim_names() {
             let Some(claim) = self.mirror.claims.get(&name) else {
@@ -75,8 +75,14 @@ impl Bridge {
             };
             let requests = claim.requests.iter().flatten();
             let names = requests.flat_map(|(request, count)| (0..*count).map(move |_| request));
-            let results =
-                names.map(|request| Ok((request, devices.next().ok_or("a claim has grown")??)));
+            let results = names.map(|request| {
+                Ok((
+                    request,
+                    devices
+                        .next()
+                        .ok_or("a ResourceClaim requests more GPUs than were allocated")??,
+                ))
+            });
             let results: Vec<(&String, DeviceId)> = results.collect::<Result<_, String>>()?;
             match &claim.devices {
                 Some(own) if own.iter().eq(results.iter().map(|own| &own.1)) => {}

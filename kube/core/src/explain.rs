@@ -145,7 +145,7 @@ impl Bridge {
                             .rules
                             .mismatch(node)
                             .or_else(|| self.site(name)?.refusal(id, own)),
-                        false => Some("no agent of Berth has its name".into()),
+                        false => Some("no Berth agent has this node's name".into()),
                     });
             match refusal {
                 Some(why) => *counts.entry(why).or_default() += 1,

@@ -216,12 +216,12 @@ impl Bridge {
                     self.stop(
                         rest,
                         StopKind::Evict,
-                        format!("job {job}, the rest of its gang, finds no room"),
+                        format!("job {job}, the rest of its gang, does not fit"),
                     );
                 }
             }
             let why = Why::waiting(format!(
-                "the least that its gang needs comes first, as job {job}"
+                "the minimum members of its gang are scheduled first, as job {job}"
             ));
             census.free.iter().for_each(|pod| self.explain(pod, &why));
         } else if census.queued.is_empty() {

@@ -221,7 +221,7 @@ impl Bridge {
             if !fits {
                 self.explain(
                     pod,
-                    &Why::waiting(format!("a pod has yet to leave its place on {node}")),
+                    &Why::waiting(format!("waiting for an earlier pod to leave {node}")),
                 );
             }
         }

@@ -266,7 +266,7 @@ impl Bridge {
             }
         }
         if let Some((_, why, _)) = coming.first() {
-            let why = Why::waiting(format!("job {} has its places, and {why}", job.id));
+            let why = Why::waiting(format!("job {} has a placement, and {why}", job.id));
             seats.iter().for_each(|(_, pod)| self.explain(pod, &why));
         }
         let has_all = writes.is_empty() && coming.is_empty();

@@ -147,7 +147,7 @@ fn memory_is_free(fact: &GpuFact, tenants: &Tenants) -> Availability {
         (Some(rest), None) if rest > FREE_TOLERANCE_BYTES => {
             let mib = rest >> 20;
             Availability::NotYet(format!(
-                "has {mib} MiB of its memory in use by nobody knows whom"
+                "has {mib} MiB of its memory in use by an unknown process"
             ))
         }
         (Some(_) | None, _) => Availability::Free,

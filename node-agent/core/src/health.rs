@@ -178,9 +178,9 @@ impl AgentCore {
         let verdict = judge(fact, waiting.look, &Tenants::default());
         let digest = fact.digest.as_deref().cloned().unwrap_or_default();
         match verdict {
-            Availability::Free if digest.rows_failed == Some(1) => {
-                Availability::Broken("has no rows of memory left to replace a bad one".into())
-            }
+            Availability::Free if digest.rows_failed == Some(1) => Availability::Broken(
+                "has a row remapping failure: no spare memory rows are left".into(),
+            ),
             Availability::Free if digest.rows_pending == Some(1) => Availability::Broken(
                 "needs a reset: a row of its memory waits to be replaced".into(),
             ),

@@ -80,7 +80,9 @@ impl Checking {
         let may_serve = self.is_ready() || self.found.is_none() && self.order.was_ready;
         let found = match (ready, live) {
             (_, Answer::Failed(why) | Answer::Silent(why)) if dead_ms >= Some(DEAD_MS) => {
-                Readiness::Dead(format!("its check has failed for two minutes: {why}"))
+                Readiness::Dead(format!(
+                    "its liveness probe has failed for two minutes: {why}"
+                ))
             }
             (Answer::Passed(models), _) if self.is_ready() && models.is_empty() => return None,
             (Answer::Passed(models), _) => Readiness::Ready(models),

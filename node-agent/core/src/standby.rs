@@ -142,7 +142,7 @@ impl AgentCore {
             .is_some_and(|setup| setup.image.is_some());
         let room = (USUAL_BYTES, self.config.standby_bytes);
         let process = match () {
-            () if order.imports.is_none() => Err("it has told no imports"),
+            () if order.imports.is_none() => Err("it has reported no imports"),
             () if has_image => Err("it runs in an image"),
             () if self.config.hooks.prolog && !is_here => {
                 Err("nothing of a job runs on this node before its prolog")

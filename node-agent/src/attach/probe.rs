@@ -139,7 +139,7 @@ impl Replica {
                 None => return Ok((head.status, body)),
             }
         }
-        Err(anyhow!("GET {path} is redirected in a circle"))
+        Err(anyhow!("GET {path} has a redirect loop"))
     }
 
     async fn get_once(&self, path: &str) -> anyhow::Result<(Parts, Bytes)> {

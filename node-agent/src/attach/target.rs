@@ -172,7 +172,7 @@ impl Lookup {
     /// Why no step can start beside a task.
     fn refusal_of_step(&self, manifest: &TaskManifest) -> Option<String> {
         if !self.keeper_starts_steps {
-            let text = "tasks of this node are held by a program of an older version: once none runs there, restart \
+            let text = "tasks of this node run under a keeper of an older version: once none runs there, restart \
                         it with `berth-agent keeper-stop`";
             return Some(text.to_owned());
         }

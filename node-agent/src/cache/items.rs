@@ -316,7 +316,7 @@ impl Turn<'_> {
     }
 
     fn delete(&self) -> io::Result<()> {
-        tracing::info!(id = self.id, "an item of the store makes room");
+        tracing::info!(id = self.id, "evicting an item from the store");
         self.items.lock().kept.remove(&self.id);
         self.items.out.send(Event::Stored);
         fs::remove_file(self.record())?;

@@ -82,18 +82,16 @@ impl Mount {
 /// # Errors
 /// Why there is none.
 pub fn own() -> Result<Place, String> {
-    let mount = Mount::of_host().ok_or("the host has no control groups of version 2")?;
+    let mount = Mount::of_host().ok_or("the host has no cgroup v2")?;
     let cgroup = std::fs::read_to_string("/proc/self/cgroup").map_err(|e| e.to_string())?;
-    let name = name_in(&cgroup).ok_or("this process is in no control group of version 2")?;
+    let name = name_in(&cgroup).ok_or("this process is not in a v2 cgroup")?;
     let name = name.strip_suffix(&format!("/{SUPERVISOR}")).unwrap_or(name);
     if name.trim_matches('/').is_empty() {
-        return Err(
-            "this process is in the root of all control groups, which nobody gave to it".into(),
-        );
+        return Err("this process is in the root cgroup, which is not delegated to it".into());
     }
     mount
         .named(name)
-        .ok_or_else(|| format!("control group {name} is not visible here"))
+        .ok_or_else(|| format!("cgroup {name} is not visible here"))
 }
 
 #[cfg(test)]

@@ -99,10 +99,10 @@ impl Tree {
     /// # Errors
     /// Why it cannot be used.
     pub fn open_at(dir: &Path) -> Result<Self, String> {
-        let mount = Mount::of_host().ok_or("the host has no control groups of version 2")?;
+        let mount = Mount::of_host().ok_or("the host has no cgroup v2")?;
         let place = mount.at(dir).ok_or_else(|| {
             format!(
-                "{} is not below {}, where control groups are",
+                "{} is not below {}, the cgroup mount point",
                 dir.display(),
                 mount.point.display()
             )
@@ -119,8 +119,9 @@ impl Tree {
             .as_ref()
             .is_err_and(|e| e.kind() != ErrorKind::AlreadyExists)
         {
-            return made
-                .map_err(|e| format!("cannot make groups in {}: {e}", self.place.dir.display()));
+            return made.map_err(|e| {
+                format!("cannot create cgroups in {}: {e}", self.place.dir.display())
+            });
         }
         self.filters_devices = devices::hide(&dir, &["/dev/null".to_owned()]).is_ok();
         std::fs::remove_dir(&dir).map_err(|e| format!("cannot remove {}: {e}", dir.display()))
@@ -167,7 +168,7 @@ impl Tree {
         if let Err(e) = std::fs::create_dir(&dir)
             && e.kind() != ErrorKind::AlreadyExists
         {
-            return Err(format!("cannot make control group {}: {e}", dir.display()));
+            return Err(format!("cannot make cgroup {}: {e}", dir.display()));
         }
         let made = self.limit(&dir, limits).and_then(|()| self.enter(key));
         if made.is_err() {

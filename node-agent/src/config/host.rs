@@ -92,7 +92,7 @@ pub(super) fn read_isolation(root: &mut Section<'_>) -> IsolationKeys {
         Some("off") => Cgroup::Off,
         Some(dir) if dir.starts_with('/') => Cgroup::At(PathBuf::from(dir)),
         Some(other) => {
-            let what = format!("`{other}` is no control group");
+            let what = format!("`{other}` is not a cgroup");
             let hint = "\"auto\", \"off\", or a directory such as \"/sys/fs/cgroup/berth\"";
             table.fault("cgroup", what, hint);
             Cgroup::Auto

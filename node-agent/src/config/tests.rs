@@ -196,7 +196,7 @@ fn isolation_and_hooks_are_read() {
     for (more, fault) in [
         (
             "[isolation]\ncgroup = \"on\"",
-            "isolation.cgroup: `on` is no control group",
+            "isolation.cgroup: `on` is not a cgroup",
         ),
         (
             "[isolation]\npids = -1",

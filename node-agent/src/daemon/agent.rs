@@ -195,9 +195,9 @@ impl Agent {
     }
 
     pub(crate) fn save_masters(&mut self, learned: KnownMasters) {
-        tracing::info!(masters = ?learned.addresses, "a leader said where the masters are");
+        tracing::info!(masters = ?learned.addresses, "received the masters' addresses from the leader");
         if let Err(error) = self.masters_file.save(&learned) {
-            tracing::error!(%error, "where the masters are cannot be saved");
+            tracing::error!(%error, "cannot save the masters' addresses");
         }
         self.masters.send_replace(learned);
     }
@@ -280,7 +280,7 @@ impl Agent {
         self.starts_steps = starts_steps;
         let layout = self.layout.clone();
         tokio::task::spawn_blocking(move || steps::sweep(&layout));
-        tracing::info!(%isolation, "tasks are held together by");
+        tracing::info!(%isolation, "task isolation");
         self.sampler.set_group(&group);
         self.standbys.group.clone_from(&group);
         if let Some(gpus) = &mut self.gpus {
@@ -513,7 +513,7 @@ impl Agent {
         self.inputs.extend(outcome.inputs);
         if outcome.offer_changed {
             self.node.gpus.clone_from(&gpus.offer);
-            tracing::info!(gpus = self.node.gpus.len(), "the GPUs of this node are");
+            tracing::info!(gpus = self.node.gpus.len(), "GPU inventory");
             // Leaders learn of it from a registration only.
             if let Some(session) = &self.session {
                 let session = session.id;
@@ -575,7 +575,7 @@ impl Agent {
         if !self.ready {
             self.ready = true;
             if let Err(error) = service::ready(status) {
-                tracing::info!(%error, "the service manager was not told");
+                tracing::info!(%error, "cannot notify the service manager");
             }
         }
     }

@@ -159,7 +159,7 @@ fn end_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu:
 
 fn save_fence(agent: &mut Agent, fence: Fence) {
     if let Err(error) = agent.fence_file.save(fence) {
-        tracing::error!(%error, "the fence cannot be saved");
+        tracing::error!(%error, "cannot save the fencing state");
     }
 }
 
@@ -204,7 +204,7 @@ fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
             return agent.keeper_requests.push(request);
         }
         Some(Err(problem)) => (problem.code, problem.reason, false),
-        None => (-1, "the node has lost the plan of its start".into(), true),
+        None => (-1, "the node has lost the task's launch plan".into(), true),
     };
     let exit = TaskExit {
         code,
@@ -244,7 +244,7 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
             Ok(None) => return,
             Ok(Some(record)) => Ok(record),
             Err(reason) => {
-                tracing::warn!(%job, attempt = %epoch, step, reason, "a checkpoint of several nodes does not count");
+                tracing::warn!(%job, attempt = %epoch, step, reason, "a multi-node checkpoint was rejected");
                 Err(reason)
             }
         };

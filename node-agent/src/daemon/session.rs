@@ -74,7 +74,7 @@ impl Agent {
         let (address, socket) = (session.address.clone(), self.layout().task_socket());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = leader::publish(&socket, &address) {
-                tracing::debug!(%error, "steps are not told of the leader");
+                tracing::debug!(%error, "cannot pass the leader's address to steps");
             }
         });
     }

@@ -212,7 +212,7 @@ impl Agent {
         };
         let procs = place.dir.join(tree::group_name(key)).join("cgroup.procs");
         std::fs::write(procs, pid.to_string())
-            .map_err(|error| format!("it cannot enter the task's control group: {error}"))
+            .map_err(|error| format!("it cannot enter the task's cgroup: {error}"))
     }
 }
 

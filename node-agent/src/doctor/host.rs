@@ -82,7 +82,7 @@ impl Host<'_> {
         let cure = "start the kernel with systemd.unified_cgroup_hierarchy=1";
         let Some(mount) = place::mount(&self.read("proc/self/mountinfo")) else {
             let finding =
-                "there are none of version 2: tasks get no limits, and see the GPUs of other jobs";
+                "cgroup v2 is not available: tasks get no limits, and see the GPUs of other jobs";
             return Diagnosis::new(check, Fault, finding, cure);
         };
         let offered = self.read(mount.point.join("cgroup.controllers"));
@@ -191,7 +191,7 @@ impl Host<'_> {
         };
         let (finding, cure) = match runtime {
             Kind::Podman if self.has("dev/nvidiactl") && !has_cdi() => (
-                "podman has no description of the GPUs",
+                "podman has no CDI specification for the GPUs",
                 "`nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`",
             ),
             Kind::Enroot
@@ -222,7 +222,7 @@ pub(super) fn clock(is_synchronised: bool) -> Diagnosis {
         false => Diagnosis::new(
             "clock",
             Warning,
-            "nothing keeps it right",
+            "not synchronised",
             "run chrony or systemd-timesyncd",
         ),
     }
@@ -273,7 +273,7 @@ mod tests {
         let usual = Some(Kind::Apptainer);
         assert_eq!(found("", None, usual), []);
         for (file, text, runtime, named) in [
-            ("proc/self/mountinfo", Some(""), usual, "none of version 2"),
+            ("proc/self/mountinfo", Some(""), usual, "cgroup v2 is not"),
             (
                 "sys/fs/cgroup/cgroup.controllers",
                 Some("cpuset pids"),

@@ -315,7 +315,7 @@ impl Gpus {
                 }
                 _ => (
                     GpuCondition::Unresponsive,
-                    "a listed GPU does not even tell its name",
+                    "cannot read the name of a listed GPU",
                 ),
             };
             if condition == GpuCondition::Unresponsive {
@@ -358,7 +358,7 @@ impl Gpus {
             return;
         }
         if let Err(error) = remember(&self.file, &self.offer) {
-            tracing::error!(%error, file = %self.file.display(), "the GPUs' numbers cannot be kept");
+            tracing::error!(%error, file = %self.file.display(), "cannot save the GPU indices");
         }
         outcome.offer_changed = true;
     }
@@ -584,7 +584,7 @@ fn remembered(file: &Path) -> Vec<GpuInfo> {
         return Vec::new();
     };
     serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        tracing::error!(%error, file = %file.display(), "the GPUs' numbers cannot be read and begin anew");
+        tracing::error!(%error, file = %file.display(), "cannot read the saved GPU indices; assigning new ones");
         Vec::new()
     })
 }

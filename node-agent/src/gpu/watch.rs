@@ -320,7 +320,7 @@ impl<N: Fn(News) + Send + 'static> Watcher<N> {
                             return End::LetsGo;
                         }
                     }
-                    Ok(Some(Err(error))) => return End::Silent(format!("the probe said something else: {error}")),
+                    Ok(Some(Err(error))) => return End::Silent(format!("unexpected output from the probe: {error}")),
                     Ok(None) => {
                         let why = why_failed.unwrap_or_else(|| "the probe ended".into());
                         return End::Silent(why);

@@ -67,10 +67,13 @@ impl<A: Fn(&Path) -> Option<StatVfs> + Clone + Send + 'static> Looks<A> {
             let (now, hanging) = self.look(known.is_err()).await;
             match (&known, &now) {
                 (Ok(()), Err(why)) => {
-                    tracing::error!(why, "the node takes no new tasks, for want of a disk");
+                    tracing::error!(
+                        why,
+                        "the node takes no new tasks: a disk is full or unusable"
+                    );
                 }
                 (Err(_), Ok(())) => {
-                    tracing::info!("there is room on all disks: the node takes tasks again");
+                    tracing::info!("all disks have free space: the node takes tasks again");
                 }
                 (Ok(()), Ok(())) | (Err(_), Err(_)) => {}
             }

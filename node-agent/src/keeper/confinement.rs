@@ -131,16 +131,14 @@ impl Confinement {
             Groups::Own => place::own().and_then(Tree::open),
             Groups::At(dir) => Tree::open_at(dir),
             Groups::Off => Err("switched off in the configuration".into()),
-            Groups::NotGiven => {
-                Err("the agent is no service with a control group of its own".into())
-            }
+            Groups::NotGiven => Err("the agent is not a service with a delegated cgroup".into()),
         };
         if let Ok(tree) = &tree {
             tree.sweep()?;
             let dir = tree.place().dir.display().to_string();
             // Without it a successor finds tasks by their environment.
             if let Err(error) = std::fs::write(layout.keeper_group(), dir) {
-                tracing::warn!(%error, "where the tasks' control groups are cannot be written down");
+                tracing::warn!(%error, "cannot save the path of the tasks' cgroups");
             }
         }
         let confinement = Self {
@@ -152,7 +150,7 @@ impl Confinement {
         };
         let asked = matches!(groups, Groups::Own | Groups::At(_));
         if let (Err(why), true) = (&confinement.tree, asked) {
-            tracing::warn!(why, "tasks get no control groups and no limits");
+            tracing::warn!(why, "tasks get no cgroups and no limits");
         }
         Ok(confinement)
     }

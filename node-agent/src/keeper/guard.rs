@@ -189,7 +189,10 @@ impl Ears {
         for line in String::from_utf8_lossy(&lines).lines() {
             match Word::parse(line) {
                 Some(word) => known.on_keeper(word),
-                None => tracing::error!(line, "the keeper says what its guard does not know"),
+                None => tracing::error!(
+                    line,
+                    "the guard received an unknown message from the keeper"
+                ),
             }
         }
         there

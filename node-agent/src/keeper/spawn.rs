@@ -136,7 +136,7 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
             NOT_EXECUTABLE,
             format!("cannot run {program}: arguments and environment are too large together"),
         ),
-        Some(enter::NOT_ENTERED) => (-1, "the node cannot put it into its control group".into()),
+        Some(enter::NOT_ENTERED) => (-1, "the node cannot put it into its cgroup".into()),
         _ => (-1, format!("cannot start {program}: {error}")),
     };
     let node_fault = matches!(

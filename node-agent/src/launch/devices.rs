@@ -57,7 +57,7 @@ pub(crate) fn try_own_dev() -> Result<Hiding, &'static str> {
         .and_then(|()| trial.status());
     tried
         .map(|_| Hiding::OwnDev)
-        .map_err(|_| "that takes control groups or mount namespaces")
+        .map_err(|_| "that needs cgroups or mount namespaces")
 }
 
 /// Adds to what the node says of itself.

@@ -17,7 +17,7 @@ pub(crate) fn fault(file: &Path) -> Option<&'static str> {
     // With other arguments the carriage return is in one of them, and some programs do not mind.
     let is_env = bare.starts_with(b"/usr/bin/env ") || bare.starts_with(b"/bin/env ");
     let fails = is_env || (!bare.contains(&b' ') && !exists(interpreter));
-    fails.then_some("it has Windows line ends (CRLF); `dos2unix` mends them")
+    fails.then_some("it has Windows line ends (CRLF); `dos2unix` fixes them")
 }
 
 /// The interpreter that a script names, if it is not there.

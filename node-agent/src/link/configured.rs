@@ -63,7 +63,7 @@ fn look(file: &Path, known: Stamp) -> (Stamp, Option<Vec<String>>) {
         Err(faults) => {
             let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
             let (file, faults) = (file.display(), faults.join("; "));
-            tracing::warn!(%file, faults, "the configuration has changed and has faults: the masters stay as they were");
+            tracing::warn!(%file, faults, "the configuration has changed and has errors: the masters stay as they were");
             (now, None)
         }
     }

@@ -72,8 +72,7 @@ impl Dialler {
             let again = match self.serve(&address, &out).await {
                 End::Redirected(leader) => {
                     if leader.is_empty() {
-                        let why =
-                            "it knows no leader: do most of the masters run, and reach each other?";
+                        let why = "it knows no leader: is a majority of the masters running and connected?";
                         self.complaint.failed(Instant::now(), &address, why);
                     }
                     self.route.redirected(&address, &leader)
@@ -159,7 +158,7 @@ async fn listen(
                 hint => format!("{}; {hint}", told.message),
             });
         }
-        Err(_) => return End::Failed(format!("it says nothing for {first_word:?}")),
+        Err(_) => return End::Failed(format!("no response for {first_word:?}")),
     };
     loop {
         match timeout(silence, stream.message()).await {

@@ -39,7 +39,7 @@ impl MastersFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => KnownMasters::default(),
             Err(error) => {
                 let path = self.path.display();
-                tracing::warn!(%path, %error, "what leaders said of the masters cannot be read; the configured ones are tried");
+                tracing::warn!(%path, %error, "cannot read the saved addresses of the masters; the configured ones are tried");
                 KnownMasters::default()
             }
         }

@@ -246,11 +246,9 @@ pub const METRICS: &[Metric] = &[
         "Received over PCIe (in KB/s)",
         |r| g(r.pcie.rx_kb_per_s),
     ),
-    read(
-        "DCGM_FI_DEV_PCIE_REPLAY_COUNTER",
-        "PCIe packets sent again",
-        |r| f(r.pcie.replays),
-    ),
+    read("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", "PCIe replays", |r| {
+        f(r.pcie.replays)
+    }),
     read("DCGM_FI_DEV_PCIE_LINK_GEN", "PCIe generation now", |r| {
         g(r.pcie.generation)
     }),
@@ -278,17 +276,17 @@ pub const METRICS: &[Metric] = &[
     ),
     read(
         "DCGM_FI_DEV_POWER_VIOLATION",
-        "Time with clocks held down by power (in ns)",
+        "Power throttling duration (in ns)",
         |r| f(r.power_violation_ns),
     ),
     read(
         "DCGM_FI_DEV_THERMAL_VIOLATION",
-        "Time with clocks held down by heat (in ns)",
+        "Thermal throttling duration (in ns)",
         |r| f(r.thermal_violation_ns),
     ),
     read(
         "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS",
-        "Why clocks are lower than they could be (NVML's bits)",
+        "Clock throttle reasons (NVML bitmask)",
         |r| f(r.throttle),
     ),
     read(
@@ -316,62 +314,62 @@ pub const METRICS: &[Metric] = &[
     ),
     read(
         "DCGM_FI_DEV_ECC_SBE_VOL_TOTAL",
-        "Corrected memory errors since the driver was loaded",
+        "Correctable ECC errors since the driver was loaded",
         |r| f(r.ecc.corrected_volatile),
     ),
     read(
         "DCGM_FI_DEV_ECC_DBE_VOL_TOTAL",
-        "Memory errors not corrected since the driver was loaded",
+        "Uncorrectable ECC errors since the driver was loaded",
         |r| f(r.ecc.uncorrected_volatile),
     ),
     read(
         "DCGM_FI_DEV_ECC_SBE_AGG_TOTAL",
-        "Corrected memory errors ever",
+        "Correctable ECC errors over the GPU's lifetime",
         |r| f(r.ecc.corrected_aggregate),
     ),
     read(
         "DCGM_FI_DEV_ECC_DBE_AGG_TOTAL",
-        "Memory errors not corrected ever",
+        "Uncorrectable ECC errors over the GPU's lifetime",
         |r| f(r.ecc.uncorrected_aggregate),
     ),
     read(
         "DCGM_FI_DEV_CORRECTABLE_REMAPPED_ROWS",
-        "Rows replaced for corrected errors",
+        "Rows remapped for correctable errors",
         |r| f(r.rows.corrected),
     ),
     read(
         "DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS",
-        "Rows replaced for errors that were not corrected",
+        "Rows remapped for uncorrectable errors",
         |r| f(r.rows.uncorrected),
     ),
     read(
         "DCGM_FI_DEV_ROW_REMAP_PENDING",
-        "Whether a replacement waits for a reset",
+        "Whether a row remapping is pending",
         |r| b(r.rows.pending),
     ),
     read(
         "DCGM_FI_DEV_ROW_REMAP_FAILURE",
-        "Whether a replacement has failed",
+        "Whether a row remapping has failed",
         |r| b(r.rows.failed),
     ),
     read(
         "DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL",
-        "NVLink checksum errors in flow control",
+        "NVLink CRC errors in flow control",
         |r| f(r.nvlink.and_then(|n| n.crc_flit)),
     ),
     read(
         "DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL",
-        "NVLink checksum errors in data",
+        "NVLink CRC errors in data",
         |r| f(r.nvlink.and_then(|n| n.crc_data)),
     ),
     read(
         "DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL",
-        "NVLink packets sent again",
+        "NVLink replays",
         |r| f(r.nvlink.and_then(|n| n.replays)),
     ),
     read(
         "DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL",
-        "NVLinks trained again",
+        "NVLink recoveries",
         |r| f(r.nvlink.and_then(|n| n.recoveries)),
     ),
     gauge(
@@ -426,7 +424,7 @@ pub const METRICS: &[Metric] = &[
     ),
     gauge(
         "berth_gpu_throttled",
-        "1 for each reason why clocks are lower than they could be",
+        "1 for each active clock throttle reason",
         Source::Many(|gpu, sink| {
             let Some(bits) = gpu.gpu.reading.as_ref().and_then(|r| r.throttle) else {
                 return;
@@ -463,7 +461,7 @@ pub const METRICS: &[Metric] = &[
     read("berth_gpu_memory_used_bytes", "Memory in use", |r| {
         bytes(r, |m| m.used_bytes)
     }),
-    read("berth_gpu_nvlinks", "NVLinks there are", |r| {
+    read("berth_gpu_nvlinks", "Number of NVLinks", |r| {
         r.nvlink.map(|n| f64::from(n.links))
     }),
     read("berth_gpu_nvlinks_up", "NVLinks that are up", |r| {
@@ -474,12 +472,10 @@ pub const METRICS: &[Metric] = &[
         "What the driver advises to do about the GPU (NVML's number; 0: nothing)",
         |r| f(r.recovery_action),
     ),
-    read(
-        "berth_gpu_mig_enabled",
-        "Whether the GPU is partitioned",
-        |r| b(r.mig.as_ref().map(|m| m.enabled)),
-    ),
-    read("berth_gpu_mig_devices", "Parts of the GPU", |r| {
+    read("berth_gpu_mig_enabled", "Whether MIG is enabled", |r| {
+        b(r.mig.as_ref().map(|m| m.enabled))
+    }),
+    read("berth_gpu_mig_devices", "MIG instances of the GPU", |r| {
         r.mig.as_ref().map(|m| m.devices.len() as f64)
     }),
     counter(
@@ -489,12 +485,12 @@ pub const METRICS: &[Metric] = &[
     ),
     counter(
         "berth_gpu_probes_started",
-        "Probes started; more than one says that some were given up, or let go of a GPU",
+        "NVML probe processes started; a probe restarts after a failure, or to release a GPU",
         Source::Node(|s| f(s.probes)),
     ),
     gauge(
         "berth_gpu_probe_up",
-        "Whether a probe is heard",
+        "Whether the NVML probe responds",
         Source::Node(|s| b(s.probe_up)),
     ),
     gauge(
@@ -513,7 +509,7 @@ pub const METRICS: &[Metric] = &[
     ),
     gauge(
         "berth_agent_connected",
-        "Whether a stream to a master stands",
+        "Whether the agent is connected to a master",
         Source::Node(|s| b(Some(s.connected))),
     ),
     gauge(
@@ -538,17 +534,17 @@ pub const METRICS: &[Metric] = &[
     ),
     counter(
         "berth_agent_loop_ticks",
-        "Rounds of the event loop's clock",
+        "Event loop ticks",
         Source::Node(|s| Some(s.counts.ticks as f64)),
     ),
     counter(
         "berth_agent_loop_late_seconds",
-        "Time by which they came later than due, together",
+        "Total delay of event loop ticks",
         Source::Node(|s| Some(s.counts.late_s)),
     ),
     gauge(
         "berth_agent_loop_worst_late_seconds",
-        "The latest of them",
+        "Longest delay of an event loop tick",
         Source::Node(|s| Some(s.counts.worst_late_s)),
     ),
 ];

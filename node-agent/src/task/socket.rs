@@ -277,7 +277,7 @@ async fn converse(
             Ok(said) => said,
             // Cut off, it would say the same again, and nothing of what comes after it would be heard.
             Err(reason) if key.is_some() => {
-                tracing::info!(?key, reason, "a task says what cannot be read");
+                tracing::info!(?key, reason, "cannot parse a message from a task");
                 let _ = outbox.try_send(refusal(&text, &reason));
                 continue;
             }
@@ -329,7 +329,7 @@ async fn welcome(claim: Claim, outbox: &Outbox, out: &EventSender) -> Result<Tas
     let welcome = line(&ToTask::Welcome { version: VERSION });
     outbox
         .try_send(welcome)
-        .map_err(|_| "you do not read".to_owned())?;
+        .map_err(|_| "the task is not reading its socket".to_owned())?;
     // Now, so that what it has missed comes after the welcome.
     out.send(Event::Fact(Input::Greeted { key }));
     Ok(key)

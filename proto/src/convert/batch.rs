@@ -88,11 +88,7 @@ impl TryFrom<v1::Batch> for Batch {
             name.is_empty() || name.contains(['=', '\0']) || value.contains('\0')
         }) {
             let hint = "no NUL, and no `=` in a name";
-            return Err(DecodeError::new(
-                "parcel.env",
-                "a variable that is none",
-                hint,
-            ));
+            return Err(DecodeError::new("parcel.env", "an invalid variable", hint));
         }
         Ok(Self {
             held_for: *held_for.ok_or_else(|| DecodeError::unknown("held_for", b.held_for))?,

@@ -270,7 +270,7 @@ impl Host {
         }
         if self.idle_at_ms().is_some_and(|at| at <= now_ms) {
             self.idle_limit_ms = None;
-            let text = b"\r\nberth: closed, because nothing happened here for long\r\n";
+            let text = b"\r\nberth: closed, because the terminal was idle for too long\r\n";
             self.on_printed(text.to_vec(), false, out);
             self.stop(out);
         }

@@ -459,7 +459,7 @@ impl Connection {
         if let Some(until) = &mut self.until
             && until.as_mut().poll(cx).is_ready()
         {
-            let over = "this connection has lasted long enough";
+            let over = "this connection has reached its maximum age";
             return Err(io::Error::new(io::ErrorKind::TimedOut, over));
         }
         Ok(())

@@ -171,7 +171,7 @@ impl Authority {
 /// Claims, what they were read from, and the seal.
 fn split(token: &str) -> Result<(Claims, Vec<u8>, Vec<u8>), TlsError> {
     let token = token.trim();
-    let none = TlsError::Token("is none: it starts with `berth1.` and is one line");
+    let none = TlsError::Token("is malformed: a token starts with `berth1.` and is one line");
     if token.len() > MOST_BYTES {
         return Err(none);
     }

@@ -53,7 +53,8 @@ pub async fn connect_public(
         roots.add_parsable_certificates(found.flatten());
     }
     if roots.is_empty() {
-        let what = "this master trusts no authority; install the package ca-certificates";
+        let what =
+            "this master has no trusted CA certificates; install the package ca-certificates";
         return Err(io::Error::other(what));
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());

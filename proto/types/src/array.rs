@@ -334,7 +334,7 @@ impl ArraySpec {
             let is_name = |name: &String| !name.is_empty() && !name.contains(['=', '\0']);
             if !axis.names.iter().all(is_name) || axis.names.is_empty() {
                 let hint = "use letters, digits and `_`";
-                faults.push(Fault::new("parameters", "a name that is none", hint));
+                faults.push(Fault::new("parameters", "an invalid name", hint));
             }
             if axis.rows.is_empty() || axis.rows.iter().any(|r| r.len() != axis.names.len()) {
                 let what = format!("no value for {}", axis.names.join(", "));

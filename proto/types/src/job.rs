@@ -489,10 +489,10 @@ impl JobSpec {
         if let Some(array) = &self.array {
             array.faults(faults);
             if self.start_now {
-                let hint = "drop one of both";
+                let hint = "drop one of them";
                 faults.push(Fault::new(
                     "start_now",
-                    "an array starts as room comes",
+                    "array elements start as resources become free",
                     hint,
                 ));
             }

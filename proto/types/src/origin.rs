@@ -63,7 +63,7 @@ impl Origin {
         }
         if self.input.is_some() && self.terminal.is_some() {
             let what = "a task at a terminal reads its input from there";
-            faults.push(Fault::new("origin.input", what, "drop one of both"));
+            faults.push(Fault::new("origin.input", what, "drop one of them"));
         }
     }
 }

@@ -143,7 +143,7 @@ impl Setup {
                 faults.push(Fault::new(
                     "start_now",
                     "a job with an image waits for its import",
-                    "drop one of both",
+                    "drop one of them",
                 ));
             }
         }
@@ -180,7 +180,7 @@ impl Setup {
             faults.push(Fault::new(
                 "work_dir",
                 "tasks start in the directory of `upload`",
-                "drop one of both",
+                "drop one of them",
             ));
         }
         if [&upload.index, &upload.sha256]

@@ -121,4 +121,4 @@ def _plain(value: Any) -> Any:
         return list(value)
     if hasattr(value, "tolist"):
         return value.tolist()
-    raise TypeError(f"a job cannot have the {type(value).__name__} {value!r}; give a text, a number, a list or a dict")
+    raise TypeError(f"a job cannot have the {type(value).__name__} {value!r}; give a string, a number, a list or a dict")

@@ -304,7 +304,7 @@ class Gang:
         with self._task.pause(LOSS_SECONDS):
             generation = self._membership.next(LOSS_SECONDS, self._save_meanwhile)
             if generation is None:
-                raise error or RuntimeError("Berth has not told the next generation")
+                raise error or RuntimeError("Berth has not sent the gang's new membership")
             self._enter(generation, paused)
         return False
 

@@ -50,7 +50,7 @@ class Figures:
         elif not name.isprintable() or not 0 < len(name.encode()) <= MOST_NAME_BYTES:
             self._leave_out(name, f"a name has 1 to {MOST_NAME_BYTES} bytes that can be printed")
         elif len(self._kept) >= MOST_FIGURES:
-            self._leave_out(name, f"a job keeps {MOST_FIGURES} figures")
+            self._leave_out(name, f"a job keeps {MOST_FIGURES} metrics")
         else:
             return True
         return False
@@ -64,7 +64,7 @@ class Figures:
             # A filter may turn warnings into exceptions.
             with warnings.catch_warnings():
                 warnings.simplefilter("always")
-                warnings.warn(f"berth: the figure {name!r} {what}", stacklevel=2)
+                warnings.warn(f"berth: the metric {name!r} {what}", stacklevel=2)
 
 
 def merge(waiting: Points, news: Points) -> None:

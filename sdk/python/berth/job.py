@@ -70,7 +70,7 @@ class Job(str):
         return self._command.both("logs", self, f"--rank={rank}", "--follow")
 
     def metrics(self) -> dict[str, dict[int, float]]:
-        """Its figures by name and step. `pandas.DataFrame` takes this as it is."""
+        """Its metrics by name and step. `pandas.DataFrame` takes this as it is."""
         curves: dict[str, dict[int, float]] = {}
         for point in self._command.json("metrics", self)["points"]:
             curves.setdefault(point["figure"], {})[point["step"]] = _number(point["value"])
@@ -110,7 +110,7 @@ class Job(str):
         return [Job(element["id"], self._command) for element in self._elements()]
 
     def results(self) -> list[dict[str, Any]]:
-        """A row for each of these, with `job`, `state`, its parameters as texts and the last value of each figure.
+        """A row for each of these, with `job`, `state`, its parameters as texts and the last value of each metric.
 
         A name that is taken gets `parameters.` or `figures.` before it.
         """

@@ -139,8 +139,8 @@ class Task:
         """Says how far the task is: steps done, samples seen in all, current loss, duration of the last step.
 
         `batch` is how many samples of this step were this rank's own; it tells a slow rank from one with more to do.
-        `figures`, such as `accuracy=0.9`, become curves that stay with the job, and so does the loss.
-        Never waits, and no figure makes it fail. Call it each step; only the newest progress is sent, a few times a second.
+        Other keyword arguments, such as `accuracy=0.9`, are stored as metrics of the job, and so is the loss.
+        Never waits, and no metric makes it fail. Call it each step; only the newest progress is sent, a few times a second.
         """
         # A second call for a step only adds figures.
         if step != self._step or not figures:
@@ -402,7 +402,7 @@ def _show_stacks() -> None:
     """Writes the stack of every other thread to standard error. No signal is needed for it: `faulthandler` may end the process."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     own = threading.get_ident()
-    parts = ["berth: no step for too long; this is where the threads are\n"]
+    parts = ["berth: no step for too long; stack traces of all threads follow\n"]
     for ident, frame in sys._current_frames().items():
         if ident != own:
             parts.append(f"thread {names.get(ident, ident)}:\n")

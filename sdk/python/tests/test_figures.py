@@ -19,7 +19,7 @@ class FiguresTest(unittest.TestCase):
         self.assertEqual(len(said.warnings), 1)
 
     def test_names_are_bounded(self):
-        with self.assertWarnsRegex(UserWarning, "keeps 32 figures"):
+        with self.assertWarnsRegex(UserWarning, "keeps 32 metrics"):
             points = Figures().points(1, {"a\nb": 1, "x" * 65: 1, **{str(at): at for at in range(99)}})
         self.assertEqual(list(points), [str(at) for at in range(MOST_FIGURES)])
 

@@ -50,7 +50,7 @@ fn earliest(text: &str, submitter: &Submitter<'_>) -> Result<Duration, NoMoment>
         (Err(wrong), None) => Err(wrong),
         (Ok(_), None) => Err(NoMoment {
             what: "is no time".to_owned(),
-            hint: "a span such as \"2h\", a time in UTC such as \"20:00\", or one with a zone such as \"2026-12-24 20:00 Europe/Berlin\"".to_owned(),
+            hint: "a duration such as \"2h\", a time in UTC such as \"20:00\", or one with a zone such as \"2026-12-24 20:00 Europe/Berlin\"".to_owned(),
         }),
     }
 }

@@ -87,7 +87,7 @@ const CHECK: Kind = Kind::Check(&[
         "grpc",
         Kind::Text,
         "none",
-        "A service that grpc.health.v1 calls serving; the whole server if empty",
+        "A service that grpc.health.v1 reports as SERVING; the whole server if empty",
     ),
     key(
         "command",
@@ -103,25 +103,25 @@ pub const SERVICE: [Key; 7] = [
         "replicas",
         Kind::Range,
         "1",
-        "How many replicas: a number, or a range such as \"0-8\" that the load decides within",
+        "How many replicas: a number, or an autoscaling range such as \"0-8\"",
     ),
     key(
         "target",
         Kind::Text,
         "99% within 10s",
-        "Share of requests that are to have the first byte of their answer within a time",
+        "Latency target (SLO): the share of requests that must get their first response byte within a time",
     ),
     key(
         "ready",
         CHECK,
         "its port is open",
-        "A replica gets requests while this passes: a path such as \"/health\", or a table",
+        "Readiness probe: a path such as \"/health\", or a table",
     ),
     key(
         "live",
         CHECK,
         "as `ready`",
-        "A replica that was ready is started again once this has failed for two minutes",
+        "Liveness probe: a replica that was ready is restarted once this has failed for two minutes",
     ),
     key(
         "start_timeout",
@@ -139,7 +139,7 @@ pub const SERVICE: [Key; 7] = [
         "update",
         Kind::Choice(&["beside", "in-place"]),
         "beside",
-        "With in-place, an old replica is stopped before a new one is ready, so an update needs no spare GPUs",
+        "Rolling update strategy: with in-place, an old replica is stopped before a new one is ready, so an update needs no spare GPUs",
     ),
 ];
 
@@ -162,14 +162,9 @@ const GPU_TYPES: Key = key(
     "gpu_types",
     Kind::Texts,
     "[] (any)",
-    "GPU models that will do, by their short names such as a100 or as nvidia-smi tells them",
+    "Acceptable GPU models, by short names such as a100 or as nvidia-smi names them",
 );
-const GPU_MEMORY: Key = key(
-    "gpu_memory",
-    Kind::Memory,
-    "any",
-    "Least memory of each GPU",
-);
+const GPU_MEMORY: Key = key("gpu_memory", Kind::Memory, "any", "Minimum memory per GPU");
 const CPUS: Key = key(
     "cpus",
     Kind::Amount { max: MAX_CPUS },
@@ -186,7 +181,7 @@ const COMMAND: Key = key(
     "command",
     Kind::Command,
     "",
-    "Program and arguments; one text instead of a list is run by bash, or by `/bin/sh` where there is none",
+    "Program and arguments; a string instead of a list is run by bash, or by `/bin/sh` where there is none",
 );
 const WORKERS_KEY: Key = key(
     "workers",
@@ -198,13 +193,13 @@ const MIN_WORKERS: Key = key(
     "min_workers",
     WORKERS,
     "1",
-    "Fewest workers that make sense; with a larger max_workers the group is elastic",
+    "Minimum number of workers; with a larger max_workers the group is elastic",
 );
 const MAX_WORKERS: Key = key(
     "max_workers",
     WORKERS,
     "min_workers",
-    "Most workers that help",
+    "Maximum number of workers",
 );
 const SIZES: Key = key(
     "sizes",
@@ -244,21 +239,21 @@ const NODES: Key = key(
     "nodes",
     Kind::Texts,
     "[] (any)",
-    "Names of the nodes that will do, also as n[1-3]",
+    "Names of the only nodes to use, also as n[1-3]",
 );
 const EXCLUDE_NODES: Key = key(
     "exclude_nodes",
     Kind::Texts,
     "[]",
-    "Names of nodes that will not do",
+    "Names of nodes to avoid",
 );
 /// Words of `within`.
 pub static WITHIN: &[&str] = &["node", "nvlink", "rack", "pod", "spine"];
 const WITHIN_KEY: Key = key(
     "within",
     Kind::Choice(WITHIN),
-    "as near as there is room",
-    "How near the job's workers must be",
+    "as close as free resources allow",
+    "Topology constraint: keep all workers in one such domain",
 );
 
 /// Keys of `[groups.resources]`.
@@ -312,8 +307,8 @@ pub static CHECKPOINT: &[Key] = &[
     key(
         "every",
         Kind::Duration,
-        "what wastes least",
-        "Time between two checkpoints, which tasks are told",
+        "chosen by Berth",
+        "Checkpoint interval sent to tasks",
     ),
     key(
         "grace",
@@ -389,7 +384,13 @@ pub static RESTART: &[Key] = &[
         "cure_slow",
         Kind::Flag,
         "true",
-        "Rebalance or move the job when a rank slows it down and that is worth its price",
+        "Alias of `mitigate_stragglers`",
+    ),
+    key(
+        "mitigate_stragglers",
+        Kind::Flag,
+        "true",
+        "Mitigate stragglers: rebalance or migrate the job if the gain exceeds the cost",
     ),
     key(
         "after_time_limit",
@@ -438,10 +439,11 @@ pub static JOB: &[Key] = &[
         "name",
         Kind::Text,
         "the file's name without its extension",
-        "Name, for people",
+        "Name of the job",
     ),
-    key("user", Kind::Text, "who runs `berth`", "Who submits"),
+    key("user", Kind::Text, "who runs `berth`", "Owner of the job"),
     key("queue", Kind::Text, "\"default\"", "Queue"),
+    super::layout::ACCOUNTING,
     super::layout::BOOKING,
     key(
         "priority",
@@ -450,7 +452,7 @@ pub static JOB: &[Key] = &[
             max: i32::MAX as i64,
         },
         "0",
-        "Higher goes first; equal ones in order of arrival",
+        "A higher priority is scheduled first in its queue",
     ),
     key(
         "groups",
@@ -486,7 +488,7 @@ pub static JOB: &[Key] = &[
         "array",
         Kind::Text,
         "one job",
-        "Makes a job with many elements: their indices, such as 0-99, and how many may run at a time: 0-99%10",
+        "Makes a job array: its indices, such as 0-99, and how many may run at a time: 0-99%10",
     ),
     key(
         "max_failures",
@@ -507,7 +509,7 @@ pub static JOB: &[Key] = &[
         "after",
         Kind::Texts,
         "[]",
-        "Jobs that come first, by id or name, with what they must have done: 41:ok, 41:any, 41:failed, 41:started, 41:each",
+        "Dependencies, by job id or name, each with a condition: 41:ok, 41:any, 41:failed, 41:started, 41:each",
     ),
     key(
         "after_one_of",
@@ -525,7 +527,7 @@ pub static JOB: &[Key] = &[
         "if_unmet",
         Kind::Choice(UNMET),
         "\"end\"",
-        "What becomes of the job if that can never be: it is cancelled (end), or waits for `berth release` (hold)",
+        "What becomes of the job if `after` can never be satisfied: it is cancelled (end), or waits for `berth release` (hold)",
     ),
     key(
         "one_at_a_time",
@@ -537,7 +539,7 @@ pub static JOB: &[Key] = &[
         "begin",
         Kind::Text,
         "at once",
-        "Not before this: a span such as 2h, or a time such as 20:00 or 2026-12-24 20:00, in UTC unless an offset such as +02:00 or a zone such as Europe/Berlin follows",
+        "Earliest start: a duration such as 2h, or a time such as 20:00 or 2026-12-24 20:00, in UTC unless an offset such as +02:00 or a zone such as Europe/Berlin follows",
     ),
     key("hold", Kind::Flag, "false", "Wait for `berth release`"),
     key(
@@ -574,7 +576,7 @@ pub static JOB: &[Key] = &[
         "jobs",
         Kind::Jobs,
         "one job",
-        "Several jobs by their names, which may come after each other; keys beside this one hold for all of them",
+        "A workflow: jobs by name, which may depend on each other; other top-level keys apply to all of them",
     ),
     key("env", Kind::Map, "{}", "Environment for every task"),
     key(
@@ -629,7 +631,7 @@ pub static JOB: &[Key] = &[
         "speculation",
         Kind::Flag,
         "false",
-        "Run second copies of tasks that take much longer than the others of a group that is no gang; the first result counts",
+        "Run speculative copies of straggler tasks in a group with gang = false; the first result counts",
     ),
     key(
         "kind",
@@ -660,19 +662,19 @@ pub static JOB: &[Key] = &[
         "preemptible",
         Kind::Flag,
         "true",
-        "With false, the job is never stopped for speed; a higher priority, a quota or a drain still can stop it",
+        "With false, the job is never preempted for speed; a higher priority, a quota or a drain still can stop it",
     ),
     key(
         "gradient_compression",
         Kind::Choice(&["fp16", "bf16", "powersgd"]),
         "none",
-        "PyTorch's hook for DistributedDataParallel that sends less, and changes the arithmetic",
+        "PyTorch's hook for DistributedDataParallel that compresses gradients; changes numerical results",
     ),
     key(
         "notify",
         Kind::Table(super::notify::KEYS),
         "as `berth notify` shows",
-        "What you are told of this job, and where",
+        "Notifications about this job: events and recipients",
     ),
     key(
         "dashboard",
@@ -700,13 +702,13 @@ pub static JOB: &[Key] = &[
         "append",
         Kind::Flag,
         "false",
-        "Keep what these files held before the job",
+        "Append to `output` and `error` instead of truncating them",
     ),
     key(
         "upload",
         Kind::Path,
         "none",
-        "A directory that travels with the job and becomes its working directory",
+        "A directory that is uploaded with the job and becomes its working directory",
     ),
     key(
         "download",

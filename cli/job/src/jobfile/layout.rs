@@ -79,11 +79,16 @@ pub(super) const LAYOUT: Key = key(
     "Nodes and tasks, instead of workers and their resources: one worker on each node holds all that the job has there",
 );
 
-pub(super) const BOOKING: Key = key(
-    "booking",
+pub(super) const ACCOUNTING: Key = key(
+    "accounting",
     Kind::Table(&[
-        key("account", Kind::Text, "the user's name", "Who pays"),
-        key("qos", Kind::Text, "\"normal\"", "Class of service"),
+        key(
+            "account",
+            Kind::Text,
+            "the user's name",
+            "Account to charge",
+        ),
+        key("qos", Kind::Text, "\"normal\"", "Quality of service (QoS)"),
         key("comment", Kind::Text, "none", "Free text"),
         key(
             "wckey",
@@ -105,8 +110,10 @@ pub(super) const BOOKING: Key = key(
         ),
     ]),
     "none",
-    "Names under which the job is booked",
+    "Accounting settings: account, QoS and reservation",
 );
+
+pub(super) const BOOKING: Key = key("booking", ACCOUNTING.kind, "none", "Alias of `accounting`");
 
 /// What a layout decides.
 const DERIVED: [&str; 7] = [
@@ -131,7 +138,7 @@ pub(super) fn read(group: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Lay
         faults.push(Fault::new(
             group.path("layout"),
             format!("given beside `{name}`"),
-            "say that in the layout too, or drop the layout",
+            "move it into the layout, or drop the layout",
         ));
     }
     let table = group.table("layout", faults);
@@ -159,8 +166,9 @@ pub(super) fn read(group: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Lay
 }
 
 pub(super) fn read_booking(job: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<Booking>> {
-    job.get("booking")?;
-    let table = job.table("booking", faults);
+    let spelling = job.spelling("accounting", "booking", faults);
+    job.get(spelling)?;
+    let table = job.table(spelling, faults);
     let mut text = |name| table.text(name, faults).unwrap_or_default();
     Some(Arc::new(Booking {
         account: text("account"),

@@ -5,6 +5,7 @@
 
 mod begin;
 mod document;
+mod foreign;
 #[cfg(test)]
 mod habits;
 pub mod keys;
@@ -257,10 +258,14 @@ fn read_sizes(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<u32> {
         item.as_str()
             .map_or_else(|| item.to_string(), str::to_owned)
     };
-    let texts = match table.get("sizes") {
+    let texts: Vec<String> = match table.get("sizes") {
         Some(Value::Array(items)) => items.iter().map(text).collect(),
         one => Vec::from_iter(one.map(text)),
     };
+    if table.has("sizes") && texts.is_empty() {
+        let hint = "list worker counts such as [1, 2, 4], or drop the key to allow any";
+        faults.push(Fault::new(table.path("sizes"), "the list is empty", hint));
+    }
     let mut sizes = std::collections::BTreeSet::new();
     for text in texts.iter().flat_map(|text| text.split(',')) {
         match text.trim().parse() {
@@ -360,6 +365,7 @@ fn read_watch(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Watch> {
 
 fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
     let defaults = RestartSpec::default();
+    let mitigate = table.spelling("mitigate_stragglers", "cure_slow", faults);
     RestartSpec {
         max_restarts: table
             .integer("max_restarts", faults)
@@ -374,7 +380,7 @@ fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
         },
         hang_timeout_ms: table.duration_ms("hang_timeout", faults),
         standby: table.flag("standby", faults),
-        cure_slow: table.flag("cure_slow", faults),
+        cure_slow: table.flag(mitigate, faults),
         after_time_limit: table.flag("after_time_limit", faults),
         requeue: table.flag("requeue", faults),
     }

@@ -19,7 +19,12 @@ pub(super) const KEYS: &[Key] = &[
         "as `berth notify` shows",
         "Webhooks and mail addresses",
     ),
-    key("wait", Kind::Duration, "1h", "How long a wait is long"),
+    key(
+        "wait",
+        Kind::Duration,
+        "1h",
+        "How long a job must be pending to trigger `wait`",
+    ),
     key(
         "idle",
         Kind::Duration,

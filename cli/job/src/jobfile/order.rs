@@ -23,7 +23,10 @@ pub(super) fn read_after(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<Afte
                 Some(when) => (job, when),
                 None => {
                     let names: Vec<&str> = When::ALL.iter().map(|(name, _)| *name).collect();
-                    let what = format!("`{}` is no condition", condition.escape_debug());
+                    let what = format!(
+                        "`{}` is not a dependency condition",
+                        condition.escape_debug()
+                    );
                     let hint = format!("one of {}", names.join(", "));
                     faults.push(Fault::new(table.path("after"), what, hint));
                     continue;
@@ -211,7 +214,7 @@ fn parameter(value: &Value, at: &dyn Fn() -> String) -> Result<String, Fault> {
             "give each parameter a name without dots, and a list of values",
         ),
         _ => (
-            "is no text or number",
+            "is not a string or a number",
             "put it in quotes to pass it as one argument",
         ),
     };
@@ -273,6 +276,12 @@ fn read_signal(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<LimitSignal
 pub(super) fn read_nodes(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Vec<String> {
     let lists = match table.get(key) {
         Some(Value::String(list)) => vec![list.clone()],
+        Some(Value::Number(count)) if key == "nodes" => {
+            let what = format!("{count} is a number, but this key lists node names");
+            let hint = "for a count, use `workers` or `layout.nodes`; quote a numeric name";
+            faults.push(Fault::new(table.path(key), what, hint));
+            Vec::new()
+        }
         _ => table.texts(key, faults).unwrap_or_default(),
     };
     let mut names = Vec::new();

@@ -81,6 +81,21 @@ impl<'a> Table<'a> {
         self.get(key).is_some()
     }
 
+    /// Which of a key's two names this table uses. Using both is an error.
+    pub(super) fn spelling(
+        &self,
+        name: &'static str,
+        alias: &'static str,
+        faults: &mut Vec<Fault>,
+    ) -> &'static str {
+        if self.has(name) && self.has(alias) {
+            let what = format!("given together with `{name}`");
+            let hint = "they are the same setting: use one name throughout";
+            faults.push(Fault::new(self.path(alias), what, hint));
+        }
+        if self.has(alias) { alias } else { name }
+    }
+
     fn kind(&self, key: &str) -> Kind {
         let known = self.keys.iter().find(|k| k.name == key);
         known
@@ -112,7 +127,7 @@ impl<'a> Table<'a> {
             (Kind::Choice(words), Value::String(text)) => choice(text, words),
             (_, Value::String(text)) => Ok(text.clone()),
             (Kind::Choice(words), other) => Err((found(other), one_of(words))),
-            (_, other) => Err((found(other), "a text in quotes".into())),
+            (_, other) => Err((found(other), "a quoted string".into())),
         })
     }
 
@@ -174,7 +189,7 @@ impl<'a> Table<'a> {
                 format!("{n} has no unit"),
                 format!("such as \"{n}s\" or \"{n}m\""),
             )),
-            other => Err((found(other), "a text with a unit, such as \"90s\"".into())),
+            other => Err((found(other), "a string with a unit, such as \"90s\"".into())),
         })
     }
 
@@ -193,7 +208,7 @@ impl<'a> Table<'a> {
             }
             other => Err((
                 found(other),
-                "a text with a unit, such as \"256MiB\"".into(),
+                "a string with a unit, such as \"256MiB\"".into(),
             )),
         })
     }
@@ -232,7 +247,7 @@ impl<'a> Table<'a> {
         }
         let list = self.read(key, faults, |_, value| match value {
             Value::Array(list) => Ok(list),
-            other => Err((found(other), "a list of texts".into())),
+            other => Err((found(other), "a list of strings".into())),
         })?;
         let mut texts = Vec::with_capacity(list.len());
         for (index, item) in list.iter().enumerate() {
@@ -255,7 +270,7 @@ impl<'a> Table<'a> {
     ) -> Option<BTreeMap<String, String>> {
         let table = self.read(key, faults, |_, value| match value {
             Value::Object(table) if !table.contains_key(TOML_DATE) => Ok(table),
-            other => Err((found(other), "a table of texts".into())),
+            other => Err((found(other), "a table of strings".into())),
         })?;
         let mut map = BTreeMap::new();
         for (name, value) in table {
@@ -318,7 +333,7 @@ fn one_of(words: &[&str]) -> String {
 
 fn found(value: &Value) -> String {
     match value {
-        Value::Null => "nothing where a value is wanted".into(),
+        Value::Null => "the value is missing".into(),
         Value::Bool(b) => format!("{b} is of the wrong type"),
         Value::Number(n) => format!("{n} is of the wrong type"),
         Value::String(s) => format!("the text `{}` is of the wrong type", clip(s)),
@@ -331,8 +346,8 @@ fn found(value: &Value) -> String {
 fn quoted_hint(value: &Value) -> String {
     match value {
         Value::Bool(_) | Value::Number(_) => format!("put it into quotes: \"{value}\""),
-        Value::Null => "give it here or with --set; \"\" is an empty text".into(),
-        _ => "a text in quotes".into(),
+        Value::Null => "give it here or with --set; \"\" is an empty string".into(),
+        _ => "a quoted string".into(),
     }
 }
 
@@ -347,7 +362,10 @@ pub(super) fn clip(text: &str) -> String {
 
 fn unknown_hint(name: &str, keys: &'static [Key]) -> String {
     if let Some(home) = home_of(name) {
-        return format!("`{name}` belongs into {home}");
+        return format!("`{name}` belongs in {home}");
+    }
+    if let Some(hint) = super::foreign::hint(name) {
+        return hint;
     }
     match nearest(name, keys.iter().map(|k| k.name)) {
         Some(near) => format!("did you mean `{near}`?"),

@@ -83,7 +83,9 @@ fn value(kind: Kind) -> Value {
             { "type": "string", "minLength": 1 },
             { "type": "array", "minItems": 1, "items": { "type": "string" } },
         ] }),
-        Kind::Sizes => json!({ "type": "array", "items": { "type": "integer", "minimum": 1 } }),
+        Kind::Sizes => {
+            json!({ "type": "array", "minItems": 1, "items": { "type": "integer", "minimum": 1 } })
+        }
         Kind::Texts => json!({ "type": ["array", "string"], "items": { "type": "string" } }),
         Kind::Map => {
             let plain = json!({ "type": ["string", "number", "boolean"] });

@@ -156,7 +156,7 @@ on_lost_node = "restrat"
         "nmae: unknown key (did you mean `name`?)",
         "prioritty: unknown key (did you mean `priority`?)",
         "gpus: given beside [[groups]] (move `gpus` into [[groups]], or drop the groups)",
-        "groups[0].gpus: unknown key (`gpus` belongs into [groups.resources])",
+        "groups[0].gpus: unknown key (`gpus` belongs in [groups.resources])",
         "groups[0].workers: -4 is negative (a whole number from 1 to 16384)",
         "groups[0].resources.cpus: the text `two` is of the wrong type (a number from 0 to 65536)",
         "groups[0].resources.memory: `256` has no unit (such as \"256GiB\" or \"256MiB\")",
@@ -182,7 +182,7 @@ const BAD_TOML: &[(&str, &str)] = &[
     ("command = 3", "command: 3 is of the wrong type"),
     (
         "command = [[1]]",
-        "command[0]: a list is of the wrong type (a text in quotes)",
+        "command[0]: a list is of the wrong type (a quoted string)",
     ),
     ("command = \"\"", "command: empty"),
     ("command = [\"\"]", "command: no program"),
@@ -231,7 +231,7 @@ const BAD_TOML: &[(&str, &str)] = &[
     ),
     (
         "command = \"true\"\n[env]\nA = [3]",
-        "env.A: a list is of the wrong type (a text in quotes)",
+        "env.A: a list is of the wrong type (a quoted string)",
     ),
     (
         "command = \"true\"\n[env]\n\"A=B\" = \"\"",
@@ -312,10 +312,7 @@ const BAD_YAML: &[(&str, &str)] = &[
     ),
     ("command: x\n\tgpus: 1", "job file: no valid YAML"),
     ("command: x\n7: y", "7: unknown key"),
-    (
-        "command: x\nenv: {A: null}",
-        "env.A: nothing where a value is wanted",
-    ),
+    ("command: x\nenv: {A: null}", "env.A: the value is missing"),
 ];
 
 #[test]
@@ -422,6 +419,7 @@ fn sample(key: &Key) -> Value {
 fn sample_table(keys: &[Key]) -> Value {
     let chosen = keys
         .iter()
+        .filter(|k| !["booking", "cure_slow"].contains(&k.name))
         .filter(|k| !["workers", "upload", "resume", "layout"].contains(&k.name));
     chosen.map(|k| (k.name.to_owned(), sample(k))).collect()
 }
@@ -688,10 +686,28 @@ fn sizes_give_the_range_and_must_list_its_bounds() {
         );
     }
     for keys in [
+        "sizes = []",
         "sizes = [0]",
         "sizes = [1.5]",
         "sizes = [1, 4]\nmax_workers = 3",
     ] {
         assert!(read(keys).unwrap_err()[0].contains("sizes"), "{keys}");
+    }
+}
+
+#[test]
+fn an_alias_is_the_same_setting() {
+    let read = |keys: &str| read_text(&format!("command = 't'\n{keys}"), Format::Toml);
+    for (name, alias) in [
+        ("accounting.account = 7", "booking.account = 7"),
+        (
+            "restart.mitigate_stragglers = false",
+            "restart.cure_slow = false",
+        ),
+    ] {
+        assert_eq!(read(name).unwrap(), read(alias).unwrap());
+        assert_ne!(read(name), read(""));
+        let errors = read(&format!("{name}\n{alias}")).unwrap_err();
+        assert!(errors[0].contains("the same setting"), "{errors:?}");
     }
 }

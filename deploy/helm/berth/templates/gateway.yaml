@@ -2,7 +2,7 @@
 {{- $name := printf "%s-gateway" (include "berth.name" .) }}
 {{- $listen := include "berth.anyAddress" . -}}
 spec:
-  # Open streams are answered to their ends.
+  # In-flight requests are allowed to finish.
   terminationGracePeriodSeconds: 600
 container:
   command:

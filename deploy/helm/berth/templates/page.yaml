@@ -28,9 +28,10 @@ sidecar:
   {{- end }}
 {{- end }}
 
+{{- $_ := mergeOverwrite .Values.page (.Values.ui | default dict) }}
 {{- if .Values.page.enabled }}
 {{- if not .Values.page.proxy.image }}
-{{- fail "page.proxy.image: the page needs a proxy that signs people in; see values.yaml" }}
+{{- fail "page.proxy.image: the web UI needs a proxy that signs people in; see values.yaml" }}
 {{- end }}
 {{- $self := list . "page" }}
 {{- $name := printf "%s-page" (include "berth.name" .) }}

@@ -107,7 +107,7 @@ fn a_volume_that_was_made_elsewhere_ends_the_attempt() {
 #[test]
 fn gpus_do_not_wait_for_a_provisioner_for_ever() {
     let mut lab = selected();
-    assert!(told(&lab.decide()).contains("has its places"));
+    assert!(told(&lab.decide()).contains("has a placement"));
     lab.now_ms += 120_000;
     assert!(told(&lab.decide()).contains("gives up the places"));
     lab.work.ended.push(berth_types::JobId(1));

@@ -71,7 +71,7 @@ fn a_gpu_is_free_only_when_its_memory_is() {
         ),
         (
             seen(3, Some(2 * GIB), &[]),
-            "not yet: has 2048 MiB of its memory in use by nobody knows whom",
+            "not yet: has 2048 MiB of its memory in use by an unknown process",
         ),
         // Somebody else's: a monitor is small, a program is not.
         (
@@ -146,7 +146,7 @@ fn tenants_of_a_shared_gpu_keep_what_they_have() {
                 Some(23 * GIB),
                 &[process(5, Some(20 * GIB), Some(tenant))],
             ),
-            "not yet: has 3072 MiB of its memory in use by nobody knows whom",
+            "not yet: has 3072 MiB of its memory in use by an unknown process",
         ),
         (
             seen(3, Some(23 * GIB), &[process(5, None, Some(tenant))]),

@@ -123,7 +123,7 @@ impl Copies {
         part: &mut Part,
     ) -> Result<(), Failure> {
         let away = |why: String| Failure::Away(why);
-        let silent = |_| Failure::Away("it says nothing".to_owned());
+        let silent = |_| Failure::Away("it does not respond".to_owned());
         let dialled = self.tls.connect_node(&holder.node, &holder.address, DIAL);
         let channel = dialled.await.map_err(|e| away(root(&e)))?;
         let request = v1::ReadCheckpointRequest {

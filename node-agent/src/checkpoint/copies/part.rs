@@ -78,7 +78,9 @@ impl Part {
         while !piece.is_empty() {
             let files = self.files.as_deref().unwrap_or_default();
             let Some((file, (open, has))) = files.get(self.done).zip(self.open.as_mut()) else {
-                return Err(Fault::Manifest("more came than it lists".to_owned()));
+                return Err(Fault::Manifest(
+                    "received more data than it lists".to_owned(),
+                ));
             };
             let missing = usize::try_from(file.bytes - *has).unwrap_or(usize::MAX);
             let (own, rest) = piece.split_at(missing.min(piece.len()));
@@ -96,7 +98,9 @@ impl Part {
     pub(super) fn finish(&mut self) -> Result<&PathBuf, Fault> {
         self.files()?;
         if self.files.as_ref().is_some_and(|f| f.len() > self.done) {
-            return Err(Fault::Manifest("less came than it lists".to_owned()));
+            return Err(Fault::Manifest(
+                "received less data than it lists".to_owned(),
+            ));
         }
         files::write_manifest(&self.dir, &self.manifest).map_err(io("write the manifest"))?;
         Ok(&self.dir)

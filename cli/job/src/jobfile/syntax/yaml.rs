@@ -236,7 +236,7 @@ fn key(written: &Written) -> Result<String, Refusal> {
         What::Text(text) | What::Literal(_, text) => Ok(text.clone()),
         What::Table(_) | What::List(_) => Err(invalid(
             format!("a table or a list stands as a key at line {}", written.line),
-            "put a text that begins with `{` or `[` into quotes",
+            "quote a string that begins with `{` or `[`",
         )),
     }
 }
