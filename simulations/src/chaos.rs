@@ -164,7 +164,7 @@ fn run_one(options: Options, verbose: bool) -> Outcome {
         Err(payload) => {
             let text = payload.downcast_ref::<String>().cloned();
             let text = text.or_else(|| payload.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-            let message = text.unwrap_or_else(|| "without words".to_owned());
+            let message = text.unwrap_or_else(|| "no panic message".to_owned());
             Outcome::Panicked { seed, message }
         }
     }

@@ -42,7 +42,7 @@ const LEAST_SAVED: f64 = 0.20;
 /// Which failures to draw.
 #[derive(Clone, Debug, Args)]
 pub struct CheckpointsOptions {
-    /// Seed of all failures.
+    /// Random seed for the failures.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
@@ -72,7 +72,8 @@ pub fn run(options: &CheckpointsOptions) -> anyhow::Result<ExitCode> {
     let (over_best, saved) = summary(&cases);
     writeln!(
         out,
-        "at most {:.1} % over the best interval (bound {:.0} %), on average {:.0} % less than every {} minutes (bound {:.0} %)",
+        "wasted time: at most {:.1} % more than with the best interval (limit {:.0} %), on average {:.0} % less than with a \
+         checkpoint every {} minutes (target {:.0} %)",
         over_best * 100.0,
         MOST_OVER_BEST * 100.0,
         saved * 100.0,
@@ -160,14 +161,14 @@ fn table(cases: &[Case]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
     let headings = [
-        "fails every",
-        "saving takes",
-        "told",
-        "best",
+        "MTBF",
+        "save time",
+        "interval",
+        "best interval",
         "waste",
-        "best's",
-        "over best",
-        "every 30 min",
+        "least waste",
+        "excess waste",
+        "waste at 30 min",
     ];
     table.set_header(headings);
     for case in cases {

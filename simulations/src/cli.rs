@@ -14,7 +14,7 @@ use crate::reproduce::command::ReproduceOptions;
 use crate::stragglers::StragglerOptions;
 use crate::whatif::WhatIfOptions;
 
-/// Berth in virtual time: recorded or generated workloads under any policy, and faults of every kind.
+/// Berth's simulator: run workloads under any scheduling policy, and inject faults.
 #[derive(Debug, Parser)]
 #[command(name = "berth-sim", version, about, max_term_width = 100)]
 pub struct Arguments {
@@ -26,46 +26,46 @@ pub struct Arguments {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Inject faults into a simulated cluster and check every promise, seed by seed.
+    /// Inject faults into a simulated cluster and check its invariants.
     ///
-    /// Exit codes: 0 if every seed kept every promise, 1 if one did not.
+    /// Exit codes: 0 if every seed passes, 1 if an invariant is violated.
     Chaos(ChaosOptions),
-    /// Run one workload on one cluster under one policy.
+    /// Simulate one workload on one cluster under one policy.
     Run(RunOptions),
-    /// Run several policies on one workload, with several seeds each, and write a report with plots.
+    /// Compare policies on one workload, and write a report with plots.
     ///
-    /// Exit codes: 0 if every run came to its end, 1 if one did not, 130 after Ctrl-C (the report has what is finished).
+    /// Exit codes: 0 if every run finishes, 1 if one fails, 130 after Ctrl-C (the report covers the finished runs).
     Compare(CompareOptions),
-    /// Measure what Berth wins over plain first come, first served, and write a report with plots.
+    /// Report Berth's gains over first come, first served, with plots.
     Gains(crate::gains::GainsOptions),
-    /// Replay a cluster's own history under another policy or on another cluster.
+    /// Replay a backup's job history under another policy or on another cluster.
     Replay(ReplayOptions),
-    /// Measure published results again and tell which of them hold.
+    /// Reproduce published results and check that they match.
     ///
-    /// Exit codes: 0 if every band holds, 1 if one does not.
+    /// Exit codes: 0 if every result is within its tolerance, 1 otherwise.
     Reproduce(ReproduceOptions),
-    /// Hold the checkpoint interval that jobs are told against the best one, over failure rates and save times.
+    /// Compare Berth's recommended checkpoint interval with the best one.
     ///
-    /// Exit codes: 0 if it is as good as promised, 1 if not.
+    /// Covers a range of failure rates and save times. Exit codes: 0 if the wasted time is within its limits, 1 otherwise.
     Checkpoints(CheckpointsOptions),
-    /// Compare Berth's scaling of a service with HPA, KPA and others, on any table of requests.
+    /// Compare Berth's service autoscaler with HPA and KPA on a request trace.
     Scale(crate::scale::ScaleOptions),
-    /// Tell what a workload is like.
+    /// Print statistics of a workload trace.
     Describe(DescribeOptions),
-    /// Make up a workload that is like a published one.
+    /// Generate a synthetic workload that resembles a published trace.
     Generate(GenerateOptions),
-    /// See where forecasts of failing GPUs come from, and how good they are.
+    /// Fit or evaluate the model that predicts GPU failures.
     Forecast(ForecastOptions),
-    /// Ask what a change would do to a running cluster, from a backup of its state.
+    /// Predict the effect of a change on a running cluster, from a backup.
     #[command(name = "what-if")]
     WhatIf(WhatIfOptions),
-    /// Let other schedulers and simulators ask a policy over gRPC what to run where.
+    /// Serve a policy over gRPC to other schedulers and simulators.
     ///
-    /// Ends with Ctrl-C. See docs/reference/policy-server.md for the messages.
+    /// Stop it with Ctrl-C. See docs/reference/policy-server.md for the API.
     PolicyServer(PolicyServerOptions),
-    /// Measure how well slow ranks and slow jobs are found, explained and cured, on made-up gangs.
+    /// Evaluate straggler detection, diagnosis and mitigation on simulated gangs.
     ///
-    /// Exit codes: 0 if every figure keeps its bound, 1 if one does not.
+    /// Exit codes: 0 if every metric is within its bound, 1 otherwise.
     Stragglers(StragglerOptions),
 }
 
@@ -75,26 +75,26 @@ pub struct ChaosOptions {
     /// How many seeds to run.
     #[arg(long, default_value_t = 300, conflicts_with = "seed")]
     pub seeds: u64,
-    /// The first of them.
+    /// The first seed.
     #[arg(long, default_value_t = 1, conflicts_with = "seed")]
     pub start: u64,
     /// Run this seed only.
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Add a gang of so many workers, with the machines for it, and as many tasks for one machine. Few seeds have any by
-    /// themselves.
+    /// Add a gang of this many workers, the nodes it needs, and the same number of tasks for a single node. Few seeds have such
+    /// large jobs otherwise.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16_384))]
     pub gang: Option<u32>,
-    /// Threads; one per core if 0.
+    /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
-    /// Go on after a failure instead of stopping.
+    /// Continue after a seed fails.
     #[arg(long)]
     pub keep_going: bool,
-    /// Print the whole event log (with --seed), and what each seed draws.
+    /// Print each seed's random configuration, and with --seed the whole event log.
     #[arg(long, short)]
     pub verbose: bool,
-    /// Print for people or for scripts.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }
@@ -102,7 +102,7 @@ pub struct ChaosOptions {
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// A table for people.
+    /// A human-readable table.
     Table,
     /// JSON with stable keys.
     Json,

@@ -31,19 +31,19 @@ const PERCENTILES: [usize; 8] = [1, 10, 25, 50, 75, 90, 99, 100];
 /// Which workload.
 #[derive(Clone, Debug, Args)]
 pub struct DescribeOptions {
-    /// The workload's file, plain or gzip; `-` is standard input.
+    /// The workload trace, plain or gzip; `-` is standard input.
     #[arg(value_name = "TRACE")]
     pub trace: PathBuf,
-    /// How it is written; told by its beginning if not named.
+    /// The trace format; by default, detected from the start of the file.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
-    /// Compare it with what this cluster offers.
+    /// Also report the load that the workload puts on this cluster.
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub cluster: Option<String>,
-    /// Leave jobs out that are larger than the cluster.
+    /// Skip jobs that are larger than the cluster.
     #[arg(long, requires = "cluster")]
     pub skip_oversized: bool,
-    /// Profiles or rates that belong to the workload.
+    /// Throughput profiles, for the formats sia and philly-gavel.
     #[arg(long, value_name = "FILE")]
     pub profiles: Option<PathBuf>,
     /// Write JSON to this file (`-`: standard output) instead of printing tables.
@@ -238,7 +238,7 @@ impl Description {
             (
                 "users".into(),
                 format!(
-                    "{}; the busiest tenth sent {:.0} %",
+                    "{}; the busiest 10 % submitted {:.0} %",
                     self.users,
                     self.top_tenth_of_users * 100.0
                 ),

@@ -46,23 +46,23 @@ pub struct ForecastOptions {
 
 #[derive(Clone, Debug, Subcommand)]
 enum Command {
-    /// Fit the weights again, from the same seed, and print them as they stand in the source.
+    /// Refit the model with its original seed, and print the weights as Rust source.
     ///
-    /// Exit codes: 0 if masters use these weights, 1 if they use others.
+    /// Exit codes: 0 if they match the weights that masters use, 1 otherwise.
     Fit,
-    /// Let masters' forecasts prove themselves on GPUs that fail in other ways than those they were fitted on.
+    /// Evaluate the model on simulated GPUs whose failure modes differ from its training data.
     Score(ScoreOptions),
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 struct ScoreOptions {
-    /// Nodes of 8 GPUs.
+    /// Number of nodes, with 8 GPUs each.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(16..=4096))]
     nodes: u64,
-    /// For how long.
+    /// Days to simulate.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=3650))]
     days: u64,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -113,22 +113,24 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
     let mut quality = Table::new();
     quality.load_style(ASCII_MARKDOWN).set_header([
         "",
-        "there were",
-        "foreseen",
+        "actual",
+        "predicted",
         "recall",
         "warnings",
-        "right",
+        "correct",
         "precision",
-        "lead, median",
-        "false a GPU and year",
+        "median lead time",
+        "false alarms per GPU-year",
     ]);
     let run_ms = heeded.end_ms;
     quality.add_row(row("failures", &warnings.of_failures(gpus, run_ms)));
     quality.add_row(row("slow GPUs", &warnings.of_slow(gpus, run_ms)));
     let mut saved = Table::new();
-    saved
-        .load_style(ASCII_MARKDOWN)
-        .set_header(["GPU hours", "without forecasts", "with them"]);
+    saved.load_style(ASCII_MARKDOWN).set_header([
+        "GPU hours",
+        "without forecasts",
+        "with forecasts",
+    ]);
     let hours = |milligpu_ms: u64| {
         format!(
             "{:.0}",
@@ -143,7 +145,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
             with[TimeClass::Productive],
         ),
         (
-            "done again",
+            "repeated work",
             without[TimeClass::Rework],
             with[TimeClass::Rework],
         ),
@@ -152,7 +154,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
             without[TimeClass::Startup],
             with[TimeClass::Startup],
         ),
-        ("held in all", without.held(), with.held()),
+        ("total allocated", without.held(), with.held()),
     ] {
         saved.add_row([what.to_owned(), hours(without), hours(with)]);
     }
@@ -161,7 +163,7 @@ fn score(options: ScoreOptions) -> anyhow::Result<String> {
     saved.add_row(["jobs done".to_owned(), without.0, with.0]);
     let jct = |hours: f64| format!("{hours:.2}");
     saved.add_row([
-        "mean hours from submission to end".to_owned(),
+        "mean job completion time, h".to_owned(),
         jct(without.1),
         jct(with.1),
     ]);

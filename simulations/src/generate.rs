@@ -20,13 +20,13 @@ pub struct GenerateOptions {
     /// How many jobs.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub jobs: u64,
-    /// Where all randomness comes from. The same seed gives the same bytes.
+    /// Random seed. The same seed gives the same file.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Over how many days they arrive, more or less.
+    /// Approximate number of days over which the jobs arrive.
     #[arg(long, default_value_t = 7.0)]
     pub days: f64,
-    /// Which published trace they are like.
+    /// The published trace to resemble.
     #[arg(long, value_enum, default_value_t = Like::Helios)]
     pub like: Like,
     /// GPUs of the largest job.
@@ -35,10 +35,10 @@ pub struct GenerateOptions {
     /// Longest run, in days.
     #[arg(long, default_value_t = 14.0)]
     pub max_run_days: f64,
-    /// Share of the jobs' families that take up to four times their GPUs and are faster with them, from 0 to 1.
+    /// Fraction of job families that are elastic and can use up to four times their GPUs, from 0 to 1.
     #[arg(long, value_name = "SHARE", default_value_t = 0.0)]
     pub elastic: f64,
-    /// Where to; `-` is standard output.
+    /// The file to write; `-` is standard output.
     #[arg(short, long, value_name = "FILE")]
     pub output: PathBuf,
 }
@@ -50,7 +50,7 @@ pub enum Like {
     Helios,
     /// Microsoft Philly 2017.
     Philly,
-    /// Alibaba PAI 2020: parts of a GPU.
+    /// Alibaba PAI 2020: fractional GPUs.
     Pai,
     /// Shanghai AI Lab Seren 2023: language models.
     Seren,
@@ -66,11 +66,11 @@ pub fn run(options: &GenerateOptions) -> anyhow::Result<()> {
     let sound = |days: f64| days.is_finite() && days > 0.0 && days <= 36_500.0;
     ensure!(
         sound(options.days) && sound(options.max_run_days),
-        "--days and --max-run-days: not a time that jobs could arrive in; hint: days above 0, at most 36500"
+        "--days and --max-run-days: out of range; hint: days above 0, at most 36500"
     );
     ensure!(
         (0.0..=1.0).contains(&options.elastic),
-        "--elastic {}: no share; hint: a number from 0 to 1, such as 0.3",
+        "--elastic {}: out of range; hint: a number from 0 to 1, such as 0.3",
         options.elastic
     );
     let recipe = Recipe {

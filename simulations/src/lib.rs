@@ -16,6 +16,7 @@ pub mod experiment;
 pub mod forecast;
 pub mod gains;
 pub mod generate;
+pub mod help;
 pub mod input;
 pub mod load;
 pub mod output;

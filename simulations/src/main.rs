@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::FromArgMatches;
 
 use berth_sim::cli::{Arguments, ChaosOptions, Command, Output};
 use berth_sim::output::INTERRUPTED;
@@ -16,7 +16,9 @@ use berth_sim::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    match command(Arguments::parse().command) {
+    let matches = berth_sim::help::command().get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match command(arguments.command) {
         Ok(code) => code,
         // Whoever closed the pipe has seen enough.
         Err(error) if is_closed_pipe(&error) => ExitCode::SUCCESS,

@@ -174,7 +174,7 @@ fn print_failure(
     }
     writeln!(
         out,
-        "seed {} broke a promise: {}",
+        "seed {} violated an invariant: {}",
         failure.seed, failure.what
     )?;
     writeln!(out, "again: {}\n", failure.command)
@@ -195,7 +195,7 @@ fn table(totals: &Totals) -> Table {
             format!("{:.1}", totals.seeds_per_second),
         ),
         ("virtual time", format!("{} s", totals.virtual_seconds)),
-        ("real time", format!("{:.1} s", totals.seconds)),
+        ("wall-clock time", format!("{:.1} s", totals.seconds)),
         ("inputs to masters", totals.inputs.to_string()),
         ("events", totals.events.to_string()),
         ("leaders elected", totals.elections.to_string()),
@@ -205,7 +205,7 @@ fn table(totals: &Totals) -> Table {
         (
             "messages",
             format!(
-                "{sent}, of which {lost} lost, {cut} cut off, {doubled} doubled, {late} overtaken"
+                "{sent}, of which {lost} lost, {cut} cut off, {doubled} duplicated, {late} reordered"
             ),
         ),
         ("faults injected", faults.to_string()),
@@ -220,11 +220,11 @@ fn table(totals: &Totals) -> Table {
     let rows = [
         ("jobs acknowledged", totals.jobs_acknowledged.to_string()),
         ("  completed", totals.jobs_completed.to_string()),
-        ("  failed as they should", totals.jobs_failed.to_string()),
+        ("  failed as expected", totals.jobs_failed.to_string()),
         ("  cancelled", totals.jobs_cancelled.to_string()),
         ("  timed out", totals.jobs_timed_out.to_string()),
         ("restarts", totals.jobs_restarted.to_string()),
-        ("changes in place", totals.jobs_regrouped.to_string()),
+        ("in-place resizes", totals.jobs_regrouped.to_string()),
         ("processes", totals.processes.to_string()),
         ("violations", totals.violations.to_string()),
         ("hash of hashes", totals.hash.clone()),

@@ -19,30 +19,30 @@ use crate::parallel::in_parallel;
 /// Whose requests, and what a replica is like.
 #[derive(Clone, Debug, Args)]
 pub struct ScaleOptions {
-    /// A table with a time and a number of requests in each row, or a row for each request; may be compressed.
+    /// The request trace: a table with a time and a request count in each row, or one row per request. May be compressed.
     pub file: PathBuf,
-    /// Also write the figures there.
+    /// Also write the metrics as JSON to this file.
     #[arg(long, value_name = "OUT")]
     pub json: Option<PathBuf>,
-    /// Replicas that the load keeps busy on average.
+    /// Mean load, in busy replicas.
     #[arg(long, default_value_t = 8.0)]
     pub replicas: f64,
-    /// From a replica's start until it is ready.
+    /// Time from a replica's start until it is ready.
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = humantime::parse_duration)]
     pub start: std::time::Duration,
-    /// Percent of the requests that may miss.
+    /// Percentage of requests that may miss the latency target.
     #[arg(long, value_name = "PERCENT", default_value_t = 1.0)]
     pub missed: f64,
-    /// The column that has the requests, if that is not clear.
+    /// The column with the request counts, if it cannot be detected.
     #[arg(long, value_name = "NAME")]
     pub column: Option<String>,
-    /// Time of a row, in a file that has no times.
+    /// The interval that each row covers, in a file without timestamps.
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
     pub step: std::time::Duration,
-    /// For arrivals within a row, and for learning.
+    /// Random seed for arrival times within a row, and for training.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Threads; one per core if 0.
+    /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
 }
@@ -73,7 +73,7 @@ fn open(options: &ScaleOptions) -> anyhow::Result<Load> {
     if ticks.len() < 4 * DAY * MINUTE {
         series
             .notes
-            .push("a forecast needs six hours of the first half, and learning two days".to_owned());
+            .push("the trace is short: its first half must cover six hours for a forecast, and two days for training".to_owned());
     }
     for note in &series.notes {
         writeln!(std::io::stderr(), "note: {note}")?;
@@ -136,7 +136,8 @@ pub fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     let missed = options.missed;
     writeln!(
         std::io::stdout(),
-        "{text}\nOf the last {days:.1} days. All but the last two have their knob set in hindsight, to miss at most {missed} %."
+        "{text}\nMeasured on the last {days:.1} days. All scalers but the last two are tuned in hindsight to miss at most {missed} \
+         % of requests."
     )?;
     Ok(ExitCode::SUCCESS)
 }

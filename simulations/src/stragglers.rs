@@ -27,19 +27,19 @@ const HOURS_EACH: u64 = 2;
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct StragglerOptions {
-    /// Gangs with trouble that are watched.
+    /// Number of gangs with an injected slowdown, for measuring detection.
     #[arg(long, default_value_t = 1000)]
     pub gangs: u64,
-    /// Clean hours.
+    /// Hours of healthy training, for measuring false alarms.
     #[arg(long, default_value_t = 40)]
     pub hours: u64,
-    /// Gangs that are cured.
-    #[arg(long, default_value_t = 100)]
+    /// Number of gangs for measuring mitigation.
+    #[arg(long, visible_alias = "mitigated", default_value_t = 100)]
     pub cured: u64,
-    /// Try other thresholds on the gangs that they were set on, and print what each comes to.
+    /// Sweep the detection thresholds on the gangs used to tune them, and print each result.
     #[arg(long)]
     pub fit: bool,
-    /// Threads; one per core if 0.
+    /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
 }
@@ -175,10 +175,14 @@ fn rows(score: &Score, alarms: u32, hours: u64, worth: &Worth) -> Vec<Row> {
             holds: true,
         },
         at_least("precision: alarms that are right", precision, 0.95),
-        at_least("cause right", part(score.explained, score.found), 0.9),
-        at_least("lost time won back", worth.won_s / worth.lost_s, 0.6),
+        at_least(
+            "cause diagnosed correctly",
+            part(score.explained, score.found),
+            0.9,
+        ),
+        at_least("lost time recovered", worth.won_s / worth.lost_s, 0.6),
         Row {
-            what: format!("false alarms in 10 clean hours ({hours} watched)"),
+            what: format!("false alarms per 10 healthy hours ({hours} simulated)"),
             text: format!("{per_ten:.2}"),
             bound: "less than 1".into(),
             holds: per_ten < 1.0,
@@ -192,7 +196,7 @@ fn fit() -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout();
     writeln!(
         out,
-        "| borne | odds | looks | found in time | steps | false alarms | in 20 clean hours |"
+        "| tolerated slowdown | alarm log-odds | min. samples | found in time | steps | false alarms | in 20 healthy hours |"
     )?;
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
     for borne in [0.05, 0.1] {

@@ -183,8 +183,8 @@ impl ClusterFile {
         let mut names = BTreeSet::new();
         for node in self.cluster.all_nodes() {
             if !names.insert(node.name.as_str()) {
-                let what = format!("node `{}` is there twice", node.name);
-                return Err(place.clone().error(what, "each node has its own name"));
+                let what = format!("node `{}` is defined twice", node.name);
+                return Err(place.clone().error(what, "node names must be unique"));
             }
             if let Some(fault) = node.faults().first() {
                 let what = format!("node `{}`: {}: {}", node.name, fault.field, fault.what);
@@ -246,8 +246,8 @@ fn read_pools(top: &mut Section<'_>, models: &BTreeMap<String, Model>) -> Vec<(P
             continue;
         };
         if pools.iter().any(|(other, _)| other.name == pool.name) {
-            let what = format!("pool `{}` is there twice", pool.name);
-            section.fault("name", what, "each pool has its own name");
+            let what = format!("pool `{}` is defined twice", pool.name);
+            section.fault("name", what, "pool names must be unique");
         }
         pools.push((pool, count));
     }
@@ -274,8 +274,8 @@ fn read_queues(top: &mut Section<'_>) -> BTreeMap<String, QueueRules> {
             section.fault(&fault.field, fault.what, fault.hint);
         }
         if queues.contains_key(&name) {
-            let what = format!("queue `{name}` is there twice");
-            section.fault("name", what, "each queue has its own name");
+            let what = format!("queue `{name}` is defined twice");
+            section.fault("name", what, "queue names must be unique");
         }
         queues.insert(name, rules);
     }

@@ -115,7 +115,7 @@ impl Listing {
     pub(super) fn read(section: &mut Section<'_>, file: &Arc<str>) -> Option<Self> {
         let place = Place::line(file, section.line()).key(section.path());
         let mut needed = |key, hint| section.required(key, hint, Section::text);
-        let pool = needed("pool", "the pool that these nodes are of");
+        let pool = needed("pool", "the pool that these nodes belong to");
         let file = needed("file", "a file, relative to BERTH_TRACES");
         let rows = section.required(
             "rows",
@@ -191,7 +191,7 @@ impl Listing {
         if path.is_file() {
             return Ok(path);
         }
-        let what = format!("{} is not there", path.display());
+        let what = format!("{} does not exist", path.display());
         let hint = "fetch that trace into the folder that BERTH_TRACES names (docs/reference/workloads.md)";
         Err(self.place.clone().error(what, hint))
     }
@@ -289,6 +289,6 @@ fn read_day(
         }
         return Ok(listed);
     }
-    let what = format!("no row is of {date}");
+    let what = format!("no row has the date {date}");
     Err(Place::file(table.file()).error(what, "choose a day that the file has"))
 }

@@ -30,10 +30,16 @@ impl Wiring {
         let racks = count("racks_per_pod");
         let pods = count("pods_per_spine");
         if racks.is_some() && nodes.is_none() {
-            section.missing("nodes_per_rack", "racks have a size before pods do");
+            section.missing(
+                "nodes_per_rack",
+                "set the rack size if you set the pod size",
+            );
         }
         if pods.is_some() && racks.is_none() {
-            section.missing("racks_per_pod", "pods have a size before spines do");
+            section.missing(
+                "racks_per_pod",
+                "set the pod size if you set the spine size",
+            );
         }
         let mut oversubscription = BTreeMap::new();
         for (layer, key) in [

@@ -18,7 +18,7 @@ const COLUMNS: [Column; 11] = [
     ("p99 JCT, h", 2, |r| r.p99_jct_s / 3_600.0),
     ("avg queue, h", 3, |r| r.avg_queue_s / 3_600.0),
     ("makespan, h", 2, |r| r.makespan_s / 3_600.0),
-    ("GPU use, %", 1, |r| r.gpu_utilisation * 100.0),
+    ("GPU utilisation, %", 1, |r| r.gpu_utilisation * 100.0),
     ("restarts per job", 2, |r| r.restarts_per_job),
     ("lost GPU h", 1, |r| r.lost_gpu_hours),
     ("fragmentation, %", 1, |r| r.fragmentation * 100.0),
@@ -97,7 +97,7 @@ impl Report<'_> {
         self.write_table(out)?;
         self.write_compared(out)?;
         for failure in self.failed {
-            writeln!(out, "- broke off: {failure}")?;
+            writeln!(out, "- failed: {failure}")?;
         }
         for (title, file) in self.pictures {
             writeln!(out, "\n## {title}\n\n![{title}]({file})")?;

@@ -156,7 +156,7 @@ impl Services {
             (last_ms - first_ms) as f64 >= HOUR_MS
                 && !workload.packing
                 && jobs.iter().all(|job| job.spec.starts.after.is_empty()),
-            "--service: the jobs must come over an hour at least, end, and not wait for each other; hint: another --trace"
+            "--service: the jobs must arrive over at least an hour, finish, and have no dependencies; hint: use another --trace"
         );
         let ticks = ticks.min(((last_ms - first_ms) / TICK_MS) as usize);
         Ok(Some(Self {
@@ -309,8 +309,9 @@ impl Services {
         let found: Vec<Figures> = found.collect::<anyhow::Result<_>>()?;
         let days = (self.span_ms.end - self.span_ms.start) as f64 / HOUR_MS / 24.0;
         let mut text = format!(
-            "\n## Beside services\n\nGPU-hours of the first {days:.1} days: with a fixed split that misses 1 % in hindsight → with Berth's scaler.\n\n\
-             | policy | held by services | requests missed | work of jobs | jobs gain |\n| --- | --- | --- | --- | --- |\n"
+            "\n## Sharing with services\n\nGPU-hours in the first {days:.1} days: with a static partition, sized in hindsight to \
+             miss 1 % of requests → with Berth's autoscaler.\n\n| policy | held by services | requests missed | work of jobs | \
+             gain for jobs |\n| --- | --- | --- | --- | --- |\n"
         );
         for (policy, [fixed, scaled]) in policies.iter().zip(found.as_chunks().0) {
             text += &format!(

@@ -29,23 +29,23 @@ pub struct CompareOptions {
     /// What runs on what.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// Policies with commas between them, such as `fifo,las:queues=3,srtf`; the first one is what the others are
-    /// compared with. Upper bounds as in `run`.
+    /// Comma-separated policies, such as `fifo,las:queues=3,srtf`. The first is the baseline. The idealised bounds of `run --policy`
+    /// are accepted too.
     #[arg(long, value_name = "A,B")]
     pub policies: String,
-    /// How many seeds each policy runs with, from 0.
+    /// Number of seeds per policy, starting at seed 0.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub seeds: u64,
-    /// The report, in Markdown. Pictures go beside it, as SVG.
+    /// The Markdown report to write. SVG plots go into the same directory.
     #[arg(long, value_name = "OUT.md")]
     pub report: PathBuf,
-    /// Also run the jobs beside a service with these requests, as `scale` reads them, and tell what they gain against a fixed split.
+    /// Also run the jobs alongside a service with this request trace (see `scale`), and report their gain over a static partition.
     #[arg(long, value_name = "FILE")]
     pub service: Vec<PathBuf>,
-    /// Replicas of one GPU that each such service keeps busy on average.
+    /// Mean load of each service, in busy one-GPU replicas.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub service_replicas: u32,
-    /// Threads; one per core if 0.
+    /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
 }
@@ -66,7 +66,7 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
     );
     ensure!(
         options.report.as_os_str() != "-",
-        "--report -: pictures lie beside the report; hint: name a file, such as report.md"
+        "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
     );
     output::check_writable(&options.report)?;
     let first = Workload::open(&options.workload, &policies[0])?;

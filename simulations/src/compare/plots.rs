@@ -74,15 +74,15 @@ pub(super) fn draw(
     let mut pictures = vec![
         picture(
             "jct",
-            "Time to completion: share of the jobs that take no longer",
+            "Job completion time: cumulative distribution",
             |title| distribution(title, &cdfs(policies, runs)),
         )?,
-        picture("queue", "Jobs that wait, over time", |title| {
+        picture("queue", "Pending jobs over time", |title| {
             lines(title, "hours", "jobs", &over_time(|point| point.1))
         })?,
         picture(
             "utilisation",
-            "Share of the GPUs that is held, in percent, over time",
+            "Allocated GPUs over time, in percent",
             |title| lines(title, "hours", "%", &over_time(|point| point.2 * 100.0)),
         )?,
     ];
@@ -90,7 +90,7 @@ pub(super) fn draw(
         let Some(run) = first(policy).filter(|run| !run.curves.timeline.is_empty()) else {
             continue;
         };
-        let title = format!("Who holds which GPU under {policy}");
+        let title = format!("GPU allocation under {policy}");
         let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
         let name = format!("gantt-{}", policy.chars().map(plain).collect::<String>());
         pictures.push(picture(&name, &title, |title| {
@@ -113,7 +113,7 @@ fn picture(
 }
 
 fn wrong(error: impl Display) -> anyhow::Error {
-    anyhow!("a picture could not be drawn: {error}")
+    anyhow!("cannot draw a plot: {error}")
 }
 
 /// By policy: time to completion in hours, and the share of the jobs that take no longer.
@@ -328,7 +328,7 @@ fn gantt(title: &str, workload: &Workload, timeline: &[Span]) -> anyhow::Result<
             .map_err(wrong)?;
         let mut mesh = chart.configure_mesh();
         mesh.disable_mesh()
-            .x_desc("hours; a colour is a job, and comes again")
+            .x_desc("hours; one colour per job (colours repeat)")
             .y_desc("GPU, in the order of nodes")
             .x_labels(12)
             .axis_desc_style(("sans-serif", 15))

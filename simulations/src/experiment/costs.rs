@@ -11,11 +11,11 @@ use clap::Args;
 /// as their trace says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Args)]
 pub struct StopCosts {
-    /// What each start but the first takes before a recorded job goes on; `0s` for nothing.
+    /// Time that a job of the trace loses at each restart; `0s` for none.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub restart_cost: Duration,
-    /// How often recorded jobs save. A failure or a lost node takes what was done since; whoever is evicted is asked to
-    /// save first. `continuous` loses nothing, `never` all.
+    /// Checkpoint interval of the trace's jobs. A failure loses the work since the last checkpoint; a preempted job is asked to save
+    /// first. `continuous` loses no work, and `never` loses all of it.
     #[arg(long, value_name = "DURATION", default_value = "30m")]
     pub checkpoint_every: SaveEvery,
 }
@@ -87,15 +87,15 @@ impl fmt::Display for StopCosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |ms: u64| humantime::format_duration(Duration::from_millis(ms));
         let restart = humantime::format_duration(self.restart_cost);
-        write!(f, "a job that is stopped needs {restart} to go on, and ")?;
+        write!(f, "a stopped job needs {restart} to restart, and ")?;
         match self.checkpoint_every {
             SaveEvery::Continuous => write!(f, "loses no work"),
             SaveEvery::Ms(ms) => write!(
                 f,
-                "one whose node fails loses its work since it saved, every {}",
+                "a node failure loses the work since the last checkpoint, saved every {}",
                 shown(ms)
             ),
-            SaveEvery::Never => write!(f, "begins anew"),
+            SaveEvery::Never => write!(f, "loses all its work"),
         }
     }
 }

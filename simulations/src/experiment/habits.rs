@@ -13,13 +13,13 @@ const CLAIMED_MS: u64 = 60_000;
 /// Shares of the recorded jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
 pub struct Habits {
-    /// So many percent of the recorded jobs ignore requests for a checkpoint, and save only on their own schedule.
+    /// Percentage of the trace's jobs that ignore checkpoint requests and save only on their own schedule.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
     pub own_schedule: u64,
-    /// So many percent of the recorded jobs cannot be requeued: an eviction cancels them.
+    /// Percentage of the trace's jobs that cannot be requeued, so preemption cancels them.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
     pub no_requeue: u64,
-    /// So many percent of the recorded jobs belong to a user who gives each a new name and expects it to take a minute.
+    /// Percentage of the trace's jobs whose user games the policy, giving each job a new name and an expected runtime of one minute.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = value_parser!(u64).range(0..=100))]
     pub misstated: u64,
 }

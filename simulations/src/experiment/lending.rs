@@ -11,11 +11,11 @@ pub const LEND: &str = "lend+";
 /// What jobs can do about their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args)]
 pub struct Resizing {
-    /// How jobs get other GPUs while they run.
+    /// How running jobs are resized.
     #[arg(long, value_enum, default_value = "cold")]
     pub changes: Changes,
-    /// Under a policy such as `lend+fifo`, so many percent of the recorded jobs can borrow up to twice their GPUs, and are then 1.6
-    /// times as fast.
+    /// Percentage of the trace's jobs that can double their GPUs by borrowing, and then run 1.6 times as fast. Needs a policy such
+    /// as `lend+fifo`.
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub growing: u32,
 }
@@ -23,12 +23,12 @@ pub struct Resizing {
 /// See [`Mechanism`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Changes {
-    /// By a restart that costs as much as a start.
+    /// A cold restart, which costs as much as a start.
     #[default]
     Cold,
-    /// By a restart from processes that have imported their libraries.
+    /// A restart from standby processes that have already imported their libraries.
     Standby,
-    /// By regrouping, where some workers stay.
+    /// In place: the remaining workers regroup without a restart.
     InPlace,
 }
 

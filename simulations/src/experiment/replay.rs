@@ -16,31 +16,31 @@ pub struct ReplayOptions {
     /// A file that `berth backup` made.
     #[arg(value_name = "BACKUP")]
     pub backup: PathBuf,
-    /// The policy, by the name that masters are configured with.
+    /// The policy, named as in the masters' configuration.
     #[arg(long, value_name = "NAME")]
     pub policy: String,
-    /// Another cluster than the nodes in the backup: a file or a published name.
+    /// Use this cluster instead of the backup's nodes: a cluster file, or the name of a published cluster.
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub cluster: Option<String>,
-    /// Arrivals come this many times as fast.
+    /// Multiply the arrival rate by this factor.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
     pub load: f64,
-    /// Leave jobs out that are larger than the cluster.
+    /// Skip jobs that are larger than the cluster.
     #[arg(long)]
     pub skip_oversized: bool,
     /// Measured interference of jobs on the same GPU, as for `run`.
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
-    /// What policies are told of how long recorded jobs run.
+    /// Which job runtimes the policy sees.
     #[arg(long, value_enum, default_value_t = Known::Asked)]
     pub durations: Known,
     /// What being stopped costs jobs.
     #[command(flatten)]
     pub costs: StopCosts,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Write the figures as JSON to this file (`-`: standard output).
+    /// Write the metrics as JSON to this file (`-`: standard output).
     #[arg(long, value_name = "OUT")]
     pub json: Option<PathBuf>,
     /// Write one row per job to this CSV file, and the same rows into the JSON.

@@ -214,16 +214,16 @@ impl RunReport {
                 "jobs completed",
                 format!("{} of {}", self.completed, self.jobs),
             ),
-            ("time to completion, mean", hours(self.avg_jct_s)),
+            ("job completion time, mean", hours(self.avg_jct_s)),
             ("  median", hours(self.p50_jct_s)),
             ("  90th percentile", hours(self.p90_jct_s)),
             ("  99th percentile", hours(self.p99_jct_s)),
-            ("time in the queue, mean", hours(self.avg_queue_s)),
-            ("first submission to last end", hours(self.makespan_s)),
-            ("GPU hours held", format!("{:.1}", self.gpu_hours)),
-            ("  of what was there", share(self.gpu_utilisation)),
+            ("queue time, mean", hours(self.avg_queue_s)),
+            ("makespan", hours(self.makespan_s)),
+            ("GPU hours allocated", format!("{:.1}", self.gpu_hours)),
+            ("  share of capacity", share(self.gpu_utilisation)),
             (
-                "  lost to work done again",
+                "  lost to repeated work",
                 format!("{:.1}", self.lost_gpu_hours),
             ),
             ("restarts per job", format!("{:.2}", self.restarts_per_job)),
@@ -235,7 +235,7 @@ impl RunReport {
                 format!("{:.3} ms", self.decision_ms_p99),
             ),
             ("rounds", self.rounds.to_string()),
-            ("real time", format!("{:.2} s", self.wall_s)),
+            ("wall-clock time", format!("{:.2} s", self.wall_s)),
         ];
         for (name, value) in rows {
             table.add_row([name.to_owned(), value]);
@@ -249,12 +249,12 @@ impl RunReport {
             table.add_row(["requests not served".to_owned(), share(unserved)]);
         }
         if self.interrupted {
-            let so_far = "so far: Ctrl-C ended the run early";
+            let so_far = "partial results: Ctrl-C ended the run early";
             table.add_row(["interrupted", so_far]);
         }
         for (at, allocated) in &self.gpu_allocation_at {
             if matches!(at.0, 80 | 90 | 95 | 100 | 110 | 130) {
-                let name = format!("GPUs allocated at {} % arrived", at.0);
+                let name = format!("GPUs allocated at {} % demand", at.0);
                 table.add_row([name, format!("{allocated:.2} %")]);
             }
         }

@@ -15,14 +15,14 @@ pub struct RunOptions {
     /// What runs on what.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// The policy, by the name that masters are configured with; or an upper bound: `alone` (each job as if no other were
-    /// there), `sia-true` or `sia-oracle` (sia that knows all speeds beforehand).
+    /// The policy, named as in the masters' configuration, or an idealised bound: `alone` (each job on an otherwise empty cluster),
+    /// `sia-true` or `sia-oracle` (sia with throughputs known in advance).
     #[arg(long, value_name = "NAME")]
     pub policy: String,
-    /// Where all randomness comes from. The same seed gives the same run.
+    /// Random seed. The same seed gives the same run.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Write the figures as JSON to this file (`-`: standard output) instead of printing a table.
+    /// Write the metrics as JSON to this file (`-`: standard output) instead of printing a table.
     #[arg(long, value_name = "OUT")]
     pub json: Option<PathBuf>,
     /// Write one row per job to this CSV file, and the same rows into the JSON.

@@ -33,50 +33,49 @@ const RANKS: &str = "the order's node ranks are those that FGD's simulator draws
 /// What runs on what.
 #[derive(Clone, Debug, Args)]
 pub struct WorkloadOptions {
-    /// The workload's file, plain or gzip; `-` is standard input.
+    /// The workload trace, plain or gzip; `-` is standard input.
     #[arg(long, value_name = "FILE")]
     pub trace: PathBuf,
-    /// How it is written; told by its beginning if not named.
+    /// The trace format; by default, detected from the start of the file.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
-    /// A cluster file, or the name of a published cluster: sia-het64, sia-hom64-t4, openb, venus, philly-vc, lingjun.
-    /// The format berth has its own nodes if none is named.
+    /// A cluster file, or the name of a published cluster: sia-het64, sia-hom64-t4, openb, venus, philly-vc, lingjun. For the format
+    /// berth, the default is the backup's nodes.
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub cluster: Option<String>,
-    /// Arrivals come this many times as fast.
+    /// Multiply the arrival rate by this factor.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
     pub load: f64,
-    /// Profiles or rates that belong to the workload; looked for beside it and below BERTH_TRACES if not named.
+    /// Throughput profiles, for the formats sia and philly-gavel; by default, looked up next to the trace and in BERTH_TRACES.
     #[arg(long, value_name = "FILE")]
     pub profiles: Option<PathBuf>,
-    /// Jobs on the same GPU slow each other down as this table says, Gavel's simulation_throughputs.json; without a
-    /// file, the one below BERTH_TRACES. Pairs that were not measured lose as much as the mean of those that were.
+    /// Slow down jobs that share a GPU, using Gavel's simulation_throughputs.json (by default the copy in BERTH_TRACES). Unmeasured
+    /// pairs get the mean slowdown.
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
-    /// Jobs may share GPUs that they leave mostly idle, among those of one `user` or among `all`, if the policy is `learned`.
+    /// Under `learned`, let jobs share GPUs with low utilisation: among the jobs of one `user`, or among `all`.
     #[arg(long, value_name = "WITH", value_parser = sharing)]
     pub share_gpus: Option<Sharing>,
-    /// Elastic jobs take as long as this file says, by family, GPU model and shape (docs/reference/workloads.md); else they gain from
-    /// more GPUs what data-parallel training usually does.
+    /// Step times of elastic jobs by family, GPU model and shape (docs/reference/workloads.md). The default is typical data-parallel
+    /// scaling.
     #[arg(long, value_name = "FILE")]
     pub steps: Option<PathBuf>,
-    /// A recorded order of arrivals, for packing runs: whoever does not fit is rejected, and nobody leaves.
+    /// Recorded arrival orders for bin-packing runs, in which no job finishes and jobs that do not fit are rejected.
     #[arg(long, value_name = "TSV", requires = "arrival_seed")]
     pub arrivals: Option<PathBuf>,
-    /// Which of the recorded orders.
+    /// Which order of --arrivals to use.
     #[arg(long, value_name = "N", requires = "arrivals")]
     pub arrival_seed: Option<u64>,
-    /// Leave jobs out that are larger than the cluster, instead of refusing the workload.
+    /// Skip jobs that are larger than the cluster, instead of rejecting the workload.
     #[arg(long)]
     pub skip_oversized: bool,
     /// Only the first N jobs.
     #[arg(long, value_name = "N")]
     pub first: Option<usize>,
-    /// Plan at multiples of this time instead of whenever something happens; for the format sia it is
-    /// as published, 60s or 360s.
+    /// Schedule at this fixed interval instead of on every event. The format sia defaults to the published 60s or 360s.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub round: Option<Duration>,
-    /// What policies are told of how long recorded jobs run.
+    /// Which job runtimes the policy sees.
     #[arg(long, value_enum, default_value_t = Known::Asked)]
     pub durations: Known,
     /// What being stopped costs recorded jobs.
@@ -113,7 +112,7 @@ impl WorkloadOptions {
         }
         ensure!(
             self.trace.as_os_str() != "-",
-            "--format is missing; hint: it is told by the beginning of files, but not of standard input"
+            "--format is missing; hint: the format is detected for files, but not for standard input"
         );
         Ok(load::guess(&mut Source::open(&self.trace)?)?)
     }
@@ -140,9 +139,9 @@ fn beyond_first_nodes(cluster: &Cluster, trace: &Trace) -> Option<String> {
 /// What policies are told of durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Known {
-    /// What users said.
+    /// The users' estimates.
     Asked,
-    /// The truth, for published policies that assume it.
+    /// The true runtimes, which some published policies assume.
     True,
 }
 
@@ -170,7 +169,7 @@ impl Workload {
     pub fn open(options: &WorkloadOptions, policy: &str) -> anyhow::Result<Self> {
         ensure!(
             options.load.is_finite() && options.load > 0.0 && options.load <= MAX_LOAD,
-            "--load {}: arrivals cannot come that many times as fast; hint: a number above 0, such as 1.5",
+            "--load {}: invalid factor; hint: a number above 0, such as 1.5",
             options.load
         );
         let format = options.format()?;
@@ -220,7 +219,10 @@ impl Workload {
         workload.packing = extras.arrivals.is_some();
         if let Some(round) = options.round.or(round) {
             let ms = u64::try_from(round.as_millis()).unwrap_or(u64::MAX);
-            ensure!(ms > 0, "--round 0: rounds have a length; hint: such as 60s");
+            ensure!(
+                ms > 0,
+                "--round 0: the interval must be positive; hint: such as 60s"
+            );
             workload.setting.rounds = Rounds::Every { ms };
         }
         workload.treat_jobs(options)?;

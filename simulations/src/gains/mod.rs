@@ -31,22 +31,22 @@ pub struct GainsOptions {
     /// What runs on what.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// Berth's policy. It lends idle GPUs.
+    /// The policy to evaluate. Lending of idle GPUs is added to it.
     #[arg(long, default_value = "learned")]
     pub policy: String,
-    /// A service beside the jobs, with these requests, as `scale` reads them. Jobs that come after its end are left out.
+    /// Also run a service with this request trace (see `scale`). Jobs that arrive after the trace ends are skipped.
     #[arg(long, value_name = "FILE")]
     pub service: Vec<PathBuf>,
-    /// Replicas of one GPU that each such service keeps busy on average.
+    /// Mean load of each service, in busy one-GPU replicas.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub service_replicas: u32,
-    /// Of the faults, which both sides meet alike.
+    /// Random seed for the faults, which are the same for Berth and the baseline.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// The report, in Markdown. Pictures go beside it, as SVG.
+    /// The Markdown report to write. SVG plots go into the same directory.
     #[arg(long, value_name = "OUT.md")]
     pub report: PathBuf,
-    /// Threads; one per core if 0.
+    /// Number of threads; 0 means one per core.
     #[arg(long, short = 'j', default_value_t = 0)]
     pub jobs: usize,
 }
@@ -58,7 +58,7 @@ pub struct GainsOptions {
 pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     ensure!(
         options.report.as_os_str() != "-",
-        "--report -: pictures lie beside the report; hint: name a file, such as report.md"
+        "--report -: a report with plots cannot go to standard output; hint: name a file, such as report.md"
     );
     output::check_writable(&options.report)?;
     let bench = Bench::open(options)?;

@@ -61,8 +61,8 @@ fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
             43.0,
             less_at(Pressure::Load).map(|less| -less),
             &format!(
-                "The highest rate of arrivals at which a side's mean completion time is at most {TOLERANCE} times that of the plain side as \
-                 recorded. It is found within 4 %, up to {} % of the recorded rate.",
+                "The highest arrival rate at which the mean completion time is at most {TOLERANCE} times the baseline's at the \
+                 recorded rate. The search is accurate to 4 %, and goes up to {} % of the recorded rate.",
                 Pressure::Load.range().1
             ),
         ),
@@ -77,8 +77,8 @@ fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
             35.0,
             less_at(Pressure::Nodes),
             &format!(
-                "The fewest nodes with which a side keeps the same bound, down to {} % of them. This gain, throughput and latency are one \
-                 reserve, which can be spent once.",
+                "The fewest nodes that meet the same bound on completion time, searched down to {} % of the cluster. The gains in \
+                 resources, throughput and latency are alternatives, and do not add up.",
                 Pressure::Nodes.range().1
             ),
         ),
@@ -86,14 +86,15 @@ fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
             "40 to 70 % more utilisation",
             40.0,
             more_held,
-            "Share of all GPUs that jobs hold, loans included, from the first arrival to the last.",
+            "Share of all GPUs allocated to jobs, including borrowed GPUs, from the first arrival to the last.",
         ),
         Gain::percent(
             "80 % less time for a search",
             80.0,
             less(searches[0].search, searches[1].search),
             &format!(
-                "Mean time of {} searches among the other jobs, each of {} runs of an hour on one GPU. No run is stopped early.",
+                "Mean duration of {} hyperparameter searches among the other jobs, each with {} one-hour trials on one GPU. No \
+                 trial is stopped early.",
                 SEARCHES.0, SEARCHES.1
             ),
         ),
@@ -123,8 +124,8 @@ fn of_one_job(results: &Results) -> [Gain; 2] {
                 )
             }),
             definition: format!(
-                "Speed for each node of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLED} times as \
-                 fast, which alone loses 20 %. Only what faults and slow GPUs take is simulated."
+                "Per-node speed of one job that runs alone for {GANG_DAYS} days. Twice the nodes are assumed to be {DOUBLED} times \
+                 as fast, which alone loses 20 %. Only the losses to faults and slow GPUs are simulated."
             ),
             is_assumed: true,
         },
@@ -151,12 +152,13 @@ fn setting(bench: &Bench<'_>) -> String {
     });
     let changes = options.resizing.changes.to_possible_value();
     format!(
-        "## What is simulated\n\nAll of it: {} recorded jobs of {:.1} days on {} GPUs, through Berth's own state machine and planner. Nothing \
-         here has run on a GPU. Only the prices of standbys and of changes in place come from real processes, on CPUs (`make restarts`).\n\n\
-         - Plain: first come, first served with backfill, fixed sizes, restarts from periodic checkpoints, and for services a fixed share \
-         that misses 1 % in hindsight. It also notices slow GPUs.\n\
-         - Berth: `{}` with loans, `--changes {}`, and scaled services. {} % of the jobs are assumed to be {DOUBLED} times as fast with twice \
-         their GPUs.\n- On both sides {}.\n- Faults are {faults}. This is one draw of them, with seed {}.\n",
+        "## What is simulated\n\nEverything: {} recorded jobs over {:.1} days on {} GPUs, run through Berth's own state machine \
+         and planner. Nothing here has run on a GPU. Only the costs of standby restarts and in-place resizes were measured on real \
+         processes, on CPUs (`make restarts`).\n\n- Plain (the baseline): first come, first served with backfill, fixed job sizes \
+         and restarts from periodic checkpoints. Services get a static partition, sized in hindsight to miss 1 % of requests. The \
+         baseline also detects slow GPUs.\n- Berth: `{}` with GPU lending, `--changes {}`, and autoscaled services. {} % of the \
+         jobs are assumed to be {DOUBLED} times as fast with twice their GPUs.\n- On both sides {}.\n- Faults are {faults}. This \
+         is one random sample of them, with seed {}.\n",
         setting.trace.jobs.len(),
         days(bench.span_ms.end - bench.span_ms.start),
         setting.cluster.milligpu() / 1_000,
@@ -232,7 +234,7 @@ fn pictures(
             "speed",
             "Speed of one job, with assumed scaling",
             "nodes",
-            "times one node",
+            "speedup over one node",
             &speeds,
         )?,
     ])

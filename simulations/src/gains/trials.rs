@@ -103,7 +103,7 @@ impl<'o> Bench<'o> {
             ends[1] - ends[0] >= HOUR_MS
                 && (jobs.iter())
                     .all(|job| run_ms(job).is_some() && job.spec.starts.after.is_empty()),
-            "--trace: the jobs must come over an hour at least, have recorded durations, and not wait for each other; hint: such as \
+            "--trace: the jobs must arrive over at least an hour, have recorded durations, and have no dependencies; hint: such as \
              the output of sacct"
         );
         let faults = &mut workload.setting.faults;

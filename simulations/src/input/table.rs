@@ -251,7 +251,7 @@ impl<'t> Row<'t> {
         match text.parse::<f64>() {
             Ok(number) if number.is_finite() => Ok(number),
             _ => {
-                let what = format!("`{}` is no number", clip(text, SHOWN));
+                let what = format!("`{}` is not a number", clip(text, SHOWN));
                 let what = if text.is_empty() {
                     "empty".into()
                 } else {

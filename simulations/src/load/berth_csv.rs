@@ -62,7 +62,7 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             "failed" => End::Failed,
             "cancelled" => End::Cancelled,
             other => {
-                let what = format!("`{other}` is no end of a job");
+                let what = format!("`{other}` is not a final job state");
                 return Err(row.error(end, what, "completed, failed or cancelled"));
             }
         };

@@ -41,7 +41,7 @@ pub fn guess(source: &mut Source) -> Result<Format, InputError> {
         let known = Format::value_variants().iter().map(Format::name);
         let known: Vec<String> = known.collect();
         let hint = format!("name it with --format: {}", known.join(", "));
-        Place::file(source.name()).error("its beginning is like that of no known format", hint)
+        Place::file(source.name()).error("the format is not recognised", hint)
     })
 }
 

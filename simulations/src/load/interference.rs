@@ -165,7 +165,9 @@ fn single<'k>(place: &Place, key: &'k str) -> Result<Option<&'k str>, InputError
         Some((name, workers)) => Ok((workers == 1).then_some(name)),
         None => {
             let what = "no type of job with its number of workers";
-            Err(place.clone().error(what, "such as ('A3C', 1)"))
+            Err(place
+                .clone()
+                .error(what, "not a job type with a worker count"))
         }
     }
 }
@@ -221,7 +223,7 @@ fn rate(place: &Place, value: &Value) -> Result<f64, InputError> {
         .as_f64()
         .filter(|rate| rate.is_finite() && *rate >= 0.0);
     rate.ok_or_else(|| {
-        let what = format!("`{value}` is no rate");
+        let what = format!("`{value}` is not a rate");
         place.clone().error(what, "steps per second, 0 or more")
     })
 }

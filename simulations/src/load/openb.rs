@@ -204,7 +204,7 @@ fn draw_order(
 
 fn parse<N: FromStr>(row: &Row<'_>, column: &Column, text: &str) -> Result<N, InputError> {
     text.parse().map_err(|_| {
-        let what = format!("`{}` is no whole number", text.escape_debug());
+        let what = format!("`{}` is not a whole number", text.escape_debug());
         row.error(column, what, "numbers from 0, separated by spaces")
     })
 }

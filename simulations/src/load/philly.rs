@@ -59,7 +59,7 @@ pub(super) fn date_ms(row: &Row<'_>, column: &Column) -> Result<u64, InputError>
     let text = row.text(column)?;
     let seconds = unix_seconds(text).and_then(|s| u64::try_from(s).ok());
     seconds.map(|s| s * 1000).ok_or_else(|| {
-        let what = format!("`{text}` is no date");
+        let what = format!("`{text}` is not a date");
         row.error(column, what, "such as 2017-10-09 07:01:55, after 1970")
     })
 }

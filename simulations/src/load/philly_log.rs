@@ -147,7 +147,7 @@ impl Job {
             "Killed" => End::Cancelled,
             "Failed" => End::Failed,
             other => {
-                let what = format!("`{other}` is no status");
+                let what = format!("`{other}` is not a status");
                 let place = place.clone().key("status");
                 return Err(place.error(what, "Pass, Killed or Failed"));
             }
@@ -209,7 +209,7 @@ fn time(place: &Place, key: &str, text: Option<&str>) -> Result<Option<u64>, Inp
     match unix_seconds(text).and_then(|s| u64::try_from(s).ok()) {
         Some(seconds) => Ok(Some(seconds)),
         None => {
-            let what = format!("`{text}` is no date");
+            let what = format!("`{text}` is not a date");
             let hint = "such as 2017-10-09 07:01:55, after 1970";
             Err(place.clone().key(key).error(what, hint))
         }

@@ -154,7 +154,7 @@ impl Layout {
         };
         let Some(first) = lines.iter().take(MOST_HEAD).position(has_figures) else {
             return Err(Place::file(file).error(
-                "no rows of figures",
+                "no rows with numbers",
                 "give a table such as CSV, in which a row has a time and a number of requests: `60,141`",
             ));
         };
@@ -233,7 +233,7 @@ impl Layout {
             let cell = |at: usize| cells.get(at).map_or("", String::as_str);
             let wrong = |at: usize, what: &str, hint: &str| {
                 let shown = String::from_iter(cell(at).chars().take(40));
-                Place::line(file, line).error(format!("`{shown}` is no {what}"), hint)
+                Place::line(file, line).error(format!("`{shown}` is not a {what}"), hint)
             };
             let at_s = match self.time {
                 Some(at) => {
@@ -283,7 +283,7 @@ fn oddities(gaps: usize, doubles: usize, step_s: f64) -> impl Iterator<Item = St
     [
         (
             gaps,
-            format!("steps of {step_s} s have no figure, and count as without requests"),
+            format!("steps of {step_s} s have no value, and count as zero requests"),
         ),
         (
             doubles,
@@ -373,7 +373,7 @@ fn read(
         ));
     }
     if counts[counts.len() / 2..].iter().all(|count| *count == 0.0) {
-        let what = "no request comes in its second half, which is what is judged";
+        let what = "there is no request in its second half, which is used for evaluation";
         let hint = "cut off the end, or name another column with --column";
         return refuse(what.into(), hint);
     }
@@ -478,11 +478,11 @@ mod tests {
             (of("t,n\n", |m, n| format!("{m},{n}\n")), "span"),
             (
                 of("t,n\n", |m, n| format!("{},-{n}\n", 60 * m)),
-                "no number of requests",
+                "not a number of requests",
             ),
             (
                 of("t,n\n", |m, n| format!("3/1/2026 1:{m},{n}\n")),
-                "no time",
+                "not a time",
             ),
             (of("", |_, _| "words\n".to_owned()), "no rows"),
         ] {

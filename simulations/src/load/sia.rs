@@ -147,7 +147,7 @@ impl Columns {
         let asked_batch = row.count(&self.batch, LARGEST_BATCH)?;
         let (first, most) = (application.first_batch(), application.most_batch());
         if !(first..=most).contains(&asked_batch) {
-            let what = format!("`{asked_batch}` is no batch of `{family}`");
+            let what = format!("`{asked_batch}` is not a valid batch size for `{family}`");
             return Err(row.error(&self.batch, what, &format!("from {first} to {most}")));
         }
         let (as_asked, tuning) = self.kind(row, reading)?;
@@ -182,7 +182,7 @@ impl Columns {
             "scale-gpus" => Ok((reading.as_asked, Tuning::Fixed)),
             "rigid" => Ok((true, Tuning::Fixed)),
             other => {
-                let what = format!("`{other}` is no category");
+                let what = format!("`{other}` is not a category");
                 Err(row.error(category, what, "adaptive, scale-gpus or rigid"))
             }
         }

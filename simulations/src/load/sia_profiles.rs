@@ -141,7 +141,7 @@ pub fn read(path: &Path, types: &[GpuType]) -> Result<Applications, InputError> 
     }
     if applications.is_empty() {
         let place = Place::file(&path.display().to_string().into());
-        return Err(place.error("no application that is known is in it", ARCHIVE));
+        return Err(place.error("it contains no known application", ARCHIVE));
     }
     Ok(applications)
 }
@@ -338,7 +338,7 @@ fn read_placements(
             .map(|b| b - b'0')
             .collect();
         if digits.len() != text.len() || digits.is_empty() || digits.contains(&0) {
-            let what = format!("`{text}` is no placement");
+            let what = format!("`{text}` is not a placement");
             return Err(row.error(
                 &placement_column,
                 what,

@@ -97,7 +97,7 @@ impl Fields {
             *value = match part.parse::<f64>() {
                 Ok(number) if number.abs() <= LARGEST => number,
                 _ => {
-                    let what = format!("`{}` is no number", clip(part, SHOWN));
+                    let what = format!("`{}` is not a number", clip(part, SHOWN));
                     let place = place.column(FIELDS[index]);
                     return Err(place.error(what, "-1 if it is unknown"));
                 }

@@ -24,10 +24,10 @@ const WORKERS: usize = 2;
 /// Who decides, and where it listens.
 #[derive(Clone, Debug, Args)]
 pub struct PolicyServerOptions {
-    /// The policy that decides unless a request names another one, as `run` takes it: NAME or NAME:KEY=VALUE,...
+    /// The default policy, for requests that name none: NAME or NAME:KEY=VALUE,...
     #[arg(long, value_name = "NAME")]
     pub policy: String,
-    /// Where to listen, on this host only. With port 0 a free one is chosen.
+    /// The loopback address to listen on. Port 0 picks a free port.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7650", value_parser = own_address)]
     pub listen: SocketAddr,
 }

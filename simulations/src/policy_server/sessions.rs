@@ -101,7 +101,7 @@ impl Sessions {
             decision
         });
         decision.await.unwrap_or_else(|_| {
-            let hint = "the session begins anew; please report this with the request";
+            let hint = "the session is reset; please report this with the request";
             let message = "the policy failed on this snapshot";
             let kind = ErrorKind::Internal;
             Err(ApiError::new(kind, "POLICY_FAILED", message, hint))

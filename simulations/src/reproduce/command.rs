@@ -40,16 +40,16 @@ const SCALING: &str = "round-scaling.svg";
 /// What to measure again.
 #[derive(Clone, Debug, Args)]
 pub struct ReproduceOptions {
-    /// Which results; all of them if none is named.
+    /// The experiments to run; all by default.
     #[arg(value_enum)]
     pub what: Vec<What>,
-    /// Few workloads and seeds.
+    /// Use fewer workloads and seeds.
     #[arg(long)]
     pub short: bool,
-    /// Threads; one per core if 0. What is timed runs alone after the rest.
+    /// Number of threads; 0 means one per core. Timed experiments run alone, after the others.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub jobs: usize,
-    /// Write the table to this file, too; JSON if its name ends so, Markdown otherwise. Pictures come beside it.
+    /// Also write the table to this file: JSON if its name ends in .json, otherwise Markdown. Plots go into the same directory.
     #[arg(long, value_name = "OUT")]
     pub report: Option<PathBuf>,
 }
@@ -63,13 +63,13 @@ pub enum What {
     Sia,
     /// Helios' comparison of FIFO, SJF, SRTF and QSSF, on Philly and Venus.
     Queues,
-    /// What runs and planning rounds take, in seconds of CPU.
+    /// CPU time of simulations and planning rounds.
     Speed,
-    /// What preemption throws away, by who is chosen for it. Needs no traces.
+    /// Work lost to preemption, by how victims are chosen. Needs no traces.
     Preemption,
-    /// What it saves to keep datasets on nodes. Needs no traces.
+    /// Time saved by caching datasets on nodes. Needs no traces.
     Datasets,
-    /// GPU time held against the ledger, with every promise checked on every round. Needs no traces.
+    /// Check that accounting matches the allocated GPU time, and that all invariants hold in every round. Needs no traces.
     Conservation,
 }
 
@@ -135,7 +135,7 @@ pub fn run(options: &ReproduceOptions) -> anyhow::Result<ExitCode> {
         .count();
     writeln!(
         std::io::stdout(),
-        "\n{passed} within their band, {failed} not"
+        "\n{passed} within tolerance, {failed} not"
     )?;
     Ok(match (interrupt.pressed(), failed) {
         (true, _) => ExitCode::from(INTERRUPTED),

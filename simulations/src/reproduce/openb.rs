@@ -60,7 +60,7 @@ pub enum OpenbError {
     #[error(transparent)]
     Input(#[from] InputError),
     /// The run broke off.
-    #[error("the run of list `{list}` with seed {seed} under `{policy}` broke off")]
+    #[error("the run of list `{list}` with seed {seed} under `{policy}` failed")]
     Run {
         /// The list.
         list: String,

@@ -143,7 +143,7 @@ pub enum QueuesError {
     #[error(transparent)]
     Policy(#[from] NameError),
     /// A run broke off.
-    #[error("the run of `{cluster}` under `{policy}` broke off")]
+    #[error("the run of `{cluster}` under `{policy}` failed")]
     Run {
         /// The virtual cluster.
         cluster: String,

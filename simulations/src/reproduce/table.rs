@@ -129,7 +129,10 @@ pub fn write(rows: &[Row], out: &mut dyn Write) -> io::Result<()> {
         Some(value) if value.abs() >= 1_000.0 => format!("{value:.0}"),
         Some(value) => format!("{value:.3}"),
     };
-    writeln!(out, "| of | what | measured | reference | band | off | |")?;
+    writeln!(
+        out,
+        "| experiment | metric | measured | reference | tolerance | deviation | |"
+    )?;
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
     for row in rows {
         let off = match (row.band, row.off) {

@@ -192,7 +192,7 @@ impl Answer {
         };
         row("policy", &|side| side.policy.clone());
         row("GPUs in service", &|side| side.gpus.to_string());
-        row("jobs that wait", &|side| side.waiting.to_string());
+        row("pending jobs", &|side| side.waiting.to_string());
         row("jobs that never start", &|side| side.never.to_string());
         row("mean time to start", &|side| side.mean(side.mean_wait_s));
         row("mean time to end", &|side| side.mean(side.mean_end_s));
@@ -270,10 +270,10 @@ pub fn assumptions(situation: &Situation, snapshot: &Snapshot, costs: &StopCosts
         jobs.filter(|job| job.basis == basis).count()
     };
     let sources = [
-        (Basis::History, "like jobs of theirs that completed"),
-        (Basis::Said, "as their submitters said"),
-        (Basis::Others, "like other jobs that completed"),
-        (Basis::Nothing, "an hour, since nothing is known of them"),
+        (Basis::History, "from similar completed jobs"),
+        (Basis::Said, "from the submitter's estimate"),
+        (Basis::Others, "from other completed jobs"),
+        (Basis::Nothing, "unknown (one hour assumed)"),
     ];
     let parts: Vec<String> = (sources.into_iter())
         .map(|(basis, text)| (count(basis), text))
@@ -282,7 +282,7 @@ pub fn assumptions(situation: &Situation, snapshot: &Snapshot, costs: &StopCosts
         .collect();
     let mut all = vec!["nothing else is submitted, and nothing fails".to_owned()];
     if !parts.is_empty() {
-        all.push(format!("jobs run: {}", parts.join(", ")));
+        all.push(format!("job runtimes: {}", parts.join(", ")));
     }
     if !situation.replicas.is_empty() {
         all.push("services keep their number of replicas, and a new replica waits as a job of its priority does".to_owned());
@@ -295,8 +295,7 @@ pub fn assumptions(situation: &Situation, snapshot: &Snapshot, costs: &StopCosts
     let elastic = elastic.count();
     if elastic > 0 {
         all.push(format!(
-            "{elastic} jobs that take more workers gain by them what data-parallel training usually does: {:.1} times the \
-             speed with 2, {:.1} with 8",
+            "{elastic} elastic jobs scale like typical data-parallel training: {:.1} times the speed with 2 workers, {:.1} with 8",
             throughput(2),
             throughput(8)
         ));
@@ -314,7 +313,7 @@ fn replicas_text(
     match (wanted - placed, wait_s >= 1.0) {
         (0, false) => wanted.to_string(),
         (0, true) => format!("{wanted}, all placed in {}", shown(Some(wait_s))),
-        (never, _) => format!("{wanted}, of which {never} never have a place"),
+        (never, _) => format!("{wanted}, of which {never} cannot be placed"),
     }
 }
 

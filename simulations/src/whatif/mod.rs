@@ -38,13 +38,13 @@ pub struct WhatIfOptions {
     /// A backup of the cluster's state, as `berth backup` writes it.
     #[arg(long, value_name = "FILE")]
     pub snapshot: PathBuf,
-    /// The policy that plans now.
+    /// The cluster's current policy.
     #[arg(long, value_name = "NAME", default_value = "fifo")]
     pub current_policy: String,
     /// Add nodes like those of a pool: the value of their label `pool`, a class such as `a100x8`, or a node's name.
     #[arg(long, value_name = "POOL=COUNT")]
     pub add_nodes: Vec<AddNodes>,
-    /// Take nodes out of service: a node's name, a rack, or a pool. What runs there finishes.
+    /// Drain a node, a rack or a pool. Jobs that run there finish first.
     #[arg(long, value_name = "NODES")]
     pub drain: Vec<String>,
     /// Plan with another policy.
@@ -53,7 +53,7 @@ pub struct WhatIfOptions {
     /// Submit a job: a specification as JSON, as `berth submit --dry-run -o json` prints it.
     #[arg(long, value_name = "FILE")]
     pub submit_spec: Vec<PathBuf>,
-    /// Give a service so many replicas: its name, USER/NAME or its id.
+    /// Set the replica count of a service, given by name, USER/NAME or id.
     #[arg(long, value_name = "SERVICE=COUNT")]
     pub replicas: Vec<String>,
     /// What being stopped costs jobs.
@@ -62,10 +62,10 @@ pub struct WhatIfOptions {
     /// A cluster file, or the name of a published cluster, that says how fast the cluster's GPU models are.
     #[arg(long, value_name = "FILE-OR-NAME", default_value = "sia-het64")]
     pub gpu_speeds: String,
-    /// Most jobs to list, those that change most first.
+    /// Maximum number of jobs to list, the most affected first.
     #[arg(long, default_value_t = 20)]
     pub limit: usize,
-    /// Print for people or for scripts.
+    /// Output format.
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     pub output: Output,
 }

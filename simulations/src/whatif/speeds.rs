@@ -81,7 +81,7 @@ impl Speeds {
     pub fn told(&self) -> Option<String> {
         if !self.unknown.is_empty() {
             return Some(format!(
-                "all GPUs are equally fast, since nothing tells how fast {} is; hint: --gpu-speeds CLUSTER-FILE",
+                "all GPUs are equally fast, since the speed of {} is unknown; hint: --gpu-speeds CLUSTER-FILE",
                 self.unknown.join(", ")
             ));
         }

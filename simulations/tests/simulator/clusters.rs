@@ -155,7 +155,7 @@ fn what_is_wrong_is_told_with_its_line_and_key() {
         (
             "name = \"front\"",
             "name = \"big\"",
-            "pool `big` is there twice",
+            "pool `big` is defined twice",
         ),
         (
             "zone = \"north\"",

@@ -80,7 +80,7 @@ fn what_is_wrong_is_told_with_file_and_key() {
         ("{}", "rates.json: no pair was measured"),
         (
             r#"{"v100": {"A": {"null": 1}}}"#,
-            "rates.json: key `v100.A`: no type of job with its number of workers; hint: such as ('A3C', 1)",
+            "rates.json: key `v100.A`: not a job type with a worker count; hint: such as ('A3C', 1)",
         ),
         (
             r#"{"v100": {"('A', 1)": {"('B', 1)": [1, 2]}}}"#,
@@ -88,7 +88,7 @@ fn what_is_wrong_is_told_with_file_and_key() {
         ),
         (
             r#"{"v100": {"('A', 1)": {"null": -1}}}"#,
-            "rates.json: key `v100.('A', 1).null`: `-1` is no rate",
+            "rates.json: key `v100.('A', 1).null`: `-1` is not a rate",
         ),
         (
             r#"{"v100": {"('A', 1)": {"null": 1, "('B', 1)": [1]}}}"#,
@@ -96,7 +96,7 @@ fn what_is_wrong_is_told_with_file_and_key() {
         ),
         (
             r#"{"v100": {"('A', 1)": {"null": 1, "('B', 1)": ["x", 2]}}}"#,
-            "key `v100.('A', 1).('B', 1)`: `\"x\"` is no rate; hint: steps per second, 0 or more",
+            "key `v100.('A', 1).('B', 1)`: `\"x\"` is not a rate; hint: steps per second, 0 or more",
         ),
     ];
     for (table, says) in cases {

@@ -250,7 +250,7 @@ const FAULTS: &[Fault] = &[
         HELIOS,
         "50.5",
         "long",
-        "x.csv:2: column `service_sec`: `long` is no number",
+        "x.csv:2: column `service_sec`: `long` is not a number",
     ),
     (
         Format::Helios,
@@ -264,7 +264,7 @@ const FAULTS: &[Fault] = &[
         HELIOS,
         "50.5",
         "inf",
-        "x.csv:2: column `service_sec`: `inf` is no number",
+        "x.csv:2: column `service_sec`: `inf` is not a number",
     ),
     (
         Format::Helios,
@@ -320,7 +320,7 @@ const FAULTS: &[Fault] = &[
         PHILLY,
         "2017-10-09 07:01:55",
         "2017-13-09 07:01:55",
-        "x.csv:2: column `timestamp`: `2017-13-09 07:01:55` is no date",
+        "x.csv:2: column `timestamp`: `2017-13-09 07:01:55` is not a date",
     ),
     (
         Format::Philly,
@@ -355,7 +355,7 @@ const FAULTS: &[Fault] = &[
         SWF,
         "3 20",
         "3 soon",
-        "x.csv:5: column `submit time`: `soon` is no number",
+        "x.csv:5: column `submit time`: `soon` is not a number",
     ),
     (
         Format::Swf,
@@ -369,7 +369,7 @@ const FAULTS: &[Fault] = &[
         SACCT,
         "T01:01:00|COMPLETED|02",
         "T00:00:30|COMPLETED|02",
-        "x.csv:2: column `End`: `2026-01-01T00:00:30` is before",
+        "x.csv:2: column `End`: `2026-01-01T00:00:30` is out of order",
     ),
     (
         Format::Sacct,
@@ -383,7 +383,7 @@ const FAULTS: &[Fault] = &[
         SACCT,
         "02:00:00",
         "forever",
-        "x.csv:2: column `Timelimit`: `forever` is no duration",
+        "x.csv:2: column `Timelimit`: `forever` is not a duration",
     ),
     (
         Format::Sacct,
@@ -397,7 +397,7 @@ const FAULTS: &[Fault] = &[
         OURS,
         "completed",
         "done",
-        "x.csv:2: column `end`: `done` is no end of a job",
+        "x.csv:2: column `end`: `done` is not a final job state",
     ),
     (
         Format::BerthCsv,
@@ -411,7 +411,7 @@ const FAULTS: &[Fault] = &[
         GENAI,
         "2024-11-15 16:57:50",
         "yesterday",
-        "x.csv:2: column `gmt_create`: `yesterday` is no date",
+        "x.csv:2: column `gmt_create`: `yesterday` is not a date",
     ),
 ];
 

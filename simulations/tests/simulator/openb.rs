@@ -102,7 +102,7 @@ fn nodes_register_in_the_order_of_their_ranks() {
 #[test]
 fn what_is_wrong_is_told_with_its_place() {
     let order = arrivals("node_rank\t7\t0\npod_order\t7\t0 x\n", 7);
-    assert!(told(order).starts_with("order.tsv:2: column `numbers`: `x` is no whole number"));
+    assert!(told(order).starts_with("order.tsv:2: column `numbers`: `x` is not a whole number"));
     assert!(told(arrivals(ORDER, 9)).contains("seed 9 has no pod_order"));
     assert!(told(arrivals("ranks\t7\t0\n", 7)).starts_with("order.tsv:1: column `kind`"));
     let double = arrivals("node_rank\t7\t0 0\npod_order\t7\t0\n", 7).expect("it can be read");

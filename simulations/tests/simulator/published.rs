@@ -196,11 +196,15 @@ fn philly_jobs_hold_what_their_attempts_held() {
 #[test]
 fn what_is_wrong_in_a_log_of_philly_is_told_with_line_and_key() {
     let faults = [
-        ("Killed", "Gone", "x:2: key `status`: `Gone` is no status"),
+        (
+            "Killed",
+            "Gone",
+            "x:2: key `status`: `Gone` is not a status",
+        ),
         (
             "2017-10-07 02:01:00",
             "soon",
-            "x:2: key `attempts[2].end_time`: `soon` is no date",
+            "x:2: key `attempts[2].end_time`: `soon` is not a date",
         ),
         (
             "2017-10-07 02:01:00",

@@ -190,8 +190,8 @@ fn nodes_that_are_added_take_what_waits_and_faster_ones_end_it_earlier() {
     assert_eq!(end_s.round(), 3_600.0 / 2.4, "an A100 is 2.4 T4s");
     let told = faster.assumptions.join("\n");
     assert!(told.contains("a100 2.40, t4 1.00"), "{told}");
-    assert!(told.contains("needs 30s to go on"), "{told}");
-    assert!(told.contains("since it saved, every 30m"), "{told}");
+    assert!(told.contains("needs 30s to restart"), "{told}");
+    assert!(told.contains("last checkpoint, saved every 30m"), "{told}");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn gpus_that_nobody_knows_are_taken_to_be_alike() {
     let answer = answer(&snapshot(&strange, &jobs), "--add-nodes fast=1");
     assert_eq!(of(&answer, "waits").end_changed_s, Some(3_600.0));
     let told = answer.assumptions.join("\n");
-    assert!(told.contains("nothing tells how fast z1 is"), "{told}");
+    assert!(told.contains("the speed of z1 is unknown"), "{told}");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_policy_that_resizes_jobs_shows_what_it_gains() {
     );
     assert!(second.wait_changed_s < second.wait_s, "{second:?}");
     let told = asked.assumptions.join("\n");
-    assert!(told.contains("2 jobs that take more workers"), "{told}");
+    assert!(told.contains("2 elastic jobs"), "{told}");
 }
 
 #[test]

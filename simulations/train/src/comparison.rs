@@ -100,7 +100,7 @@ impl Comparison {
     pub fn table(&self) -> String {
         let mut text = "| seconds | present | candidate |\n| --- | --- | --- |\n".to_owned();
         for (name, [present, candidate]) in [
-            ("mean time to completion", self.mean_s),
+            ("mean job completion time", self.mean_s),
             ("99th percentile", self.p99_s),
             ("longest wait", self.longest_wait_s),
         ] {

@@ -33,16 +33,16 @@ const HOT_LOADS: [f64; 8] = [0.7, 0.8, 0.9, 1.0, 1.1, 1.2, 1.35, 1.5];
 /// What to measure.
 #[derive(Clone, Debug, Args)]
 pub struct EvaluateOptions {
-    /// Which workloads.
+    /// The benchmark suite to run.
     #[arg(long, value_enum)]
     pub suite: Suite,
-    /// Artifacts of one recipe with different seeds, in place of the one that comes with the program.
+    /// Weight files to evaluate instead of the shipped weights: the same training with different seeds.
     #[arg(long, value_name = "FILE")]
     pub artifact: Vec<PathBuf>,
-    /// How elastic jobs get other GPUs under `flow` and `learned`. Under `sia` they restart cold, as published.
+    /// How elastic jobs are resized under `flow` and `learned`. Under `sia` they restart cold, as published.
     #[arg(long, value_enum, default_value = "cold")]
     pub changes: berth_sim::experiment::lending::Changes,
-    /// Threads, one per core if 0; the result does not depend on them.
+    /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
 }
@@ -50,32 +50,34 @@ pub struct EvaluateOptions {
 /// Workloads by what they are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Suite {
-    /// For choosing between policies: philly-5 and 6 of Sia's artifact, also faster and on larger clusters.
+    /// Validation set: philly-5 and 6 of Sia's artifact, also at higher loads and on larger clusters. Alias: validation.
+    #[value(alias = "validation")]
     Choice,
-    /// For the report alone: workloads and a family of them that nothing was trained or chosen on.
+    /// Test set: workloads, and a workload family, used for neither training nor validation. Alias: test.
+    #[value(alias = "test")]
     Unseen,
     /// philly-5 and 6 with GPUs that get too hot, with and without their telemetry.
     Hot,
-    /// `learned-packing` beside `fgd` on openb's lists of pods, in orders of arrival for the report alone. Artifacts are files of
-    /// weights.
+    /// `learned-packing` against `fgd` on openb's pod lists, with held-out arrival orders. --artifact takes packing weights.
     Packing,
-    /// Jobs of a fixed size of Venus and Philly, that save or never do, from the recorded load to overload.
+    /// Fixed-size jobs of Venus and Philly, with and without checkpoints, from the recorded load to overload.
     Rigid,
     /// What the scheduling guarantees cost on Venus and Philly.
     Guarantees,
     /// Checks every plan of every policy against the guarantees, on Venus and Philly at twenty loads.
     Violations,
-    /// Elastic jobs, those of a fixed size and those for parts of a GPU on one cluster.
+    /// Elastic, fixed-size and fractional-GPU jobs on one cluster.
     Mix,
-    /// Jobs that share GPUs, with Gavel's pairs, from an empty memory.
+    /// GPU sharing with Gavel's interference measurements, starting without learned state.
     Sharing,
     /// Six sites that train on their own history.
     Sites,
-    /// How far expected starts are off.
+    /// Accuracy of predicted start times.
     Starts,
-    /// What the rules, the weights, telemetry and a cluster's own history each add.
+    /// Ablation: what the heuristics, the weights, telemetry and a cluster's own history each add. Alias: ablation.
+    #[value(alias = "ablation")]
     Layers,
-    /// Scalers on recorded series of requests.
+    /// Service autoscalers on recorded request traces.
     Services,
 }
 
@@ -116,12 +118,7 @@ impl Suite {
         match self {
             Self::Choice => vec![
                 family("philly-5,6", &PHILLY, 1.0, 1),
-                on_event(family(
-                    "philly-5,6, rounds when something happens",
-                    &PHILLY,
-                    1.0,
-                    1,
-                )),
+                on_event(family("philly-5,6, event-driven rounds", &PHILLY, 1.0, 1)),
                 family("philly-5,6, 1.5 times as fast", &PHILLY, 1.5, 1),
                 family("philly-5,6, twice as fast", &PHILLY, 2.0, 1),
                 family("philly-5,6, twice, on 128 GPUs", &PHILLY, 1.0, 2),
@@ -248,13 +245,13 @@ enum Memory {
 const ROWS: [Row; 9] = [
     Row {
         policy: "sia",
-        knows: "what each job has shown",
+        knows: "each job's measured throughput",
         kind: Kind::Sia(Knowledge::Learned),
         is_blind: false,
     },
     Row {
         policy: "sia-true",
-        knows: "all speeds, the truth",
+        knows: "all true throughputs",
         kind: Kind::Sia(Knowledge::True),
         is_blind: false,
     },
@@ -494,7 +491,7 @@ fn write(
     writeln!(out, "{family}:\n")?;
     writeln!(
         out,
-        "| policy | knows beforehand | avg JCT, h | of sia's | p99, h | of sia's | makespan, h | of sia's | restarts per job |"
+        "| policy | prior knowledge | avg JCT, h | vs sia | p99, h | vs sia | makespan, h | vs sia | restarts per job |"
     )?;
     writeln!(
         out,

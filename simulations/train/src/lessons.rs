@@ -57,7 +57,7 @@ impl Course {
             let text = library.text(name)?;
             for line in text.lines().skip(1) {
                 let what = line.splitn(3, ',').nth(2);
-                let what = what.with_context(|| format!("{name}: `{line}` is no job"))?;
+                let what = what.with_context(|| format!("{name}: `{line}` is not a job"))?;
                 let application = what.split(',').next().unwrap_or_default();
                 if application == LEFT_OUT {
                     continue;

@@ -9,7 +9,7 @@ use berth_train::search::SearchOptions;
 use berth_train::{evaluate, packing, site, train};
 use clap::{Parser, Subcommand};
 
-/// Trains the learned policies, and measures them beside others. All but `site` needs BERTH_TRACES.
+/// Train the learned policies and compare them with baselines. All commands but `site` need BERTH_TRACES.
 #[derive(Debug, Parser)]
 #[command(name = "berth-train", version, about, max_term_width = 100)]
 struct Arguments {
@@ -22,22 +22,22 @@ struct Arguments {
 enum Command {
     /// Train on a cluster's own history, such as a backup or what sacct prints, and test on its newest jobs.
     Site(Box<site::SiteOptions>),
-    /// Train the weights for sizes on the built-in lessons by a search, or go on training.
+    /// Train the job-sizing weights by gradient-free search on the built-in episodes, or resume training.
     Train(SearchOptions),
-    /// Train both networks by their gradient, or go on training.
+    /// Train both networks with PPO, or resume training.
     #[cfg(feature = "torch")]
     Ppo(ppo::PpoOptions),
-    /// Train both networks by their gradient: needs a build with libtorch.
+    /// Train both networks with PPO; needs a build with libtorch.
     #[cfg(not(feature = "torch"))]
     Ppo {
         /// Its options.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         options: Vec<String>,
     },
-    /// Train the weights that scale services, by their gradient.
+    /// Train the service autoscaler's weights by gradient descent.
     #[cfg(feature = "torch")]
     Scaler(berth_train::scaler::ScalerOptions),
-    /// Train the weights of learned-packing, or go on training.
+    /// Train the weights of learned-packing, or resume training.
     Packing(SearchOptions),
     /// Measure the learned policy and every baseline, and print a table for each family of workloads.
     Evaluate(evaluate::EvaluateOptions),
@@ -54,8 +54,8 @@ fn main() -> ExitCode {
         Command::Ppo(options) => ppo::run(&options),
         #[cfg(not(feature = "torch"))]
         Command::Ppo { .. } => Err(anyhow::anyhow!(
-            "this program was built without libtorch; hint: `make libtorch`, then `cargo run --release -p berth-train \
-             --features torch -- ppo …`"
+            "this binary was built without libtorch; hint: `make libtorch`, then `cargo run --release -p berth-train --features \
+             torch -- ppo …`"
         )),
         #[cfg(feature = "torch")]
         Command::Scaler(options) => berth_train::scaler::run(&options),

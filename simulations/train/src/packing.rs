@@ -130,11 +130,11 @@ type Left = ([f64; 2], Vec<[f64; 2]>);
 fn table(lists: &[&str], runs: &[Left], tried: usize, out: &mut impl Write) -> anyhow::Result<()> {
     writeln!(
         out,
-        "Percent of all GPUs that are unallocated when so much has arrived:\n"
+        "Percentage of GPUs left unallocated when demand reaches 100 % and 130 % of capacity:\n"
     )?;
     writeln!(
         out,
-        "| list | 100 %: fgd | learned-packing | of fgd's | 130 %: fgd | learned-packing | of fgd's |"
+        "| list | 100 %: fgd | learned-packing | vs fgd | 130 %: fgd | learned-packing | vs fgd |"
     )?;
     writeln!(out, "| --- | --- | --- | --- | --- | --- | --- |")?;
     let mean = |values: &mut dyn Iterator<Item = f64>| {

@@ -37,22 +37,22 @@ const EVERY: u64 = 5;
 /// How to train.
 #[derive(Clone, Debug, Args)]
 pub struct PpoOptions {
-    /// Folder for artifacts and event files. Training goes on from what is there.
+    /// Directory for weights and TensorBoard event files. Training resumes from its contents.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// Artifact to begin with, such as one that `train` has found; else networks that leave all to the rules.
+    /// Initial weights, such as the result of `train`. By default, the networks start by following the heuristics.
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
-    /// Trains only the network for sizes, on elastic jobs whose changes cost from under a second to a cold restart.
+    /// Train only the job-sizing network, on elastic jobs whose resize cost ranges from under a second to a cold restart.
     #[arg(long)]
     pub prices: bool,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Ends after so many generations in all.
+    /// Stop after this many generations in total.
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u64).range(EVERY..))]
     pub generations: u64,
-    /// Threads, one per core if 0; the result does not depend on them.
+    /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
     /// Where gradients are computed: cpu or cuda.
@@ -171,7 +171,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     // Sums in one order, so that the same seed gives the same weights.
     tch::set_num_threads(1);
     let PpoOptions { out, seed, .. } = options;
-    std::fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
+    std::fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     let newest = out.join(format!("newest-{seed}.safetensors"));
     let chosen = out.join(format!("weights-{seed}.safetensors"));
     let queues = match Queues::gather(options.jobs)? {
@@ -218,7 +218,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
-            bar.tell(format!("({cost:.4} of what the rules cost)"));
+            bar.tell(format!("(cost {cost:.4} relative to the heuristics)"));
             let recipe = recipe(options, generation);
             if cost < best {
                 best = cost;

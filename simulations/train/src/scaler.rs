@@ -31,16 +31,16 @@ const KEPT: f32 = 0.6;
 /// Where to, and for how long.
 #[derive(Clone, Debug, Args)]
 pub struct ScalerOptions {
-    /// The file of weights.
+    /// The weight file to write.
     #[arg(long, value_name = "FILE")]
     pub out: PathBuf,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Of the gradient.
+    /// Number of gradient steps.
     #[arg(long, default_value_t = 500)]
     pub steps: u64,
-    /// Threads, one per core if 0; the result does not depend on them.
+    /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
 }

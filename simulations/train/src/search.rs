@@ -25,16 +25,16 @@ const EVERY: u64 = 5;
 /// How to search.
 #[derive(Clone, Debug, Args)]
 pub struct SearchOptions {
-    /// Folder for the artifact, the event files and what has been tried. Training goes on from what is there.
+    /// Directory for weights, TensorBoard event files and the trial log. Training resumes from its contents.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Ends after so many generations in all; weights are measured, and the best kept, after every fifth.
+    /// Stop after this many generations in total. Every fifth generation is validated, and the best weights are kept.
     #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u64).range(EVERY..))]
     pub generations: u64,
-    /// Threads, one per core if 0; the result does not depend on them.
+    /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
 }
@@ -88,8 +88,7 @@ impl<'o> Search<'o> {
     /// If it cannot be written, or has trials of another kind.
     pub fn open(options: &'o SearchOptions, kind: &str) -> anyhow::Result<Self> {
         let SearchOptions { out, seed, .. } = options;
-        std::fs::create_dir_all(out)
-            .with_context(|| format!("{} cannot be made", out.display()))?;
+        std::fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
         let path = out.join(format!("costs-{seed}.txt"));
         let mut file = File::options()
             .read(true)
@@ -188,7 +187,7 @@ impl<'o> Search<'o> {
                 })?;
                 let cost = average(&costs);
                 events.scalar(generation, "choice/cost", cost)?;
-                bar.tell(format!("({cost:.4} of what {} costs)", T::HEURISTIC));
+                bar.tell(format!("(cost {cost:.4} relative to {})", T::HEURISTIC));
                 if cost < best {
                     best = cost;
                     let recipe = format!("{command} --seed {seed} --generations {generation}");

@@ -117,7 +117,7 @@ pub fn adopt(artifact: &mut Artifact, trained: &BTreeMap<String, Own>) -> Vec<St
         if own.wins() {
             artifact.scalers.insert(name.clone(), own.network.0.to_vec());
         }
-        let verdict = if own.wins() { "takes" } else { "does without" };
+        let verdict = if own.wins() { "takes" } else { "rejects" };
         format!("service {name} {verdict} new weights, under which its newest requests cost {:.3} times as much", own.ratio)
     });
     told.collect()
@@ -149,7 +149,8 @@ pub fn evaluate(_: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Re
         let some = Vec::from_iter(all.iter().skip(first).step_by(step));
         writeln!(
             out,
-            "{} {title}:\n\n| scaler | hours, of default windows | of tuned ones | starts, of tuned ones | at most 1.5 % missed |\n| --- | --- | --- | --- | --- |",
+            "{} {title}:\n\n| scaler | replica-hours vs default HPA/KPA | vs tuned | starts vs tuned | series with at most 1.5 % \
+             missed |\n| --- | --- | --- | --- | --- |",
             some.len()
         )?;
         for (name, _) in SCALERS {

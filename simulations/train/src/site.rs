@@ -42,22 +42,23 @@ pub struct SiteOptions {
     /// The history.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// Folder for the candidate, the comparison and what has been tried. Training goes on from what is there.
+    /// Directory for the candidate weights, the comparison and the trial log. Training resumes from its contents.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// The configured policy. Where a backup says that the learned one is live, that one counts.
+    /// The configured policy, used as the baseline. If the backup shows that the learned policy is live, that is the baseline
+    /// instead.
     #[arg(long, value_name = "NAME", default_value = "learned")]
     pub policy: String,
-    /// Test this artifact instead of training one.
+    /// Evaluate this weight file instead of training one.
     #[arg(long, value_name = "FILE")]
     pub candidate: Option<PathBuf>,
-    /// Where all randomness comes from.
+    /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Of the search; each costs 14 runs of the history. From 5 to 1000.
+    /// Generations of the search, from 5 to 1000. Each simulates the history 14 times.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(5..=1_000))]
     pub generations: u64,
-    /// Threads, one per core if 0; the result does not depend on them.
+    /// Number of threads; 0 means one per core. Does not affect the result.
     #[arg(short, long, default_value_t = 0)]
     pub jobs: usize,
 }
@@ -111,7 +112,7 @@ impl Course<'_> {
 
 impl Task for Course<'_> {
     type Lesson = Lesson;
-    const HEURISTIC: &'static str = "the present policy";
+    const HEURISTIC: &'static str = "the current policy";
     const STEP: f64 = 0.2;
     const TRUST: f64 = 0.7;
     const PARTS: usize = LOADS.len();
@@ -170,7 +171,7 @@ fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
         0 => {}
         count => writeln!(
             std::io::stderr(),
-            "note: jobs left out: {count}, today's nodes and queues have no place for them"
+            "note: jobs left out: {count}, they do not fit the current nodes and queues"
         )?,
     }
     Ok(jobs)
@@ -206,7 +207,7 @@ impl Site {
         let jobs = that_run_today(&newest)?;
         ensure!(
             jobs.len() >= least,
-            "{} jobs have run to their end, and training needs {least}; hint: try again when more have",
+            "{} jobs have finished, and training needs {least}; hint: try again when more have",
             jobs.len()
         );
         site.setting = with_jobs(&site.setting, jobs);
@@ -361,7 +362,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
     let _ = std::fs::remove_file(options.out.join(Training::FILE));
     let out = &options.out;
     std::fs::create_dir_all(out)
-        .map_err(|error| anyhow::anyhow!("{} cannot be made: {error}", out.display()))?;
+        .map_err(|error| anyhow::anyhow!("cannot create {}: {error}", out.display()))?;
     let backup = (given.is_none() && options.workload.format()? == Format::Berth)
         .then(|| load::berth::state(&options.workload.trace));
     let (present, trained) = match backup.transpose()? {
@@ -381,7 +382,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
             candidate: present,
             wins: has_won,
             summary: format!(
-                "the weights for jobs stay ({})",
+                "the weights for jobs are unchanged ({})",
                 other.map_or_else(|error| error.to_string(), |found| found.summary)
             ),
             table: String::new(),

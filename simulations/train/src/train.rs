@@ -176,7 +176,7 @@ fn results(costs: &[f64]) -> String {
     let others = match others {
         [] => String::new(),
         others => format!(
-            ", and {:.4} of the rules' with jobs of a fixed size",
+            ", and {:.4} of the heuristics' cost on fixed-size jobs",
             average(others)
         ),
     };

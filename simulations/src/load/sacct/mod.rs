@@ -256,7 +256,7 @@ impl<'l> Reader<'l> {
         let row = Row { columns, fields };
         let id = row.text(columns.id);
         if !id.starts_with(|c: char| c.is_ascii_digit()) {
-            let what = format!("{} is no number of a job", shown(id));
+            let what = format!("{} is not a job id", shown(id));
             return Err(Fault::new(columns.id, what, "correct or drop the row"));
         }
         if id.contains('.') {
@@ -337,7 +337,7 @@ impl<'l> Reader<'l> {
         let mut remarks = Vec::new();
         if self.with_shards > 0 {
             remarks.push(format!(
-                "jobs taken for ones without GPUs: {}, they held gres/shard, and how many of those make a GPU is not told",
+                "jobs treated as having no GPUs: {}, they held gres/shard, and the number of shards per GPU is unknown",
                 self.with_shards
             ));
         }

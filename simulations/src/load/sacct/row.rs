@@ -86,7 +86,7 @@ impl<'r> Row<'r> {
         match found.filter(|at| (0..LATEST_S).contains(&at.unix_s)) {
             Some(moment) => Ok(Some(moment)),
             None => {
-                let what = format!("{} is no date", shown(text));
+                let what = format!("{} is not a date", shown(text));
                 Err(Fault::new(
                     column,
                     what,
@@ -102,7 +102,7 @@ impl<'r> Row<'r> {
         let columns = self.columns;
         for (column, before, after) in [(columns.start, submit, start), (columns.end, start, end)] {
             if after.unix_s < before.unix_s && !was_put_back(before, after) {
-                let what = format!("{} is before what came before it", shown(self.text(column)));
+                let what = format!("{} is out of order", shown(self.text(column)));
                 let hint = "a job is submitted, starts and ends in this order; correct or drop it";
                 return Err(Fault::new(column, what, hint));
             }
@@ -131,7 +131,7 @@ impl<'r> Row<'r> {
             return Ok(0);
         }
         elapsed_s(text).ok_or_else(|| {
-            let what = format!("{} is no duration", shown(text));
+            let what = format!("{} is not a duration", shown(text));
             Fault::new(
                 column,
                 what,
@@ -171,7 +171,7 @@ impl<'r> Row<'r> {
         };
         let text = self.whole(column)?;
         Held::of_tres(text).ok_or_else(|| {
-            let what = format!("{} is no list of resources", shown(text));
+            let what = format!("{} is not a list of resources", shown(text));
             Fault::new(column, what, "such as cpu=8,mem=64G,node=1,gres/gpu=4")
         })
     }

@@ -98,7 +98,7 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
         out,
         &[
             "workload",
-            "rules alone, s",
+            "heuristics alone, s",
             "trained weights",
             "telemetry",
             "own history",

@@ -41,7 +41,7 @@ const POLICIES: [(&str, bool); 10] = [
 /// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
     let (library, recorded) = (Library::open()?, PHILLY.read()?.days(&PHILLY.unseen));
-    head(out, &["policy", "mean, s", "learned's, of that"])?;
+    head(out, &["policy", "mean, s", "learned vs this policy"])?;
     let mut own = Vec::new();
     for (name, sizes) in POLICIES {
         let reading = if sizes {

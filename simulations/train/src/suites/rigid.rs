@@ -51,14 +51,17 @@ fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<(Fi
 pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
     let of = [
         "mean, s",
-        "of fifo's",
-        "best other",
-        "of its mean",
-        "of the best p99",
-        "longest wait, of fifo's",
+        "vs fifo",
+        "best baseline",
+        "vs best baseline",
+        "p99 vs best p99",
+        "longest wait vs fifo",
         "GPU-hours lost",
     ];
-    head(out, &[&["cluster", "load", "jobs save"], &of[..]].concat())?;
+    head(
+        out,
+        &[&["cluster", "load", "checkpoints"], &of[..]].concat(),
+    )?;
     for (origin, loads) in [(VENUS, [1.0, 1.6, 2.0]), (PHILLY, [1.0, 3.0, 6.0])] {
         let recorded = origin.read()?;
         let cases = [("yes", &FOR_SAVING[..]), ("no", &FOR_UNSAVED)].into_iter();

@@ -41,11 +41,11 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
         out,
         &[
             "site",
-            "jobs save",
+            "checkpoints",
             "jobs",
-            "candidate in its test",
+            "candidate's test ratio",
             "taken",
-            "later weeks, of the shipped weights",
+            "later weeks vs shipped weights",
         ],
     )?;
     for (seed, (origin, queue, days, load, saves)) in (0..).zip(SITES) {

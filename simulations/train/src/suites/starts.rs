@@ -46,11 +46,11 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
         out,
         &[
             "cluster",
-            "jobs save",
+            "checkpoints",
             "estimates",
             "median wait, s",
-            "half are right within a factor of",
-            "within their bounds",
+            "median error factor",
+            "within predicted interval",
         ],
     )?;
     let rows = measured(threads, 4, &|turn| {

@@ -60,7 +60,7 @@ fn too_short_a_history_is_refused() {
     let output = train(tempfile::tempdir().unwrap().path(), 1, "learned");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !output.status.success() && said.contains("20 jobs have run to their end"),
+        !output.status.success() && said.contains("20 jobs have finished"),
         "{said}"
     );
 }
