@@ -40,10 +40,10 @@ NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.de
 # The stand-in for NVML lies in deps.
 KUBE     = dir="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd)"; PATH="$$dir:$$PATH:$$dir/deps" tests/kubernetes/run
 
-help: ## this text
+help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: prerequisites ## train on real data while a leader and an agent are killed; compare to the bit
+demo: prerequisites ## train on real data while a leader and an agent are killed; check that the result is bit-identical
 	@# The packages come while the programs are built.
 	@$(MAKE) $(STAMP) & $(CARGO) build --locked --profile quick $(DEMO); wait $$!
 	@PATH="$(CURDIR)/$(VENV)/bin:$$PATH" VIRTUAL_ENV="$(CURDIR)/$(VENV)" "$${CARGO_TARGET_DIR:-target}/quick/demo"
@@ -58,90 +58,90 @@ check: prerequisites ## for the edit loop: format, lints and the fast tests
 test: prerequisites ## all tests that need only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
 
-test-release: release-prerequisites ## packages, installs, accounts, frameworks, the page, the trainer, licences; on Debian, 3 GB
+test-release: release-prerequisites ## test packages, installs, accounts, frameworks, web UI, trainer and licences; needs Debian, 3 GB
 	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests kubernetes-tests page-tests torch-tests
 
-test-long: release-prerequisites nextest ## slow ranks on real processes, launchers across hosts, more frameworks, many resizes
+test-long: release-prerequisites nextest ## slow tests: stragglers on real processes, multi-host launchers, more frameworks, many resizes
 	@$(PHASES) 'make test-long' tools build long-tests
 
-test-install: prerequisites nextest ## cargo install from git gives a working cluster; builds everything once more
+test-install: prerequisites nextest ## test that cargo install from git gives a working cluster; rebuilds everything
 	@$(NEXTEST) --tests --profile install
 
-test-published: prerequisites nextest ## published experiments come out again; needs the traces in BERTH_TRACES
+test-published: prerequisites nextest ## reproduce published experiments; needs the traces in BERTH_TRACES
 	@$(NEXTEST) --tests --profile published
 
-test-serving: prerequisites nextest ## a real model is tuned, served by llama.cpp and asked by OpenAI's client; 3 GB
+test-serving: prerequisites nextest ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
 	@$(PYTHON) tests/frameworks/environment.py serving .deps/frameworks/serving
 	@$(PHASES) 'make test-serving' build serving-tests
 
-test-upgrade: prerequisites ## the command line of the last release on today's masters; builds that release
+test-upgrade: prerequisites ## test a released client against the current masters; builds that release
 	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests
 
-soak: prerequisites ## property tests and chaos with a new seed; SEED=N repeats a run
+soak: prerequisites ## property tests and the chaos simulation with a new seed; SEED=N repeats a run
 	@seed=$(or $(SEED),$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')); echo "seed $$seed"; \
 	SEED=$$seed $(PHASES) "make soak SEED=$$seed" build soak-tests chaos || { \
 	    echo "all of it again: make soak SEED=$$seed"; \
 	    echo "one test again:  PROPTEST_RNG_SEED=$$seed BERTH_RAFT_FIRST_SEED=$$seed cargo nextest run NAME"; exit 1; }
 
-frameworks: prerequisites ## real frameworks over several agents, with a table; installs several gigabytes
+frameworks: prerequisites ## run real training frameworks on several agents and print the results; installs several gigabytes
 	@$(CARGO) xtask frameworks
 
-bench-against: prerequisites ## speed and memory against COMMIT=..., in turns; ROUNDS=5
+bench-against: prerequisites ## compare speed and memory with COMMIT=..., in alternating runs; ROUNDS=5
 	@test -n "$(COMMIT)" || { echo "error: no commit to compare with. hint: make bench-against COMMIT=HEAD~1" >&2; exit 1; }
 	@$(CARGO) xtask bench-against $(if $(ROUNDS),--rounds "$(ROUNDS)") "$(COMMIT)"
 
-restarts: prerequisites ## what restarts and changes in place cost, with and without standbys; micromamba, the Hugging Face hub
+restarts: prerequisites ## time restarts and in-place resizes, with and without standbys; needs micromamba, the Hugging Face hub
 	@$(PYTHON) tests/frameworks/environment.py torch .deps/frameworks/torch
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" .deps/frameworks/torch/bin/python tests/resizing/bench.py $(PARTS)
 
-slurm: prerequisites ## the same commands under Berth and a real Slurm, whose answers it records; root, debootstrap
+slurm: prerequisites ## run the same commands on Berth and a real Slurm, and record Slurm's output; needs root, debootstrap
 	@tests/slurm/install-real .deps/slurm
 	@$(CARGO) build --quiet --locked --bins --tests
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/debug" && pwd):$$PATH" $(PYTHON) tests/slurm/compare.py --record
 
-bench-slurm: prerequisites ## the speed of sbatch, srun and squeue beside a real Slurm; root, debootstrap
+bench-slurm: prerequisites ## benchmark sbatch, srun and squeue against a real Slurm; needs root, debootstrap
 	@tests/slurm/install-real .deps/slurm
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench.py $(ROUNDS)
 
-kubernetes: prerequisites ## the bridge and the chart on a real control plane and kubelet; root, micromamba, nftables
+kubernetes: prerequisites ## test the bridge and Helm chart on a real control plane and kubelet; needs root, micromamba, nftables
 	@tests/kubernetes/install .deps/kubernetes
 	@$(CARGO) build --quiet --locked --bins --tests
 	@$(call KUBE,debug) $(TESTS)
 
-bench-kubernetes: prerequisites ## pods a second beside kube-scheduler; SIZE="[--dra] PODS NODES"; root, micromamba
+bench-kubernetes: prerequisites ## compare pods per second with kube-scheduler; SIZE="[--dra] PODS NODES"; needs root, micromamba
 	@tests/kubernetes/install .deps/kubernetes
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@$(CARGO) build --quiet --locked --release -p berth-kube
 	@$(call KUBE,release) tests/kubernetes/bench.py $(SIZE)
 
-image: prerequisites ## the chart's image into target/berth-image.tar, without a Docker engine
+image: prerequisites ## build the Helm chart's image into target/berth-image.tar, without a Docker engine
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-sim -p berth-train --bins
 	@# By itself, or the features that kube asks of TLS and HTTP would reach the others.
 	@$(CARGO) build --quiet --locked --release -p berth-kube
 	@cd "$${CARGO_TARGET_DIR:-target}" && $(PYTHON) "$(CURDIR)/deploy/image/build" release berth-image.tar
 
-bench-gateway: prerequisites ## CPU, delay and memory of the gateway beside nginx
+bench-gateway: prerequisites ## compare the gateway's CPU, latency and memory with nginx
 	@$(PYTHON) tests/frameworks/environment.py nginx .deps/frameworks/nginx
 	@ulimit -n 8192; PATH="$(CURDIR)/.deps/frameworks/nginx/bin:$$PATH" $(CARGO) bench --quiet --locked -p berth-gateway --bench nginx
 
-bench-page: prerequisites $(PAGE) ## the page in Chromium on 10,000 made-up nodes with 100,000 jobs; NODES=N for fewer
+bench-page: prerequisites $(PAGE) ## benchmark the web UI on 10,000 simulated nodes with 100,000 jobs; NODES=N for fewer
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent --bins
 	@$(call NODE,release) tests/bench.js $(NODES)
 
-page: $(PAGE) ## builds cli/page/dist, which `berth` embeds, from cli/page/src; needs Node.js 20
+page: $(PAGE) ## build the web UI into cli/page/dist, which `berth` embeds; needs Node.js 20
 	@cd cli/page && node build.js dist
 
-picture: $(PAGE) build ## the README's picture of the page
+picture: $(PAGE) build ## take the README's screenshot of the web UI
 	@$(call NODE,debug) tests/picture.js $(CURDIR)/docs/start/page.png
 
-packages: prerequisites ## Debian packages into target/debian and a Python wheel into target/wheels
+packages: prerequisites ## build Debian packages into target/debian and a Python wheel into target/wheels
 	@$(CARGO) xtask packages
 
 # --- The phases of the tiers; each can be made alone. ---
 
-lint: $(LINT)/.installed ## Python code: the usual rules, and types
+lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
 	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build
 
@@ -150,11 +150,11 @@ $(LINT)/.installed: tests/lint.txt
 	@$(LINT)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
-page-lint: $(PAGE) ## the page: the usual rules, types, and that its built files are those of its sources
+page-lint: $(PAGE) ## lint and type-check the web UI, and check that cli/page/dist is up to date
 	@cd cli/page && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
 	@diff -rq cli/page/dist cli/page/node_modules/.built || { echo "error: the built page is stale. hint: make page" >&2; exit 1; }
 
-page-tests: $(PAGE) ## the page in Chromium, on the programs of `make build`
+page-tests: $(PAGE) ## test the web UI in Chromium, with the binaries of `make build`
 	@$(PYTHON) tests/frameworks/environment.py sign-in .deps/frameworks/sign-in
 	@$(call NODE,debug) --test --test-concurrency=3 --test-reporter=spec tests/page.test.js tests/team.test.js tests/demo.test.js
 
@@ -257,9 +257,9 @@ environments:
 	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
 	done
 
-venv: $(STAMP) ## the demo's Python packages, into .deps/venv
+venv: $(STAMP) ## install the demo's Python packages into .deps/venv
 
-libtorch: prerequisites ## libtorch for training by gradient, into .deps/libtorch: an installed one, or 0.5 GB
+libtorch: prerequisites ## set up libtorch for PPO training in .deps/libtorch; downloads 0.5 GB unless one is installed
 	@$(PYTHON) simulations/train/libtorch.py .deps/libtorch
 
 $(STAMP): examples/digits/requirements.txt
@@ -292,5 +292,5 @@ prerequisites:
 	$(PYTHON) -c 'import ensurepip, venv' 2> /dev/null \
 	    || { echo "error: $(PYTHON) has no venv. hint: on Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 
-clean: ## removes what was built, keeps the tools and packages in .deps
+clean: ## remove build output; keep the tools and packages in .deps
 	@$(CARGO) clean
