@@ -2,6 +2,7 @@
 
 mod bench;
 mod forward;
+mod help;
 mod local;
 mod look;
 mod pmix;
@@ -34,22 +35,22 @@ pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
 use self::values::duration;
 use crate::show::Format;
 
-/// Below the list of commands.
-const FIRST_STEPS: &str = "\
-First steps:
-  berth dev                          a cluster on this machine, until Ctrl-C
-  berth run -g 1 python3 train.py    run a command on one GPU, with its output here
-  berth jobs                         what runs and what waits
-  berth why JOB                      why a job waits, and what would start it";
+/// Parses the process's arguments, or prints help or a usage error and exits.
+pub(crate) fn parse() -> Cli {
+    // The full help is built only when it may be printed, so that it does not slow down every command.
+    Cli::try_parse().unwrap_or_else(|error| {
+        let with_help = help::command().try_get_matches().err();
+        with_help.unwrap_or(error).exit()
+    })
+}
 
-/// Run jobs on a Berth cluster, look at them, and start a cluster on this machine.
+/// Run and manage jobs on a Berth GPU cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = "berth",
     version,
     max_term_width = 100,
-    arg_required_else_help = true,
-    after_help = FIRST_STEPS
+    arg_required_else_help = true
 )]
 pub(crate) struct Cli {
     /// How to reach the cluster and how to show the answer.
@@ -62,18 +63,19 @@ pub(crate) struct Cli {
 
 /// Flags of every command.
 #[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Addresses of the cluster's masters, `host:port` with commas between [env: BERTH_ADDR] [default: 127.0.0.1:7600]
+    /// Master addresses, as comma-separated HOST:PORT [env: BERTH_ADDR] [default: from ~/.config/berth/config.toml, then
+    /// /etc/berth/client.toml, then 127.0.0.1:7600]
     #[arg(long, global = true, value_name = "ADDRESSES")]
     pub(crate) addr: Option<String>,
-    /// Directory of a cluster on this machine, made by `berth up` [env: BERTH_DIR]
+    /// Directory of a local cluster, created by `berth up` [env: BERTH_DIR]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Directory of your certificate, from `berth join` [env: BERTH_TLS_DIR]
+    /// Directory of your TLS certificate, from `berth join` [env: BERTH_TLS_DIR]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// How to write the answer
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t)]
     pub(crate) output: Format,
     /// Print tables without their headings
@@ -101,225 +103,243 @@ impl Global {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Submit a job file or a script with #SBATCH lines, to run when there is room for it
+    /// Submit a job file or a batch script with #SBATCH lines
     #[command(visible_alias = "sbatch")]
     Submit(Submit),
-    /// Run a command on the cluster: show its output here, and exit with its exit code
+    /// Run a command as a job, stream its output and return its exit code
     #[command(visible_alias = "srun")]
     Run(Run),
     /// Check a job file without submitting it
     Validate(Validate),
-    /// List jobs: those that run, then those that wait
+    /// List running and pending jobs
     #[command(visible_alias = "squeue")]
     Jobs(Jobs),
-    /// Show all about one job
-    #[command(visible_alias = "show")]
+    /// Show a job's state, attempts, tasks and checkpoints
+    #[command(visible_aliases = ["show", "describe"])]
     Job {
-        /// Id, the start of one, or a name
+        /// Job id, id prefix or name
         id: String,
-        /// Show what its GPU time went into: training, waiting, work that was lost
+        /// Break down its GPU time: productive work, startup, checkpoints, lost work
         #[arg(long)]
         ledger: bool,
     },
-    /// Open a shell in a running job, or run a command there, with its files, environment and GPUs
+    /// Open a shell or run a command in a running job
+    ///
+    /// It has the job's files, environment and GPUs.
+    #[command(visible_alias = "exec")]
     Shell(Shell),
-    /// Make a port of a running job reachable here: Jupyter, TensorBoard, a dashboard
+    /// Forward a local port to a job, for Jupyter or TensorBoard
+    #[command(visible_alias = "port-forward")]
     Forward(Forward),
-    /// List the frameworks that `launcher` in a job file starts
+    /// List the framework launchers, such as torchrun and ray
     Launchers {
         /// What to do instead
         #[command(subcommand)]
         action: Option<LaunchersAction>,
     },
-    /// Run a command on another worker of the job that this program belongs to, as `ssh` does
+    /// Run a command on another worker of the current job, like `ssh`
     #[command(hide = true, disable_help_flag = true)]
     Rsh {
         /// As for `ssh`: options, host, command
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
-    /// End the step of the calling process if that dies
+    /// End the calling process's job step if that process dies
     #[command(hide = true)]
     GuardStep,
-    /// Serve programs of MPI that are tasks of this job
+    /// Run the PMI server for this job's MPI tasks
     #[command(hide = true)]
     Pmi,
-    /// Start and serve this worker's ranks of Open MPI
+    /// Start this worker's Open MPI ranks under a PMIx server
     #[command(hide = true)]
     Pmix(Pmix),
-    /// Show what a job has printed
+    /// Show or follow a job's output
     Logs(Logs),
-    /// Bring back the files that a job's `download` names
+    /// Download the result files listed in a job's `download` key
     Fetch(Fetch),
-    /// Keep passwords and keys for your jobs
+    /// Manage secrets, such as passwords and tokens, for your jobs
     Secret(Secret),
-    /// Wait until jobs have ended or services serve; exit with the code of the first that did not end well
+    /// Wait until jobs finish or services are ready
+    ///
+    /// Exits with the code of the first job that did not succeed.
     Wait(Wait),
-    /// The figures that a job has reported, step by step
+    /// Show the training metrics that a job has reported
     Metrics {
-        /// The job, by id or name
+        /// Job id or name
         id: String,
     },
-    /// Messages about your jobs, by webhook or mail
+    /// Show or configure email and webhook notifications
+    #[command(visible_alias = "notifications")]
     Notify {
         /// What to change; without it, what holds now
         #[command(subcommand)]
         action: Option<NotifyAction>,
     },
-    /// Open the cluster's page in a browser
+    /// Open the web UI in a browser
+    #[command(visible_alias = "dashboard")]
     Ui(Ui),
-    /// GPUs, the queue and a job's ranks in the terminal, as they change
+    /// Monitor GPUs, jobs and ranks live in the terminal
     Top,
-    /// List services, with their replicas and addresses
+    /// List inference services with their replicas and addresses
     Services,
-    /// Keys that gateways ask for: create, list, delete
+    /// Manage API keys for your services
     Key(Key),
-    /// Pass requests on to the replicas of services, until Ctrl-C
+    /// Run an HTTP gateway that load-balances requests across service replicas
     Gateway(Gateway),
     /// Cancel jobs
     #[command(visible_alias = "scancel")]
     Cancel(Cancel),
-    /// Keep waiting jobs from starting
+    /// Keep pending jobs from starting
     Hold(Several),
     /// Let held jobs start
     Release(Several),
-    /// Stop running jobs and put them back into the queue; submit failed ones again
+    /// Stop and requeue running jobs, or resubmit failed ones
     Requeue {
         /// Which.
         #[command(flatten)]
         jobs: Several,
-        /// Hold them there until `berth release`
+        /// Hold the requeued jobs until `berth release`
         #[arg(long)]
         hold: bool,
-        /// Start jobs that have ended from their beginning, not from their checkpoints
+        /// Restart finished jobs from scratch instead of from their checkpoints
         #[arg(long)]
         fresh: bool,
     },
-    /// Change how many elements of an array may run at a time
+    /// Limit how many elements of a job array run concurrently
     Limit {
         /// Id of the array
         id: String,
-        /// How many; 0 for no limit
+        /// Maximum number of running elements; 0 for no limit
         limit: u32,
     },
-    /// Change the time limit of a job that waits or runs
+    /// Change the time limit (wall time) of a pending or running job
     #[command(name = "time-limit")]
     TimeLimit {
-        /// Id of the job, or its name
+        /// Job id or name
         id: String,
-        /// The whole time of an attempt, such as 12h, or `none`; +2h adds to it
+        /// New limit per attempt, such as 12h or `none`; +2h extends the current limit
         #[arg(value_parser = values::new_limit)]
         limit: NewLimit,
-        /// Do not ask if the job has run for longer, and ends at once
+        /// Do not ask for confirmation if the job is already past the new limit and will be stopped
         #[arg(short, long)]
         yes: bool,
     },
-    /// Show the jobs that were submitted in one file, and what decides when they are done
+    /// Show the jobs of a workflow and its completion condition
     Workflow {
-        /// One of its jobs
+        /// Any job of the workflow
         id: String,
     },
-    /// Change a job's number of workers
+    /// Change the number of a job's workers or a service's replicas
     Scale(Scale),
-    /// Explain why a job waits, and what would start it
+    /// Explain why a job is pending and what would let it start
     Why {
-        /// Id, the start of one, or a name
+        /// Job id, id prefix or name
         id: String,
-        /// Explain why a running job was given the nodes that it has
+        /// Explain the placement of a running job
         #[arg(long)]
         placed: bool,
     },
     /// List the cluster's nodes and their GPUs
     #[command(visible_alias = "sinfo")]
     Nodes,
-    /// Show one node, or take it or some of its GPUs out of service
+    /// Show a node, or quarantine, return or fence nodes
     Node(Node),
-    /// Take nodes out of service: running jobs finish there, and no new ones start
+    /// Stop scheduling on nodes, and let their running jobs finish
+    #[command(visible_alias = "cordon")]
     Drain(Drain),
-    /// Put nodes back into service
+    /// Return drained nodes to service
+    #[command(visible_alias = "uncordon")]
     Undrain {
-        /// Names of nodes, also as `n[1-3]`
+        /// Node names, or ranges such as `n[1-3]`
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// List queues: how many GPUs each is guaranteed, may have at most, and uses now
-    #[command(visible_alias = "sshare")]
+    /// List queues with their quota, usage and fair share
+    #[command(visible_aliases = ["partitions", "sshare"])]
     Queues,
-    /// Change what a queue is guaranteed and may have, and who may use it
+    /// Configure a queue's quota, limits and access
+    #[command(visible_alias = "partition")]
     Queue {
         /// What to do.
         #[command(subcommand)]
         action: QueueAction,
     },
-    /// List the times for which nodes are set aside
+    /// List node reservations
     Reservations,
-    /// Install Slurm's commands, or take over a site's configuration
+    /// Install Slurm-compatible commands, or import a slurm.conf
     Slurm {
         /// What to do.
         #[command(subcommand)]
         action: SlurmAction,
     },
-    /// Show or change whether the learned policy decides where jobs run
+    /// Show, train or roll out the learned scheduling policy
     Policy {
         /// What to do; without it `show`.
         #[command(subcommand)]
         action: Option<PolicyAction>,
     },
-    /// Show what happened in the cluster: starts, ends, failures, changes
+    /// Show or follow the cluster's event log
     Events(Events),
     /// Show the cluster at a glance: jobs, nodes, GPUs in use, masters
     Status,
-    /// Check whether the cluster and its nodes are fit for jobs, and say what to do if not
+    /// Run health checks on the cluster and its nodes, and suggest fixes
     Doctor(Doctor),
-    /// Show what GPU time went into, by queue and user
+    /// Report GPU-hours and utilisation by queue and user
+    #[command(visible_alias = "accounting")]
     Report {
-        /// How far back, at most 31 days: 24h, a date, or a time such as "08:00 Europe/Berlin"; whole hours count
+        /// Start of the period, at most 31 days ago: 24h, a date, or a time such as "08:00 Europe/Berlin"; counted in whole hours
         #[arg(long, value_name = "WHEN", value_parser = look::ago, default_value = "24h")]
         since: std::time::Duration,
     },
-    /// List the masters, which plan and keep the cluster's state; add, remove or replace one
+    /// List, add, remove or replace masters (the control plane)
     Masters(Masters),
-    /// Save the cluster's state into a file: jobs, queues, nodes and settings, but no checkpoints
+    /// Back up the cluster state to a file
+    ///
+    /// The backup has jobs, queues, nodes and settings, but no checkpoints.
     Backup {
         /// The file to write
         file: PathBuf,
     },
-    /// Start a new cluster from a backup: makes the data directory of one of its masters
+    /// Create a master's data directory for a new cluster from a backup
     Restore(Restore),
-    /// Simulate a change, such as more nodes: how long would jobs wait and take? Changes nothing
+    /// Simulate how a change, such as more nodes, affects wait and completion times
+    ///
+    /// The cluster itself is not changed.
     #[command(name = "what-if")]
     WhatIf(WhatIf),
-    /// Set up certificates for a cluster on several hosts
+    /// Create a cluster's certificate authority and first admin certificate
     Init(Init),
-    /// Make a token that lets a node, a person or a master join a cluster on several hosts
+    /// Create join tokens and metrics tokens
     Token {
         /// What to do.
         #[command(subcommand)]
         action: TokenAction,
     },
-    /// Join a cluster on several hosts: turn a token into a certificate
+    /// Join a cluster: exchange a token for a TLS certificate
     Join(Join),
-    /// Certificates: show your own, list, revoke, renew
+    /// Show, list, revoke, renew or issue TLS certificates
     Cert {
         /// What to do.
         #[command(subcommand)]
         action: Option<CertAction>,
     },
-    /// Start a cluster on this machine that runs until `berth down`
+    /// Start a local cluster in the background
+    ///
+    /// Each daemon has a folder in --dir with its `config.toml`, `log` and `data`.
     Up(Up),
     /// Stop a cluster that `berth up` started
     Down(Down),
-    /// Run the smallest cluster on this machine, one master and one node, until Ctrl-C
+    /// Run one master and one node in the foreground, until Ctrl-C
     Dev(Dev),
-    /// Show the page on a busy cluster whose nodes and jobs are made up, until Ctrl-C
+    /// Open the web UI on a cluster of simulated nodes and jobs, until Ctrl-C
     Demo(Demo),
-    /// Measure how fast a cluster takes and runs jobs
+    /// Benchmark job submission and execution
     Bench(Bench),
     /// Print the JSON Schema of job files
     Schema,
-    /// Print what makes a shell complete commands, jobs, nodes and queues with Tab
+    /// Print a shell completion script
     ///
-    /// For bash, add this line to ~/.bashrc: source <(berth completion bash)
+    /// It completes commands, options, jobs, nodes and queues.
     Completion {
         /// Which shell
         #[arg(value_enum)]
@@ -333,24 +353,24 @@ pub(crate) enum Command {
 /// `berth submit`.
 #[derive(Debug, Args)]
 pub(crate) struct Submit {
-    /// Job file (.toml, .yaml or .yml), or `-` for standard input
+    /// Job file (.toml, .yaml or .yml), batch script, or `-` for standard input
     pub(crate) file: PathBuf,
-    /// Change a key of the job file, such as gpus=2 or env.LR=0.1; lists are counted from 0: groups.0.workers=8
+    /// Override a key of the job file, such as gpus=2 or env.LR=0.1; list indices start at 0: groups.0.workers=8
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Wait until the job has ended, and exit with its exit code; for a service, until it serves
+    /// Wait until the job finishes and return its exit code; for a service, wait until it is ready
     #[arg(long)]
     pub(crate) wait: bool,
-    /// The same, and show the output of its first worker meanwhile
+    /// Like --wait, and stream the output of the first worker
     #[arg(long, visible_alias = "follow-logs")]
     pub(crate) logs: bool,
     /// Print only the job's id
     #[arg(long)]
     pub(crate) parsable: bool,
-    /// Only check and show what would be submitted
+    /// Validate and print the job without submitting it
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// For scripts that try again: the same key (a UUIDv7) never makes a second job
+    /// Idempotency key (a UUIDv7): a retry with the same key never creates a second job
     #[arg(long, value_name = "UUID")]
     pub(crate) key: Option<uuid::Uuid>,
     /// Send a large upload without asking
@@ -364,40 +384,37 @@ pub(crate) struct WhatIf {
     /// Add nodes like those of a pool: a pool's name, a class such as `a100x8`, or a node's name
     #[arg(long, value_name = "POOL=COUNT")]
     pub(crate) add_nodes: Vec<String>,
-    /// Take nodes out of service: names, also as `n[1-3]`, a rack, or a pool
+    /// Drain nodes: names, a range such as `n[1-3]`, a rack or a pool
     #[arg(long, value_name = "NODES")]
     pub(crate) drain: Vec<String>,
-    /// Plan with another scheduling policy
+    /// Use another scheduling policy
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
     /// Submit this job file as well
     #[arg(long, value_name = "FILE")]
     pub(crate) submit: Vec<PathBuf>,
-    /// Give a service so many replicas
+    /// Set a service's replica count
     #[arg(long, value_name = "SERVICE=COUNT")]
     pub(crate) replicas: Vec<String>,
-    /// Look at a backup instead of the running cluster
+    /// Simulate from a backup instead of the running cluster
     #[arg(long, value_name = "FILE")]
     pub(crate) backup: Option<PathBuf>,
-    /// How long a job that was stopped takes to start again [default: 30s]
+    /// Time that a stopped job takes to restart [default: 30s]
     #[arg(long, value_name = "DURATION")]
     pub(crate) restart_cost: Option<String>,
     /// How often jobs save a checkpoint, or `continuous`, or `never` [default: 30m]
     #[arg(long, value_name = "DURATION")]
     pub(crate) checkpoint_every: Option<String>,
-    /// A cluster file that says how fast the cluster's GPU models are [default: sia-het64]
+    /// Simulator cluster file with the speeds of the GPU models [default: sia-het64]
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub(crate) gpu_speeds: Option<String>,
-    /// Most jobs to list, those that change most first
+    /// Maximum number of jobs to list, most affected first
     #[arg(long, default_value_t = 20)]
     pub(crate) limit: u32,
 }
 
 /// `berth run`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Options for berth stand before the program; whatever follows it is the program's own.
-Example: berth run -n 2 -g 1 python3 train.py --epochs 3")]
 pub(crate) struct Run {
     /// Name of the job [default: the program's]
     #[arg(long)]
@@ -414,11 +431,11 @@ pub(crate) struct Run {
     /// Memory per worker, such as 16GiB [default: not limited]
     #[arg(long, value_name = "SIZE", conflicts_with = "job")]
     pub(crate) mem: Option<String>,
-    /// Longest time that it may take, such as 2h
+    /// Time limit (wall time), such as 2h
     #[arg(short, long, value_name = "LIMIT")]
     pub(crate) time: Option<String>,
-    /// Queue
-    #[arg(short, long, conflicts_with = "job")]
+    /// Queue to submit to
+    #[arg(short, long, visible_alias = "partition", conflicts_with = "job")]
     pub(crate) queue: Option<String>,
     /// Start the program with a launcher, such as torchrun or ray: `berth launchers` lists them
     #[arg(long, value_name = "NAME", conflicts_with_all = ["job", "pty"])]
@@ -426,28 +443,28 @@ pub(crate) struct Run {
     /// Run it in this container: docker://REPOSITORY:TAG, an image file or a directory
     #[arg(long, conflicts_with = "job")]
     pub(crate) image: Option<String>,
-    /// Send this directory along, and start there
+    /// Upload this directory and use it as the working directory
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "job")]
     pub(crate) upload: Option<String>,
     /// Send a large upload without asking
     #[arg(short, long)]
     pub(crate) yes: bool,
-    /// Give the program a terminal, for `berth run --pty -g 1 bash`
+    /// Allocate a pseudo-terminal, for an interactive program such as a shell
     #[arg(long)]
     pub(crate) pty: bool,
-    /// Start the program on the workers of this running job instead of as a job of its own
+    /// Run as a step of this running job instead of as a new job
     #[arg(long, value_name = "ID")]
     pub(crate) job: Option<String>,
-    /// On the workers of a job: use CPUs and GPUs that other programs there use, too
+    /// For a job step: share CPUs and GPUs with the job's other steps
     #[arg(long)]
     pub(crate) overlap: bool,
-    /// On the workers of a job: put the number of its worker before each line
+    /// For a job step: prefix each output line with its rank
     #[arg(short, long)]
     pub(crate) label: bool,
-    /// Set a key that a job file has, such as env.LR=0.1 or time_limit=2h
+    /// Set any job file key, such as env.LR=0.1 or time_limit=2h
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Program and arguments
+    /// Program and its arguments; options for `berth` must come before it
     #[arg(required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<String>,
 }
@@ -455,9 +472,9 @@ pub(crate) struct Run {
 /// `berth shell`.
 #[derive(Debug, Args)]
 pub(crate) struct Shell {
-    /// Id of the job, or its name
+    /// Job id or name
     pub(crate) id: String,
-    /// Which of its workers
+    /// Rank of the worker
     #[arg(long, default_value_t = 0)]
     pub(crate) rank: u32,
     /// Program and arguments instead of a shell
@@ -468,9 +485,9 @@ pub(crate) struct Shell {
 /// `berth launchers`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LaunchersAction {
-    /// Print a launcher's file, as a beginning for one of your own
+    /// Print a launcher's template, as a starting point for your own
     Show {
-        /// Its name
+        /// Name of the launcher
         name: String,
     },
 }
@@ -480,7 +497,7 @@ pub(crate) enum LaunchersAction {
 pub(crate) struct Validate {
     /// Job file, or `-` for standard input
     pub(crate) file: PathBuf,
-    /// Change a key of the job file
+    /// Override a key of the job file
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 }
@@ -488,7 +505,7 @@ pub(crate) struct Validate {
 /// `berth cancel`.
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
-    /// Ids of jobs, as `berth jobs` shows them; of an array's elements 7_3 or 7_[3-9]
+    /// Job ids, or array elements such as `7_3` or `7_[3-9]`
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
     /// Do not ask before cancelling a job whose id was not given in full
@@ -499,7 +516,7 @@ pub(crate) struct Cancel {
 /// `berth hold` and its like.
 #[derive(Debug, Args)]
 pub(crate) struct Several {
-    /// Ids of jobs, or their names
+    /// Job ids or names
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
 }
@@ -507,7 +524,7 @@ pub(crate) struct Several {
 /// `berth scale`.
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
-    /// Id in full, or a name
+    /// Full job id, or job name
     pub(crate) id: String,
     /// How many workers, or replicas of a service, such as `4` or `2-8`
     #[arg(value_parser = workers)]
@@ -524,39 +541,39 @@ pub(crate) struct Node {
     /// What to do.
     #[command(subcommand)]
     pub(crate) action: Option<NodeAction>,
-    /// Name, or the start of one
+    /// Node name or name prefix
     pub(crate) name: Option<String>,
 }
 
 /// What to do with a node.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeAction {
-    /// Confirm that lost nodes run nothing any more, such as after pulling the plug: their jobs start elsewhere
+    /// Confirm that lost nodes run nothing, for example after a power-off, so that their jobs restart elsewhere
     Fence {
-        /// Names of nodes, also as `n[1-3]`
+        /// Node names, or ranges such as `n[1-3]`
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Take nodes, or GPUs of a node, out of service until they are returned
+    /// Take nodes or single GPUs out of service until `berth node return`
     ///
     /// Jobs that run there move to other nodes after their next checkpoint.
     Quarantine {
-        /// Names of nodes, also as `n[1-3]`
+        /// Node names, or ranges such as `n[1-3]`
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Only these GPUs, by number or UUID, with commas between
+        /// Only these GPUs, as comma-separated indices or UUIDs
         #[arg(short, long, value_name = "GPU", value_delimiter = ',')]
         gpu: Vec<String>,
-        /// A note for others, shown with the node
+        /// Reason, shown with the node
         #[arg(short, long)]
         reason: String,
     },
-    /// Test nodes or GPUs that are out of service now, and use them again if they pass
+    /// Test quarantined nodes or GPUs now, and return them to service if they pass
     Return {
-        /// Names of nodes, also as `n[1-3]`
+        /// Node names, or ranges such as `n[1-3]`
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Only these GPUs, by number or UUID, with commas between
+        /// Only these GPUs, as comma-separated indices or UUIDs
         #[arg(short, long, value_name = "GPU", value_delimiter = ',')]
         gpu: Vec<String>,
     },
@@ -565,14 +582,13 @@ pub(crate) enum NodeAction {
 /// `berth drain`.
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
-    /// Names of nodes, also as `n[1-3]`
+    /// Node names, or ranges such as `n[1-3]`
     #[arg(required = true)]
     pub(crate) nodes: Vec<String>,
-    /// A note for others, shown with the node
+    /// Reason, shown with the node
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Stop running jobs, too, and start them again on other nodes: from their last checkpoint, or from the
-    /// beginning if they have none. At a terminal it asks first
+    /// Also evict running jobs, which restart elsewhere from their last checkpoint, if any; asks first at a terminal
     #[arg(long)]
     pub(crate) evict: bool,
     /// Do not ask before jobs are stopped
@@ -591,36 +607,36 @@ pub(crate) struct Masters {
 /// How to change which masters there are.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MastersAction {
-    /// List them
+    /// List the masters
     List,
-    /// Add a master: it copies the cluster's state first, and counts as a member once it has caught up
+    /// Add a master; it becomes a voting member once it has replicated the cluster state
     Add {
         /// A new id, never used before
         id: u64,
-        /// Where it listens, `host:port`
+        /// Address of the new master, as HOST:PORT
         #[arg(
             value_name = "ADDRESS",
             required_unless_present = "at",
             conflicts_with = "at"
         )]
         address: Option<String>,
-        /// Where it listens, as a flag
+        /// Alternative to the ADDRESS argument
         #[arg(id = "at", long = "address", value_name = "ADDRESS")]
         at: Option<String>,
     },
     /// Remove a master
     Remove {
-        /// Its id
+        /// Id of the master
         id: u64,
     },
-    /// Put a new master into the place of another
+    /// Replace a master with a new one
     Replace {
-        /// The one that goes
+        /// Id of the master to remove
         id: u64,
-        /// Id of the new one [default: one more than the largest]
+        /// Id of the new master [default: the largest id plus one]
         #[arg(long, visible_alias = "id", value_name = "ID")]
         with: Option<u64>,
-        /// Where the new one listens [default: the old one's address]
+        /// Address of the new master [default: the old master's address]
         #[arg(long)]
         address: Option<String>,
     },
@@ -629,15 +645,15 @@ pub(crate) enum MastersAction {
 /// `berth restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup
+    /// Backup file, from `berth backup`
     pub(crate) file: PathBuf,
-    /// Data directory to make; must not exist or be empty
+    /// Data directory to create; must be empty if it exists
     #[arg(long)]
     pub(crate) data_dir: PathBuf,
     /// Id of the master whose data directory this is
     #[arg(long)]
     pub(crate) id: u64,
-    /// Where it will listen, if it is the only master
+    /// Address of the master, if it is the only one
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -645,7 +661,7 @@ pub(crate) struct Restore {
         conflicts_with = "master"
     )]
     pub(crate) address: Option<String>,
-    /// If there are several: each master of the new cluster; give the same list for every one of them
+    /// With several masters: repeat for each master of the new cluster, and use the same list on all of them
     #[arg(long, value_name = "ID=HOST:PORT")]
     pub(crate) master: Vec<String>,
     /// Job ids to skip: more than were issued after the backup, and the same for every master [default: 1000000]
@@ -667,22 +683,22 @@ pub(crate) struct Init {
 /// `berth token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenAction {
-    /// Make a token; for admins
+    /// Create a token with which a user, node or other component joins the cluster (admins only)
     Create(TokenCreate),
-    /// Make a token for a program that reads metrics, such as Prometheus, and may do nothing else
+    /// Create a bearer token that can only scrape metrics, for Prometheus
     Metrics(TokenMetrics),
 }
 
 /// `berth token create`.
 #[derive(Debug, Args)]
 pub(crate) struct TokenCreate {
-    /// admin, submitter, viewer, node, master or gateway
+    /// Role: admin, submitter, viewer, node, master, gateway, page (a shared web UI) or bridge (the Kubernetes bridge)
     #[arg(long)]
     pub(crate) role: berth_types::Role,
-    /// Who joins: a person, a node's name or the start of names and `*`, a master's id
+    /// Who may join: a user name, a node name or prefix such as `gpu-*`, or a master id
     #[arg(long)]
     pub(crate) name: String,
-    /// How long it is good, a week at most
+    /// How long the token is valid, at most a week
     #[arg(long = "for", value_name = "DURATION", value_parser = duration, default_value = "1h")]
     pub(crate) valid_for: std::time::Duration,
     /// How many nodes may join with it
@@ -693,9 +709,9 @@ pub(crate) struct TokenCreate {
 /// `berth token metrics`.
 #[derive(Debug, Args)]
 pub(crate) struct TokenMetrics {
-    /// Its name; a token that has it already is no longer good
+    /// Name of the token; replaces any token of that name
     pub(crate) name: String,
-    /// The directory with the certificates of this master or agent (its `tls_dir`); the file `metrics-tokens` there gets the token's hash
+    /// The `tls_dir` of this master or agent; the token's hash is stored in the file `metrics-tokens` there
     #[arg(long, value_name = "DIR", default_value = "/etc/berth/tls")]
     pub(crate) into: PathBuf,
 }
@@ -706,7 +722,7 @@ pub(crate) struct Join {
     /// The token, or `-` to read it from standard input [env: BERTH_TOKEN]
     #[arg(long)]
     pub(crate) token: Option<String>,
-    /// The name to join under, if the token is for several
+    /// Name to join as, if the token is for a prefix such as `gpu-*`
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
 }
@@ -716,29 +732,29 @@ pub(crate) struct Join {
 pub(crate) enum CertAction {
     /// Show your own certificate
     Show,
-    /// List who has joined, with the newest certificate of each, and who is revoked; for admins
+    /// List each identity's newest certificate, and revoked identities (admins only)
     List,
-    /// End every certificate of somebody, and the connections that use them; for admins
+    /// Revoke all certificates of an identity and close its connections (admins only)
     Revoke {
-        /// Their role
+        /// Role of the identity
         role: berth_types::Role,
-        /// Their name
+        /// Name of the identity
         name: String,
-        /// Also if `berth cert list` does not have them: for a certificate from `berth init` or `berth cert issue`
+        /// Revoke an identity that `berth cert list` does not show, such as one from `berth init` or `berth cert issue`
         #[arg(long)]
         unlisted: bool,
     },
-    /// Fetch a new certificate of your own now; commands do it by themselves when it is time
+    /// Renew your certificate now; other commands renew it automatically when due
     Renew,
-    /// Make a certificate with the authority's key, without a master: when no admin is left
+    /// Issue a certificate offline with the CA key, for example to recover admin access
     Issue {
         /// Directory of ca.pem and ca-key.pem
         #[arg(long, value_name = "DIR")]
         authority: PathBuf,
-        /// Its role
+        /// Role in the certificate
         #[arg(long)]
         role: berth_types::Role,
-        /// Its name
+        /// Name in the certificate
         #[arg(long)]
         name: String,
     },

@@ -35,23 +35,23 @@ pub(crate) mod exit {
     pub(crate) const CANCELLED: u8 = 143;
 }
 
-/// What `berth exit-codes` prints; `docs/reference/cli.md` has the same table.
+/// What `berth exit-codes` prints; the tables in `docs/reference/cli.md` are generated from it.
 pub(crate) const EXIT_CODES: &str = "\
 0    success
 1    the command failed
-2    wrong usage, or a job file with faults
-3    what was named does not exist
-69   no master could be reached, or none led, for as long as --timeout says
-70   Berth is at fault
-77   the masters do not know you, or do not let you do this
+2    usage error, or an invalid job file
+3    not found: the job, node or other object does not exist
+69   cluster unavailable: no master was reachable, or there was no leader within --timeout
+70   internal error in Berth
+77   not authenticated, or permission denied
 129  the terminal was closed
 130  interrupted with Ctrl-C
 
-With `submit --wait`, `submit --logs` and `run`, once the job has ended:
+Once the job has ended, `run`, `wait`, `submit --wait` and `submit --logs` exit with:
 
-N    the job's own exit code; 128+n if signal n ended it
-124  the job ran longer than its time limit
-125  the job ended without a code: its node was lost, or it could not start now
+N    the job's own exit code, or 128+n if it was killed by signal n
+124  the job exceeded its time limit
+125  the job has no exit code: its node was lost, or it had to start immediately and could not
 126  the job's program could not be started
 143  the job was cancelled
 ";
@@ -122,8 +122,8 @@ pub(crate) enum Failure {
 
 fn count(faults: &[Fault]) -> String {
     match faults.len() {
-        1 => "1 fault".into(),
-        n => format!("{n} faults"),
+        1 => "1 error".into(),
+        n => format!("{n} errors"),
     }
 }
 
@@ -178,8 +178,8 @@ impl Failure {
         match self {
             Failure::Api(error) => error.hint.clone(),
             Failure::Unreachable { alive: true, .. } => {
-                "masters answer, but none of them leads: more than half of all have to run and reach each other, and after a \
-                 start that takes them a few seconds"
+                "the cluster has no leader: a majority of the masters (a quorum) must be running and reach each other; \
+                 after a start, the election takes a few seconds"
                     .into()
             }
             Failure::Unreachable { .. } => {
@@ -216,7 +216,7 @@ impl Failure {
         let details = self.details();
         let message = match self {
             Failure::Api(e) if !details.is_empty() => {
-                format!("{} fields are wrong", e.fields.len())
+                format!("{} fields are invalid", e.fields.len())
             }
             other => other.to_string(),
         };
@@ -299,7 +299,7 @@ mod tests {
         };
         assert_eq!(
             printed(&failure),
-            "error: a.toml: 2 faults\n  nmae: unknown key (did you mean `name`?)\n  gpus: -1 is negative\n\
+            "error: a.toml: 2 errors\n  nmae: unknown key (did you mean `name`?)\n  gpus: -1 is negative\n\
              hint: docs/reference/job-file.md explains every key; `berth schema` prints the schema\n"
         );
         assert_eq!(failure.exit_code(), exit::USAGE);

@@ -28,13 +28,11 @@ mod top;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use clap::Parser;
-
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {
     let command = slurm::called_as().ok_or_else(|| {
         complete::answer_shell();
-        Box::new(args::Cli::parse())
+        Box::new(args::parse())
     });
     // One thread: a command waits for one thing at a time, and threads would only make it start later.
     let runtime = tokio::runtime::Builder::new_current_thread()

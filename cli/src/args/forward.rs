@@ -4,14 +4,13 @@ use clap::Args;
 
 /// `berth forward`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example: berth forward 7 8888, then open http://127.0.0.1:8888 here")]
 pub(crate) struct Forward {
-    /// Id of the job, or its name
+    /// Job id or name
     pub(crate) id: String,
-    /// The port that its program listens on; LOCAL:PORT for another one here [default: the job's dashboard]
+    /// Port in the job, or LOCAL:PORT to choose the local port [default: the job's dashboard]
     #[arg(value_parser = ports)]
     pub(crate) port: Option<Ports>,
-    /// On the node of which worker
+    /// Rank of the worker to connect to
     #[arg(long, default_value_t = 0)]
     pub(crate) rank: u32,
 }
@@ -26,7 +25,7 @@ pub(crate) struct Ports {
 fn ports(text: &str) -> Result<Ports, String> {
     let port = |text: &str| {
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
-        port.ok_or_else(|| format!("`{text}` is no port: a number from 1 to 65535"))
+        port.ok_or_else(|| format!("`{text}` is not a port: give a number from 1 to 65535"))
     };
     let (here, there) = match text.split_once(':') {
         Some((here, there)) => (Some(port(here)?), there),

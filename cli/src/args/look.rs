@@ -11,7 +11,7 @@ use crate::submitter::LocalFiles;
 /// `berth jobs`.
 #[derive(Debug, Args)]
 pub(crate) struct Jobs {
-    /// Only jobs in these states, with commas between: pending, running, failed …, or Slurm's short forms: PD, R, F …
+    /// Only jobs in these states (comma-separated): pending, running, failed …, or Slurm's codes PD, R, F …
     #[arg(short = 't', long, value_delimiter = ',', visible_alias = "states")]
     pub(crate) state: Vec<String>,
     /// Only this user's jobs
@@ -21,27 +21,27 @@ pub(crate) struct Jobs {
     #[arg(long, conflicts_with = "user")]
     pub(crate) me: bool,
     /// Only jobs of this queue
-    #[arg(short, long)]
+    #[arg(short, long, visible_alias = "partition")]
     pub(crate) queue: Option<String>,
-    /// Only jobs whose names begin like this
+    /// Only jobs whose name has this prefix
     #[arg(short, long)]
     pub(crate) name: Option<String>,
-    /// The elements of this array
+    /// List the elements of this job array
     #[arg(long, value_name = "ID")]
     pub(crate) array: Option<u64>,
-    /// Finished jobs, too; a table has them at its end, the newest last
+    /// Include finished jobs; tables show them at the end, newest last
     #[arg(short, long)]
     pub(crate) all: bool,
-    /// At most so many jobs [default: 100, with `-o name` all]
+    /// Maximum number of jobs to list [default: 100, or all with `-o name`]
     #[arg(long)]
     pub(crate) limit: Option<u32>,
-    /// Go on where the list before ended
+    /// Continue a previous listing from its page token
     #[arg(long, value_name = "TOKEN")]
     pub(crate) page_token: Option<u64>,
-    /// Show the list again and again
+    /// Refresh the list until Ctrl-C
     #[arg(short, long)]
     pub(crate) watch: bool,
-    /// With --watch: pause between two lists
+    /// Refresh interval for --watch
     #[arg(long, value_parser = duration, default_value = "2s")]
     pub(crate) interval: Duration,
 }
@@ -49,18 +49,18 @@ pub(crate) struct Jobs {
 /// `berth logs`.
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// Id of the job, the start of its id, or its name
+    /// Job id, id prefix or name
     pub(crate) id: String,
-    /// Stay, and show what it prints until it ends
+    /// Stream the output until the job ends
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Which of its workers, counted from 0
+    /// Rank of the worker
     #[arg(short, long, default_value_t = 0)]
     pub(crate) rank: u32,
-    /// All of its workers, with the number of each before its lines
+    /// Show all workers, with each line prefixed by its rank
     #[arg(long, conflicts_with = "rank")]
     pub(crate) all: bool,
-    /// Which attempt, if the job was started several times, counted from 1 [default: the newest]
+    /// Attempt of a restarted job, counted from 1 [default: the latest]
     #[arg(short, long)]
     pub(crate) attempt: Option<u32>,
     /// Only standard error
@@ -72,7 +72,7 @@ pub(crate) struct Logs {
     /// Only the last lines of standard output, and of standard error
     #[arg(long, value_name = "LINES")]
     pub(crate) tail: Option<u64>,
-    /// Only the last bytes of each
+    /// Only the last bytes of standard output, and of standard error
     #[arg(long, value_name = "BYTES", conflicts_with = "tail")]
     pub(crate) tail_bytes: Option<u64>,
 }
@@ -80,16 +80,16 @@ pub(crate) struct Logs {
 /// `berth events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Stay, and show events as they happen
+    /// Stream events as they happen
     #[arg(short, long)]
     pub(crate) follow: bool,
-    /// Only events of this job: its id, the start of its id, or its name
+    /// Only events of this job (id, id prefix or name)
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// Only newer events: 5m, 2h or 1d ago, a date, or a time such as 14:30 (UTC), 14:30+02:00 or "14:30 Europe/Berlin"; or the number of an event
     #[arg(long, value_name = "WHEN", value_parser = since, default_value = "1", hide_default_value = true)]
     pub(crate) since: Since,
-    /// With --follow: nothing that happened before
+    /// With --follow: skip past events
     #[arg(long, requires = "follow")]
     pub(crate) new: bool,
 }
@@ -132,7 +132,7 @@ fn ago_at(text: &str, now: Duration) -> Result<Duration, String> {
     super::values::refuse_months(text)?;
     humantime::parse_duration(text).or_else(|_| {
         let ago = now.checked_sub(past(text, now)?);
-        ago.ok_or_else(|| "it is still to come; give an earlier time".to_owned())
+        ago.ok_or_else(|| "that time is in the future; give an earlier time".to_owned())
     })
 }
 

@@ -8,49 +8,49 @@ use clap::{Args, Subcommand};
 /// What to do with the learned policy.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyAction {
-    /// Show which policy decides, and how well the learned one does; or one of the learned policy's artifacts
+    /// Show the active policy and the learned policy's performance, or one artifact
     Show {
-        /// Version of an artifact, which is one trained state of the learned policy
+        /// Version of an artifact (a set of trained weights)
         artifact: Option<String>,
     },
-    /// List the learned policy's artifacts: the trained states that it can decide by
+    /// List the learned policy's artifacts (sets of trained weights)
     List,
-    /// Put an artifact on every master; it decides only once it is promoted
+    /// Copy an artifact to all masters; `berth policy promote` activates it
     Load {
         /// A file that `berth-train` wrote
         file: PathBuf,
         #[command(flatten)]
         why: Why,
     },
-    /// Let the learned policy decide by another artifact
+    /// Activate an artifact as the learned policy's weights
     Promote {
-        /// Its version, or `shipped` for the one that comes with the program; without it the one loaded last
+        /// Artifact version, or `shipped` for the built-in weights [default: the one loaded last]
         artifact: Option<String>,
         #[command(flatten)]
         why: Why,
     },
-    /// Train on this cluster's history and test on its newest jobs; a candidate that wins goes to live by itself
+    /// Train on this cluster's job history and evaluate on its newest jobs; a winning candidate is rolled out automatically
     Train {
-        /// Test this artifact instead of training one
+        /// Evaluate this artifact instead of training one
         #[arg(long, value_name = "FILE")]
         candidate: Option<PathBuf>,
-        /// Only print how it compares
+        /// Print the evaluation without rolling out the candidate
         #[arg(long)]
         dry_run: bool,
     },
-    /// Let the configured policy decide alone
+    /// Turn off the learned policy; the configured policy schedules all jobs
     Off(Why),
-    /// Try the learned policy without effect: what it would do is only counted
+    /// Run the learned policy in shadow mode: its decisions are evaluated but not applied
     Shadow(Why),
-    /// Let the learned policy decide about some jobs
+    /// Let the learned policy schedule one queue or a percentage of jobs
     Canary(CanaryArgs),
-    /// Let the learned policy decide about all jobs
+    /// Let the learned policy schedule all jobs
     Live(Why),
-    /// Return to the mode and artifact before
+    /// Restore the previous mode and artifact, or drop a candidate on trial
     Rollback(Why),
-    /// Explain what the learned policy wants to do with a job
+    /// Explain the learned policy's decision for a job
     Explain {
-        /// Id, the start of one, or a name
+        /// Job id, id prefix or name
         job: String,
     },
 }
@@ -58,7 +58,7 @@ pub(crate) enum PolicyAction {
 /// Why something is changed.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Why {
-    /// A note for others, shown in `berth events`
+    /// Reason, shown in `berth events`
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
 }
@@ -70,7 +70,7 @@ pub(crate) struct CanaryArgs {
     /// Jobs of this queue
     #[arg(long, value_name = "QUEUE", group = "jobs")]
     queue: Option<String>,
-    /// So many of every hundred jobs
+    /// Percentage of jobs, from 1 to 99
     #[arg(long, value_name = "PERCENT", group = "jobs", value_parser = clap::value_parser!(u8).range(1..=99))]
     percent: Option<u8>,
     #[command(flatten)]

@@ -7,7 +7,7 @@ use berth_slurm::values;
 use berth_types::{NO_LIMIT, QueueChange, Sharing};
 use clap::{Args, Subcommand};
 
-use super::values::time_limit;
+use super::values::{duration, is_unlimited, time_limit};
 
 /// Most GPUs that a flag may name.
 const MAX_GPUS: u32 = 4_000_000;
@@ -17,11 +17,11 @@ const MAX_GPUS: u32 = 4_000_000;
 pub(crate) enum QueueAction {
     /// List queues, like `berth queues`
     List,
-    /// Set a queue's rules; those that are not named stay as they are
+    /// Create or update a queue; settings that you omit are unchanged
     Set(Box<QueueSet>),
-    /// Remove a queue's rules: its jobs then count as jobs of `default`
+    /// Delete a queue's settings; its jobs then count as jobs of `default`
     Delete {
-        /// Its name
+        /// Name of the queue
         name: String,
     },
 }
@@ -30,67 +30,67 @@ pub(crate) enum QueueAction {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("rules").required(true).multiple(true))]
 pub(crate) struct QueueSet {
-    /// Name of the queue; jobs whose queue has no rules count as jobs of `default`
+    /// Queue name; jobs of unconfigured queues count as jobs of `default`
     pub(crate) name: String,
-    /// GPUs that the queue is guaranteed; while it does not use them, others may
+    /// GPUs guaranteed to the queue; other queues may borrow them while they are unused
     #[arg(long, value_name = "GPUS", value_parser = gpus, group = "rules")]
     pub(crate) quota: Option<u64>,
-    /// Its share of the GPUs that nobody is guaranteed or uses: with weight 2 twice as many as with weight 1
+    /// Fair-share weight for GPUs beyond the quotas: weight 2 gets twice as many as weight 1
     #[arg(long, value_name = "NUMBER", group = "rules")]
     pub(crate) weight: Option<u32>,
-    /// Most GPUs that its jobs may use at a time, or `none`
+    /// Maximum GPUs that the queue may use at a time, or `none`
     #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
     pub(crate) limit: Option<u64>,
-    /// Longest time limit of new jobs, and that of those which name none; or `none`
+    /// Maximum time limit of new jobs, also given to jobs that set no limit; or `none`
     #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
     pub(crate) time_limit: Option<u64>,
-    /// Highest priority of new jobs, or `none`
+    /// Maximum priority of new jobs, or `none`
     #[arg(long, value_name = "NUMBER", value_parser = priority, allow_negative_numbers = true, group = "rules")]
     pub(crate) max_priority: Option<i32>,
-    /// Who may submit to it, with commas between; `*` is everybody
+    /// Users who may submit (comma-separated); `*` for all
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) users: Option<Vec<String>>,
-    /// Evict and hold a job once one of its GPUs has been idle for so long, with a warning at half of it; or `none`
+    /// Evict and hold a job once one of its GPUs has been idle this long, with a warning at half the time; or `none`
     #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
     pub(crate) idle_limit: Option<u64>,
-    /// Let jobs that leave their GPUs mostly idle share them: `off`, among those of one `user`, or among `all`
+    /// Let jobs with low GPU utilisation share GPUs: `off`, `user` (jobs of the same user) or `all`
     #[arg(long, value_name = "WITH", value_parser = sharing, group = "rules")]
     pub(crate) share_gpus: Option<Sharing>,
-    /// The only nodes that its jobs run on, such as `n[1-4]`; `*` is all
+    /// Restrict the queue to these nodes, such as `n[1-4]`; `*` for all
     #[arg(long, value_name = "NODES", value_parser = nodes, group = "rules")]
     pub(crate) nodes: Option<std::vec::Vec<String>>,
-    /// Labels that those nodes must have, as `NAME=VALUE` with commas between; `*` is none
+    /// Restrict the queue to nodes with these labels (comma-separated NAME=VALUE); `*` for no restriction
     #[arg(long, value_name = "LABELS", value_parser = labels, group = "rules")]
     pub(crate) node_labels: Option<BTreeMap<String, String>>,
-    /// Whether it takes the jobs that name no queue
+    /// Use this queue for jobs that name no queue
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
     pub(crate) default: Option<bool>,
-    /// Time limit of jobs that name none, instead of the longest; or `none`
+    /// Default time limit of jobs, instead of the maximum; or `none`
     #[arg(long, value_name = "LIMIT", value_parser = time_limit, group = "rules")]
     pub(crate) default_time: Option<u64>,
-    /// Memory for each CPU of a script that names none, such as `4G`; 0 for no limit
+    /// Default memory per CPU of batch scripts, such as `4G`; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = memory, group = "rules")]
     pub(crate) mem_per_cpu: Option<u64>,
-    /// The only accounts that it takes, with commas between; `*` is any
+    /// Allowed Slurm accounts (comma-separated); `*` for any
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) accounts: Option<Vec<String>>,
-    /// The only classes of service that it takes; `*` is any
+    /// Allowed QOS names (comma-separated); `*` for any
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) qos: Option<Vec<String>>,
-    /// Most GPUs that the jobs of one user hold at a time, or `none`
+    /// Maximum GPUs in use per user, or `none`
     #[arg(long, value_name = "GPUS", value_parser = limit, group = "rules")]
     pub(crate) user_limit: Option<u64>,
-    /// Most jobs of one user that run at a time; 0 for no limit
+    /// Maximum running jobs per user; 0 for no limit
     #[arg(long, value_name = "NUMBER", group = "rules")]
     pub(crate) user_jobs: Option<u32>,
-    /// Whether, among equal priorities, the user goes first who has had fewer GPUs; on by default
+    /// At equal priority, schedule the user with less GPU usage first; on by default
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", group = "rules")]
     pub(crate) fair_share: Option<bool>,
-    /// How long a job runs at least before it is preempted; or `none`
+    /// Minimum runtime before a job can be preempted, or `none`
     #[arg(long, value_name = "TIME", value_parser = time_limit, group = "rules")]
     pub(crate) min_run_time: Option<u64>,
-    /// How long later submissions may keep a job waiting past its first-come turn; 2h by default
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, group = "rules")]
+    /// How long later submissions may delay a job beyond its FIFO start time; 2h by default
+    #[arg(long, value_name = "TIME", value_parser = max_delay, group = "rules")]
     pub(crate) max_delay: Option<std::time::Duration>,
 }
 
@@ -135,7 +135,7 @@ fn names(given: &[String]) -> Vec<String> {
 }
 
 fn nodes(text: &str) -> Result<Vec<String>, String> {
-    let given = values::nodes(text).ok_or("names such as n[1-4],m")?;
+    let given = values::nodes(text).ok_or("expected node names such as n[1-4],m")?;
     Ok(names(&given))
 }
 
@@ -147,16 +147,19 @@ fn labels(text: &str) -> Result<BTreeMap<String, String>, String> {
     let pairs = text.split(',').filter(|item| *item != "*").map(pair);
     pairs
         .collect::<Option<_>>()
-        .ok_or_else(|| "such as pool=gpu".to_owned())
+        .ok_or_else(|| "expected NAME=VALUE, such as pool=gpu".to_owned())
 }
 
 fn memory(text: &str) -> Result<u64, String> {
-    values::memory(&text.replace("iB", "")).ok_or_else(|| "such as 500M or 4G".to_owned())
+    values::memory(&text.replace("iB", ""))
+        .ok_or_else(|| "expected a size such as 500M or 4G".to_owned())
 }
 
 /// Thousandths of GPUs.
 fn gpus(text: &str) -> Result<u64, String> {
-    let number: f64 = text.parse().map_err(|_| "a number of GPUs".to_owned())?;
+    let number: f64 = text
+        .parse()
+        .map_err(|_| "expected a number of GPUs".to_owned())?;
     let milligpu = thousandths(number, MAX_GPUS).map_err(|(what, hint)| format!("{what}; {hint}"));
     milligpu.map(u64::from)
 }
@@ -166,10 +169,19 @@ fn sharing(text: &str) -> Result<Sharing, String> {
     let named = Sharing::ALL
         .into_iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    let hint = "`off`, `user` (jobs of one user) or `all` (of different users, too)";
+    let hint = "expected `off`, `user` (jobs of one user) or `all` (of different users, too)";
     named
         .map(|(_, sharing)| sharing)
         .ok_or_else(|| hint.to_owned())
+}
+
+fn max_delay(text: &str) -> Result<std::time::Duration, String> {
+    let hint =
+        "the maximum delay cannot be turned off; give a duration, such as 2h (the default) or 30d";
+    match is_unlimited(text) {
+        true => Err(hint.to_owned()),
+        false => duration(text),
+    }
 }
 
 fn priority(text: &str) -> Result<i32, String> {
@@ -177,7 +189,7 @@ fn priority(text: &str) -> Result<i32, String> {
         "none" => Ok(i32::MAX),
         number => number
             .parse()
-            .map_err(|_| "a whole number, or `none`".to_owned()),
+            .map_err(|_| "expected a whole number, or `none`".to_owned()),
     }
 }
 

@@ -7,29 +7,29 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
 pub(crate) struct Gateway {
-    /// Where clients call. Off loopback it needs --cert and --cert-key, and every request a key
+    /// Listen address; a non-loopback address requires --cert and --cert-key, and an API key in every request
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7680")]
     pub(crate) listen: SocketAddr,
-    /// Its chain of certificates in PEM, read again when it changes
+    /// TLS certificate chain (PEM), reloaded when it changes
     #[arg(long, value_name = "FILE", requires = "cert_key")]
     pub(crate) cert: Option<PathBuf>,
     /// The private key of that certificate
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub(crate) cert_key: Option<PathBuf>,
-    /// Ask for keys on loopback, too: behind a proxy, or where other accounts must not call
+    /// Require API keys on loopback too, for example behind a proxy or on a shared machine
     #[arg(long)]
     pub(crate) keys: bool,
-    /// What `berth services` shows as its address [default: made from --listen]
+    /// Public URL that `berth services` shows [default: derived from --listen]
     #[arg(long, value_name = "URL")]
     pub(crate) url: Option<String>,
-    /// Also show /metrics and /targets of all users there, without TLS or a key
+    /// Serve /metrics and /targets for all users' services at this address, without TLS or authentication
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics: Option<SocketAddr>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Key {
-    /// Whose keys; for admins [default: your own]
+    /// Manage this user's keys (admins only) [default: your own]
     #[arg(long, global = true)]
     pub(crate) user: Option<String>,
     #[command(subcommand)]
@@ -38,16 +38,16 @@ pub(crate) struct Key {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyAction {
-    /// Make a key to all your services, and print it this once
+    /// Create an API key for all your services; it is printed only once
     Create {
-        /// To tell it from your others
+        /// Name of the key
         name: String,
     },
-    /// List their names
+    /// List the names of your API keys
     List,
-    /// Gateways refuse it within a second
+    /// Delete an API key; gateways reject it within a second
     Delete {
-        /// Its name
+        /// Name of the key
         #[arg(id = "key", value_name = "NAME")]
         name: String,
     },

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 pub(crate) struct Secret {
     #[command(subcommand)]
     pub(crate) action: Option<SecretAction>,
-    /// For admins: whose secrets [default: yours]
+    /// Manage this user's secrets (admins only) [default: your own]
     #[arg(long, global = true)]
     pub(crate) user: Option<String>,
 }
@@ -17,9 +17,9 @@ pub(crate) struct Secret {
 /// What is done with secrets.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretAction {
-    /// Set one: its value is asked for, or read from standard input
+    /// Create or update a secret; prompts for the value, or reads it from standard input
     Set {
-        /// The name of a variable, such as WANDB_API_KEY
+        /// Environment variable name, such as WANDB_API_KEY
         #[arg(id = "secret", value_name = "NAME")]
         name: String,
         /// Take the value from this file, byte for byte
@@ -29,35 +29,35 @@ pub(crate) enum SecretAction {
         #[arg(hide = true)]
         value: Vec<String>,
     },
-    /// Their names; nothing shows a value
+    /// List the names of your secrets, without their values
     List,
-    /// Delete one
+    /// Delete a secret
     Delete {
-        /// Its name
+        /// Name of the secret
         #[arg(id = "secret", value_name = "NAME")]
         name: String,
     },
-    /// On a master: put a new key first into the file that `secret_keys` names
+    /// On a master: add a new encryption key at the top of the `secret_keys` file
     NewKey {
-        /// The file; made if it is missing
+        /// Key file; created if missing
         file: PathBuf,
     },
-    /// Encrypt all secrets and batch scripts under the first key, so that the others can be deleted
+    /// Re-encrypt all secrets and batch scripts with the first key, so that older keys can be deleted
     Reseal,
 }
 
 /// `berth fetch`.
 #[derive(Debug, Args)]
 pub(crate) struct Fetch {
-    /// The job. Each element of an array gets a directory of its own
+    /// Job id or name; each element of an array gets its own directory
     pub(crate) id: String,
-    /// Where the files go
+    /// Destination directory
     #[arg(long, value_name = "DIRECTORY", default_value = ".")]
     pub(crate) to: PathBuf,
     /// Only from the node of this worker [default: all nodes of the last attempt]
     #[arg(long)]
     pub(crate) rank: Option<u32>,
-    /// Replace files here that have another content
+    /// Overwrite local files that differ
     #[arg(short, long)]
     pub(crate) force: bool,
 }

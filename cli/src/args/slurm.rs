@@ -7,20 +7,20 @@ use clap::Subcommand;
 /// What to do for a site that comes from Slurm.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SlurmAction {
-    /// Put sbatch, srun, squeue and the others into a directory, as links to this program
+    /// Install sbatch, srun, squeue and the other Slurm commands as links to `berth`
     Install {
-        /// Made if it is not there
+        /// Directory for the links; created if missing
         #[arg(id = "target", value_name = "DIR")]
         directory: PathBuf,
-        /// Replace programs of these names, such as Slurm's own
+        /// Overwrite existing files of these names, such as Slurm's own binaries
         #[arg(long)]
         force: bool,
     },
-    /// Show the queues, labels and racks that a slurm.conf comes to, and what has no counterpart
+    /// Translate a slurm.conf into queues, labels and racks, and list unsupported settings
     Import {
-        /// The site's slurm.conf; topology.conf and what it includes are read beside it
+        /// Path of slurm.conf; included files and the topology.conf next to it are read too
         file: PathBuf,
-        /// Make those queues on the cluster
+        /// Create the queues on the cluster
         #[arg(long)]
         apply: bool,
         /// Write each node's settings to DIR/NAME.toml, to be added to its agent's configuration

@@ -1,10 +1,13 @@
+mod manual;
+mod reference;
+
 use clap::CommandFactory;
 
 use super::*;
 
 #[test]
 fn the_command_line_is_consistent() {
-    Cli::command().debug_assert();
+    help::command().debug_assert();
 }
 
 #[test]
@@ -59,28 +62,72 @@ fn slurm_s_names_are_aliases() {
     }
 }
 
+/// The help or usage error that a command line prints.
+fn printed(line: &str) -> String {
+    let result = help::command().try_get_matches_from(line.split(' '));
+    result.unwrap_err().to_string()
+}
+
+fn visible(parent: &clap::Command) -> impl Iterator<Item = &clap::Command> {
+    parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+}
+
 #[test]
-fn every_command_is_documented() {
-    let text = include_str!("../../../docs/reference/cli.md");
-    let rows: Vec<&str> = text
-        .lines()
-        .filter(|l| l.starts_with("| `berth "))
+fn every_visible_command_is_in_exactly_one_group() {
+    let root = Cli::command();
+    let mut commands: Vec<_> = visible(&root).map(clap::Command::get_name).collect();
+    let mut grouped: Vec<_> = help::GROUPS
+        .iter()
+        .flat_map(|(_, names)| names.iter().copied())
         .collect();
-    for command in Cli::command().get_subcommands() {
-        let name = command.get_name();
-        let is_its = |row: &&str| row[9..].split([' ', '`']).next() == Some(name);
-        let told: String = rows.iter().copied().filter(is_its).collect();
-        assert!(
-            !told.is_empty(),
-            "docs/reference/cli.md has no row for `berth {name}`"
-        );
-        for action in command.get_subcommands() {
-            let action = action.get_name();
-            let mut words = told.split([' ', '`', ',']);
+    commands.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, commands);
+}
+
+#[test]
+fn help_is_grouped_and_typos_get_suggestions() {
+    for line in ["berth", "berth -h", "berth --help", "berth help"] {
+        assert!(printed(line).contains("\nRun jobs:\n  submit "), "{line}");
+    }
+    assert!(printed("berth sumbit").contains("'submit'"));
+}
+
+#[test]
+fn every_command_has_examples_that_parse() {
+    fn check(command: &clap::Command, path: &str) {
+        let examples = help::examples(path);
+        assert!(!examples.is_empty(), "examples.txt lacks `{path}`");
+        let help = printed(&format!("{path} -h"));
+        for (line, _) in examples {
             assert!(
-                words.any(|word| word == action),
-                "`berth {name} {action}` is not in docs/reference/cli.md"
+                command.get_name() == "berth" || help.contains(line),
+                "{help}"
             );
+            let words = shlex::split(&manual::commands(line)[0]).unwrap();
+            if let Err(error) = Cli::try_parse_from(words) {
+                panic!("{line}: {error}");
+            }
+        }
+        for subcommand in visible(command) {
+            check(subcommand, &format!("{path} {}", subcommand.get_name()));
         }
     }
+    check(&Cli::command(), "berth");
+}
+
+#[test]
+fn token_help_names_every_role() {
+    let help = printed("berth token create -h");
+    let roles = help.lines().find(|line| line.contains("Role:")).unwrap();
+    for role in berth_types::Role::ALL {
+        assert!(roles.contains(&role.to_string()), "{role}");
+    }
+}
+
+#[test]
+fn the_maximum_delay_cannot_be_turned_off() {
+    assert!(printed("berth queue set gpu --max-delay none").contains("cannot be turned off"));
 }

@@ -13,19 +13,19 @@ use super::values::duration;
 /// `berth ui`.
 #[derive(Debug, Args)]
 pub(crate) struct Ui {
-    /// Where it listens [default: 127.0.0.1:7680, or a free port]
+    /// Listen address [default: 127.0.0.1:7680, or a free port]
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<SocketAddr>,
-    /// Print the address, and open no browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     pub(crate) no_open: bool,
-    /// Serve below this path, for a proxy that passes it on
+    /// URL path prefix, for a reverse proxy that does not strip it
     #[arg(long, value_name = "PATH", default_value = "/")]
     pub(crate) prefix: String,
-    /// Serve a team, behind a proxy that signs people in and sends the secret in this file
+    /// Serve multiple users behind an authenticating reverse proxy, which must send the secret in this file
     #[arg(long, value_name = "FILE")]
     pub(crate) proxy_secret: Option<PathBuf>,
-    /// The header in which the proxy names who has signed in
+    /// HTTP header in which the proxy sends the user name
     #[arg(
         long,
         value_name = "NAME",
@@ -33,7 +33,7 @@ pub(crate) struct Ui {
         requires = "proxy_secret"
     )]
     pub(crate) user_header: String,
-    /// People without a role see what viewers do
+    /// Give signed-in users without a role the viewer's access
     #[arg(long, requires = "proxy_secret")]
     pub(crate) guests: bool,
 }
@@ -41,16 +41,16 @@ pub(crate) struct Ui {
 /// `berth demo`.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
-    /// Made-up nodes, with 8 GPUs each
+    /// Number of simulated nodes, with 8 GPUs each
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u32).range(4..=10_000))]
     pub(crate) nodes: u32,
-    /// Made-up jobs that run or wait [default: two for each node]
+    /// Number of simulated jobs, running or pending [default: two per node]
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=200_000))]
     pub(crate) jobs: Option<u32>,
-    /// Scheduling policy: which jobs start first, and where [default: learned]
+    /// Scheduling policy, such as learned or fifo [default: learned]
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<String>,
-    /// Print the page's address, and open no browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     pub(crate) no_open: bool,
 }
@@ -58,13 +58,13 @@ pub(crate) struct Demo {
 /// `berth wait`.
 #[derive(Debug, Args)]
 pub(crate) struct Wait {
-    /// Jobs, by id or name
+    /// Job ids or names
     #[arg(required = true, value_name = "JOB")]
     pub(crate) ids: Vec<String>,
-    /// Tell of each element of an array as it ends
+    /// Report each array element as it finishes
     #[arg(long)]
     pub(crate) each: bool,
-    /// First fetch what each has named in `download`, into a folder below this one that has its id
+    /// Download each job's `download` files to DIR/ID before reporting it
     #[arg(long, value_name = "DIR")]
     pub(crate) fetch: Option<PathBuf>,
 }
@@ -72,25 +72,25 @@ pub(crate) struct Wait {
 /// `berth notify`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NotifyAction {
-    /// Say what you are told of, and where; what is not named stays as it is
+    /// Choose the events and destinations of your notifications; settings that you omit are unchanged
     Set {
-        /// Occasions, with commas between; nodes and policy are for admins [default: end]
+        /// Events to notify on (comma-separated); nodes and policy are for admins [default: end]
         #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(Occasion::NAMES).try_map(|name| Occasion::named(&name).ok_or("not known")))]
         on: Option<Vec<Occasion>>,
-        /// A webhook or a mail address; may be repeated
+        /// Webhook URL or email address; may be repeated
         #[arg(long, value_name = "ADDRESS")]
         to: Option<Vec<String>>,
-        /// How long a wait is long [default: 1h]
+        /// Time pending that triggers the `wait` event [default: 1h]
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
-        /// For how long a GPU must have been idle [default: 30m]
+        /// GPU idle time that triggers the `idle` event [default: 30m]
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         idle: Option<Duration>,
     },
-    /// Be told only of jobs that ask for it, and name an address
+    /// Turn off notifications, except for jobs that set `notify` with their own address
     Off,
-    /// Send a message to each of your addresses, and say whether it has arrived
+    /// Send a test notification to each of your addresses and report the result
     Test,
-    /// Print the key with which your webhooks are signed
+    /// Print your webhook signing key
     Key,
 }
