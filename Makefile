@@ -74,7 +74,7 @@ test-serving: prerequisites nextest ## fine-tune a real model, serve it with lla
 	@$(PYTHON) tests/frameworks/environment.py serving .deps/frameworks/serving
 	@$(PHASES) 'make test-serving' build serving-tests
 
-test-upgrade: prerequisites ## test a released client against the current masters; builds that release
+test-upgrade: prerequisites ## the command lines of earlier releases against today's masters; builds those releases
 	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests
 
 soak: prerequisites ## property tests and the chaos simulation with a new seed; SEED=N repeats a run
@@ -213,14 +213,13 @@ long-tests:
 torch-tests: nextest
 	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^(ppo|scaler)::/)'
 
-RELEASE  := 539a154
-RELEASED := .deps/released/$(RELEASE)
+RELEASES := 539a154 9fb97b12
 
-released-build: $(RELEASED)/quick/berth
+released-build: $(RELEASES:%=.deps/released/%/quick/berth)
 
-$(RELEASED)/quick/berth:
-	@mkdir -p $(RELEASED)/source && git archive $(RELEASE) | tar -x -C $(RELEASED)/source
-	@cd $(RELEASED)/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth
+.deps/released/%/quick/berth:
+	@mkdir -p .deps/released/$*/source && git archive $* | tar -x -C .deps/released/$*/source
+	@cd .deps/released/$*/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth
 
 serving-tests: nextest
 	@$(NEXTEST) --tests --profile serving

@@ -40,17 +40,17 @@ def run(programs: Path, fixture: Path, home: Path, way: str) -> str:
         cluster.secret_keys.chmod(0o600)
         cluster.start_master()
         cluster.start_agents()
-        return jobs.outcome(cluster)
+        return jobs.outcome(cluster, fixture.name)
 
 
-def run_by_client(programs: Path, home: Path, client: Path) -> str:
+def run_by_client(programs: Path, fixture: Path, home: Path, client: Path) -> str:
     with project(), Cluster(programs, home) as cluster:
         cluster.client = client
         cluster.berth("secret", "new-key", cluster.secret_keys)
         cluster.start_master()
-        jobs.submit(cluster)
+        jobs.submit(cluster, fixture.name)
         cluster.start_agents()
-        outcome = jobs.outcome(cluster)
+        outcome = jobs.outcome(cluster, fixture.name)
         use_every_day(cluster)
         return outcome
 
@@ -72,7 +72,7 @@ def use_every_day(cluster: Cluster) -> None:
 
 def main(programs: Path, fixture: Path, scratch: Path, way: str, *client: str) -> None:
     if way == "client":
-        found = run_by_client(programs, scratch, Path(*client))
+        found = run_by_client(programs, fixture, scratch, Path(*client))
     else:
         found = run(programs, fixture, scratch, way)
     expected = (fixture / "outcome.txt").read_text()

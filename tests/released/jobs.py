@@ -101,12 +101,33 @@ JOBS: dict[str, dict[str, Any]] = {
 }
 
 
-def submit(cluster: Cluster) -> None:
+#: Batch scripts, services and partitions came after this release.
+BEFORE_SLURM = "539a154"
+SCRIPTS = {
+    "script": "#SBATCH --nodes=2 --gres=gpu:1\nsrun sh -c './say script-$SLURM_PROCID of $SLURM_NTASKS'",
+    "script-array": "#SBATCH --array=1-2\n./say script-array-$SLURM_ARRAY_TASK_ID $SLURM_JOB_NAME",
+    "script-partition": "#SBATCH --partition=second\n./say script-partition $SLURM_JOB_PARTITION $BERTH_NODE_NAME",
+}
+SERVICE = {"command": "./say service up; exec python3 -m http.server -b 127.0.0.1 $BERTH_PORT", "kind": "service"}
+
+
+def submit_later_kinds(cluster: Cluster) -> None:
+    cluster.berth("queue", "set", "second", "--nodes", "n2")
+    for name, text in SCRIPTS.items():
+        (PROJECT / name).write_text(f"#!/bin/sh\n{text}\n")
+        cluster.berth("submit", name)
+    (PROJECT / "service.json").write_text(json.dumps(SERVICE))
+    cluster.berth("submit", "service.json")
+
+
+def submit(cluster: Cluster, release: str) -> None:
     for name in ("TOKEN", "TOKEN_FILE"):
         cluster.berth("secret", "set", name, typed=SECRET)
     for name, job in JOBS.items():
         (PROJECT / f"{name}.json").write_text(json.dumps(job))
         cluster.berth("submit", f"{name}.json", umask=0o027 if name == "umask" else 0o022)
+    if release != BEFORE_SLURM:
+        submit_later_kinds(cluster)
 
 
 def wait_for_ends(cluster: Cluster, but: set[str]) -> list[dict[str, Any]]:
@@ -120,8 +141,11 @@ def wait_for_ends(cluster: Cluster, but: set[str]) -> list[dict[str, Any]]:
         time.sleep(0.3)
 
 
-def outcome(cluster: Cluster) -> str:
+def outcome(cluster: Cluster, release: str) -> str:
     """Lets all jobs end, and tells what became of them and what they found."""
+    if release != BEFORE_SLURM:
+        cluster.berth("wait", "service")
+        cluster.berth("cancel", "--yes", "service")
     staying = [job for job in wait_for_ends(cluster, but=STAYING) if job["name"] in STAYING]
     lines = [f"waits: {job['name']}: {job['state']}, {job['reason']}" for job in staying]
     ids = {job["name"]: job["id"] for job in staying}

@@ -41,7 +41,7 @@ def main(programs: Path, fixture: Path, scratch: Path) -> None:
     with project(), cluster:
         cluster.berth("secret", "new-key", cluster.secret_keys)
         cluster.start_master()
-        jobs.submit(cluster)
+        jobs.submit(cluster, fixture.name)
         cluster.berth("backup", fixture / "state.backup")
     shutil.copy(cluster.secret_keys, fixture)
     with tarfile.open(fixture / "directory.tar.gz", "w:gz") as archive:

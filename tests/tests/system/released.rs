@@ -1,4 +1,4 @@
-//! Jobs that waited in the release 539a154 run as they would have there. `tests/released` has them, and how they were recorded.
+//! Jobs that waited in an earlier release run as they would have there. `tests/released` has them, and how they were recorded.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,20 +6,20 @@ use std::process::Command;
 use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
 
-pub(crate) const RELEASE: &str = "539a154";
+pub(crate) const RELEASES: [&str; 2] = ["539a154", "9fb97b12"];
 
 pub(crate) fn here() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
 }
 
 /// Runs the jobs on today's programs, and compares with what was recorded.
-pub(crate) fn check(way: &[&str]) {
+pub(crate) fn check(release: &str, way: &[&str]) {
     let (programs, scratch) = (Programs::find().unwrap(), Scratch::new(None).unwrap());
     let done = Command::new("python3")
         .arg("-B")
         .arg(here().join("check.py"))
         .arg(programs.berth.parent().unwrap())
-        .arg(here().join(RELEASE))
+        .arg(here().join(release))
         .arg(scratch.path())
         .args(way)
         .output()
@@ -28,15 +28,22 @@ pub(crate) fn check(way: &[&str]) {
         String::from_utf8_lossy(&done.stderr),
         scratch.path().display(),
     );
-    assert!(done.status.success(), "{told}\nlogs are kept in {logs}");
+    assert!(
+        done.status.success(),
+        "{release}: {told}\nlogs are kept in {logs}"
+    );
 }
 
 #[test]
 fn jobs_in_a_data_directory_run_as_they_would_have() {
-    check(&["directory"]);
+    for release in RELEASES {
+        check(release, &["directory"]);
+    }
 }
 
 #[test]
 fn jobs_in_a_backup_run_as_they_would_have() {
-    check(&["backup"]);
+    for release in RELEASES {
+        check(release, &["backup"]);
+    }
 }

@@ -1,11 +1,13 @@
-//! The test of `make test-upgrade`, which builds the command line of the last release.
+//! The test of `make test-upgrade`, which builds the command lines of earlier releases.
 
-use crate::released::{RELEASE, check, here};
+use crate::released::{RELEASES, check, here};
 
 #[test]
 fn the_released_command_line_works_with_todays_masters_and_agents() {
-    let berth = here().join(format!("../../.deps/released/{RELEASE}/quick/berth"));
-    let hint = "hint: `make test-upgrade` builds it";
-    assert!(berth.is_file(), "{} is missing. {hint}", berth.display());
-    check(&["client", berth.to_str().unwrap()]);
+    for release in RELEASES {
+        let berth = here().join(format!("../../.deps/released/{release}/quick/berth"));
+        let hint = "hint: `make test-upgrade` builds it";
+        assert!(berth.is_file(), "{} is missing. {hint}", berth.display());
+        check(release, &["client", berth.to_str().unwrap()]);
+    }
 }
