@@ -36,7 +36,7 @@ class Own(unittest.TestCase):
         ada, _, said = self.up()
         self.assertIn("this machine's 2 GPUs (h100)", said)
         self.assertEqual(ada("berth run -g 2 printenv CUDA_VISIBLE_DEVICES"), "0,1")
-        self.assertIn("4 pretended GPUs", self.up("--masters 1 --agents 1 --gpus-per-agent 4")[2])
+        self.assertIn("4 simulated GPUs", self.up("--masters 1 --agents 1 --gpus-per-agent 4")[2])
 
     def test_dev_takes_the_real_gpus_and_admits_nobody_else(self):
         ada, address = with_driver("ada"), f"127.0.0.1:{next(PORTS)}"
@@ -60,7 +60,7 @@ class Own(unittest.TestCase):
         ada, bob, _ = self.up("--invite bob")
         self.assertEqual(bob("cd /tmp; berth run id -un"), "ada")
         said = ada("berth down; CUDA_VISIBLE_DEVICES=1 berth up 2>&1")
-        self.assertRegex(said, "CUDA_VISIBLE_DEVICES does not count.*\n.*bob may submit")
+        self.assertRegex(said, "CUDA_VISIBLE_DEVICES is ignored.*\n.*bob may submit")
         ada("berth down; berth up --invite ''")
         bob.fails("berth --timeout 2s jobs")
 

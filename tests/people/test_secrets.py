@@ -38,8 +38,8 @@ class Secrets(Scenario):
 
     def test_mistakes_are_told_without_the_value(self):
         for line, reason in {
-            "set KEY=p4ss": "may not stand there",
-            "set KEY p4ss": "may not stand there",
+            "set KEY=p4ss": "cannot be an argument",
+            "set KEY p4ss": "cannot be an argument",
             "set MY-KEY": "no name of a variable",
             "set KEY < /dev/null": "empty",
             "set KEY < /dev/zero": "too large",
@@ -60,7 +60,7 @@ class Secrets(Scenario):
         self.admin(f"berth secret new-key {keys}")
         new, old = keys.read_text().split()
         keys.write_text(new)
-        self.assertIn("has no key that opens", self.ada.refused("true", secrets=["OLD"]))
+        self.assertIn("has no key that decrypts", self.ada.refused("true", secrets=["OLD"]))
         keys.chmod(0o644)
         self.assertIn("others may read or write this key", self.ada.refused("true", secrets=["OLD"]))
         self.assertIn("`secret_keys` cannot be used", self.cluster.log("m1"))

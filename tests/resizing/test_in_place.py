@@ -32,8 +32,8 @@ class Quick(unittest.TestCase):
             send(signal.SIGKILL, first[0])
             self.assertEqual(job.trains(2, without=first[0])[0], first[1])
             cluster.submit("true").wait()
-            self.assertIn("lent GPUs go back", job.events())
-            self.assertIn("were on loan", cluster.berth("job", job.id, "--ledger"))
+            self.assertIn("borrowed GPUs are reclaimed", job.events())
+            self.assertIn("were borrowed", cluster.berth("job", job.id, "--ledger"))
             self.assertEqual(job.details()["attempt"], 1)
             own = [step.number for step in job.steps() if step.pid == first[1]]
             self.assertLessEqual({later - step for step, later in zip(own, own[1:])}, {1, 2}, "no step twice")

@@ -72,7 +72,7 @@ pub async fn examine(cluster: &Cluster, client: &Client, gpus: u32) -> anyhow::R
             .await
             .map_err(|error| error.to_string())?
             .out;
-        match why.contains("by jobs of its user and name") {
+        match why.contains("of this user and name") {
             true => Ok(why),
             false => Err(why),
         }

@@ -54,7 +54,7 @@ fn too_large() -> Error {
 fn unread(error: &ignore::Error) -> Error {
     Error::invalid(
         format!("upload: {error}"),
-        "mend it, or leave it out in .berthignore",
+        "fix it, or leave it out in .berthignore",
     )
 }
 

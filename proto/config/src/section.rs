@@ -131,7 +131,7 @@ impl<'t> Section<'t> {
     /// A text.
     pub fn text(&mut self, key: &'static str) -> Option<String> {
         let read = |value: &DeValue<'_>| value.as_str().map(str::to_owned);
-        self.read(key, "a text in quotes", read)
+        self.read(key, "a string in quotes", read)
     }
 
     /// A text that says something.
@@ -183,7 +183,7 @@ impl<'t> Section<'t> {
 
     /// A list of texts.
     pub fn texts(&mut self, key: &'static str) -> Option<Vec<String>> {
-        self.read(key, "a list of texts", |value| {
+        self.read(key, "a list of strings", |value| {
             let texts = value.as_array()?.iter();
             texts
                 .map(|t| Some(t.get_ref().as_str()?.to_owned()))
@@ -195,7 +195,7 @@ impl<'t> Section<'t> {
     pub fn named_texts(&mut self, key: &'static str) -> BTreeMap<String, String> {
         let read = |_: &Self, _: &str, _, value| match value {
             DeValue::String(text) => Ok(text.into_owned()),
-            other => Err((impossible(&other), "a text in quotes".to_owned())),
+            other => Err((impossible(&other), "a string in quotes".to_owned())),
         };
         self.table(key).named(read).collect()
     }

@@ -94,7 +94,7 @@ bandwith = "1MiB"
 7 word: `jsn` is not known (did you mean `json`? One of text, json)
 8 name: empty (set it)
 1 listen: missing (such as 127.0.0.1:7101)
-9 labels.zone: `7` is not possible (a text in quotes)
+9 labels.zone: `7` is not possible (a string in quotes)
 10 pools[0]: `1` is not possible (tables: [[pools]])
 11 timeouts: `5` is not possible (a table: [timeouts])
 13 copies.bandwith: unknown key (did you mean `bandwidth`?)

@@ -100,7 +100,11 @@ async fn fill(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         }
     })
     .await?;
-    ensure!(said()?.contains("the disk has room again"), "{}", said()?);
+    ensure!(
+        said()?.contains("the disk has free space again"),
+        "{}",
+        said()?
+    );
     Ok(measured)
 }
 

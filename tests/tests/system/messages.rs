@@ -104,7 +104,10 @@ async fn a_message_outlives_its_leader_and_a_receiver_that_fails() {
     let next = all.find(|one| one.0 != id).unwrap();
     assert_eq!(next.1["berth"]["kind"], "node.lost");
     let tested = cluster.berth(&["notify", "test"]).await.unwrap();
-    assert_eq!(tested.ok().unwrap(), "it has arrived\n");
+    assert_eq!(
+        tested.ok().unwrap(),
+        "the test notification was delivered\n"
+    );
     let mails = std::fs::read_to_string(sendmail.with_extension("out")).unwrap();
     let first = "-i -- ada@example.org\nTo: ada@example.org\nSubject: Berth: job 2 `<!channel>`";
     // The killed leader may have begun to send it.

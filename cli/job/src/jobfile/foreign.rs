@@ -124,7 +124,6 @@ mod tests {
             ("cpus-per-task = 2", "`cpus` or `layout.cpus_per_task`"),
             ("node_selector = {}", "`node_labels`"),
             ("restart.retries = 2", "`restart.max_restarts`"),
-            ("nodes = 2", "`workers` or `layout.nodes`"),
         ] {
             let error = errors(keys);
             assert!(error.contains(hint), "{error}");
@@ -132,8 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn a_quoted_number_is_a_node_name() {
-        let spec = read_text("command = 't'\nnodes = '2'", Format::Toml).unwrap();
+    fn a_number_is_a_node_name() {
+        let spec = read_text("command = 't'\nnodes = 2", Format::Toml).unwrap();
         assert_eq!(spec.groups[0].nodes, ["2"]);
     }
 }

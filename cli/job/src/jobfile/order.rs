@@ -276,12 +276,6 @@ fn read_signal(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<LimitSignal
 pub(super) fn read_nodes(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Vec<String> {
     let lists = match table.get(key) {
         Some(Value::String(list)) => vec![list.clone()],
-        Some(Value::Number(count)) if key == "nodes" => {
-            let what = format!("{count} is a number, but this key lists node names");
-            let hint = "for a count, use `workers` or `layout.nodes`; quote a numeric name";
-            faults.push(Fault::new(table.path(key), what, hint));
-            Vec::new()
-        }
         _ => table.texts(key, faults).unwrap_or_default(),
     };
     let mut names = Vec::new();

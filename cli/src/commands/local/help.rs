@@ -35,28 +35,3 @@ pub(crate) fn exit_codes() -> Outcome {
     std::io::stdout().lock().write_all(EXIT_CODES.as_bytes())?;
     Ok(0)
 }
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-    use crate::args::Cli;
-
-    #[test]
-    fn the_guide_has_every_exit_code_and_every_command() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
-        let guide = std::fs::read_to_string(path).unwrap();
-        for line in EXIT_CODES.lines() {
-            let Some((code, meaning)) = line.split_once("  ") else {
-                continue;
-            };
-            let row = format!("| {} | {} |", code.trim(), meaning.trim());
-            assert!(guide.contains(&row), "docs/reference/cli.md lacks {row}");
-        }
-        for command in Cli::command().get_subcommands() {
-            let name = format!("`berth {}", command.get_name());
-            assert!(guide.contains(&name), "docs/reference/cli.md lacks {name}`");
-        }
-    }
-}

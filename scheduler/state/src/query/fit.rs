@@ -84,7 +84,13 @@ fn unknown_node(
         let name = names.iter().find(is_unknown)?;
         let what = format!("no node is called `{name}`");
         let field = format!("groups[{i}].{field}");
-        Some(Fault::new(field, what, "`berth nodes` lists them"))
+        let hint = match name.parse::<u32>() {
+            Ok(_) => {
+                "this key lists node names; for a number of nodes, use `workers` or `layout.nodes`"
+            }
+            Err(_) => "`berth nodes` lists them",
+        };
+        Some(Fault::new(field, what, hint))
     })
 }
 

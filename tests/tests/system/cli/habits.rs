@@ -224,7 +224,7 @@ async fn the_doctor_names_a_node_that_is_gone() {
     let mut cluster = small().await;
     cluster.kill_agent(1);
     let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
-    let parts = ["n1: driver", "pretended", "fault", "n2", "cure:", "exit 1"];
+    let parts = ["n1: driver", "simulated", "fault", "n2", "fix:", "exit 1"];
     prints(&cluster, script, &parts).await;
 }
 
@@ -299,7 +299,7 @@ async fn scripts_wait_through_a_rotation_of_the_key() {
         berth secret new-key $keys; cp $keys both; sed -i 2d $keys; berth secret reseal || cp both $keys
         berth secret reseal; sed -i 2d $keys; berth release 1 2; berth wait 1 2; cat slurm-1.out slurm-2_4.out"#;
     let parts = [
-        "opens the script of job 1",
+        "decrypts the script of job 1",
         "batch scripts (2)",
         "plain\nelement",
     ];

@@ -60,10 +60,7 @@ impl Transition<'_> {
             return Some(());
         }
         self.drop_orphan(id);
-        self.give_up_attempt(
-            id,
-            format!("attempt {} has taken its place", task.key.epoch),
-        );
+        self.give_up_attempt(id, format!("attempt {} has replaced it", task.key.epoch));
         self.state.job(id).filter(|job| job.attempt.is_none())?;
         self.keep_back(
             id,

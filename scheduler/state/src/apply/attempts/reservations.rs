@@ -50,7 +50,7 @@ impl Transition<'_> {
             return self.join_reserved(start.job);
         }
         let text = format!(
-            "has its place kept until {} evicted attempts are gone",
+            "has resources reserved until {} evicted attempts are gone",
             evictions.len()
         );
         self.job_event("job.reserved", start.job, &text);

@@ -78,7 +78,7 @@ impl Transition<'_> {
             MessageOrder::Test { user } => {
                 let wish = self.state.outbox.wish_of(user).cloned();
                 let none = || bad_user("has no address", "give one with `berth notify set --to`");
-                let text = format!("a test of the messages for {user}");
+                let text = format!("a test notification for {user}");
                 self.send(user, &wish.ok_or_else(none)?.to, ("test", None), &text);
             }
             MessageOrder::RecordWait { job, reason } => {
@@ -125,7 +125,7 @@ impl Transition<'_> {
             return;
         };
         let text = format!(
-            "message {id} for {} is given up: {}",
+            "notification {id} for {} was not delivered: {}",
             message.user,
             short(error)
         );
@@ -151,7 +151,7 @@ impl Transition<'_> {
                 return;
             };
             if is_full || own.waiting >= MAX_MESSAGES.1 {
-                own.failed = Some((at_ms, "too many messages wait".to_owned()));
+                own.failed = Some((at_ms, "too many notifications are pending".to_owned()));
                 return;
             }
             own.waiting += 1;

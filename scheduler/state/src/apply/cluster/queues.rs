@@ -74,7 +74,7 @@ impl Transition<'_> {
         } else {
             self.put_rules(name, QueueRules::default());
         }
-        let text = format!("queue {name} has no rules of its own any more");
+        let text = format!("queue {name} is reset to the default limits");
         self.event("queue.deleted", None, None, text);
         Ok(())
     }

@@ -76,15 +76,15 @@ impl Transition<'_> {
                 Some(Outcome::Failed { .. } | Outcome::NodeLost | Outcome::TimedOut),
             ) => Standing::Met,
             (When::Ok | When::Each, Some(outcome)) => Standing::Never(format!(
-                "job {label} {}, and this one comes only after it has ended well",
+                "job {label} {}, and this job depends on its success",
                 verb(outcome)
             )),
             (When::Failed, Some(outcome)) => Standing::Never(format!(
-                "job {label} {}, and this one comes only after it has failed",
+                "job {label} {}, and this job depends on its failure",
                 verb(outcome)
             )),
             (When::Failed, None) => Standing::Never(format!(
-                "job {label} has ended well, and this one comes only after it has failed"
+                "job {label} has succeeded, and this job depends on its failure"
             )),
         }
     }
@@ -181,7 +181,7 @@ impl Transition<'_> {
 
 fn verb(outcome: Outcome) -> &'static str {
     match outcome {
-        Outcome::Completed => "has ended well",
+        Outcome::Completed => "has succeeded",
         Outcome::Failed { .. } | Outcome::NodeLost => "has failed",
         Outcome::Cancelled => "was cancelled",
         Outcome::TimedOut => "ran out of time",

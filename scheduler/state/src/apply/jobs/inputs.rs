@@ -62,7 +62,7 @@ impl Transition<'_> {
         self.finish(
             job,
             Outcome::Failed { code: -1 },
-            short(&format!("its image cannot be had: {why}")),
+            short(&format!("its image cannot be pulled: {why}")),
         );
     }
 }

@@ -195,7 +195,7 @@ impl Transition<'_> {
         }
         let told = match limit {
             0 => "has no limit any more".to_owned(),
-            _ => format!("may have {limit} elements with places at a time"),
+            _ => format!("may have {limit} elements running at a time"),
         };
         self.job_event("job.limited", id, &format!("{told}{}", by(user)));
         let array = self.state.job_mut(id).and_then(|job| job.array.as_mut());

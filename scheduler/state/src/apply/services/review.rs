@@ -70,7 +70,7 @@ impl Transition<'_> {
                 self.stop_service(
                     old.id,
                     Outcome::Completed,
-                    format!("job {} has taken its place", job.id),
+                    format!("job {} has replaced it", job.id),
                 );
             }
             spare.extend(staying.into_iter().chain(leaving));
