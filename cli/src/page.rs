@@ -8,6 +8,7 @@ mod door;
 mod files;
 mod history;
 mod logs;
+mod nodes;
 mod reads;
 mod reply;
 mod shell;
@@ -50,6 +51,7 @@ struct Page {
     cache: cache::Cache,
     tiles: Mutex<tiles::Fresh>,
     history: Mutex<history::History>,
+    nodes: Mutex<nodes::NodeList>,
     shells: shell::Shells,
     /// A what-if takes a core, and a copy of the state.
     simulations: Semaphore,
@@ -79,7 +81,11 @@ async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<
         (Method::GET, ["tiles"]) => tiles::answer(page, &asked).await?,
         (Method::GET, ["jobs", id, "logs"]) => return logs::follow(person, id, &asked).await,
         (Method::GET, _) => {
-            let key = (person.name.clone(), head.uri.to_string());
+            // Every role sees the same queues, so all viewers share one cached answer.
+            let key = match words[0] {
+                "queues" => (String::new(), call.to_owned()),
+                _ => (person.name.clone(), head.uri.to_string()),
+            };
             let events = tiles::fresh(page).await?.last.next_event;
             let read = reads::answer(page, &person, &words, &asked);
             page.cache.get(key, events, read).await?
@@ -98,7 +104,7 @@ async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<
         _ => {
             return Err(Refusal::new(
                 StatusCode::METHOD_NOT_ALLOWED,
-                "no such call",
+                "method not allowed",
                 "",
             ));
         }
@@ -121,7 +127,7 @@ async fn listen(args: &Ui) -> Result<TcpListener, Failure> {
     if !address.ip().is_loopback() {
         let hint = "listen on 127.0.0.1, and reach it with `ssh -L`, or through a proxy on this machine that has TLS";
         return Err(Failure::usage(
-            format!("keys would reach {address} without TLS"),
+            format!("cannot listen on {address}: session keys would cross the network without TLS"),
             hint,
         ));
     }
@@ -182,7 +188,7 @@ fn give_links(
     }
     let port = address.port();
     note(&format!(
-        "this link opens the page once, with your rights; from another machine, first: ssh -L {port}:{address} HOST"
+        "this single-use link opens the web UI with your permissions; from another machine, first run: ssh -L {port}:{address} HOST"
     ));
     if opens {
         open_browser(&first);
@@ -191,7 +197,7 @@ fn give_links(
     let is_in_front =
         rustix::termios::tcgetpgrp(std::io::stdin()) == Ok(rustix::process::getpgrp());
     if std::io::stdin().is_terminal() && is_in_front {
-        note("Enter prints another link, and Ctrl-C ends it");
+        note("press Enter for a new link, or Ctrl-C to stop");
         std::thread::spawn(move || {
             std::io::stdin()
                 .lines()
@@ -216,6 +222,7 @@ pub(crate) async fn run(context: &Context, args: &Ui) -> Outcome {
         cache: cache::Cache::default(),
         tiles: Mutex::default(),
         history: Mutex::default(),
+        nodes: Mutex::default(),
         shells: shell::Shells::default(),
         simulations: Semaphore::new(1),
     });

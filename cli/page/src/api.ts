@@ -23,8 +23,8 @@ export class Refusal extends Error {
 }
 
 export function refusal(error: unknown): Refusal {
-  const hint = "Is `berth ui` still running? Behind a proxy, load the page again to sign in.";
-  return error instanceof Refusal ? error : new Refusal(0, "The page's server does not answer.", hint);
+  const hint = "Is `berth ui` still running? Behind a proxy, reload the page to sign in.";
+  return error instanceof Refusal ? error : new Refusal(0, "The web UI's server is not responding.", hint);
 }
 
 function texts(values: Values): Record<string, string> {
@@ -48,8 +48,8 @@ async function call(path: string, body: Values | undefined, signal?: AbortSignal
   });
   if (response.ok) return response;
   const said = await response.json().catch(() => ({}));
-  const byProxy = `The proxy has answered with ${response.status}.`;
-  throw new Refusal(response.status, said.error ?? byProxy, said.hint ?? "Load the page again.");
+  const byProxy = `The proxy returned HTTP ${response.status}.`;
+  throw new Refusal(response.status, said.error ?? byProxy, said.hint ?? "Reload the page.");
 }
 
 export async function text(path: string): Promise<string> {

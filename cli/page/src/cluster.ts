@@ -11,6 +11,7 @@ type Sent = [id: number, name: string, model: string, simulated: boolean, state:
 type Holder = [name: string, user: string, queue: string];
 
 export interface Node {
+  id: number;
   name: string;
   model: string;
   simulated: boolean;
@@ -45,7 +46,7 @@ class Known {
   take(changes: Changes): void {
     let isSorted = true;
     for (const [id, name, model, simulated, state, reason, gpus] of changes.nodes) {
-      const [old, node] = [this.byId.get(id), { name, model, simulated, state, reason, gpus }];
+      const [old, node] = [this.byId.get(id), { id, name, model, simulated, state, reason, gpus }];
       isSorted &&= old?.name === name;
       this.byId.set(id, Object.assign(old ?? node, node));
     }
@@ -54,6 +55,16 @@ class Known {
     for (const [id, holder] of Object.entries(changes.jobs)) this.jobs.set(Number(id), holder);
     this.serial = changes.serial;
   }
+}
+
+/** The nodes with `text` (in lower case) in their name, model, state or reason, or in a GPU's health or jobs. */
+export function matching(cluster: Cluster, text: string): Node[] {
+  const has = (word: string): boolean => word.toLowerCase().includes(text);
+  const holds = (id: number): boolean => String(id) === text || (cluster.jobs.get(id)?.some(has) ?? false);
+  const is = (node: Node): boolean =>
+    [node.name, node.model, node.state, node.reason].some(has) ||
+    node.gpus.some((gpu) => has(gpu[5]) || gpu[0].some(holds));
+  return text ? cluster.nodes.filter(is) : cluster.nodes;
 }
 
 export function useCluster(): Live<Cluster> {

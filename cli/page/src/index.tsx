@@ -13,14 +13,18 @@ import { Group, Groups } from "./views/groups";
 import { History } from "./views/history";
 import { JobView } from "./views/job";
 import { Jobs } from "./views/jobs";
+import { Nodes } from "./views/nodes";
 import { Now } from "./views/now";
 import { Policy } from "./views/policy";
+import { Queues } from "./views/queues";
 import { Services } from "./views/services";
 import { WhatIf } from "./views/whatif";
 
 const VIEWS = new Map([
-  ["", "Now"],
+  ["", "Overview"],
   ["jobs", "Jobs"],
+  ["nodes", "Nodes"],
+  ["queues", "Queues"],
   ["groups", "Sweeps"],
   ["services", "Services"],
   ["history", "History"],
@@ -43,6 +47,8 @@ function View({ session, cluster }: { session: Session; cluster?: Cluster }): JS
   if (view === "jobs")
     return isOne ? <JobView key={id} id={id} session={session} cluster={cluster} /> : <Jobs session={session} />;
   if (view === "groups") return isOne ? <Group key={id} id={id} /> : <Groups />;
+  if (view === "nodes") return <Nodes cluster={cluster} session={session} />;
+  if (view === "queues") return <Queues />;
   if (view === "services") return <Services />;
   if (view === "history") return <History />;
   if (view === "policy") return <Policy session={session} />;
@@ -64,7 +70,7 @@ function Find({ onError }: { onError: (error?: Refusal) => void }): JSX.Element 
   };
   return (
     <form onSubmit={find} onInput={() => onError()}>
-      <input id="find" name="job" type="search" required aria-label="Go to a job" placeholder="Job id or name  /" />
+      <input id="find" name="job" type="search" required aria-label="Go to a job" placeholder="Job ID or name (/)" />
     </form>
   );
 }
@@ -115,7 +121,7 @@ function App(): JSX.Element {
       </header>
       <main class={error ? "stale" : ""}>
         <h1 class="unseen">{VIEWS.get(view) ?? "Berth"}</h1>
-        <Problem error={error} after={error?.passes ? "What is shown may be old. The page keeps trying." : ""} />
+        <Problem error={error} after={error?.passes ? "The data below may be out of date. Reconnecting…" : ""} />
         <Problem error={notFound} />
         {cluster.data?.alarm && <p class="problem">{cluster.data.alarm}</p>}
         {session.data && <View session={session.data} cluster={cluster.data} />}

@@ -68,6 +68,48 @@ export interface Ledger {
   held_gpu_seconds: number;
 }
 
+export interface Health {
+  stage: string;
+  /** Both newest first. */
+  evidence: { at: string; text: string }[];
+  history: { at: string; text: string }[];
+}
+
+export interface NodeDetails {
+  name: string;
+  address: string;
+  rack: string;
+  labels: Record<string, string>;
+  agent_version: string;
+  connected: boolean;
+  health: Health;
+  gpus: { health: Health }[];
+  cpus: number;
+  cpus_used: number;
+  memory_bytes: number;
+  memory_used_bytes: number;
+  jobs: string[];
+}
+
+export interface Queue {
+  name: string;
+  quota_gpus: number;
+  limit_gpus: number | null;
+  weight: number;
+  gpus_used: number;
+  gpus_borrowed: number;
+  pending: number;
+  fair_share: number;
+  time_limit_seconds: number | null;
+  idle_limit_seconds: number | null;
+  max_priority: number | null;
+  user_limit_gpus: number | null;
+  user_limit_jobs: number | null;
+  users: string[];
+  nodes: string[];
+  node_labels: Record<string, string>;
+}
+
 export interface Task {
   rank: number;
   group: string;

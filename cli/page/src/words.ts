@@ -49,11 +49,16 @@ export const ago = (at: string | null): string => (at ? `${duration(between(at, 
 export function due(at: string | null): string {
   if (!at) return NONE;
   const seconds = -between(at, null);
-  return seconds < 1 ? "due" : `in ${duration(seconds)}`;
+  return seconds < 1 ? "due now" : `in ${duration(seconds)}`;
 }
 
 export const moment = (at: string | number): string =>
   new Date(at).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
+export const pairs = (all: Record<string, string> = {}): string =>
+  Object.entries(all)
+    .map(([name, value]) => `${name}=${value}`)
+    .join("  ");
 
 export const isOver = (state: string): boolean => ["completed", "failed", "cancelled", "timed_out"].includes(state);
 

@@ -17,5 +17,5 @@ test("the demo's jobs say that they are made up, and its slow rank is marked", a
   await page.getByText("this job is made up").first().waitFor();
   const { jobs } = JSON.parse(await run("berth", ["jobs", "-o", "json"]));
   assert.ok(jobs.length > 8 && jobs.every((job) => job.name.startsWith("demo-")));
-  await page.locator("tbody tr:first-child .state", { hasText: "slow" }).waitFor({ timeout: 120_000 });
+  await page.locator("tbody tr:first-child .state", { hasText: "straggler" }).waitFor({ timeout: 120_000 });
 });

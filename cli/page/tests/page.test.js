@@ -39,20 +39,51 @@ async function press(name, fields = {}) {
   await dialog.waitFor({ state: "detached" });
 }
 
+async function checkMarkupAndAxe(what) {
+  assert.equal(await page.locator("main img, main b").count(), 0, what);
+  if (!(await page.evaluate(() => "axe" in globalThis))) await page.evaluate(axe.source);
+  const { violations } = await page.evaluate(() => globalThis.axe.run());
+  const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`);
+  assert.deepEqual(found, [], what);
+}
+
+/** Waits until the table row of `name` has these texts, by column. */
+async function seesRow(name, cells) {
+  const row = page.locator("tr", { has: page.getByRole("cell", { name, exact: true }) });
+  for (const [column, text] of Object.entries(cells))
+    await row.locator(`[data-name="${column}"]`).getByText(text, { exact: true }).waitFor();
+  return row;
+}
+
+/** Until the test ends, the browser gets the server's answers to `call` with these keys replaced. */
+async function replaceIn(t, call, keys) {
+  t.after(async () => {
+    await page.unrouteAll({ behavior: "ignoreErrors" });
+    await page.reload();
+  });
+  await page.route(`${base}api/${call}`, async (route) => {
+    const answer = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...answer, ...keys(new URL(route.request().url())) } });
+  });
+}
+
 /** Each with what shows that it has come. */
 const views = () => [
   ["?node=gpu-01", MARKUP],
   ["jobs", MARKUP],
+  ["nodes", "/ 16"],
+  ["nodes?node=gpu-01", MARKUP],
+  ["queues", "How queues share GPUs"],
   ["jobs?state=failed", "exited 3"],
   [`jobs/${ids.gang}`, `rank 1 says ${MARKUP}`],
-  [`jobs/${ids.failed}`, "The last words of rank 0"],
-  ["groups", "a sweep: 2 completed"],
+  [`jobs/${ids.failed}`, "Last log lines of rank 0"],
+  ["groups", "sweep: 2 completed"],
   [`groups?jobs=${ids.gang}`, `job ${ids.gang}`],
   [`groups/${ids.sweep}`, MARKUP],
   [`groups/${ids.workflow}`, "prepare"],
-  ["services", "1 ready of 1 wanted"],
+  ["services", "1 ready of 1 desired"],
   ["history", "Goodput"],
-  ["policy", "Weights and their tests"],
+  ["policy", "Weights and evaluation results"],
   ["what-if?add=1&like=gpu-01", "With the change"],
 ];
 
@@ -90,7 +121,6 @@ test("the first view is small, and its link leaves the address", async () => {
 });
 
 test("every view shows markup as text, has no finding of axe, and fits a phone", async () => {
-  await page.evaluate(axe.source);
   for (const [colorScheme, width] of [
     ["light", 1280],
     ["dark", 360],
@@ -105,10 +135,7 @@ test("every view shows markup as text, has no finding of axe, and fits a phone",
         .or(page.locator(`[data-name="${text}"]`))
         .first()
         .waitFor();
-      assert.equal(await page.locator("main img, main b").count(), 0, path);
-      const { violations } = await page.evaluate(() => globalThis.axe.run());
-      const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}`);
-      assert.deepEqual(found, [], `${path}, ${colorScheme}`);
+      await checkMarkupAndAxe(`${path}, ${colorScheme}`);
       assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= width, path);
     }
   }
@@ -118,7 +145,7 @@ test("every view shows markup as text, has no finding of axe, and fits a phone",
 test("filters are in the address, and keys reach a job", async () => {
   await open(`jobs/${ids.gang}`);
   await sees(`${MARKUP}: 29`);
-  await page.getByLabel("Search the output").fill("NEEDLE");
+  await page.getByLabel("Search logs").fill("NEEDLE");
   await page.waitForURL(/search=NEEDLE/);
   await page.reload();
   await until("both ranks are found", async () => (await page.getByRole("log").innerText()) === "a needle\na needle");
@@ -141,7 +168,110 @@ test("a shell runs beside a rank", async () => {
   await page.locator(".xterm-helper-textarea:focus").waitFor({ state: "attached" });
   await page.keyboard.type("echo $((6 * 7))-$RANK; exit\n");
   await sees("42-1");
-  await sees("ended with 0");
+  await sees("exited with code 0");
+});
+
+test("the node list shows state, reason and health, and drains a node", async () => {
+  await open("nodes");
+  await seesRow("gpu-01", { State: "ready", Health: "healthy", GPUs: "2 / 4" });
+  await page.getByRole("button", { name: "Drain" }).click();
+  await page.getByRole("dialog").waitFor();
+  await checkMarkupAndAxe("the drain dialog");
+  await page.getByRole("button", { name: "Back" }).click();
+  await page.locator("dialog").waitFor({ state: "detached" });
+  await press("Drain", { Reason: MARKUP });
+  const [{ state, reason, gpus }] = (await json("nodes")).nodes;
+  assert.deepEqual([state, reason.startsWith(MARKUP)], ["draining", true]);
+  await page.getByRole("button", { name: "Unavailable 1" }).click();
+  await page.getByLabel("Node, model or state").fill("ONERROR");
+  await page.waitForURL(/state=unavailable&find=ONERROR/);
+  await seesRow("gpu-01", { State: "draining", Reason: reason });
+  await checkMarkupAndAxe("a draining node");
+  await press("Undrain");
+  await sees("No node matches");
+
+  const free = String(gpus.findIndex((gpu) => !gpu.used));
+  await berth("node", "quarantine", "gpu-01", "--gpu", free, "--reason", MARKUP);
+  await open("nodes?state=unhealthy");
+  const row = await seesRow("gpu-01", { State: "ready", Health: "1 GPU unhealthy", Reason: /<b>bold/ });
+  await row.getByRole("link").click();
+  await sees("Health events");
+  await checkMarkupAndAxe("a quarantined GPU");
+  await berth("node", "return", "gpu-01", "--gpu", free);
+  await sees("No node matches");
+});
+
+test("10,000 nodes are paged and filtered", async (t) => {
+  const gpus = Array(8).fill([[], 0, null, null, null, ""]);
+  const node = (_, id) => [id, `n${id}`, "h100", true, id === 7777 ? "lost" : "ready", "", gpus];
+  const nodes = Array.from({ length: 10_000 }, node);
+  await replaceIn(t, "tiles*", (url) => ({ count: nodes.length, nodes: url.search === "?since=0" ? nodes : [] }));
+  await open("nodes?page=999");
+  await page.reload();
+  await sees("Page 200 of 200");
+  await page.getByRole("link", { name: "Previous page" }).click();
+  await seesRow("n9900", { GPUs: "0 / 8" });
+  assert.equal(await page.locator("tbody tr").count(), 50);
+  await page.getByRole("button", { name: "Unavailable 1" }).click();
+  await seesRow("n7777", { State: "lost", Health: "unknown" });
+  assert.equal(await page.locator("tbody tr").count(), 1);
+});
+
+test("the queue list shows quota, usage and job counts, and links to the jobs", async () => {
+  await berth("queue", "set", "vision", "--quota", "1", "--limit", "2", "--weight", "3", "--time-limit", "30m");
+  const job = (keys) => submit({ command: "sleep 900", queue: "vision", checkpoint: { grace: "0s" }, ...keys });
+  const jobs = [await job({ gpus: 2 }), await job({ parameters: { N: [1, 2] } }), await job({ queue: "unconfigured" })];
+  await reaches(jobs[0], "running");
+  jobs.push(await job({ name: "over-the-limit", gpus: 1 }), await job({ name: "held", gpus: 1 }));
+  await berth("hold", jobs.at(-1));
+  await open("queues");
+  const row = await seesRow("vision", {
+    "GPU quota": "1",
+    "GPU limit": "2",
+    "GPUs in use": "2",
+    "Quota usage": "200%",
+    Borrowed: "1",
+    Weight: "3",
+    "Fair share": /^\d+%$/,
+    "Running jobs": "3",
+    "Pending jobs": "1",
+    "Other limits": "time limit 30 min",
+  });
+  // The gang, the service's replica, and the job of the unconfigured queue.
+  await seesRow("default", { "GPU limit": "none", "Running jobs": "3" });
+  await checkMarkupAndAxe("queues");
+  await row.locator('[data-name="Pending jobs"] a').click();
+  await sees("over-the-limit");
+  await berth("cancel", ...jobs);
+  for (const id of jobs) await reaches(id, "cancelled");
+  await berth("queue", "delete", "vision");
+});
+
+test("a chart with one point has an axis of minutes, or of whole steps", async (t) => {
+  const point = { steps: [5], values: [50] };
+  await replaceIn(t, `jobs/${ids.gang}`, () => ({
+    curves: { figures: { loss: point }, gpu_use: point, ranks: [], minutes: [] },
+  }));
+  await open("services");
+  // Axes are drawn on a canvas, where only the labels of the x axis are centred.
+  await page.evaluate(() => {
+    const { fillText } = CanvasRenderingContext2D.prototype;
+    CanvasRenderingContext2D.prototype.fillText = function (text, ...place) {
+      if (this.textAlign === "center") this.canvas.labels = new Set(this.canvas.labels).add(text);
+      fillText.call(this, text, ...place);
+    };
+  });
+  await open(`jobs/${ids.gang}`);
+  const labels = (title) =>
+    until(`${title} has an axis`, () =>
+      page
+        .locator("figure", { hasText: title })
+        .locator("canvas")
+        .evaluate(({ labels }) => labels && [...labels]),
+    );
+  const times = await labels("GPU utilisation");
+  assert.ok(times.length > 1 && times.every((time) => /^\d\d:\d\d:\d\d$/.test(time)), times.join());
+  assert.deepEqual(await labels("loss"), ["4", "5", "6"]);
 });
 
 test("views and actions go on when the leader is killed", async () => {
@@ -160,7 +290,7 @@ test("views and actions go on when the leader is killed", async () => {
   await press("Cancel job");
   await reaches(waiting, "cancelled");
   await open(`jobs/${ids.gang}`);
-  await press("Scale", { "At least": "1", "At most": "1" });
+  await press("Scale", { Minimum: "1", Maximum: "1" });
   await page.locator("li", { hasText: "Attempt 2" }).waitFor();
   await press("Requeue");
   await page.locator("li", { hasText: "Attempt 3" }).waitFor();
@@ -180,7 +310,7 @@ test("without any master the page says so, and recovers by itself", async () => 
   await open("jobs");
   await sees(MARKUP);
   const startAgain = await killMasters({ all: true });
-  await sees("The page keeps trying");
+  await sees("Reconnecting");
   await sees(MARKUP);
   startAgain();
   await page.getByRole("alert").first().waitFor({ state: "detached" });

@@ -90,12 +90,23 @@ async function signIn(name, path) {
 test("a viewer sees the queue, and nothing of a job's inside", async () => {
   const { page, call, sees } = await signIn("vic", `jobs/${adas}`);
   await sees("vic · viewer");
-  await sees("Only its owner and admins");
+  await sees("Only the job's owner and admins");
   assert.equal(await page.getByRole("button", { name: "Cancel job" }).count(), 0);
   assert.doesNotMatch(await call(`jobs/${adas}`, "GET"), /private/);
   assert.equal(await call(`jobs/${adas}/logs`, "GET"), 403);
   for (const path of [`jobs/${adas}/cancel`, "nodes/drain", "policy/shadow", "what-if"])
     assert.equal(await call(path), 403, path);
+});
+
+test("every role sees nodes and queues, and only admins get the drain button", async () => {
+  for (const [name, buttons] of Object.entries({ vic: 0, ada: 0, ops: 1 })) {
+    const { page, sees } = await signIn(name, "nodes");
+    await sees("/ 16");
+    assert.equal(await page.getByRole("button", { name: "Drain" }).count(), buttons, name);
+    await page.getByRole("link", { name: "Queues" }).click();
+    await page.locator('[data-name="Running jobs"]', { hasText: /^2$/ }).waitFor();
+    await page.close();
+  }
 });
 
 test("a submitter reads and changes their own jobs alone", async () => {

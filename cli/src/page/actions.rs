@@ -23,7 +23,7 @@ pub(super) async fn carry_out(
     asked: &Asked,
 ) -> Result<Value, Refusal> {
     let (client, user) = (&*person.client, &*person.name);
-    let change_policy = async |change| client.change_policy(&change, "on the page", user).await;
+    let change_policy = async |change| client.change_policy(&change, "in the web UI", user).await;
     let text = match words {
         ["jobs", id, "cancel"] => client.cancel(job_id(id)?, user).await?,
         ["jobs", id, "hold"] => client.change(job_id(id)?, hold(), user).await?,
@@ -32,7 +32,7 @@ pub(super) async fn carry_out(
         ["jobs", id, "scale"] => {
             let least = asked
                 .number("least")?
-                .ok_or_else(|| Refusal::bad("no number", "say how many"))?;
+                .ok_or_else(|| Refusal::bad("the minimum is missing", "enter a number"))?;
             let workers = least..=asked.number("most")?.unwrap_or(least);
             client
                 .scale(job_id(id)?, asked.text("group"), &workers, user)
@@ -40,7 +40,11 @@ pub(super) async fn carry_out(
         }
         ["nodes", "drain"] => {
             let name = asked.text("name").unwrap_or_default();
-            client.drain(name, &format!("by {user}"), false).await?
+            let reason = match asked.text("reason") {
+                Some(reason) => format!("{reason} (by {user})"),
+                None => format!("drained by {user}"),
+            };
+            client.drain(name, &reason, false).await?
         }
         ["nodes", "undrain"] => {
             client
@@ -94,7 +98,7 @@ async fn what_if(page: &Page, person: &Person, asked: &Asked) -> Result<Value, R
     let busy = |_| {
         Refusal::new(
             StatusCode::TOO_MANY_REQUESTS,
-            "another what-if is being computed",
+            "another simulation is running",
             "try again in a moment",
         )
     };

@@ -81,8 +81,8 @@ pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), Refusal> {
     match is_own && headers.contains_key(KEY) {
         true => Ok(()),
         false => Err(forbidden(
-            "only the page itself may call this",
-            "open its address",
+            "only the web UI itself may call this endpoint",
+            "open the web UI's URL in a browser",
         )),
     }
 }
@@ -138,7 +138,7 @@ impl Door {
         if own.role() != Role::Page && (!is_local_admin || args.guests) {
             let hint = "`berth token create --role page --name NAME`, then `berth join` with it and give --tls-dir";
             return Err(Failure::usage(
-                "a team's page needs a certificate of the role `page`",
+                "a shared web UI needs a certificate with the role `page`",
                 hint,
             ));
         }
@@ -174,7 +174,7 @@ impl Door {
         let own = rustix::process::geteuid().as_raw();
         if berth_host::peer_uid(*address, peer).is_some_and(|uid| uid != own && uid != 0) {
             return Err(forbidden(
-                "this link is another account's",
+                "this link belongs to another account",
                 "run `berth ui` yourself",
             ));
         }
@@ -188,7 +188,7 @@ impl Door {
         let hint = "Press Enter where `berth ui` runs, or start it again, and open the link that it prints.";
         Refusal::new(
             StatusCode::UNAUTHORIZED,
-            "This browser has no key. A link works only once.",
+            "This browser is not signed in. A link works only once.",
             hint,
         )
     }
@@ -216,12 +216,12 @@ impl Door {
         if proxy_secret(headers) != Some(*secret) {
             return Err(forbidden(
                 "this request has not come through the proxy",
-                "use the team's address",
+                "open the web UI through the proxy's URL",
             ));
         }
         let unnamed = || {
             forbidden(
-                &format!("the proxy has named nobody in {header}"),
+                &format!("the proxy sent no user name in {header}"),
                 "see `berth ui --user-header`",
             )
         };

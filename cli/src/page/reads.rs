@@ -1,6 +1,6 @@
 //! What the page shows: mostly the JSON of the command line.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use berth_client::lookup::{find, is_hidden, page as job_page};
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::door::Person;
 use super::reply::{Asked, Refusal, job_id};
-use super::{Page, history};
-use crate::show::{Format, Screen, curves, ledger, other, policy};
+use super::{Page, history, nodes};
+use crate::show::{Format, Screen, curves, ledger, other, policy, queue};
 
-const JSON: &Screen = &Screen {
+pub(super) const JSON: &Screen = &Screen {
     format: Format::Json,
     heading: false,
     colour: false,
@@ -71,6 +71,9 @@ pub(super) async fn answer(
         ["groups"] => groups(client, asked).await?,
         ["groups", id] => group(client, job_id(id)?).await?,
         ["services"] => client.services().await?.iter().map(summary).collect(),
+        ["nodes"] => nodes::answer(page, asked).await?,
+        ["queues"] => queue::list(JSON, &page.client.queues().await?).value,
+        ["queues", "running"] => running_by_queue(&page.client).await?,
         ["history"] => history::answer(page, asked).await?,
         ["report"] => {
             let hours: u32 = asked.number("hours")?.unwrap_or(24);
@@ -116,6 +119,22 @@ async fn jobs(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
     let (jobs, next) = client.list(&filter).await?;
     let jobs = Vec::from_iter(jobs.iter().map(summary));
     Ok(json!({ "jobs": jobs, "next": next.map(|token| token.to_string()) }))
+}
+
+/// The number of running jobs for each queue name that they were submitted with. Array elements and replicas count one each.
+async fn running_by_queue(client: &Client) -> Result<Value, Refusal> {
+    let filter = JobFilter {
+        states: JobState::PLACED.to_vec(),
+        elements: true,
+        limit: MAX_PAGE,
+        ..JobFilter::default()
+    };
+    let jobs = client.list_until(&filter, true, |_| false).await?;
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for job in jobs.iter().filter(|job| job.attempt.is_some()) {
+        *counts.entry(&job.spec.queue).or_default() += 1;
+    }
+    Ok(json!(counts))
 }
 
 async fn job(client: &Client, id: JobId) -> Result<Value, Refusal> {

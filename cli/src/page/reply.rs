@@ -54,7 +54,7 @@ impl Refusal {
         Self::new(
             StatusCode::NOT_FOUND,
             "there is nothing at this address",
-            "load the page again",
+            "reload the page",
         )
     }
 
@@ -109,7 +109,7 @@ impl Asked {
         let bytes = to_bytes(body, MOST_BODY_BYTES).await.ok();
         let keys = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         keys.map(Self)
-            .ok_or_else(|| Refusal::bad("the request is no JSON of at most 1 MiB", ""))
+            .ok_or_else(|| Refusal::bad("the request body must be JSON of at most 1 MiB", ""))
     }
 
     /// `None` for an empty one, too.
@@ -124,7 +124,7 @@ impl Asked {
     pub(super) fn number<N: FromStr>(&self, key: &str) -> Result<Option<N>, Refusal> {
         let wrong = |text| {
             Refusal::bad(
-                format!("{key}: `{text}` is not possible"),
+                format!("{key}: `{text}` is not valid"),
                 "give a whole number",
             )
         };

@@ -114,7 +114,7 @@ pub(super) async fn open(
         lock(&page.shells.0).remove(&id);
         let end = ended.map_or_else(
             |error| error.to_string(),
-            |ended| format!("ended with {} {}", ended.code, ended.reason),
+            |ended| format!("exited with code {} {}", ended.code, ended.reason),
         );
         let _ = tell.send(news()).await;
         let _ = tell.send(json!({ "end": [end] })).await;

@@ -51,8 +51,8 @@ export function Pending({ live }: { live: Live<unknown> }): JSX.Element {
 const TONES = new Map(
   Object.entries({
     busy: ["running", "starting", "ready", "live"],
-    good: ["completed"],
-    warn: ["stopping", "fencing", "draining", "evicted", "slow", "quarantined"],
+    good: ["completed", "healthy"],
+    warn: ["stopping", "fencing", "draining", "evicted", "straggler", "quarantined", "suspect", "leaving", "testing"],
     bad: ["failed", "timed_out", "lost", "node_lost", "hung", "gpu_fault", "not_started"],
   }).flatMap(([tone, states]) => states.map((state) => [state, tone])),
 );

@@ -19,13 +19,15 @@ interface Props {
   lines: Line[];
   /** Steps are seconds since 1970. */
   overTime?: boolean;
-  /** The axis begins at 0, and reaches at least this. */
+  /** The axis has whole numbers from 0 to at least this. */
   top?: number;
   /** The colours are explained elsewhere. */
   noLegend?: boolean;
 }
 
 const HEIGHT = 190;
+/** Tick spacings for an axis of whole numbers, such as steps or replicas. */
+const WHOLE_TICKS = Array.from({ length: 20 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
 
 /** Fits beside an axis. */
 const short = (value: number): string =>
@@ -35,6 +37,14 @@ function clock(_: uPlot, ticks: number[], __: number, ___: number, everySeconds:
   const time: Intl.DateTimeFormatOptions = { timeStyle: everySeconds < 60 ? "medium" : "short", hourCycle: "h23" };
   const style = everySeconds < 86_400 ? time : ({ month: "short", day: "numeric" } as const);
   return ticks.map((at) => new Date(at * 1000).toLocaleString(undefined, style));
+}
+
+/** Centres a single point, with `margin` on each side. uPlot's own range for one timestamp is 1,000 days. */
+function xRange(margin: number): uPlot.Range.Function {
+  return ({ data: [xs] }, min, max) => {
+    const only = xs[0] === xs[xs.length - 1] ? xs[0] : undefined;
+    return only === undefined ? [min, max] : [Math.max(0, only - margin), only + margin];
+  };
 }
 
 function options({ lines, overTime, top, noLegend }: Props, width: number): uPlot.Options {
@@ -48,10 +58,21 @@ function options({ lines, overTime, top, noLegend }: Props, width: number): uPlo
     height: HEIGHT,
     legend: { show: !noLegend },
     cursor: { y: false },
-    scales: { x: { time: overTime === true }, y: top === undefined ? {} : { range } },
+    scales: { x: { time: overTime === true, range: xRange(overTime ? 60 : 1) }, y: top === undefined ? {} : { range } },
     axes: [
-      { ...axis, size: 26, space: 56, values: overTime ? clock : undefined, grid: { show: false } },
-      { ...axis, size: 54, values: (_, ticks) => ticks.map(short) },
+      {
+        ...axis,
+        size: 26,
+        space: 56,
+        ...(overTime ? { values: clock } : { incrs: WHOLE_TICKS }),
+        grid: { show: false },
+      },
+      {
+        ...axis,
+        size: 54,
+        ...(top === undefined ? {} : { incrs: WHOLE_TICKS, space: 24 }),
+        values: (_, ticks) => ticks.map(short),
+      },
     ],
     series: [
       { label: overTime ? "time" : "step", value: at },
@@ -60,7 +81,7 @@ function options({ lines, overTime, top, noLegend }: Props, width: number): uPlo
         stroke: line.colour ?? series(index),
         dash: line.dashed ? [5, 4] : undefined,
         width: 1.5,
-        points: { show: (plot: uPlot) => plot.data[0].length < 20, size: 4 },
+        points: { show: (plot: uPlot) => plot.data[0].length < 20, size: 6, fill: line.colour ?? series(index) },
         value: (_: uPlot, value: number | null) => figure(value ?? undefined),
       })),
     ],

@@ -7,9 +7,10 @@ import { duration, percent } from "../words";
 
 export function LedgerBar({ ledger }: { ledger: Ledger }): JSX.Element {
   const parts = Object.entries(ledger.gpu_seconds)
-    .filter(([, seconds]) => seconds > 0)
-    .sort((one, other) => other[1] - one[1])
-    .map(([name, seconds], at) => ({ name, seconds, background: series(name === "productive" ? 0 : at + 1) }));
+    // Colours are assigned before sorting, so that a class has the same colour in every job.
+    .map(([name, seconds], at) => ({ name, seconds, background: series(name === "productive" ? 0 : at + 1) }))
+    .filter(({ seconds }) => seconds > 0)
+    .sort((one, other) => other.seconds - one.seconds);
   return (
     <>
       <div class="stack" aria-hidden="true">

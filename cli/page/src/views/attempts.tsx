@@ -31,7 +31,7 @@ export function Attempts({ job }: { job: Job }): JSX.Element {
     spans.push({ name: `Attempt ${attempt}`, from: started_at, to: null, state: phase, text: nodeList(job.nodes) });
   }
   spans.unshift({
-    name: "Waited",
+    name: "Pending",
     from: job.submitted_at,
     to: job.started_at ?? job.ended_at,
     state: "pending",
@@ -70,18 +70,18 @@ export function Ranks({ job, cluster, isOwn }: { job: Job; cluster?: Cluster; is
   };
   const columns: Column<Task>[] = [
     { name: "Rank", cell: (task) => task.rank },
-    { name: "Node", cell: (task) => <a href={link("", { node: task.node })}>{task.node}</a> },
-    { name: "State", cell: (task) => <State state={slow(task) ? "slow" : task.state} /> },
+    { name: "Node", cell: (task) => <a href={link("nodes", { node: task.node })}>{task.node}</a> },
+    { name: "State", cell: (task) => <State state={slow(task) ? "straggler" : task.state} /> },
     { name: "GPUs", kind: "number", cell: (task) => task.gpus.length },
-    { name: "Used now", cell: (task) => <Meter share={use(task)} /> },
+    { name: "GPU utilisation", cell: (task) => <Meter share={use(task)} /> },
     { name: "Step", kind: "number", cell: (task) => paces.get(task.rank)?.step ?? NONE },
-    { name: "Seconds a step", kind: "number", cell: (task) => figure(paces.get(task.rank)?.step_seconds ?? undefined) },
-    { name: "Note", kind: "prose", cell: slow },
+    { name: "Step time (s)", kind: "number", cell: (task) => figure(paces.get(task.rank)?.step_seconds ?? undefined) },
+    { name: "Straggler cause", kind: "prose", cell: slow },
   ];
-  if (isOwn) columns.push({ name: "Open", cell: (task) => <a href={changed({ shell: task.rank })}>Shell</a> });
+  if (isOwn) columns.push({ name: "Action", cell: (task) => <a href={changed({ shell: task.rank })}>Shell</a> });
   const more = tasks.length > MOST_RANKS && (
     <span class="dim">
-      {MOST_RANKS} of {count(tasks.length)}, slow ones first
+      {MOST_RANKS} of {count(tasks.length)}, stragglers first
     </span>
   );
   return (

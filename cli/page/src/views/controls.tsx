@@ -12,7 +12,7 @@ function Scale({ job }: { job: Job }): JSX.Element {
     : [groups[0]?.min_workers, groups[0]?.max_workers];
   const question = service
     ? "How many replicas?"
-    : "How many workers? A job that runs is stopped, and goes on from its checkpoint.";
+    : "How many workers? A running job is stopped and resumes from its checkpoint.";
   return (
     <Action name="Scale" path={`jobs/${job.id}/scale`} question={question}>
       <div class="fields">
@@ -29,10 +29,10 @@ function Scale({ job }: { job: Job }): JSX.Element {
           </label>
         )}
         <label>
-          At least <input name="least" type="number" min={service ? 0 : 1} required defaultValue={least} />
+          Minimum <input name="least" type="number" min={service ? 0 : 1} required defaultValue={least} />
         </label>
         <label>
-          At most <input name="most" type="number" min={service ? 0 : 1} required defaultValue={most} />
+          Maximum <input name="most" type="number" min={service ? 0 : 1} required defaultValue={most} />
         </label>
       </div>
     </Action>
@@ -44,19 +44,29 @@ export function Controls({ job }: { job: Job }): JSX.Element | null {
   if (isOver(job.state)) return null;
   return (
     <>
-      {isHeld && <Action name="Release" path={`${path}/release`} question={`Job ${job.id} may start again.`} />}
+      {isHeld && (
+        <Action
+          name="Release"
+          path={`${path}/release`}
+          question={`Release job ${job.id}? It can then be scheduled again.`}
+        />
+      )}
       {!isHeld && job.state === "pending" && (
-        <Action name="Hold" path={`${path}/hold`} question={`Job ${job.id} does not start until it is released.`} />
+        <Action
+          name="Hold"
+          path={`${path}/hold`}
+          question={`Hold job ${job.id}? It will not start until it is released.`}
+        />
       )}
       {job.current_attempt && (
         <Action
           name="Requeue"
           path={`${path}/requeue`}
-          question={`Job ${job.id} is stopped, and waits again. What it has not saved is lost.`}
+          question={`Stop and requeue job ${job.id}? Work that is not in a checkpoint is lost.`}
         />
       )}
       {!job.elements && <Scale job={job} />}
-      <Action name="Cancel job" path={`${path}/cancel`} question={`Job ${job.id} ends for good.`} />
+      <Action name="Cancel job" path={`${path}/cancel`} question={`Cancel job ${job.id}? This cannot be undone.`} />
     </>
   );
 }

@@ -26,7 +26,7 @@ export function Groups(): JSX.Element {
   const live = useLive<Summary[]>(withQuery("groups", { user: param("user"), name: param("name") }), SLOW_MS);
   const tools = (
     <>
-      <Filter name="name" label="Name begins with" />
+      <Filter name="name" label="Name prefix" />
       <Filter name="user" label="User" />
     </>
   );
@@ -37,7 +37,7 @@ export function Groups(): JSX.Element {
     {
       name: "Jobs",
       kind: "prose",
-      cell: (job) => (job.elements ? `a sweep: ${tally(job)}` : "the workflow of this job"),
+      cell: (job) => (job.elements ? `sweep: ${tally(job)}` : "workflow"),
     },
   ];
   const compared: string[] = param("jobs").match(/\d+/g) ?? [];
@@ -47,14 +47,14 @@ export function Groups(): JSX.Element {
         {!live.data ? (
           <Pending live={live} />
         ) : live.data.length ? (
-          <Table name="Among the newest jobs" columns={columns} rows={live.data} keyOf={(job) => job.id} />
+          <Table name="Recent sweeps and workflows" columns={columns} rows={live.data} keyOf={(job) => job.id} />
         ) : (
           <Empty>
-            <Said text="There is none among the newest jobs. `parameters` in a job file makes a sweep, and `jobs` a workflow." />
+            <Said text="No recent sweeps or workflows. In a job file, `parameters` defines a sweep and `jobs` defines a workflow." />
           </Empty>
         )}
       </Card>
-      <Card title="Compare any jobs" tools={<Filter name="jobs" label="Ids, such as 7 12" />}>
+      <Card title="Compare jobs" tools={<Filter name="jobs" label="Job IDs, e.g. 7 12" />}>
         <Overlay ids={compared.slice(0, MOST_CURVES)} colourOf={(id) => series(compared.indexOf(id))} />
       </Card>
     </>
@@ -72,11 +72,11 @@ function Overlay({
 }): JSX.Element {
   const jobs = ids.toSorted(natural).join(",");
   const live = useLive<Record<string, Curves>>(jobs ? withQuery("curves", { jobs }) : undefined, SLOW_MS / 2);
-  if (!jobs) return <Empty>Name jobs to see their curves over each other.</Empty>;
+  if (!jobs) return <Empty>Enter job IDs to compare their metrics.</Empty>;
   if (!live.data) return <Pending live={live} />;
   const all = Object.entries(live.data);
   const names = [...new Set(all.flatMap(([, curves]) => Object.keys(curves.figures)))].sort();
-  if (!names.length) return <Empty>These jobs have reported no figure that you may see.</Empty>;
+  if (!names.length) return <Empty>These jobs have no metrics, or you lack permission to see them.</Empty>;
   const lines = (name: string): Parameters<typeof Chart>[0]["lines"] =>
     all.flatMap(([id, { figures }]) => {
       const curve = own(figures, name);
@@ -135,13 +135,13 @@ function Results({ jobs }: { jobs: Summary[] }): JSX.Element {
     <>
       <Overlay ids={drawn} colourOf={colourOf} noLegend />
       <Table
-        name="Values and results"
+        name="Parameters and metrics"
         rows={rows}
         keyOf={({ id }) => id}
         columns={[{ name: "Job", cell: job }, STATE, ...columns, USED, TIME]}
       />
       {jobs.length > MOST_CURVES && (
-        <p class="caption">{`Of ${jobs.length} jobs, the first ${drawn.length} rows are drawn and ${rows.length} listed. A heading sorts all.`}</p>
+        <p class="caption">{`Showing ${rows.length} of ${jobs.length} jobs, with the first ${drawn.length} in the charts. Click a parameter or metric to sort all jobs.`}</p>
       )}
     </>
   );
@@ -167,12 +167,12 @@ export function Group({ id }: { id: string }): JSX.Element {
         </Card>
       )}
       {plain.length > 0 && (
-        <Card title={`The workflow of ${job.name}`}>
+        <Card title={`Workflow of ${job.name}`}>
           <Graph jobs={plain} />
           {!job.elements && <Results jobs={plain} />}
         </Card>
       )}
-      {!job.elements && !plain.length && <Empty>This job is in no sweep and no workflow.</Empty>}
+      {!job.elements && !plain.length && <Empty>This job is not part of a sweep or workflow.</Empty>}
     </>
   );
 }

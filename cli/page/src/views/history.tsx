@@ -11,7 +11,7 @@ import { LedgerBar } from "../parts/ledger";
 import { changed, link, param } from "../route";
 import { colour, colourOfName, theme } from "../theme";
 import type { Ledger, Usage } from "../types";
-import { count, duration, figure, moment, NONE, percent } from "../words";
+import { count, duration, moment, NONE, percent } from "../words";
 
 type Bar = [
   job: number,
@@ -95,14 +95,14 @@ function Lanes({ held }: { held: Holdings }): JSX.Element {
     <>
       <p class="caption" aria-live="polite">
         {pointed
-          ? `${pointed[0]} ${pointed[1]} of ${pointed[2]} · from ${moment(pointed[3])} for ${duration(((pointed[4] ?? held.to_ms) - pointed[3]) / 1000)}`
-          : "A row for each GPU. Point at a bar to see its job."}
+          ? `${pointed[0]} ${pointed[1]} by ${pointed[2]} · from ${moment(pointed[3])} for ${duration(((pointed[4] ?? held.to_ms) - pointed[3]) / 1000)}`
+          : "One row per GPU. Hover over a bar to see its job."}
       </p>
       <div ref={box} class="drawing">
         <canvas
           ref={canvas}
           tabIndex={0}
-          aria-label="Who held which GPU. Left and right choose a job, and Enter opens it."
+          aria-label="GPU allocation history. The left and right arrow keys select a job, and Enter opens it."
           onKeyDown={onKey}
           onMouseMove={(event) => point(under(event))}
           onClick={(event) => open(under(event))}
@@ -133,26 +133,26 @@ function Accounts({ hours, waits }: { hours: string; waits: Holdings["waits"] })
   const wait = (row: Row): Holdings["waits"][number] | undefined =>
     waits.find((one) => one.user === row.user && one.queue === row.queue);
   return (
-    <Card title="By queue and user" tools={<span class="dim">from {moment(live.data.from)}</span>}>
-      <LedgerBar ledger={live.data} />
+    <Card title="Accounting by queue and user" tools={<span class="dim">from {moment(live.data.from)}</span>}>
+      {live.data.held_gpu_seconds > 0 && <LedgerBar ledger={live.data} />}
       {rows.length ? (
         <Table
-          name="Waits and goodput"
+          name="Usage and wait times"
           rows={rows.toSorted((one, other) => other.held_gpu_seconds - one.held_gpu_seconds)}
           keyOf={(row) => JSON.stringify([row.queue, row.user])}
           columns={[
             { name: "Queue", cell: (row) => row.queue },
             { name: "User", cell: (row) => row.user },
-            { name: "GPU-hours", kind: "number", cell: (row) => figure(row.held_gpu_seconds / 3600) },
+            { name: "GPU-hours", kind: "number", cell: (row) => count(row.held_gpu_seconds / 3600) },
             { name: "Goodput", kind: "number", cell: (row) => percent(row.goodput) },
-            { name: "GPU use", cell: (row) => <Meter share={row.usage?.gpu_utilisation} /> },
+            { name: "GPU utilisation", cell: (row) => <Meter share={row.usage?.gpu_utilisation} /> },
             { name: "Jobs started", kind: "number", cell: (row) => wait(row)?.jobs ?? NONE },
             { name: "Median wait", kind: "number", cell: (row) => duration(wait(row)?.median_seconds) },
             { name: "Longest wait", kind: "number", cell: (row) => duration(wait(row)?.longest_seconds) },
           ]}
         />
       ) : (
-        <Empty>Nobody has held a GPU in this time. Choose a longer one, or clear a filter.</Empty>
+        <Empty>No GPU usage in this period. Choose a longer period, or clear a filter.</Empty>
       )}
     </Card>
   );
@@ -171,7 +171,7 @@ export function History(): JSX.Element {
   ];
   const tools = (
     <>
-      <Tabs name="hours" label="Time" options={times} />
+      <Tabs name="hours" label="Period" options={times} />
       <Filter name="node" label="Node" />
       <Filter name="user" label="User" />
       <Filter name="queue" label="Queue" />
@@ -179,7 +179,7 @@ export function History(): JSX.Element {
   );
   return (
     <>
-      <Card title="Who held which GPU" tools={tools}>
+      <Card title="GPU allocation history" tools={tools}>
         {!held ? (
           <Pending live={live} />
         ) : held.nodes.length ? (
@@ -189,9 +189,9 @@ export function History(): JSX.Element {
         )}
         <div class="bar end">
           {held?.cut && <span class="dim grow">There are more jobs than can be shown, and some are left out.</span>}
-          {first > 0 && <a href={changed({ first: Math.max(0, first - NODES) })}>Earlier nodes</a>}
+          {first > 0 && <a href={changed({ first: Math.max(0, first - NODES) })}>Previous nodes</a>}
           {held && first + NODES < held.count && (
-            <a href={changed({ first: first + NODES })}>More of {count(held.count)} nodes</a>
+            <a href={changed({ first: first + NODES })}>Next nodes ({count(held.count)} in total)</a>
           )}
         </div>
       </Card>

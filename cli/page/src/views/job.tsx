@@ -8,7 +8,7 @@ import { Chart } from "../parts/chart";
 import { LedgerBar } from "../parts/ledger";
 import { link, param } from "../route";
 import type { Job, Session } from "../types";
-import { between, bytes, count, due, duration, figure, isOver, own, percent } from "../words";
+import { between, bytes, count, due, duration, figure, isOver, own, pairs, percent } from "../words";
 import { Attempts, Ranks } from "./attempts";
 import { Controls } from "./controls";
 import { Logs } from "./logs";
@@ -18,18 +18,13 @@ import { Shell } from "./shell";
 const quoted = (word: string): string =>
   /^[\w@%+=:,./{}-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 
-const pairs = (all: Record<string, string> = {}): string =>
-  Object.entries(all)
-    .map(([name, value]) => `${name}=${value}`)
-    .join("  ");
-
 function Cause({ id }: { id: string }): JSX.Element | null {
   const { data } = useLive<{ attempt: number; rank: number; lines: string[] } | null>(`jobs/${id}/cause`, 60_000);
   if (!data) return null;
   return (
     <figure>
       <figcaption>
-        The last words of rank {data.rank} in attempt {data.attempt}
+        Last log lines of rank {data.rank} in attempt {data.attempt}
       </figcaption>
       <pre class="output">{data.lines.join("\n")}</pre>
     </figure>
@@ -43,12 +38,12 @@ function Why({ job }: { job: Job }): JSX.Element {
   return (
     <Facts
       of={[
-        ["Why", <Said text={text} />],
-        ["Expected start", start && due(start.at) + range],
-        ["Waits for", unblock && <Said text={unblock} />],
-        ["Its turn", turn],
+        ["Status", <Said text={text} />],
+        ["Estimated start", start && due(start.at) + range],
+        ["Waiting for", unblock && <Said text={unblock} />],
+        ["Queue order", turn],
         [
-          "Seen",
+          "Details",
           evidence.length > 0 &&
             evidence.map((line) => (
               <div key={line}>
@@ -60,7 +55,7 @@ function Why({ job }: { job: Job }): JSX.Element {
         ["Parameters", pairs(job.parameters)],
         ["Labels", pairs(job.labels)],
         [
-          "Better request",
+          "Suggested request",
           job.better_request.map(({ key, value, because }) => `${key} = ${value}: ${because}`).join("\n"),
         ],
       ]}
@@ -74,11 +69,11 @@ function Head({ job, isOwn }: { job: Job; isOwn: boolean }): JSX.Element {
     <>
       <State state={job.state} />
       <span class="dim grow">
-        job {job.id} of {job.user} in {job.queue}
+        job {job.id} · user {job.user} · queue {job.queue}
       </span>
-      {group && <a href={link(`groups/${group}`)}>{job.array || job.elements ? "Its sweep" : "Its workflow"}</a>}
-      {job.replica_of && <JobLink id={job.replica_of} name="its service" />}
-      {!isOver(job.state) && <a href={link("policy", { job: job.id })}>The policy's view</a>}
+      {group && <a href={link(`groups/${group}`)}>{job.array || job.elements ? "View sweep" : "View workflow"}</a>}
+      {job.replica_of && <JobLink id={job.replica_of} name="service" />}
+      {!isOver(job.state) && <a href={link("policy", { job: job.id })}>Scheduling decision</a>}
       {isOwn && <Controls job={job} />}
     </>
   );
@@ -93,20 +88,20 @@ function Head({ job, isOwn }: { job: Job; isOwn: boolean }): JSX.Element {
 function Curves({ job }: { job: Job }): JSX.Element {
   const [{ figures, gpu_use: use }, submitted] = [job.curves, Date.parse(job.submitted_at) / 1000];
   const none = job.hidden
-    ? "Only its owner and admins see its figures."
-    : "It has reported no figure. In Python, `berth.init().progress(step, loss=loss, accuracy=accuracy)` draws curves here.";
+    ? "Only the job's owner and admins can see its metrics."
+    : "This job has reported no training metrics. To report them from Python: `berth.init().progress(step, loss=loss, accuracy=accuracy)`";
   return (
-    <Card title="Curves">
+    <Card title="Metrics">
       <div class="charts">
         {Object.entries(figures).map(([name, curve]) => (
           <Chart key={name} title={`${name}: ${figure(own(job.figures, name))}`} lines={[{ name, ...curve }]} />
         ))}
         {use && use.steps.length > 0 && (
           <Chart
-            title="GPU use, %"
+            title="GPU utilisation (%)"
             overTime
             top={100}
-            lines={[{ name: "use", ...use, steps: use.steps.map((at) => submitted + at) }]}
+            lines={[{ name: "utilisation", ...use, steps: use.steps.map((at) => submitted + at) }]}
           />
         )}
       </div>
@@ -122,24 +117,28 @@ function Curves({ job }: { job: Job }): JSX.Element {
 function Accounts({ job }: { job: Job }): JSX.Element {
   return (
     <div class="pair">
-      <Card title="Where its GPU time went">
-        {job.ledger?.held_gpu_seconds ? <LedgerBar ledger={job.ledger} /> : <Empty>It has held no GPU.</Empty>}
+      <Card title="GPU time breakdown">
+        {job.ledger?.held_gpu_seconds ? (
+          <LedgerBar ledger={job.ledger} />
+        ) : (
+          <Empty>This job has used no GPU time.</Empty>
+        )}
       </Card>
       <Card title="Checkpoints">
         {job.checkpoints.length ? (
           <Table
-            name="Checkpoints that are kept"
+            name="Retained checkpoints"
             rows={job.checkpoints}
             keyOf={(one) => one.path}
             columns={[
               { name: "Step", kind: "number", cell: (one) => count(one.step) },
               { name: "Size", kind: "number", cell: (one) => bytes(one.bytes) },
-              { name: "Saving", kind: "number", cell: (one) => `${figure(one.save_seconds)} s` },
+              { name: "Save time", kind: "number", cell: (one) => `${figure(one.save_seconds)} s` },
               { name: "Path", kind: "prose", cell: (one) => one.path },
             ]}
           />
         ) : (
-          <Empty>Berth has seen none.</Empty>
+          <Empty>No checkpoints recorded.</Empty>
         )}
       </Card>
     </div>
@@ -164,9 +163,9 @@ export function JobView({ id, session, cluster }: { id: string; session: Session
             large
             of={[
               ["GPUs", count(job.gpus)],
-              ["Use of those", percent(usage?.gpu_utilisation)],
-              ["GPU memory", bytes(usage?.gpu_memory_peak_bytes)],
-              ["Ran for", duration(ran)],
+              ["GPU utilisation", percent(usage?.gpu_utilisation)],
+              ["Peak GPU memory", bytes(usage?.gpu_memory_peak_bytes)],
+              ["Runtime", duration(ran)],
               ["Step", job.step !== null && count(job.step)],
               ["Restarts", job.restarts],
             ]}

@@ -16,20 +16,23 @@ export const WHOSE: Column<Summary>[] = [
   { name: "GPUs", kind: "number", cell: (job) => count(job.gpus) },
 ];
 export const STATE: Column<Summary> = { name: "State", cell: (job) => <State state={job.state} /> };
-export const USED: Column<Summary> = { name: "GPU use", cell: (job) => <Meter share={job.usage?.gpu_utilisation} /> };
+export const USED: Column<Summary> = {
+  name: "GPU utilisation",
+  cell: (job) => <Meter share={job.usage?.gpu_utilisation} />,
+};
 export const TIME: Column<Summary> = {
   name: "Elapsed",
   kind: "number",
   cell: (job) => (job.started_at ? duration(between(job.started_at, job.ended_at)) : NONE),
 };
-const WHY: Column<Summary> = { name: "Why", kind: "prose", cell: (job) => <Said text={job.reason_text} /> };
+const WHY: Column<Summary> = { name: "Reason", kind: "prose", cell: (job) => <Said text={job.reason_text} /> };
 
 export const nodeList = (names: string[]): string =>
   names.length > 3 ? `${names.slice(0, 2).join(", ")} and ${names.length - 2} more` : names.join(", ");
 
 const WAITING: Column<Summary>[] = [
   { name: "Submitted", kind: "number", cell: (job) => ago(job.submitted_at) },
-  { name: "Expected start", kind: "number", cell: (job) => due(job.expected_start_at) },
+  { name: "Estimated start", kind: "number", cell: (job) => due(job.expected_start_at) },
   WHY,
 ];
 const RUNNING: Column<Summary>[] = [
@@ -63,7 +66,7 @@ export function JobList({ title, state, session, children }: Props): JSX.Element
   const tools = (
     <>
       {children}
-      <Filter name="name" label="Name begins with" />
+      <Filter name="name" label="Name prefix" />
       <Filter name="user" label="User" />
       <Filter name="queue" label="Queue" />
       <button
@@ -71,20 +74,20 @@ export function JobList({ title, state, session, children }: Props): JSX.Element
         aria-pressed={isMine}
         onClick={() => change({ user: isMine ? "" : session.name, page: "" })}
       >
-        Mine
+        My jobs
       </button>
     </>
   );
   const columns = [...WHOSE, ...(state === "waiting" ? WAITING : state === "running" ? RUNNING : OVER)];
   const none = Object.values(filters).some(Boolean)
     ? "No job matches. Clear a filter."
-    : `There is no ${state} job. \`berth run -g 1 python3 train.py\` submits one.`;
+    : `No ${state === "waiting" ? "pending" : state} jobs.${state === "failed" ? "" : " To submit a job: `berth run -g 1 python3 train.py`"}`;
   return (
     <Card title={title} tools={tools}>
       {!live.data ? (
         <Pending live={live} />
       ) : live.data.jobs.length ? (
-        <Table name="Jobs in the list" columns={columns} rows={live.data.jobs} keyOf={(job) => job.id} />
+        <Table name="Job list" columns={columns} rows={live.data.jobs} keyOf={(job) => job.id} />
       ) : (
         <Empty>
           <Said text={none} />
@@ -101,7 +104,7 @@ export function JobList({ title, state, session, children }: Props): JSX.Element
 export function Jobs({ session }: { session: Session }): JSX.Element {
   const states: [string, string][] = [
     ["", "Running"],
-    ["waiting", "Waiting"],
+    ["waiting", "Pending"],
     ["finished", "Finished"],
     ["failed", "Failed"],
   ];

@@ -76,13 +76,13 @@ export function Logs({ job }: { job: Job }): JSX.Element {
   const older = attempts.map((one): [string, string] => [one, `Attempt ${one}`]);
   const tools = (
     <>
-      <Filter name="search" label="Search the output" />
+      <Filter name="search" label="Search logs" />
       <Filter name="rank" label="Rank" />
-      <Select name="attempt" label="Attempt" options={[["", "Newest attempt"], ...older]} />
+      <Select name="attempt" label="Attempt" options={[["", "Latest attempt"], ...older]} />
     </>
   );
   return (
-    <Card title="Output" tools={tools}>
+    <Card title="Logs" tools={tools}>
       <Problem error={error} />
       {end?.slice(0, 3).map((fault) => (
         <p key={fault} class="problem">
@@ -91,7 +91,7 @@ export function Logs({ job }: { job: Job }): JSX.Element {
       ))}
       {lines.length ? (
         // biome-ignore lint/a11y/noNoninteractiveTabindex: keys scroll it
-        <div ref={box} class="output" role="log" aria-live="off" aria-label="Lines" tabIndex={0} onScroll={scrolled}>
+        <div ref={box} class="output" role="log" aria-live="off" aria-label="Logs" tabIndex={0} onScroll={scrolled}>
           {lines.map(([rank, isError, text], at) => (
             <div key={at} data-rank={rank} class={isError ? "stderr" : undefined}>
               {text}
@@ -99,11 +99,11 @@ export function Logs({ job }: { job: Job }): JSX.Element {
           ))}
         </div>
       ) : (
-        !error && <Empty>{search ? "No line has this text." : end ? "It has printed nothing." : "Nothing yet."}</Empty>
+        !error && <Empty>{search ? "No matching lines." : end ? "No output." : "No output yet."}</Empty>
       )}
       {lines.length === MOST_LINES && (
         <p class="caption">
-          These are the last lines. <code>berth logs --all {job.id}</code> has all.
+          Only the last lines are shown. <code>berth logs --all {job.id}</code> prints the full log.
         </p>
       )}
     </Card>

@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useMemo } from "preact/hooks";
-import type { Cluster, Node } from "../cluster";
+import { type Cluster, matching, type Node } from "../cluster";
 import { Card, Empty, Facts } from "../parts/basics";
 import { Filter, Tabs } from "../parts/filters";
 import { link, param } from "../route";
@@ -11,11 +11,11 @@ import type { Session } from "../types";
 import { count, percent } from "../words";
 import { JobList } from "./jobs";
 import { NodeView } from "./node";
-import { IDLE_PERCENT, Tiles } from "./tiles";
+import { HOT, IDLE_PERCENT, Tiles } from "./tiles";
 
 const MOST_USERS = 40;
 const COLOURS: [string, string][] = [
-  ["", "Use"],
+  ["", "Utilisation"],
   ["memory", "Memory"],
   ["heat", "Temperature"],
   ["user", "User"],
@@ -38,14 +38,6 @@ function sum(nodes: Node[]): Record<"all" | "held" | "read" | "used" | "idle" | 
   return total;
 }
 
-function matching(cluster: Cluster, text: string): Node[] {
-  const has = (word: string): boolean => word.toLowerCase().includes(text);
-  const holds = (id: number): boolean => String(id) === text || (cluster.jobs.get(id)?.some(has) ?? false);
-  const is = (node: Node): boolean =>
-    [node.name, node.model, node.state].some(has) || node.gpus.some((gpu) => has(gpu[5]) || gpu[0].some(holds));
-  return text ? cluster.nodes.filter(is) : cluster.nodes;
-}
-
 function Users({ cluster }: { cluster: Cluster }): JSX.Element {
   const jobs = cluster.nodes.flatMap((node) => node.gpus.flatMap((gpu) => gpu[0]));
   const users = [...new Set(jobs.map((id) => cluster.jobs.get(id)?.[1] ?? ""))].sort();
@@ -61,12 +53,12 @@ function Users({ cluster }: { cluster: Cluster }): JSX.Element {
 }
 
 function Legend({ by }: { by: string }): JSX.Element {
-  const filled = { memory: "filled as its memory is", heat: "filled up to 100 °C" }[by];
-  const warned = { "": "held and idle", heat: "hot" }[by];
+  const filled = { memory: "allocated (fill height: memory used)", heat: "fill height: 0 to 100 °C" }[by];
+  const warned = { "": `allocated but idle (below ${IDLE_PERCENT}%)`, heat: `${HOT} °C or more` }[by];
   return (
     <ul class="legend">
       <li>
-        <i class="busy" /> {filled ?? "allocated, filled as far as it is used"}
+        <i class="busy" /> {filled ?? "allocated (fill height: utilisation)"}
       </li>
       {warned && (
         <li>
@@ -74,7 +66,10 @@ function Legend({ by }: { by: string }): JSX.Element {
         </li>
       )}
       <li>
-        <i class="bad" /> faulty or lost
+        <i class="bad" /> unhealthy, or node lost
+      </li>
+      <li>
+        <i class="calm" /> node draining or quarantined
       </li>
       <li>
         <i class="free" /> free
@@ -92,7 +87,7 @@ function Gpus({ cluster, session }: { cluster: Cluster; session: Session }): JSX
   const tools = (
     <>
       <Filter name="find" label="Node, model, user or job" />
-      <Tabs name="by" label="What tiles show" options={COLOURS} />
+      <Tabs name="by" label="Colour GPUs by" options={COLOURS} />
     </>
   );
   const allocated = (
@@ -106,12 +101,12 @@ function Gpus({ cluster, session }: { cluster: Cluster; session: Session }): JSX
         large
         of={[
           ["GPUs allocated", allocated],
-          ["Use of those", percent(total.read ? total.used / total.read : null)],
-          ["Held and idle", count(total.idle)],
-          ["Running", <a href={link("jobs")}>{count(cluster.running)}</a>],
-          ["Waiting", <a href={link("jobs", { state: "waiting" })}>{count(cluster.waiting)}</a>],
-          ["Faulty GPUs", count(total.faulty)],
-          ["Nodes out", count(total.away)],
+          ["GPU utilisation", percent(total.read ? total.used / total.read : null)],
+          ["Allocated but idle", count(total.idle)],
+          ["Running jobs", <a href={link("jobs")}>{count(cluster.running)}</a>],
+          ["Pending jobs", <a href={link("jobs", { state: "waiting" })}>{count(cluster.waiting)}</a>],
+          ["Unhealthy GPUs", <a href={link("nodes", { state: "unhealthy" })}>{count(total.faulty)}</a>],
+          ["Nodes unavailable", <a href={link("nodes", { state: "unavailable" })}>{count(total.away)}</a>],
         ]}
       />
       <Card title="GPUs" tools={tools}>
@@ -124,7 +119,7 @@ function Gpus({ cluster, session }: { cluster: Cluster; session: Session }): JSX
         )}
         {param("by") === "user" ? <Users cluster={cluster} /> : <Legend by={param("by")} />}
       </Card>
-      {node && <NodeView cluster={cluster} node={node} session={session} />}
+      {node && <NodeView key={node.id} cluster={cluster} node={node} session={session} />}
     </>
   );
 }
@@ -133,7 +128,7 @@ export function Now({ cluster, session }: { cluster?: Cluster; session: Session 
   return (
     <>
       {cluster ? <Gpus cluster={cluster} session={session} /> : <Empty>Loading…</Empty>}
-      <JobList title="Queue" state="waiting" session={session} />
+      <JobList title="Pending jobs" state="waiting" session={session} />
     </>
   );
 }

@@ -7,7 +7,7 @@ import { Card, Empty, Facts, JobLink, Pending, Said, State, Table } from "../par
 import { Filter } from "../parts/filters";
 import { param } from "../route";
 import type { Session, Summary } from "../types";
-import { ago, count, figure } from "../words";
+import { ago, count, figure, own, plural } from "../words";
 
 interface Stage {
   mode: string;
@@ -36,16 +36,48 @@ interface Explanation {
   features: { name: string; value: number; moved: number }[];
 }
 
+/** Labels for the policy's features, which docs/design/learned.md defines. Others are shown by their name. */
+const FEATURES: Record<string, string> = {
+  speed: "speed",
+  left: "remaining runtime",
+  gpus: "GPU count",
+  share: "share of this model's GPUs",
+  thrift: "efficiency",
+  keeps: "keeps its allocation",
+  begins: "not yet running",
+  toil: "restart cost",
+  change: "speed change",
+  doubt: "runtime uncertainty",
+  age: "time since submission",
+  slowed: "slowdown",
+  crowd: "cluster load",
+  crowd_speed: "load × speed",
+  crowd_left: "load × remaining runtime",
+  crowd_thrift: "load × efficiency",
+  mean: "mean remaining runtime",
+  per_end: "inverse Gittins index",
+  size: "GPUs requested",
+  waited: "wait time",
+  worked: "runtime so far",
+  runs: "is running",
+  resumes: "was requeued",
+  queue: "backlog",
+  queue_mean: "backlog × remaining runtime",
+  queue_size: "backlog × GPUs requested",
+};
+
 /** A card's text, whose tables are Markdown. */
 function Results({ name, text }: { name: string; text: string }): JSX.Element {
   const block = (lines: string, at: number): JSX.Element => {
     const [head = [], , ...rows] = lines.split("\n").map((line) => line.split("|").slice(1, -1));
     if (!lines.startsWith("|")) return <p key={at}>{lines}</p>;
     const columns = head.map((name, index) => ({
-      name: name.trim() || "of",
+      name: name.trim() || "case",
       cell: (row: string[]) => <Said text={row[index] ?? ""} />,
     }));
-    return <Table key={at} name={`Test ${at} of ${name}`} columns={columns} rows={rows} keyOf={(row) => row.join()} />;
+    return (
+      <Table key={at} name={`Evaluation ${at} of ${name}`} columns={columns} rows={rows} keyOf={(row) => row.join()} />
+    );
   };
   return <>{text.trim().split("\n\n").map(block)}</>;
 }
@@ -66,15 +98,16 @@ function Decision(): JSX.Element {
     </span>
   );
   return (
-    <Card title="A decision, explained" tools={<Filter name="job" label="Job id" />}>
-      {!id ? <Empty>Name a job that runs or waits.</Empty> : !made && <Pending live={live} />}
+    <Card title="Scheduling decision" tools={<Filter name="job" label="Job ID" />}>
+      {!id ? <Empty>Enter the ID of a running or pending job.</Empty> : !made && <Pending live={live} />}
       {made && (
         <Facts
           of={[
-            ["Job", <JobLink id={made.job} name={`decided ${ago(made.decided)}`} />],
+            ["Job", <JobLink id={made.job} />],
+            ["Decided", ago(made.decided)],
             ["Learned policy", made.learned],
-            ["Configured one", made.configured],
-            ["What counted", made.learned_counted ? "the learned policy's word" : "the configured policy's word"],
+            ["Configured policy", made.configured],
+            ["Decided by", made.learned_counted ? "learned policy" : "configured policy"],
           ]}
         />
       )}
@@ -84,9 +117,9 @@ function Decision(): JSX.Element {
           rows={made.features}
           keyOf={({ name }) => name}
           columns={[
-            { name: "Feature", cell: ({ name }) => name },
-            { name: "Value", kind: "number", cell: ({ value }) => figure(value) },
-            { name: "Moved the score by", cell: (feature) => moved(feature.moved) },
+            { name: "Feature", cell: ({ name }) => <span title={name}>{own(FEATURES, name) ?? name}</span> },
+            { name: "Scaled value", kind: "number", cell: ({ value }) => figure(value) },
+            { name: "Effect on score", cell: (feature) => moved(feature.moved) },
           ]}
         />
       )}
@@ -98,22 +131,31 @@ export function Policy({ session }: { session: Session }): JSX.Element {
   const live = useLive<Rollout>("policy");
   if (!live.data) return <Pending live={live} />;
   const [{ mode, before, candidate, ...rollout }, isAdmin] = [live.data, session.role === "admin"];
-  const listed = (all: Record<string, number>, word: string): string =>
+  const entries = Object.values(rollout.notes).reduce((sum, one) => sum + one, 0);
+  const listed = (all: Record<string, number>): string =>
     Object.entries(all)
-      .map(([what, number]) => `${count(number)} ${word} ${what}`)
+      .map(([what, number]) => `${what}: ${count(number)}`)
       .join(", ");
   const tools = (
     <>
       <State state={mode} />
       <span class="grow" />
       {isAdmin && mode !== "live" && (
-        <Action name="Go live" path="policy/live" question="The learned policy decides for all jobs." />
+        <Action name="Go live" path="policy/live" question="Let the learned policy schedule all jobs?" />
       )}
       {isAdmin && mode !== "shadow" && (
-        <Action name="Shadow" path="policy/shadow" question="The learned policy's decisions are only counted." />
+        <Action
+          name="Shadow"
+          path="policy/shadow"
+          question="Switch to shadow mode? The learned policy's decisions are then recorded, but not applied."
+        />
       )}
       {isAdmin && before && (
-        <Action name="Roll back" path="policy/rollback" question={`Back to ${before.mode} with ${before.artifact}.`} />
+        <Action
+          name="Roll back"
+          path="policy/rollback"
+          question={`Roll back to ${before.mode} mode with the weights ${before.artifact}?`}
+        />
       )}
     </>
   );
@@ -122,28 +164,33 @@ export function Policy({ session }: { session: Session }): JSX.Element {
       <Card title="Policy" tools={tools}>
         <Facts
           of={[
-            ["Configured", rollout.policy],
+            ["Configured policy", rollout.policy],
             ["Weights", rollout.artifact],
             [
               "Last change",
               rollout.since && [ago(rollout.since), rollout.user, rollout.reason].filter(Boolean).join(" · "),
             ],
-            ["Its notes", listed(rollout.notes, "on") || "nothing yet; it learns from each job that ends"],
+            [
+              "Learned state",
+              entries
+                ? `${plural(entries, "record")} (${listed(rollout.notes)})`
+                : "empty; the policy learns from each finished job",
+            ],
             ["Decisions", `${count(rollout.decisions)} since the last change`],
-            ["Fell back", listed(rollout.fallbacks, "for")],
+            ["Fallbacks", listed(rollout.fallbacks)],
             [
               "Candidate",
               candidate ? (
                 `${candidate.artifact}, in ${candidate.mode} since ${ago(candidate.since)}`
               ) : (
-                <Said text="none; `berth policy train` makes one from this cluster's history" />
+                <Said text="none; `berth policy train` trains one on this cluster's history" />
               ),
             ],
           ]}
         />
       </Card>
       <div class="pair">
-        <Card title="Weights and their tests">
+        <Card title="Weights and evaluation results">
           {rollout.artifacts.map(({ version, decides, recipe, results }) => (
             <article key={version}>
               <div class="bar">
@@ -154,7 +201,7 @@ export function Policy({ session }: { session: Session }): JSX.Element {
                     name="Promote"
                     path="policy/promote"
                     values={{ artifact: version }}
-                    question={`The learned policy uses ${version}.`}
+                    question={`Switch the learned policy to the weights ${version}?`}
                   />
                 )}
               </div>

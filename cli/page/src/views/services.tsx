@@ -25,7 +25,7 @@ export function ServiceView({ job }: { job: Job }): JSX.Element | null {
   const tools = (
     <>
       <State state={job.state} />
-      <span class="dim grow">{spec.service?.target}</span>
+      <span class="dim grow">{spec.service?.target && `latency target: ${spec.service.target}`}</span>
       <a href={link(`jobs/${job.id}`)}>Job {job.id}</a>
     </>
   );
@@ -33,29 +33,34 @@ export function ServiceView({ job }: { job: Job }): JSX.Element | null {
     <Card title={`${job.user}/${job.name}`} tools={tools}>
       <Facts
         of={[
-          ["Replicas", `${service.ready} ready of ${service.wanted} wanted`],
+          ["Replicas", `${service.ready} ready of ${service.wanted} desired`],
           [
             "Load",
             traffic &&
-              `${figure(traffic.requests / Math.max(traffic.seconds, 1))} requests a second; ${count(traffic.missed)} of ${count(traffic.requests)} missed`,
+              `${figure(traffic.requests / Math.max(traffic.seconds, 1))} requests/s; ${count(traffic.missed)} of ${count(traffic.requests)} failed or late`,
           ],
-          ["Address", service.urls.join("\n")],
+          ["Endpoint", service.urls.join("\n")],
           ["Models", service.models.join(", ")],
         ]}
       />
       {minutes.length ? (
         <div class="charts">
           <Chart
-            title="Requests a minute"
+            title="Requests per minute"
             overTime
             top={1}
             lines={[line("requests"), { ...line("forecast"), dashed: true }]}
           />
           <Chart title="Replicas" overTime top={1} lines={[line("ready")]} />
-          <Chart title="Misses a minute" overTime top={1} lines={[{ ...line("missed"), colour: colour("bad") }]} />
+          <Chart
+            title="Failed or late requests per minute"
+            overTime
+            top={1}
+            lines={[{ ...line("missed"), colour: colour("bad") }]}
+          />
         </div>
       ) : (
-        <Empty>Curves begin after a minute with a gateway.</Empty>
+        <Empty>Charts appear once a gateway has run for a minute.</Empty>
       )}
       {service.replicas.length > 0 && (
         <Table
@@ -66,8 +71,8 @@ export function ServiceView({ job }: { job: Job }): JSX.Element | null {
             { name: "Replica", cell: (one) => <JobLink id={one.id} /> },
             { name: "State", cell: (one) => <State state={one.state} /> },
             { name: "Node", cell: (one) => one.node ?? NONE },
-            { name: "Open requests", kind: "number", cell: (one) => one.open },
-            { name: "Note", kind: "prose", cell: (one) => one.reason_text },
+            { name: "In-flight requests", kind: "number", cell: (one) => one.open },
+            { name: "Reason", kind: "prose", cell: (one) => one.reason_text },
           ]}
         />
       )}
@@ -86,10 +91,11 @@ export function Services(): JSX.Element {
   const all = live.data.filter((job) => `${job.user}/${job.name}`.includes(param("name")));
   const none = live.data.length
     ? "No service matches. Clear the filter."
-    : 'No service runs. `kind = "service"` in a job file makes one.';
+    : 'No inference services are running. To start one, submit a job file with `kind = "service"`.';
   return (
     <>
-      <div class="bar end">
+      <div class="bar">
+        <h2>Inference services</h2>
         {all.length > MOST_SHOWN && <span class="dim">{`The first ${MOST_SHOWN} of ${all.length}`}</span>}
         <Filter name="name" label="User or name" />
       </div>

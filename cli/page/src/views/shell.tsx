@@ -59,7 +59,7 @@ export function Shell({ id, rank }: { id: string; rank: string }): JSX.Element {
     return () => abort.abort();
   }, [id, rank]);
   return (
-    <Card title={`Shell beside rank ${rank}`} tools={<a href={changed({ shell: "" })}>Close</a>}>
+    <Card title={`Shell (rank ${rank})`} tools={<a href={changed({ shell: "" })}>Close</a>}>
       <Problem error={error} />
       <div class="terminal-box">
         <div ref={box} />

@@ -10,7 +10,7 @@ import { percent, plural } from "../words";
 
 /** A held GPU is idle below this use, and hot from this temperature on. */
 export const IDLE_PERCENT = 10;
-const HOT = 85;
+export const HOT = 85;
 const GPUS_IN_A_ROW = 8;
 /** The opacity of what is held and not used. */
 const PALE = 0.3;
@@ -88,10 +88,10 @@ function describe(cluster: Cluster, node: Node, index: number): string {
   const gpu = node.gpus[index];
   if (!gpu) return `${node.name} · ${node.state}`;
   const [jobs, , use, memory, heat, fault] = gpu;
-  const holders = jobs.map((id) => `${id} ${cluster.jobs.get(id)?.slice(0, 2).join(" of ") ?? ""}`);
+  const holders = jobs.map((id) => `${id} ${cluster.jobs.get(id)?.slice(0, 2).join(" by ") ?? ""}`);
   const readings = [
-    use !== null && `${percent(use / 100)} used`,
-    memory !== null && `${memory}% of memory`,
+    use !== null && `utilisation ${percent(use / 100)}`,
+    memory !== null && `memory ${memory}%`,
     heat !== null && `${heat} °C`,
   ];
   return [`${node.name} GPU ${index}`, node.model, holders.join(", ") || "free", ...readings, fault, node.reason]
@@ -136,7 +136,7 @@ export function Tiles({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }): 
         <canvas
           ref={canvas}
           tabIndex={0}
-          aria-label={`${plural(nodes.length, "node")}. Arrows choose a GPU, Enter opens its job, and Space its node.`}
+          aria-label={`${plural(nodes.length, "node")}. Arrow keys select a GPU, Enter opens its job, and Space opens its node.`}
           onKeyDown={onKey}
           onMouseMove={(event) => point(under(event))}
           onMouseLeave={() => point([-1, 0])}
@@ -150,7 +150,7 @@ export function Tiles({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }): 
         )}
       </div>
       <p class="caption" aria-live="polite">
-        {node ? describe(cluster, node, index) : "Point at a GPU to see who holds it, and click for its node."}
+        {node ? describe(cluster, node, index) : "Hover over a GPU to see its job. Click to open its node."}
       </p>
     </>
   );

@@ -40,8 +40,8 @@ const MEASURES: [string, (future: Future) => string][] = [
   ["Policy", (future) => future.policy],
   ["GPUs", (future) => count(future.gpus)],
   ["Mean wait", (future) => duration(future.mean_wait_s)],
-  ["Mean time to the end", (future) => duration(future.mean_end_s)],
-  ["All done in", (future) => duration(future.all_done_s)],
+  ["Mean time to completion", (future) => duration(future.mean_end_s)],
+  ["All jobs finish in", (future) => duration(future.all_done_s)],
   ["Jobs that never start", (future) => count(future.never)],
 ];
 
@@ -67,27 +67,27 @@ function Field({
 function Outcome({ answer }: { answer: Answer }): JSX.Element {
   return (
     <div class="pair">
-      <Card title="Beside today">
+      <Card title="Simulation results">
         <Table
-          name="Both futures"
+          name="Results with and without the change"
           rows={MEASURES}
           keyOf={([name]) => name}
           columns={[
-            { name: "Measure", cell: ([name]) => name },
-            { name: "As it is", kind: "number", cell: ([, of]) => of(answer.now) },
+            { name: "Metric", cell: ([name]) => name },
+            { name: "Current cluster", kind: "number", cell: ([, of]) => of(answer.now) },
             { name: "With the change", kind: "number", cell: ([, of]) => of(answer.changed) },
           ]}
         />
-        <h3>It assumes</h3>
+        <h3>Assumptions</h3>
         <ul class="dim">
           {answer.assumptions.map((line) => (
             <li key={line}>{line}</li>
           ))}
         </ul>
       </Card>
-      <Card title="Jobs that change most">
+      <Card title="Most affected jobs">
         <Table
-          name="Starts and ends"
+          name="Start and end times"
           rows={answer.jobs.filter(
             (job) => !job.job || job.wait_s !== job.wait_changed_s || job.end_s !== job.end_changed_s,
           )}
@@ -141,20 +141,20 @@ export function WhatIf({ cluster }: { cluster?: Cluster }): JSX.Element {
       <Card title="What if">
         <form class="fields" onSubmit={ask}>
           <fieldset>
-            <legend>Other nodes</legend>
-            <Field name="add" label="Add" hint="0" isNumber />
-            <Field name="like" label="Like" hint={example} />
-            <Field name="drain" label="Drain" hint="a node" />
+            <legend>Change nodes</legend>
+            <Field name="add" label="Nodes to add" hint="0" isNumber />
+            <Field name="like" label="Copies of node" hint={example} />
+            <Field name="drain" label="Node to drain" hint="name" />
           </fieldset>
           <fieldset>
-            <legend>Another policy</legend>
-            <Field name="policy" label="Name" hint="fifo" />
+            <legend>Change policy</legend>
+            <Field name="policy" label="Policy" hint="fifo" />
           </fieldset>
           <fieldset>
-            <legend>Another job</legend>
-            <Field name="gpus" label="GPUs a worker" isNumber />
+            <legend>Add a job</legend>
+            <Field name="gpus" label="GPUs per worker" isNumber />
             <Field name="workers" label="Workers" hint="1" isNumber />
-            <Field name="duration" label="Runs for" hint="1h" />
+            <Field name="duration" label="Runtime" hint="1h" />
             <Field name="queue" label="Queue" hint="default" />
           </fieldset>
           <button type="submit" class="primary">
@@ -167,7 +167,9 @@ export function WhatIf({ cluster }: { cluster?: Cluster }): JSX.Element {
       ) : isAsked ? (
         <Pending live={live} />
       ) : (
-        <Empty>Name a change. The simulator plays today's jobs with it and without; the cluster stays as it is.</Empty>
+        <Empty>
+          Enter a change to simulate the current jobs with and without it. The real cluster is not affected.
+        </Empty>
       )}
     </>
   );
