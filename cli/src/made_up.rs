@@ -4,6 +4,7 @@ mod jobs;
 mod node;
 mod work;
 
+use berth_types::QueueChange;
 use std::time::Duration;
 
 use berth_client::address::Address;
@@ -15,7 +16,7 @@ use crate::failure::Failure;
 /// The users of made-up jobs.
 const TEAMS: [&str; 4] = ["vision", "language", "speech", "robotics"];
 /// The label of made-up nodes, and the program of made-up jobs.
-const MARK: &str = "made-up";
+const MARK: &str = "simulated";
 const NODES_PER_CONNECTION: u32 = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -46,6 +47,13 @@ async fn start(address: &Address, nodes: u32, jobs: u32) -> Result<(), Failure> 
     // The first jobs would be refused as too large. One of those that are ready is the real node.
     while client.status().await?.nodes.ready <= nodes - nodes / 10 {
         tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for (queue, weight) in [("research", 2), ("product", 1)] {
+        let change = QueueChange {
+            weight: Some(weight),
+            ..QueueChange::default()
+        };
+        client.set_queue(queue, &change).await?;
     }
     jobs::keep_coming(&client, nodes, jobs).await
 }

@@ -14,7 +14,7 @@ test("the demo's jobs say that they are made up, and its slow rank is marked", a
   await page.goto(link);
   await page.getByText("of 66").waitFor();
   await page.goto(`${link.split("#")[0]}#/jobs/1`);
-  await page.getByText("this job is made up").first().waitFor();
+  await page.getByText("this job is simulated").first().waitFor();
   const { jobs } = JSON.parse(await run("berth", ["jobs", "-o", "json"]));
   assert.ok(jobs.length > 8 && jobs.every((job) => job.name.startsWith("demo-")));
   await page.locator("tbody tr:first-child .state", { hasText: "straggler" }).waitFor({ timeout: 120_000 });

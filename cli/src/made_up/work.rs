@@ -93,7 +93,7 @@ impl Work {
             record: Some(v1::CheckpointRecord {
                 epoch: self.key.epoch,
                 step,
-                path: format!("/made-up/{}/step-{step}", self.key.job),
+                path: format!("/simulated/{}/step-{step}", self.key.job),
                 bytes: 3 << 30,
                 manifest_sha256: "0".repeat(64),
                 save_ms: 900,

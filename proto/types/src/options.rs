@@ -153,7 +153,7 @@ impl JobSpec {
             faults.push(Fault::new("speculation", what, hint));
         }
         if self.restart.on_lost_node != LostNodeRule::Restart {
-            let what = "`restart.on_lost_node` promises that no task ever runs twice";
+            let what = "`restart.on_lost_node` guarantees that no task ever runs twice";
             let hint = "drop `restart.on_lost_node` or `speculation`";
             faults.push(Fault::new("speculation", what, hint));
         }

@@ -183,7 +183,7 @@ fn done_text(request: &Request) -> String {
             name,
             drain: Some(_),
         } => format!("node {name} takes no new work; what runs may finish"),
-        Request::SetDrain { name, drain: None } => format!("node {name} is back in service"),
+        Request::SetDrain { name, drain: None } => format!("node {name} is no longer drained"),
         Request::FenceNode { name } => {
             format!("node {name} is fenced; its jobs may start elsewhere")
         }

@@ -181,7 +181,7 @@ fn results(costs: &[f64]) -> String {
         ),
     };
     let mut text = format!(
-        "{:.4} of flow's cost on philly-5 and 6{others}\n\n| load | philly-5 | philly-6 |\n| --- | --- | --- |\n",
+        "validation cost (lower is better): {:.4} of the `flow` baseline on elastic jobs{others}\n\n| load | philly-5 | philly-6 |\n| --- | --- | --- |\n",
         average(costs)
     );
     for (load, costs) in LOADS.iter().zip(costs.chunks(CHOICE.len())) {

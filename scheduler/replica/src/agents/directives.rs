@@ -23,9 +23,9 @@ use berth_state::command::RESIZE_SINCE;
 use berth_state::{Job, Node, State};
 
 impl Leader<'_> {
-    /// Tells agents what they do not know yet.
-    pub(crate) fn send_directives(&mut self, out: &mut Vec<Effect>) {
-        let (term, applied, now) = (self.raft.term(), self.applied, self.now_ms);
+    /// Works out what the agents of changed nodes have to be told.
+    fn refresh_touched(&mut self) {
+        let now = self.now_ms;
         let agents = &mut *self.agents;
         let mut advice = Advice {
             notices: &mut agents.notices,
@@ -55,6 +55,13 @@ impl Leader<'_> {
                 reports.extend(never_started);
             }
         }
+    }
+
+    /// Tells agents what they do not know yet.
+    pub(crate) fn send_directives(&mut self, out: &mut Vec<Effect>) {
+        self.refresh_touched();
+        let (term, applied, now) = (self.raft.term(), self.applied, self.now_ms);
+        let agents = &mut *self.agents;
         for id in std::mem::take(&mut agents.dirty) {
             let Some(session) = agents.sessions.get_mut(&id) else {
                 continue;
