@@ -60,7 +60,7 @@ def use_every_day(cluster: Cluster) -> None:
     assert berth("run", "pwd") == f"{PROJECT}\n"
     assert berth("run", "cat", typed="hello\n") == "hello\n"
     berth("run", "sh", "-c", "exit 7", code=7)
-    assert "every: " in berth("job", "every")
+    assert any(launcher in berth("job", "every") for launcher in ("every: ", "launcher: every"))
     assert "evaluate" in berth("workflow", "prepare")
     assert "n2" in berth("nodes")
     job = berth("submit", "-o", "name", "-", typed='name = "long"\ncommand = "sleep 600"\nworkers = 2').strip()
