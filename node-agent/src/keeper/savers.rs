@@ -4,15 +4,18 @@
 //! is asked once the program has ended. The shell that waits for both is asked with it: it must not go on with its next command.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use berth_types::TaskKey;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::gpu::procfs::{children, handles, is_around_container};
+use crate::gpu::procfs::{children, handles, is_around_container, state_and_on};
 use crate::keeper::orphans::lives_in;
 
 /// Most processes of a task that are looked at.
 const MOST: usize = 4_096;
+/// The longest that the others may take to pass on the last output of the savers.
+const FLUSH: Duration = Duration::from_secs(1);
 
 /// Tasks of which only those were asked so far.
 #[derive(Debug, Default)]
@@ -22,6 +25,9 @@ pub(crate) struct Savers(BTreeMap<TaskKey, Asked>);
 struct Asked {
     group: Pid,
     savers: Vec<Pid>,
+    others: Vec<Pid>,
+    /// When the last saver was seen to have ended.
+    saved: Option<Instant>,
 }
 
 impl Savers {
@@ -29,7 +35,8 @@ impl Savers {
     pub(crate) fn ask(&mut self, key: TaskKey, group: Pid) -> bool {
         let savers = savers(group);
         // Not where nobody has anything to save, or everybody has.
-        let is_partial = (savers.others || savers.contained) && !savers.handle.is_empty();
+        let is_partial =
+            (!savers.others.is_empty() || savers.contained) && !savers.handle.is_empty();
         if !is_partial {
             // The number is ours until the task is reaped.
             let _ = kill_process_group(group, Signal::TERM);
@@ -45,8 +52,13 @@ impl Savers {
             // Gone in between is as good.
             let _ = kill_process(*pid, Signal::TERM);
         }
-        let savers = savers.handle;
-        self.0.insert(key, Asked { group, savers });
+        let asked = Asked {
+            group,
+            savers: savers.handle,
+            others: savers.others,
+            saved: None,
+        };
+        self.0.insert(key, asked);
         true
     }
 
@@ -58,10 +70,13 @@ impl Savers {
                 return false;
             }
             asked.savers.retain(|pid| lives_in(*pid, asked.group));
-            if asked.savers.is_empty() {
+            let is_due = asked.savers.is_empty()
+                && (asked.saved.get_or_insert_with(Instant::now).elapsed() >= FLUSH
+                    || !asked.others.iter().copied().any(is_busy));
+            if is_due {
                 let _ = kill_process_group(asked.group, Signal::TERM);
             }
-            !asked.savers.is_empty()
+            !is_due
         });
         !self.0.is_empty()
     }
@@ -72,8 +87,8 @@ struct Found {
     handle: Vec<Pid>,
     /// Those that do not handle the signal, and have started others.
     wait: Vec<Pid>,
-    /// There are processes of neither kind.
-    others: bool,
+    /// Processes of neither kind.
+    others: Vec<Pid>,
     /// They are in a container.
     contained: bool,
 }
@@ -101,10 +116,16 @@ fn savers(first: Pid) -> Found {
             true if is_around_container(pid) => found.contained = true,
             true => found.handle.push(pid),
             false if waits => found.wait.push(pid),
-            false => found.others = true,
+            false => found.others.push(pid),
         }
     }
     found
+}
+
+/// True if a process is runnable or waits for the disk, as the reader of a pipe is while it has input.
+fn is_busy(pid: Pid) -> bool {
+    let stat = state_and_on(pid.as_raw_nonzero().get().unsigned_abs());
+    stat.is_some_and(|stat| stat.trim_start().starts_with(['R', 'D']))
 }
 
 /// A program that has left its work to a copy of a standby has that one's id in its name.
@@ -124,7 +145,6 @@ fn stands_for(pid: Pid) -> Option<Pid> {
 mod tests {
     use std::os::unix::process::CommandExt;
     use std::process::{Command, Stdio};
-    use std::time::{Duration, Instant};
 
     use berth_types::{Epoch, JobId, Rank};
 
