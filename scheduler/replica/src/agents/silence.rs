@@ -37,7 +37,9 @@ impl Leader<'_> {
             if agents.marking.contains(id) {
                 continue;
             }
+            // After a restore a node has time to report, unless an operator wants its jobs moved.
             if !agents.heard_ms.contains_key(id)
+                && !node.drain.as_ref().is_some_and(|drain| drain.evict)
                 && (node.is_awaited(self.now_ms) || agents.census.unheard.contains(id))
             {
                 continue;

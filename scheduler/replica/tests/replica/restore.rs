@@ -277,3 +277,24 @@ fn the_caller_of_an_orphan_waits_for_its_node_runs_steps_and_releases_it() {
     cluster.report(1, key(LOST, 1, 0), exit(143));
     assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
 }
+
+#[test]
+fn a_silent_node_is_lost_once_an_operator_evicts_its_jobs() {
+    let mut cluster = restored(vec![gang(2)], true);
+    for evict in [false, true] {
+        let drain = Some(berth_types::Drain {
+            reason: "gone".into(),
+            evict,
+        });
+        cluster.ask(
+            cluster.leader(),
+            Request::SetDrain {
+                name: "n2".into(),
+                drain,
+            },
+        );
+        cluster.run(30_000);
+        let lost = Vec::from_iter(cluster.state().nodes.values().map(|node| node.lost));
+        assert_eq!(lost, [false, evict]);
+    }
+}
