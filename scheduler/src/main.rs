@@ -134,7 +134,7 @@ fn restore(args: RestoreArgs) -> ExitCode {
         }) => {
             let (dir, id) = (plan.data_dir.display(), plan.id);
             println!(
-                "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; job ids go on at {next_job}"
+                "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
             ExitCode::SUCCESS
         }

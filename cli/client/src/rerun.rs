@@ -1,5 +1,6 @@
 //! A job that has not ended well, submitted once more as the masters have kept it.
 
+use berth_types::HeldFor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -26,6 +27,16 @@ fn check_requeueable(job: &JobView) -> Result<(), Error> {
     } else if job.spec.is_lost() {
         format!(
             "the command of job {} was lost in a restore, or is not shown to you",
+            job.id
+        )
+    } else if job
+        .spec
+        .batch
+        .as_ref()
+        .is_some_and(|batch| batch.held_for == HeldFor::Script)
+    {
+        format!(
+            "job {} is a batch job that has ended, and its script is no longer stored",
             job.id
         )
     } else {

@@ -20,6 +20,15 @@ fn state_word(node: &NodeView) -> &'static str {
     }
 }
 
+/// When the node got the state that [`state_word`] names.
+fn state_since_ms(node: &NodeView) -> u64 {
+    let health = health::of_node(node)
+        .filter(|health| node.state == NodeState::Ready && !health.stage.is_usable());
+    health
+        .and_then(|health| health.history.first())
+        .map_or(node.since_ms, |change| change.at_ms)
+}
+
 /// Models of the GPUs with their number: `4 a100`.
 fn models(node: &NodeView) -> String {
     let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
@@ -140,7 +149,11 @@ pub(crate) fn detail(screen: &Screen, node: &NodeView) -> View {
         ("id", node.id.to_string()),
         (
             "state",
-            format!("{} since {}", state_word(node), rfc3339(node.since_ms)),
+            format!(
+                "{} since {}",
+                state_word(node),
+                rfc3339(state_since_ms(node))
+            ),
         ),
         ("reason", reason(node)),
         (

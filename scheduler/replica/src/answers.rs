@@ -62,7 +62,7 @@ pub(super) fn response_to(
             let mut error = rejection.to_api();
             // Who named a node should not be told its number.
             if let (Request::FenceNode { name }, Rejection::NodeNotLost(_)) = (request, rejection) {
-                error.message = format!("node {name} is in contact");
+                error.message = format!("node {name} is not marked lost");
             }
             Response::Error(error)
         }
@@ -100,7 +100,7 @@ pub(super) fn response_to(
                 && state.job(*job).is_some_and(|job| job.attempt.is_some()) =>
         {
             Response::Done(format!(
-                "job {job} runs on, and is held if it is queued again"
+                "job {job} keeps running, and is held if it is requeued"
             ))
         }
         CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),

@@ -164,10 +164,8 @@ fn single<'k>(place: &Place, key: &'k str) -> Result<Option<&'k str>, InputError
     match parts {
         Some((name, workers)) => Ok((workers == 1).then_some(name)),
         None => {
-            let what = "no type of job with its number of workers";
-            Err(place
-                .clone()
-                .error(what, "not a job type with a worker count"))
+            let what = "not a job type with a worker count";
+            Err(place.clone().error(what, "such as ('A3C', 1)"))
         }
     }
 }

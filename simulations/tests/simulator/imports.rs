@@ -233,7 +233,7 @@ fn what_the_figures_leave_open_is_told() {
         panic!("{:?}", shards.remarks)
     };
     assert!(
-        remark.contains("without GPUs: 1") && remark.contains("gres/shard"),
+        remark.contains("no GPUs: 1") && remark.contains("gres/shard"),
         "{remark}"
     );
     let none = job("State|AllocTRES", "COMPLETED|cpu=1");

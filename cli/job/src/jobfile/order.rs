@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn a_wrong_value_of_a_parameter_is_named() {
         for (parameters, told) in [
-            ("{ V = [1, [5, 5]] }", "parameters.V[1]: is no text"),
+            ("{ V = [1, [5, 5]] }", "parameters.V[1]: is not a string"),
             ("{ V = { values = [1] } }", "drop `values`"),
             ("[{ a = 1 }, { b = 1 }]", "parameters[1]: has no `a`"),
             ("[{ a = 1 }, { a = 1, b = 1 }]", "parameters[1]: has `b`"),

@@ -103,10 +103,7 @@ impl Written {
             }
             (Kind::Table(keys), Value::Object(map)) => {
                 for Key { name, kind, .. } in keys {
-                    // `nodes = 2` is meant as a count. It stays a number, which the reader refuses.
-                    if let Some(value) = map.get_mut(*name)
-                        && !(*name == "nodes" && value.is_u64())
-                    {
+                    if let Some(value) = map.get_mut(*name) {
                         self.take_texts_of_key(name, value, *kind);
                     }
                 }

@@ -37,7 +37,7 @@ pub(crate) fn init(context: &Context, args: &Init) -> Outcome {
         "created the cluster's certificate authority in {dir}\n\
          \n\
          1. Copy ca.pem and ca-key.pem to each master, and set `tls_dir` to their directory in its file.\n\
-         2. Act as the admin {}: export BERTH_TLS_DIR={own}\n\
+         2. Use the admin certificate `{}`: export BERTH_TLS_DIR={own}\n\
          3. Let nodes and users join: berth token create --role node --name NAME\n\
          \n\
          Anyone with ca-key.pem controls the cluster: keep it on masters and in a safe place, nowhere else.\n",

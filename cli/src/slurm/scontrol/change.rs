@@ -295,7 +295,7 @@ pub(super) async fn delete(host: &Host, words: &[String]) -> Done {
     ) {
         (Some(name), _) => client.delete_reservation(&name).await?,
         (_, Some(name)) => client.delete_queue(&name).await?,
-        _ => return refuse("name a ReservationName or a PartitionName"),
+        _ => return refuse("only a ReservationName or a PartitionName can be deleted"),
     };
     Ok(0)
 }

@@ -257,7 +257,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         Some((
             code,
             text.to_string(),
-            "time, or a change of the reservation (`berth reservations`)".to_owned(),
+            "once the reservation begins, ends or is changed (`berth reservations`)".to_owned(),
         ))
     }
 

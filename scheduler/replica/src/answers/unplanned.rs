@@ -30,7 +30,7 @@ impl Leader<'_> {
                 );
                 (
                     ("Restoring", text),
-                    "their agents, `berth drain` of those that are gone, or ten minutes",
+                    "once those nodes report or are drained, and ten minutes after the restore at the latest",
                 )
             }
             None => return None,

@@ -245,7 +245,7 @@ async fn nodes_are_drained_and_waiting_is_explained() {
         &cluster,
         &["node", "fence", "n1"],
         1,
-        &["in contact", "hint: "],
+        &["not marked lost", "hint: "],
     )
     .await;
     fails(&cluster, &["drain", "n9"], 3, &["n9"]).await;

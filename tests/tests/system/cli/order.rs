@@ -102,7 +102,7 @@ if_unmet = "hold"
     assert_eq!(report["state"], "completed", "{report}");
     assert_eq!(ok(&cluster, &["logs", "report"]).await, "data\n");
     let why = ok(&cluster, &["why", "alarm"]).await;
-    assert!(why.contains("only after it has failed"), "{why}");
+    assert!(why.contains("depends on its failure"), "{why}");
     let workflow = ok(&cluster, &["workflow", "report"]).await;
     for name in ["prepare", "train", "report", "alarm"] {
         assert!(workflow.contains(name), "{workflow}");
