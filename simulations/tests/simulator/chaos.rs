@@ -35,7 +35,11 @@ fn three_hundred_seeds_keep_every_promise() {
 }
 
 /// Seeds that once broke a promise, and what it was about.
-const MENDED: [(u64, &str); 5] = [
+const MENDED: [(u64, &str); 6] = [
+    (
+        4_901_131,
+        "a borrower was restarted for a lower priority, and its new time limit delayed a higher one",
+    ),
     (
         4_805_060,
         "a rank that was stopped was taken for the cause, after its agent had restarted",

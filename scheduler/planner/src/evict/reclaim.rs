@@ -226,15 +226,7 @@ impl<'a> Round<'a> {
         gone: &[Part<'a>],
         why: &str,
     ) -> bool {
-        let mut left: Vec<Part<'a>> = Vec::new();
-        for (other, tasks) in gone {
-            let at = left.iter().position(|(known, _)| known.id == other.id);
-            let at = at.unwrap_or_else(|| {
-                left.push((other, workers_of(other)));
-                left.len() - 1
-            });
-            left[at].1.retain(|task| !tasks.contains(task));
-        }
+        let mut left = remainders(gone);
         let evicted: Vec<&Job> = left.iter().map(|(job, _)| *job).collect();
         left.retain(|(job, tasks)| {
             job.lent_milligpu() > 0
@@ -242,6 +234,11 @@ impl<'a> Round<'a> {
                     .first()
                     .is_some_and(|first| workers_of(job).first() == Some(first))
         });
+        if left.iter().any(|(other, tasks)| {
+            !other.can_regroup(false) && self.restart_delays(job, other, tasks)
+        }) {
+            return false;
+        }
         let left: Vec<_> = (left.into_iter())
             .map(|(job, mut tasks)| {
                 tasks.truncate(listed_size(job, tasks.len()));
@@ -339,6 +336,20 @@ impl<'a> Round<'a> {
             .sort_by_cached_key(|job| (job.spec.runs_once(), lost_gpu_ms(job, self.view), job.id));
         borrowers
     }
+}
+
+/// The jobs of these parts, each with its other tasks.
+fn remainders<'a>(gone: &[Part<'a>]) -> Vec<Part<'a>> {
+    let mut left: Vec<Part<'a>> = Vec::new();
+    for (other, tasks) in gone {
+        let at = left.iter().position(|(known, _)| known.id == other.id);
+        let at = at.unwrap_or_else(|| {
+            left.push((other, workers_of(other)));
+            left.len() - 1
+        });
+        left[at].1.retain(|task| !tasks.contains(task));
+    }
+    left
 }
 
 /// Adds to loans what else these jobs hold.

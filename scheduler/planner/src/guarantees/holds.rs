@@ -354,6 +354,22 @@ impl<'a> Round<'a> {
             .collect()
     }
 
+    /// True if restarting `other` on these placements for the sake of `job` could delay a job that precedes `job`, because the time
+    /// limit of `other` begins anew.
+    pub(crate) fn restart_delays(&self, job: &Job, other: &Job, tasks: &[TaskPlacement]) -> bool {
+        let ends_ms = release::duration(&other.spec, Trust::Enforced)
+            .map(|ms| ms.saturating_add(self.view.now_ms));
+        self.holds.all.iter().any(|hold| {
+            ends_ms
+                .zip(hold.start_ms)
+                .is_some_and(|(ends_ms, start_ms)| ends_ms > start_ms)
+                && precedes(self.view, hold.job, job)
+                && tasks
+                    .iter()
+                    .any(|task| hold.nodes.binary_search(&task.node).is_ok())
+        })
+    }
+
     /// True if no time limit is short enough to pass these holds.
     pub(crate) fn are_open_ended(&self, holds: &[usize]) -> bool {
         holds
