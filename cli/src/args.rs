@@ -224,7 +224,7 @@ pub(crate) enum Command {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Show the jobs of a workflow and its completion condition
+    /// Show the jobs of a workflow and its critical path
     Workflow {
         /// Any job of the workflow
         id: String,

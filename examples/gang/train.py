@@ -1,4 +1,4 @@
-"""A loop that changes its workers in place, on simulated data. `--sharded` uses FSDP2, and `--log` writes down every step."""
+"""A loop that changes its workers in place, on synthetic data. `--sharded` uses FSDP2, and `--log` writes down every step."""
 
 from __future__ import annotations
 

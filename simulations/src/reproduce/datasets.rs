@@ -16,9 +16,9 @@ const DATASETS: u64 = 20;
 const FETCH_MS: u64 = 600_000;
 /// What it is called, how many datasets a node keeps, and whether the planner knows.
 const WAYS: [(&str, usize, bool); 3] = [
-    ("no cache", 0, false),
-    ("4 cached on each node", 4, false),
-    ("4 cached, with cache-aware placement", 4, true),
+    ("no store", 0, false),
+    ("4 kept on each node", 4, false),
+    ("4 kept, and jobs placed by them", 4, true),
 ];
 
 /// All ways on the same workloads, one for each seed. Each must fetch less than the one before.

@@ -29,14 +29,14 @@ const MOMENTS: [(&str, [(&str, &str); 2]); 2] = [
                 "by priority alone",
                 "fifo:preempt=yes,victims=lowest,patience=0",
             ),
-            ("by lost work", "fifo:preempt=yes,patience=0"),
+            ("by what is lost", "fifo:preempt=yes,patience=0"),
         ],
     ),
     (
-        "after a cost-based delay",
+        "once that pays",
         [
             ("by priority alone", "fifo:preempt=yes,victims=lowest"),
-            ("by lost work", "fifo:preempt=yes"),
+            ("by what is lost", "fifo:preempt=yes"),
         ],
     ),
 ];
@@ -91,7 +91,7 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
                 let figures = [
                     ("evictions", lost.evictions as f64),
                     ("GPU-hours of work lost", lost.work),
-                    ("GPU-hours of restarts", lost.starts),
+                    ("GPU-hours of further starts", lost.starts),
                     ("minutes that urgent jobs wait", waited_min),
                 ];
                 rows.extend(figures.map(|(what, figure)| {
@@ -102,12 +102,11 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
             }
             // With more priorities there are few of the lowest to choose from, and who is evicted evicts others in turn.
             let (bound, band) = match (levels, moment) {
-                (1, _) | (_, "after a cost-based delay") => (Some(MOST), Band::AtMost),
+                (1, _) | (_, "once that pays") => (Some(MOST), Band::AtMost),
                 _ => (None, Band::Told),
             };
-            let what = format!(
-                "{of}, evicted {moment}: cost of choosing by lost work, relative to priority alone"
-            );
+            let what =
+                format!("{of}, evicted {moment}: lost by what is lost, of that by priority alone");
             rows.push(Row::new("preemption", what, both[1] / both[0], bound, band));
         }
     }

@@ -141,7 +141,7 @@ pub fn rounds(picture: Option<&Path>) -> anyhow::Result<Vec<Row>> {
     }
     for pair in points.windows(2) {
         let what = format!(
-            "a round with {} nodes, relative to a tenth of the nodes and jobs",
+            "a round with {} nodes, times as long as with a tenth of nodes and jobs",
             pair[1].0
         );
         let times = pair[1].1 / pair[0].1.max(1e-9);
@@ -149,7 +149,7 @@ pub fn rounds(picture: Option<&Path>) -> anyhow::Result<Vec<Row>> {
     }
     if let [first, .., last] = points.as_slice() {
         let what = format!(
-            "time per node with {} nodes, relative to {}",
+            "the time for each of {} nodes, of that with {}",
             last.0, first.0
         );
         let growth = (last.1 / last.0) / (first.1 / first.0).max(1e-9);

@@ -74,7 +74,7 @@ impl Transition<'_> {
         } else {
             self.put_rules(name, QueueRules::default());
         }
-        let text = format!("queue {name} is reset to the default limits");
+        let text = format!("the settings of queue {name} are deleted");
         self.event("queue.deleted", None, None, text);
         Ok(())
     }
