@@ -8,9 +8,11 @@ mod look;
 mod pmix;
 mod policy;
 mod queue;
+mod reservation;
 mod service;
 mod setup;
 mod slurm;
+mod update;
 mod values;
 mod watch;
 
@@ -26,9 +28,11 @@ pub(crate) use look::{Events, Jobs, Logs, Since};
 pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
 pub(crate) use queue::QueueAction;
+pub(crate) use reservation::ReservationAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 pub(crate) use slurm::SlurmAction;
+pub(crate) use update::Update;
 pub(crate) use values::{NewLimit, is_unlimited, time_limit};
 pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
 
@@ -231,6 +235,8 @@ pub(crate) enum Command {
     },
     /// Change the number of a job's workers or a service's replicas
     Scale(Scale),
+    /// Change a job's priority, name or comment
+    Update(Update),
     /// Explain why a job is pending and what would let it start
     Why {
         /// Job id, id prefix or name
@@ -266,6 +272,9 @@ pub(crate) enum Command {
     },
     /// List node reservations
     Reservations,
+    /// Reserve nodes, such as for a maintenance window, or delete a reservation
+    #[command(subcommand)]
+    Reservation(ReservationAction),
     /// Install Slurm-compatible commands, or import a slurm.conf
     Slurm {
         /// What to do.

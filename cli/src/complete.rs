@@ -40,7 +40,7 @@ enum Kind {
 /// What to offer for an argument of a command, by their names.
 fn kind(command: &str, argument: &str) -> Option<Kind> {
     Some(match (command, argument) {
-        ("cancel" | "hold" | "release" | "requeue", "ids")
+        ("cancel" | "hold" | "release" | "requeue" | "update", "ids")
         | ("scale" | "limit" | "shell" | "forward", "id") => Kind::LiveJob,
         ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
             Kind::Job
@@ -211,7 +211,7 @@ mod tests {
         offered(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
         let counts = [Kind::LiveJob, Kind::Job, Kind::Node, Kind::Queue].map(count);
-        assert_eq!(counts, [8, 7, 6, 4], "{found:?}");
+        assert_eq!(counts, [9, 7, 6, 4], "{found:?}");
     }
 
     #[test]

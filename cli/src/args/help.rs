@@ -9,10 +9,10 @@ use super::Cli;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run jobs", &["submit", "run", "validate", "shell", "forward", "wait", "fetch", "secret", "launchers"]),
     ("Inspect jobs", &["jobs", "job", "logs", "why", "metrics", "workflow", "notify"]),
-    ("Control jobs", &["cancel", "hold", "release", "requeue", "scale", "limit", "time-limit"]),
+    ("Control jobs", &["cancel", "hold", "release", "requeue", "scale", "limit", "time-limit", "update"]),
     ("Serve models", &["services", "key", "gateway"]),
     ("Monitor the cluster", &["status", "top", "ui", "events", "report", "doctor"]),
-    ("Manage nodes", &["nodes", "node", "drain", "undrain", "reservations"]),
+    ("Manage nodes", &["nodes", "node", "drain", "undrain", "reservations", "reservation"]),
     ("Manage scheduling", &["queues", "queue", "policy", "what-if"]),
     ("Administer the cluster", &["init", "token", "join", "cert", "masters", "backup", "restore", "slurm"]),
     ("Run a local cluster", &["up", "down", "dev", "demo"]),

@@ -12,7 +12,7 @@ use crate::round::Round;
 /// A bit for each reservation that keeps a job off its nodes.
 fn barring(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
     let bits = state.windows.values().zip(0..u64::BITS);
-    bits.filter(|(own, _)| own.bars(spec, now_ms))
+    bits.filter(|(window, _)| state.bars(window, spec, now_ms))
         .fold(0, |all, (_, bit)| all | 1 << bit)
 }
 
@@ -45,7 +45,10 @@ pub(crate) fn in_the_way(
     (spec, shape): (&JobSpec, &Shape<'_>),
     now_ms: u64,
 ) -> Option<WaitReason> {
-    let barring_now = state.windows.values().filter(|own| own.bars(spec, now_ms));
+    let barring_now = state
+        .windows
+        .values()
+        .filter(|window| state.bars(window, spec, now_ms));
     let first = barring_now.min_by_key(|own| own.from_ms)?;
     let fits = |capacity: &Capacity<'_>| {
         place(capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some()
@@ -64,6 +67,9 @@ pub(crate) fn in_the_way(
     let (name, ends) = (&first.name, reason::about(first.until_ms - now_ms));
     let text = match first.from_ms.saturating_sub(now_ms) {
         0 => format!("its nodes are reserved for {kind} {name}, which ends in {ends}"),
+        ms if spec.service.is_some() => {
+            format!("{kind} {name} begins on its nodes in {}", reason::about(ms))
+        }
         ms => format!(
             "it could still run when {kind} {name} begins in {}; a shorter time limit would let it start",
             reason::about(ms)

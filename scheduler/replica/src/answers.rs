@@ -1,5 +1,7 @@
 //! From calls to commands, from results to answers, and reads answered from the state.
 
+mod changes;
+mod kinds;
 mod logs;
 mod pods;
 mod status;
@@ -9,9 +11,9 @@ mod views;
 use berth_types::api::{
     ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, Request, Response, WhyView,
 };
-use berth_types::units::exact_duration;
 use berth_types::{AttemptPhase, JobChange, JobId, JobState, NodeId, Outcome};
 
+use self::changes::{change_text, changed_text};
 use self::logs::locate;
 pub(super) use self::views::Changes;
 use super::agents::{by_operator, saves_first};
@@ -86,22 +88,9 @@ pub(super) fn response_to(
         }
         CommandResult::Done
             if let Request::ChangeJob { job, change, .. } = request
-                && matches!(change, JobChange::Requeue { .. })
-                && state.job(*job).is_some_and(|job| job.service.is_some()) =>
+                && let Some(job) = state.job(*job) =>
         {
-            Response::Done(format!("the replicas of service {job} are replaced"))
-        }
-        CommandResult::Done
-            if let Request::ChangeJob {
-                job,
-                change: JobChange::Hold,
-                ..
-            } = request
-                && state.job(*job).is_some_and(|job| job.attempt.is_some()) =>
-        {
-            Response::Done(format!(
-                "job {job} keeps running, and is held if it is requeued"
-            ))
+            Response::Done(changed_text(state, job, change))
         }
         CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
     }
@@ -130,37 +119,6 @@ fn needs_live_job(request: &Request) -> bool {
             ..
         }
     )
-}
-
-fn change_text(job: JobId, change: &JobChange) -> String {
-    match change {
-        JobChange::TimeLimit { limit_ms: 0, .. } => format!("job {job} has no time limit any more"),
-        JobChange::TimeLimit { limit_ms, .. } => {
-            format!(
-                "job {job} has a time limit of {}",
-                exact_duration(*limit_ms)
-            )
-        }
-        JobChange::Hold => format!("job {job} is held"),
-        JobChange::Release => format!("job {job} is released"),
-        JobChange::Requeue { hold: true } => {
-            format!("job {job} goes back to the queue and is held there")
-        }
-        JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
-        JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
-        JobChange::Limit(limit) => {
-            format!("at most {limit} elements of array {job} run at a time")
-        }
-        JobChange::Step(_)
-        | JobChange::BeginStep(_)
-        | JobChange::EndStep(..)
-        | JobChange::Finish(..) => format!("recorded for job {job}"),
-        JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
-        JobChange::Amend(_) | JobChange::Revise(_) => format!("job {job} is changed"),
-        JobChange::CancelElements(indices) => {
-            format!("elements {indices} of array {job} are cancelled")
-        }
-    }
 }
 
 fn done_text(request: &Request) -> String {
@@ -241,7 +199,8 @@ fn about_certificates(request: &Request) -> Option<Command> {
 impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
     pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
-        if let Err(error) = self.check_addresses(request).and(self.check_pods(request)) {
+        let refusal = self.check_addresses(request).err();
+        if let Some(error) = refusal.or_else(|| kinds::refusal(self.state, request)) {
             return Some(Err(error));
         }
         Some(match request {

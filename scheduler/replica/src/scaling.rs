@@ -27,16 +27,6 @@ impl Leader<'_> {
                 false => no_such_job(job),
             });
         };
-        if let Some(of) = &record.replica {
-            let what = format!("job {job} is a replica of service {}", of.service);
-            let hint = "scale the service for another number of replicas, or submit its file with other `workers`";
-            return Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                "IS_REPLICA",
-                what,
-                hint,
-            ));
-        }
         let (spec, (min_workers, max_workers)) =
             (self.state.next_spec(record), workers.clone().into_inner());
         let user = user.to_owned();

@@ -5,6 +5,7 @@
 mod gateways;
 mod load;
 mod minutes;
+mod reservations;
 mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +67,12 @@ impl Leader<'_> {
             {
                 self.proposals
                     .push(Command::Serve(ServiceOrder::Expire(job.id)), None);
+            }
+            for command in state
+                .replicas_of(service)
+                .filter_map(|replica| reservations::vacate(state, replica, now_ms))
+            {
+                self.proposals.push(command, None);
             }
             for order in state
                 .replicas_of(service)

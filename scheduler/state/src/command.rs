@@ -390,6 +390,8 @@ pub enum ServiceOrder {
     Expire(JobId),
     /// Adds or deletes a key.
     ChangeKey(berth_types::AccessKey),
+    /// A replica gets a successor, and is cancelled once that is ready.
+    Replace(JobId),
 }
 
 /// Jobs that are accepted together.
@@ -493,7 +495,9 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::ResealScript(_) | Command::RecordOrphans(..) => GUARANTEES_SINCE,
+            Command::ResealScript(_)
+            | Command::RecordOrphans(..)
+            | Command::Serve(ServiceOrder::Replace(_)) => GUARANTEES_SINCE,
             Command::Serve(_) => SERVICES_SINCE,
             Command::Regroup(_) => RESIZE_SINCE,
             Command::RecordPods(_) => PODS_SINCE,

@@ -92,7 +92,7 @@ fn is_left_waiting(view: &View, plan: &Plan, job: &Job) -> bool {
         && state
             .windows
             .values()
-            .all(|window| !window.bars(&job.spec, view.now_ms))
+            .all(|window| !state.bars(window, &job.spec, view.now_ms))
         && !state.reservations.contains_key(&job.id)
         && plan
             .bundles

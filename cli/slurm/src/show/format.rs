@@ -261,7 +261,7 @@ pub(super) fn sized_columns(table: &'static str, list: &str) -> Result<Vec<Sized
             width
                 .or(field.letter.parse().ok())
                 .unwrap_or(10)
-                .clamp(-65_536, 65_536),
+                .clamp(-65_535, 65_535),
         )
     };
     let mut all = Vec::new();

@@ -1,10 +1,12 @@
 //! Queues: list them, set and drop their rules.
 
+use berth_types::Window;
 use serde_json::json;
 
-use crate::args::QueueAction;
+use crate::args::{QueueAction, ReservationAction};
+use crate::commands::nodes::node::names_in;
 use crate::context::Context;
-use crate::failure::Outcome;
+use crate::failure::{Failure, Outcome};
 use crate::show::queue;
 
 /// `berth queues`.
@@ -40,5 +42,37 @@ pub(crate) async fn reservations(context: &Context) -> Outcome {
     context
         .screen
         .print(&queue::reservations(&context.screen, &windows))?;
+    Ok(0)
+}
+
+/// `berth reservation …`.
+pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Outcome {
+    let client = context.client()?;
+    let (text, name) = match action {
+        ReservationAction::Delete { name } => (client.delete_reservation(&name).await?, name),
+        ReservationAction::Set(set) => {
+            let nodes = names_in(set.nodes.as_slice())?;
+            if nodes.is_empty() && !set.all_nodes {
+                return Err(Failure::usage(
+                    "--nodes names no node",
+                    "name some, or use --all-nodes",
+                ));
+            }
+            let duration_ms = u64::try_from(set.duration.as_millis()).unwrap_or(u64::MAX);
+            let window = Window {
+                name: set.name,
+                from_ms: set.start,
+                until_ms: set.start.saturating_add(duration_ms),
+                nodes,
+                users: set.users,
+                accounts: set.accounts,
+                maintenance: set.maintenance,
+            };
+            (client.set_reservation(&window).await?, window.name)
+        }
+    };
+    context
+        .screen
+        .say(&text, json!({ "name": name, "text": text }), &name)?;
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue`, `limit` and `time-limit`.
+//! Changing jobs: `cancel`, `scale`, `hold`, `release`, `requeue`, `update`, `limit` and `time-limit`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -7,12 +7,13 @@ use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
 use berth_job::summary::label;
+use berth_proto::v1::Amendment;
 use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
 use berth_tls::now_ms;
 use berth_types::{ErrorKind, JobId, JobView};
 use serde_json::{Value, json};
 
-use crate::args::{Cancel, NewLimit, Scale, Several};
+use crate::args::{Cancel, NewLimit, Scale, Several, Update};
 use crate::console::agrees;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
@@ -129,6 +130,16 @@ async fn run_again(
         label(&job)
     );
     Ok((new, text))
+}
+
+/// `berth update`.
+pub(crate) async fn update(context: &Context, args: Update) -> Outcome {
+    let amendment = Amendment {
+        name: args.name,
+        comment: args.comment,
+        priority: args.priority,
+    };
+    change(context, &args.ids, Change::Amend(amendment)).await
 }
 
 /// `berth time-limit`.

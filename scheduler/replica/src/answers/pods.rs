@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_state::{Job, State, query};
-use berth_types::JobChange;
-use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Request, Response};
+use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Response};
 use berth_types::pods::PodQuery;
 
 use crate::leader::Leader;
@@ -47,30 +46,6 @@ impl Leader<'_> {
             work.more_reasons = jobs.next().map(|job| job.id);
         }
         Response::Pods(Box::new(work))
-    }
-
-    /// Refuses what the bridge would undo at once.
-    pub(super) fn check_pods(&self, request: &Request) -> Result<(), ApiError> {
-        let refusal = match request {
-            Request::Cancel { job, .. } => {
-                let waiting = self.state.job(*job).filter(|job| job.attempt.is_none());
-                waiting.and_then(|job| for_kubectl(job, "delete them, or their Job or other owner"))
-            }
-            Request::Scale { job, .. } => self
-                .state
-                .job(*job)
-                .and_then(|job| for_kubectl(job, "scale their owner")),
-            Request::ChangeJob {
-                job,
-                change: JobChange::Requeue { .. },
-                ..
-            } => self
-                .state
-                .job(*job)
-                .and_then(|job| for_kubectl(job, "for new ones from their owner, delete them")),
-            _ => None,
-        };
-        refusal.map_or(Ok(()), Err)
     }
 }
 

@@ -10,6 +10,7 @@ mod copies;
 mod disk;
 mod gangs;
 mod gpus;
+mod kinds;
 mod lease;
 mod pace;
 mod patience;

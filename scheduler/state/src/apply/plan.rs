@@ -126,7 +126,7 @@ fn check_windows(state: &State, job: &Job, placement: &TaskPlacement) -> Result<
     let mut barring = state
         .windows
         .values()
-        .filter(|own| own.bars(&job.spec, state.time_ms));
+        .filter(|window| state.bars(window, &job.spec, state.time_ms));
     let node = placement.node;
     match barring.any(|own| {
         state

@@ -44,6 +44,11 @@ impl Transition<'_> {
                 Ok(())
             }
             ServiceOrder::ChangeKey(key) => self.change_key(key),
+            ServiceOrder::Replace(replica) => {
+                self.known_job(*replica)?;
+                self.replace_replica(*replica);
+                Ok(())
+            }
         }
     }
 
@@ -120,19 +125,25 @@ impl Transition<'_> {
     pub(super) fn renew_replicas(&mut self, id: JobId, user: &str) {
         let replicas = self.service_mut(id).map(|own| own.replicas.clone());
         for replica in replicas.into_iter().flatten() {
-            let job = self
-                .state
-                .job_mut(replica)
-                .filter(|job| job.attempt.is_some());
-            if let Some(of) = job.and_then(|job| job.replica.as_mut()) {
-                of.is_outdated = true;
-            }
+            self.replace_replica(replica);
         }
         self.job_event(
             "job.requeued",
             id,
             &format!("gets new replicas{}", by(user)),
         );
+    }
+
+    /// A replica that has started gets a successor, and is cancelled once that is ready.
+    fn replace_replica(&mut self, replica: JobId) {
+        self.look_at_service(replica);
+        let job = self
+            .state
+            .job_mut(replica)
+            .filter(|job| job.attempt.is_some());
+        if let Some(of) = job.and_then(|job| job.replica.as_mut()) {
+            of.is_outdated = true;
+        }
     }
 
     /// It ends so once its replicas have, unless it is ending already.

@@ -12,6 +12,7 @@ mod copies;
 mod delay;
 mod derive;
 mod job;
+mod kind;
 mod marks;
 mod node;
 mod notes;
@@ -54,6 +55,7 @@ pub use certificates::{Certificate, Certificates, Revocation, Revocations, Token
 pub use copies::Copies;
 pub use delay::Delay;
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
+pub use kind::JobKind;
 pub use marks::KeyMarks;
 pub use node::{GpuUse, Node, RESTORED_MS};
 pub use notes::{MAX_NOTE_BYTES, Notes};

@@ -3,6 +3,7 @@
 use berth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
+use super::JobKind;
 use super::{Job, Node};
 
 /// A checkpoint counts as just completed for so long after it was recorded: time for a planning round and its commit.
@@ -94,13 +95,13 @@ impl Job {
     /// False if Berth must never restart the job unasked. Evicted pods come back as a new job.
     pub fn tolerates_restarts(&self) -> bool {
         let spec = &self.spec;
-        // The checkpoint of one independent task says nothing of the others.
-        let saves_as_one = spec.groups.iter().any(|group| group.gang) || self.replica.is_some();
-        saves_as_one
-            && !spec.runs_once()
-            && spec.pods.is_none()
-            && spec.preemptible != Some(false)
-            && !self.resumes_badly()
+        let can_resume = match self.kind() {
+            // The checkpoint of one independent task says nothing of the others.
+            JobKind::Command | JobKind::Script => spec.groups.iter().any(|group| group.gang),
+            JobKind::Service => true,
+            JobKind::Allocation | JobKind::Pods => false,
+        };
+        can_resume && !spec.runs_once() && spec.preemptible != Some(false) && !self.resumes_badly()
     }
 
     /// True from a restart that Berth chose until the job has saved again. A failure in that time is not charged to the job.

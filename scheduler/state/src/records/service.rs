@@ -101,7 +101,8 @@ impl Job {
         ))
     }
 
-    pub(crate) fn is_being_cancelled(&self) -> bool {
+    /// True while its attempt is stopped for good.
+    pub fn is_being_cancelled(&self) -> bool {
         (self.attempt.as_ref())
             .is_some_and(|own| own.phase == AttemptPhase::Stopping(AttemptEnd::Cancelled))
     }

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::script::Script;
 
-pub(crate) fn commands() -> [(&'static str, Command); 5] {
+pub(crate) fn commands() -> [(&'static str, Command); 6] {
     let attempt = (JobId(300), Epoch(2));
     let key = AccessKey {
         user: "ann".into(),
@@ -30,6 +30,10 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
             Command::Serve(ServiceOrder::Expire(attempt.0)),
         ),
         ("Serve key", Command::Serve(ServiceOrder::ChangeKey(key))),
+        (
+            "Serve replace",
+            Command::Serve(ServiceOrder::Replace(attempt.0)),
+        ),
         (
             "SubmitJob service",
             Command::SubmitJob {

@@ -78,6 +78,9 @@ impl Transition<'_> {
             self.renew_replicas(id, user);
             return Ok(());
         }
+        if known.array.is_some() && self.state.has_guarantees() {
+            return self.requeue_array(id, hold, user);
+        }
         let Some(attempt) = &known.attempt else {
             return if hold {
                 self.hold_job(id, user)
@@ -103,7 +106,26 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Another name, comment or priority for a job, or for an array and its elements.
+    /// Requeues the elements that run. Orphans run on.
+    fn requeue_array(&mut self, id: JobId, hold: bool, user: &str) -> Result<(), Rejection> {
+        let array = self.known_job(id)?;
+        let running = Vec::from_iter(self.state.active.range(id..=array.last_element()).copied());
+        if array.spec.runs_once() && !running.is_empty() {
+            return Err(Rejection::RunsOnce(id));
+        }
+        if hold {
+            self.hold_job(id, user)?;
+        }
+        for element in running {
+            // One that is refused must not undo the answer for the others.
+            let _ = self
+                .refuse_orphan(element)
+                .and_then(|()| self.requeue_job(element, hold, user));
+        }
+        Ok(())
+    }
+
+    /// Another name, comment or priority for a job, and for its elements or replicas.
     fn amend_job(&mut self, id: JobId, amendment: &Amendment, user: &str) -> Result<(), Rejection> {
         let known = self.known_job(id)?;
         let mut spec = JobSpec::clone(&known.spec);
@@ -130,8 +152,7 @@ impl Transition<'_> {
         if !faults.is_empty() {
             return Err(Rejection::BadSpec(faults));
         }
-        let all = self.state.jobs.range(id..=known.last_element());
-        for job in Vec::from_iter(all.map(|(id, _)| *id)) {
+        for job in self.state.with_children(known) {
             self.amend_spec(job, |spec| amendment.apply(spec));
         }
         self.job_event("job.amended", id, &format!("is changed{}", by(user)));

@@ -26,10 +26,17 @@ impl Transition<'_> {
         }
         let before = self.state.next_spec(known);
         let wanted = scaled(before, group, workers.clone(), self.state.cluster_version)?;
-        if wanted == **before {
+        let is_unchanged = wanted == **before;
+        if self.state.has_guarantees() {
+            for element in self.state.with_children(known).into_iter().skip(1) {
+                // An orphan is refused, and keeps its size.
+                let _ = self.scale_job(element, group, workers.clone(), user);
+            }
+        }
+        if is_unchanged {
             return Ok(());
         }
-        let attempt = known.attempt.as_deref();
+        let attempt = self.known_job(job)?.attempt.as_deref();
         let contradicts = attempt.is_some_and(|attempt| !has_size_of(attempt, &wanted));
         let text = format!("is scaled to {}{}", workers_text(&workers), by(user));
         self.job_event("job.scaled", job, &text);

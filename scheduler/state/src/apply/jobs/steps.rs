@@ -227,18 +227,15 @@ impl Transition<'_> {
         self.close_step(id, at, exit);
     }
 
-    /// For an array, to each element that runs.
+    /// For an array or a service, to each element or replica that runs.
     pub(super) fn signal_job(
         &mut self,
         id: JobId,
         signal: u8,
         to: Recipients,
     ) -> Result<(), Rejection> {
-        let all = self
-            .state
-            .active
-            .range(id..=self.known_job(id)?.last_element());
-        let all = Vec::from_iter(all.copied());
+        let mut all = self.state.with_children(self.known_job(id)?);
+        all.retain(|job| self.state.active.contains(job));
         if all.is_empty() {
             return Err(Rejection::NotRunning(id));
         }

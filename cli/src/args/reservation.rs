@@ -1,0 +1,67 @@
+//! `berth reservation`.
+
+use std::time::Duration;
+
+use berth_job::moment::{self, Nearest};
+use clap::{Args, Subcommand};
+
+use super::values::duration;
+use crate::show::time::now_ms;
+use crate::submitter::LocalFiles;
+
+/// What to do with a reservation.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ReservationAction {
+    /// Reserve nodes for maintenance or for certain users; replaces a reservation of that name
+    Set(ReservationSet),
+    /// Delete a reservation
+    Delete {
+        /// Name of the reservation
+        #[arg(id = "reservation", value_name = "NAME")]
+        name: String,
+    },
+}
+
+/// `berth reservation set`.
+#[derive(Debug, Args)]
+pub(crate) struct ReservationSet {
+    /// Name of the reservation
+    #[arg(id = "reservation", value_name = "NAME")]
+    pub(crate) name: String,
+    /// When it begins: `now`, or a time such as "2035-01-08 08:00 Europe/Berlin" (UTC without a zone)
+    #[arg(long, value_name = "WHEN", value_parser = start_ms)]
+    pub(crate) start: u64,
+    /// How long it lasts, such as 4h
+    #[arg(long, value_parser = duration)]
+    pub(crate) duration: Duration,
+    /// The nodes to reserve, such as `n[1-3],login`
+    #[arg(long, required_unless_present = "all_nodes")]
+    pub(crate) nodes: Option<String>,
+    /// Reserve all nodes
+    #[arg(long, conflicts_with = "nodes")]
+    pub(crate) all_nodes: bool,
+    /// Users whose jobs may run in it (comma-separated)
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) users: Vec<String>,
+    /// Accounts whose jobs may run in it (comma-separated)
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) accounts: Vec<String>,
+    /// Show it as maintenance
+    #[arg(long)]
+    pub(crate) maintenance: bool,
+}
+
+fn start_ms(text: &str) -> Result<u64, String> {
+    if text.trim() == "now" {
+        return Ok(now_ms());
+    }
+    let at = moment::read(
+        text,
+        Duration::from_millis(now_ms()),
+        Nearest::Next,
+        &LocalFiles,
+    )
+    .map_err(|wrong| format!("it {}; {}", wrong.what, wrong.hint))?
+    .ok_or("give `now`, or a time such as \"2035-01-08 08:00 Europe/Berlin\"")?;
+    Ok(u64::try_from(at.as_millis()).unwrap_or(u64::MAX))
+}

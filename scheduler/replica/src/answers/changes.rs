@@ -1,0 +1,60 @@
+//! What a user is told after changing a job.
+
+use berth_state::{Job, State};
+use berth_types::units::exact_duration;
+use berth_types::{JobChange, JobId};
+
+/// What has become of an unfinished job after a change.
+pub(super) fn changed_text(state: &State, job: &Job, change: &JobChange) -> String {
+    let id = job.id;
+    let runs = || {
+        state
+            .with_children(job)
+            .iter()
+            .any(|job| state.active.contains(job))
+    };
+    match change {
+        JobChange::Requeue { hold: false } if !runs() => {
+            format!("job {id} is not running, and stays in the queue")
+        }
+        JobChange::Requeue { hold: false } if job.service.is_some() => {
+            format!("the replicas of service {id} are replaced")
+        }
+        JobChange::Hold if job.attempt.is_some() => {
+            format!("job {id} keeps running, and is held if it is requeued")
+        }
+        JobChange::Hold if runs() => format!("job {id} is held; its running elements continue"),
+        _ => change_text(id, change),
+    }
+}
+
+pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
+    match change {
+        JobChange::TimeLimit { limit_ms: 0, .. } => format!("job {job} has no time limit any more"),
+        JobChange::TimeLimit { limit_ms, .. } => {
+            format!(
+                "job {job} has a time limit of {}",
+                exact_duration(*limit_ms)
+            )
+        }
+        JobChange::Hold => format!("job {job} is held"),
+        JobChange::Release => format!("job {job} is released"),
+        JobChange::Requeue { hold: true } => {
+            format!("job {job} goes back to the queue and is held there")
+        }
+        JobChange::Requeue { hold: false } => format!("job {job} goes back to the queue"),
+        JobChange::Limit(0) => format!("the elements of array {job} have no limit any more"),
+        JobChange::Limit(limit) => {
+            format!("at most {limit} elements of array {job} run at a time")
+        }
+        JobChange::Step(_)
+        | JobChange::BeginStep(_)
+        | JobChange::EndStep(..)
+        | JobChange::Finish(..) => format!("recorded for job {job}"),
+        JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
+        JobChange::Amend(_) | JobChange::Revise(_) => format!("job {job} is changed"),
+        JobChange::CancelElements(indices) => {
+            format!("elements {indices} of array {job} are cancelled")
+        }
+    }
+}

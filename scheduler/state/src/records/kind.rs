@@ -1,0 +1,69 @@
+//! The kinds of work. A rule that depends on the kind matches on it exhaustively, so that a new kind must be decided for each.
+
+use berth_types::{HeldFor, JobId, JobSpec, Window};
+
+use super::{Job, State};
+
+/// Replicas leave reserved nodes this long before the reservation begins, so that their successors can get ready.
+const REPLICA_LEAD_MS: u64 = 600_000;
+
+/// What a job runs. An array has the kind of its elements.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    /// The command of a job file, on each worker.
+    Command,
+    /// A batch script, from `sbatch`.
+    Script,
+    /// Nodes that are held for a caller, from `salloc` or `srun`.
+    Allocation,
+    /// A service, or one of its replicas.
+    Service,
+    /// Kubernetes pods.
+    Pods,
+}
+
+impl JobKind {
+    /// The kind of a job with this spec.
+    pub fn of(spec: &JobSpec) -> Self {
+        match spec.batch.as_ref().map(|batch| batch.held_for) {
+            Some(HeldFor::Script) => Self::Script,
+            Some(HeldFor::Step | HeldFor::Caller) => Self::Allocation,
+            None if spec.service.is_some() => Self::Service,
+            None if spec.pods.is_some() => Self::Pods,
+            None => Self::Command,
+        }
+    }
+}
+
+impl Job {
+    /// What it runs.
+    pub fn kind(&self) -> JobKind {
+        JobKind::of(&self.spec)
+    }
+}
+
+impl State {
+    /// A job, then the unfinished elements of an array or the replicas of a service: all that an operation on it acts on.
+    pub fn with_children(&self, job: &Job) -> Vec<JobId> {
+        let elements = self
+            .jobs
+            .range(job.id..=job.last_element())
+            .map(|(id, _)| id);
+        let service = job.service.iter().filter(|_| self.has_guarantees());
+        elements
+            .chain(service.flat_map(|service| &service.replicas))
+            .copied()
+            .collect()
+    }
+
+    /// True if a reservation keeps a job that would start now off its nodes.
+    pub fn bars(&self, window: &Window, spec: &JobSpec, now_ms: u64) -> bool {
+        let can_leave_in_time = match JobKind::of(spec) {
+            JobKind::Service => {
+                self.has_guarantees() && now_ms.saturating_add(REPLICA_LEAD_MS) < window.from_ms
+            }
+            JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => false,
+        };
+        !can_leave_in_time && window.bars(spec, now_ms)
+    }
+}
