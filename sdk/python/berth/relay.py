@@ -43,6 +43,7 @@ class Relay:
         # What a program that connects later has to hear, and when it came.
         self._standing: dict[str, tuple[Message, float]] = {}
         self._reports: dict[ReportKey, Saved | None] = {}
+        self._readers: list[threading.Thread] = []
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(path))
         self._listener.listen()
@@ -65,6 +66,18 @@ class Relay:
                 "If it needs an option to go on, put {resume} into the command and the option into checkpoint.resume"
             )
 
+    def drain(self, seconds: float) -> None:
+        """Waits until the last messages of programs that have ended are read, for at most `seconds`."""
+        deadline = time.monotonic() + seconds
+        # Connections are accepted in order, so all earlier ones have readers once this one is closed.
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as last:
+            last.settimeout(seconds)
+            last.connect(self._listener.getsockname())
+            last.shutdown(socket.SHUT_WR)
+            last.recv(1)
+        for reader in self._readers:
+            reader.join(max(0.0, deadline - time.monotonic()))
+
     def close(self, seconds: float) -> None:
         """Sends what is left."""
         self._channel.close(seconds)
@@ -78,7 +91,9 @@ class Relay:
     def _accept(self) -> None:
         while True:
             connection, _ = self._listener.accept()
-            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+            reader = threading.Thread(target=self._serve, args=(connection,), daemon=True)
+            reader.start()
+            self._readers = [*filter(threading.Thread.is_alive, self._readers), reader]
 
     def _serve(self, connection: socket.socket) -> None:
         with connection:

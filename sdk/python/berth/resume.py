@@ -12,6 +12,8 @@ from pathlib import Path
 
 # From sys/inotify.h.
 ACCESSED, MODIFIED, CLOSED_WRITTEN, CLOSED_UNWRITTEN, OPENED, OVERFLOW = 0x1, 0x2, 0x8, 0x10, 0x20, 0x4000
+#: Time for a file that was opened for writing to be truncated or written.
+WRITE_SECONDS = 0.2
 EVENT = struct.Struct("iIII")
 #: Most files that are watched. A user's watches are limited, and with more than this nothing is concluded.
 MAX_FILES = 4096
@@ -36,7 +38,15 @@ class Reads:
         """So far; `None` if that cannot be known."""
         if self._descriptor is None:
             return None
-        while events := self._next_events(self._descriptor):
+        self._take_events(self._descriptor)
+        if not self._is_read and self._opened - self._written:
+            time.sleep(WRITE_SECONDS)
+            self._take_events(self._descriptor)
+        # A file that is mapped into memory is opened, and nothing more.
+        return self._is_read or bool(self._opened - self._written)
+
+    def _take_events(self, descriptor: int) -> None:
+        while events := self._next_events(descriptor):
             # Events of files have no names, so all are of one length.
             for watch, kind, _, _ in EVENT.iter_unpack(events):
                 if kind & (MODIFIED | CLOSED_WRITTEN):
@@ -45,8 +55,6 @@ class Reads:
                     self._opened.add(watch)
                 is_reading = kind & (ACCESSED | CLOSED_UNWRITTEN) and watch not in self._written
                 self._is_read |= bool(is_reading or kind & OVERFLOW)
-        # A file that is mapped into memory is opened, and nothing more.
-        return self._is_read or bool(self._opened - self._written)
 
     def close(self) -> None:
         """Stops watching."""

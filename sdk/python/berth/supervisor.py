@@ -167,7 +167,7 @@ def _supervise(command: list[str], registrar: Registrar, resumption: Resumption)
         child = _spawn(command, environ)
         threading.Thread(target=_warn_of_lost_hooks, args=(relay,), daemon=True).start()
         with ThreadPoolExecutor(1) as pool:
-            end = pool.submit(_wait, child)
+            end = pool.submit(_wait, child, relay)
             try:
                 _register(registrar, relay, end, task_dir)
             except Exception as error:  # noqa: BLE001 - whatever it is, the training must run on
@@ -194,7 +194,7 @@ def _spawn(command: list[str], environ: dict[str, str]) -> int:
     return _spawn(["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]], environ)
 
 
-def _wait(child: int) -> _End:
+def _wait(child: int, relay: Relay) -> _End:
     orphans = []
     while (ended := os.wait())[0] != child:
         if signal.SIGTERM in signal.sigpending():
@@ -206,6 +206,7 @@ def _wait(child: int) -> _End:
     with contextlib.suppress(ChildProcessError):
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             orphans.append(os.waitstatus_to_exitcode(ended[1]))
+    relay.drain(CLOSE_SECONDS)
     codes = orphans if code == -signal.SIGTERM and orphans else [code]
     return _End(code, all(one in ENDED_WELL for one in codes))
 
