@@ -387,7 +387,7 @@ pub(crate) async fn forward(context: &Context, args: &Forward) -> Outcome {
     if is_hidden(&job) {
         let (id, owner) = (job.id, &job.spec.user);
         return Err(Failure::local(
-            format!("job {id} belongs to {owner}"),
+            format!("job {id} is {owner}'s"),
             format!("ask {owner} or an admin"),
         ));
     }
