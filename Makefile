@@ -10,7 +10,7 @@ PYTHON ?= python3
 VENV   := .deps/venv
 STAMP  := $(VENV)/.installed
 LINT   := .deps/lint
-PAGE   := cli/page/node_modules/.installed
+PAGE   := ui/web/node_modules/.installed
 BEGAN  := $(shell date +%s)
 
 # Tools that `cargo xtask tools` installed come before the machine's own.
@@ -36,7 +36,7 @@ XTASK   := $(CARGO) run --quiet --locked --bin xtask --
 NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
 # Runs Node in the page's folder, with the programs of a profile first on the PATH.
-NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C cli/page node
+NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C ui/web node
 # The stand-in for NVML lies in deps.
 KUBE     = dir="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd)"; PATH="$$dir:$$PATH:$$dir/deps" tests/kubernetes/run
 
@@ -130,8 +130,8 @@ bench-page: prerequisites $(PAGE) ## benchmark the web UI on 10,000 simulated no
 	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent --bins
 	@$(call NODE,release) tests/bench.js $(NODES)
 
-page: $(PAGE) ## build the web UI into cli/page/dist, which `berth` embeds; needs Node.js 20
-	@cd cli/page && node build.js dist
+page: $(PAGE) ## build the web UI into ui/web/dist, which `berth` embeds; needs Node.js 20
+	@cd ui/web && node build.js dist
 
 picture: $(PAGE) build ## take the README's screenshot of the web UI
 	@$(call NODE,debug) tests/picture.js $(CURDIR)/docs/start/page.png
@@ -150,17 +150,17 @@ $(LINT)/.installed: tests/lint.txt
 	@$(LINT)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
-page-lint: $(PAGE) ## lint and type-check the web UI, and check that cli/page/dist is up to date
-	@cd cli/page && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
-	@diff -rq cli/page/dist cli/page/node_modules/.built || { echo "error: the built page is stale. hint: make page" >&2; exit 1; }
+page-lint: $(PAGE) ## lint and type-check the web UI, and check that ui/web/dist is up to date
+	@cd ui/web && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
+	@diff -rq ui/web/dist ui/web/node_modules/.built || { echo "error: the built page is stale. hint: make page" >&2; exit 1; }
 
 page-tests: $(PAGE) ## test the web UI in Chromium, with the binaries of `make build`
 	@$(PYTHON) tests/frameworks/environment.py sign-in .deps/frameworks/sign-in
 	@$(call NODE,debug) --test --test-concurrency=3 --test-reporter=spec tests/page.test.js tests/team.test.js tests/demo.test.js
 
-$(PAGE): cli/page/package-lock.json
+$(PAGE): ui/web/package-lock.json
 	@$(NEED); need npm 'install Node.js 20 or newer, with npm'
-	@cd cli/page && npm ci --silent --ignore-scripts
+	@cd ui/web && npm ci --silent --ignore-scripts
 	@touch $@
 
 sdk-test: ## tests of the Python package, standard library only
@@ -213,13 +213,14 @@ long-tests:
 torch-tests: nextest
 	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^(ppo|scaler)::/)'
 
-RELEASES := 539a154 9fb97b12
+RELEASES := 1d2f392 539a154 9fb97b12
 
 released-build: $(RELEASES:%=.deps/released/%/quick/berth)
 
 .deps/released/%/quick/berth:
 	@mkdir -p .deps/released/$*/source && git archive $* | tar -x -C .deps/released/$*/source
-	@cd .deps/released/$*/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth
+	@cd .deps/released/$*/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth \
+	    --config 'profile.quick.inherits="dev"' --config profile.quick.opt-level=0 --config profile.quick.debug=false
 
 serving-tests: nextest
 	@$(NEXTEST) --tests --profile serving

@@ -19,8 +19,8 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-policy", "policy"),
     ("berth-scaling", "policy/scaling"),
     ("berth-world", "simulations/world"),
-    ("berth-job", "cli/job"),
-    ("berth-slurm", "cli/slurm"),
+    ("berth-job", "jobspec"),
+    ("berth-slurm", "slurm/core"),
     ("berth-pods", "kube/core"),
 ];
 

@@ -1,4 +1,4 @@
-//! The built page, which `make page` writes from `cli/page/src`.
+//! The built page, which `make page` writes from `ui/web/src`.
 
 use std::sync::LazyLock;
 
@@ -11,7 +11,7 @@ use super::reply::{Packed, Refusal};
 
 macro_rules! built {
     ($name:literal, $kind:literal) => {{
-        let bytes = Bytes::from_static(include_bytes!(concat!("../../page/dist/", $name)));
+        let bytes = Bytes::from_static(include_bytes!(concat!("../../../ui/web/dist/", $name)));
         (
             $name,
             Packed::new(

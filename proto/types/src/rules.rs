@@ -24,6 +24,9 @@ pub const TERMS_SINCE: u32 = 9;
 pub const REVISIONS_SINCE: u32 = 15;
 /// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
 pub const GUARANTEES_SINCE: u32 = 16;
+/// The cluster version from which on masters keep a job's request as it was submitted, and resolve its queues when they plan. It also
+/// brought atomic updates, and roles with their own launcher and world.
+pub const REQUESTS_SINCE: u32 = 17;
 
 impl JobSpec {
     fn needs_guarantees(&self) -> bool {

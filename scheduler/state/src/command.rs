@@ -42,12 +42,13 @@ pub struct LogEntry {
 /// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
 /// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
 /// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, 13 what [`RESIZE_SINCE`] does, 14 what [`BATCH_SINCE`] does,
-/// 15 what [`PODS_SINCE`] does, and 16 what [`GUARANTEES_SINCE`] does. Release `1d2f392` is 4, `539a154` is 7, and `9fb97b12` is 15.
-pub const CLUSTER_VERSION: u32 = 16;
+/// 15 what [`PODS_SINCE`] does, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
+/// Release `1d2f392` is 4, `539a154` is 7, and `9fb97b12` is 15.
+pub const CLUSTER_VERSION: u32 = 17;
 pub use berth_types::curves::CURVES_SINCE;
 pub use berth_types::generation::RESIZE_SINCE;
 pub use berth_types::pods::PODS_SINCE;
-pub use berth_types::rules::{AS_WRITTEN_SINCE, GUARANTEES_SINCE, TERMS_SINCE};
+pub use berth_types::rules::{AS_WRITTEN_SINCE, GUARANTEES_SINCE, REQUESTS_SINCE, TERMS_SINCE};
 pub use berth_types::script::BATCH_SINCE;
 pub use berth_types::service::SERVICES_SINCE;
 pub use berth_types::setup::SETUP_SINCE;

@@ -17,7 +17,7 @@ pub(crate) use file::{LauncherFile, secret};
 
 macro_rules! shipped {
     ($($name:literal),* $(,)?) => {
-        &[$(($name, include_str!(concat!("../../../../launchers/", $name, ".toml")))),*]
+        &[$(($name, include_str!(concat!("../../../launchers/", $name, ".toml")))),*]
     };
 }
 

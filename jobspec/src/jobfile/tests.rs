@@ -507,7 +507,7 @@ fn every_key_has_an_effect() {
 fn the_published_schema_is_the_one_that_the_reader_uses() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/schema/job.schema.json"
+        "/../docs/schema/job.schema.json"
     );
     if std::env::var_os("BERTH_UPDATE_GOLDEN").is_some() {
         std::fs::write(path, schema::text()).unwrap();
@@ -521,10 +521,7 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 
 #[test]
 fn the_guide_names_every_key() {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/job-file.md"
-    );
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let tables = [
         keys::JOB,
@@ -544,10 +541,7 @@ fn the_guide_names_every_key() {
 
 #[test]
 fn the_guide_s_example_is_a_job() {
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/job-file.md"
-    );
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let mut found = 0;
     for (fence, format) in [("```toml\n", Format::Toml), ("```yaml\n", Format::Yaml)] {
