@@ -11,17 +11,20 @@ mod queue;
 mod reservation;
 mod service;
 mod setup;
-mod slurm;
 mod update;
-mod values;
 mod watch;
 
 use std::path::PathBuf;
 
+use berth_frontend::values;
+use berth_slurm_commands::SlurmAction;
 use berth_tls::MAX_USES;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use bench::{Bench, BenchRun, BenchSubmit, BenchWhat};
+pub(crate) use berth_frontend::context::Global;
+pub(crate) use berth_frontend::whatif::WhatIf;
+pub(crate) use berth_ui::Ui;
 pub(crate) use forward::Forward;
 pub(crate) use local::{Dev, Doctor, Down, Up};
 pub(crate) use look::{Events, Jobs, Logs, Since};
@@ -31,13 +34,11 @@ pub(crate) use queue::QueueAction;
 pub(crate) use reservation::ReservationAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
-pub(crate) use slurm::SlurmAction;
 pub(crate) use update::Update;
 pub(crate) use values::{NewLimit, is_unlimited, time_limit};
-pub(crate) use watch::{Demo, NotifyAction, Ui, Wait};
+pub(crate) use watch::{Demo, NotifyAction, Wait};
 
 use self::values::duration;
-use crate::show::Format;
 
 /// Parses the process's arguments, or prints help or a usage error and exits.
 pub(crate) fn parse() -> Cli {
@@ -63,45 +64,6 @@ pub(crate) struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub(crate) command: Command,
-}
-
-/// Flags of every command.
-#[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Global options")]
-pub(crate) struct Global {
-    /// Master addresses, as comma-separated HOST:PORT [env: BERTH_ADDR] [default: from ~/.config/berth/config.toml, then
-    /// /etc/berth/client.toml, then 127.0.0.1:7600]
-    #[arg(long, global = true, value_name = "ADDRESSES")]
-    pub(crate) addr: Option<String>,
-    /// Directory of a local cluster, created by `berth up` [env: BERTH_DIR]
-    #[arg(long, global = true, value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
-    /// Directory of your TLS certificate, from `berth join` [env: BERTH_TLS_DIR]
-    #[arg(long, global = true, value_name = "DIR")]
-    pub(crate) tls_dir: Option<PathBuf>,
-    /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t)]
-    pub(crate) output: Format,
-    /// Print tables without their headings
-    #[arg(long, global = true, visible_alias = "noheader")]
-    pub(crate) no_heading: bool,
-    /// Give up if no master has answered after this time
-    #[arg(long, global = true, value_name = "DURATION", value_parser = duration, default_value = "30s")]
-    pub(crate) timeout: std::time::Duration,
-}
-
-impl Global {
-    /// For Slurm's commands, which have no such flags.
-    pub(crate) fn usual() -> Self {
-        Self {
-            addr: None,
-            dir: None,
-            tls_dir: None,
-            output: Format::default(),
-            no_heading: false,
-            timeout: std::time::Duration::from_secs(30),
-        }
-    }
 }
 
 /// What to do.
@@ -385,41 +347,6 @@ pub(crate) struct Submit {
     /// Send a large upload without asking
     #[arg(short, long)]
     pub(crate) yes: bool,
-}
-
-/// `berth what-if`.
-#[derive(Debug, Default, Args)]
-pub(crate) struct WhatIf {
-    /// Add nodes like those of a pool: a pool's name, a class such as `a100x8`, or a node's name
-    #[arg(long, value_name = "POOL=COUNT")]
-    pub(crate) add_nodes: Vec<String>,
-    /// Drain nodes: names, a range such as `n[1-3]`, a rack or a pool
-    #[arg(long, value_name = "NODES")]
-    pub(crate) drain: Vec<String>,
-    /// Use another scheduling policy
-    #[arg(long, value_name = "NAME")]
-    pub(crate) policy: Option<String>,
-    /// Submit this job file as well
-    #[arg(long, value_name = "FILE")]
-    pub(crate) submit: Vec<PathBuf>,
-    /// Set a service's replica count
-    #[arg(long, value_name = "SERVICE=COUNT")]
-    pub(crate) replicas: Vec<String>,
-    /// Simulate from a backup instead of the running cluster
-    #[arg(long, value_name = "FILE")]
-    pub(crate) backup: Option<PathBuf>,
-    /// Time that a stopped job takes to restart [default: 30s]
-    #[arg(long, value_name = "DURATION")]
-    pub(crate) restart_cost: Option<String>,
-    /// How often jobs save a checkpoint, or `continuous`, or `never` [default: 30m]
-    #[arg(long, value_name = "DURATION")]
-    pub(crate) checkpoint_every: Option<String>,
-    /// Simulator cluster file with the speeds of the GPU models [default: sia-het64]
-    #[arg(long, value_name = "FILE-OR-NAME")]
-    pub(crate) gpu_speeds: Option<String>,
-    /// Maximum number of jobs to list, most affected first
-    #[arg(long, default_value_t = 20)]
-    pub(crate) limit: u32,
 }
 
 /// `berth run`.

@@ -1,8 +1,7 @@
 //! `berth`, the command line: a thin client of `berth.v1` that runs jobs, shows the cluster and brings up a local one.
 //!
-//! Owns: what people and scripts see (tables, JSON, exit codes), the
-//! processes of a local cluster (`berth up`), the load generator (`berth bench`), Slurm's commands, and the server of the page (`berth ui`).
-//! Job files are `berth-job`'s, and calls `berth-client`'s.
+//! Owns: the arguments, what each command does, the processes of a local cluster (`berth up`), the doctor and the load generator
+//! (`berth bench`). Tables and exit codes are `berth-frontend`'s, job files `berth-job`'s, and calls `berth-client`'s.
 //! Must not know: how masters decide, store or replicate anything; it links neither the scheduler nor the store.
 //!
 //! Start reading at `args` (every command), then `commands`.
@@ -11,26 +10,19 @@ mod args;
 mod bench;
 mod commands;
 mod complete;
-mod console;
-mod context;
 mod doctor;
-mod failure;
 mod local;
 mod made_up;
-mod page;
-mod pmi;
-mod show;
-mod slurm;
-mod step;
-mod submitter;
 mod top;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
+use berth_frontend::{console, context, failure, pmi, process, show, step, submitter};
+
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {
-    let command = slurm::called_as().ok_or_else(|| {
+    let command = berth_slurm_commands::called_as().ok_or_else(|| {
         complete::answer_shell();
         Box::new(args::parse())
     });
@@ -41,7 +33,7 @@ pub fn run() -> ExitCode {
     let result = match runtime {
         Ok(runtime) => {
             let result = match command {
-                Ok(name) => Ok(runtime.block_on(slurm::run(name))),
+                Ok(name) => Ok(runtime.block_on(berth_slurm_commands::run(name))),
                 Err(cli) => run_own(&runtime, *cli),
             };
             // Whatever still runs has no business left.

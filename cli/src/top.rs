@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use self::frame::Frame;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::local::process::asked_to_end;
+use crate::process::asked_to_end;
 use crate::show::other;
 use crate::step::terminal;
 

@@ -12,6 +12,7 @@ pub mod address;
 pub mod attach;
 mod calls;
 pub mod cause;
+pub mod change;
 mod client;
 pub mod ends;
 mod error;

@@ -1,6 +1,5 @@
-//! `berth ui`, `berth demo`, `berth wait` and `berth notify`.
+//! `berth demo`, `berth wait` and `berth notify`.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,34 +8,6 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 
 use super::values::duration;
-
-/// `berth ui`.
-#[derive(Debug, Args)]
-pub(crate) struct Ui {
-    /// Listen address [default: 127.0.0.1:7680, or a free port]
-    #[arg(long, value_name = "ADDRESS")]
-    pub(crate) listen: Option<SocketAddr>,
-    /// Print the URL without opening a browser
-    #[arg(long)]
-    pub(crate) no_open: bool,
-    /// URL path prefix, for a reverse proxy that does not strip it
-    #[arg(long, value_name = "PATH", default_value = "/")]
-    pub(crate) prefix: String,
-    /// Serve multiple users behind an authenticating reverse proxy, which must send the secret in this file
-    #[arg(long, value_name = "FILE")]
-    pub(crate) proxy_secret: Option<PathBuf>,
-    /// HTTP header in which the proxy sends the user name
-    #[arg(
-        long,
-        value_name = "NAME",
-        default_value = "X-Forwarded-User",
-        requires = "proxy_secret"
-    )]
-    pub(crate) user_header: String,
-    /// Give signed-in users without a role the viewer's access
-    #[arg(long, requires = "proxy_secret")]
-    pub(crate) guests: bool,
-}
 
 /// `berth demo`.
 #[derive(Debug, Args)]

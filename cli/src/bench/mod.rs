@@ -16,7 +16,7 @@ mod target;
 use crate::args::{Bench, BenchWhat};
 use crate::context::Context;
 use crate::failure::Outcome;
-use crate::local::process::asked_to_end;
+use crate::process::asked_to_end;
 
 /// Runs a measurement; Ctrl-C and the like end it, and the cluster that it brought up.
 pub(crate) async fn run(context: &Context, args: Bench) -> Outcome {

@@ -7,10 +7,11 @@ mod local;
 mod nodes;
 mod services;
 
+use berth_client::change::{hold, release};
 use berth_proto::v1::change_job_request::Change;
 
 use self::admin::{backup, certificates, events, masters, policy, queues, status, whatif};
-use self::in_task::{pmi, rsh};
+use self::in_task::{pmi, pmix, rsh};
 use self::jobs::{
     change, fetch, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
 };
@@ -21,12 +22,7 @@ use crate::bench;
 use crate::context::Context;
 use crate::failure::Outcome;
 
-pub(crate) use admin::whatif::simulator;
-pub(crate) use in_task::pmix;
-pub(crate) use jobs::change::{hold, release, requeue};
-pub(crate) use jobs::read::read_document;
 pub(crate) use jobs::submit::spec_of;
-pub(crate) use jobs::upload::send as send_uploads;
 
 /// Runs a command.
 pub(crate) async fn run(cli: Cli) -> Outcome {
@@ -56,7 +52,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Wait(args) => wait::run(context, &args).await,
         Command::Metrics { id } => wait::metrics(context, &id).await,
         Command::Notify { action } => notify::run(context, action).await,
-        Command::Ui(args) => crate::page::run(context, &args).await,
+        Command::Ui(args) => berth_ui::run(context, &args).await,
         Command::Top => crate::top::run(context).await,
         Command::Demo(args) => local::demo::run(context, &args).await,
         Command::Services => services::list(context).await,
@@ -65,8 +61,8 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Cancel(args) => change::cancel(context, &args).await,
         Command::Scale(args) => change::scale(context, &args).await,
         Command::Update(args) => change::update(context, args).await,
-        Command::Hold(jobs) => change::change(context, &jobs.ids, change::hold()).await,
-        Command::Release(jobs) => change::change(context, &jobs.ids, change::release()).await,
+        Command::Hold(jobs) => change::change(context, &jobs.ids, hold()).await,
+        Command::Release(jobs) => change::change(context, &jobs.ids, release()).await,
         Command::Requeue { jobs, hold, fresh } => change::rerun(context, &jobs, hold, fresh).await,
         Command::TimeLimit { id, limit, yes } => change::time_limit(context, id, limit, yes).await,
         Command::Doctor(args) => crate::doctor::run(context, &args).await,
@@ -81,7 +77,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Queue { action } => queues::run(context, action).await,
         Command::Reservations => queues::reservations(context).await,
         Command::Reservation(action) => queues::reserve(context, action).await,
-        Command::Slurm { action } => crate::slurm::site::run(context, action).await,
+        Command::Slurm { action } => berth_slurm_commands::run_action(context, action).await,
         Command::Policy { action } => policy::run(context, action).await,
         Command::Events(args) => events::show(context, &args).await,
         Command::Status => status::status(context).await,

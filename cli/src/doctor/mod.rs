@@ -16,7 +16,7 @@ use crate::console::printable;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::local::daemons::AGENT;
-use crate::local::process::find_program;
+use crate::process::find_program;
 use crate::show::View;
 
 /// So many nodes get jobs unless some are named.

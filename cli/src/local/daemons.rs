@@ -8,8 +8,8 @@ use berth_client::local_cluster::{Cluster, MasterEntry};
 use serde_json::{Value, json};
 
 use super::layout::{self, PRIVATE, Place, SECRET_KEYS};
-use super::process::find_program;
 use crate::failure::Failure;
+use crate::process::find_program;
 
 /// The master's program.
 pub(crate) const SCHEDULER: &str = "berth-scheduler";

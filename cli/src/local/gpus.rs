@@ -7,9 +7,9 @@ use berth_types::api::NodeView;
 use berth_types::diagnosis::GpusSeen;
 
 use super::daemons::AGENT;
-use super::process::find_program;
 use crate::console::note;
 use crate::failure::Failure;
+use crate::process::find_program;
 
 /// True if NVIDIA's driver lists a GPU.
 pub(crate) fn has_real() -> Result<bool, Failure> {

@@ -2,16 +2,14 @@
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use tokio::signal::unix::{SignalKind, signal};
-
-use crate::failure::{Failure, exit};
+use crate::failure::Failure;
 
 /// A process, told apart from a later one with the same pid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,42 +167,6 @@ pub(crate) fn spawn(program: &Path, args: &[&str], log: &Path) -> Result<Child, 
 fn append_to(log: &Path) -> Result<File, Failure> {
     let file = OpenOptions::new().create(true).append(true).open(log);
     file.map_err(|e| Failure::file(log, e))
-}
-
-/// From now on a wish that this process ends (Ctrl-C, SIGTERM, a closed terminal) does not end it by itself. The future
-/// returns when there is one, with the code to end with.
-pub(crate) fn asked_to_end() -> Result<impl Future<Output = u8>, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => exit::INTERRUPTED,
-            _ = terminate.recv() => exit::CANCELLED,
-            _ = hang_up.recv() => exit::HUNG_UP,
-        }
-    })
-}
-
-/// Finds a program beside this one, or in `PATH`.
-pub(crate) fn find_program(name: &str) -> Result<PathBuf, Failure> {
-    let beside = std::env::current_exe().ok().and_then(|exe| {
-        // Through symbolic links: an installed `berth` may be a link to where the others are.
-        let exe = exe.canonicalize().unwrap_or(exe);
-        Some(exe.parent()?.join(name))
-    });
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path = std::env::split_paths(&path).map(|dir| dir.join(name));
-    beside
-        .into_iter()
-        .chain(in_path)
-        .find(|p| p.is_file())
-        .ok_or_else(|| {
-            Failure::local(
-                format!("`{name}` is neither beside `berth` nor in PATH"),
-                "install it from the same packages as `berth`, or build it with `cargo build --bins`",
-            )
-        })
 }
 
 #[cfg(test)]

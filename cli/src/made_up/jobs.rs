@@ -99,7 +99,7 @@ async fn submit_first(client: &Client) -> Result<(), Failure> {
             file: MARK.into(),
             faults,
         })?;
-        let workflow = crate::commands::read_document(
+        let workflow = crate::submitter::read_document(
             document,
             &[],
             MARK,

@@ -4,10 +4,10 @@ use berth_types::Window;
 use serde_json::json;
 
 use crate::args::{QueueAction, ReservationAction};
-use crate::commands::nodes::node::names_in;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::queue;
+use berth_frontend::values::names_in;
 
 /// `berth queues`.
 pub(crate) async fn list(context: &Context) -> Outcome {

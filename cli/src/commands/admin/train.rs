@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use berth_frontend::backup;
 use berth_types::Training;
 use serde_json::json;
 
-use super::backup;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
-use crate::local::process::find_program;
+use crate::process::find_program;
 use crate::show::Format;
 
 const TRAINER: &str = "berth-train";

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use berth_client::change::requeue;
 use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
 use berth_job::summary::label;
 use berth_proto::v1::Amendment;
-use berth_proto::v1::change_job_request::{Change, Elements, Hold, Release, Requeue};
+use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
 use berth_types::{ErrorKind, JobId, JobView};
 use serde_json::{Value, json};
@@ -191,18 +192,6 @@ async fn waiting_element(client: &Client, text: &str) -> Result<Option<(JobId, J
     let position = indices.at(0).and_then(position);
     let position = position.filter(|at| *at >= jobs && !job.state.is_final());
     Ok(position.map(|at| (JobId(array.0 + 1 + u64::from(at)), job)))
-}
-
-pub(crate) fn hold() -> Change {
-    Change::Hold(Hold {})
-}
-
-pub(crate) fn release() -> Change {
-    Change::Release(Release {})
-}
-
-pub(crate) fn requeue(hold: bool) -> Change {
-    Change::Requeue(Requeue { hold })
 }
 
 /// `berth cancel ID…`. Tries all of them; fails if one failed.

@@ -14,6 +14,7 @@ pub(super) mod read;
 pub(super) mod secrets;
 pub(super) mod steps;
 pub(super) mod submit;
-pub(super) mod upload;
 pub(super) mod validate;
 pub(super) mod wait;
+
+use berth_frontend::upload;

@@ -2,20 +2,16 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use berth_job::jobfile::{self, Document, Format, MAX_FILE_BYTES, Submitter};
+use berth_job::jobfile::{self, Format, MAX_FILE_BYTES};
 use berth_types::{JobSpec, Workflow};
 use uuid::Uuid;
 
-use crate::context::user_name;
 use crate::failure::Failure;
-use crate::submitter::{LocalFiles, launchers};
+use crate::submitter::read_document;
 
 /// The file's name that means standard input.
 const STDIN: &str = "-";
-/// What faults call the document that `berth run` makes.
-pub(super) const COMMAND_LINE: &str = "command line";
 
 pub(super) fn current_dir() -> Result<PathBuf, Failure> {
     std::env::current_dir().map_err(|e| Failure::file(".", e))
@@ -72,7 +68,7 @@ pub(super) fn read_all_file(
     };
     let format = match Format::of(path) {
         None if bytes.starts_with(b"#!") => {
-            return crate::slurm::sbatch::workflow(path, bytes, set);
+            return berth_slurm_commands::script_workflow(path, bytes, set);
         }
         Some(format) => format,
         None if from_stdin => Format::guess(&bytes),
@@ -100,41 +96,6 @@ fn read_limited(input: impl Read) -> std::io::Result<Vec<u8>> {
         .take(MAX_FILE_BYTES as u64 + 1)
         .read_to_end(&mut bytes)?;
     Ok(bytes)
-}
-
-pub(crate) fn read_document(
-    mut document: Document,
-    set: &[String],
-    file: &str,
-    (job_name, key): (String, Option<Uuid>),
-    directory: PathBuf,
-) -> Result<Workflow, Failure> {
-    let wrong = |faults| Failure::JobFile {
-        file: file.to_owned(),
-        faults,
-    };
-    let mut faults = Vec::new();
-    for assignment in set {
-        faults.extend(jobfile::set(&mut document, assignment).err());
-    }
-    if !faults.is_empty() {
-        return Err(wrong(faults));
-    }
-    let submitter = Submitter {
-        user: user_name(),
-        job_name,
-        directory,
-        now: SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default(),
-        variable: &|name| std::env::var(name).ok(),
-        // Whoever submits the same again under the same key has to come to the same.
-        secret: key.unwrap_or_else(Uuid::now_v7).to_string(),
-        launchers: launchers(),
-        files: &LocalFiles,
-        from_shell: file == COMMAND_LINE,
-    };
-    jobfile::read_all(&document, &submitter).map_err(wrong)
 }
 
 #[cfg(test)]

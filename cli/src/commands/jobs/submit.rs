@@ -21,7 +21,7 @@ use super::environment;
 use super::input;
 use super::list::exit_code;
 use super::logs::Terminal;
-use super::read::{COMMAND_LINE, current_dir, directory_of, read_all_file, read_document};
+use super::read::{current_dir, directory_of, read_all_file};
 use super::upload;
 use super::validate::show_specs;
 use crate::args::{Run, Submit, is_unlimited};
@@ -29,6 +29,7 @@ use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::View;
+use crate::submitter::{COMMAND_LINE, read_document};
 
 const SAME_KEY: &str = " before, under the same key";
 

@@ -12,8 +12,8 @@ use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{self, Plan, Started};
 use crate::local::daemons::{self, AgentSettings, MasterSettings};
-use crate::local::process::asked_to_end;
 use crate::local::{gpus, layout};
+use crate::process::asked_to_end;
 
 /// How often `berth dev` looks whether its processes still run.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
 use berth_client::Client;
+use berth_frontend::values::names_in;
 use berth_types::{AttemptPhase, JobId, JobView, MILLI};
 
-use super::node::{self, names_in};
+use super::node;
 use crate::args::Drain;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use berth_client::Client;
+use berth_frontend::values::names_in;
 use berth_types::NodeView;
 use berth_types::hostlist;
 use serde_json::{Value, json};
@@ -73,23 +74,6 @@ enum Change<'a> {
     Fence,
     Quarantine { gpus: &'a [String], reason: &'a str },
     Return { gpus: &'a [String] },
-}
-
-/// Most names that one written list may stand for.
-const MAX_NAMES: usize = 65_536;
-
-/// The names that these lists stand for.
-pub(crate) fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
-    let mut names = Vec::new();
-    for list in lists {
-        names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|why| {
-            Failure::usage(
-                format!("`{list}` is not a valid node list: {why}"),
-                "such as n1, n[1-3] or n[1-3,7],login",
-            )
-        })?);
-    }
-    Ok(names)
 }
 
 /// Makes a change to each of the nodes, whose names have to be given in full. Tries all; fails if one failed.

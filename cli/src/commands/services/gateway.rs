@@ -12,7 +12,7 @@ use crate::args;
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::local::process::asked_to_end;
+use crate::process::asked_to_end;
 
 /// A report that takes longer is outdated.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);

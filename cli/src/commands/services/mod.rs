@@ -11,7 +11,7 @@ use berth_types::{JobId, JobState, JobView, ReplicaState, ReplicaView, ServiceNa
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
-use crate::local::process::asked_to_end;
+use crate::process::asked_to_end;
 use crate::show;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);

@@ -3,7 +3,6 @@
 //! The library speaks to the ranks. What is left for this program: say where each rank runs, and carry the ranks' addresses between
 //! the workers whenever all of them wait at a fence.
 
-pub(crate) mod library;
 mod workers;
 
 use std::collections::BTreeSet;
@@ -15,11 +14,13 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use berth_frontend::pmix::library::{self, Event, Server};
+use berth_frontend::pmix::{description, settings};
+
 use super::pmi::variable;
 use crate::args::Pmix;
 use crate::console::note;
 use crate::failure::{Failure, Outcome, exit};
-use library::{Event, Server, Value};
 use workers::Workers;
 
 /// Runs until the ranks of this worker have ended, or one of them has failed.
@@ -91,11 +92,6 @@ fn lost(error: std::io::Error) -> Failure {
     Failure::local(what, "`berth logs --rank` shows its output")
 }
 
-/// Each worker is a host to MPI, also where several share a node: ranks share memory only if they have one server.
-fn host(worker: usize) -> String {
-    format!("worker{worker}")
-}
-
 /// The ranks of each worker, from how many each has.
 fn ranks_of(counts: &[u8]) -> Vec<Range<u32>> {
     let mut next = 0;
@@ -109,34 +105,6 @@ fn ranks_of(counts: &[u8]) -> Vec<Range<u32>> {
 
 fn size_of(ranks: &[Range<u32>]) -> u32 {
     ranks.last().map_or(0, |last| last.end)
-}
-
-/// Of the server on one host.
-pub(crate) fn settings(worker: usize, dir: &str) -> [(&'static str, Value); 3] {
-    [
-        ("pmix.hname", Value::text(host(worker))),
-        ("pmix.srvr.tmpdir", Value::text(dir)),
-        ("pmix.sys.tmpdir", Value::text(dir)),
-    ]
-}
-
-/// The library derives all else from these. `ranks` are by host.
-pub(crate) fn description(job: &str, dir: &str, ranks: &[Vec<u32>]) -> Vec<(&'static str, Value)> {
-    let listed = |ranks: &Vec<u32>| Vec::from_iter(ranks.iter().map(u32::to_string));
-    let size = ranks.iter().flatten().max().map_or(0, |last| last + 1);
-    let hosts = Vec::from_iter((0..ranks.len()).map(host)).join(",");
-    let places = Vec::from_iter(ranks.iter().map(|ranks| listed(ranks).join(","))).join(";");
-    let sizes = ["pmix.univ.size", "pmix.job.size", "pmix.max.size"];
-    let mut all = Vec::from(sizes.map(|key| (key, Value::Number(size))));
-    all.extend([
-        ("pmix.jobid", Value::text(job)),
-        ("pmix.appnum", Value::Number(0)),
-        ("pmix.tmpdir", Value::text(dir)),
-        ("pmix.nsdir", Value::text(dir)),
-        ("pmix.nmap", Value::text(format!("raw:{hosts}"))),
-        ("pmix.pmap", Value::text(format!("raw:{places}"))),
-    ]);
-    all
 }
 
 /// What PyTorch reads, and what programs are used to from `mpirun`.

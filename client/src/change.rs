@@ -1,0 +1,18 @@
+//! Changes to a job, for [`Client::change`](crate::Client::change).
+
+use berth_proto::v1::change_job_request::{Change, Hold, Release, Requeue};
+
+/// Keeps a job from starting.
+pub fn hold() -> Change {
+    Change::Hold(Hold {})
+}
+
+/// Ends a hold.
+pub fn release() -> Change {
+    Change::Release(Release {})
+}
+
+/// Puts a job back into its queue, and holds it there if `hold`.
+pub fn requeue(hold: bool) -> Change {
+    Change::Requeue(Requeue { hold })
+}

@@ -1,0 +1,249 @@
+//! The learned policy: its mode, its artifacts, and what it makes of a job.
+
+use berth_types::{
+    PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyTally, PolicyView,
+};
+use serde_json::{Value, json};
+
+use super::screen::{Screen, View, facts};
+use super::time::rfc3339;
+
+/// Digits of a hash that people compare.
+const SHORT_HASH: usize = 12;
+
+/// Which policy decides, and what came of the learned one.
+pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
+    let tally = &p.tally;
+    let mut text = facts(&[
+        ("policy", p.configured.clone()),
+        ("learned", p.stage.mode.to_string()),
+        ("artifact", p.stage.artifact.clone()),
+        ("since", changed(p)),
+        (
+            "before",
+            p.before.as_ref().map(stage_words).unwrap_or_default(),
+        ),
+        (
+            "candidate",
+            p.trial
+                .as_ref()
+                .map(|t| {
+                    format!(
+                        "{}, {} since {}",
+                        t.stage.artifact,
+                        t.stage.mode,
+                        rfc3339(t.since_ms)
+                    )
+                })
+                .unwrap_or_default(),
+        ),
+        (
+            "state",
+            Vec::from_iter(
+                p.learned
+                    .iter()
+                    .map(|(subject, count)| format!("{count} entries for {subject}")),
+            )
+            .join(", "),
+        ),
+    ]);
+    text.push_str(&tally_text(screen, p));
+    View {
+        text,
+        value: json!({
+            "policy": p.configured,
+            "mode": p.stage.mode.name(),
+            "canary": canary(&p.stage.mode),
+            "artifact": p.stage.artifact,
+            "since": (p.since_ms > 0).then(|| rfc3339(p.since_ms)),
+            "user": p.user,
+            "reason": p.reason,
+            "before": p.before.as_ref().map(|before| json!({
+                "mode": before.mode.name(),
+                "canary": canary(&before.mode),
+                "artifact": before.artifact,
+            })),
+            "candidate": p.trial.as_ref().map(|trial| json!({
+                "mode": trial.stage.mode.name(),
+                "artifact": trial.stage.artifact,
+                "since": rfc3339(trial.since_ms),
+            })),
+            "notes": p.learned,
+            "decisions": tally.decisions,
+            "fallbacks": tally.fallbacks,
+            "jobs": tally.jobs,
+            "differing": tally.differing,
+            "regret": tally.regret,
+        }),
+        names: vec![p.stage.mode.name().to_owned()],
+    }
+}
+
+/// When the rollout was changed last, by whom and why; empty if it never was.
+fn changed(p: &PolicyView) -> String {
+    let by = [&*p.user, &*p.reason];
+    let by: Vec<&str> = by.into_iter().filter(|s| !s.is_empty()).collect();
+    match (p.since_ms, by.is_empty()) {
+        (0, _) => String::new(),
+        (since_ms, true) => rfc3339(since_ms),
+        (since_ms, false) => format!("{} ({})", rfc3339(since_ms), by.join(": ")),
+    }
+}
+
+/// What came of the learned policy's decisions.
+fn tally_text(screen: &Screen, p: &PolicyView) -> String {
+    let PolicyTally {
+        decisions,
+        fallbacks,
+        jobs,
+        differing,
+        regret,
+    } = &p.tally;
+    if *decisions == 0 {
+        return String::new();
+    }
+    let fallen: u64 = fallbacks.values().sum();
+    let mut text = facts(&[
+        (
+            "decisions",
+            format!("{decisions} since the last change, {fallen} fell back"),
+        ),
+        (
+            "jobs",
+            format!(
+                "{jobs} to start, stop or change, {differing} of them decided differently by the baseline"
+            ),
+        ),
+        ("regret", format!("{:.1}% of total utility", regret * 100.0)),
+    ]);
+    if fallen > 0 {
+        let rows = fallbacks.iter();
+        let rows = rows.map(|(reason, count)| vec![reason.clone(), count.to_string()]);
+        text.push('\n');
+        text.push_str(&screen.table(&["FALLBACK REASON", "DECISIONS"], rows, &["DECISIONS"]));
+    }
+    text
+}
+
+/// A rollout stage in words.
+pub fn stage_words(stage: &PolicyStage) -> String {
+    format!("{} with artifact {}", stage.mode, stage.artifact)
+}
+
+fn canary(mode: &PolicyMode) -> Value {
+    use berth_types::Canary;
+    match mode {
+        PolicyMode::Canary(Canary::Queue(queue)) => json!({ "queue": queue }),
+        PolicyMode::Canary(Canary::Percent(percent)) => json!({ "percent": percent }),
+        _ => Value::Null,
+    }
+}
+
+/// All artifacts.
+pub fn artifacts(screen: &Screen, p: &PolicyView) -> View {
+    let headings = ["ARTIFACT", "SCHEMA", "SHA256", "ACTIVE", "RESULTS"];
+    let decides = |a: &PolicyArtifact| a.version == p.stage.artifact;
+    let rows = p.artifacts.iter().map(|a| {
+        vec![
+            a.version.clone(),
+            a.schema.to_string(),
+            a.sha256.chars().take(SHORT_HASH).collect(),
+            if decides(a) { "yes" } else { "" }.to_owned(),
+            a.results.lines().next().unwrap_or_default().to_owned(),
+        ]
+    });
+    let value = |a: &PolicyArtifact| {
+        let mut value = card(a);
+        value["decides"] = decides(a).into();
+        value
+    };
+    View {
+        text: screen.table(&headings, rows, &["SCHEMA"]),
+        value: json!({ "artifacts": p.artifacts.iter().map(value).collect::<Vec<_>>() }),
+        names: p.artifacts.iter().map(|a| a.version.clone()).collect(),
+    }
+}
+
+/// One artifact, with its whole card.
+pub fn artifact(a: &PolicyArtifact) -> View {
+    let mut text = facts(&[
+        ("artifact", a.version.clone()),
+        ("schema", a.schema.to_string()),
+        ("sha256", a.sha256.clone()),
+        ("recipe", a.recipe.clone()),
+    ]);
+    let results = a.results.lines().map(crate::console::printable);
+    results.for_each(|line| text.push_str(&format!("\n{line}")));
+    text.push('\n');
+    View {
+        text,
+        value: card(a),
+        names: vec![a.version.clone()],
+    }
+}
+
+fn card(a: &PolicyArtifact) -> Value {
+    json!({
+        "version": a.version,
+        "schema": a.schema,
+        "sha256": a.sha256,
+        "recipe": a.recipe,
+        "results": a.results,
+    })
+}
+
+/// Why the learned policy wants what it wants for a job.
+pub fn explanation(screen: &Screen, e: &PolicyExplanation) -> View {
+    let counted = match e.counted {
+        true => "learned policy",
+        false => "configured policy",
+    };
+    // The network scores sizes and GPU models, and some jobs have no choice of them.
+    let score = match e.configuration.as_str() {
+        "" => String::new(),
+        own => format!(
+            "{:+.3}: the utility of {own} is {:.2} times the `flow` baseline's estimate",
+            e.score,
+            e.score.exp()
+        ),
+    };
+    let mut text = facts(&[
+        ("job", e.job.to_string()),
+        ("decided", rfc3339(e.at_ms)),
+        ("learned", e.learned.clone()),
+        ("configured", e.configured.clone()),
+        ("decided by", counted.to_owned()),
+        ("artifact", e.artifact.clone()),
+        ("score", score),
+    ]);
+    if !e.features.is_empty() {
+        let headings = ["FEATURE", "VALUE", "CONTRIBUTION"];
+        let row = |name: &str, value: String, moved: f64| {
+            vec![name.to_owned(), value, format!("{moved:+.3}")]
+        };
+        let rows = e.features.iter();
+        let rows = rows.map(|f| row(&f.name, format!("{:.3}", f.value), f.moved));
+        // What all features add where each is as usual: then the column adds up to the score.
+        let usual = e.score - e.features.iter().map(|f| f.moved).sum::<f64>();
+        let rows = rows.chain([row("(base value)", String::new(), usual)]);
+        text.push('\n');
+        text.push_str(&screen.table(&headings, rows, &headings[1..]));
+    }
+    let features = e.features.iter();
+    let features = features.map(|f| json!({ "name": f.name, "value": f.value, "moved": f.moved }));
+    View {
+        text,
+        value: json!({
+            "job": e.job.to_string(),
+            "decided": rfc3339(e.at_ms),
+            "learned": e.learned,
+            "configured": e.configured,
+            "learned_counted": e.counted,
+            "artifact": e.artifact,
+            "configuration": e.configuration,
+            "score": e.score,
+            "features": features.collect::<Vec<_>>(),
+        }),
+        names: vec![e.job.to_string()],
+    }
+}

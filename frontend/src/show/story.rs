@@ -1,0 +1,92 @@
+//! The events of a job, told from its record. Masters keep the newest 10,000 events of the cluster; a job's record lasts as long
+//! as the history.
+
+use berth_job::summary::end_text;
+use berth_types::{Event, JobView, NodeId};
+
+/// What the record knows of before `oldest_ms`, oldest first. These events have no number any more.
+pub fn before(job: &JobView, oldest_ms: u64) -> Vec<Event> {
+    let mut events = Vec::new();
+    let mut add = |at_ms: u64, kind: &str, text: String| {
+        if at_ms < oldest_ms {
+            let text = format!("job {} `{}` {text}", job.id, job.spec.name);
+            events.push(Event {
+                seq: 0,
+                at_ms,
+                kind: kind.to_owned(),
+                job: Some(job.id),
+                node: None,
+                text,
+            });
+        }
+    };
+    let spec = &job.spec;
+    let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);
+    add(job.submitted_ms, "job.submitted", text);
+    for (number, past) in job.past.iter().enumerate() {
+        let text = started(job, past.epoch.0, &past.nodes, past.resumed_step);
+        add(past.started_ms, "job.started", text);
+        // The end of the last one is that of the job.
+        if number + 1 < job.past.len() || job.ended_ms.is_none() {
+            let text = format!("ended attempt {}: {}", past.epoch, end_text(job, &past.end));
+            add(past.ended_ms, "job.restarting", text);
+        }
+    }
+    if let Some(attempt) = &job.attempt {
+        let nodes: Vec<NodeId> = attempt.tasks.iter().map(|t| t.placement.node).collect();
+        let text = started(job, attempt.epoch.0, &nodes, attempt.resumed_step);
+        add(attempt.started_ms, "job.started", text);
+    }
+    if let (Some(ended_ms), Some(outcome)) = (job.ended_ms, job.outcome) {
+        let (kind, verb) = outcome.event();
+        add(ended_ms, kind, format!("{verb}: {}", job.reason_text));
+    }
+    events
+}
+
+fn started(job: &JobView, attempt: u32, tasks: &[NodeId], step: Option<u64>) -> String {
+    let mut nodes = tasks.to_vec();
+    nodes.sort_unstable();
+    nodes.dedup();
+    let count = tasks.len();
+    let place = match nodes.as_slice() {
+        [node] => {
+            let name = job.node_names.get(node);
+            let name = name.map_or_else(|| format!("#{node}"), Clone::clone);
+            let with = if count == 1 {
+                String::new()
+            } else {
+                format!(" with {count} tasks")
+            };
+            format!("node {name}{with}")
+        }
+        nodes => format!("{} nodes with {count} tasks", nodes.len()),
+    };
+    let from = step.map_or(String::new(), |step| format!(" from step {step}"));
+    format!("starts as attempt {attempt} on {place}{from}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::running;
+    use super::*;
+
+    #[test]
+    fn a_record_tells_what_events_said() {
+        let job = running(7);
+        let told = |before_ms| -> Vec<String> {
+            let events = before(&job, before_ms).into_iter();
+            events.map(|e| format!("{} {}", e.kind, e.text)).collect()
+        };
+        let all = [
+            "job.submitted job 7 `digits` was submitted by ada to queue default",
+            "job.started job 7 `digits` starts as attempt 1 on 2 nodes with 2 tasks",
+            "job.restarting job 7 `digits` ended attempt 1: rank 2: exit code 137, signal 9 (out of memory)",
+            "job.started job 7 `digits` starts as attempt 2 on 3 nodes with 3 tasks from step 100",
+        ];
+        assert_eq!(told(u64::MAX), all);
+        // Events that are still kept are not told twice.
+        assert_eq!(told(job.submitted_ms), [""; 0]);
+        assert_eq!(told(job.submitted_ms + 1), all[..2]);
+    }
+}

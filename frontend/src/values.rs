@@ -1,0 +1,67 @@
+//! Values that flags of several commands take.
+
+use berth_job::jobfile::{duration_ms, is_minutes_or_months};
+use berth_types::hostlist;
+
+use crate::failure::Failure;
+
+/// Parses a duration with a unit.
+pub fn duration(text: &str) -> Result<std::time::Duration, String> {
+    refuse_months(text)?;
+    humantime::parse_duration(text).map_err(|e| format!("{e}; give a unit, such as 2s"))
+}
+
+/// The parser of durations takes `5M` for five months.
+pub fn refuse_months(text: &str) -> Result<(), String> {
+    match is_minutes_or_months(text.trim()) {
+        true => Err("`M` may mean minutes or months: write `m`, or give days".to_owned()),
+        false => Ok(()),
+    }
+}
+
+/// True for the words that stand for no time limit, here or in Slurm.
+pub fn is_unlimited(text: &str) -> bool {
+    ["none", "unlimited", "infinite"].contains(&text.to_lowercase().as_str())
+}
+
+/// Milliseconds of a time limit as job files have it; 0 for `none`.
+pub fn time_limit(text: &str) -> Result<u64, String> {
+    match is_unlimited(text) {
+        true => Ok(0),
+        false => duration_ms(text).map_err(|(what, hint)| format!("{what}; {hint}, or `none`")),
+    }
+}
+
+/// A job's next time limit, in milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub enum NewLimit {
+    /// Replaces the limit.
+    Whole(u64),
+    /// Extends the limit.
+    More(u64),
+}
+
+/// Parses a time limit, or `+` and an extension.
+pub fn new_limit(text: &str) -> Result<NewLimit, String> {
+    match text.strip_prefix('+') {
+        Some(more) => time_limit(more).map(NewLimit::More),
+        None => time_limit(text).map(NewLimit::Whole),
+    }
+}
+
+/// Most names that one written list may stand for.
+const MAX_NAMES: usize = 65_536;
+
+/// The names that these lists stand for.
+pub fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
+    let mut names = Vec::new();
+    for list in lists {
+        names.extend(hostlist::unfold(list, MAX_NAMES).map_err(|why| {
+            Failure::usage(
+                format!("`{list}` is not a valid node list: {why}"),
+                "such as n1, n[1-3] or n[1-3,7],login",
+            )
+        })?);
+    }
+    Ok(names)
+}

@@ -1,0 +1,109 @@
+//! A what-if question, and the simulator's command that answers it from a snapshot of the cluster.
+
+use std::path::PathBuf;
+
+use berth_client::Client;
+use berth_types::JobSpec;
+use clap::Args;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::backup;
+use crate::failure::Failure;
+use crate::process::find_program;
+use crate::values::names_in;
+
+/// The simulator's binary.
+pub const SIMULATOR: &str = "berth-sim";
+
+/// `berth what-if`.
+#[derive(Debug, Default, Args)]
+pub struct WhatIf {
+    /// Add nodes like those of a pool: a pool's name, a class such as `a100x8`, or a node's name
+    #[arg(long, value_name = "POOL=COUNT")]
+    pub add_nodes: Vec<String>,
+    /// Drain nodes: names, a range such as `n[1-3]`, a rack or a pool
+    #[arg(long, value_name = "NODES")]
+    pub drain: Vec<String>,
+    /// Use another scheduling policy
+    #[arg(long, value_name = "NAME")]
+    pub policy: Option<String>,
+    /// Submit this job file as well
+    #[arg(long, value_name = "FILE")]
+    pub submit: Vec<PathBuf>,
+    /// Set a service's replica count
+    #[arg(long, value_name = "SERVICE=COUNT")]
+    pub replicas: Vec<String>,
+    /// Simulate from a backup instead of the running cluster
+    #[arg(long, value_name = "FILE")]
+    pub backup: Option<PathBuf>,
+    /// Time that a stopped job takes to restart [default: 30s]
+    #[arg(long, value_name = "DURATION")]
+    pub restart_cost: Option<String>,
+    /// How often jobs save a checkpoint, or `continuous`, or `never` [default: 30m]
+    #[arg(long, value_name = "DURATION")]
+    pub checkpoint_every: Option<String>,
+    /// Simulator cluster file with the speeds of the GPU models [default: sia-het64]
+    #[arg(long, value_name = "FILE-OR-NAME")]
+    pub gpu_speeds: Option<String>,
+    /// Maximum number of jobs to list, most affected first
+    #[arg(long, default_value_t = 20)]
+    pub limit: u32,
+}
+
+/// The simulator's command, and the directory with the files that it reads.
+pub async fn simulator(
+    client: Option<&Client>,
+    args: &WhatIf,
+    jobs: &[JobSpec],
+    output: &str,
+) -> Result<(Command, TempDir), Failure> {
+    let program = find_program(SIMULATOR)?;
+    // Only its owner reads it: a snapshot holds the environment of every job.
+    let scratch = tempfile::Builder::new()
+        .prefix("berth-what-if-")
+        .tempdir()
+        .map_err(|e| Failure::file(std::env::temp_dir(), e))?;
+    let mut command = Command::new(&program);
+    command.arg("what-if").args(["--output", output]);
+    command.arg("--limit").arg(args.limit.to_string());
+    let own = scratch.path().join("snapshot");
+    command
+        .arg("--snapshot")
+        .arg(args.backup.as_ref().unwrap_or(&own));
+    if let Some(client) = client {
+        backup::save(client, &own).await?;
+        let policy = client.policy().await?.configured;
+        if !policy.is_empty() {
+            command.args(["--current-policy", &policy]);
+        }
+    }
+    for value in &args.add_nodes {
+        command.arg(format!("--add-nodes={value}"));
+    }
+    for value in &args.replicas {
+        command.args(["--replicas", value]);
+    }
+    for name in names_in(&args.drain)? {
+        command.arg(format!("--drain={name}"));
+    }
+    let options = [
+        ("--policy", &args.policy),
+        ("--restart-cost", &args.restart_cost),
+        ("--checkpoint-every", &args.checkpoint_every),
+        ("--gpu-speeds", &args.gpu_speeds),
+    ];
+    for (name, value) in options {
+        if let Some(value) = value {
+            command.arg(format!("{name}={value}"));
+        }
+    }
+    for (number, job) in jobs.iter().enumerate() {
+        let file = scratch.path().join(format!("job-{number}.json"));
+        let text = serde_json::to_vec(job).map_err(std::io::Error::other)?;
+        std::fs::write(&file, text).map_err(|e| Failure::file(&file, e))?;
+        command.arg("--submit-spec").arg(file);
+    }
+    command.kill_on_drop(true);
+    Ok((command, scratch))
+}

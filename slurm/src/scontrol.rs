@@ -1,0 +1,250 @@
+//! `scontrol`: its keywords, and what it shows. [`change`] has what it changes.
+
+mod change;
+
+use std::io::{IsTerminal, Write};
+use std::path::Path;
+
+use berth_slurm::commands::SCONTROL;
+use berth_slurm::options::Options;
+use berth_slurm::settings::abbreviates;
+use berth_slurm::show::rows::rows;
+use berth_slurm::show::select::Selection;
+use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
+use berth_slurm::show::{json, scontrol};
+use berth_slurm::{Refusal, VERSION, refusals, script, values};
+use berth_types::hostlist;
+use berth_types::script::SCRIPT_FILE;
+
+use super::host::Host;
+use super::{Done, Stop, look, print, read, refuse};
+use crate::show::time::now_ms;
+
+/// Keywords that are refused, and what to do instead.
+const INSTEAD: [(&str, &str); 7] = [
+    (
+        "suspend resume",
+        "`scontrol requeuehold` frees a job's nodes until its release",
+    ),
+    (
+        "reconfigure setdebug setdebugflags schedloglevel shutdown takeover abort",
+        "masters and agents are services with their own configuration files",
+    ),
+    (
+        "reboot cancel_reboot power",
+        "drain the nodes, and reboot them",
+    ),
+    (
+        "getaddrs completing errnumstr",
+        "`berth jobs -o json` and `berth nodes -o json` have what is kept",
+    ),
+    (
+        "listpids pidinfo listjobs liststeps",
+        "see `squeue -s`, and `berth shell JOB`",
+    ),
+    (
+        "top",
+        "give the job a higher Priority with `scontrol update`",
+    ),
+    ("token notify", "see `berth token` and `berth notify`"),
+];
+
+pub(super) async fn run(host: &Host, words: &[String]) -> Done {
+    let (options, words) = read(&SCONTROL, words)?;
+    if words.is_empty() && std::io::stdin().is_terminal() {
+        return refuse("Berth's scontrol has no prompt: give it a command");
+    }
+    if let Some((word, rest)) = words.split_first() {
+        return match carry_out(host, word, rest, &options).await {
+            Err(Stop::Refused(refusal)) if refusal.is_bare && options.has("quiet") => {
+                Ok(refusal.code)
+            }
+            done => done,
+        };
+    }
+    let mut code = 0;
+    for line in std::io::stdin().lines() {
+        let words = script::words(&line?)?;
+        match words.split_first() {
+            Some((word, _)) if ["quit", "exit"].contains(&word.as_str()) => break,
+            Some((word, rest)) => code |= carry_out(host, word, rest, &options).await?,
+            None => {}
+        }
+    }
+    Ok(code)
+}
+
+async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) -> Done {
+    let is = |keyword: &str, least: usize| abbreviates(word, keyword, least);
+    match () {
+        () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
+        () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
+        () if is("ping", 3) => ping(host).await,
+        () if is("requeue", 3) => {
+            change::each(host, rest, berth_client::change::requeue(false)).await
+        }
+        () if is("requeuehold", 8) => {
+            change::each(host, rest, berth_client::change::requeue(true)).await
+        }
+        () if is("hold", 4) || is("uhold", 2) => {
+            change::each(host, rest, berth_client::change::hold()).await
+        }
+        () if is("release", 3) => change::each(host, rest, berth_client::change::release()).await,
+        () if is("update", 1) => change::update(host, rest, false).await,
+        () if is("create", 2) => change::update(host, rest, true).await,
+        () if is("delete", 3) => change::delete(host, rest).await,
+        () if is("write", 5) => write_script(host, rest),
+        // A job's script starts when its nodes are ready.
+        () if is("wait_job", 2) => Ok(0),
+        () => match INSTEAD
+            .iter()
+            .find(|(keywords, _)| keywords.split(' ').any(|keyword| is(keyword, 3)))
+        {
+            Some((_, instead)) => refuse(format!("Berth has no `scontrol {word}`: {instead}")),
+            None => Err(Refusal::bare(format!("invalid keyword: {word}")).into()),
+        },
+    }
+}
+
+/// Masters never show a script, so this has it only where it runs.
+fn write_script(host: &Host, words: &[String]) -> Done {
+    let [what, id, file @ ..] = words else {
+        return refuse("Berth writes a `batch_script JOB [FILE]`, and no configuration");
+    };
+    let element = host
+        .variable("SLURM_ARRAY_JOB_ID")
+        .zip(host.variable("SLURM_ARRAY_TASK_ID"));
+    let is_own = host.variable("BERTH_JOB_ID").as_ref() == Some(id)
+        || element.is_some_and(|(array, index)| *id == array || *id == format!("{array}_{index}"));
+    let dir = host
+        .variable("BERTH_TASK_DIR")
+        .filter(|_| is_own && abbreviates(what, "batch_script", 5));
+    let Some(Ok(text)) = dir.map(|dir| std::fs::read(Path::new(&dir).join(SCRIPT_FILE))) else {
+        return refuse(
+            "masters do not disclose scripts: only the job itself can write its own, on its first node",
+        );
+    };
+    match file
+        .first()
+        .cloned()
+        .unwrap_or_else(|| format!("slurm-{id}.sh"))
+    {
+        file if file == "-" => std::io::stdout().write_all(&text)?,
+        file => {
+            std::fs::write(&file, text)?;
+            print(&format!("batch script for job {id} written to {file}\n"))?;
+        }
+    }
+    Ok(0)
+}
+
+async fn ping(host: &Host) -> Done {
+    let masters = host.context.address()?.masters;
+    let name = masters
+        .first()
+        .and_then(|own| own.rsplit_once(':'))
+        .map_or("", |(name, _)| name);
+    let is_up = host.any_client()?.queues().await.is_ok();
+    print(&format!(
+        "Slurmctld(primary) at {name} is {}\n",
+        if is_up { "UP" } else { "DOWN" }
+    ))?;
+    Ok(u8::from(!is_up))
+}
+
+async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> {
+    let Some((first, rest)) = words.split_first() else {
+        return Err(Refusal::bare("too few arguments for keyword:show").into());
+    };
+    let (entity, named) = first.split_once('=').map_or_else(
+        || (&**first, rest.join(",")),
+        |(entity, named)| (entity, named.to_owned()),
+    );
+    let is = |keyword: &str, least: usize| abbreviates(entity, keyword, least);
+    let site = host.site(options, &[]);
+    if is("hostnames", 5) || is("hostlistsorted", 5) {
+        return hosts(host, entity, &named);
+    } else if is("config", 1) {
+        return Ok(scontrol::config(&site));
+    } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
+        return jobs(host, &named, is("steps", 2), options).await;
+    } else if let Some(answer) = scontrol::of_nothing(entity) {
+        return Ok(answer?.to_owned());
+    } else if !(is("nodes", 1)
+        || is("nodename", 1)
+        || is("partitions", 1)
+        || is("partitionname", 1)
+        || is("reservations", 1)
+        || is("reservationname", 1))
+    {
+        return Err(Refusal::bare(format!("invalid entity:{entity} for keyword:show ")).into());
+    }
+    let (cluster, names) = (
+        look::cluster(host).await?,
+        values::nodes(&named).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {named}")))?,
+    );
+    Ok(
+        match (entity.to_lowercase().chars().next(), options.has("json")) {
+            (Some('n'), true) => json::answer("nodes", json::nodes(&cluster, &names)?, &site),
+            (Some('n'), false) => scontrol::nodes(&cluster, &names, options, &site)?,
+            (Some('p'), true) => {
+                json::answer("partitions", json::partitions(&cluster, &names)?, &site)
+            }
+            (Some('p'), false) => scontrol::partitions(&cluster, &names, options)?,
+            (_, true) => return refuse("`berth reservations -o json` has reservations as JSON"),
+            (_, false) => scontrol::reservations(&cluster, &names, options, &site)?,
+        },
+    )
+}
+
+fn hosts(host: &Host, entity: &str, named: &str) -> Done<String> {
+    let list = match named {
+        "" => host
+            .variable("SLURM_JOB_NODELIST")
+            .or_else(|| host.variable("SLURM_NODELIST"))
+            .unwrap_or_default(),
+        file if file.starts_with('/') => std::fs::read_to_string(file)?,
+        list => list.to_owned(),
+    };
+    let names =
+        values::nodes(&list).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {list}")))?;
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    if names.is_empty() {
+        host.error("host list is empty");
+        return Ok(String::new());
+    }
+    Ok(match entity.to_lowercase() {
+        own if own.starts_with("hostn") => names.join("\n"),
+        own if own.starts_with("hostlists") => hostlist::fold(names),
+        _ => hostlist::fold_in_order(&names),
+    } + "\n")
+}
+
+async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<String> {
+    let unknown = || Refusal::bare(format!("slurm_load_jobs error: {}", refusals::UNKNOWN));
+    let selection =
+        Selection::of(options, named, &host.site(options, &[])).map_err(|_| unknown())?;
+    let jobs = look::jobs(
+        host,
+        &selection,
+        Some(now_ms() - MIN_JOB_AGE_MS),
+        look::Detail::Steps,
+    )
+    .await?;
+    let site = host.site(options, &jobs);
+    let rows = Vec::from_iter(
+        rows(&jobs, false)
+            .into_iter()
+            .filter_map(|row| selection.narrowed(row, "", &site)),
+    );
+    Ok(match () {
+        () if rows.is_empty() && !named.is_empty() => return Err(unknown().into()),
+        () if steps => scontrol::steps(&rows, &selection, options, &site),
+        () if options.has("json") => json::answer(
+            "jobs",
+            rows.iter().map(|row| json::job(row, &site)).collect(),
+            &site,
+        ),
+        () => scontrol::jobs(&rows, options, &site),
+    })
+}
