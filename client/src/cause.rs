@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use berth_api::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobView};
 use futures_util::future::join_all;
 

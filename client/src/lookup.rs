@@ -1,7 +1,6 @@
 //! Which job a text means: an id, the start of one, a name, or an element of an array.
 
-use berth_types::api::MAX_PAGE;
-use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobView};
+use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobView, MAX_PAGE};
 
 use crate::client::Client;
 use crate::error::Error;

@@ -4,9 +4,10 @@ use berth_types::HeldFor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::api::MAX_PAGE;
 use berth_types::inheritance::Inheritance;
-use berth_types::{Dependency, Indices, JobFilter, JobId, JobSpec, JobState, JobView, When};
+use berth_types::{
+    Dependency, Indices, JobFilter, JobId, JobSpec, JobState, JobView, MAX_PAGE, When,
+};
 
 use crate::client::Client;
 use crate::error::Error;

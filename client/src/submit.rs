@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use berth_api::Accepted;
 use berth_proto::{DecodeError, run, v1};
-use berth_types::api::Accepted;
 use berth_types::options::DASHBOARD_LABEL;
 use berth_types::rules::AS_WRITTEN_SINCE;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;

@@ -3,11 +3,11 @@
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 
+use berth_agent_protocol::step::LEADER_FILE;
 use berth_client::Client;
 use berth_client::address::{Address, Sources};
 use berth_proto::run::JOB_TLS;
 use berth_tls::Dialler;
-use berth_types::step::LEADER_FILE;
 use clap::Args;
 
 use crate::failure::Failure;

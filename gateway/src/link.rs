@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_api::GatewayReport;
 use berth_client::Client;
 use berth_host::service::{self, Watchdog};
-use berth_types::GatewayReport;
 use tokio::net::TcpListener;
 
 use crate::server::Gateway;

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::{Extension, Router};
+use berth_api::GatewayReport;
 use berth_tls::PublicAcceptor;
-use berth_types::{GatewayReport, Routes};
+use berth_types::Routes;
 use hyper::header::HeaderValue;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;

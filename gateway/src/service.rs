@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use berth_api::gateway::{Answered, CROWDS, Counts};
 use berth_types::ServiceName;
-use berth_types::gateway::{Answered, CROWDS, Counts, Endpoint, Route};
+use berth_types::gateway::{Endpoint, Route};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::Notify;
 

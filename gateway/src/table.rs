@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_api::GatewayReport;
+use berth_types::Routes;
 use berth_types::gateway::Route;
-use berth_types::{GatewayReport, Routes};
 use hyper::StatusCode;
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;

@@ -114,7 +114,7 @@ impl Door {
         self.raw(&format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}")).await
     }
 
-    async fn until(&self, is_so: impl Fn(&berth_types::GatewayReport) -> bool) {
+    async fn until(&self, is_so: impl Fn(&berth_api::GatewayReport) -> bool) {
         let look = async {
             while !is_so(&self.0.report()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -406,7 +406,7 @@ async fn who_is_turned_away_by_a_full_replica_tells_of_its_capacity() {
     let full = OK.replace("200 OK", "429 Too Many Requests");
     next(&replica).await.0.say(&full).await;
     second.rest().await;
-    let is_late = |counts: &berth_types::gateway::Counts| {
+    let is_late = |counts: &berth_api::gateway::Counts| {
         counts.answered.get(1).is_some_and(|two| two.late == 1)
     };
     door.until(|report| report.counts.iter().any(is_late)).await;

@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use berth_agent_protocol::Directive;
 use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::{Hang, Scenario};
 use berth_proto::v1;
 use berth_proto::v1::agents_server::{Agents, AgentsServer};
 use berth_proto::v1::master_message::Kind;
-use berth_types::Directive;
 use clap::Parser;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpListener;

@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_api::Request;
+use berth_baselines::by_name;
 use berth_planner::policy::Policy;
 use berth_planner::{PlanLimits, Planner};
-use berth_policy::by_name;
 use berth_replica::Bootstrap;
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
-use berth_types::agent::MAX_TASKS;
-use berth_types::api::{MasterInfo, Request};
 use berth_types::{
-    AgentReport, Directive, GpuInfo, GroupSpec, JobSpec, MasterId, NodeSpec, Resources, TaskEvent,
-    TaskExit, TaskInventory, TaskKey,
+    GpuInfo, GroupSpec, JobSpec, MasterId, MasterInfo, NodeSpec, Resources, TaskExit,
+    TaskInventory, TaskKey,
 };
 
 const GPUS: u16 = 8;

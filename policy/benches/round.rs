@@ -9,10 +9,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_baselines::by_name;
 use berth_planner::insight::{Configuration, Insight, Insights, Record, Speed};
 use berth_planner::policy::{Policy, View};
 use berth_planner::{PlanLimits, decide};
-use berth_policy::by_name;
 use berth_policy::guard::{Both, Guard};
 use berth_state::{Job, Node, State};
 use berth_types::{

@@ -4,6 +4,9 @@ use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_types::{AttemptEnd, MILLI};
 
+/// Waiting this long lets a job go before shorter ones.
+pub const AGED_MS: u64 = 4 * 3_600_000;
+
 /// How long the job runs in all once it runs at the size it asks for: the insight's median (which is the truth where a
 /// simulation says so), else what its submitter expects, else its limit; `None` if nothing is known.
 pub fn total_ms(job: &Job, view: &View) -> Option<u64> {

@@ -13,8 +13,11 @@ use crate::packing::Typical;
 /// Opens a file that a setting names: policies read none by themselves.
 pub type Open = fn(&str) -> std::io::Result<Vec<u8>>;
 
-/// Where there are none.
-pub(crate) fn no_files(_path: &str) -> std::io::Result<Vec<u8>> {
+/// The [`Open`] of callers that allow no files.
+///
+/// # Errors
+/// Always.
+pub fn no_files(_path: &str) -> std::io::Result<Vec<u8>> {
     Err(std::io::Error::other("files are not read here"))
 }
 

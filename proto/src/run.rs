@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{LaunchTask, Origin, Watch};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{Origin, Watch};
 
 /// Directory that the command was called in. Tasks start there if the node has it and they may write there.
 pub const DIRECTORY: &str = "BERTH_SUBMIT_DIR";

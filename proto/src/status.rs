@@ -1,7 +1,7 @@
 //! How an [`ApiError`] travels: as a gRPC status whose details hold a `google.rpc.Status` with one
 //! [`ErrorInfo`](v1::ErrorInfo), which is where generic clients look.
 
-use berth_types::api::{ApiError, ErrorKind};
+use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};

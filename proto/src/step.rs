@@ -12,7 +12,7 @@ const ID_LENGTH: usize = 9;
 /// The id that `berth` gives the step of a task's standard input, and that it has if an older job names none. It counts within its task.
 pub const INPUT_ID: &str = "stdinput0";
 
-pub use berth_types::step::{CHUNK_BYTES, WINDOW_BYTES};
+pub use berth_agent_protocol::step::{CHUNK_BYTES, WINDOW_BYTES};
 
 /// What came is no message.
 #[derive(Debug, Error)]

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use axum::response::Response;
+use berth_api::Request;
 use berth_tls::{Leaf, Peer, Remote};
-use berth_types::{Request, Role};
+use berth_types::Role;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 

@@ -15,8 +15,7 @@ use std::time::Duration;
 use berth_config::{Document, Section};
 use berth_proto::channel;
 use berth_replica::{Bootstrap, ReplicaConfig};
-use berth_types::api::MasterInfo;
-use berth_types::{Fault, MasterId};
+use berth_types::{Fault, MasterId, MasterInfo};
 use thiserror::Error;
 
 pub use messages::Messages;
@@ -24,7 +23,7 @@ pub use people::People;
 pub use pools::PoolSettings;
 
 /// Policies that can be named.
-pub const POLICIES: &[&str] = &berth_policy::NAMES;
+pub const POLICIES: &[&str] = &berth_baselines::NAMES;
 /// Storage backends that can be named.
 pub const STORAGES: [&str; 2] = ["redb", "sled"];
 /// Most masters in a cluster: more would only slow every write down.
@@ -242,7 +241,7 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
     let tls = tls_dir.is_some();
     let metrics = top.filled("metrics");
     let policy = top.text("policy").and_then(|name| {
-        let sound = berth_policy::by_name(&name).map(|_| name);
+        let sound = berth_baselines::by_name(&name).map(|_| name);
         let told =
             sound.map_err(|error| (error.to_string(), "see docs/design/policies.md".to_owned()));
         top.checked("policy", told)

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_api::{Request, Response};
 use berth_proto::v1::supplies_client::SuppliesClient;
 use berth_proto::{MAX_ANSWER_BYTES, chunk, to_status, v1};
-use berth_types::api::{ApiError, ErrorKind, Request, Response};
+use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

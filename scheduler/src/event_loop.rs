@@ -12,12 +12,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use berth_api::Response;
 use berth_host::service::{self, Watchdog};
 use berth_raft::Persist;
 use berth_replica::{Effect, Input, Replica};
 use berth_state::{Certificates, Revocation};
-use berth_types::api::{MasterInfo, Response};
-use berth_types::{Identity, MasterId};
+use berth_types::{Identity, MasterId, MasterInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 

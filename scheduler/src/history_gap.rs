@@ -7,8 +7,7 @@ use berth_proto::channel::CONNECT_TIMEOUT;
 use berth_proto::v1::peers_client::PeersClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
 use berth_tls::Dialler;
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::{debug, info, warn};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use berth_api::{Request, Response};
 use berth_proto::v1;
-use berth_types::api::{Request, Response};
 use berth_types::{Import, JobId, SupplyNote};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

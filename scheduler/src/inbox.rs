@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
+use berth_agent_protocol::AgentReport;
+use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::api::{ApiError, ErrorKind, Request, Response};
-use berth_types::{AgentReport, MasterId, NodeSpec};
+use berth_types::{ApiError, ErrorKind, MasterId, NodeSpec};
 use tokio::sync::oneshot;
 
 use crate::sessions::Outbox;

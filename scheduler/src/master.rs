@@ -17,8 +17,7 @@ use berth_raft_store::{Backend, HistoryStore, LogStore, StoreError, StoreOptions
 use berth_replica::Replica;
 use berth_replica::ReplicaError;
 use berth_tls::{Acceptor, Authority, Dialler, SealingKeys, TlsError};
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -116,7 +115,7 @@ pub enum RunError {
 const FALLBACK: &str = "fifo";
 
 fn policy(name: &str) -> Result<Box<dyn Policy>, StartError> {
-    berth_policy::by_name(name).map_err(|e| StartError::Setting(e.to_string()))
+    berth_baselines::by_name(name).map_err(|e| StartError::Setting(e.to_string()))
 }
 
 /// With the learned policy beside it, as far as it is switched on. It gets half of a round's time.

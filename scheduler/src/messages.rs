@@ -9,7 +9,7 @@ mod webhook;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::messages::{Message, MessageOrder, origin_of};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

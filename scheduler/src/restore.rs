@@ -10,8 +10,7 @@ use berth_raft::{Membership, Persist, Snapshot, SnapshotMeta};
 use berth_raft_store::{Backend, StoreError, StoreOptions};
 use berth_state::codec;
 use berth_state::codec::CodecError;
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 use thiserror::Error;
 
 /// What to make.

@@ -34,6 +34,7 @@ use std::pin::Pin;
 
 use axum::middleware::from_fn;
 use axum::routing::post_service;
+use berth_api::{Request, Response as Answer};
 use berth_proto::chunk::MAX_PUT_BYTES;
 use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
@@ -52,9 +53,8 @@ use berth_proto::v1::supplies_server::SuppliesServer;
 use berth_proto::v1::views_server::ViewsServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_tls::Leaf;
-use berth_types::api::{ApiError, ErrorKind, MasterInfo, Request, Response as Answer};
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
-use berth_types::{JobId, Role};
+use berth_types::{ApiError, ErrorKind, JobId, MasterInfo, Role};
 use futures_util::Stream;
 use tonic::service::Routes;
 use tonic::{Response, Status};
@@ -113,7 +113,7 @@ impl Shared {
     async fn serve<W, A>(&self, wire: W) -> Result<Response<A>, Status>
     where
         Request: TryFrom<W, Error = DecodeError>,
-        A: TryFrom<berth_types::Response, Error = ApiError>,
+        A: TryFrom<berth_api::Response, Error = ApiError>,
     {
         self.answer(Request::try_from(wire)?).await
     }
@@ -121,7 +121,7 @@ impl Shared {
     /// Asks the replica, and encodes its answer.
     async fn answer<A>(&self, request: Request) -> Result<Response<A>, Status>
     where
-        A: TryFrom<berth_types::Response, Error = ApiError>,
+        A: TryFrom<berth_api::Response, Error = ApiError>,
     {
         let response = self.call(request).await.map_err(|e| to_status(&e))?;
         A::try_from(response)

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use berth_agent_protocol::Directive;
 use berth_proto::convert::DirectiveParts;
 use berth_proto::v1;
-use berth_types::Directive;
-use berth_types::api::MasterInfo;
+use berth_types::MasterInfo;
 use tokio::sync::{mpsc, oneshot};
 
 /// Messages that may wait for one agent. An agent that lets more pile up is cut off; it reconnects and hears it all anew.

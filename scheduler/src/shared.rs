@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use berth_api::{Request, Response};
 use berth_raft_store::HistoryStore;
 use berth_replica::ClockReport;
 use berth_tls::{Acceptor, Dialler, Leaf, SealingKeys, TlsError};
-use berth_types::MasterId;
-use berth_types::api::{ApiError, ErrorKind, Event, MasterInfo, Request, Response};
+use berth_types::{ApiError, ErrorKind, Event, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
 use crate::config::People;

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{PolicyChange, Training};
 use jiff::ZonedDateTime;
 use jiff::civil::Time;

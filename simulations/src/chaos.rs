@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_policy::registry;
 use berth_world::{Options, SeedReport, run_options};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 

@@ -11,8 +11,7 @@ use berth_slurm::show::select::{Selection, state_names};
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{self, accounts, json, rows::rows};
 use berth_slurm::{Refusal, refusals};
-use berth_types::api::MAX_PAGE;
-use berth_types::{ErrorKind, JobFilter, JobId, JobView};
+use berth_types::{ErrorKind, JobFilter, JobId, JobView, MAX_PAGE};
 
 use super::host::Host;
 use super::{Done, Stop, print, read, refuse};

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::time::Duration;
 
+use berth_agent_protocol::step::DEADLINE_VARIABLE;
 use berth_proto::step::{CHUNK_BYTES, Incoming, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{FromTasks, TaskPlan, ToTasks, from_tasks, to_tasks};
-use berth_types::step::DEADLINE_VARIABLE;
 use berth_types::{HostUsage, JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use nix::sys::resource::{UsageWho, getrusage};

@@ -7,8 +7,7 @@ use berth_client::lookup::{find, is_hidden, page as job_page};
 use berth_client::{Client, cause};
 use berth_job::json::{full, summary};
 use berth_proto::v1::Role;
-use berth_types::api::MAX_PAGE;
-use berth_types::{JobFilter, JobId, JobState, JobView};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 

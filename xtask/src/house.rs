@@ -7,6 +7,8 @@ use std::path::PathBuf;
 /// Crates without I/O, clock, threads, unseeded randomness or async runtime, with their directories.
 pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-types", "proto/types"),
+    ("berth-api", "proto/api"),
+    ("berth-agent-protocol", "proto/agent"),
     ("berth-codec", "proto/codec"),
     ("berth-step", "proto/step"),
     ("berth-config", "proto/config"),
@@ -18,6 +20,7 @@ pub(crate) const PURE: &[(&str, &str)] = &[
     ("berth-agent-core", "node-agent/core"),
     ("berth-policy", "policy"),
     ("berth-scaling", "policy/scaling"),
+    ("berth-baselines", "policy/baselines"),
     ("berth-world", "simulations/world"),
     ("berth-job", "jobspec"),
     ("berth-slurm", "slurm/core"),
@@ -28,13 +31,18 @@ pub(crate) const PURE: &[(&str, &str)] = &[
 /// Development dependencies may additionally name anything PURE.
 pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("berth-types", &[]),
+    ("berth-api", &["berth-types"]),
+    ("berth-agent-protocol", &["berth-types"]),
     ("berth-codec", &[]),
-    ("berth-step", &["berth-types"]),
+    ("berth-step", &["berth-agent-protocol", "berth-types"]),
     ("berth-config", &["berth-types"]),
     ("berth-template", &["berth-types"]),
     ("berth-host", &[]),
     ("berth-accounts", &["berth-config", "berth-types"]),
-    ("berth-proto", &["berth-types"]),
+    (
+        "berth-proto",
+        &["berth-api", "berth-agent-protocol", "berth-types"],
+    ),
     ("berth-tls", &["berth-proto", "berth-host", "berth-types"]),
     ("berth-raft", &[]),
     ("berth-raft-store", &["berth-raft", "berth-host"]),
@@ -43,6 +51,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-replica",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-types",
             "berth-codec",
             "berth-template",
@@ -54,15 +64,25 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("berth-scaling", &[]),
     (
+        "berth-baselines",
+        &["berth-planner", "berth-policy", "berth-types"],
+    ),
+    (
         "berth-gateway",
-        &["berth-client", "berth-host", "berth-tls", "berth-types"],
+        &[
+            "berth-api",
+            "berth-client",
+            "berth-host",
+            "berth-tls",
+            "berth-types",
+        ],
     ),
     ("berth-pods", &["berth-types"]),
     (
         "berth-kube",
         &["berth-client", "berth-pods", "berth-tls", "berth-types"],
     ),
-    ("berth-agent-core", &["berth-types"]),
+    ("berth-agent-core", &["berth-agent-protocol", "berth-types"]),
     (
         "berth-policy",
         &[
@@ -75,6 +95,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-world",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-step",
             "berth-pods",
             "berth-types",
@@ -88,6 +110,9 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-scheduler",
         &[
+            "berth-agent-protocol",
+            "berth-baselines",
+            "berth-api",
             "berth-accounts",
             "berth-job",
             "berth-template",
@@ -108,6 +133,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-agent",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-step",
             "berth-accounts",
             "berth-agent-core",
@@ -128,6 +155,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-client",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-step",
             "berth-template",
             "berth-proto",
@@ -140,6 +169,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-frontend",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-client",
             "berth-host",
             "berth-job",
@@ -154,6 +185,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-slurm-commands",
         &[
+            "berth-agent-protocol",
             "berth-client",
             "berth-frontend",
             "berth-host",
@@ -180,6 +212,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-cli",
         &[
+            "berth-api",
+            "berth-agent-protocol",
             "berth-client",
             "berth-frontend",
             "berth-gateway",
@@ -198,6 +232,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-sim",
         &[
+            "berth-api",
+            "berth-baselines",
             "berth-scaling",
             "berth-world",
             "berth-policy",
@@ -218,6 +254,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     (
         "berth-train",
         &[
+            "berth-baselines",
             "berth-scaling",
             "berth-replica",
             "berth-policy",

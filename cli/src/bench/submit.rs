@@ -236,7 +236,7 @@ pub(super) async fn cancel_all(
 ) -> Result<(), Failure> {
     let mut filter = JobFilter {
         user: Some(user.to_owned()),
-        limit: berth_types::api::MAX_PAGE,
+        limit: berth_types::MAX_PAGE,
         ..JobFilter::default()
     };
     loop {

@@ -1,9 +1,9 @@
 //! What the masters know of themselves and of the nodes, judged.
 
-use berth_types::api::{MasterView, NodeView};
-use berth_types::diagnosis::Diagnosis;
-use berth_types::diagnosis::Verdict::{Fault, Untested, Warning};
-use berth_types::{HealthStage, IsolationKind, NodeState};
+use berth_api::MasterView;
+use berth_api::diagnosis::Diagnosis;
+use berth_api::diagnosis::Verdict::{Fault, Untested, Warning};
+use berth_types::{HealthStage, IsolationKind, NodeState, NodeView};
 
 use crate::local::gpus::are_declared;
 

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use berth_api::diagnosis::Verdict::{Fault, Untested};
+use berth_api::diagnosis::{Diagnosis, GpusSeen};
 use berth_client::follow::{Whose, to_the_end};
 use berth_client::logs::copy;
 use berth_client::{Client, Error, cause};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::api::NodeView;
-use berth_types::diagnosis::Verdict::{Fault, Untested};
-use berth_types::diagnosis::{Diagnosis, GpusSeen};
-use berth_types::{JobView, Outcome};
+use berth_types::{JobView, NodeView, Outcome};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -274,7 +273,7 @@ fn of_part(seen: &GpusSeen, is_hidden: bool) -> Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use berth_types::diagnosis::Verdict;
+    use berth_api::diagnosis::Verdict;
 
     use super::*;
 

@@ -7,7 +7,7 @@ mod jobs;
 
 use std::process::Command;
 
-use berth_types::diagnosis::{Diagnosis, Verdict};
+use berth_api::diagnosis::{Diagnosis, Verdict};
 use berth_types::hostlist;
 use serde_json::{Value, json};
 

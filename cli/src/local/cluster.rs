@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use berth_client::Client;
 use berth_client::local_cluster::{AgentEntry, Cluster, MasterEntry};
 
-use berth_types::NodeState;
-use berth_types::api::NodeView;
+use berth_types::{NodeState, NodeView};
 
 use super::daemons::{self, AgentSettings, Birth, MasterSettings, NEW_POLICY, Programs};
 use super::gateway;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
-use berth_types::api::NodeView;
-use berth_types::diagnosis::GpusSeen;
+use berth_api::diagnosis::GpusSeen;
+use berth_types::NodeView;
 
 use super::daemons::AGENT;
 use crate::console::note;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use berth_api::GatewayReport;
+use berth_api::gateway::{Answered, Counts};
 use berth_client::Client;
 use berth_job::jobfile::{self, Format};
-use berth_types::gateway::{Answered, Counts};
-use berth_types::{GatewayReport, GroupSpec, JobSpec, JobState, MILLI, Resources, ServiceName};
+use berth_types::{GroupSpec, JobSpec, JobState, MILLI, Resources, ServiceName};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{MARK, TEAMS, chance};

@@ -5,7 +5,7 @@ mod pipe;
 mod port;
 mod step;
 
-pub use berth_types::step::Ended;
+pub use berth_agent_protocol::step::Ended;
 pub use pipe::{Outbox, once_started, running_attempt, task_of};
 pub use port::forward;
 pub use step::{Request, StepConnection, StepHandle, new_step_id};

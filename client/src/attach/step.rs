@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use berth_agent_protocol::step::Ended;
 use berth_proto::step::{CHUNK_BYTES, Incoming, encode, id_from};
 use berth_proto::v1::attach_request::Kind;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::{self, AttachRequest, AttachTo, FromStep, ToStep, from_step, to_step};
 use berth_proto::{from_status, v1::StepOf};
 use berth_step::link::{Effect, Link};
-use berth_types::step::Ended;
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tonic::Streaming;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use berth_api::{MasterView, StatusView};
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{CertificateView, ErrorKind, Event, Identity, MasterView, Report, StatusView};
+use berth_types::{CertificateView, ErrorKind, Event, Identity, Report};
 use tonic::Streaming;
 
 use crate::client::Channel;

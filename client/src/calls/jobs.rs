@@ -2,10 +2,11 @@
 
 use std::ops::RangeInclusive;
 
+use berth_api::WhyView;
 use berth_proto::page::{Codec, JobPage};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{JobFilter, JobId, JobLedger, JobView, WhyView};
+use berth_types::{JobFilter, JobId, JobLedger, JobView};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Status, Streaming};

@@ -1,8 +1,9 @@
 //! Calls about services, their keys and their gateways.
 
+use berth_api::GatewayReport;
 use berth_proto::v1::services_client::ServicesClient;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{AccessKey, GatewayReport, JobView, Routes};
+use berth_types::{AccessKey, JobView, Routes};
 
 use crate::client::Channel;
 use crate::client::Client;

@@ -8,11 +8,9 @@ use berth_job::summary::{
     state_code, state_word, workers,
 };
 use berth_template::shell_text;
-use berth_types::api::ArrayView;
-use berth_types::hostlist;
 use berth_types::{
-    Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobView, NodeId, PastAttempt, Progress,
-    TaskPhase,
+    ArrayView, Attempt, AttemptPhase, CheckpointRecord, GroupSpec, JobView, NodeId, PastAttempt,
+    Progress, TaskPhase, hostlist,
 };
 use serde_json::{Value, json};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use berth_api::{MasterView, StatusView, WhyView};
 use berth_job::summary::state_word;
-use berth_types::{Event, MasterView, NodeId, PolicyMode, PolicyView, StatusView, WhyView};
+use berth_types::{Event, NodeId, PolicyMode, PolicyView};
 use serde_json::{Value, json};
 
 use super::policy::stage_words;

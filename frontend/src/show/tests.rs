@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_api::{MasterView, WhyView};
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, CheckpointPlaces, CheckpointRecord, Epoch, Event, GpuInfo,
     GpuShare, GroupSpec, Isolation, IsolationKind, JobId, JobSpec, JobState, JobView, MasterId,
-    MasterInfo, MasterView, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, Outcome, PastAttempt,
-    Progress, QueueRules, QueueView, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
-    WhyView,
+    MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, Outcome, PastAttempt, Progress,
+    QueueRules, QueueView, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
 };
 use serde_json::Value;
 

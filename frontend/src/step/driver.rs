@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use berth_agent_protocol::step::ID_VARIABLE;
 use berth_client::attach::{Ended, Request, StepConnection, StepHandle, new_step_id};
 use berth_client::{Client, Error};
 use berth_proto::step::{CHUNK_BYTES, Incoming, WINDOW_BYTES, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{Begin, FromTasks, Ready, StepOf, TaskPlan, ToTasks, from_tasks, to_tasks};
 use berth_step::engine::{Closed, Effect, Input, NotBegun, Notice, Placer, Spec, Step};
-use berth_types::step::ID_VARIABLE;
 use berth_types::{JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};

@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskEvent, TaskKey};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};

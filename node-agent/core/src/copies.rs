@@ -1,7 +1,8 @@
 //! Copies of other nodes' checkpoints: the shell has them, leaders hear of all of them and say what to copy and what to drop.
 
+use berth_agent_protocol::TaskEvent;
 use berth_types::host::MAX_HOST_TEXT_BYTES;
-use berth_types::{CheckpointKey, CopyStore, TaskEvent};
+use berth_types::{CheckpointKey, CopyStore};
 
 use crate::core::AgentCore;
 

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::agent::MAX_TASKS;
-use berth_types::{
-    AgentReport, CopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskEvent, TaskExit, TaskKey,
-};
+use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
+use berth_types::{CopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey};
 
 use crate::checkpoints::AttemptCheckpoints;
 use crate::effect::{Effect, StopSignal, TaskMessage};

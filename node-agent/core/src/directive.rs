@@ -3,10 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{
-    Directive, Epoch, Identity, JobId, LaunchTask, Role, TaskEvent, TaskExit, TaskInventory,
-    TaskKey, Tombstone,
-};
+use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
+use berth_types::{Epoch, Identity, JobId, Role, TaskExit, TaskInventory, TaskKey};
 
 use crate::core::{AgentCore, epochs, job_range};
 use crate::effect::Effect;

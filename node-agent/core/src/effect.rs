@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, LaunchTask};
 use berth_types::{
-    AgentReport, CheckpointFile, CheckpointKey, CopyOrder, Epoch, HealthCheck, Identity, JobId,
-    LaunchTask, TaskExit, TaskKey,
+    CheckpointFile, CheckpointKey, CopyOrder, Epoch, HealthCheck, Identity, JobId, TaskExit,
+    TaskKey,
 };
 
 use crate::fence::{Fence, Refusal};
@@ -216,7 +217,7 @@ pub enum Effect {
         /// For the keeper.
         key: TaskKey,
         /// For which job.
-        order: Arc<berth_types::StandbyOrder>,
+        order: Arc<berth_agent_protocol::StandbyOrder>,
         /// False if it is to have no process.
         runs: bool,
     },

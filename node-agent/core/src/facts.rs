@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{HostUsage, JobId, TaskEvent, TaskExit, TaskKey, TaskProgress};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{HostUsage, JobId, TaskExit, TaskKey, TaskProgress};
 
 use crate::core::{AgentCore, ask_to_stop};
 use crate::effect::Effect;

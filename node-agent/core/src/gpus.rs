@@ -8,8 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::telemetry::GpuCondition;
-use berth_types::{GpuDigest, GpuShare, JobId, TaskKey};
+use berth_types::{GpuCondition, GpuDigest, GpuShare, JobId, TaskKey};
 
 use crate::core::{AgentCore, never_started};
 use crate::effect::Effect;

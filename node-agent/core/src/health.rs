@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskEvent, TaskKey};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::Effect;

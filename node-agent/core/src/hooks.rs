@@ -12,8 +12,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::host::MAX_HOST_TEXT_BYTES;
-use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, LaunchTask, TaskEvent, TaskKey};
+use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::Effect;

@@ -1,8 +1,9 @@
 //! Facts that a shell feeds into the core.
 
+use berth_agent_protocol::Directive;
 use berth_types::{
-    CheckpointFile, CheckpointKey, CheckpointRecord, CopyStore, Directive, Epoch, HealthCheck,
-    HostLoad, Isolation, JobId, TaskExit, TaskKey, TaskProgress,
+    CheckpointFile, CheckpointKey, CheckpointRecord, CopyStore, Epoch, HealthCheck, HostLoad,
+    Isolation, JobId, TaskExit, TaskKey, TaskProgress,
 };
 
 use crate::gpus::GpuFact;
@@ -184,7 +185,7 @@ pub enum Input {
     /// A task can regroup, and is so far.
     Membership(TaskKey, berth_types::Membership),
     /// A task has told what it has imported.
-    Imports(TaskKey, std::sync::Arc<berth_types::Imports>),
+    Imports(TaskKey, std::sync::Arc<berth_agent_protocol::Imports>),
     /// A standby is ready, or it is over.
     Standby {
         /// As in [`Effect::StartStandby`](crate::Effect::StartStandby).

@@ -1,6 +1,7 @@
 //! What the leader hears: full inventories and progress.
 
-use berth_types::{TaskEvent, TaskExit, TaskInventory, TaskKey};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{TaskExit, TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
 use crate::facts::damaged_events;

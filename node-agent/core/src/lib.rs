@@ -9,7 +9,7 @@
 //!
 //! What holds whatever the order of inputs:
 //! - at most one epoch of a job has live processes here; a newer one waits until the older ones are gone;
-//! - an ended task stays in every inventory until a leader said [`forget`](berth_types::Directive::forget);
+//! - an ended task stays in every inventory until a leader said [`forget`](berth_agent_protocol::Directive::forget);
 //! - an epoch that a tombstone has named never starts;
 //! - a GPU that is read from a driver is handed out only after a look that began after its last task ended;
 //! - a task is stopped by a tombstone, by a newer epoch of its job, or by the lease of a `fence` job: never by absence.
@@ -38,6 +38,7 @@ mod regroup;
 pub mod roster;
 mod standby;
 pub mod task;
+pub mod telemetry;
 mod usage;
 
 pub use crate::core::{AgentConfig, AgentCore};

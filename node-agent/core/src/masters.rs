@@ -1,7 +1,7 @@
 //! Where the masters are: what leaders said of it, and whom to try next.
 //!
 //! The configured masters may all have been replaced since the agent was configured, so whoever leads tells its agents where
-//! all masters listen ([`Directive::masters`](berth_types::Directive::masters)). What is [`KnownMasters`] outlives the agent
+//! all masters listen ([`Directive::masters`](berth_agent_protocol::Directive::masters)). What is [`KnownMasters`] outlives the agent
 //! beside its fence. [`Route`] tries those first; the configured ones stay in turn, for a cluster that moved as a whole or
 //! was restored.
 

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{CheckpointInterval, Epoch, JobId, Notice, Rank, SignalTime, StopNote, TaskKey};
+use berth_agent_protocol::{CheckpointInterval, Notice, SignalTime};
+use berth_types::{Epoch, JobId, Rank, StopNote, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};

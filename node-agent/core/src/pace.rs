@@ -1,6 +1,7 @@
 //! What the leader is told of the host for the pace of tasks, and what it wants of slow and hanging ones.
 
-use berth_types::{HostLoad, Shares, TaskEvent, TaskKey};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{HostLoad, Shares, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};

@@ -2,7 +2,8 @@
 //!
 //! A server under load is slow to answer its check. Taking it away would only load the others, so silence counts much later than a no.
 
-use berth_types::{Check, CheckOrder, Readiness, TaskEvent, TaskKey};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{Check, CheckOrder, Readiness, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::Effect;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::{GenerationOrder, Imports, Membership, TaskEvent, TaskKey};
+use berth_agent_protocol::{Imports, TaskEvent};
+use berth_types::{GenerationOrder, Membership, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};

@@ -3,7 +3,7 @@
 //! Places of tasks are indices in the offer, so an index once given to a GPU stays its own: one that is no longer listed
 //! keeps its place (and is lost), a new one gets a place at the end.
 
-use berth_types::telemetry::{GpuIdentity, GpuPath};
+use crate::telemetry::{GpuIdentity, GpuPath};
 use berth_types::{GpuInfo, gpu_model};
 
 /// Model of a GPU that does not tell its name.

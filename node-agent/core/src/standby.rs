@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{JobId, Rank, StandbyOrder, TaskEvent, TaskKey};
+use berth_agent_protocol::{StandbyOrder, TaskEvent};
+use berth_types::{JobId, Rank, TaskKey};
 
 use crate::core::{AgentCore, job_range};
 use crate::effect::Effect;

@@ -11,7 +11,8 @@
 use berth_types::orphan::TaskDescription;
 use std::sync::Arc;
 
-use berth_types::{LaunchTask, LostNodeRule, TaskExit, TaskInventory, TaskProgress};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{LostNodeRule, TaskExit, TaskInventory, TaskProgress};
 use serde::{Deserialize, Serialize};
 
 use crate::prepare::{DamagedCheckpoint, Prepared};

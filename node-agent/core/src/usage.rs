@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{GpuDigest, HostUsage, JobId, TaskEvent, TaskKey, Usage, UsageReport};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{GpuDigest, HostUsage, JobId, TaskKey, Usage, UsageReport};
 
 use crate::core::AgentCore;
 use crate::gpus::{GpuFact, Tenants};

@@ -10,13 +10,11 @@ use berth_agent_core::{
     AgentConfig, AgentCore, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, KnownMasters,
     PrepareFault, Prepared, StopSignal, TaskMessage,
 };
+use berth_agent_protocol::{AgentReport, Directive};
 use berth_host::service;
 use berth_proto::run::USUAL_UMASK;
 use berth_proto::v1;
-use berth_types::{
-    Abilities, Account, Admission, AgentReport, Directive, Isolation, JobId, NodeSpec, TaskExit,
-    TaskKey,
-};
+use berth_types::{Abilities, Account, Admission, Isolation, JobId, NodeSpec, TaskExit, TaskKey};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::Instant;
 

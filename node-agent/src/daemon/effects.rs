@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::{Effect, Fence, Input, TaskMemo};
-use berth_types::{Epoch, JobId, LaunchTask, TaskExit, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{Epoch, JobId, TaskExit, TaskKey};
 
 use crate::acting::acting;
 use crate::cgroup::Limits;

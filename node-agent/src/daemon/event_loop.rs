@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_agent_core::{Input, KeptPhase, KeptTask, is_standby};
+use berth_agent_protocol::Directive;
 use berth_host::service::{self, Watchdog};
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
-use berth_types::Directive;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};

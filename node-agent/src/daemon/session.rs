@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_agent_core::Input;
+use berth_agent_protocol::AgentReport;
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
-use berth_types::{AgentReport, TaskKey};
+use berth_types::TaskKey;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 

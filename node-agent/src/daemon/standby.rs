@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_agent_core::{Input, KeptTask, is_standby};
-use berth_types::{LaunchTask, Setup, StandbyOrder, TaskExit, TaskKey};
+use berth_agent_protocol::{LaunchTask, StandbyOrder};
+use berth_types::{Setup, TaskExit, TaskKey};
 use rustix::process::Pid;
 
 use super::agent::Agent;

@@ -6,8 +6,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use berth_types::diagnosis::{Diagnosis, GpusSeen, Verdict};
-use berth_types::{GpuCondition, GpuReading};
+use berth_agent_core::telemetry::GpuReading;
+use berth_api::diagnosis::{Diagnosis, GpusSeen, Verdict};
+use berth_types::GpuCondition;
 
 use crate::gpu::inventory::FABRIC_DOWN;
 use crate::gpu::line::{Driver, Line};
@@ -166,7 +167,7 @@ impl Survey {
 
 #[cfg(test)]
 mod tests {
-    use berth_types::telemetry::GpuMig;
+    use berth_agent_core::telemetry::GpuMig;
 
     use super::*;
 

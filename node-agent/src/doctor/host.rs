@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use berth_types::diagnosis::Diagnosis;
-use berth_types::diagnosis::Verdict::{Fault, Warning};
+use berth_api::diagnosis::Diagnosis;
+use berth_api::diagnosis::Verdict::{Fault, Warning};
 
 use crate::cgroup::place;
 use crate::launch::container::Kind;
@@ -230,7 +230,7 @@ pub(super) fn clock(is_synchronised: bool) -> Diagnosis {
 
 #[cfg(test)]
 mod tests {
-    use berth_types::diagnosis::Verdict;
+    use berth_api::diagnosis::Verdict;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use berth_types::diagnosis::{Diagnosis, Verdict};
+use berth_api::diagnosis::{Diagnosis, Verdict};
 
 use crate::launch::container::{Kind, Runtime};
 

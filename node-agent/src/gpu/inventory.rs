@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading};
 use berth_agent_core::{GpuFact, GpuProcessFact, Input, roster};
-use berth_types::telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuProcess, GpuReading};
-use berth_types::{Epoch, GpuDigest, GpuInfo, JobId, Rank, TaskKey};
+use berth_types::{Epoch, GpuCondition, GpuDigest, GpuInfo, JobId, Rank, TaskKey};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 

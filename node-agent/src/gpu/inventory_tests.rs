@@ -1,6 +1,6 @@
 use super::*;
 use crate::gpu::line::Waiting;
-use berth_types::telemetry::{GpuMemory, GpuMig, GpuNvlink, GpuXid};
+use berth_agent_core::telemetry::{GpuMemory, GpuMig, GpuNvlink, GpuXid};
 
 fn gpus(dir: &tempfile::TempDir) -> Gpus {
     Gpus::open(&Layout::new(dir.path()))

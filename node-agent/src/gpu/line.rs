@@ -1,6 +1,6 @@
 //! What the probe says: one line of JSON each, in no particular order but for [`Line::Driver`], which is the first.
 
-use berth_types::telemetry::{GpuIdentity, GpuPath, GpuReading, GpuXid};
+use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuReading, GpuXid};
 use serde::{Deserialize, Serialize};
 
 /// The word on the probe's standard input that asks for readings now; a number follows, which only grows.

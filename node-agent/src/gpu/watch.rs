@@ -17,7 +17,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use berth_types::telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid};
+use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuReading, GpuXid};
+use berth_types::GpuCondition;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::{mpsc, watch};

@@ -4,9 +4,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use berth_agent_protocol::LaunchTask;
 use berth_proto::run::JOB_TLS;
 use berth_tls::{AUTHORITY, IDENTITY};
-use berth_types::{LaunchTask, TaskSecret};
+use berth_types::TaskSecret;
 
 /// Its files travel among the task's secrets, under names that no user can give one.
 pub(crate) fn is_file(secret: &TaskSecret) -> bool {

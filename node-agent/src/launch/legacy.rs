@@ -2,8 +2,9 @@
 //!
 //! Their generated scripts need nothing here: they run as the commands that they are.
 
+use berth_agent_protocol::LaunchTask;
 use berth_proto::{run, step};
-use berth_types::{LaunchTask, Origin, Terminal};
+use berth_types::{Origin, Terminal};
 
 /// The task's origin, from its fields or else from its variables.
 pub(crate) fn origin(launch: &LaunchTask) -> Origin {

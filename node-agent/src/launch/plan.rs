@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use berth_agent_core::env::{LocalEnv, open_gpus, task_env};
 use berth_agent_core::{PrepareFault, Prepared};
+use berth_agent_protocol::LaunchTask;
 use berth_proto::{run, step};
-use berth_types::{LaunchTask, Origin, Rank, Recipients, TaskKey, Terminal};
+use berth_types::{Origin, Rank, Recipients, TaskKey, Terminal};
 
 use super::accounts::login_env;
 use super::bash::{self, Bash};

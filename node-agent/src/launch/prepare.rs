@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use berth_agent_core::env::{HOST_FILE, host_file};
 use berth_agent_core::{PrepareFault, Prepared};
-use berth_types::{Account, JobId, LaunchTask, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{Account, JobId, TaskKey};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use berth_agent_core::{PrepareFault, Prepared};
-use berth_types::{Image, LaunchTask, Mount, Setup};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{Image, Mount, Setup};
 use rustix::fs::Access;
 use rustix::process::{getegid, geteuid};
 

@@ -4,9 +4,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use berth_agent_protocol::LaunchTask;
 use berth_proto::v1::Parcel;
+use berth_types::TaskKey;
 use berth_types::script::{PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
-use berth_types::{LaunchTask, TaskKey};
 
 use super::plan::Env;
 use super::setup::BERTH_INSIDE;

@@ -4,7 +4,8 @@
 //! for it show the same here. A reading that a GPU does not have has no series. Base units and full words stand in
 //! Berth's own.
 
-use berth_types::telemetry::{GpuCondition, GpuMemory, GpuReading};
+use berth_agent_core::telemetry::{GpuMemory, GpuReading};
+use berth_types::GpuCondition;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 

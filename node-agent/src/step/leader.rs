@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use berth_types::step::LEADER_FILE;
+use berth_agent_protocol::step::LEADER_FILE;
 
 /// How often an agent that has a leader rewrites the file. A dead agent cannot remove it, so its age is what counts.
 pub(crate) const EVERY: Duration = Duration::from_secs(10);

@@ -24,11 +24,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use berth_agent_core::env::step_env;
+use berth_agent_protocol::step::DEADLINE_VARIABLE;
+use berth_agent_protocol::{GroupOfTask, LaunchTask, Seats};
 use berth_proto::v1;
-use berth_types::step::DEADLINE_VARIABLE;
-use berth_types::{
-    Epoch, GpuShare, GroupOfTask, JobId, LaunchTask, MILLI, Rank, Seats, TaskKey, TaskRules,
-};
+use berth_types::{Epoch, GpuShare, JobId, MILLI, Rank, TaskKey, TaskRules};
 
 /// How a step is started.
 #[derive(Clone, Debug, clap::Args)]

@@ -6,8 +6,9 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use berth_agent_core::PrepareFault;
+use berth_agent_protocol::LaunchTask;
 use berth_types::pattern::{NO_INDEX, Placeholders};
-use berth_types::{LaunchTask, Setup, TaskKey};
+use berth_types::{Setup, TaskKey};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fgetxattr, fsetxattr, fstatvfs};
 use rustix::io::Errno;
 

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use berth_agent_protocol::step::ID_VARIABLE;
 use berth_types::script::TASKS_COMMAND;
-use berth_types::step::ID_VARIABLE;
 use berth_types::{Recipients, TaskKey};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
+use berth_agent_protocol::Imports;
+use berth_agent_protocol::standby::MAX_RECIPE_BYTES;
 use berth_types::curves::{Figure, FigureReport};
-use berth_types::standby::MAX_RECIPE_BYTES;
-use berth_types::{
-    BatchReport, CheckpointFile, Imports, Membership, StepTimes, TaskKey, TaskProgress,
-};
+use berth_types::{BatchReport, CheckpointFile, Membership, StepTimes, TaskKey, TaskProgress};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

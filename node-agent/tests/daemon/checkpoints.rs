@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use berth_types::{CheckpointRecord, Epoch, JobId, TaskEvent};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{CheckpointRecord, Epoch, JobId};
 use sha2::{Digest, Sha256};
 
 use crate::harness::{FakeMaster, Node, key, shell, until};

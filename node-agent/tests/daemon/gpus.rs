@@ -5,9 +5,10 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use berth_agent::metrics::table::METRICS;
+use berth_agent_protocol::LaunchTask;
 use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::{Curve, Event, Hang, Mig, Process, Scenario};
-use berth_types::{GpuShare, LaunchTask, NodeSpec, TaskKey};
+use berth_types::{GpuShare, NodeSpec, TaskKey};
 
 use crate::harness::{FakeMaster, Node, alive, key, shell, until};
 

@@ -4,7 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use berth_agent::cgroup::place::Mount;
-use berth_types::{Hook, HostReport, IsolationKind, TaskEvent, TaskInventory};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{Hook, HostReport, IsolationKind, TaskInventory};
 
 use crate::harness::{FakeMaster, Node, alive, key, shell, until};
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_agent_protocol::LaunchTask;
 use berth_proto::v1::{ClosePipe, PipeError, StepOf, Typed, master_message, to_step};
-use berth_types::{LaunchTask, Origin, TaskKey};
+use berth_types::{Origin, TaskKey};
 
 use crate::harness::{FakeMaster, Node, key, shell, until};
 use crate::steps::{Caller, of, refused};

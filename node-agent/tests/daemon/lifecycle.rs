@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
-use berth_types::{GpuShare, LaunchTask, TaskEvent, TaskInventory, TaskKey};
+use berth_agent_protocol::{LaunchTask, TaskEvent};
+use berth_types::{GpuShare, TaskInventory, TaskKey};
 
 use crate::harness::{FakeMaster, Node, alive, key, shell, until};
 

@@ -1,6 +1,6 @@
 //! Finding the leader, and ends that happen while there is none.
 
-use berth_types::Directive;
+use berth_agent_protocol::Directive;
 
 use crate::harness::{FakeMaster, Node, key, shell, until};
 

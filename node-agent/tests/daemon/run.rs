@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_fake_host::mount::HangingMount;
 use berth_proto::run;
 use berth_proto::v1::input_client::InputClient;
 use berth_proto::v1::{InputPiece, LogStream, ReadLog};
-use berth_types::{LaunchTask, TaskEvent, TaskKey, Watch};
+use berth_types::{TaskKey, Watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 

@@ -1,6 +1,7 @@
 //! What tasks say on the socket, from the task's side.
 
-use berth_types::{BatchReport, TaskEvent, TaskProgress};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{BatchReport, TaskProgress};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

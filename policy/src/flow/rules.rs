@@ -9,8 +9,8 @@ use berth_planner::policy::View;
 use berth_types::{Epoch, MILLI, QueueRules};
 
 use super::choice::capacity;
+use crate::duration::AGED_MS;
 use crate::fleet::{Fleet, Limit};
-use crate::srtf::AGED_MS;
 
 /// True if others have had little left for so long that this one would starve, until it has had GPUs for as long: else the same
 /// others would stop it in the next round.

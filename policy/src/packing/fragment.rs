@@ -187,6 +187,6 @@ impl FragmentMeter {
 }
 
 /// `F` of a seat as it is.
-pub(super) fn of_seat(gauge: &Gauge, seat: &Seat) -> u64 {
+pub fn of_seat(gauge: &Gauge, seat: &Seat) -> u64 {
     gauge.node(&seat.parts, seat.millicpu, &seat.gpus)
 }

@@ -5,7 +5,7 @@
 //! twenty-fifth of a GPU are equal, and the first of them wins, which keeps the rest of the cluster free.
 //!
 //! The weights were found by `berth-train packing`, which fills a cluster with recorded workloads again and again. With a
-//! weight of -1 for `fragmented` alone this is [`fgd`](super::fgd) to within its rounding.
+//! weight of -1 for `fragmented` alone this is `fgd` to within its rounding.
 
 use std::collections::BTreeMap;
 

@@ -4,14 +4,11 @@
 //! One walk, one rule for each policy. [`packer`] goes through the queue in order and seats each job's workers one after the other on
 //! the node with the highest score; a [`Rule`] is the score and the choice of GPUs on that node. The rules are those
 //! that Weng et al. compare in "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
-//! Descent" (USENIX ATC 2023), one file each: [`fgd`] is theirs, [`best_fit`] one that they measure it against, as are
-//! those in [`baselines`](crate::baselines), and [`learned`] was trained to beat it.
+//! Descent" (USENIX ATC 2023), in `berth-baselines`, and [`learned`], which was trained to beat them.
 //!
-//! Start reading at [`best_fit`], the shortest rule, then [`fgd`]; [`fleet`] is what they look at.
+//! Start reading at [`packer`]; [`fleet`] is what rules look at.
 
 pub mod ask;
-pub mod best_fit;
-pub mod fgd;
 pub mod fleet;
 pub mod fragment;
 pub mod learned;
@@ -20,8 +17,6 @@ pub mod packer;
 pub mod seat;
 pub mod workload;
 
-pub use best_fit::BestFit;
-pub use fgd::Fgd;
 pub use fragment::FragmentMeter;
 pub use learned::{LearnedPacking, Weights};
 pub use packer::{Packer, Rule};

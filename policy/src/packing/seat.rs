@@ -138,7 +138,7 @@ impl Seat {
 
     /// The GPUs whose loss has the best score, with that score. `score` is told what would be free on each GPU. Whole GPUs are
     /// the [`tightest`](Self::tightest); of GPUs with equally much left only the first is looked at for a part.
-    pub(super) fn best_gpus(&self, ask: &Ask, score: impl Fn(&[u32]) -> i32) -> (i32, Vec<u16>) {
+    pub fn best_gpus(&self, ask: &Ask, score: impl Fn(&[u32]) -> i32) -> (i32, Vec<u16>) {
         let mut free = self.gpus.clone();
         if !ask.is_fraction() {
             let gpus = self.tightest(ask);

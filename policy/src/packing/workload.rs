@@ -114,7 +114,7 @@ impl Typical {
     }
 
     /// What counts from now on, if that is due or nobody knows yet what counts.
-    pub(super) fn renew(&mut self, state: &State, is_known: bool) -> Option<Workload> {
+    pub fn renew(&mut self, state: &State, is_known: bool) -> Option<Workload> {
         let next = state.next_job;
         let is_due = match self.learned_at {
             None => true,

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_baselines::by_name;
 use berth_planner::policy::{POOL_LABEL, Policy, Pool, View};
 use berth_planner::{Plan, PlanLimits, decide};
-use berth_policy::by_name;
 use berth_state::State;
 use berth_state::apply::apply;
 use berth_state::command::{Command, LogEntry, ProposalTag};

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_baselines::by_name;
 use berth_planner::insight::{Configuration, Insight, Insights, Speed};
 use berth_planner::policy::{Backfill, Policy, Proposal, Rest, View};
 use berth_planner::{Plan, PlanLimits, decide, plan};
-use berth_policy::by_name;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
 use berth_state::{Command, LogEntry, State};

@@ -21,5 +21,5 @@ mod scripts;
 use berth_planner::policy::Policy;
 
 fn policy(name: &str) -> Box<dyn Policy> {
-    berth_policy::by_name(name).unwrap_or_else(|error| panic!("{error}"))
+    berth_baselines::by_name(name).unwrap_or_else(|error| panic!("{error}"))
 }

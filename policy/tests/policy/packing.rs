@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_baselines::{BestFit, DotProduct, Fgd, GpuClustering, GpuPacking, Random};
 use berth_planner::View;
 use berth_planner::insight::Insights;
 use berth_planner::policy::{Action, Policy, Proposal};
 use berth_planner::{Plan, PlanLimits, plan};
-use berth_policy::baselines::{DotProduct, GpuClustering, GpuPacking, Random};
 use berth_policy::packing::{
-    BestFit, Fgd, FragmentMeter, LearnedPacking, Packer, Rule, Typical, Weights, Workload,
+    FragmentMeter, LearnedPacking, Packer, Rule, Typical, Weights, Workload,
 };
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
@@ -462,7 +462,7 @@ proptest! {
                 }
                 Happening::Drain(nth, drain) => {
                     let nodes: Vec<_> = cluster.state.nodes.keys().copied().collect();
-                    let drain = drain.then(|| berth_types::api::Drain {
+                    let drain = drain.then(|| berth_types::Drain {
                         reason: String::new(),
                         evict: false,
                     });

@@ -1,10 +1,10 @@
 //! What masters and agents say to each other.
 
-use berth_types::orphan::TaskDescription;
-use berth_types::{
-    AgentReport, CheckpointInterval, Directive, Epoch, Identity, JobId, Notice, Rank, Shares,
-    SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
+use berth_agent_protocol::{
+    AgentReport, CheckpointInterval, Directive, Notice, SignalTime, TaskEvent, Tombstone,
 };
+use berth_types::orphan::TaskDescription;
+use berth_types::{Epoch, Identity, JobId, Rank, Shares, TaskExit, TaskInventory, TaskKey};
 use v1::task_event::Kind;
 use v1::task_state::{Inventory, Preparing, Running};
 

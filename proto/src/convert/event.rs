@@ -1,7 +1,6 @@
 //! Events.
 
-use berth_types::api::Event;
-use berth_types::{JobId, NodeId};
+use berth_types::{Event, JobId, NodeId};
 
 use super::DecodeError;
 use crate::v1;

@@ -1,8 +1,9 @@
 //! What gateways and the leader tell each other, and keys.
 
-use berth_types::api::{ApiError, Request, Response};
-use berth_types::gateway::{Answered, Counts, Endpoint, Route};
-use berth_types::{AccessKey, Epoch, GatewayReport, JobId, Routes, ServiceName};
+use berth_api::gateway::{Answered, Counts};
+use berth_api::{GatewayReport, Request, Response};
+use berth_types::gateway::{Endpoint, Route};
+use berth_types::{AccessKey, ApiError, Epoch, JobId, Routes, ServiceName};
 
 use super::response::unexpected;
 use super::{DecodeError, wire};

@@ -1,8 +1,9 @@
 //! Health: readings in short, tests, and how GPUs and nodes are doing.
 
+use berth_api::Request;
 use berth_types::{
     GpuCondition, GpuDigest, GpuEvent, HealthCheck, HealthNote, HealthOrder, HealthStage,
-    HealthView, Request,
+    HealthView,
 };
 use v1::gpu_event::{Checked, Digests, Kind, Xid};
 

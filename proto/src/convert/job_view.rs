@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use berth_types::api::{ArrayView, ExpectedStart, JobView, Progress, WhyView};
+use berth_api::WhyView;
 use berth_types::curves::Figure;
-use berth_types::{Element, JobId, JobSpec, JobState, NodeId, Outcome};
+use berth_types::{
+    ArrayView, Element, ExpectedStart, JobId, JobSpec, JobState, JobView, NodeId, Outcome, Progress,
+};
 
 use super::{DecodeError, list, optional, required, wire};
 use crate::v1;

@@ -6,10 +6,10 @@ use std::iter::Peekable;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use berth_types::{
-    Directive, Element, ElementOfTask, GroupOfTask, JobId, LaunchTask, PeersOfGroup, Rank, Seats,
-    TaskKey,
+use berth_agent_protocol::{
+    Directive, ElementOfTask, GroupOfTask, LaunchTask, PeersOfGroup, Seats,
 };
+use berth_types::{Element, JobId, Rank, TaskKey};
 use prost::Message;
 
 use super::job::{lost_node_from, lost_node_to};

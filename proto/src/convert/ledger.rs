@@ -1,7 +1,7 @@
 //! The goodput ledger.
 
-use berth_types::api::{ApiError, Request, Response};
-use berth_types::{JobId, JobLedger, Ledger, Report, ReportRow, TimeClass};
+use berth_api::{Request, Response};
+use berth_types::{ApiError, JobId, JobLedger, Ledger, Report, ReportRow, TimeClass};
 
 use super::response::unexpected;
 use super::{DecodeError, list, required, wire};

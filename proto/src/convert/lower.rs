@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use berth_types::LaunchTask;
+use berth_agent_protocol::LaunchTask;
 
 use crate::run;
 

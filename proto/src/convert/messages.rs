@@ -1,6 +1,7 @@
 //! Wishes to be sent messages.
 
-use berth_types::api::{ApiError, Response};
+use berth_api::Response;
+use berth_types::ApiError;
 use berth_types::messages::{Notify, Occasion};
 
 use super::DecodeError;

@@ -53,8 +53,7 @@ mod usage;
 mod views;
 mod workflow;
 
-use berth_types::Fault;
-use berth_types::api::ApiError;
+use berth_types::{ApiError, Fault};
 use thiserror::Error;
 
 pub use launch::DirectiveParts;

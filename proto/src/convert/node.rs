@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_types::api::NodeView;
-use berth_types::{Abilities, Admission, GpuInfo, Isolation, JobId, NodeId, NodeSpec, NodeState};
+use berth_types::{
+    Abilities, Admission, GpuInfo, Isolation, JobId, NodeId, NodeSpec, NodeState, NodeView,
+};
 
 use super::{DecodeError, list, narrow, required, wire};
 use crate::v1;

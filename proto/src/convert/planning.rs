@@ -1,6 +1,6 @@
 //! Snapshots for policies that decide for others. What callers have no use for is filled in.
 
-use berth_types::planning::{KnownJob, KnownNode, KnownSpeed, Question};
+use berth_api::planning::{KnownJob, KnownNode, KnownSpeed, Question};
 use berth_types::{JobId, JobSpec, NodeId, QueueView};
 
 use super::{DecodeError, list, required};

@@ -1,11 +1,11 @@
 //! Pods, and what bridges and the leader tell each other.
 
-use berth_types::api::{ApiError, Request, Response};
+use berth_api::{Request, Response};
 use berth_types::pods::{
     Kubelet, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef, PodReport, PodStep, PodStop,
     PodTask, PodWork, Pods, StopKind,
 };
-use berth_types::{Epoch, JobId};
+use berth_types::{ApiError, Epoch, JobId};
 
 use super::response::unexpected;
 use super::{DecodeError, list, narrow, optional, required, wire};

@@ -1,6 +1,6 @@
 //! Queues and reservations.
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{
     ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing, Window,
 };

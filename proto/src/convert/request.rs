@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::api::{Drain, JobFilter, MasterInfo, Request};
-use berth_types::{Epoch, JobChange, JobId, JobSpec, MasterId, Rank};
+use berth_api::Request;
+use berth_types::{Drain, Epoch, JobChange, JobFilter, JobId, JobSpec, MasterId, MasterInfo, Rank};
 use uuid::Uuid;
 
 use super::job_view::job_state;

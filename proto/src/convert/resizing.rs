@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use berth_types::standby::MAX_RECIPE_BYTES;
+use berth_agent_protocol::standby::MAX_RECIPE_BYTES;
+use berth_agent_protocol::{Imports, StandbyOrder, TaskEvent};
 use berth_types::{
-    Compression, Epoch, Generation, GenerationOrder, Imports, JobId, Membership, Rank,
-    StandbyOrder, TaskEvent, TaskKey,
+    Compression, Epoch, Generation, GenerationOrder, JobId, Membership, Rank, TaskKey,
 };
 
 use super::{DecodeError, narrow, optional, required};

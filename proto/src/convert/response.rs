@@ -1,9 +1,7 @@
 //! Answers. `TryFrom<Response>` fails with the error that the answer is, if it is one.
 
-use berth_types::api::{
-    ApiError, ErrorKind, Event, MasterInfo, MasterView, NodeCounts, Response, StatusView,
-};
-use berth_types::{JobId, MasterId};
+use berth_api::{MasterView, NodeCounts, Response, StatusView};
+use berth_types::{ApiError, ErrorKind, Event, JobId, MasterId, MasterInfo};
 
 use super::job_view::job_state;
 use super::{DecodeError, list, wire};

@@ -1,6 +1,6 @@
 //! The rollout of the learned policy.
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{
     ApiError, Canary, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
     PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView,

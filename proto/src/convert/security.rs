@@ -1,6 +1,6 @@
 //! Roles, identities and certificates.
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{ApiError, CertificateView, Identity, Role};
 
 use super::response::unexpected;

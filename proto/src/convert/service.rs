@@ -158,13 +158,15 @@ pub(super) fn readiness_to(key: &TaskKey, readiness: &Readiness) -> v1::Readines
     wire
 }
 
-pub(super) fn readiness_from(r: v1::Readiness) -> Result<berth_types::TaskEvent, DecodeError> {
+pub(super) fn readiness_from(
+    r: v1::Readiness,
+) -> Result<berth_agent_protocol::TaskEvent, DecodeError> {
     let readiness = match (r.dead, r.ready) {
         (true, _) => Readiness::Dead(r.reason),
         (false, true) => Readiness::Ready(r.models),
         (false, false) => Readiness::NotReady(r.reason),
     };
-    Ok(berth_types::TaskEvent::Readiness(
+    Ok(berth_agent_protocol::TaskEvent::Readiness(
         required(r.key, "readiness.key")?,
         readiness,
     ))

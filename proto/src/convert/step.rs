@@ -1,6 +1,6 @@
 //! Messages between a step's caller and its hosts.
 
-use berth_types::step::{Ended, FromHost, Output, ToHost};
+use berth_agent_protocol::step::{Ended, FromHost, Output, ToHost};
 
 use crate::v1::to_step::Done;
 use crate::v1::{self, from_step, to_step};

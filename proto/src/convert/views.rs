@@ -1,9 +1,10 @@
 //! Tiles, curves and holdings. Clients take them as they are on the wire.
 
-use berth_types::api::{ApiError, Request, Response};
+use berth_agent_protocol::TaskEvent;
+use berth_api::views::{Holding, HoldingsRequest, JobName, NodeTiles, OverviewRequest};
+use berth_api::{Request, Response};
 use berth_types::curves::{Figure, FigureReport, Point};
-use berth_types::views::{Holding, HoldingsRequest, JobName, NodeTiles, OverviewRequest};
-use berth_types::{JobId, NodeId, TaskEvent, TaskKey};
+use berth_types::{ApiError, JobId, NodeId, TaskKey};
 
 use super::response::unexpected;
 use super::{DecodeError, required};

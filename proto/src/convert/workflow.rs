@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::api::{Accepted, ApiError, Request, Response};
-use berth_types::{After, JobId, JobSpec, Workflow, WorkflowJob};
+use berth_api::{Accepted, Request, Response};
+use berth_types::{After, ApiError, JobId, JobSpec, Workflow, WorkflowJob};
 use uuid::Uuid;
 
 use super::request::key_from;

@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_agent_protocol::step::Ended;
 use berth_types::StepExit;
 use berth_types::script::TASKS_COMMAND;
-use berth_types::step::Ended;
 
 use crate::{GRACE_MS, KILL, TERM};
 

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use berth_types::step::{CHUNK_BYTES, Ended, FromHost, Output, ToHost, WINDOW_BYTES};
+use berth_agent_protocol::step::{CHUNK_BYTES, Ended, FromHost, Output, ToHost, WINDOW_BYTES};
 
 use crate::{GRACE_MS, KILL, unseen};
 

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use berth_types::step::{Ended, FromHost, ToHost, WINDOW_BYTES};
+use berth_agent_protocol::step::{Ended, FromHost, ToHost, WINDOW_BYTES};
 use berth_types::{ApiError, ErrorKind};
 
 use crate::unseen;

@@ -1,10 +1,10 @@
 //! Rules about long times and older hosts, which the chaos simulation does not reach.
 
+use berth_agent_protocol::step::{Ended, FromHost, ToHost};
 use berth_step::engine::{Closed, Effect, Input, NotBegun, Notice, OnFailure, Spec, Step};
 use berth_step::host::{self, GUARDED_AWAY_MS, Host, SPOOL_BYTES};
 use berth_step::link::{self, Link, Request};
 use berth_step::{GRACE_MS, KILL, TERM};
-use berth_types::step::{Ended, FromHost, ToHost};
 use berth_types::{ApiError, ErrorKind, StepExit};
 
 const DAY_MS: u64 = 86_400_000;

@@ -1,10 +1,9 @@
 //! Directives that launch thousands of tasks, for agents of both kinds.
 
+use berth_agent_protocol::{Directive, LaunchTask, Tombstone};
 use berth_proto::convert::DirectiveParts;
 use berth_proto::{MAX_ANSWER_BYTES, v1};
-use berth_types::{
-    Directive, Epoch, GpuShare, JobId, LaunchTask, LostNodeRule, Rank, TaskKey, Tombstone,
-};
+use berth_types::{Epoch, GpuShare, JobId, LostNodeRule, Rank, TaskKey};
 use prost::Message;
 
 fn key(job: u64, rank: u32) -> TaskKey {

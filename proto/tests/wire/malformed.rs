@@ -1,9 +1,10 @@
 //! Malformed messages: an error that names the field, never a panic.
 
+use berth_agent_protocol::{AgentReport, Directive};
+use berth_api::planning::Question;
+use berth_api::{Request, StatusView, WhyView};
 use berth_proto::{DecodeError, v1};
-use berth_types::api::{JobView, NodeView, Request, StatusView, WhyView};
-use berth_types::planning::Question;
-use berth_types::{AgentReport, Attempt, Directive, NodeSpec, PolicyView, QueueView};
+use berth_types::{Attempt, JobView, NodeSpec, NodeView, PolicyView, QueueView};
 use proptest::prelude::*;
 use prost::Message;
 

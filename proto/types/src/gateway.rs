@@ -1,4 +1,4 @@
-//! What gateways and the leader tell each other, and the keys that gateways ask for.
+//! The routes to services, and the keys that gateways ask for.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,6 @@ use crate::{Epoch, JobId};
 
 /// Most keys of one user.
 pub const MAX_KEYS_OF_USER: usize = 100;
-/// Requests are counted by how many were open at their replica, themselves included: from each of these on.
-pub const CROWDS: [u32; 20] = [
-    1, 2, 3, 4, 5, 7, 9, 13, 17, 25, 33, 49, 65, 97, 129, 193, 257, 385, 513, 1_025,
-];
 
 /// A service, whichever job it is at the moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,32 +32,6 @@ impl std::fmt::Display for ServiceName {
     }
 }
 
-/// Answered requests that have met the same crowd.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered {
-    /// How many.
-    pub requests: u32,
-    /// Those that their replica was too late for.
-    pub late: u32,
-    /// From passing them on to their last bytes, summed.
-    pub busy_us: u64,
-}
-
-/// What a gateway has counted of a service since its last report.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
-    /// Of which.
-    pub service: ServiceName,
-    /// Requests that came.
-    pub requests: u32,
-    /// Requests that failed or were late.
-    pub missed: u32,
-    /// Requests that wait for a replica now.
-    pub held: u32,
-    /// By [`CROWDS`].
-    pub answered: Vec<Answered>,
-}
-
 /// A replica's attempt, with the requests that are open at it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -73,23 +43,6 @@ pub struct Endpoint {
     pub address: String,
     /// In a report, those of that gateway. In a route, those of all others.
     pub open: u32,
-}
-
-/// What a gateway tells the leader, one report at a time.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatewayReport {
-    /// Drawn at its start.
-    pub gateway: u64,
-    /// Counts up. A report that comes twice counts once.
-    pub serial: u64,
-    /// Where clients reach it.
-    pub url: String,
-    /// Every replica that it may still send a request to, or has one open at.
-    pub holds: Vec<Endpoint>,
-    /// Of the services that there is news of.
-    pub counts: Vec<Counts>,
-    /// It is its last.
-    pub is_last: bool,
 }
 
 /// Where the requests of a service go.

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Fault, GpuCondition};
+use crate::Fault;
 
 /// Most bytes of free text in one piece of evidence.
 pub const MAX_EVIDENCE_BYTES: usize = 200;
@@ -67,7 +67,7 @@ pub struct GpuDigest {
     pub xids: Option<u64>,
     /// Why it takes no task though it answers and none is there, such as `has its memory held by process 7, python`.
     pub occupied: Option<String>,
-    /// What the driver advises to do about it: NVML's number, see [`GpuAdvice`](crate::telemetry::GpuAdvice).
+    /// What the driver advises to do about it: NVML's number, see [`GpuAdvice`].
     #[serde(default)]
     pub recovery_action: Option<u64>,
 }
@@ -312,6 +312,52 @@ impl HealthOrder {
                 vec![Fault::new("reason", "empty", hint)]
             }
             HealthOrder::Quarantine { .. } | HealthOrder::Return => Vec::new(),
+        }
+    }
+}
+
+/// Whether a GPU answers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GpuCondition {
+    /// Nothing was heard of it yet.
+    #[default]
+    Unknown,
+    /// It answers.
+    Answering,
+    /// A call to its driver does not return.
+    Unresponsive,
+    /// It fell off the bus, or the driver no longer lists it.
+    Lost,
+    /// The driver wants it reset before it can be used.
+    ResetRequired,
+}
+
+/// What a driver advises to do about a GPU. XID 154 says that the advice has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GpuAdvice {
+    /// Nothing, or nothing that concerns this GPU alone.
+    Nothing,
+    /// End what runs on it and reset it.
+    Reset,
+    /// Restart the machine.
+    RestartMachine,
+    /// Give it nothing new, and reset it once nothing runs on it.
+    Drain,
+}
+
+impl GpuAdvice {
+    /// By NVML's number (`nvmlDeviceGpuRecoveryAction_t`).
+    pub fn of(recovery_action: u64) -> Self {
+        match recovery_action {
+            // The GPU, its bus.
+            1 | 6 => Self::Reset,
+            // The node, the system.
+            2 | 7 => Self::RestartMachine,
+            // Traffic between GPUs has to end, or part of the GPU is out of order.
+            3 | 4 => Self::Drain,
+            // 5 concerns the machines that NVLink joins, as a whole.
+            _ => Self::Nothing,
         }
     }
 }

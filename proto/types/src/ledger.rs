@@ -87,7 +87,7 @@ pub struct Report {
     pub from_ms: u64,
     /// Up to here.
     pub to_ms: u64,
-    /// By queue and user, those that held most first; at most [`MAX_PAGE`](crate::api::MAX_PAGE).
+    /// By queue and user, those that held most first; at most [`MAX_PAGE`](crate::MAX_PAGE).
     pub rows: Vec<ReportRow>,
     /// Everybody else, together.
     pub others: Ledger,

@@ -1,25 +1,23 @@
-//! The vocabulary of Berth: ids, units, resources, job specs, and what masters and agents tell each other.
+//! The vocabulary of Berth: ids, units, resources, job specs, and the records that the replicated state holds.
 //!
 //! Owns plain data and the rules that a value must obey by itself ([`JobSpec::faults`](job::JobSpec::faults)).
 //! Must not know: the wire format, the log format, any policy, any clock. Times are milliseconds since the Unix
 //! epoch, UTC, and are handed in.
 //!
-//! Start reading at [`job`] (what a user submits), then [`attempt`] (one incarnation of it) and [`agent`] (what a
-//! master tells an agent and hears back).
+//! Start reading at [`job`] (what a user submits), then [`attempt`] (one incarnation of it). Nearly every crate is
+//! rebuilt when this one changes, so what only travels belongs in `berth-api` or `berth-agent-protocol`.
 
 pub mod account;
 pub mod admission;
-pub mod agent;
 pub mod allotment;
-pub mod api;
 pub mod array;
 pub mod attempt;
 pub mod batch;
 pub mod checkpoint;
 pub mod compression;
 pub mod curves;
-pub mod diagnosis;
-pub mod error_line;
+pub mod error;
+pub mod event;
 pub mod fault;
 pub mod gateway;
 pub mod generation;
@@ -32,6 +30,7 @@ pub mod identity;
 pub mod image;
 pub mod inheritance;
 pub mod job;
+pub mod job_view;
 pub mod launcher;
 pub mod layout;
 pub mod ledger;
@@ -42,7 +41,6 @@ pub mod origin;
 pub mod orphan;
 pub mod pace;
 pub mod pattern;
-pub mod planning;
 pub mod pods;
 pub mod queue;
 pub mod resources;
@@ -55,30 +53,19 @@ pub mod service;
 pub mod setup;
 pub mod shell_words;
 pub mod sizes;
-pub mod standby;
-pub mod step;
 pub mod stop;
 pub mod suitability;
 pub mod supply;
-pub mod telemetry;
+pub mod task;
 pub mod text_map;
 pub mod units;
 pub mod usage;
-pub mod views;
 pub mod watch;
 pub mod window;
 pub mod workflow;
 
 pub use account::Account;
 pub use admission::{Abilities, Admission, Needs};
-pub use agent::{
-    AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, Notice,
-    PeersOfGroup, Seats, SignalTime, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
-};
-pub use api::{
-    ApiError, Drain, ErrorKind, Event, ExpectedStart, JobFilter, JobView, MasterInfo, MasterView,
-    NodeView, Progress, Request, Response, StatusView, WhyView,
-};
 pub use array::{ArraySpec, Axis, Element, IndexRange, Indices};
 pub use attempt::{
     Attempt, AttemptEnd, AttemptPhase, PastAttempt, TaskPhase, TaskPlacement, TaskRecord,
@@ -89,22 +76,25 @@ pub use checkpoint::{
     CopyStore,
 };
 pub use compression::Compression;
+pub use error::{ApiError, ErrorKind};
+pub use event::Event;
 pub use fault::Fault;
-pub use gateway::{AccessKey, GatewayReport, Routes, ServiceName};
+pub use gateway::{AccessKey, Routes, ServiceName};
 pub use generation::{Generation, GenerationOrder, Loan, Membership};
 pub use health::{
-    Evidence, Finding, GpuDigest, GpuEvent, HealthCheck, HealthNote, HealthOrder, HealthStage,
-    HealthView, Outage, Sign,
+    Evidence, Finding, GpuAdvice, GpuCondition, GpuDigest, GpuEvent, HealthCheck, HealthNote,
+    HealthOrder, HealthStage, HealthView, Outage, Sign,
 };
 pub use host::{Hook, HostReport, Isolation, IsolationKind};
 pub use id::{Epoch, JobId, MasterId, NodeId, Rank};
 pub use identity::{CertificateView, Grant, Identity, JoinToken, Role};
 pub use image::{Image, ImageSource, Mount};
 pub use job::{CheckpointSpec, GroupSpec, JobSpec, JobState, LostNodeRule, Outcome, RestartSpec};
+pub use job_view::{ArrayView, ExpectedStart, JobFilter, JobView, MAX_PAGE, Progress};
 pub use launcher::Launcher;
 pub use layout::{Layout, NodeShare};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
-pub use node::{GpuInfo, Layer, NodeSpec, NodeState};
+pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeSpec, NodeState, NodeView};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
 pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
@@ -126,11 +116,10 @@ pub use service::{
     Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
 };
 pub use setup::{Setup, Upload};
-pub use standby::{Imports, StandbyOrder};
 pub use stop::{StopCause, StopNote};
 pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
-pub use telemetry::{GpuCondition, GpuIdentity, GpuPath, GpuReading, GpuXid, PciePath};
+pub use task::{TaskExit, TaskInventory, TaskKey};
 pub use text_map::TextMap;
 pub use usage::{HostUsage, Usage, UsageReport};
 pub use watch::Watch;

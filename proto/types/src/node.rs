@@ -1,12 +1,13 @@
-//! Nodes: what an agent offers when it registers.
+//! Nodes: what an agent offers when it registers, and what callers see of it. Also the address of a master.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::admission::MAX_NODE_USERS;
 use crate::job::name_faults;
-use crate::{Admission, Fault};
+use crate::{Admission, Fault, GpuDigest, HealthView, Isolation, JobId, NodeId};
 
 /// Most GPUs of one node.
 pub const MAX_GPUS: usize = 256;
@@ -190,4 +191,53 @@ impl NodeSpec {
         ];
         labels + gpus + own.iter().map(|text| text.len()).sum::<usize>()
     }
+}
+
+/// A node is to be taken out of service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
+    /// Why, for people.
+    pub reason: String,
+    /// Move running jobs away instead of letting them finish.
+    pub evict: bool,
+}
+
+/// Where a master listens.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MasterInfo {
+    /// `host:port` of its gRPC service, for clients, agents and other masters.
+    pub address: String,
+}
+
+/// A node as shown to people and scripts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeView {
+    /// Its id.
+    pub id: NodeId,
+    /// What it offers.
+    pub spec: Arc<NodeSpec>,
+    /// Whether it can be used.
+    pub state: NodeState,
+    /// Why it drains or is lost.
+    pub reason: String,
+    /// Since when it is in this state.
+    pub since_ms: u64,
+    /// Share used of each GPU in thousandths, by index.
+    pub used_milligpu: Vec<u32>,
+    /// CPUs in use, in thousandths.
+    pub used_millicpu: u32,
+    /// Memory in use.
+    pub used_mem_bytes: u64,
+    /// Tasks on it.
+    pub tasks: u32,
+    /// Jobs on it, ascending.
+    pub jobs: Vec<JobId>,
+    /// True if the leader hears it now.
+    pub connected: bool,
+    /// How it isolates tasks, while it is connected.
+    pub isolation: Isolation,
+    /// The node's own health first, then that of its GPUs; what was never unwell is not listed.
+    pub health: Vec<HealthView>,
+    /// Newest readings of its GPUs, as far as the leader has heard any.
+    pub telemetry: Vec<GpuDigest>,
 }

@@ -17,7 +17,7 @@ use berth_state::{Notes, State};
 
 pub use verdict::{Fallback, Verdict};
 
-/// Decides. Implementations live in `berth-policy`; the same object serves masters and the simulator.
+/// Decides. Implementations live in `berth-policy` and `berth-baselines`; the same object serves masters and the simulator.
 pub trait Policy: Send {
     /// Name, as configured and shown.
     fn name(&self) -> &str;

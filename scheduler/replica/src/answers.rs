@@ -8,10 +8,11 @@ mod status;
 mod unplanned;
 mod views;
 
-use berth_types::api::{
-    ApiError, ErrorKind, JobFilter, JobView, MAX_PAGE, Request, Response, WhyView,
+use berth_api::{Request, Response, WhyView};
+use berth_types::{
+    ApiError, AttemptPhase, ErrorKind, JobChange, JobFilter, JobId, JobState, JobView, MAX_PAGE,
+    NodeId, Outcome,
 };
-use berth_types::{AttemptPhase, JobChange, JobId, JobState, NodeId, Outcome};
 
 use self::changes::{change_text, changed_text};
 use self::logs::locate;
@@ -450,7 +451,7 @@ impl Leader<'_> {
         Response::Events { events, next_seq }
     }
 
-    fn node_view(&self, node: &berth_state::Node) -> berth_types::api::NodeView {
+    fn node_view(&self, node: &berth_state::Node) -> berth_types::NodeView {
         let connected = self.agents.is_connected(node.id);
         let mut view = query::node_view(self.state, node, connected, self.agents.telemetry());
         if let Some(isolation) = self.agents.isolation(node.id) {

@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use berth_types::MasterId;
-use berth_types::api::{ApiError, ErrorKind, Request, Response};
+use berth_api::{Request, Response};
 use berth_types::pods::{PODS_SINCE, PodStep};
+use berth_types::{ApiError, ErrorKind, MasterId};
 
 use super::leader::Leader;
 use super::proposals::{Waiter, most_bytes_of_call};

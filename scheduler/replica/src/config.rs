@@ -1,7 +1,6 @@
 //! Settings of a replica. Times are milliseconds.
 
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 
 use super::pools::PoolConfig;
 use berth_planner::PlanLimits;

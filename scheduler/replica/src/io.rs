@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, Directive};
+use berth_api::{Request, Response};
 use berth_raft::Persist;
-use berth_types::api::{Event, JobFilter, MasterInfo, Request, Response};
-use berth_types::{AgentReport, Directive, JobId, MasterId, NodeSpec};
+use berth_types::{Event, JobFilter, JobId, MasterId, MasterInfo, NodeSpec};
 use bytes::Bytes;
 
 use crate::peer::PeerMessage;

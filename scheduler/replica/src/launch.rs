@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_agent_protocol::{ElementOfTask, GroupOfTask, LaunchTask, PeersOfGroup, Seats};
 use berth_types::{
-    Attempt, AttemptPhase, BatchLaunch, Check, CheckpointHolder, CheckpointRecord, ElementOfTask,
-    GroupOfTask, GroupSpec, HeldFor, JobId, JobSpec, LaunchTask, NodeId, PeersOfGroup, Rank, Seats,
-    TaskKey, TaskPhase, TaskRecord, TaskSecret,
+    Attempt, AttemptPhase, BatchLaunch, Check, CheckpointHolder, CheckpointRecord, GroupSpec,
+    HeldFor, JobId, JobSpec, NodeId, Rank, TaskKey, TaskPhase, TaskRecord, TaskSecret,
 };
 
 use berth_template::{Filled, Instance};

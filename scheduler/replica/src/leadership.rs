@@ -1,8 +1,7 @@
 //! Who leads: when this master begins to serve and when it stops, and who is told of that and of the other masters.
 
 use berth_raft::Raft;
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 
 use super::clock::Office;
 use super::leader::Memory;

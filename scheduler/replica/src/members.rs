@@ -6,9 +6,9 @@
 //! Whoever leads promotes learners that have caught up, so a failover in the middle only delays. Which master a new one
 //! replaces is remembered by the leader alone: after a failover just then, the operator removes the old one.
 
+use berth_api::{Request, Response};
 use berth_raft::{MembershipChange, PeerProgress, ProposeError, Raft};
-use berth_types::MasterId;
-use berth_types::api::{ApiError, ErrorKind, MasterInfo, Request, Response};
+use berth_types::{ApiError, ErrorKind, MasterId, MasterInfo};
 
 use super::Effect;
 use super::leader::Leader;

@@ -1,9 +1,9 @@
 //! What a leader adds to messages: it finds the jobs that have waited for long. Its shell sends them.
 
+use berth_api::{Request, Response};
 use berth_state::command::{CURVES_SINCE, Command};
-use berth_types::api::{ApiError, MAX_PAGE, Request, Response};
 use berth_types::messages::MessageOrder;
-use berth_types::{Fault, JobId, JobSpec};
+use berth_types::{ApiError, Fault, JobId, JobSpec, MAX_PAGE};
 
 use crate::leader::Leader;
 

@@ -1,7 +1,6 @@
 //! Operators' orders about the health of nodes and GPUs.
 
-use berth_types::HealthOrder;
-use berth_types::api::{ApiError, ErrorKind};
+use berth_types::{ApiError, ErrorKind, HealthOrder};
 
 use super::leader::Leader;
 use berth_state::command::Command;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_api::{Request, Response};
 use berth_codec::Layout;
-use berth_types::JobSpec;
-use berth_types::api::{JobView, Request, Response};
+use berth_types::{JobSpec, JobView};
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 

@@ -25,8 +25,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::api::{ApiError, Drain, ErrorKind};
-use berth_types::{NodeId, NodeSpec};
+use berth_types::{ApiError, Drain, ErrorKind, NodeId, NodeSpec};
 
 use super::Effect;
 use super::leader::Leader;

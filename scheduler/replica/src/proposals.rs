@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use berth_api::Request;
 use berth_raft::Raft;
-use berth_types::api::Request;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use bytes::Bytes;
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::api::{ApiError, ErrorKind, Response};
+use berth_api::Response;
 use berth_types::{
-    JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyMode, PolicyTally, PolicyView,
+    ApiError, ErrorKind, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyMode,
+    PolicyTally, PolicyView,
 };
 
 use super::answers::{no_such_job, not_found};

@@ -2,8 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use berth_types::api::{ApiError, ErrorKind};
-use berth_types::{JobId, JobSpec};
+use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
 
 use super::answers::{no_such_job, not_found};
 use super::leader::Leader;

@@ -13,7 +13,7 @@ const PAGE_BYTES: usize = 256 << 10;
 pub(super) fn scripts(state: &State, after: JobId) -> Vec<SealedScript> {
     let (mut page, mut bytes) = (Vec::new(), 0);
     for (id, job) in state.jobs.range(JobId(after.0.saturating_add(1))..) {
-        if bytes >= PAGE_BYTES || page.len() >= berth_types::api::MAX_PAGE as usize {
+        if bytes >= PAGE_BYTES || page.len() >= berth_types::MAX_PAGE as usize {
             break;
         }
         if let Some(parcel) = job.batch.as_ref().and_then(|batch| batch.parcel.as_deref()) {

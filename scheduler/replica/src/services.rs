@@ -10,10 +10,10 @@ mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_api::{GatewayReport, Response, WhyView};
 use berth_state::command::{Command, ServiceOrder};
 use berth_state::{Job, query};
-use berth_types::api::{Response, WhyView};
-use berth_types::{AttemptPhase, Epoch, GatewayReport, JobId, Readiness, ServiceName, ServiceView};
+use berth_types::{AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceView};
 
 use crate::leader::Leader;
 pub(crate) use gateways::Gateways;

@@ -1,7 +1,7 @@
 //! Snapshots of the state: taken now and then so that the log stays short, and installed where a master is too far behind.
 
+use berth_api::Response;
 use berth_raft::{Snapshot, SnapshotMeta};
-use berth_types::api::Response;
 use bytes::Bytes;
 
 use super::{Effect, Replica};

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_api::{Accepted, Request, Response};
 use berth_state::command::{Command, WorkflowOrder};
 use berth_state::{State, codec, query};
-use berth_types::api::{Accepted, ApiError, Request, Response};
-use berth_types::{Fault, JobChange, JobId, JobSpec, Workflow};
+use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, Workflow};
 
 use super::leader::Leader;
 use super::{misspelt, partition, secrets};

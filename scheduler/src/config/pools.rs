@@ -56,7 +56,7 @@ pub(super) fn check_policy(config: &Config, top: &Section<'_>) {
     if let Some(pool) = elastic
         // Another one stands here in the place of one that is not known.
         && !top.is_faulty("policy")
-        && !berth_policy::sizes_pools(policy)
+        && !berth_baselines::sizes_pools(policy)
     {
         let (name, most) = (&pool.name, pool.max_nodes);
         let what = format!("`{policy}` never asks for nodes of pool `{name}`");

@@ -1,8 +1,8 @@
 //! The error line of a failed job. It is read from the node when a notification is sent, so the log never has a task's output.
 
+use berth_api::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
+use berth_api::{Request, Response};
 use berth_proto::v1::{LogStream, LogsRequest};
-use berth_types::api::{Request, Response};
-use berth_types::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
 use berth_types::{AttemptEnd, JobId};
 use futures_util::StreamExt;
 

@@ -1,9 +1,9 @@
 //! What the leader says of the cluster.
 
+use berth_api::{MasterView, Request, Response, StatusView};
 use berth_planner::policy::POOL_LABEL;
-use berth_types::api::{ApiError, MasterView, Request, Response};
 use berth_types::{
-    Ledger, NO_LIMIT, NodeState, NodeView, PolicyView, QueueView, Report, StatusView, TimeClass,
+    ApiError, Ledger, NO_LIMIT, NodeState, NodeView, PolicyView, QueueView, Report, TimeClass,
 };
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response as Answer};
-use berth_types::NodeView;
-use berth_types::api::{ApiError, Request, Response};
+use berth_api::{Request, Response};
+use berth_types::{ApiError, NodeView};
 use serde::Serialize;
 
 use super::{Source, cluster, nonsense, read, unavailable};

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use berth_tls::Leaf;
-use berth_types::Role;
-use berth_types::api::{ApiError, ErrorKind};
+use berth_types::{ApiError, ErrorKind, Role};
 
 /// What a call asks of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_agent_protocol::{AgentReport, MAX_TASKS_BEFORE};
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::v1::agent_message::Kind;
 use berth_proto::{DecodeError, to_status, v1};
 use berth_replica::Input;
-use berth_types::agent::MAX_TASKS_BEFORE;
-use berth_types::api::{ApiError, ErrorKind, Request as Call, Response as Answer};
 use berth_types::supply::MAX_STORED_DATASETS;
-use berth_types::{AgentReport, NodeSpec, SupplyNote};
+use berth_types::{ApiError, ErrorKind, NodeSpec, SupplyNote};
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::step::WINDOW_BYTES;
 use berth_proto::to_status;
 use berth_proto::v1::attach_request::Kind as Asked;
 use berth_proto::v1::attach_to::Target;
 use berth_proto::v1::master_message::Kind;
 use berth_proto::v1::{self, PipeError};
-use berth_types::api::{ApiError, ErrorKind, Request as Call, Response as Answer};
-use berth_types::{Epoch, JobId, Rank, TaskKey};
+use berth_types::{ApiError, Epoch, ErrorKind, JobId, Rank, TaskKey};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;

@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use berth_api::{Request, Response, StatusView};
 use berth_proto::{CHUNK_BYTES, to_status, v1};
 use berth_raft::{Membership, Snapshot, SnapshotMeta};
 use berth_raft_store::{HistoryRecord, HistoryStore, StoreError, Verified};
 use berth_state::codec;
-use berth_types::api::{ApiError, ErrorKind, Request, Response, StatusView};
+use berth_types::{ApiError, ErrorKind};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;

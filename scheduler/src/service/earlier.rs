@@ -3,8 +3,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::api::{MAX_PAGE, Request as Call, Response as Answer};
-use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView};
+use berth_api::{Request as Call, Response as Answer};
+use berth_types::{ApiError, ErrorKind, JobFilter, JobId, JobView, MAX_PAGE};
 
 use crate::shared::Shared;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::api::{ApiError, Request, Response};
+use berth_api::{Request, Response};
 use berth_types::inheritance::{Inherited, MAX_SOURCES};
-use berth_types::{Fault, JobSpec, JobView};
+use berth_types::{ApiError, Fault, JobSpec, JobView};
 use futures_util::future::join_all;
 
 use crate::shared::Shared;

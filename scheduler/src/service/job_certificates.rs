@@ -1,10 +1,10 @@
 //! Certificates of jobs. Their commands start programs and ask to be queued again, from nodes that have no certificate of the user's.
 
+use berth_agent_protocol::{Directive, LaunchTask};
 use berth_proto::run::JOB_TLS;
 use berth_proto::v1::change_job_request::Change;
 use berth_tls::{Leaf, now_ms};
-use berth_types::api::ApiError;
-use berth_types::{Directive, Identity, JobId, LaunchTask, Role, SecretValue, TaskSecret};
+use berth_types::{ApiError, Identity, JobId, Role, SecretValue, TaskSecret};
 
 use super::access::denied;
 use crate::shared::Shared;

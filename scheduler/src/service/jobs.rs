@@ -2,7 +2,8 @@
 
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
-use berth_types::{JobChange, JobId, Role, api};
+use berth_types::{JobChange, JobId, Role};
+
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
@@ -95,8 +96,8 @@ impl v1::jobs_server::Jobs for Jobs {
         if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
-        let mut call = api::Request::try_from(request)?;
-        if let api::Request::ChangeJob { change, .. } = &mut call
+        let mut call = berth_api::Request::try_from(request)?;
+        if let berth_api::Request::ChangeJob { change, .. } = &mut call
             && let JobChange::TimeLimit { by_admin, .. } = change
         {
             *by_admin = caller.is_none_or(|leaf| leaf.identity.role == Role::Admin);

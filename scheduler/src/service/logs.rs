@@ -1,9 +1,9 @@
 //! Output of tasks: read by the node's agent, relayed by the leader, passed on by other masters.
 
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::v1::master_message::Kind;
 use berth_proto::{convert, to_status, v1};
-use berth_types::api::{ApiError, ErrorKind, Request as Call, Response as Answer};
-use berth_types::{Epoch, JobId, Rank, TaskKey};
+use berth_types::{ApiError, Epoch, ErrorKind, JobId, Rank, TaskKey};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tonic::{Request, Status};

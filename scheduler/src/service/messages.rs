@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use berth_api::Request as Call;
 use berth_proto::{to_status, v1};
-use berth_types::Role;
-use berth_types::api::{ApiError, Request as Call};
 use berth_types::messages::{MessageOrder, Notify};
+use berth_types::{ApiError, Role};
 use tonic::{Request, Response, Status};
 
 use super::access::{caller, denied};

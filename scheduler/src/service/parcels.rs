@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use berth_api::{Request, Response};
 use berth_tls::SealingKeys;
-use berth_types::api::{ApiError, ErrorKind, Request, Response};
 use berth_types::script::PARCEL;
 use berth_types::secret::SealedScript;
-use berth_types::{Fault, HeldFor, JobId, JobSpec, SecretValue};
+use berth_types::{ApiError, ErrorKind, Fault, HeldFor, JobId, JobSpec, SecretValue};
 use futures_util::future::join_all;
 
 use crate::shared::Shared;

@@ -1,9 +1,9 @@
 //! `berth.v1.Policies`.
 
+use berth_api::Request as Call;
 use berth_policy::learned::{self, Artifact};
 use berth_proto::{to_status, v1};
-use berth_types::api::{ApiError, ErrorKind, Request as Call};
-use berth_types::{PolicyArtifact, PolicyChange, SHIPPED};
+use berth_types::{ApiError, ErrorKind, PolicyArtifact, PolicyChange, SHIPPED};
 use tonic::{Request, Response, Status};
 
 use super::access::caller;

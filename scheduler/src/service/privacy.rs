@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::{DecodeError, to_status};
-use berth_types::api::{Request as Call, Response as Answer};
 use berth_types::{
     ApiError, ArraySpec, AttemptEnd, AttemptPhase, Event, GroupSpec, JobId, JobSpec, JobState,
     JobView, Role,

@@ -1,12 +1,12 @@
 //! `berth.v1.Secrets`. A value is sealed where it comes in, and opened where it leaves for a task of its user.
 
+use berth_agent_protocol::Directive;
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::{to_status, v1};
 use berth_tls::SealingKeys;
-use berth_types::api::{Request as Call, Response as Answer};
 use berth_types::secret::{MAX_SECRET_BYTES, variable_fault};
 use berth_types::{
-    ApiError, Directive, ErrorKind, Fault, Role, SealedSecret, SecretChange, SecretValue,
-    TaskSecret,
+    ApiError, ErrorKind, Fault, Role, SealedSecret, SecretChange, SecretValue, TaskSecret,
 };
 use tonic::{Request, Response, Status};
 

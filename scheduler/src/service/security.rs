@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::{convert, to_status, v1};
 use berth_tls::{Acceptor, MAX_TOKEN_MS, MAX_USES, Names, TlsError, lifetime_ms, now_ms};
-use berth_types::api::{ApiError, ErrorKind, Request as Call, Response as Answer};
-use berth_types::{Grant, Identity, Role};
+use berth_types::{ApiError, ErrorKind, Grant, Identity, Role};
 use tonic::{Request, Response, Status};
 use tracing::info;
 

@@ -1,8 +1,8 @@
 //! `berth.v1.Services`.
 
+use berth_api::Request as Call;
 use berth_proto::v1;
 use berth_types::AccessKey;
-use berth_types::api::Request as Call;
 use tonic::{Request, Response, Status};
 
 use super::secrets::user_of;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_api::{Request, Response};
 use berth_tls::Leaf;
-use berth_types::api::{ApiError, Request, Response};
-use berth_types::{Identity, Role};
+use berth_types::{ApiError, Identity, Role};
 
 use super::access::denied;
 use crate::shared::Shared;

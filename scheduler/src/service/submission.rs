@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use berth_accounts::{Refusal, Rules};
+use berth_api::{Request as Call, Response as Answer};
 use berth_proto::v1;
 use berth_replica::MAX_WORKFLOW_FAULTS;
 use berth_tls::Leaf;
-use berth_types::api::{Request as Call, Response as Answer};
 use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow};
 
 use super::access::denied;

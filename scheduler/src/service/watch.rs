@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use berth_api::{Request, Response};
 use berth_proto::{to_status, v1};
-use berth_types::JobId;
-use berth_types::api::{Event, MAX_PAGE, Request, Response};
+use berth_types::{Event, JobId, MAX_PAGE};
 use futures_util::stream;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;

@@ -38,8 +38,7 @@ mod transition;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::api::Event;
-use berth_types::{JobId, NodeId};
+use berth_types::{Event, JobId, NodeId};
 
 pub use attempts::copies::MAX_HOLDERS;
 pub use attempts::reservations::MAX_RESERVATIONS;

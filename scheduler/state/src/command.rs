@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::api::{Drain, MasterInfo};
 use berth_types::{
-    CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
-    JobChange, JobId, JobSpec, MasterId, NodeId, NodeSpec, PolicyChange, Progress, QueueChange,
-    Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement, UsageReport,
-    Workflow,
+    CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, Grant, HealthOrder, Identity,
+    JobChange, JobId, JobSpec, MasterId, MasterInfo, NodeId, NodeSpec, PolicyChange, Progress,
+    QueueChange, Rank, SecretChange, Sign, SupplyNote, TaskInventory, TaskKey, TaskPlacement,
+    UsageReport, Workflow,
 };
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,6 @@
 //! Reads: jobs, nodes and counts as callers see them. Pure functions of the state; who may read when is the replica's.
 
 mod fit;
-mod holdings;
 mod layout;
 mod ledger;
 mod models;
@@ -11,13 +10,14 @@ mod reason;
 mod services;
 mod short;
 mod supplies;
-mod tiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::api::{ArrayView, JobFilter, JobView, NodeView};
-use berth_types::{Element, Isolation, JobId, JobState, NodeState, Outcome};
+use berth_types::{
+    ArrayView, Element, Isolation, JobFilter, JobId, JobState, JobView, NodeState, NodeView,
+    Outcome,
+};
 
 use crate::health;
 use crate::health::Telemetry;
@@ -25,7 +25,6 @@ use crate::records::order::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
-pub use holdings::holdings;
 pub use layout::with_layouts;
 pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
@@ -34,7 +33,6 @@ pub use queues::{queue_views, windows};
 pub use reason::{of_order, of_wait};
 pub use services::routes;
 pub use supplies::{importers, imports, uploads};
-pub use tiles::node_tiles;
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {
@@ -310,7 +308,8 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
         && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }
 
-fn node_reason(state: &State, node: &Node, connected: bool) -> String {
+/// Why a node takes no work; empty if it does.
+pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
     let machine = || Some(state.health.get(&node.id)?.machine.why_now(state.time_ms));
     match (node.lost, &node.drain) {
         (true, _) => node.reason.clone(),

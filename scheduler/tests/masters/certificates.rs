@@ -8,8 +8,7 @@ use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_tls::{Dialler, Names, TlsError, lifetime_ms, now_ms};
-use berth_types::Role;
-use berth_types::api::ErrorKind;
+use berth_types::{ErrorKind, Role};
 use tonic::transport::Channel;
 
 async fn create(

@@ -2,8 +2,7 @@
 
 use crate::support::{Running, error, key, ok, one_master, spec, submission, submit, within};
 use berth_proto::v1;
-use berth_types::JobSpec;
-use berth_types::api::ErrorKind;
+use berth_types::{ErrorKind, JobSpec};
 
 type Row = (v1::SubmitRequest, &'static str, &'static str);
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use berth_baselines::{by_name_for, by_name_with};
 use berth_planner::policy::Policy;
 use berth_policy::packing::Workload as Typical;
-use berth_policy::{Fifo, NameError, by_name_for, by_name_with};
+use berth_policy::{Fifo, NameError};
 use berth_types::{DEFAULT_QUEUE, Sharing};
 use berth_world::twin::{Cluster, Faults, Foresight, Rounds, Scaling, Setting, Trace, TraceJob};
 use clap::{Args, ValueEnum};

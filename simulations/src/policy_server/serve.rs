@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use berth_api::planning::Question;
 use berth_proto::{MAX_ANSWER_BYTES, to_status, v1};
 use berth_state::command::Bundle;
 use berth_types::JobId;
-use berth_types::planning::Question;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tonic::transport::Server;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use berth_api::planning::Question;
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, PlanLimits};
 use berth_policy::NameError;
-use berth_types::planning::Question;
 use berth_types::{ApiError, ErrorKind, Fault};
 use tokio::sync::Mutex as Turns;
 
@@ -111,7 +111,7 @@ impl Sessions {
     fn policy(&self, name: &str) -> Result<Box<dyn Policy>, ApiError> {
         let policy = match name == self.usual {
             true => workload::by_name(name),
-            false => berth_policy::by_name(name),
+            false => berth_baselines::by_name(name),
         };
         policy.map_err(|error| {
             let hint = "as `berth-sim run --policy` takes it, without files";

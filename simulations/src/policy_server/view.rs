@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use berth_api::planning::{KnownJob, KnownNode, KnownSpeed, Question};
 use berth_planner::insight::{Configuration, Insight, Record, Speed};
 use berth_planner::policy::View;
 use berth_state::{Job, Node, Queue, State};
-use berth_types::api::Drain;
-use berth_types::planning::{KnownJob, KnownNode, KnownSpeed, Question};
 use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, DEFAULT_QUEUE, Epoch, MILLI, PastAttempt,
-    TaskPhase, TaskRecord,
+    Attempt, AttemptEnd, AttemptPhase, CheckpointRecord, DEFAULT_QUEUE, Drain, Epoch, MILLI,
+    PastAttempt, TaskPhase, TaskRecord,
 };
 
 /// The view of a sound question, in this round of its session.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::bail;
-use berth_policy::registry;
+use berth_baselines::registry;
 use clap::{Args, ValueEnum};
 
 use super::table::{self, Band, Comparison, Row};

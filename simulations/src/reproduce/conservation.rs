@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use berth_policy::by_name;
+use berth_baselines::by_name;
 use berth_world::twin::{self, NodeFaults, Scaling};
 
 use super::preemption;

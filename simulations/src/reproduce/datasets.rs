@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use berth_policy::by_name;
+use berth_baselines::by_name;
 use berth_types::{MILLI, Setup, TimeClass};
 use berth_world::twin::{self, Datasets, Overheads, Setting};
 

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use berth_baselines::by_name_for;
 use berth_planner::policy::Policy;
+use berth_policy::NameError;
 use berth_policy::packing::Workload;
-use berth_policy::{NameError, by_name_for};
 use berth_world::twin::{self, Cluster, Setting, Trace, TwinError};
 use thiserror::Error;
 

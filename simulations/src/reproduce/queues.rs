@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_baselines::by_name;
 use berth_planner::policy::Policy;
-use berth_policy::{NameError, by_name};
+use berth_policy::NameError;
 use berth_types::{JobSpec, MILLI};
 use berth_world::twin::{
     self, Cluster, Foresight, Overhead, Overheads, Setting, Trace, TraceJob, Truth, TwinError,

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_policy::registry;
 use berth_world::twin::adaptive::{Knowledge, Tuning};
 use berth_world::twin::{self, Outcome, Rounds, Setting};
 

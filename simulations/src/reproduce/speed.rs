@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use berth_baselines::registry;
 use berth_planner::View;
 use berth_planner::insight::Insights;
 use berth_planner::{PlanLimits, decide};
-use berth_policy::registry;
 use berth_state::{Job, Node, State};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId,

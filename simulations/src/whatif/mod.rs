@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use berth_policy::registry;
+use berth_baselines::registry;
 use berth_world::twin::{self, Progress};
 use clap::Args;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_policy::registry;
+use berth_baselines::registry;
 use berth_sim::cluster;
 use berth_sim::input::Source;
 use berth_sim::load::{self, Extras, Format, Limits};

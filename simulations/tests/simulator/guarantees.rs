@@ -78,7 +78,7 @@ impl Policy for Careless {
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
         let mut before = view.clone();
         before.state.cluster_version = berth_types::rules::GUARANTEES_SINCE - 1;
-        let by_name = |name| berth_policy::by_name(name).expect("a policy");
+        let by_name = |name| berth_baselines::by_name(name).expect("a policy");
         for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
             let plan = decide(&mut *by_name(name), &before, &PlanLimits::default());
             if let Err(broken) = guarantees::check(view, &plan) {

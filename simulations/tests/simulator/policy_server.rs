@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_api::planning::{MAX_MS, Question};
+use berth_baselines::NAMES;
 use berth_planner::{Plan, PlanLimits};
-use berth_policy::NAMES;
 use berth_proto::{from_status, v1};
 use berth_sim::policy_server::serve::serve;
 use berth_sim::policy_server::sessions::Sessions;
@@ -11,7 +12,6 @@ use berth_sim::policy_server::view::view;
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry};
-use berth_types::planning::{MAX_MS, Question};
 use berth_types::{GpuInfo, GroupSpec, JobSpec, NodeSpec, Resources};
 use berth_world::twin::{Cluster, End, Rigid, Setting, Trace, TraceJob, Truth, run, unwatched};
 use proptest::prelude::*;
@@ -113,7 +113,7 @@ fn setting() -> Setting {
 type Chart = Vec<(usize, u64, u64, u32, u32)>;
 
 fn twin(policy: &str) -> Chart {
-    let mut policy = berth_policy::by_name(policy).expect("a known policy");
+    let mut policy = berth_baselines::by_name(policy).expect("a known policy");
     let outcome = run(&setting(), &mut *policy, &mut unwatched).expect("a sound workload");
     assert_eq!(outcome.unfinished, 0);
     let span = |span: &berth_world::twin::Span| {
@@ -432,7 +432,7 @@ fn decide(request: &v1::ProposeRequest, policy: &str) -> Plan {
         .filter(|violation| !UNTOLD.contains(&violation.code))
         .collect();
     assert!(broken.is_empty(), "{broken:?}");
-    let mut decider = berth_policy::by_name(policy).expect("it is listed");
+    let mut decider = berth_baselines::by_name(policy).expect("it is listed");
     let plan = berth_planner::decide(&mut *decider, &view, &PlanLimits::default());
     let entry = LogEntry {
         tag: ProposalTag::default(),

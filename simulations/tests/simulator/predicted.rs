@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_policy::by_name;
+use berth_baselines::by_name;
 use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources};
 use berth_world::twin::{
     Cluster, End, Foresight, Outcome, Rigid, Setting, Trace, TraceJob, Truth, run,

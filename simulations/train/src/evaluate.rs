@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use berth_baselines::Sia;
 use berth_planner::insight::Insight;
 use berth_planner::policy::{Policy, Proposal, View};
+use berth_policy::Priors;
 use berth_policy::flow::{Flow, FlowConfig};
 use berth_policy::learned::{Artifact, Learned, Network, shipped};
 use berth_policy::packing::Weights;
-use berth_policy::{Priors, Sia};
 use berth_sim::compare::statistics::Mean;
 use berth_sim::load::sia::Reading;
 use berth_state::health::Telemetry;

@@ -5,9 +5,10 @@
 
 use std::io::Write;
 
+use berth_baselines::Fgd;
 use berth_planner::policy::Policy;
 use berth_policy::packing::outlook::{COUNT, NUMBERS};
-use berth_policy::packing::{Fgd, LearnedPacking, Packer, Typical, Weights};
+use berth_policy::packing::{LearnedPacking, Packer, Typical, Weights};
 use berth_sim::compare::statistics::Mean;
 use berth_sim::reproduce::openb::{LISTS, Packing};
 
@@ -108,7 +109,7 @@ pub fn evaluate(tried: &[Weights], threads: usize, out: &mut impl Write) -> anyh
                 *weights, typical,
             ))))
         });
-        let whole = left(berth_policy::by_name_for(
+        let whole = left(berth_baselines::by_name_for(
             "learned",
             |path| std::fs::read(path),
             workload,

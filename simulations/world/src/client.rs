@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use berth_types::api::{MasterInfo, Request};
-use berth_types::{Epoch, JobId, JobSpec, JobState, MasterId, Outcome, QueueChange};
+use berth_api::Request;
+use berth_types::{Epoch, JobId, JobSpec, JobState, MasterId, MasterInfo, Outcome, QueueChange};
 
 /// What a call is for.
 #[derive(Clone, Debug)]

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::Policy;
 use berth_replica::{Bootstrap, Replica, ReplicaConfig};
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 
 use crate::disk::Disk;
 

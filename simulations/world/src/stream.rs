@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use berth_types::{AgentReport, Directive};
+use berth_agent_protocol::{AgentReport, Directive};
 
 use crate::machine::MachineBoot;
 

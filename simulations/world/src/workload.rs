@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use berth_agent_protocol::LaunchTask;
 use berth_types::{
-    ArraySpec, GpuInfo, GroupSpec, Indices, JobSpec, LaunchTask, LostNodeRule, MILLI, NO_LIMIT,
-    NodeSpec, QueueChange, Resources, RestartSpec, When,
+    ArraySpec, GpuInfo, GroupSpec, Indices, JobSpec, LostNodeRule, MILLI, NO_LIMIT, NodeSpec,
+    QueueChange, Resources, RestartSpec, When,
 };
 
 use crate::dice::Dice;

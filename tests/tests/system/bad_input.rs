@@ -5,7 +5,7 @@ use berth_proto::v1::jobs_client::JobsClient;
 use berth_proto::v1::nodes_client::NodesClient;
 use berth_proto::{from_status, v1};
 use berth_tests::{Cluster, Plan, client, spec};
-use berth_types::api::{ApiError, ErrorKind};
+use berth_types::{ApiError, ErrorKind};
 use tonic::Status;
 
 /// Name of the row, what is wrong with the job, class of the error, and the field that the error names.

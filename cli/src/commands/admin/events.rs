@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use berth_client::Client;
 use berth_client::events::{EventStream, first_since, kept_since_ms};
 use berth_client::lookup::find;
-use berth_types::api::MAX_PAGE;
-use berth_types::{Event, JobId, NodeId};
+use berth_types::{Event, JobId, MAX_PAGE, NodeId};
 
 use crate::args::{Events, Since};
 use crate::console::note;

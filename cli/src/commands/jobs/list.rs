@@ -5,8 +5,7 @@ use std::io::{IsTerminal, Write};
 use berth_client::Client;
 use berth_client::lookup::{find, is_hidden, page};
 use berth_job::summary::{state_from, state_word};
-use berth_types::api::MAX_PAGE;
-use berth_types::{JobFilter, JobId, JobState, JobView};
+use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
 use super::cause;
 use crate::args::Jobs;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_agent_protocol::step::ID_VARIABLE;
 use berth_client::Client;
 use berth_client::attach::{
     Ended, Request, StepConnection, new_step_id, once_started, running_attempt, task_of,
@@ -11,7 +12,6 @@ use berth_client::attach::{
 use berth_client::follow::{Whose, to_the_end, warn, warning};
 use berth_client::lookup::{find, is_hidden};
 use berth_proto::v1::{AttachTo, Begin, StepOf, attach_to::Target};
-use berth_types::step::ID_VARIABLE;
 use berth_types::{Attempt, AttemptPhase, JobId, JobSpec, JobView, MILLI, Terminal};
 
 use super::list::exit_code as job_code;

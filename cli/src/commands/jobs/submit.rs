@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_api::Accepted;
 use berth_client::attach::input::Source;
 use berth_client::follow::{Whose, to_the_end, warn};
 use berth_client::{Client, Error};
@@ -11,7 +12,6 @@ use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_needless};
 use berth_proto::run as told;
 use berth_proto::step::INPUT_ID;
-use berth_types::api::Accepted;
 use berth_types::origin::USUAL_UMASK;
 use berth_types::{After, ErrorKind, JobId, JobSpec, JobView, Origin, Workflow, WorkflowJob};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! What the script of a batch job is told, as by `slurmd`. The job's other workers have the same, for its steps to start from.
 
-use berth_types::LaunchTask;
+use berth_agent_protocol::LaunchTask;
 use berth_types::allotment::{self, Component, are_made_up};
 
 use super::LocalEnv;

@@ -3,7 +3,8 @@
 //! A task that sees its own GPUs alone is the only one of its node: `cuda:0` is its GPU, and `LOCAL_RANK` is 0 (as in pods). Tasks
 //! that see the GPUs of all tasks of a node, or that have none, are numbered within the node (as under torchrun).
 
-use berth_types::{GpuBinding, LaunchTask};
+use berth_agent_protocol::LaunchTask;
+use berth_types::GpuBinding;
 
 /// The nodes of an attempt, and the place of one task.
 pub(super) struct Cast<'a> {
@@ -34,7 +35,7 @@ impl<'a> Cast<'a> {
         }
         if sees_own && is_told {
             let seats = launch.seats.iter();
-            let one_by_one = |seats: &berth_types::Seats| {
+            let one_by_one = |seats: &berth_agent_protocol::Seats| {
                 std::iter::repeat_n((seats.node_rank, 1), seats.tasks as usize)
             };
             return Self {

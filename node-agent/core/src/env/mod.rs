@@ -9,7 +9,8 @@ mod slurm;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{GpuBinding, LaunchTask};
+use berth_agent_protocol::LaunchTask;
+use berth_types::GpuBinding;
 
 use crate::hooks::HookRun;
 use cast::Cast;

@@ -1,6 +1,6 @@
 //! Slurm's variables, by which frameworks find out where they are. All of them or none: half a set leads some astray.
 
-use berth_types::LaunchTask;
+use berth_agent_protocol::LaunchTask;
 use berth_types::allotment::{CLUSTER_NAME, runs};
 
 use super::cast::Cast;

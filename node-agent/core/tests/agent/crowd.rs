@@ -2,7 +2,7 @@
 
 use crate::bench::{Bench, events, exit, key, launch, spawned, states};
 use berth_agent_core::{AgentConfig, Effect};
-use berth_types::agent::MAX_TASKS;
+use berth_agent_protocol::MAX_TASKS;
 use berth_types::job::MAX_WORKERS;
 use berth_types::{TaskInventory, TaskKey};
 

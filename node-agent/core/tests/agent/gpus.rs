@@ -3,8 +3,8 @@
 use crate::bench::{Bench, events, exit, key, launch};
 use berth_agent_core::gpus::{Availability, FREE_TOLERANCE_BYTES, PATIENCE_MS, Tenants, judge};
 use berth_agent_core::{Effect, GpuFact, GpuProcessFact, Input};
-use berth_types::telemetry::GpuCondition;
-use berth_types::{GpuDigest, GpuEvent, GpuShare, HealthCheck, LaunchTask, TaskEvent, TaskKey};
+use berth_agent_protocol::{LaunchTask, TaskEvent};
+use berth_types::{GpuCondition, GpuDigest, GpuEvent, GpuShare, HealthCheck, TaskKey};
 
 const GIB: u64 = 1 << 30;
 
@@ -403,7 +403,7 @@ fn a_task_that_waits_for_its_gpu_can_be_stopped() {
         &bench.direct(|d| d.launch.push(on_gpu(key(2, 1, 0), 0)))
     ));
     let effects = bench.direct(|d| {
-        d.stop.push(berth_types::Tombstone {
+        d.stop.push(berth_agent_protocol::Tombstone {
             job: key(2, 1, 0).job,
             through: key(2, 1, 0).epoch,
         });

@@ -2,9 +2,9 @@
 
 use crate::bench::{Bench, events, exit, key, launch, spawned, states};
 use berth_agent_core::{AgentConfig, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, TaskMemo};
+use berth_agent_protocol::{TaskEvent, Tombstone};
 use berth_types::{
-    Epoch, GpuShare, Hook, HostReport, Isolation, IsolationKind, JobId, TaskEvent, TaskExit,
-    TaskInventory, Tombstone,
+    Epoch, GpuShare, Hook, HostReport, Isolation, IsolationKind, JobId, TaskExit, TaskInventory,
 };
 
 fn bench() -> Bench {

@@ -3,7 +3,8 @@
 
 use crate::model::{Move, World};
 use berth_agent_core::Hooks;
-use berth_types::{TaskEvent, TaskInventory};
+use berth_agent_protocol::TaskEvent;
+use berth_types::TaskInventory;
 use proptest::prelude::*;
 
 fn moves() -> impl Strategy<Value = Vec<Move>> {

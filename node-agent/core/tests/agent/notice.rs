@@ -2,10 +2,8 @@
 
 use crate::bench::{Bench, exit, key, states};
 use berth_agent_core::{Effect, Input, ReportedCheckpoint, TaskMessage};
-use berth_types::{
-    CheckpointFile, CheckpointInterval, CheckpointRecord, Epoch, JobId, Notice, TaskEvent,
-    TaskInventory, Tombstone,
-};
+use berth_agent_protocol::{CheckpointInterval, Notice, TaskEvent, Tombstone};
+use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskInventory};
 
 const NOTICE: Notice = Notice {
     job: JobId(1),

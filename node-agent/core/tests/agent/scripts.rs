@@ -5,9 +5,10 @@ use berth_agent_core::{
     AgentConfig, AgentCore, Effect, Fence, Input, KnownMasters, PrepareFault, Refusal,
     ReportedCheckpoint, StopSignal, TaskMessage,
 };
+use berth_agent_protocol::{Directive, TaskEvent, Tombstone};
 use berth_types::{
-    CheckpointFile, CheckpointRecord, Directive, Epoch, JobId, LostNodeRule, TaskEvent, TaskExit,
-    TaskInventory, TaskProgress, Tombstone,
+    CheckpointFile, CheckpointRecord, Epoch, JobId, LostNodeRule, TaskExit, TaskInventory,
+    TaskProgress,
 };
 
 fn stop(job: u64, through: u32) -> Tombstone {

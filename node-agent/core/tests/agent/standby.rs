@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use berth_agent_core::{AgentConfig, Effect, Hooks, Input};
-use berth_types::{JobId, StandbyOrder, TaskEvent, TaskKey};
+use berth_agent_protocol::{StandbyOrder, TaskEvent};
+use berth_types::{JobId, TaskKey};
 
 use crate::bench::{Bench, events, key, launch};
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use berth_agent_core::{GpuFact, GpuProcessFact};
-use berth_types::{GpuDigest, TaskEvent, UsageReport};
+use berth_agent_protocol::TaskEvent;
+use berth_types::{GpuDigest, UsageReport};
 
 use crate::bench::{Bench, events, key};
 use crate::gpus::{gpu, on_gpu, process, seen, two_free};

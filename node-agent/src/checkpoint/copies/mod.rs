@@ -22,12 +22,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use berth_agent_core::{DamagedCheckpoint, Input, PrepareFault};
+use berth_agent_protocol::LaunchTask;
 use berth_proto::channel::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
 use berth_proto::v1::copies_server::CopiesServer;
 use berth_tls::{Dialler, NodeAcceptor, Peer, Remote};
-use berth_types::{
-    Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, LaunchTask, Role,
-};
+use berth_types::{Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Role};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 

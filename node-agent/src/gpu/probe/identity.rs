@@ -1,6 +1,6 @@
 //! What a GPU is.
 
-use berth_types::telemetry::GpuIdentity;
+use berth_agent_core::telemetry::GpuIdentity;
 use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureThreshold};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};

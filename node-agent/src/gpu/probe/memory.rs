@@ -2,7 +2,7 @@
 
 use std::mem::MaybeUninit;
 
-use berth_types::telemetry::GpuMemory;
+use berth_agent_core::telemetry::GpuMemory;
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 

@@ -27,7 +27,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, s
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use berth_types::telemetry::{GpuCondition, GpuReading};
+use berth_agent_core::telemetry::GpuReading;
+use berth_types::GpuCondition;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 use rustix::process::{Signal, getpid, kill_process};

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 
-use berth_types::telemetry::GpuProcess;
+use berth_agent_core::telemetry::GpuProcess;
 
 use crate::gpu::procfs::parent_and_start;
 use crate::keeper::orphans::MARK;

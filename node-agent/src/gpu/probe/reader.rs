@@ -1,9 +1,9 @@
 //! One look at one GPU.
 
-use berth_types::telemetry::{
-    GpuAdvice, GpuCondition, GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRows,
-    MigDevice,
+use berth_agent_core::telemetry::{
+    GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRows, MigDevice,
 };
+use berth_types::{GpuAdvice, GpuCondition};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{
     Clock, EccCounter, MemoryError, PcieUtilCounter, PerformancePolicy, TemperatureSensor,

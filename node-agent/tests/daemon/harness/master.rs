@@ -1,13 +1,12 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
+use berth_agent_protocol::{AgentReport, Directive, LaunchTask, TaskEvent, Tombstone};
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind;
 use berth_proto::v1::agents_server::{Agents, AgentsServer};
 use berth_proto::v1::master_message;
-use berth_types::{
-    AgentReport, Directive, LaunchTask, TaskEvent, TaskExit, TaskInventory, TaskKey, Tombstone,
-};
+use berth_types::{TaskExit, TaskInventory, TaskKey};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt};

@@ -5,7 +5,8 @@ mod node;
 
 use std::time::Duration;
 
-use berth_types::{Epoch, JobId, LaunchTask, LostNodeRule, Rank, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{Epoch, JobId, LostNodeRule, Rank, TaskKey};
 
 pub(crate) use master::FakeMaster;
 pub(crate) use node::{Node, signal};

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use berth_agent::gpu::line::Line;
+use berth_agent_core::telemetry::GpuIdentity;
 use berth_fake_nvml::scenario::Scenario;
-use berth_types::telemetry::{GpuCondition, GpuIdentity};
+use berth_types::GpuCondition;
 
 use super::harness::Probe;
 

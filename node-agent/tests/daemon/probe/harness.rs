@@ -7,9 +7,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use berth_agent::gpu::line::Line;
+use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
 use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::Scenario;
-use berth_types::telemetry::{GpuIdentity, GpuReading};
 use tempfile::TempDir;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_berth-agent");

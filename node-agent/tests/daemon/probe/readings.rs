@@ -1,11 +1,11 @@
 //! What a probe reads.
 
 use berth_agent::gpu::line::Line;
-use berth_fake_nvml::scenario::{Curve, Mig, Nvlink, Process, Scenario};
-use berth_types::telemetry::{
-    GpuCondition, GpuEcc, GpuIdentity, GpuMemory, GpuNvlink, GpuPath, GpuPcie, GpuReading, GpuRows,
-    PciePath,
+use berth_agent_core::telemetry::{
+    GpuEcc, GpuIdentity, GpuMemory, GpuNvlink, GpuPath, GpuPcie, GpuReading, GpuRows, PciePath,
 };
+use berth_fake_nvml::scenario::{Curve, Mig, Nvlink, Process, Scenario};
+use berth_types::GpuCondition;
 
 use super::harness::Probe;
 

@@ -2,7 +2,7 @@
 
 use berth_agent::gpu::line::Line;
 use berth_fake_nvml::scenario::{Event, Hang, Scenario};
-use berth_types::telemetry::GpuCondition;
+use berth_types::GpuCondition;
 
 use super::harness::Probe;
 

@@ -22,7 +22,7 @@ fn policies() -> impl Iterator<Item = &'static str> {
         "fifo:backfill=greedy",
         "srtf:preempt=yes",
     ];
-    berth_policy::registry::NAMES
+    berth_baselines::registry::NAMES
         .into_iter()
         .chain(with_settings)
 }

@@ -1,7 +1,7 @@
 //! What a leader makes of jobs' reports, and what `flow` makes of that.
 
+use berth_baselines::by_name;
 use berth_planner::insight::Configuration;
-use berth_policy::by_name;
 
 use super::master::{Master, gang};
 

@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_api::{Request, Response};
 use berth_planner::View;
 use berth_planner::policy::Policy;
 use berth_planner::{PlanLimits, Planner};
 use berth_replica::Bootstrap;
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
-use berth_types::agent::MAX_TASKS;
-use berth_types::api::{MasterInfo, Request, Response};
 use berth_types::{
-    AgentReport, BatchReport, CheckpointRecord, Directive, GpuCondition, GpuDigest, GpuEvent,
-    GpuInfo, GroupSpec, JobId, JobSpec, MasterId, NodeSpec, Rank, Resources, StepTimes, TaskEvent,
-    TaskExit, TaskInventory, TaskKey, TaskProgress,
+    BatchReport, CheckpointRecord, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GroupSpec, JobId,
+    JobSpec, MasterId, MasterInfo, NodeSpec, Rank, Resources, StepTimes, TaskExit, TaskInventory,
+    TaskKey, TaskProgress,
 };
 
 /// Time between two reports of a job.

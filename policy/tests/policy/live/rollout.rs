@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use berth_api::{Request, Response};
+use berth_baselines::by_name;
 use berth_planner::policy::{Policy, Proposal, View};
+use berth_policy::Guard;
 use berth_policy::learned::{Artifact, shipped};
-use berth_policy::{Guard, by_name};
-use berth_types::api::{Request, Response};
 use berth_types::{
     Canary, JobId, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, PolicyView, SHIPPED,
 };

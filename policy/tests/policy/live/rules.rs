@@ -1,8 +1,8 @@
 //! Priorities, quotas and limits of queues under policies that share out GPUs by what they are worth.
 
-use berth_policy::by_name;
+use berth_api::Request;
+use berth_baselines::by_name;
 use berth_types::QueueChange;
-use berth_types::api::Request;
 
 use super::master::{Master, gang};
 

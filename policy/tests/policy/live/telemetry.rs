@@ -1,7 +1,8 @@
 //! What the learned policy makes of a GPU that gets too hot.
 
-use berth_policy::{Guard, by_name};
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
+use berth_baselines::by_name;
+use berth_policy::Guard;
 use berth_types::{NodeId, PolicyChange, PolicyMode};
 
 use super::master::{Master, gang};

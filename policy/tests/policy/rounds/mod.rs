@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_baselines::{NAMES, by_name};
 use berth_planner::View;
 use berth_planner::goodput::{BatchLimits, GpuSpeedModel, GradientNoise, Observation};
 use berth_planner::insight::{Configuration, Insight, Insights, Record, Speed};
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, PlanLimits, WaitCode, decide};
+use berth_policy::Priors;
 use berth_policy::flow::FlowConfig;
 use berth_policy::history::History;
 use berth_policy::learned::{Artifact, Learned, Network, features};
-use berth_policy::{NAMES, Priors, by_name};
 use berth_state::apply::{CommandResult, apply};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
 use berth_state::{Command, LogEntry, State};

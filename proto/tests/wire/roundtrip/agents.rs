@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::{Generation, GenerationOrder, Imports, Membership, StandbyOrder};
+use berth_agent_protocol::{Imports, StandbyOrder};
+use berth_types::{Generation, GenerationOrder, Membership};
 
 use super::*;
 

@@ -13,23 +13,23 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use berth_proto::{DecodeError, v1};
-use berth_types::api::{
-    ArrayView, Event, JobFilter, JobView, MasterInfo, MasterView, NodeCounts, NodeView, Progress,
-    Request, StatusView, WhyView,
+use berth_agent_protocol::{
+    AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, Notice,
+    PeersOfGroup, Seats, TaskEvent, Tombstone,
 };
+use berth_api::{MasterView, NodeCounts, Request, StatusView, WhyView};
+use berth_proto::{DecodeError, v1};
 use berth_types::{
-    AgentReport, ArraySpec, Attempt, AttemptEnd, AttemptPhase, Axis, BatchReport, Canary,
-    CheckpointHolder, CheckpointInterval, CheckpointPlaces, CheckpointRecord, CheckpointSpec,
-    CopyOrder, CopyStore, Dependency, Directive, Element, ElementOfTask, Epoch, GpuBinding,
-    GpuCondition, GpuDigest, GpuEvent, GpuInfo, GpuShare, GroupOfTask, GroupSpec, HealthCheck,
-    HealthNote, HealthStage, HealthView, Hook, HostLoad, HostReport, Identity, Isolation,
-    IsolationKind, JobId, JobSpec, JobState, LaunchTask, LimitSignal, LostNodeRule, MasterId,
-    NO_LIMIT, NodeId, NodeSpec, NodeState, Notice, Outcome, PastAttempt, PeersOfGroup,
-    PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage,
-    PolicyTally, PolicyView, QueueChange, QueueRules, QueueView, Rank, Resources, RestartSpec,
-    Role, Seats, Shares, StartRules, StepTimes, TaskEvent, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, Tombstone, Unmet, When, Within,
+    ArraySpec, ArrayView, Attempt, AttemptEnd, AttemptPhase, Axis, BatchReport, Canary,
+    CheckpointHolder, CheckpointPlaces, CheckpointRecord, CheckpointSpec, CopyOrder, CopyStore,
+    Dependency, Element, Epoch, Event, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo,
+    GpuShare, GroupSpec, HealthCheck, HealthNote, HealthStage, HealthView, Hook, HostLoad,
+    HostReport, Identity, Isolation, IsolationKind, JobFilter, JobId, JobSpec, JobState, JobView,
+    LimitSignal, LostNodeRule, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState,
+    NodeView, Outcome, PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
+    PolicyMode, PolicyStage, PolicyTally, PolicyView, Progress, QueueChange, QueueRules, QueueView,
+    Rank, Resources, RestartSpec, Role, Shares, StartRules, StepTimes, TaskExit, TaskInventory,
+    TaskKey, TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, Unmet, When, Within,
 };
 use prost::Message;
 

@@ -1,8 +1,9 @@
 //! Pods, and what bridges tell and are told.
 
+use berth_api::{Request, Response};
 use berth_proto::v1;
 use berth_types::pods::*;
-use berth_types::{Epoch, JobId, Request, Response, TaskKey};
+use berth_types::{Epoch, JobId, TaskKey};
 
 pub(super) fn pods() -> Pods {
     Pods {

@@ -1,12 +1,13 @@
 //! Services, and what gateways and the leader tell each other.
 
+use berth_api::gateway::{Answered, CROWDS, Counts};
+use berth_api::{GatewayReport, Request, Response};
 use berth_proto::v1;
-use berth_types::api::{Request, Response};
-use berth_types::gateway::{Answered, CROWDS, Counts, Endpoint, Route};
+use berth_types::gateway::{Endpoint, Route};
 use berth_types::service::Traffic;
 use berth_types::{
-    AccessKey, Check, CheckOrder, Epoch, GatewayReport, JobId, ReplicaState, ReplicaView, Routes,
-    ServiceName, ServiceSpec, ServiceView, TaskKey,
+    AccessKey, Check, CheckOrder, Epoch, JobId, ReplicaState, ReplicaView, Routes, ServiceName,
+    ServiceSpec, ServiceView, TaskKey,
 };
 
 pub(super) fn spec() -> ServiceSpec {

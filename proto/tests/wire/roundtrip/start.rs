@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use berth_api::Request;
 use berth_proto::v1;
-use berth_types::api::Request;
 use berth_types::{After, Launcher, Origin, Terminal, Watch, When, Workflow, WorkflowJob};
 
 pub(super) fn launcher() -> Arc<Launcher> {

@@ -8,8 +8,7 @@ use berth_planner::Plan;
 use berth_planner::policy::{Action, Backfill, Proposal, ProposedBundle};
 use berth_state::Command;
 use berth_state::{Job, Node, State};
-use berth_types::api::Drain;
-use berth_types::{JobId, JobSpec, MILLI, NodeId, QueueChange, Resources, TaskPlacement};
+use berth_types::{Drain, JobId, JobSpec, MILLI, NodeId, QueueChange, Resources, TaskPlacement};
 use proptest::prelude::*;
 
 use crate::lab::{self, GIB, Lab};

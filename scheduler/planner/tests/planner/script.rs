@@ -28,8 +28,9 @@ use berth_planner::{HeadReservation, Plan, why};
 use berth_state::Job;
 use berth_state::apply::CommandResult;
 use berth_state::{Command, Start};
-use berth_types::api::Drain;
-use berth_types::{GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeId, NodeSpec, QueueChange};
+use berth_types::{
+    Drain, GpuShare, GroupSpec, JobId, JobSpec, NO_LIMIT, NodeId, NodeSpec, QueueChange,
+};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 

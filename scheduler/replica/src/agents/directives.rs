@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use berth_agent_protocol::{CheckpointInterval, Directive, Notice, SignalTime, Tombstone};
 use berth_types::{
-    Attempt, AttemptPhase, CheckpointInterval, Directive, Epoch, HeldFor, JobId, NodeId, Notice,
-    Progress, SignalTime, StopCause, StopNote, TaskExit, TaskInventory, TaskKey, TaskPhase,
-    Tombstone,
+    Attempt, AttemptPhase, Epoch, HeldFor, JobId, NodeId, Progress, StopCause, StopNote, TaskExit,
+    TaskInventory, TaskKey, TaskPhase,
 };
 
 use super::health::ask_for_tests;

@@ -4,8 +4,7 @@
 //! own and ends it when the check passes again. What an operator said, and what a failed hook said, stays until an
 //! operator says otherwise.
 
-use berth_types::api::Drain;
-use berth_types::{Hook, HostReport, Isolation, NodeId, TaskKey};
+use berth_types::{Drain, Hook, HostReport, Isolation, NodeId, TaskKey};
 
 use super::Agents;
 use crate::leader::Leader;

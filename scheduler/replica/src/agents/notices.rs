@@ -10,9 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::{
-    Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Notice, Progress, TaskPhase,
-};
+use berth_agent_protocol::Notice;
+use berth_types::{Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Progress, TaskPhase};
 
 use super::Agents;
 use crate::leader::Leader;

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_agent_protocol::{TaskEvent, Tombstone};
 use berth_state::command::Command;
 use berth_state::{Node, RESTORED_MS, State};
 use berth_types::orphan::TaskDescription;
-use berth_types::{NodeId, TaskEvent, TaskInventory, TaskKey, Tombstone};
+use berth_types::{NodeId, TaskInventory, TaskKey};
 
 use super::session::Session;
 use super::standing::is_given_up;

@@ -13,7 +13,7 @@ mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::views::RankPace;
+use berth_api::views::RankPace;
 use berth_types::{
     Epoch, Evidence, Finding, HostLoad, JobId, NodeId, Rank, Sign, TaskKey, TaskProgress,
 };

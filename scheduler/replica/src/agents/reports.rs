@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, TaskEvent, Tombstone};
 use berth_types::{
-    AgentReport, AttemptEnd, AttemptPhase, HostLoad, JobId, NodeId, Progress, TaskEvent, TaskExit,
-    TaskInventory, TaskKey, TaskPhase, TaskProgress, Tombstone,
+    AttemptEnd, AttemptPhase, HostLoad, JobId, NodeId, Progress, TaskExit, TaskInventory, TaskKey,
+    TaskPhase, TaskProgress,
 };
 
 use super::MAX_TASKS_PER_COMMAND;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::api::MasterInfo;
+use berth_agent_protocol::{AgentReport, Directive, Tombstone};
 use berth_types::{
-    Admission, AgentReport, CopyStore, Directive, Epoch, HealthCheck, HostReport, JobId, NodeId,
-    NodeSpec, TaskKey, Tombstone,
+    Admission, CopyStore, Epoch, HealthCheck, HostReport, JobId, MasterInfo, NodeId, NodeSpec,
+    TaskKey,
 };
 
 use super::Agents;

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_agent_protocol::{Imports, StandbyOrder};
 use berth_state::command::{Bundle, RESIZE_SINCE};
 use berth_state::{Job, Node, State};
-use berth_types::{Imports, JobId, NodeId, StandbyOrder, TaskKey};
+use berth_types::{JobId, NodeId, TaskKey};
 
 use super::Agents;
 use super::notices::saves_first;

@@ -1,8 +1,8 @@
 //! Operations that make no sense for a kind of work.
 
+use berth_api::Request;
 use berth_state::{Job, JobKind, State};
-use berth_types::JobChange;
-use berth_types::api::{ApiError, ErrorKind, Request};
+use berth_types::{ApiError, ErrorKind, JobChange};
 
 use super::pods::for_kubectl;
 

@@ -1,8 +1,8 @@
 //! Where the output of a task lies.
 
+use berth_api::Response;
 use berth_state::{Job, State};
-use berth_types::api::{ApiError, ErrorKind, Response};
-use berth_types::{Epoch, NodeId, Rank};
+use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
 use super::not_found;
 

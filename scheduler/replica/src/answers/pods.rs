@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use berth_api::Response;
 use berth_state::{Job, State, query};
-use berth_types::api::{ApiError, ErrorKind, MAX_PAGE, Response};
 use berth_types::pods::PodQuery;
+use berth_types::{ApiError, ErrorKind, MAX_PAGE};
 
 use crate::leader::Leader;
 

@@ -1,7 +1,7 @@
 //! The cluster at a glance.
 
+use berth_api::{MasterView, NodeCounts, StatusView};
 use berth_state::query;
-use berth_types::api::{MasterView, NodeCounts, StatusView};
 use berth_types::{MasterId, NodeState};
 
 use crate::leader::Leader;
@@ -58,7 +58,7 @@ impl Leader<'_> {
         &self,
         raft: &berth_raft::Status,
         id: MasterId,
-        info: berth_types::api::MasterInfo,
+        info: berth_types::MasterInfo,
     ) -> MasterView {
         let peer = raft.peers.iter().find(|p| p.id == id.0);
         let own = id == self.config.id;

@@ -1,7 +1,8 @@
 //! Reasons that the planner cannot give, because it is not asked.
 
+use berth_api::WhyView;
 use berth_state::{Job, query};
-use berth_types::api::{ExpectedStart, WhyView};
+use berth_types::ExpectedStart;
 
 use crate::leader::Leader;
 

@@ -1,13 +1,15 @@
 //! Reads for those who watch all the time. They cost what has changed, not what there is.
 
+mod holdings;
+mod tiles;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_api::Response;
+use berth_api::views::{Holdings, HoldingsRequest, JobCurves, Overview, OverviewRequest};
 use berth_state::{FinishedJob, Job, query};
-use berth_types::NodeId;
-use berth_types::api::{Event, MAX_PAGE, Response};
-use berth_types::views::{Holdings, HoldingsRequest, JobCurves, Overview, OverviewRequest};
-use berth_types::{JobId, ServiceName};
+use berth_types::{Event, JobId, MAX_PAGE, NodeId, ServiceName};
 
 use super::HISTORY_PAGE;
 use crate::HistoryLookup;
@@ -63,7 +65,7 @@ impl Leader<'_> {
             // What a silent node has said last is not what its GPUs do now.
             let readings = self.agents.telemetry().get(&node.id);
             let readings = readings.filter(|_| self.agents.is_connected(node.id));
-            query::node_tiles(state, node, readings.map_or(&[], |own| own), &mut jobs)
+            tiles::node_tiles(state, node, readings.map_or(&[], |own| own), &mut jobs)
         });
         Response::Overview(Box::new(Overview {
             version,
@@ -104,7 +106,7 @@ impl Leader<'_> {
         let finished = (state.finished > request.after_finished).then_some(state.finished + 1);
         let jobs = ids.iter().filter_map(|id| state.job(*id));
         Ok(Response::Holdings(Holdings {
-            attempts: jobs.flat_map(|job| query::holdings(job)).collect(),
+            attempts: jobs.flat_map(|job| holdings::holdings(job)).collect(),
             next: (more.map(|id| id.0)).or(finished.map(|before| HISTORY_PAGE | before)),
             finished: state.finished,
         }))
@@ -130,7 +132,9 @@ pub(super) fn finished_holdings(
     let last = last.filter(|last| last.seq - 1 > request.after_finished);
     let wanted = found.iter().filter(is_wanted);
     Response::Holdings(Holdings {
-        attempts: wanted.flat_map(|one| query::holdings(&one.job)).collect(),
+        attempts: wanted
+            .flat_map(|one| holdings::holdings(&one.job))
+            .collect(),
         next: last.map(|last| HISTORY_PAGE | last.seq),
         finished,
     })

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use berth_api::GatewayReport;
 use berth_state::{Job, State};
-use berth_types::{Epoch, GatewayReport, JobId, Routes, ServiceName};
+use berth_types::{Epoch, JobId, Routes, ServiceName};
 
 /// A gateway that was silent for so long is gone.
 const SILENT_MS: u64 = 20_000;

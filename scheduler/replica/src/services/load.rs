@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use berth_api::gateway::{CROWDS, Counts};
 use berth_codec::Layout;
 use berth_scaling::capacity::{Capacity, Measure};
 use berth_scaling::history::{DAYS, History};
@@ -11,7 +12,6 @@ use berth_scaling::scaler::{Basis, Decision, Margin, Scaler, Situation, Terms};
 use berth_scaling::{DAY, MINUTE, TICK_S};
 use berth_state::command::{Command, ServiceOrder};
 use berth_state::{Job, ServiceProgress, State};
-use berth_types::gateway::{CROWDS, Counts};
 use berth_types::service::Traffic;
 use berth_types::{JobId, PolicyMode, PolicyStage, ServiceName};
 use serde::{Deserialize, Serialize};
@@ -200,7 +200,7 @@ impl Leader<'_> {
         }
     }
 
-    pub(crate) fn minutes_of(&self, name: &ServiceName) -> Vec<berth_types::views::ServiceMinute> {
+    pub(crate) fn minutes_of(&self, name: &ServiceName) -> Vec<berth_api::views::ServiceMinute> {
         let load = self.services.loads.get(name);
         load.map_or_else(Vec::new, |load| load.by_minute.before(self.now_ms / 60_000))
     }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use berth_api::views::ServiceMinute;
 use berth_codec::Layout;
 use berth_state::State;
 use berth_types::ServiceName;
-use berth_types::views::ServiceMinute;
 
 const SUBJECT: &str = "minutes";
 /// That are kept.

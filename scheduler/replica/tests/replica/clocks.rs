@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_state::command::CLUSTER_VERSION;
-use berth_types::api::{Request, Response};
 use berth_types::{JobId, JobState, MasterId};
 
 use crate::cluster::{Cluster, exit, gang, key, running};

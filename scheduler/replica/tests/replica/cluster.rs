@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_api::{Request, Response};
 use berth_planner::PlanLimits;
 use berth_planner::policy::Pool;
 use berth_planner::{Action, Backfill, Proposal, View};
 use berth_raft::Recovered;
 use berth_replica::{Bootstrap, PeerMessage, PoolConfig, ProviderRequest};
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
-use berth_types::agent::MAX_TASKS;
-use berth_types::api::{MasterInfo, Request, Response};
 use berth_types::{
-    AgentReport, Directive, Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, NodeSpec, Rank,
-    Resources, TaskEvent, TaskExit, TaskInventory, TaskKey,
+    Epoch, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank, Resources,
+    TaskExit, TaskInventory, TaskKey,
 };
 
 struct Fifo;

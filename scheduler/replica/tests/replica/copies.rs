@@ -1,10 +1,10 @@
 //! Who is told to copy a checkpoint and to drop the copy, and whom a task's node asks for it.
 
+use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_api::Request;
 use berth_replica::Input;
-use berth_types::api::{Drain, Request};
 use berth_types::{
-    AgentReport, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Epoch, JobId, NodeId,
-    TaskEvent,
+    CheckpointKey, CheckpointRecord, CopyOrder, CopyStore, Drain, Epoch, JobId, NodeId,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, running};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 
 use crate::cluster::{Cluster, gang};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::agent::MAX_TASKS_BEFORE;
-use berth_types::{GpuInfo, JobSpec, JobState, LaunchTask, NodeSpec};
+use berth_agent_protocol::{LaunchTask, MAX_TASKS_BEFORE};
+use berth_types::{GpuInfo, JobSpec, JobState, NodeSpec};
 
 use crate::cluster::{Cluster, exit, gang, key, node, running};
 

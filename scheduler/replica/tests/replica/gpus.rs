@@ -1,10 +1,9 @@
 //! What a leader makes of what agents tell of their GPUs.
 
+use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::api::{Request, Response};
-use berth_types::{
-    AgentReport, GpuCondition, GpuDigest, GpuEvent, HealthStage, JobState, NodeView, TaskEvent,
-};
+use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthStage, JobState, NodeView};
 
 use crate::cluster::{Cluster, gang, node};
 

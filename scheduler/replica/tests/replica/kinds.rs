@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_state::Job;
-use berth_types::api::{Request, Response};
 use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, Pods};
 use berth_types::{
-    AgentReport, Amendment, ArraySpec, Batch, HeldFor, Indices, JobChange, JobId, JobSpec,
-    JobState, Readiness, Recipients, Revision, SecretValue, ServiceSpec, TaskEvent, Window,
+    Amendment, ArraySpec, Batch, HeldFor, Indices, JobChange, JobId, JobSpec, JobState, Readiness,
+    Recipients, Revision, SecretValue, ServiceSpec, Window,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, node, running};

@@ -22,12 +22,13 @@ mod speculation;
 
 use std::sync::Arc;
 
+use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
+use berth_api::{Request, Response};
 use berth_replica::{Input, Replica};
 use berth_state::command::CLUSTER_VERSION;
-use berth_types::api::{ErrorKind, JobFilter, MasterInfo, Request, Response};
 use berth_types::{
-    AgentReport, Directive, Epoch, HostReport, JobId, JobState, MasterId, NodeSpec, NodeState,
-    TaskEvent, TaskKey,
+    Epoch, ErrorKind, HostReport, JobFilter, JobId, JobState, MasterId, MasterInfo, NodeSpec,
+    NodeState, TaskKey,
 };
 use cluster::{Cluster, exit, gang, key, running};
 

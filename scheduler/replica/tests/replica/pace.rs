@@ -1,9 +1,10 @@
 //! What a leader makes of the pace that ranks report.
 
+use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
 use berth_replica::Input;
 use berth_types::{
-    AgentReport, CheckpointRecord, Directive, Epoch, GpuCondition, GpuDigest, GpuEvent, JobId,
-    JobSpec, JobState, NodeId, StepTimes, TaskEvent, TaskProgress, TimeClass,
+    CheckpointRecord, Epoch, GpuCondition, GpuDigest, GpuEvent, JobId, JobSpec, JobState, NodeId,
+    StepTimes, TaskProgress, TimeClass,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, running};

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_agent_protocol::AgentReport;
+use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_replica::PoolConfig;
-use berth_types::api::{Drain, Request, Response};
-use berth_types::{AgentReport, JobId, JobSpec, JobState, NodeSpec};
+use berth_types::{Drain, JobId, JobSpec, JobState, NodeSpec};
 
 use crate::cluster::{Cluster, gang, key, node, running};
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_agent_protocol::AgentReport;
+use berth_api::{Request, Response};
 use berth_planner::policy::POOL_LABEL;
 use berth_replica::Input;
 use berth_replica::{GIVEN_BACK, PoolConfig, ProviderRequest};
-use berth_types::api::{Drain, Request, Response};
-use berth_types::{AgentReport, JobState, NodeId, NodeSpec};
+use berth_types::{Drain, JobState, NodeId, NodeSpec};
 
 use crate::cluster::{Cluster, exit, gang, key, node, running};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{Batch, JobId, JobState, SecretValue};
 
 use crate::cluster::{Cluster, gang, key, running};

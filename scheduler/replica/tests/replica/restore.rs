@@ -1,11 +1,12 @@
 //! A restored cluster meets agents that run what the backup lacks.
 
+use berth_agent_protocol::{AgentReport, TaskEvent};
+use berth_api::{Request, Response};
 use berth_replica::Input;
-use berth_types::api::{Drain, Request, Response};
 use berth_types::orphan::TaskDescription;
 use berth_types::{
-    AgentReport, ArraySpec, CheckpointRecord, Epoch, Indices, JobChange, JobId, JobSpec, JobState,
-    StepExit, StepRecord, TaskEvent, TaskInventory, TaskKey,
+    ArraySpec, CheckpointRecord, Drain, Epoch, Indices, JobChange, JobId, JobSpec, JobState,
+    StepExit, StepRecord, TaskInventory, TaskKey,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, running};

@@ -1,7 +1,8 @@
 //! Groups that work together beside others that only serve: what their tasks are told, and what becomes of a lost one.
 
+use berth_agent_protocol::{AgentReport, LaunchTask};
 use berth_replica::Input;
-use berth_types::{AgentReport, GroupSpec, JobSpec, LaunchTask};
+use berth_types::{GroupSpec, JobSpec};
 
 use crate::cluster::{Cluster, exit, gang, key, running};
 

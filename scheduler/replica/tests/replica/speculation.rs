@@ -1,9 +1,8 @@
 //! A leader has the last tasks of a sweep copied: what it tells whom, whoever is first.
 
+use berth_agent_protocol::{AgentReport, Directive, LaunchTask, TaskEvent};
 use berth_replica::Input;
-use berth_types::{
-    AgentReport, Directive, JobId, JobState, LaunchTask, TaskEvent, TaskKey, TaskProgress,
-};
+use berth_types::{JobId, JobState, TaskKey, TaskProgress};
 
 use crate::cluster::{Cluster, exit, gang, key, running};
 

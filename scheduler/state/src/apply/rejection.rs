@@ -1,7 +1,6 @@
 //! Why a command was refused.
 
-use berth_types::api::{ApiError, ErrorKind};
-use berth_types::{Epoch, Fault, Identity, JobId, MasterId, NodeId, Rank};
+use berth_types::{ApiError, Epoch, ErrorKind, Fault, Identity, JobId, MasterId, NodeId, Rank};
 use thiserror::Error;
 
 use super::PlanFault;

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::api::Event;
-use berth_types::{JobId, NodeId};
+use berth_types::{Event, JobId, NodeId};
 
 use super::{Applied, CommandResult};
 use crate::{FinishedJob, MAX_EVENTS, State};

@@ -6,8 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::telemetry::GpuAdvice;
-use berth_types::{Evidence, Finding, GpuCondition, GpuDigest, Outage, Sign};
+use berth_types::{Evidence, Finding, GpuAdvice, GpuCondition, GpuDigest, Outage, Sign};
 
 use super::forecast::Trends;
 use super::record::TOO_MUCH_POINTS;

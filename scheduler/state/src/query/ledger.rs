@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_types::api::MAX_PAGE;
-use berth_types::{JobId, JobLedger, Ledger, Report, ReportRow, Usage};
+use berth_types::{JobId, JobLedger, Ledger, MAX_PAGE, Report, ReportRow, Usage};
 
 use crate::ledger::{HOUR_MS, MAX_HOURS, Row, Settled};
 use crate::{FinishedJob, State};

@@ -36,10 +36,9 @@ mod usage;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::api::{Event, MasterInfo};
 use berth_types::{
-    CheckpointKey, Epoch, JobId, JobSpec, MasterId, NodeId, Outcome, QueueTerms, Rank,
-    SealedSecret, TaskPhase, TaskRecord, Usage,
+    CheckpointKey, Epoch, Event, JobId, JobSpec, MasterId, MasterInfo, NodeId, Outcome, QueueTerms,
+    Rank, SealedSecret, TaskPhase, TaskRecord, Usage,
 };
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};

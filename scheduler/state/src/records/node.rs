@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::api::Drain;
 use berth_types::pods::Kubelet;
-use berth_types::{JobId, NodeId, NodeSpec, NodeState, Rank, TaskKey};
+use berth_types::{Drain, JobId, NodeId, NodeSpec, NodeState, Rank, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};

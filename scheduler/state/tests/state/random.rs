@@ -7,12 +7,11 @@ use berth_state::{
     Straggling,
 };
 use berth_state::{Job, Node, State};
-use berth_types::api::{Drain, Progress};
 use berth_types::{
-    Canary, CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, GpuShare, Grant,
+    Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
     HealthOrder, Identity, JobId, JobSpec, JoinToken, LostNodeRule, NodeId, Outage, PolicyArtifact,
-    PolicyChange, PolicyMode, QueueChange, Rank, Role, Sharing, Sign, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskPlacement, TaskRecord,
+    PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sharing, Sign, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
 use crate::make::{self, GIB};

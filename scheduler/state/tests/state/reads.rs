@@ -10,8 +10,7 @@ use berth_state::query::{
     nodes_by_state, with_known_models,
 };
 use berth_state::{Command, State};
-use berth_types::api::JobFilter;
-use berth_types::{Fault, JobId, JobSpec, JobState, NodeState};
+use berth_types::{Fault, JobFilter, JobId, JobSpec, JobState, NodeState};
 
 use crate::make::{self, GIB};
 use crate::script::Script;

@@ -7,12 +7,11 @@ use berth_state::{
     Bundle, Command, CopyNote, Eviction, PaceNote, PolicyOrder, SpeculationChange,
     SpeculationOrder, Start, Straggling,
 };
-use berth_types::api::{Drain, MasterInfo, Progress};
 use berth_types::{
-    Canary, CheckpointKey, CheckpointRecord, Epoch, Evidence, Finding, GpuShare, Grant,
-    HealthOrder, Identity, JobChange, JobId, JoinToken, MasterId, NO_LIMIT, NodeId, Outage,
-    PolicyArtifact, PolicyChange, PolicyMode, QueueChange, Rank, Role, Sign, TaskExit,
-    TaskInventory, TaskKey, TaskPlacement,
+    Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
+    HealthOrder, Identity, JobChange, JobId, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeId,
+    Outage, PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sign,
+    TaskExit, TaskInventory, TaskKey, TaskPlacement,
 };
 
 use crate::make;

@@ -41,12 +41,11 @@ use berth_state::{
     Bundle, Command, CopyNote, Eviction, PaceNote, SpeculationChange, SpeculationOrder, Start,
     State,
 };
-use berth_types::api::{Drain, Progress};
 use berth_types::{
-    ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Epoch, Evidence, Finding, GpuShare,
-    HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule, NodeId, Outage,
-    QueueChange, Rank, Sharing, Sign, TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement,
-    Unmet, Watch, When, Within,
+    ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Drain, Epoch, Evidence, Finding,
+    GpuShare, HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule, NodeId,
+    Outage, Progress, QueueChange, Rank, Sharing, Sign, TaskExit, TaskInventory, TaskKey,
+    TaskPhase, TaskPlacement, Unmet, Watch, When, Within,
 };
 
 use crate::make::{self, GIB};

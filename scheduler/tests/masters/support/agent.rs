@@ -1,12 +1,11 @@
 //! An agent that runs nothing and says that everything ended well.
 
+use berth_agent_protocol::{AgentReport, Directive, TaskEvent};
 use berth_proto::v1;
 use berth_proto::v1::agent_message::Kind as Said;
 use berth_proto::v1::agents_client::AgentsClient;
 use berth_proto::v1::master_message::Kind as Heard;
-use berth_types::{
-    AgentReport, Directive, GpuInfo, NodeSpec, TaskEvent, TaskExit, TaskInventory, TaskKey,
-};
+use berth_types::{GpuInfo, NodeSpec, TaskExit, TaskInventory, TaskKey};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;

@@ -3,9 +3,10 @@
 use std::io::Write;
 
 use anyhow::{Context, ensure};
+use berth_baselines::registry;
 use berth_planner::policy::Policy;
+use berth_policy::Priors;
 use berth_policy::learned::{Artifact, Learned};
-use berth_policy::{Priors, registry};
 use berth_scaling::random::Random;
 use berth_sim::experiment::habits::Habits;
 use berth_world::twin::{self, Guarantees, Outcome, Setting};
@@ -29,9 +30,9 @@ fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<Out
     let mut policy: Box<dyn Policy> = match name {
         "learned" => Box::new(Learned::of(artifact, Priors::default())),
         "gavel" | "pollux" | "sia" | "flow" => {
-            berth_policy::by_name(&format!("{name}:interval=3600"))?
+            berth_baselines::by_name(&format!("{name}:interval=3600"))?
         }
-        other => berth_policy::by_name(other)?,
+        other => berth_baselines::by_name(other)?,
     };
     let outcome = twin::run(setting, &mut *policy, &mut twin::unwatched)?;
     ensure!(

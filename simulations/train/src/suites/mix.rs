@@ -53,7 +53,7 @@ pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> any
             let setting = setting(&library, WORKLOADS[turn], &reading, &recorded, turn as u64)?;
             let times = match name {
                 "learned" => under(artifact, &setting)?,
-                other => rollout(&setting, &mut *berth_policy::by_name(other)?)?,
+                other => rollout(&setting, &mut *berth_baselines::by_name(other)?)?,
             };
             Ok(times.mean_s())
         })?;

@@ -26,7 +26,7 @@ const FOR_UNSAVED: [&str; 4] = ["learned", "fifo", "fifo:backfill=greedy", "qssf
 fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<(Figures, f64)> {
     let mut policy: Box<dyn Policy> = match name {
         "learned" => Box::new(Learned::of(artifact, Priors::default())),
-        other => berth_policy::by_name(other)?,
+        other => berth_baselines::by_name(other)?,
     };
     let outcome = twin::run(setting, &mut *policy, &mut twin::unwatched)?;
     anyhow::ensure!(

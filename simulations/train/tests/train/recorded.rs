@@ -1,9 +1,10 @@
 //! Lessons of recorded jobs: they end, though nodes fail and ranks are slow; and clusters that fill up. `BERTH_TRACES` names the
 //! folder.
 
+use berth_baselines::Fgd;
 use berth_policy::Priors;
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::packing::{Fgd, Weights};
+use berth_policy::packing::Weights;
 use berth_sim::reproduce::openb::Packing;
 use berth_train::filling::Filling;
 use berth_train::lessons::{Course, Lesson};

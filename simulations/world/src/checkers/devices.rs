@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::{LaunchTask, MILLI, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{MILLI, TaskKey};
 
 use super::Checked;
 use crate::machine::Machine;

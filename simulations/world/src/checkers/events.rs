@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::api::Event;
+use berth_types::Event;
 
 use super::Checked;
 use crate::digest::Digest;

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::api::JobView;
-use berth_types::{Epoch, JobId, JobState};
+use berth_types::{Epoch, JobId, JobState, JobView};
 
 use super::Checked;
 use crate::client::Floor;

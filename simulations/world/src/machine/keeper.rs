@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_core::{KeptPhase, KeptTask, Prepared, StopSignal, TaskMemo};
-use berth_types::{LaunchTask, TaskExit, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{TaskExit, TaskKey};
 
 use super::process::Process;
 use crate::dice::Dice;

@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_core::{AgentCore, Fence, KnownMasters, Route};
-use berth_types::api::MasterInfo;
-use berth_types::{CheckpointKey, CopyStore, NodeSpec, TaskKey};
+use berth_types::{CheckpointKey, CopyStore, MasterInfo, NodeSpec, TaskKey};
 
 use crate::host::Host;
 pub(crate) use keeper::{Keeper, Now, Spawned};

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use berth_agent_core::{Prepared, ReportedCheckpoint, StopSignal};
-use berth_types::{CheckpointFile, LaunchTask, TaskKey};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{CheckpointFile, TaskKey};
 
 use crate::dice::Dice;
 use crate::workload::{Behaviour, Ending, STEP_MS};

@@ -3,9 +3,8 @@
 use berth_agent_core::{
     AgentConfig, AgentCore, DamagedCheckpoint, Effect, Input, PrepareFault, Prepared,
 };
-use berth_types::{
-    CheckpointKey, CheckpointRecord, CopyOrder, HealthCheck, JobId, LaunchTask, Rank,
-};
+use berth_agent_protocol::LaunchTask;
+use berth_types::{CheckpointKey, CheckpointRecord, CopyOrder, HealthCheck, JobId, Rank};
 
 use super::{EPOCH_MS, Event, PowerOn, World};
 use crate::chronicle::Actor;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::api::Request;
+use berth_api::Request;
 use berth_types::{
     Amendment, Batch, Conditions, Dependency, Epoch, GroupSpec, JobChange, JobSpec, Layout,
     NodeSpec, Recipients, Revision, SecretValue, StepExit, StepRecord, When, Window,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::api::{Drain, ErrorKind, JobFilter, Request, Response};
-use berth_types::{Dependency, HealthOrder, JobId, JobSpec};
+use berth_api::{Request, Response};
+use berth_types::{Dependency, Drain, ErrorKind, HealthOrder, JobFilter, JobId, JobSpec};
 
 use super::{EPOCH_MS, Event, World};
 use crate::chronicle::Actor;

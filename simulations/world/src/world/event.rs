@@ -1,10 +1,10 @@
 //! Everything that can happen in a world.
 
 use berth_agent_core::Input as AgentInput;
+use berth_api::{Request, Response};
 use berth_planner::Plan;
 use berth_replica::PeerMessage;
 use berth_state::FinishedJob;
-use berth_types::api::{Request, Response};
 use berth_types::{MasterId, TaskKey};
 use bytes::Bytes;
 

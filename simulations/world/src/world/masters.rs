@@ -4,8 +4,7 @@ use berth_planner::policy::{Policy, View};
 use berth_replica::{Effect, HistoryLookup, Input, Replica};
 use berth_state::FinishedJob;
 use berth_state::codec::encode_state;
-use berth_types::MasterId;
-use berth_types::api::MasterInfo;
+use berth_types::{MasterId, MasterInfo};
 use bytes::Bytes;
 
 use super::{EPOCH_MS, Event, HostBoot, World};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_core::Input;
+use berth_api::{Request, Response};
 use berth_types::TaskKey;
-use berth_types::api::{Request, Response};
 use berth_types::curves::{Figure, FigureReport};
 use berth_types::messages::{Message, MessageOrder, Notify};
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use berth_api::Response;
 use berth_replica::{Bootstrap, Input};
-use berth_types::api::{ErrorKind, Response};
+use berth_types::ErrorKind;
 
 use super::setup::master_id;
 use super::{Event, Relief, World};

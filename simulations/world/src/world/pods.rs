@@ -4,9 +4,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use berth_api::{Request, Response};
 use berth_pods::{Bridge, Kind, Outcome, Verb, Write};
-use berth_types::api::{ErrorKind, Request, Response};
-use berth_types::{AttemptEnd, AttemptPhase};
+use berth_types::{AttemptEnd, AttemptPhase, ErrorKind};
 use serde_json::json;
 
 use super::{EPOCH_MS, Event, LOOK_MS, World};

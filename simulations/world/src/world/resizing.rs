@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use berth_agent_core::Input;
-use berth_types::api::Request;
+use berth_agent_protocol::Imports;
+use berth_api::Request;
 use berth_types::{
-    GenerationOrder, GroupSpec, Imports, JobSpec, MILLI, Membership, NodeSpec, Resources,
-    RestartSpec, TaskKey,
+    GenerationOrder, GroupSpec, JobSpec, MILLI, Membership, NodeSpec, Resources, RestartSpec,
+    TaskKey,
 };
 
 use super::World;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_agent_core::{Answer, Input, Probe};
-use berth_types::api::{Request, Response};
-use berth_types::gateway::{Answered, Counts, Endpoint};
+use berth_api::gateway::{Answered, Counts};
+use berth_api::{GatewayReport, Request, Response};
+use berth_types::gateway::Endpoint;
 use berth_types::{
-    Check, Epoch, GatewayReport, GroupSpec, JobChange, JobId, JobSpec, MILLI, Resources, Routes,
-    ServiceSpec, TaskKey,
+    Check, Epoch, GroupSpec, JobChange, JobId, JobSpec, MILLI, Resources, Routes, ServiceSpec,
+    TaskKey,
 };
 
 use super::{Event, World};

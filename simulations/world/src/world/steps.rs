@@ -5,9 +5,9 @@ mod wire;
 
 use std::collections::BTreeMap;
 
+use berth_api::{Request, Response};
 use berth_step::engine::{Effect, Input, OnFailure, Spec, Step};
 use berth_step::link;
-use berth_types::api::{Request, Response};
 use berth_types::rules::GUARANTEES_SINCE;
 use berth_types::{AttemptPhase, JobChange, StepExit, StepRecord, TaskKey};
 

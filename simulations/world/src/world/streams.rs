@@ -1,9 +1,9 @@
 //! Agents' connections: dialling, frames in order, stalls, and breaks that each end notices for itself.
 
 use berth_agent_core::Input as AgentInput;
+use berth_agent_protocol::MAX_TASKS;
 use berth_replica::Input;
-use berth_types::agent::MAX_TASKS;
-use berth_types::api::MasterInfo;
+use berth_types::MasterInfo;
 
 use super::{Event, HostBoot, World};
 use crate::chronicle::Actor;

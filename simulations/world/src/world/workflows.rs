@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::api::{Request, Response};
+use berth_api::{Request, Response};
 use berth_types::{After, When, Workflow, WorkflowJob};
 
 use super::World;

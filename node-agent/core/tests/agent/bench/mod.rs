@@ -1,10 +1,8 @@
 //! A core on a workbench: connected to a leader that speaks with ever newer marks.
 
 use berth_agent_core::{AgentConfig, AgentCore, Effect, Fence, Input, Prepared};
-use berth_types::{
-    Directive, Epoch, JobId, LaunchTask, LostNodeRule, Rank, TaskEvent, TaskExit, TaskInventory,
-    TaskKey,
-};
+use berth_agent_protocol::{Directive, LaunchTask, TaskEvent};
+use berth_types::{Epoch, JobId, LostNodeRule, Rank, TaskExit, TaskInventory, TaskKey};
 
 pub(crate) struct Bench {
     pub(crate) core: AgentCore,

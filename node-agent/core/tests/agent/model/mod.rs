@@ -7,10 +7,8 @@ use berth_agent_core::{
     AgentConfig, AgentCore, Effect, Fence, HookRun, Hooks, Input, KeptPhase, KeptTask,
     PrepareFault, Prepared, StopSignal, TaskMemo,
 };
-use berth_types::{
-    Directive, Epoch, Hook, JobId, LaunchTask, LostNodeRule, Rank, TaskEvent, TaskExit, TaskKey,
-    Tombstone,
-};
+use berth_agent_protocol::{Directive, LaunchTask, TaskEvent, Tombstone};
+use berth_types::{Epoch, Hook, JobId, LostNodeRule, Rank, TaskExit, TaskKey};
 use proptest::sample::Index;
 
 /// Something that may happen.

@@ -1,7 +1,6 @@
 //! The cluster's identity, its masters' addresses and its version. Who votes is Raft's own record.
 
-use berth_types::api::MasterInfo;
-use berth_types::{MasterId, NodeId};
+use berth_types::{MasterId, MasterInfo, NodeId};
 
 use crate::apply::{Rejection, transition::Transition};
 use crate::records::order::ORDER_SINCE;

@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::api::Drain;
-use berth_types::{AttemptEnd, AttemptPhase, JobId, NodeId, NodeSpec, NodeState, TaskPlacement};
+use berth_types::{
+    AttemptEnd, AttemptPhase, Drain, JobId, NodeId, NodeSpec, NodeState, TaskPlacement,
+};
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use berth_planner::policy::{Action, Backfill, Proposal, ProposedBundle, View};
 use berth_state::command::Command;
-use berth_types::NodeId;
-use berth_types::api::Drain;
+use berth_types::{Drain, NodeId};
 
 use super::{Run, TwinError, job_id};
 use crate::twin::setting::Outset;

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
+use berth_agent_protocol::step::{FromHost, ToHost};
 use berth_step::engine::{self, Closed};
 use berth_step::host::{self, Host};
 use berth_step::link::{self, Link, Request};
-use berth_types::step::{FromHost, ToHost};
 use berth_types::{ApiError, ErrorKind, TaskKey};
 
 use crate::checkers::steps::Trace;

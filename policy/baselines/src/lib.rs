@@ -1,0 +1,41 @@
+//! Research baselines: published policies that `learned` and `fifo` are measured against. Any cluster can run them.
+//!
+//! PURE, and bound by the same rules as `berth-policy`, whose building blocks they use. Production policies know none of them.
+//!
+//! Start reading at [`sjf`]. Each baseline is one module that names its source and its deviations. [`soft`] limits the cost of
+//! their preemptions. [`registry`] finds every policy by name, the production ones included.
+
+pub mod best_fit;
+pub mod best_fit_decreasing;
+pub mod dot_product;
+pub mod estimates;
+pub mod fgd;
+pub mod gavel;
+pub mod gpu_clustering;
+pub mod gpu_packing;
+pub mod las;
+pub mod pollux;
+pub mod qssf;
+pub mod random;
+pub mod registry;
+pub mod sia;
+pub mod sjf;
+pub mod soft;
+pub mod srtf;
+
+pub use best_fit::BestFit;
+pub use best_fit_decreasing::BestFitDecreasing;
+pub use dot_product::DotProduct;
+pub use fgd::Fgd;
+pub use gavel::Gavel;
+pub use gpu_clustering::GpuClustering;
+pub use gpu_packing::GpuPacking;
+pub use las::Las;
+pub use pollux::Pollux;
+pub use qssf::Qssf;
+pub use random::Random;
+pub use registry::{NAMES, by_name, by_name_for, by_name_with, sizes_pools};
+pub use sia::Sia;
+pub use sjf::Sjf;
+pub use soft::Soft;
+pub use srtf::Srtf;

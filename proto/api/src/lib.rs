@@ -1,0 +1,15 @@
+//! Requests to a cluster and its responses, free of any wire format.
+//!
+//! PURE. Must not know: the wire, the log, how a call is served. The state, the planner and the policies do not depend on it.
+//!
+//! Start reading at [`Request`] and [`Response`].
+
+mod api;
+pub mod diagnosis;
+pub mod error_line;
+pub mod gateway;
+pub mod planning;
+pub mod views;
+
+pub use api::{Accepted, MasterView, NodeCounts, Request, Response, StatusView, WhyView};
+pub use gateway::GatewayReport;
