@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use berth_api::Accepted;
 use berth_proto::{DecodeError, run, v1};
 use berth_types::options::DASHBOARD_LABEL;
-use berth_types::rules::AS_WRITTEN_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, Fault, JobId, JobSpec, Workflow};
 use prost::Message;
@@ -34,7 +34,7 @@ fn key_at(now_ms: u64) -> uuid::Uuid {
     uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, nanos))
 }
 
-/// Says origin and dashboard as masters before cluster version 8 know them, since nearly every job has one of these.
+/// Says origin and dashboard as masters before cluster version 15 know them, since nearly every job has one of these.
 fn as_released(spec: &mut JobSpec) {
     if let Some(port) = spec.dashboard.take() {
         spec.labels.insert(DASHBOARD_LABEL.into(), port.to_string());
@@ -49,7 +49,8 @@ impl Client {
     /// Submits a job under a key; repeating it makes no second job. Returns its id, and whether it was there already.
     pub async fn submit(&self, key: uuid::Uuid, spec: &JobSpec) -> Result<(JobId, bool), Error> {
         // Asking for the version first would cost a short command a second round trip.
-        if spec.since() > AS_WRITTEN_SINCE.max(self.version.load(Ordering::Relaxed)) {
+        let has_one_form = spec.since() > RELEASE_0_3 || spec.has_settings_of_0_3();
+        if has_one_form && spec.since() > self.version.load(Ordering::Relaxed) {
             let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(spec.since());
             match self.send(request).await {
                 Err(Error::Api(error)) if NOT_VOUCHED.contains(&error.reason.as_str()) => {}
@@ -57,13 +58,11 @@ impl Client {
             }
         }
         let mut spec = Cow::Borrowed(spec);
-        if spec.since() >= AS_WRITTEN_SINCE
-            && self.version_from(FIRST_RELEASED).await? < AS_WRITTEN_SINCE
-        {
+        if spec.since() >= RELEASE_0_3 && self.version_from(FIRST_RELEASED).await? < RELEASE_0_3 {
             as_released(spec.to_mut());
         }
         let since = match berth_template::needs_filling(&spec) {
-            true => spec.since().max(AS_WRITTEN_SINCE),
+            true => spec.since().max(RELEASE_0_3),
             false => spec.since(),
         };
         self.needs_version(since).await?;
@@ -139,7 +138,7 @@ impl Client {
     async fn version_from(&self, version: u32) -> Result<u32, Error> {
         let began = Instant::now();
         let mut found = self.version.load(Ordering::Relaxed);
-        while found < version.max(AS_WRITTEN_SINCE) {
+        while found < version.max(RELEASE_0_3) {
             found = self.status().await?.cluster_version;
             self.version.store(found, Ordering::Relaxed);
             if found >= version || began.elapsed() > VERSION_TIMEOUT {

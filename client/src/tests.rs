@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_server::{Cluster, ClusterServer};
-use berth_types::script::BATCH_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{ApiError, ErrorKind, JobSpec};
 use futures_util::stream::Empty;
 use tonic::body::Body;
@@ -217,13 +217,13 @@ async fn a_job_goes_again_without_its_version_only_to_a_cluster_that_has_it() {
         booking: Some(Arc::default()),
         ..JobSpec::default()
     };
-    // A value to fill in needs a lower version than the booking does.
+    // A value to fill in must not lower the version that the job needs.
     spec.env.insert("RUN".into(), "${BERTH_JOB_ID}".into());
     for (version, first, expected) in [
-        (BATCH_SINCE, "QUEUE_REFUSES", "QUEUE_REFUSES"),
-        (BATCH_SINCE, "MALFORMED_REQUEST", "SECOND_CALL"),
-        (BATCH_SINCE, "CLUSTER_NOT_UPGRADED", "SECOND_CALL"),
-        (BATCH_SINCE - 1, "MALFORMED_REQUEST", "too old"),
+        (RELEASE_0_3, "QUEUE_REFUSES", "QUEUE_REFUSES"),
+        (RELEASE_0_3, "MALFORMED_REQUEST", "SECOND_CALL"),
+        (RELEASE_0_3, "CLUSTER_NOT_UPGRADED", "SECOND_CALL"),
+        (RELEASE_0_3 - 1, "MALFORMED_REQUEST", "too old"),
     ] {
         let jobs = Refusing(Arc::new(Mutex::new(vec!["SECOND_CALL", first])));
         let address = served_with(version, Some(jobs)).await;

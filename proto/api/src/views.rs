@@ -161,6 +161,6 @@ pub struct Holding {
     pub ended_ms: Option<u64>,
     /// From its job's submission, if it is the first.
     pub waited_ms: Option<u64>,
-    /// Each by node and index. Empty for attempts from before [`CURVES_SINCE`](berth_types::curves::CURVES_SINCE).
+    /// Each by node and index. Empty for attempts from before release 0.3.0.
     pub gpus: Vec<(NodeId, u16)>,
 }

@@ -104,7 +104,7 @@ fn words(spec: &JobSpec) -> impl Iterator<Item = &String> {
     commands.chain(spec.env.values())
 }
 
-/// True if masters before cluster version 8 would run it wrongly: they know `{NAME}` in commands, and nothing else.
+/// True if masters before cluster version 15 would run it wrongly: they know `{NAME}` in commands, and nothing else.
 pub fn needs_filling(spec: &JobSpec) -> bool {
     let parameters = parameters(spec, &mut Vec::new());
     let is_new = |field: &str, found: &Placeholder<'_>| {

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The cluster version from which on jobs keep curves, attempts their GPUs, and people are sent messages.
-pub const CURVES_SINCE: u32 = 12;
 /// Points of a curve.
 pub const MAX_POINTS: usize = 256;
 /// Curves of a job; later names are left out.

@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Attempt, AttemptEnd, Epoch, JobId, Rank, TaskRecord};
 
-/// The cluster version that brought generations, lending, standbys and `gradient_compression`.
-pub const RESIZE_SINCE: u32 = 13;
 /// So many tasks of an attempt may have come and gone. The next change is a restart, which keeps its record short.
 pub const MAX_FORMER_TASKS: usize = 256;
 

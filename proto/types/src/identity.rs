@@ -61,9 +61,7 @@ impl Role {
     /// The first cluster version whose masters know it.
     pub const fn since(self) -> u32 {
         match self {
-            Role::Gateway => crate::service::SERVICES_SINCE,
-            Role::Page => crate::curves::CURVES_SINCE,
-            Role::Bridge => crate::pods::PODS_SINCE,
+            Role::Gateway | Role::Page | Role::Bridge => crate::rules::RELEASE_0_3,
             _ => 1,
         }
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::resources::MAX_PORTS;
-use crate::rules::AS_WRITTEN_SINCE;
 use crate::units::exact_duration;
+use crate::unreleased::AS_WRITTEN_SINCE;
 use crate::{
     ArraySpec, Fault, Launcher, MILLI, Needs, Origin, Resources, Setup, StartRules, TaskRules,
     TextMap, Watch, Within,
@@ -416,7 +416,7 @@ impl JobSpec {
         match &self.batch {
             // Scripts name their jobs after models and directories.
             Some(batch) => {
-                let most = match version < crate::rules::REVISIONS_SINCE {
+                let most = match version < crate::rules::RELEASE_0_3 {
                     true => MAX_NAME_LEN,
                     false => crate::script::MAX_NOTE_BYTES,
                 };

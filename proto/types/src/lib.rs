@@ -59,6 +59,7 @@ pub mod supply;
 pub mod task;
 pub mod text_map;
 pub mod units;
+pub mod unreleased;
 pub mod usage;
 pub mod watch;
 pub mod window;

@@ -10,8 +10,6 @@ use crate::job::name_faults;
 use crate::node::MAX_GPUS;
 use crate::{Epoch, Fault, JobId, JobSpec, LostNodeRule, MILLI, RestartSpec, TaskKey};
 
-/// The cluster version that brought pods, kubelets and the role `bridge`.
-pub const PODS_SINCE: u32 = 15;
 /// Most pods of one job.
 pub const MAX_PODS: usize = 4_096;
 /// Most selectors that one node matches.

@@ -118,7 +118,12 @@ impl From<QueueRules> for QueueChange {
 impl QueueChange {
     /// The first cluster version whose masters know all that it says.
     pub fn since(&self) -> u32 {
-        let of_partitions = [
+        let of_0_3 = [
+            self.time_limit_ms.is_some(),
+            self.max_priority.is_some(),
+            self.users.is_some(),
+            self.idle_limit_ms.is_some(),
+            self.share_gpus.is_some(),
             self.nodes.is_some(),
             self.node_labels.is_some(),
             self.is_default.is_some(),
@@ -132,15 +137,8 @@ impl QueueChange {
         ];
         if self.min_run_ms.or(self.max_delay_ms).is_some() {
             crate::rules::GUARANTEES_SINCE
-        } else if of_partitions.contains(&true) {
-            crate::script::BATCH_SINCE
-        } else if self.idle_limit_ms.is_some() || self.share_gpus.is_some() {
-            crate::usage::USAGE_SINCE
-        } else if self.time_limit_ms.is_some()
-            || self.max_priority.is_some()
-            || self.users.is_some()
-        {
-            crate::rules::TERMS_SINCE
+        } else if of_0_3.contains(&true) {
+            crate::rules::RELEASE_0_3
         } else {
             3
         }

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::script::BATCH_SINCE;
 use crate::{
     Amendment, Epoch, Fault, GroupSpec, Indices, JobId, JobSpec, Recipients, Revision, StepExit,
     StepRecord,
@@ -13,15 +12,9 @@ pub const MAX_DEPENDENCIES: usize = 1_024;
 
 /// The cluster version that brought these settings, and arrays.
 const RULES_SINCE: u32 = 6;
-/// The cluster version from which on masters keep a job as it was written: with its launcher, watched checkpoints, origin and
-/// dashboard, and with parameters that are values. Workflows are one command since then.
-pub const AS_WRITTEN_SINCE: u32 = 8;
-/// The cluster version that brought terms of queues, changes of a time limit, `max_failures`, `workers_per_node` and
-/// `checkpoint.resume`. From then on, recorded times stay when the cluster's time is set forward.
-pub const TERMS_SINCE: u32 = 9;
-/// The cluster version that brought revisions, `after_one_of`, `after_delay`, and scripts with long names or with names for their
-/// components. From then on, a hold of an array holds its elements, and one that has yet to become a job can be changed.
-pub const REVISIONS_SINCE: u32 = 15;
+/// The cluster version of release 0.3.0, which gates all that is new since 0.2.0: jobs as they were written, workflows, queue limits,
+/// usage, services, metrics, notifications, resizing, batch jobs, revisions and pods. Versions 8 to 14 are [`crate::unreleased`].
+pub const RELEASE_0_3: u32 = 15;
 /// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
 pub const GUARANTEES_SINCE: u32 = 16;
 /// The cluster version from which on masters keep a job's request as it was submitted, and resolve its queues when they plan. It also
@@ -34,6 +27,33 @@ impl JobSpec {
             || self.groups.iter().any(|group| !group.sizes.is_empty())
             || self.checkpoint.inherits.is_some()
             || (self.checkpoint.resume.iter()).any(|word| word.contains(crate::job::RESUME_STEP))
+    }
+
+    /// True if it has a setting of [`RELEASE_0_3`] other than origin and dashboard, which older masters take in another form.
+    pub fn has_settings_of_0_3(&self) -> bool {
+        let is_open = |path: &str| !path.is_empty() && !path.starts_with('/');
+        self.pods.is_some()
+            || self.starts.one_of
+            || self.starts.delay_ms > 0
+            || self.batch.is_some()
+            || self.booking.is_some()
+            || self.restart.requeue.is_some()
+            || self.restart.standby.is_some()
+            || self.borrow.is_some()
+            || self.gradient_compression.is_some()
+            || self.notify.is_some()
+            || self.service.is_some()
+            || self.share_gpus.is_some()
+            || self.launcher.is_some()
+            || self.checkpoint.watch.is_some()
+            || !self.checkpoint.resume.is_empty()
+            || is_open(&self.work_dir)
+            || is_open(&self.checkpoint.dir)
+            || (self.groups.iter())
+                .any(|group| group.layout.is_some() || group.resources.per_node > 0)
+            || (self.array.as_ref())
+                .is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
+            || (self.dataset_sources()).any(|source| source.starts_with(['{', '$']))
     }
 
     fn has_rules(&self) -> bool {
@@ -54,58 +74,8 @@ impl JobSpec {
         if self.needs_guarantees() {
             return GUARANTEES_SINCE;
         }
-        if self.pods.is_some() {
-            return crate::pods::PODS_SINCE;
-        }
-        let is_new = |batch: &crate::Batch| {
-            !batch.components.is_empty() || self.name.len() > crate::job::MAX_NAME_LEN
-        };
-        if self.starts.one_of
-            || self.starts.delay_ms > 0
-            || self.batch.as_deref().is_some_and(is_new)
-        {
-            return REVISIONS_SINCE;
-        }
-        if self.batch.is_some()
-            || self.booking.is_some()
-            || self.restart.requeue.is_some()
-            || self.groups.iter().any(|group| group.layout.is_some())
-        {
-            return BATCH_SINCE;
-        }
-        let resizes = self.borrow.or(self.restart.standby).is_some();
-        if resizes || self.gradient_compression.is_some() {
-            return crate::generation::RESIZE_SINCE;
-        }
-        if self.notify.is_some() {
-            return crate::curves::CURVES_SINCE;
-        }
-        if self.service.is_some() {
-            return crate::service::SERVICES_SINCE;
-        }
-        if self.share_gpus.is_some() {
-            return crate::usage::USAGE_SINCE;
-        }
-        let mut groups = self.groups.iter();
-        if !self.checkpoint.resume.is_empty()
-            || groups.any(|group| group.resources.per_node > 0)
-            || (self.array.as_ref())
-                .is_some_and(|array| array.max_failures > 0 || array.part_of.is_some())
-        {
-            return TERMS_SINCE;
-        }
-        let is_open = |path: &str| !path.is_empty() && !path.starts_with('/');
-        if self.launcher.is_some()
-            || self.origin.is_some()
-            || self.dashboard.is_some()
-            || self.checkpoint.watch.is_some()
-            || is_open(&self.work_dir)
-            || is_open(&self.checkpoint.dir)
-            || self
-                .dataset_sources()
-                .any(|source| source.starts_with(['{', '$']))
-        {
-            return AS_WRITTEN_SINCE;
+        if self.has_settings_of_0_3() || self.origin.is_some() || self.dashboard.is_some() {
+            return RELEASE_0_3;
         }
         match (&self.setup, self.has_rules()) {
             (Some(_), _) => crate::setup::SETUP_SINCE,
@@ -235,7 +205,6 @@ impl JobChange {
     /// The first cluster version whose masters know it.
     pub fn since(&self) -> u32 {
         match self {
-            JobChange::TimeLimit { .. } => TERMS_SINCE,
             JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
                 GUARANTEES_SINCE
             }
@@ -243,8 +212,9 @@ impl JobChange {
             | JobChange::EndStep(..)
             | JobChange::Finish(..)
             | JobChange::Signal(..)
-            | JobChange::Amend(_) => BATCH_SINCE,
-            JobChange::Revise(_) => REVISIONS_SINCE,
+            | JobChange::Amend(_)
+            | JobChange::TimeLimit { .. }
+            | JobChange::Revise(_) => RELEASE_0_3,
             _ => RULES_SINCE,
         }
     }

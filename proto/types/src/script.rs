@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::job::name_faults;
 use crate::{Epoch, Fault, HostUsage, JobId, JobSpec, SecretValue};
 
-/// The cluster version that brought batch jobs, layouts, bookings, records of steps, signals, reservations and partitions.
-pub const BATCH_SINCE: u32 = 14;
 /// Most bytes of a script and its environment together: half of what a log entry holds, less the rest of a job.
 pub const MAX_PARCEL_BYTES: usize = 448 << 10;
 /// Under this name a parcel is sealed, and travels among the secrets of a task. No user can give a secret that name.

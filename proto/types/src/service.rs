@@ -8,8 +8,6 @@ use crate::job::{MAX_GRACE_MS, MAX_NAME_LEN};
 use crate::units::exact_duration;
 use crate::{Fault, JobId, JobSpec, TaskKey};
 
-/// The cluster version that brought services, their keys, and gateways.
-pub const SERVICES_SINCE: u32 = 11;
 /// Most replicas of a service.
 pub const MAX_REPLICAS: u32 = 1_000;
 /// Most models of a service.

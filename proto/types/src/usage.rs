@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The cluster version that brought usage, shared GPUs, limits for idle ones, notes of policies and trials of artifacts.
-pub const USAGE_SINCE: u32 = 10;
-
 /// Sums and peaks of readings. Times of GPUs count once for each GPU. What was never read is 0, and the methods say `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {

@@ -89,7 +89,7 @@ impl Workflow {
     /// The first cluster version whose masters know all that it says.
     pub fn since(&self) -> u32 {
         let each = self.jobs.iter().map(|job| job.spec.since());
-        each.fold(crate::rules::AS_WRITTEN_SINCE, u32::max)
+        each.fold(crate::rules::RELEASE_0_3, u32::max)
     }
 
     /// What its jobs have as [`StartRules::workflow`](crate::StartRules::workflow) when it is submitted under this key.

@@ -35,12 +35,13 @@ mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
 use crate::policy::{Foreseen, Note, Policy, Verdict};
-use berth_state::command::{Bundle, USAGE_SINCE};
+use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
@@ -223,7 +224,7 @@ impl Planner {
         let mut proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
         let verdict = proposal.verdict.take();
         let mut notes = Vec::new();
-        let keeps = limits.keep_notes && view.state.cluster_version >= USAGE_SINCE;
+        let keeps = limits.keep_notes && view.state.cluster_version >= RELEASE_0_3;
         if keeps && view.now_ms.abs_diff(self.noted.0) >= NOTES_EVERY_MS {
             self.noted = (view.now_ms, policy.note(&mut notes));
         }

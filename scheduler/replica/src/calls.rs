@@ -11,14 +11,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_api::{Request, Response};
-use berth_types::pods::{PODS_SINCE, PodStep};
+use berth_types::pods::PodStep;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
 use super::leader::Leader;
 use super::proposals::{Waiter, most_bytes_of_call};
 use super::{Effect, PeerMessage, Replica};
 use berth_state::codec::{self, Layout};
-use berth_state::command::{SERVICES_SINCE, SETUP_SINCE, TERMS_SINCE};
+use berth_state::command::SETUP_SINCE;
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,29 +267,30 @@ fn since(request: &Request) -> u32 {
     match request {
         Request::Submit { spec, .. } if spec.since() >= SETUP_SINCE => spec.since(),
         Request::SubmitWorkflow { workflow, .. } => workflow.since(),
-        Request::ChangeJob { change, .. } if change.since() >= TERMS_SINCE => change.since(),
-        Request::SetQueue { change, .. } if change.since() >= TERMS_SINCE => change.since(),
-        Request::ChangePolicy { change, .. } if change.since() >= TERMS_SINCE => change.since(),
+        Request::ChangeJob { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
+        Request::SetQueue { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
+        Request::ChangePolicy { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)
         | Request::ListImports
         | Request::ListUploads => SETUP_SINCE,
-        Request::ListServices
-        | Request::Route(_)
-        | Request::ChangeKey(_)
-        | Request::ListKeys { .. } => SERVICES_SINCE,
         Request::ListScripts { .. } | Request::ResealScript(_) => {
             berth_state::command::GUARANTEES_SINCE
         }
-        Request::ListPods(_) | Request::ReportPods(_) => PODS_SINCE,
-        Request::Overview(_)
+        Request::ListServices
+        | Request::Route(_)
+        | Request::ChangeKey(_)
+        | Request::ListKeys { .. }
+        | Request::ListPods(_)
+        | Request::ReportPods(_)
+        | Request::Overview(_)
         | Request::GetCurves { .. }
         | Request::ListHoldings(_)
         | Request::FindPerson { .. }
         | Request::OrderMessages(_)
         | Request::GetSubscription { .. }
-        | Request::ListMessages { .. } => berth_state::command::CURVES_SINCE,
+        | Request::ListMessages { .. } => RELEASE_0_3,
         Request::IssueCertificate { identity, .. } | Request::RevokeCertificates { identity }
             if identity.role.since() > 1 =>
         {

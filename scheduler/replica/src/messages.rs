@@ -1,8 +1,9 @@
 //! What a leader adds to messages: it finds the jobs that have waited for long. Its shell sends them.
 
 use berth_api::{Request, Response};
-use berth_state::command::{CURVES_SINCE, Command};
+use berth_state::command::Command;
 use berth_types::messages::MessageOrder;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{ApiError, Fault, JobId, JobSpec, MAX_PAGE};
 
 use crate::leader::Leader;
@@ -14,7 +15,7 @@ impl Leader<'_> {
     /// Goes round all jobs, a few at a time.
     pub(crate) fn watch_waits(&mut self) {
         let state = self.state;
-        if state.cluster_version < CURVES_SINCE {
+        if state.cluster_version < RELEASE_0_3 {
             return;
         }
         let mut jobs = state.jobs.range(*self.next_looked_at..);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_state::State;
-use berth_state::command::TERMS_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{DEFAULT_QUEUE, Fault, GroupSpec, JobSpec, LimitSignal, MILLI, QueueTerms};
 
 /// A signal that is due before a script begins comes so long after its start, as it does at the latest under Slurm.
@@ -18,7 +18,7 @@ pub(super) fn on_terms(
 ) -> Result<Arc<JobSpec>, Vec<Fault>> {
     let mut spec = Arc::clone(spec);
     let by_gpus = |group: &GroupSpec| group.resources.cpus_by_gpus;
-    if state.cluster_version < TERMS_SINCE && spec.groups.iter().any(by_gpus) {
+    if state.cluster_version < RELEASE_0_3 && spec.groups.iter().any(by_gpus) {
         for group in &mut Arc::make_mut(&mut spec).groups {
             group.resources.cpus_by_gpus = false;
         }

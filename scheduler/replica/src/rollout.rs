@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_api::Response;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyMode,
     PolicyTally, PolicyView,
@@ -11,7 +12,7 @@ use berth_types::{
 use super::answers::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_planner::policy::Verdict;
-use berth_state::command::{Command, PolicyOrder, USAGE_SINCE};
+use berth_state::command::{Command, PolicyOrder};
 
 /// A candidate takes its next step only after so many decisions: enough for its guard to judge it.
 const TRIAL_DECISIONS: u64 = 10;
@@ -81,7 +82,7 @@ impl Leader<'_> {
         let command = match rollout.trial.as_ref().zip(tally) {
             _ if self.config.starts_live
                 && serial == 0
-                && self.state.cluster_version >= USAGE_SINCE =>
+                && self.state.cluster_version >= RELEASE_0_3 =>
             {
                 Command::ChangePolicy(PolicyOrder {
                     change: PolicyChange::Mode(PolicyMode::Live),

@@ -3,7 +3,6 @@
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
 use berth_types::{JobChange, JobId, Role};
-
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;

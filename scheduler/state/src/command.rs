@@ -38,20 +38,12 @@ pub struct LogEntry {
 ///
 /// 1 knows everything up to [`Command::RevokeCertificates`], 2 health as well, 3 all commands up to [`Command::Speculate`], 4 and 5
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
-/// setups, secrets and which jobs a node admits. 8 knows jobs as they were written, and [`Command::SubmitWorkflow`].
-/// 9 knows what [`TERMS_SINCE`] lists, and [`Command::RecordFreshStart`]. 10 knows what [`USAGE_SINCE`] lists,
-/// 11 what [`SERVICES_SINCE`] does, 12 what [`CURVES_SINCE`] does, 13 what [`RESIZE_SINCE`] does, 14 what [`BATCH_SINCE`] does,
-/// 15 what [`PODS_SINCE`] does, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
+/// setups, secrets and which jobs a node admits. 8 to 14 were [never released](berth_types::unreleased).
+/// 15 knows what [`RELEASE_0_3`] lists, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
 /// Release `1d2f392` is 4, `539a154` is 7, and `9fb97b12` is 15.
 pub const CLUSTER_VERSION: u32 = 17;
-pub use berth_types::curves::CURVES_SINCE;
-pub use berth_types::generation::RESIZE_SINCE;
-pub use berth_types::pods::PODS_SINCE;
-pub use berth_types::rules::{AS_WRITTEN_SINCE, GUARANTEES_SINCE, REQUESTS_SINCE, TERMS_SINCE};
-pub use berth_types::script::BATCH_SINCE;
-pub use berth_types::service::SERVICES_SINCE;
+pub use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
 pub use berth_types::setup::SETUP_SINCE;
-pub use berth_types::usage::USAGE_SINCE;
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -498,24 +490,26 @@ impl Command {
             Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::Serve(ServiceOrder::Replace(_)) => GUARANTEES_SINCE,
-            Command::Serve(_) => SERVICES_SINCE,
-            Command::Regroup(_) => RESIZE_SINCE,
-            Command::RecordPods(_) => PODS_SINCE,
             Command::RecordTurns(_) | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
-            Command::SetWindow(_) | Command::DeleteWindow(_) => BATCH_SINCE,
-            Command::RecordFigures(_) | Command::OrderMessages(_) => CURVES_SINCE,
+            Command::Serve(_)
+            | Command::Regroup(_)
+            | Command::RecordPods(_)
+            | Command::SetWindow(_)
+            | Command::DeleteWindow(_)
+            | Command::RecordFigures(_)
+            | Command::OrderMessages(_)
+            | Command::RecordFreshStart { .. }
+            | Command::RecordUsage(_)
+            | Command::RecordNotes(_)
+            | Command::AdvanceTrial { .. } => RELEASE_0_3,
             Command::IssueCertificate { identity, .. }
             | Command::RevokeCertificates { identity } => identity.role.since(),
             Command::SubmitJob { spec, .. } if spec.since() > 1 => spec.since(),
             Command::ChangeSecret(_) | Command::RecordSupply(_) => SETUP_SINCE,
             Command::ChangeJob(order) => order.change.since(),
             Command::SubmitWorkflow(order) => order.workflow.since(),
-            Command::RecordFreshStart { .. } => TERMS_SINCE,
             Command::SetQueue { change, .. } => change.since(),
             Command::ChangePolicy(order) => order.change.since(),
-            Command::RecordUsage(_) | Command::RecordNotes(_) | Command::AdvanceTrial { .. } => {
-                USAGE_SINCE
-            }
             Command::SubmitJob { .. }
             | Command::CancelJob { .. }
             | Command::ApplyPlan { .. }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, Directive, Notice, SignalTime, Tombstone};
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     Attempt, AttemptPhase, Epoch, HeldFor, JobId, NodeId, Progress, StopCause, StopNote, TaskExit,
     TaskInventory, TaskKey, TaskPhase,
@@ -19,7 +20,6 @@ use crate::Effect;
 use crate::launch;
 use crate::launch::Launcher;
 use crate::leader::Leader;
-use berth_state::command::RESIZE_SINCE;
 use berth_state::{Job, Node, State};
 
 impl Leader<'_> {
@@ -91,7 +91,7 @@ impl Leader<'_> {
                 applied,
                 lease_ms,
                 wants_usage: true,
-                knows_resizing: self.state.cluster_version >= RESIZE_SINCE,
+                knows_resizing: self.state.cluster_version >= RELEASE_0_3,
                 masters,
                 revoked,
                 revoked_people,

@@ -1,8 +1,9 @@
 //! Figures that tasks report: gathered by attempt, and put into the log now and then, and before a task's end.
 
 use berth_state::Job;
-use berth_state::command::{CURVES_SINCE, Command};
+use berth_state::command::Command;
 use berth_types::curves::{Curves, Figure, FigureReport, Gathered, Points};
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{JobId, TaskKey, TaskProgress};
 
 use crate::leader::Leader;
@@ -68,7 +69,7 @@ impl Leader<'_> {
     }
 
     pub(super) fn propose_figures_of(&mut self, jobs: impl IntoIterator<Item = JobId>) {
-        if self.state.cluster_version < CURVES_SINCE {
+        if self.state.cluster_version < RELEASE_0_3 {
             return;
         }
         let (mut all, mut size) = (Vec::new(), 0);

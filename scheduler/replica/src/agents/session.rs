@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, Tombstone};
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     Admission, CopyStore, Epoch, HealthCheck, HostReport, JobId, MasterInfo, NodeId, NodeSpec,
     TaskKey,
@@ -15,7 +16,7 @@ use crate::leader::Leader;
 use crate::{Effect, Replica};
 use berth_state::Node;
 use berth_state::codec::{self, Layout};
-use berth_state::command::{Command, SERVICES_SINCE, SETUP_SINCE};
+use berth_state::command::{Command, SETUP_SINCE};
 
 /// One connection.
 pub(super) struct Session {
@@ -217,13 +218,9 @@ impl Leader<'_> {
         if self.state.cluster_version < SETUP_SINCE {
             Arc::make_mut(&mut spec).admission = Admission::default();
         }
-        if self.state.cluster_version < SERVICES_SINCE && spec.admission.abilities.services {
-            Arc::make_mut(&mut spec).admission.abilities.services = false;
-        }
-        if self.state.cluster_version < berth_state::command::BATCH_SINCE
-            && spec.admission.abilities.scripts
-        {
-            Arc::make_mut(&mut spec).admission.abilities.scripts = false;
+        if self.state.cluster_version < RELEASE_0_3 {
+            let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
+            (abilities.services, abilities.scripts) = (false, false);
         }
         let same = |node: &Arc<Node>| {
             let is_kept =

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{Imports, StandbyOrder};
-use berth_state::command::{Bundle, RESIZE_SINCE};
+use berth_state::command::Bundle;
 use berth_state::{Job, Node, State};
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskKey};
 
 use super::Agents;
@@ -137,7 +138,7 @@ impl Agents {
         let mut evictions = evictions
             .filter(|eviction| eviction.keeps.is_empty())
             .peekable();
-        if state.cluster_version < RESIZE_SINCE
+        if state.cluster_version < RELEASE_0_3
             || (evictions.peek().is_none() && state.reservations.is_empty())
         {
             return;

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, gang, key, running};
 
 #[test]
 fn recorded_times_survive_an_upgrade_after_some_days() {
-    for version in [4, 7, 15, 16] {
+    for version in [4, 7, 12, 15, 16] {
         for (masters, present) in [(1, 1), (3, 3), (3, 2)] {
             let mut cluster = Cluster::new(masters);
             let job = cluster.submit(cluster.leader(), gang(1));

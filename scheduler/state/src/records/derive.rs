@@ -130,7 +130,7 @@ impl State {
     pub(crate) fn is_resizable(&self, job: &Job) -> bool {
         let is_opted_in = job.spec.borrow == Some(true) && job.tolerates_restarts();
         job.attempt.is_some()
-            && self.cluster_version >= crate::command::RESIZE_SINCE
+            && self.cluster_version >= berth_types::unreleased::RESIZE_SINCE
             && (job.may_borrow() && (is_opted_in || !self.has_guarantees())
                 || job.generation().is_some())
     }

@@ -1,9 +1,9 @@
 //! Which jobs may have the same whole GPUs at the same time, and which do. Each of a pair counts as holding them.
 
+use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{AttemptEnd, AttemptPhase, JobSpec, MILLI, Sharing, TaskPhase};
 
 use super::{Job, State};
-use crate::command::USAGE_SINCE;
 
 impl State {
     /// With whom a job shares its GPUs. Only an operator can let in other users, who could take all of a GPU's memory.

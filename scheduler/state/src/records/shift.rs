@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use berth_types::TaskPhase;
+use berth_types::unreleased::TERMS_SINCE;
 use imbl::OrdMap;
 
 use super::{Job, State};
-use crate::command::TERMS_SINCE;
 
 /// A correction of state time.
 #[derive(Clone, Copy, Debug)]

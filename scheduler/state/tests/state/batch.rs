@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use berth_state::command::{CLUSTER_VERSION, JobOrder};
 use berth_state::{Command, State};
-use berth_types::script::{BATCH_SINCE, SCRIPT_STEP};
+use berth_types::rules::RELEASE_0_3;
+use berth_types::script::SCRIPT_STEP;
 use berth_types::{
     Amendment, AttemptPhase, Batch, Epoch, HeldFor, JobChange, JobId, Recipients, SecretValue,
     StepExit, StepRecord, Window,
@@ -123,7 +124,7 @@ fn is_stopping(state: &State) -> bool {
 #[test]
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     for (name, command) in commands() {
-        assert_eq!(command.since(), BATCH_SINCE, "{name}");
+        assert_eq!(command.since(), RELEASE_0_3, "{name}");
     }
 }
 

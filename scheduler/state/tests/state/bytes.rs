@@ -20,11 +20,11 @@ use berth_state::ledger::Hours;
 use berth_state::{Command, LogEntry, State};
 use berth_state::{FinishedJob, KeyMarks};
 use berth_types::JobId;
+use berth_types::rules::RELEASE_0_3;
 use proptest::prelude::*;
 
 use crate::make;
 use crate::script::Script;
-use berth_state::command::AS_WRITTEN_SINCE;
 
 use crate::samples::{commands, plan};
 
@@ -81,7 +81,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     for (name, command) in commands() {
         // It is never written as 0.1.0 did, which would cut its jobs short.
         let has_new_field = crate::usage::commands().iter().any(|(new, _)| *new == name);
-        if layout == Layout::Fixed && (command.since() >= AS_WRITTEN_SINCE || has_new_field) {
+        if layout == Layout::Fixed && (command.since() >= RELEASE_0_3 || has_new_field) {
             numbers.push(berth_codec::to_vec(layout, &command)[0]);
             continue;
         }

@@ -96,7 +96,7 @@ fn rules_of_version_8_begin_with_it() {
         assert!(!accepts(7, change) && accepts(8, change));
         let mut spec = make::job("j", 1);
         change(&mut spec);
-        assert_eq!(spec.since(), 8, "no older master gets it");
+        assert_eq!(spec.since(), 15, "no older master gets it");
     }
     let umask = |umask| {
         let origin = Origin {

@@ -1,8 +1,9 @@
 //! Pods hold their places until a bridge has seen them end, and kubelets narrow what nodes offer.
 
-use berth_state::command::{CLUSTER_VERSION, PODS_SINCE};
+use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
 use berth_types::pods::*;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
 
 use crate::make;
@@ -133,7 +134,7 @@ fn placed(commands: impl IntoIterator<Item = Command>) -> State {
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     assert_eq!(
         commands().map(|(_, command)| command.since()),
-        [PODS_SINCE; 4]
+        [RELEASE_0_3; 4]
     );
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use berth_state::command::{CLUSTER_VERSION, JobOrder};
 use berth_state::{Command, State};
 use berth_types::array::READY_ELEMENTS;
-use berth_types::rules::REVISIONS_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     ArraySpec, Conditions, Dependency, Indices, JobChange, JobId, JobSpec, Revision, When,
 };
@@ -118,7 +118,7 @@ fn refuses(state: &mut State, command: Command) {
 #[test]
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     for (name, command) in commands() {
-        assert_eq!(command.since(), REVISIONS_SINCE, "{name}");
+        assert_eq!(command.since(), RELEASE_0_3, "{name}");
     }
 }
 

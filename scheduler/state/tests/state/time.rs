@@ -1,9 +1,9 @@
 //! State time that is far from the clocks of those who submit, and how it is corrected.
 
 use berth_state::apply::{CommandResult, EARLIEST_MS, Rejection, apply};
-use berth_state::command::TERMS_SINCE;
 use berth_state::{Command, LogEntry};
 use berth_state::{KEY_WINDOW_MS, State};
+use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{Epoch, JobId, NodeId, Rank, TaskExit, TaskInventory, TaskKey};
 
 use crate::make;

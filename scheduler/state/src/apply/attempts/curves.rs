@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::curves::{CURVES_SINCE, Curves, Figure, Points};
+use berth_types::curves::{Curves, Figure, Points};
+use berth_types::unreleased::CURVES_SINCE;
 use berth_types::{Epoch, JobId, Usage};
 
 use crate::apply::CommandResult;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Outcome, TaskPhase, TaskRecord,
 };
@@ -10,7 +11,7 @@ use super::settle::may_run_again;
 use crate::apply::scale::resized_text;
 use crate::apply::{Rejection, transition::Transition};
 use crate::checkpoint::copies::within_reach;
-use crate::command::{Eviction, Start, TERMS_SINCE};
+use crate::command::{Eviction, Start};
 use crate::{Claim, Job, Tally, milligpu_of};
 
 impl Transition<'_> {

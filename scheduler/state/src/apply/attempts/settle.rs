@@ -18,6 +18,7 @@
 
 use std::sync::Arc;
 
+use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, JobId, JobSpec, MILLI, NodeId, Outcome, PastAttempt, Rank,
     TaskPhase,
@@ -26,7 +27,6 @@ use berth_types::{
 use super::tasks::end_of_group;
 use crate::apply::services;
 use crate::apply::transition::Transition;
-use crate::command::TERMS_SINCE;
 use crate::{FinishedJob, HoldCause, Job, MAX_PAST, State, Tally, outcome_class, ports_of};
 
 /// Exit code by which a task asks for its job to be queued again (`EX_TEMPFAIL`).
@@ -148,7 +148,7 @@ impl Transition<'_> {
             state.speculations.remove(&(id, rank));
         }
 
-        let keeps_gpus = state.cluster_version >= crate::command::CURVES_SINCE;
+        let keeps_gpus = state.cluster_version >= berth_types::unreleased::CURVES_SINCE;
         let heeds_signals = state.cluster_version >= TERMS_SINCE;
         count_usage(state, id, &attempt);
         let Some(job) = state.job_mut(id) else {

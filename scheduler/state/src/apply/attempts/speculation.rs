@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory,
     TaskKey, TaskPhase, TaskPlacement, TaskRecord,
@@ -24,7 +25,7 @@ use super::tasks::REPLACED_SINCE;
 use crate::apply::plan::check_place;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::{SpeculationChange, SpeculationOrder, USAGE_SINCE};
+use crate::command::{SpeculationChange, SpeculationOrder};
 use crate::{Claim, Job, Speculation, Stake, State};
 
 impl Transition<'_> {

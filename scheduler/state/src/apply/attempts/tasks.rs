@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory, TaskKey,
     TaskPhase,
@@ -19,7 +20,6 @@ use super::lifecycle::is_to_run_again;
 use super::settle::may_run_again;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::TERMS_SINCE;
 use crate::ledger::Account;
 use crate::{Claim, Job, Speculation, State};
 

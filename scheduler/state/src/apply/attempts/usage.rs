@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use berth_types::messages::Occasion;
 use berth_types::units::exact_duration;
+use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, Epoch, HostUsage, JobId, MILLI, Rank, TaskPhase, Usage, UsageReport,
 };
 
 use crate::apply::CommandResult;
 use crate::apply::transition::Transition;
-use crate::command::USAGE_SINCE;
 use crate::{Hold, HoldCause, MAX_ENDED_USAGE};
 
 impl Transition<'_> {

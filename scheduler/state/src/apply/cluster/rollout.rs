@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{
     Fault, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyMode, PolicyStage, SHIPPED,
 };
@@ -14,7 +15,7 @@ use berth_types::{
 use crate::Rollout;
 use crate::apply::transition::{Transition, short};
 use crate::apply::{CommandResult, Rejection};
-use crate::command::{PolicyOrder, USAGE_SINCE};
+use crate::command::PolicyOrder;
 
 /// Most artifacts that are kept; the oldest one that does not decide goes first.
 pub const MAX_ARTIFACTS: usize = 8;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use berth_types::array::READY_ELEMENTS;
+use berth_types::unreleased::AS_WRITTEN_SINCE;
 use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, JobSpec, Outcome, When};
 
 use super::submit::MAX_UNFINISHED;
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::attempts::settle::EXIT_REQUEUE;
 use crate::apply::{Rejection, transition::Transition};
-use crate::command::AS_WRITTEN_SINCE;
 use crate::records::order::element_spec;
 use crate::{ArrayProgress, Job};
 

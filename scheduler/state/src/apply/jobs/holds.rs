@@ -2,7 +2,7 @@
 
 use berth_types::JobId;
 use berth_types::messages::Occasion;
-use berth_types::rules::REVISIONS_SINCE;
+use berth_types::rules::RELEASE_0_3;
 
 use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by;
@@ -33,14 +33,14 @@ impl Transition<'_> {
         if let Some(job) = self.state.job_mut(id) {
             job.hold = Some(Box::new(hold));
         }
-        if self.state.cluster_version >= REVISIONS_SINCE {
+        if self.state.cluster_version >= RELEASE_0_3 {
             self.of_array(id, |progress| progress.has_held = true);
         }
     }
 
     /// Those elements of an array that are jobs and pass a test. Older clusters leave them alone.
     fn elements(&self, array: &Job, passes: impl Fn(&Job) -> bool) -> Vec<JobId> {
-        if self.state.cluster_version < REVISIONS_SINCE {
+        if self.state.cluster_version < RELEASE_0_3 {
             return Vec::new();
         }
         let all = self
@@ -58,7 +58,7 @@ impl Transition<'_> {
         let job = self.known_job(id)?;
         let serves = job.service.as_ref().is_some_and(|own| own.begun.is_some());
         // As under Slurm, a script that runs goes on, and waits if it is queued again.
-        let is_script = job.spec.batch.is_some() && self.state.cluster_version >= REVISIONS_SINCE;
+        let is_script = job.spec.batch.is_some() && self.state.cluster_version >= RELEASE_0_3;
         if !is_script && (job.attempt.is_some() || job.fencing.is_some() || serves) {
             return Err(Rejection::Runs(id));
         }

@@ -1,6 +1,6 @@
 //! What people want of a job that they have submitted.
 
-use berth_types::rules::REVISIONS_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::stop::REQUEUED;
 use berth_types::units::exact_duration;
 use berth_types::{Amendment, AttemptEnd, AttemptPhase, Fault, JobChange, JobId, JobSpec};
@@ -13,7 +13,7 @@ use crate::{Hold, HoldCause, Job};
 
 impl Transition<'_> {
     pub(in crate::apply) fn change_job(&mut self, order: &JobOrder) -> Result<(), Rejection> {
-        if self.state.cluster_version < REVISIONS_SINCE || !self.state.is_to_come(order.job) {
+        if self.state.cluster_version < RELEASE_0_3 || !self.state.is_to_come(order.job) {
             return self.change_known_job(order);
         }
         // What is refused changes nothing.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::rules::{GUARANTEES_SINCE, REVISIONS_SINCE};
+use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3};
 use berth_types::script::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Delivery, Epoch, Fault, HeldFor, JobId, MILLI, Rank,
@@ -117,7 +117,7 @@ impl Transition<'_> {
         let job = self
             .state
             .job(id)
-            .filter(|_| self.state.cluster_version >= REVISIONS_SINCE);
+            .filter(|_| self.state.cluster_version >= RELEASE_0_3);
         let step = job.and_then(|job| {
             job.steps()
                 .find(|own| (own.epoch, own.number) == (epoch, number))

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::rules::REVISIONS_SINCE;
+use berth_types::rules::RELEASE_0_3;
 use berth_types::workflow::Graph;
 use berth_types::{Dependency, Fault, JobId, JobSpec, When};
 
@@ -63,7 +63,7 @@ impl Transition<'_> {
             let dependency = Dependency { job, when };
             // As under Slurm, where chains begin with any number, or with one from before the move.
             let is_lenient = spec.batch.is_some()
-                && self.state.cluster_version >= REVISIONS_SINCE
+                && self.state.cluster_version >= RELEASE_0_3
                 && matches!(when, When::Any | When::Started);
             match meant.map_or_else(|| self.check_dependencies(&[dependency]), |_| Ok(())) {
                 Ok(()) => spec.starts.after.push(dependency),
