@@ -4,6 +4,7 @@ use berth_types::pods::PodTask;
 use serde_json::{Value, json};
 
 use crate::Bridge;
+use crate::explain::WAITING;
 use crate::job::marked;
 use crate::read::claim::{Claim, own_name};
 use crate::read::node::DeviceId;
@@ -161,6 +162,21 @@ impl Bridge {
             })
     }
 
+    /// What an unbound pod without a placement is told before its GPUs are freed; `None` if it has none.
+    /// The claims' versions tell it from an earlier mark.
+    pub(crate) fn release_mark(&self, pod: &Pod) -> Option<String> {
+        let held = self
+            .mirror
+            .held
+            .of(&pod.uid)
+            .filter_map(|name| self.mirror.claims.get(name));
+        let allocated = held.filter(|claim| claim.devices.is_some());
+        let versions = Vec::from_iter(allocated.map(|claim| claim.version.as_str())).join(", ");
+        (!versions.is_empty()).then(|| {
+            format!("the ResourceClaims of its last placement are being freed (version {versions})")
+        })
+    }
+
     /// Frees a claim whose pod cannot use it.
     pub(crate) fn review_claim(&mut self, name: &Name) {
         let claim = self.mirror.claims.get(name);
@@ -174,6 +190,13 @@ impl Bridge {
             place.is_none_or(|(job, _)| job.stop.is_some() && marked(pod, job).is_some());
         if !is_ours || !(pod.end.is_some() || (pod.node.is_empty() && is_let_go)) {
             return;
+        }
+        // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes that fail.
+        if place.is_none()
+            && pod.end.is_none()
+            && let Some(mark) = self.release_mark(pod).filter(|mark| *mark != pod.told.1)
+        {
+            return self.send(Write::unscheduled(pod, WAITING, &mark, self.now_ms));
         }
         if claim.made_for.is_some() && !claim.is_deleting {
             self.send(change(Verb::Delete, (name, claim), &pod.uid, json!({})));

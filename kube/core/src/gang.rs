@@ -236,7 +236,9 @@ impl Bridge {
         }
         let (mut ready, mut fault) = (Vec::new(), None);
         for pod in pods {
-            match self.ask(&pod) {
+            // A new job must not take over a claim that is about to be freed.
+            let releasing = self.release_mark(&pod).map(Why::waiting);
+            match releasing.map_or_else(|| self.ask(&pod), Err) {
                 Ok(ask) => ready.push((pod, ask)),
                 Err(why) => {
                     self.explain(&pod, &why);

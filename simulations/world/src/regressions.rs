@@ -131,4 +131,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         5799,
         "the world took a job that grew in place, into places not yet vacated, for half a gang",
     ),
+    (
+        5009700,
+        "the bridge freed the claim of a pod whose binding was in flight when its node was fenced",
+    ),
 ];

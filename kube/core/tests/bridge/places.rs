@@ -72,6 +72,40 @@ fn a_claim_gets_the_chosen_gpu_and_is_freed_before_the_task_ends() {
 }
 
 #[test]
+fn a_fenced_pod_keeps_its_claim_while_a_binding_can_land() {
+    for binding_lands in [true, false] {
+        let mut lab = Lab::new();
+        let mut claim = json!({ "spec": { "devices": { "requests": [{ "name": "r", "exactly": { "deviceClassName": "gpu.nvidia.com" } }] } } });
+        let pod = json!({ "spec": { "resourceClaims": [{ "resourceClaimName": "c" }] } });
+        lab.put(Kind::Claim, "c", claim.clone());
+        lab.pod("a", pod.clone());
+        let job = lab.accept(1, true);
+        // The finalizer, then the allocation.
+        for _ in 0..2 {
+            claim = with(claim, &lab.decide().writes[0].body);
+            lab.put(Kind::Claim, "c", claim.clone());
+        }
+        let binding = lab.decide().writes.remove(0);
+        assert_eq!(binding.verb, Verb::Bind);
+        lab.work.ended.push(job.id);
+        let decision = lab.decide();
+        assert_eq!((verbs(&decision), decision.submissions.len()), (vec![], 0));
+        lab.bridge.on_outcome(binding, Outcome::Lost);
+        let marking = lab.decide();
+        assert_eq!(verbs(&marking), [(Verb::PatchStatus, "a")]);
+        let (change, expected) = match binding_lands {
+            true => (json!({ "spec": { "nodeName": "n1" } }), vec![]),
+            false => (
+                marking.writes[0].body.clone(),
+                vec![(Verb::PatchStatus, "c")],
+            ),
+        };
+        lab.pod("a", with(pod, &change));
+        assert_eq!(verbs(&lab.decide()), expected);
+    }
+}
+
+#[test]
 fn a_gang_is_bound_only_if_all_of_it_fits_now() {
     let deleting = json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" });
     for (cpu, meta, verb) in [
