@@ -216,7 +216,7 @@ pub fn why(w: &WhyView) -> View {
         ("ahead", ahead.unwrap_or_default()),
         ("queue order", w.turn.clone()),
         (
-            "expected",
+            "predicted",
             w.expected.map(expected_text).unwrap_or_default(),
         ),
     ]);
@@ -249,7 +249,7 @@ fn expected_text(expected: berth_types::ExpectedStart) -> String {
     let now_ms = super::time::now_ms();
     let wait = |at_ms: u64| berth_types::units::duration(at_ms.saturating_sub(now_ms).max(1_000));
     let error = match expected.between_ms {
-        None => "too little history for an interval".to_owned(),
+        None => "by finished jobs, or else `expected` and time limits; no interval yet".to_owned(),
         Some((earliest_ms, latest_ms)) => format!(
             "80% interval {} to {}, from {} earlier estimates",
             wait(earliest_ms),

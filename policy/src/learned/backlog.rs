@@ -272,6 +272,11 @@ impl Known<'_> {
         Some(self.durations.forecast(&self.entries.get(&job.id)?.kind))
     }
 
+    /// See [`Durations::has_evidence`].
+    pub(super) fn has_evidence(&self, worked_ms: u64) -> bool {
+        self.durations.has_evidence(worked_ms)
+    }
+
     /// Whose jobs that mostly rests on, and about how many of them.
     pub(super) fn basis(&self, job: &Job) -> Option<(&'static str, u32)> {
         self.durations.basis(&self.entries.get(&job.id)?.kind)

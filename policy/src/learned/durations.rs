@@ -225,6 +225,14 @@ impl Durations {
             })
     }
 
+    /// True if enough jobs have finished after running at least this long. Otherwise a forecast is only the built-in prior.
+    pub(super) fn has_evidence(&self, worked_ms: u64) -> bool {
+        self.tables.get(hash(0, b"")).is_some_and(|all_jobs| {
+            let later = all_jobs.spans.iter().skip(span(worked_ms).into());
+            later.map(|(_, ended)| ended).sum::<f32>() >= LEAN / 2.0
+        })
+    }
+
     /// What may be expected of jobs of a kind.
     pub(super) fn forecast(&mut self, kind: &Kind) -> &Forecast {
         if self.forecasts.len() > MAX_KINDS {

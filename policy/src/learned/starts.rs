@@ -27,6 +27,8 @@ const LEAST_MEASURED: f64 = 20.0;
 const MOST_MEASURED: f64 = 500.0;
 /// Estimates up to a minute, ten minutes, an hour and a half, and so on are told apart: short ones are off in other ways than long ones.
 const SHORT_S: f64 = 6.0;
+/// The runtime of a job whose end is unknown. A start that depends on such a job gets no estimate.
+const UNKNOWN_S: f64 = 1e12;
 
 /// Looks ahead now and then.
 #[derive(Clone, Debug, Default)]
@@ -83,18 +85,19 @@ fn left_s(ranking: &mut Ranking<'_, '_>, job: &Job, now_ms: u64) -> [f64; FUTURE
         return [left_s; FUTURES];
     }
     let first = (hash(0, &job.id.0.to_le_bytes()) >> 16) as f64 / (1u64 << 48) as f64;
-    let (forecast, worked_ms) = (
-        ranking.known.forecast(job),
-        duration::worked_ms(job, now_ms),
-    );
+    let worked_ms = duration::worked_ms(job, now_ms);
+    let has_evidence = ranking.known.has_evidence(worked_ms);
+    let forecast = ranking.known.forecast(job).filter(|_| has_evidence);
     let most_s = job
         .deadline_ms()
         .map_or(f64::MAX, |ms| ms.saturating_sub(now_ms) as f64 / 1000.0);
-    // Without a forecast: what the job says of itself, or else as long again.
-    let stated = [job.spec.expected_ms, job.spec.time_limit_ms]
-        .into_iter()
-        .find(|ms| *ms > worked_ms);
-    let stated_s = stated.map_or(worked_ms, |ms| ms - worked_ms) as f64 / 1000.0;
+    // A time limit applies to each attempt, and `expected` to the whole job.
+    let stated_ms = [
+        job.spec.expected_ms.saturating_sub(worked_ms),
+        job.spec.time_limit_ms,
+    ];
+    let stated_ms = stated_ms.into_iter().filter(|ms| *ms > 0).min();
+    let stated_s = stated_ms.map_or(UNKNOWN_S, |ms| ms as f64 / 1000.0);
     std::array::from_fn(|future| {
         let share = (first + future as f64 / FUTURES as f64).fract();
         forecast
@@ -354,16 +357,22 @@ impl Starts {
             // What needs nodes that are away holds nobody up, and has no time.
             let fits =
                 needed <= pools[0].free + pools[0].ends.iter().map(|end| end.0.1).sum::<i64>();
-            standing.expected = fits.then(|| {
+            let estimate_s = fits.then(|| {
                 let mut starts_s: [f64; FUTURES] =
                     std::array::from_fn(|future| pools[future].start(needed, left_s[future]));
-                let estimate_s = starts_s
+                starts_s
                     .select_nth_unstable_by(FUTURES / 2, f64::total_cmp)
                     .1
-                    .max(1.0);
-                self.open.entry(job.id).or_insert((view.now_ms, estimate_s));
-                self.expected(estimate_s, view.now_ms)
+                    .max(1.0)
             });
+            let Some(estimate_s) = estimate_s.filter(|wait_s| *wait_s < UNKNOWN_S) else {
+                continue;
+            };
+            // The errors of estimates from time limits alone would distort later predictions.
+            if ranking.known.has_evidence(0) {
+                self.open.entry(job.id).or_insert((view.now_ms, estimate_s));
+            }
+            standing.expected = Some(self.expected(estimate_s, view.now_ms));
         }
         foreseen
     }

@@ -207,6 +207,38 @@ fn a_job_that_was_evicted_comes_back_although_short_ones_keep_coming() {
 }
 
 #[test]
+fn without_comparable_finished_jobs_a_start_follows_time_limits_or_is_unknown() {
+    for finished_at_once in [0, 3] {
+        let mut site = Site::new(&[1]);
+        for _ in 0..finished_at_once {
+            let job = site.submit(of("ann", "hostname"));
+            site.after(0);
+            site.cluster.end(job);
+        }
+        let [_, second] = [(); 2].map(|()| {
+            site.submit(JobSpec {
+                time_limit_ms: 60 * MINUTE_MS,
+                ..of("ann", "tune")
+            })
+        });
+        site.after(0);
+        assert_eq!(predicted_minutes(&mut site, second), Some(50));
+    }
+    let mut site = Site::new(&[1]);
+    let [_, second] = [(); 2].map(|()| site.submit(of("ann", "tune")));
+    site.after(0);
+    assert_eq!(predicted_minutes(&mut site, second), None);
+}
+
+/// A job's predicted wait after ten more minutes, rounded.
+fn predicted_minutes(site: &mut Site, job: JobId) -> Option<u64> {
+    site.cluster.now_ms += 10 * MINUTE_MS;
+    let foreseen = site.cluster.ask(&mut *site.policy).foreseen;
+    let expected = foreseen.expect("it looks ahead")[&job].expected?;
+    Some((expected.at_ms - site.cluster.now_ms + MINUTE_MS / 2) / MINUTE_MS)
+}
+
+#[test]
 fn a_start_is_expected_when_those_ahead_should_have_ended() {
     let mut site = Site::new(&[1]);
     for _ in 0..30 {
