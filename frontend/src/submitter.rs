@@ -25,7 +25,7 @@ pub struct LocalFiles;
 
 impl Files for LocalFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
-        berth_job::jobfile::decode(&std::fs::read(path)?)
+        berth_job::jobfile::decode(&berth_host::read_small(path)?)
             .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 

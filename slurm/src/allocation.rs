@@ -41,7 +41,7 @@ pub(super) fn with_nodefile(options: Options) -> Done<Options> {
     else {
         return Ok(options);
     };
-    let text = std::fs::read_to_string(file)
+    let text = berth_host::read_small_text(file)
         .or_else(|error| refuse(format!("Unable to read the nodes in {file}: {error}")))?;
     let names = Vec::from_iter(text.lines().flat_map(|line| {
         line.split('#')

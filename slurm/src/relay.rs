@@ -259,7 +259,7 @@ impl<'a> Step<'a> {
         let mut tasks = step::tasks(&self.parts, &facts)?;
         if self.options.has("multi-prog") {
             let file = &self.parts[0].command[0];
-            let text = std::fs::read_to_string(file)
+            let text = berth_host::read_small_text(file)
                 .or_else(|_| refuse(format!("Unable to open configuration file {file}")))?;
             step::multi_prog(&text, &mut tasks)?;
         }

@@ -203,7 +203,7 @@ fn hosts(host: &Host, entity: &str, named: &str) -> Done<String> {
             .variable("SLURM_JOB_NODELIST")
             .or_else(|| host.variable("SLURM_NODELIST"))
             .unwrap_or_default(),
-        file if file.starts_with('/') => std::fs::read_to_string(file)?,
+        file if file.starts_with('/') => berth_host::read_small_text(file)?,
         list => list.to_owned(),
     };
     let names =

@@ -17,7 +17,7 @@ pub(crate) async fn run(context: &Context, action: SlurmAction) -> Outcome {
         SlurmAction::Install { directory, force } => install(context, &directory, force),
         SlurmAction::Import { file, apply, nodes } => {
             let read = |name: &str| {
-                std::fs::read(name)
+                berth_host::read_small(name)
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
                     .map_err(|error| error.to_string())
             };

@@ -4,11 +4,13 @@
 //! Must not know who asks, or what files mean. Start reading at [`NewFile`]; daemons also at [`service`].
 
 mod file;
+mod input;
 mod output;
 mod peer;
 pub mod service;
 pub mod terminal;
 
 pub use file::{NewFile, UNFINISHED, replace, sync_dir};
+pub use input::{read_small, read_small_text};
 pub use output::Output;
 pub use peer::peer_uid;

@@ -4,7 +4,8 @@
 //! magic | length, checksum of the header | header | snapshot | history rows ... | checksum of the whole file
 //! ```
 
-use std::io::{BufWriter, Write};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::Path;
 
 use berth_host::NewFile;
@@ -22,6 +23,9 @@ const MAGIC: &[u8; 8] = b"brthbkp1";
 /// A restored cluster starts this many terms later, so that whatever the old one did after the backup counts as older:
 /// agents refuse directives of an older term.
 const TERM_LEAP: u64 = 1_000;
+
+/// A header has only a name, a membership and a few numbers.
+const MAX_HEADER_BYTES: u32 = 1 << 20;
 
 /// History rows read or written at a time.
 const HISTORY_CHUNK: usize = 1_000;
@@ -203,54 +207,86 @@ fn read(path: &Path) -> Result<Backup, StoreError> {
         what: what.to_owned(),
         path: path.to_owned(),
     };
-    let bytes = file::read_if_exists(path)?.ok_or_else(|| unusable("there is no such file"))?;
-    let bytes = Bytes::from(bytes);
-    if bytes.len() < MAGIC.len() + 12 || !bytes.starts_with(&MAGIC[..7]) {
+    let failed = |error: io::Error| match error.kind() {
+        ErrorKind::NotFound => unusable("there is no such file"),
+        ErrorKind::InvalidData => unusable("it is damaged or cut short"),
+        _ => StoreError::io("read", path)(error),
+    };
+    let mut reader = Reader {
+        file: BufReader::new(File::open(path).map_err(failed)?),
+        sum: crc32fast::Hasher::new(),
+        bytes: 0,
+    };
+    let magic = reader.at_most(MAGIC.len() as u64).map_err(failed)?;
+    if magic.len() < MAGIC.len() || !magic.starts_with(&MAGIC[..7]) {
         return Err(unusable("it is not a backup of berth"));
     }
-    if !bytes.starts_with(MAGIC) {
+    if !magic.starts_with(MAGIC) {
         return Err(unusable(
             "it was written by a version of berth that this one does not know",
         ));
     }
-    let (body, sum) = bytes.split_at(bytes.len() - 4);
-    if crc32fast::hash(body).to_le_bytes() != sum {
-        return Err(unusable("it is damaged or cut short"));
+    reader.backup().map_err(failed)
+}
+
+/// Reads only as much as the parts so far announce, so that a wrong file is refused at once whatever its size.
+struct Reader {
+    file: BufReader<File>,
+    sum: crc32fast::Hasher,
+    bytes: u64,
+}
+
+fn require(is_intact: bool) -> io::Result<()> {
+    is_intact.then_some(()).ok_or(ErrorKind::InvalidData.into())
+}
+
+impl Reader {
+    fn at_most(&mut self, length: u64) -> io::Result<Bytes> {
+        // The length is not trusted with a large allocation.
+        let mut part = Vec::with_capacity(length.min(1 << 20) as usize);
+        self.bytes += (&mut self.file).take(length).read_to_end(&mut part)? as u64;
+        self.sum.update(&part);
+        Ok(part.into())
     }
-    let total = bytes.len() as u64;
-    let mut body = bytes.slice(MAGIC.len()..bytes.len() - 4);
-    decode(&mut body)
-        .map(|(header, data, history)| Backup {
+
+    fn exactly(&mut self, length: u64) -> io::Result<Bytes> {
+        let part = self.at_most(length)?;
+        require(part.len() as u64 == length)?;
+        Ok(part)
+    }
+
+    fn row(&mut self) -> io::Result<HistoryRecord> {
+        // A varint has at most ten bytes, and ends with the first whose high bit is clear.
+        let mut varint: Vec<u8> = Vec::new();
+        while varint.len() < 10 && varint.last().is_none_or(|byte| byte & 0x80 != 0) {
+            varint.push(self.exactly(1)?.get_u8());
+        }
+        let length = prost::decode_length_delimiter(varint.as_slice())?;
+        let row = HistoryRow::decode(self.exactly(length as u64)?)?;
+        Ok((row.seq, row.job, row.data))
+    }
+
+    /// Everything after the magic.
+    fn backup(mut self) -> io::Result<Backup> {
+        let header_bytes = self.exactly(4)?.get_u32_le();
+        let header_sum = self.exactly(4)?.get_u32_le();
+        require(header_bytes <= MAX_HEADER_BYTES)?;
+        let encoded = self.exactly(header_bytes.into())?;
+        require(crc32fast::hash(&encoded) == header_sum)?;
+        let header = Header::decode(encoded)?;
+        require(header.snapshot.is_some())?;
+        let data = self.exactly(header.snapshot_bytes)?;
+        let rows = (0..header.history_count).map(|_| self.row());
+        let history = rows.collect::<io::Result<_>>()?;
+        let sum = self.sum.clone().finalize();
+        require(self.exactly(4)?.get_u32_le() == sum && self.at_most(1)?.is_empty())?;
+        Ok(Backup {
             header,
             data,
             history,
-            bytes: total,
+            bytes: self.bytes,
         })
-        .ok_or_else(|| unusable("its parts are inconsistent"))
-}
-
-fn decode(body: &mut Bytes) -> Option<(Header, Bytes, Vec<HistoryRecord>)> {
-    let header_bytes = body.get_u32_le() as usize;
-    let header_sum = body.get_u32_le();
-    if body.len() < header_bytes {
-        return None;
     }
-    let encoded = body.split_to(header_bytes);
-    if crc32fast::hash(&encoded) != header_sum {
-        return None;
-    }
-    let header = Header::decode(encoded).ok()?;
-    let data_bytes = usize::try_from(header.snapshot_bytes)
-        .ok()
-        .filter(|n| *n <= body.len())?;
-    let data = body.split_to(data_bytes);
-    let mut history = Vec::new();
-    while body.has_remaining() {
-        let row = HistoryRow::decode_length_delimited(&mut *body).ok()?;
-        history.push((row.seq, row.job, row.data));
-    }
-    (history.len() as u64 == header.history_count && header.snapshot.is_some())
-        .then_some((header, data, history))
 }
 
 /// Makes a fresh store in `dir` from a backup, for a cluster of `voters`. Every voter restores the same file with the same

@@ -56,6 +56,8 @@ impl Read for Shown {
 pub struct Source {
     pub(super) name: Arc<str>,
     path: PathBuf,
+    /// The size on disk; 0 if it is unknown.
+    length: u64,
     pub(super) bytes: Box<dyn Read + Send>,
 }
 
@@ -72,8 +74,11 @@ impl Source {
     /// If it cannot be opened or its first bytes cannot be read.
     pub fn open(path: &Path) -> Result<Self, InputError> {
         match path.as_os_str() == "-" {
-            true => Self::sniff("standard input".into(), path, io::stdin()),
-            false => Self::sniff(named(path), path, file(path)?),
+            true => Self::sniff("standard input".into(), path, 0, io::stdin()),
+            false => {
+                let length = path.metadata().map_or(0, |data| data.len());
+                Self::sniff(named(path), path, length, file(path)?)
+            }
         }
     }
 
@@ -93,7 +98,7 @@ impl Source {
             read: 0,
             bar: Bar::new(length.div_ceil(KIB), &unit),
         };
-        Self::sniff(named(path), path, shown)
+        Self::sniff(named(path), path, length, shown)
     }
 
     /// Bytes in memory under a made-up name.
@@ -101,12 +106,13 @@ impl Source {
     /// # Errors
     /// Never for plain bytes; the signature is that of [`open`](Self::open).
     pub fn memory(name: &str, bytes: impl Into<Vec<u8>>) -> Result<Self, InputError> {
-        Self::sniff(name.into(), Path::new(name), Cursor::new(bytes.into()))
+        Self::sniff(name.into(), Path::new(name), 0, Cursor::new(bytes.into()))
     }
 
     fn sniff(
         name: Arc<str>,
         path: &Path,
+        length: u64,
         bytes: impl Read + Send + 'static,
     ) -> Result<Self, InputError> {
         let mut reader = BufReader::with_capacity(BUFFER, bytes);
@@ -123,7 +129,12 @@ impl Source {
         let mut decoder = DecodeReaderBytesBuilder::new();
         let bytes = Box::new(decoder.strip_bom(true).build(bytes));
         let path = path.to_owned();
-        Ok(Self { name, path, bytes })
+        Ok(Self {
+            name,
+            path,
+            length,
+            bytes,
+        })
     }
 
     /// Its name, for errors.
@@ -182,6 +193,13 @@ impl Source {
     /// If it cannot be read, is longer than `limit` bytes, or is not UTF-8.
     pub fn text(self, limit: u64) -> Result<String, InputError> {
         let name = Arc::clone(&self.name);
+        let too_long = || {
+            let what = format!("longer than {limit} bytes");
+            Place::file(&name).error(what, "is this the right file?")
+        };
+        if self.length > limit {
+            return Err(too_long());
+        }
         let mut bytes = Vec::new();
         let read = self
             .bytes
@@ -191,8 +209,7 @@ impl Source {
             return Err(read_error(Place::file(&name), error));
         }
         if bytes.len() as u64 > limit {
-            let what = format!("longer than {limit} bytes");
-            return Err(Place::file(&name).error(what, "is this the right file?"));
+            return Err(too_long());
         }
         String::from_utf8(bytes).map_err(|error| {
             let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];

@@ -6,6 +6,7 @@
 
 mod builder;
 mod date;
+mod decimal_mark;
 mod format;
 mod guess;
 mod limits;

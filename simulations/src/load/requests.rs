@@ -6,7 +6,8 @@ use std::sync::Arc;
 use berth_scaling::TICK_S;
 
 use super::date::unix_seconds;
-use crate::input::{InputError, Place, Source};
+use super::decimal_mark::{has_decimal_comma, with_decimal_comma};
+use crate::input::{HEAD, InputError, Place, Source};
 
 const MOST_BYTES: u64 = 512 << 20;
 const MOST_DAYS: f64 = 400.0;
@@ -76,14 +77,16 @@ fn number(text: &str) -> Option<f64> {
         .filter(|value: &f64| value.is_finite())
 }
 
+/// Seconds, from a timestamp that may be in smaller units.
+fn since_1970(value: f64) -> f64 {
+    [1e9, 1e6, 1e3]
+        .into_iter()
+        .find(|unit| value > 1e8 * unit)
+        .map_or(value, |unit| value / unit)
+}
+
 fn seconds(text: &str) -> Option<f64> {
     let text = text.trim_end_matches(" UTC");
-    let since_1970 = |value: f64| {
-        [1e9, 1e6, 1e3]
-            .into_iter()
-            .find(|unit| value > 1e8 * unit)
-            .map_or(value, |unit| value / unit)
-    };
     number(text)
         .map(since_1970)
         .or_else(|| Some(unix_seconds(text)? as f64))
@@ -217,13 +220,39 @@ impl Layout {
         })
     }
 
+    /// The columns in which `1.011` is 1011. Spreadsheets separate cells by semicolons where the comma is the decimal mark.
+    fn decimal_commas(&self, lines: &[&str]) -> Vec<usize> {
+        let rows = lines[self.first..]
+            .iter()
+            .filter(|line| !line.starts_with('#'));
+        let has_comma = |at: &usize| {
+            let column = rows
+                .clone()
+                .filter_map(|line| cells(line, self.between).into_iter().nth(*at));
+            has_decimal_comma(column, self.between == b';')
+        };
+        self.time
+            .into_iter()
+            .chain(self.count)
+            .filter(has_comma)
+            .collect()
+    }
+
     /// Times and counts, and how many rows had none.
     fn rows(
         &self,
         lines: &[&str],
         step_s: f64,
         file: &Arc<str>,
+        notes: &mut Vec<String>,
     ) -> Result<(Vec<(f64, f64)>, usize), InputError> {
+        let commas = self.decimal_commas(lines);
+        notes.extend(commas.iter().map(|at| {
+            format!(
+                "column {} is read with `.` between thousands and `,` before decimals",
+                at + 1
+            )
+        }));
         let (mut rows, mut empty) = (Vec::new(), 0);
         for (line, text) in (1..).zip(lines).skip(self.first) {
             let cells = cells(text, self.between);
@@ -231,6 +260,7 @@ impl Layout {
                 continue;
             }
             let cell = |at: usize| cells.get(at).map_or("", String::as_str);
+            let grouped = |at: usize| commas.contains(&at).then(|| with_decimal_comma(cell(at)))?;
             let wrong = |at: usize, what: &str, hint: &str| {
                 let shown = String::from_iter(cell(at).chars().take(40));
                 Place::line(file, line).error(format!("`{shown}` is not a {what}"), hint)
@@ -238,13 +268,16 @@ impl Layout {
             let at_s = match self.time {
                 Some(at) => {
                     self.unit_s
-                        * seconds(cell(at)).ok_or_else(|| {
-                            wrong(
-                                at,
-                                "time",
-                                "give seconds, or a date such as 2026-03-01 14:05",
-                            )
-                        })?
+                        * grouped(at)
+                            .map(since_1970)
+                            .or_else(|| seconds(cell(at)))
+                            .ok_or_else(|| {
+                                wrong(
+                                    at,
+                                    "time",
+                                    "give seconds, or a date such as 2026-03-01 14:05",
+                                )
+                            })?
                 }
                 None => rows.len() as f64 * step_s,
             };
@@ -253,7 +286,8 @@ impl Layout {
                     empty += 1;
                     0.0
                 }
-                Some(at) => (number(cell(at)).filter(|count| (0.0..1e15).contains(count)))
+                Some(at) => (grouped(at).or_else(|| number(cell(at))))
+                    .filter(|count| (0.0..1e15).contains(count))
                     .ok_or_else(|| {
                         wrong(
                             at,
@@ -309,8 +343,11 @@ fn spacing(rows: &[(f64, f64)]) -> (f64, bool) {
 /// # Errors
 /// If it has no requests, or too short or too long a time.
 pub fn load(path: &Path, column: Option<&str>, step_s: f64) -> Result<Series, InputError> {
-    let source = Source::open(path)?;
+    let mut source = Source::open(path)?;
     let file = Arc::clone(source.name());
+    if source.head(HEAD)?.contains(&0) {
+        return Err(Place::file(&file).error("not a text file", "give a table such as CSV"));
+    }
     read(&source.text(MOST_BYTES)?, &file, column, step_s)
 }
 
@@ -323,11 +360,11 @@ fn read(
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let lines = Vec::from_iter(text.split(['\n', '\r']));
     let layout = Layout::of(&lines, column, file)?;
-    let (mut rows, empty) = layout.rows(&lines, step_s, file)?;
+    let mut notes = Vec::new();
+    let (mut rows, empty) = layout.rows(&lines, step_s, file, &mut notes)?;
     rows.sort_by(|one, other| one.0.total_cmp(&other.0));
     let refuse = |what: String, hint: &str| Err(Place::file(file).error(what, hint));
     let (first_s, (usual_s, is_even)) = (rows.first().map_or(0.0, |row| row.0), spacing(&rows));
-    let mut notes = Vec::new();
     let step_s = match (layout.time, layout.count) {
         (_, None) if is_even => {
             let what = "it is not clear which column has the requests";
@@ -461,6 +498,31 @@ mod tests {
         })
         .unwrap();
         assert_eq!((log.counts.iter().sum::<f64>(), log.step_s), (120.0, 10.0));
+    }
+
+    #[test]
+    fn points_between_thousands_are_read_with_a_note() {
+        let grouped = |n: u64| match n {
+            ..1_000 => n.to_string(),
+            _ => format!("{}.{:03}", n / 1_000, n % 1_000),
+        };
+        let series = of("time;requests\n", |m, n| {
+            format!("{};{}\n", grouped(60 * m), grouped(n - 5))
+        })
+        .unwrap();
+        assert_eq!(series.counts[..3], [995.0, 1_002.0, 998.0]);
+        assert_eq!((series.counts.len(), series.notes.len()), (120, 2));
+    }
+
+    #[test]
+    fn a_huge_file_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (rows, cause) in [(0, "not a text file"), (1_000, "longer than")] {
+            std::fs::write(&file, "60,141\n".repeat(rows)).unwrap();
+            file.as_file().set_len(8 << 30).unwrap();
+            let error = load(file.path(), None, 60.0).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]

@@ -164,3 +164,18 @@ fn a_damaged_backup_restores_nothing() {
     let missing = read_backup_info(&dir.path().join("nowhere"));
     assert!(matches!(missing, Err(StoreError::Backup { .. })));
 }
+
+#[test]
+fn a_huge_file_is_refused_without_being_read_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = make(dir.path(), Backend::Redb);
+    let file = fs::File::options().write(true).open(&path).unwrap();
+    let whole = file.metadata().unwrap().len();
+    for (kept, cause) in [(whole, "damaged"), (8, "damaged"), (0, "not a backup")] {
+        file.set_len(kept).unwrap();
+        // Sparse, and larger than memory.
+        file.set_len(1 << 40).unwrap();
+        let error = read_backup_info(&path).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}

@@ -1,0 +1,52 @@
+//! Files that a user names, which may be the wrong ones and of any size.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// Far more than any configuration file or list of nodes has.
+const MAX_BYTES: u64 = 16 << 20;
+
+/// Reads a configuration file or a list, which may be a pipe.
+///
+/// # Errors
+/// If it cannot be read, or is larger than 16 MiB.
+pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(MAX_BYTES + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_BYTES {
+        let what = format!(
+            "larger than {} MiB; is this the right file?",
+            MAX_BYTES >> 20
+        );
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+    }
+    Ok(bytes)
+}
+
+/// [`read_small`], as text.
+///
+/// # Errors
+/// Also if it is not UTF-8.
+pub fn read_small_text(path: impl AsRef<Path>) -> io::Result<String> {
+    io::read_to_string(read_small(path)?.as_slice())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_huge_file_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "n1").unwrap();
+        assert_eq!(read_small_text(&file).unwrap(), "n1");
+        file.as_file().set_len(8 << 30).unwrap();
+        assert_eq!(
+            read_small(&file).unwrap_err().kind(),
+            io::ErrorKind::FileTooLarge
+        );
+    }
+}
