@@ -19,5 +19,6 @@ mod service;
 mod table;
 
 pub use link::run;
+pub use pages::metric_reference;
 pub use server::{Gateway, Options};
 pub use table::hash_of_key;

@@ -155,14 +155,29 @@ const GAUGES: [Gauge; 3] = [
     ),
 ];
 
+const REQUESTS: (&str, &str) = (
+    "berth_gateway_requests",
+    "Requests that ended `in_time`, `late` or `failed`, or whose client `left`",
+);
+const FIRST_BYTE: (&str, &str) = (
+    "berth_gateway_first_byte_seconds",
+    "Time from a request's arrival to the first byte of the response body",
+);
+
+/// Each metric's served name with any label of its own, and its help. docs/reference/metrics.md is generated from this.
+pub fn metric_reference() -> Vec<(String, &'static str)> {
+    let mut all = vec![
+        (format!("{}_total{{end}}", REQUESTS.0), REQUESTS.1),
+        (FIRST_BYTE.0.to_owned(), FIRST_BYTE.1),
+    ];
+    all.extend(GAUGES.map(|(name, help, _)| (name.to_owned(), help)));
+    all
+}
+
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut family = encoder.encode_descriptor(
-            "berth_gateway_requests",
-            "Requests that have ended",
-            None,
-            MetricType::Counter,
-        )?;
+        let mut family =
+            encoder.encode_descriptor(REQUESTS.0, REQUESTS.1, None, MetricType::Counter)?;
         for service in &self.0 {
             let ended = lock(&service.state).ended;
             for (end, count) in ENDS.into_iter().zip(ended) {
@@ -177,13 +192,8 @@ impl Collector for Metrics {
                 ConstGauge::new(value).encode(family.encode_family(&labels(service))?)?;
             }
         }
-        let help = "Time from a request's arrival to the first byte of the response body";
-        let mut family = encoder.encode_descriptor(
-            "berth_gateway_first_byte_seconds",
-            help,
-            None,
-            MetricType::Histogram,
-        )?;
+        let mut family =
+            encoder.encode_descriptor(FIRST_BYTE.0, FIRST_BYTE.1, None, MetricType::Histogram)?;
         for service in &self.0 {
             service
                 .first_byte

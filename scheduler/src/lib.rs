@@ -24,7 +24,7 @@ mod imports;
 mod inbox;
 mod master;
 mod messages;
-mod metrics;
+pub mod metrics;
 mod peers;
 mod planning;
 mod provider;

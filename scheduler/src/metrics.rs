@@ -4,6 +4,7 @@
 //! names. The leader speaks for the cluster; other masters only for themselves. Every master knows the targets.
 
 mod cluster;
+pub mod table;
 mod targets;
 
 use std::sync::Arc;
@@ -21,13 +22,14 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric as Series, Registry};
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tracing::warn;
 
 use crate::config::Config;
 use crate::shared::Shared;
+use table::Metric;
 
 /// What the encoding is called.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -88,7 +90,7 @@ fn unavailable(error: &ApiError) -> Answer {
 }
 
 async fn text(shared: &Shared) -> Result<String, ApiError> {
-    let mut registry = Registry::with_prefix("berth");
+    let mut registry = Registry::default();
     let is_leader = shared.leader.borrow().is_self;
     of_master(&mut registry, shared, is_leader);
     if is_leader {
@@ -115,62 +117,51 @@ fn nonsense() -> ApiError {
 }
 
 fn of_master(registry: &mut Registry, shared: &Shared, is_leader: bool) {
-    gauge(
-        registry,
-        "leader",
-        "1 if this master is the leader",
-        i64::from(is_leader),
-    );
+    gauge(registry, &table::LEADER, i64::from(is_leader));
     if let Some(ahead_ms) = shared.clocks().ahead_ms.get(&shared.id) {
-        let help = "Seconds by which this master's clock is ahead of the median of all masters";
         real(
             registry,
-            "clock_ahead_seconds",
-            help,
+            &table::CLOCK_AHEAD_SECONDS,
             *ahead_ms as f64 / 1_000.0,
         );
     }
     let waits_ms = shared.disk_waits_ms.load(Ordering::Relaxed);
-    gauge(
-        registry,
-        "disk_waits_milliseconds",
-        "How long this master's disk writes have been stalled; 0 while the disk is healthy",
-        signed(waits_ms),
-    );
+    gauge(registry, &table::DISK_WAITS_MILLISECONDS, signed(waits_ms));
 }
 
 fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str, value: i64) {
+fn register(registry: &mut Registry, metric: &Metric, series: impl Series) {
+    // The encoder appends this to the name of a counter.
+    registry.register(metric.name.trim_end_matches("_total"), metric.help, series);
+}
+
+fn gauge(registry: &mut Registry, metric: &Metric, value: i64) {
     let gauge: Gauge = Gauge::default();
     gauge.set(value);
-    registry.register(name, help, gauge);
+    register(registry, metric, gauge);
 }
 
-fn real(registry: &mut Registry, name: &str, help: &str, value: f64) {
+fn real(registry: &mut Registry, metric: &Metric, value: f64) {
     let gauge = Real::default();
     gauge.set(value);
-    registry.register(name, help, gauge);
+    register(registry, metric, gauge);
 }
 
-fn counter(registry: &mut Registry, name: &str, help: &str, value: u64) {
+fn counter(registry: &mut Registry, metric: &Metric, value: u64) {
     let counter: Counter = Counter::default();
     counter.inc_by(value);
-    registry.register(name, help, counter);
+    register(registry, metric, counter);
 }
 
 /// A series for each of these.
-fn each(
-    registry: &mut Registry,
-    name: &str,
-    help: &str,
-    series: impl IntoIterator<Item = (Labels, f64)>,
-) {
+fn each(registry: &mut Registry, metric: &Metric, series: impl IntoIterator<Item = (Labels, f64)>) {
     let family = Family::<Labels, Real>::default();
     for (labels, value) in series {
+        debug_assert!(labels.iter().map(|(name, _)| name).eq(metric.labels));
         family.get_or_create(&labels).set(value);
     }
-    registry.register(name, help, family);
+    register(registry, metric, family);
 }

@@ -1,4 +1,8 @@
-//! Every key of a job file, once: the reader walks these tables and the JSON Schema is made from them.
+//! Every key of a job file, once: the reader walks these tables, and the JSON Schema and the reference page are made from them.
+
+mod recovery;
+
+pub use recovery::{CHECKPOINT, LOST_NODE, RESTART};
 
 /// What a key's value must be.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +62,7 @@ pub struct Key {
     pub kind: Kind,
     /// What holds if it is left out, in words; empty if it is required.
     pub default: &'static str,
-    /// What it is for.
+    /// What it is for, in Markdown. Links are relative to docs/reference/job-file.md.
     pub doc: &'static str,
 }
 
@@ -103,43 +107,43 @@ pub const SERVICE: [Key; 7] = [
         "replicas",
         Kind::Range,
         "1",
-        "How many replicas: a number, or an autoscaling range such as \"0-8\"",
+        "A fixed count, or an autoscaling range such as `\"0-8\"`; up to 1,000",
     ),
     key(
         "target",
         Kind::Text,
-        "99% within 10s",
-        "Latency target (SLO): the share of requests that must get their first response byte within a time",
+        "`99% within 10s`",
+        "Latency target (SLO): the share of requests that must get their first response byte within the given time",
     ),
     key(
         "ready",
         CHECK,
         "its port is open",
-        "Readiness probe: a path such as \"/health\", or a table",
+        "Readiness probe: a path such as `\"/health\"`, or a table with one of `http`, `grpc` and `command`",
     ),
     key(
         "live",
         CHECK,
         "as `ready`",
-        "Liveness probe: a replica that was ready is restarted once this has failed for two minutes",
+        "Liveness probe: a replica that was ready is restarted once this probe has failed for two minutes",
     ),
     key(
         "start_timeout",
         Kind::Duration,
         "30m",
-        "Longest time from a replica's start until it is ready",
+        "Maximum time from a replica's start until it is ready",
     ),
     key(
         "drain",
         Kind::Duration,
         "10m",
-        "Longest time that a replica's open requests get before it is stopped",
+        "Maximum time for in-flight requests to finish before their replica is stopped",
     ),
     key(
         "update",
         Kind::Choice(&["beside", "in-place"]),
-        "beside",
-        "Rolling update strategy: with in-place, an old replica is stopped before a new one is ready, so an update needs no spare GPUs",
+        "`beside`",
+        "Rolling update strategy: `beside` waits for a new replica to be ready; `in-place` stops an old replica first",
     ),
 ];
 
@@ -156,74 +160,74 @@ const GPUS: Key = key(
     "gpus",
     Kind::Amount { max: MAX_GPUS },
     "0",
-    "GPUs per worker: a whole number, or a fraction below 1 such as 0.5",
+    "GPUs per worker: a whole number, or a fraction below 1 for a share of one GPU, which is not isolated",
 );
 const GPU_TYPES: Key = key(
     "gpu_types",
     Kind::Texts,
-    "[] (any)",
-    "Acceptable GPU models, by short names such as a100 or as nvidia-smi names them",
+    "any",
+    "Acceptable models: `a100`, or as `nvidia-smi` or Slurm's gres name them; matched to the nodes' spellings at submission",
 );
-const GPU_MEMORY: Key = key("gpu_memory", Kind::Memory, "any", "Minimum memory per GPU");
+const GPU_MEMORY: Key = key(
+    "gpu_memory",
+    Kind::Memory,
+    "any",
+    "Minimum memory per GPU; defaults to the size in the `gpu_types` names, if they include one",
+);
 const CPUS: Key = key(
     "cpus",
     Kind::Amount { max: MAX_CPUS },
-    "1, and with GPUs it may use their share of the node's CPUs",
-    "CPUs per worker; fractions with up to three decimals",
+    "1, or its GPUs' share",
+    "CPUs per worker, with up to three decimals, or as `\"500m\"`",
 );
-const MEMORY: Key = key(
-    "memory",
-    Kind::Memory,
-    "0B (not accounted)",
-    "Host memory per worker",
-);
+const MEMORY: Key = key("memory", Kind::Memory, "no limit", "Host memory per worker");
 const COMMAND: Key = key(
     "command",
     Kind::Command,
     "",
-    "Program and arguments; a string instead of a list is run by bash, or by `/bin/sh` where there is none",
+    "A list of the program and its arguments, or a shell string. A string runs in bash, or in `/bin/sh` if the node or image lacks bash. `echo` interprets backslash escapes unless the string begins with `#!/bin/bash`",
 );
 const WORKERS_KEY: Key = key(
     "workers",
     WORKERS,
     "1",
-    "Number of workers; not together with min_workers and max_workers",
+    "The number of workers; at most 16,384 in the whole job",
 );
 const MIN_WORKERS: Key = key(
     "min_workers",
     WORKERS,
     "1",
-    "Minimum number of workers; with a larger max_workers the group is elastic",
+    "Minimum size of an elastic group; use instead of `workers`",
 );
 const MAX_WORKERS: Key = key(
     "max_workers",
     WORKERS,
-    "min_workers",
-    "Maximum number of workers",
+    "`min_workers`",
+    "Maximum size; the group starts at the largest size that fits",
 );
 const SIZES: Key = key(
     "sizes",
     Kind::Sizes,
     "any",
-    "The only numbers of workers that the program supports, such as [1, 2, 4]; without other bounds, also the range",
+    "A non-empty list of the only sizes that the program supports, such as `[1, 2, 4]`; also sets the range if no bounds are given",
 );
 const WORKERS_PER_NODE: Key = key(
     "workers_per_node",
     WORKERS,
     "as many as fit",
-    "Most workers of the group on one node",
+    "Maximum workers of this group per node",
 );
 const GANG: Key = key(
     "gang",
     Kind::Flag,
     "true",
-    "If true, the tasks work together and all are stopped when one fails; if false, each runs to its own end. In both cases all start together or none does",
+    "One failed task stops all tasks; with `false`, tasks [finish independently](../jobs/workflows.md#independent-tasks). Either way, all start together",
 );
 const NODE_LABELS: Key = key(
     "node_labels",
     Kind::Map,
-    "{} (any node)",
-    "Labels that a node must have",
+    "any node",
+    "A table of labels that a node must have (node selector)",
 );
 
 const PORTS: Key = key(
@@ -233,27 +237,22 @@ const PORTS: Key = key(
         max: berth_types::resources::MAX_PORTS as i64,
     },
     "0",
-    "Ports of its own for each worker, which finds them in BERTH_PORTS",
+    "The number of ports reserved for this worker, listed in `BERTH_PORTS`",
 );
 const NODES: Key = key(
     "nodes",
     Kind::Texts,
-    "[] (any)",
-    "Names of the only nodes to use, also as n[1-3]",
+    "any",
+    "Names of the only nodes to use, such as `gpu[01-04]`; for a node count, use `workers` or `layout.nodes`",
 );
-const EXCLUDE_NODES: Key = key(
-    "exclude_nodes",
-    Kind::Texts,
-    "[]",
-    "Names of nodes to avoid",
-);
+const EXCLUDE_NODES: Key = key("exclude_nodes", Kind::Texts, "none", "Nodes to avoid");
 /// Words of `within`.
 pub static WITHIN: &[&str] = &["node", "nvlink", "rack", "pod", "spine"];
 const WITHIN_KEY: Key = key(
     "within",
     Kind::Choice(WITHIN),
     "as close as free resources allow",
-    "Topology constraint: keep all workers in one such domain",
+    "Topology constraint: keep all workers in one `node`, `nvlink` domain, `rack`, `pod` or `spine`",
 );
 
 /// Keys of `[groups.resources]`.
@@ -264,8 +263,8 @@ pub static GROUP: &[Key] = &[
     key(
         "name",
         Kind::Text,
-        "\"worker\"",
-        "Name of the group, unique in the job",
+        "`worker`",
+        "The group's name, unique in the job",
     ),
     COMMAND,
     WORKERS_KEY,
@@ -278,132 +277,13 @@ pub static GROUP: &[Key] = &[
         "resources",
         Kind::Table(RESOURCES),
         "1 CPU",
-        "What each worker needs",
+        "[The resource request of each worker](#resources)",
     ),
     NODE_LABELS,
     NODES,
     EXCLUDE_NODES,
     WITHIN_KEY,
     super::layout::LAYOUT,
-];
-
-/// Keys of `[checkpoint]`.
-pub static CHECKPOINT: &[Key] = &[
-    key(
-        "dir",
-        Kind::Path,
-        "the agent's own, on the node's disk",
-        "Directory that every node can reach, or with `copies` one on the node's own disk; each attempt writes below it",
-    ),
-    key(
-        "keep",
-        Kind::Integer {
-            min: 1,
-            max: 10_000,
-        },
-        "3",
-        "How many checkpoints to keep",
-    ),
-    key(
-        "every",
-        Kind::Duration,
-        "chosen by Berth",
-        "Checkpoint interval sent to tasks",
-    ),
-    key(
-        "grace",
-        Kind::Duration,
-        "\"30s\", or more where saving takes long",
-        "Longest time for a last checkpoint before the job is moved or resized; \"0s\" asks for none",
-    ),
-    key(
-        "copies",
-        Kind::Integer { min: 0, max: 3 },
-        "1, or 0 with `dir`",
-        "On how many other nodes each checkpoint is copied, so that `dir` may be on a node's own disk",
-    ),
-    key(
-        "watch",
-        Kind::Text,
-        "none",
-        "Pattern of the checkpoints that the program writes by itself, such as output/checkpoint-*; a relative one starts at the task's working directory",
-    ),
-    key(
-        "complete",
-        Kind::Text,
-        "what the framework writes last",
-        "File that is written last and makes a watched checkpoint complete",
-    ),
-    key(
-        "resume",
-        Kind::Command,
-        "none",
-        "Arguments that {resume} in the command stands for if there is a checkpoint, such as \"--resume {path}\"",
-    ),
-];
-
-/// Words of `restart.on_lost_node`.
-pub static LOST_NODE: &[&str] = &["restart", "fence", "wait"];
-
-/// Keys of `[restart]`.
-pub static RESTART: &[Key] = &[
-    key(
-        "max_restarts",
-        Kind::Integer {
-            min: 0,
-            max: 1_000_000,
-        },
-        "3",
-        "Restarts after failures before the job fails",
-    ),
-    key(
-        "backoff",
-        Kind::Duration,
-        "\"1s\"",
-        "Pause before a restart; doubles each time, up to 32 times",
-    ),
-    key(
-        "on_lost_node",
-        Kind::Choice(LOST_NODE),
-        "\"restart\"",
-        "What to do when a node is lost: restart elsewhere once that is cheaper than waiting, after the node's lease (fence), or wait for it",
-    ),
-    key(
-        "hang_timeout",
-        Kind::Duration,
-        "\"10m\"",
-        "An attempt that reports steps and then makes none for so long has failed",
-    ),
-    key(
-        "standby",
-        Kind::Flag,
-        "true",
-        "Have the libraries of a Python program imported before its next attempt starts; off by default on real GPUs",
-    ),
-    key(
-        "cure_slow",
-        Kind::Flag,
-        "true",
-        "Alias of `mitigate_stragglers`",
-    ),
-    key(
-        "mitigate_stragglers",
-        Kind::Flag,
-        "true",
-        "Mitigate stragglers: rebalance or migrate the job if the gain exceeds the cost",
-    ),
-    key(
-        "after_time_limit",
-        Kind::Flag,
-        "false",
-        "Start the job again after its time limit, if it has saved a checkpoint meanwhile",
-    ),
-    key(
-        "requeue",
-        Kind::Flag,
-        "true",
-        "Queue the job again after an eviction or the loss of a node; false ends it",
-    ),
 ];
 
 /// Words of `if_unmet`.
@@ -438,11 +318,21 @@ pub static JOB: &[Key] = &[
     key(
         "name",
         Kind::Text,
-        "the file's name without its extension",
-        "Name of the job",
+        "the file's name",
+        "The job's name: at most 128 bytes, without `/`",
     ),
-    key("user", Kind::Text, "who runs `berth`", "Owner of the job"),
-    key("queue", Kind::Text, "\"default\"", "Queue"),
+    key(
+        "user",
+        Kind::Text,
+        "you",
+        "The job's owner; honoured only for [admins of a master's host](../operate/security.md#one-host)",
+    ),
+    key(
+        "queue",
+        Kind::Text,
+        "`default`",
+        "The job's [queue](../operate/queues.md) (partition, in Slurm)",
+    ),
     super::layout::ACCOUNTING,
     super::layout::BOOKING,
     key(
@@ -452,19 +342,19 @@ pub static JOB: &[Key] = &[
             max: i32::MAX as i64,
         },
         "0",
-        "A higher priority is scheduled first in its queue",
+        "A higher priority [is scheduled first](../operate/priorities.md) in its queue",
     ),
     key(
         "groups",
         Kind::Tables(GROUP),
-        "the short form's keys",
-        "Groups of identical workers",
+        "one",
+        "A list of [groups](#groups) of identical workers",
     ),
     key(
         "launcher",
         Kind::Text,
         "none",
-        "Starts a framework on the workers: a name of `berth launchers`, or a file",
+        "The [framework](../jobs/frameworks.md) to start: a name from `berth launchers`, or a file",
     ),
     COMMAND,
     WORKERS_KEY,
@@ -488,7 +378,7 @@ pub static JOB: &[Key] = &[
         "array",
         Kind::Text,
         "one job",
-        "Makes a job array: its indices, such as 0-99, and how many may run at a time: 0-99%10",
+        "The indices of a [job array](../jobs/workflows.md#arrays), such as `0-99`; with `0-99%10`, ten run at a time",
     ),
     key(
         "max_failures",
@@ -497,147 +387,152 @@ pub static JOB: &[Key] = &[
             max: u32::MAX as i64,
         },
         "any number",
-        "Once so many elements of an array have failed, those that have not started are cancelled",
+        "After this many array elements fail, the elements that have not started are cancelled",
     ),
     key(
         "parameters",
         Kind::Parameters,
         "none",
-        "Values that elements of an array get: every combination of these lists, or one table for each element",
+        "[Values](../jobs/workflows.md#parameters) for the array elements, as in a hyperparameter sweep: every combination of these lists, or one table per element",
     ),
     key(
         "after",
         Kind::Texts,
-        "[]",
-        "Dependencies, by job id or name, each with a condition: 41:ok, 41:any, 41:failed, 41:started, 41:each",
+        "none",
+        "The job's [dependencies](../jobs/workflows.md#job-dependencies), by id or name, each with a condition: `41:ok`, `41:any`, `41:failed`, `41:started` or `41:each`",
     ),
     key(
         "after_one_of",
         Kind::Flag,
         "false",
-        "One of the conditions in `after` is enough",
+        "Start when any one dependency is satisfied",
     ),
     key(
         "after_delay",
         Kind::Duration,
         "none",
-        "Not before a job that `after` names as `started` has run so long",
+        "How long a `started` dependency must have been running",
     ),
     key(
         "if_unmet",
         Kind::Choice(UNMET),
-        "\"end\"",
-        "What becomes of the job if `after` can never be satisfied: it is cancelled (end), or waits for `berth release` (hold)",
+        "`end`",
+        "What happens to the job if `after` can never be satisfied: `end` or `hold`",
     ),
     key(
         "one_at_a_time",
         Kind::Flag,
         "false",
-        "Jobs of one user with this key and the same name run one after the other",
+        "Jobs of the same name and user run one after the other (singleton)",
     ),
     key(
         "begin",
         Kind::Text,
-        "at once",
-        "Earliest start: a duration such as 2h, or a time such as 20:00 or 2026-12-24 20:00, in UTC unless an offset such as +02:00 or a zone such as Europe/Berlin follows",
+        "now",
+        "The earliest start, as a duration or a [time](#values), such as `2h` or `20:00` (UTC)",
     ),
     key("hold", Kind::Flag, "false", "Wait for `berth release`"),
     key(
         "ends_with",
         Kind::Text,
         "all groups",
-        "Name of the group whose end is the job's end; the others are stopped then",
+        "The job ends when this group ends; other groups (sidecars such as TensorBoard) are then stopped",
     ),
     key(
         "signal",
         Kind::Text,
         "none",
-        "A signal before the time limit, such as USR1@120s, for processes that handle it",
+        "A warning signal before the time limit, such as `USR1@120s`; sent to the processes that handle it",
     ),
     key(
         "gpu_binding",
         Kind::Choice(GPU_BINDING),
-        "\"task\"",
-        "Which GPUs a task sees: its own alone (task), or those of all tasks of its node, by LOCAL_RANK (node)",
+        "`task`",
+        "[Which GPUs a task sees](environment.md#gpus): its own (`task`), or those of all tasks on its node, by `LOCAL_RANK` (`node`)",
     ),
     key(
         "slurm_env",
         Kind::Flag,
         "true",
-        "Give tasks Slurm's variables",
+        "Set [Slurm's variables](environment.md#slurms-variables)",
     ),
     key(
         "allocation",
         Kind::Flag,
         "false",
-        "Run the command on the first worker alone; within it, `berth run` starts programs on all of them",
+        "Run the command [on the first worker only](../jobs/interactive.md#allocations)",
     ),
     key(
         "jobs",
         Kind::Jobs,
         "one job",
-        "A workflow: jobs by name, which may depend on each other; other top-level keys apply to all of them",
+        "A table of the jobs of a [workflow](../jobs/workflows.md#workflows); other top-level keys apply to all of them",
     ),
-    key("env", Kind::Map, "{}", "Environment for every task"),
+    key(
+        "env",
+        Kind::Map,
+        "none",
+        "A table of environment variables for every task",
+    ),
     key(
         "env_from_submitter",
         Kind::Texts,
-        "[]",
-        "Variables whose values are taken from the environment of `berth submit`; nothing else is",
+        "none",
+        "Names of variables to copy from your environment; each must be set",
     ),
     key(
         "work_dir",
         Kind::Path,
-        "the directory of the submission, if the task can write there on its node; otherwise a new one, deleted after a week or 2,000 newer tasks",
-        "Working directory of every task; a relative one starts at the job file's directory",
+        "where you submit",
+        "The working directory; if the default is missing or not writable on the node, a temporary directory is used",
     ),
     key(
         "checkpoint",
         Kind::Table(CHECKPOINT),
         "3 in the agent's own directory",
-        "Where checkpoints go",
+        "A table of [checkpoint settings](#checkpoint)",
     ),
     key(
         "restart",
         Kind::Table(RESTART),
         "3 restarts",
-        "When and how often the job is started again",
+        "A table of [restart and retry settings](#restart)",
     ),
     key(
         "time_limit",
         Kind::Duration,
-        "none",
-        "Longest time that an attempt may run",
+        "its queue's, or none",
+        "The [maximum wall time](../jobs/checkpoints.md#time-limits) of one attempt",
     ),
     key(
         "expected",
         Kind::Duration,
         "unknown",
-        "How long the job is expected to run",
+        "The estimated runtime, for backfill and policies",
     ),
     key(
         "grace",
         Kind::Duration,
-        "\"10s\"",
-        "Time between asking a task to stop and killing it",
+        "`10s`",
+        "The grace period between SIGTERM and SIGKILL",
     ),
     key(
         "start_now",
         Kind::Flag,
         "false",
-        "Start in the next round or be rejected, instead of waiting",
+        "Reject the job unless it can start in the next scheduling round",
     ),
     key(
         "speculation",
         Kind::Flag,
         "false",
-        "Run speculative copies of straggler tasks in a group with gang = false; the first result counts",
+        "Start [speculative copies](../jobs/workflows.md#independent-tasks) of straggler tasks in a group with `gang = false`",
     ),
     key(
         "kind",
         Kind::Choice(&["job", "service"]),
-        "job",
-        "A service answers requests until it is cancelled; the other keys describe one of its replicas",
+        "`job`",
+        "`job`, or `service` for an inference service, which runs until it is cancelled and has [more keys](#service)",
     ),
     SERVICE[0],
     SERVICE[1],
@@ -649,32 +544,32 @@ pub static JOB: &[Key] = &[
     key(
         "share_gpus",
         Kind::Flag,
-        "as the queue says",
-        "While others wait, let another job of yours run on the same GPUs if both were measured to leave them mostly idle",
+        "the queue's setting",
+        "[Share its GPUs](../operate/queues.md#sharing-gpus) with another job if both leave them mostly idle",
     ),
     key(
         "borrow",
         Kind::Flag,
-        "only with berth.Gang",
-        "With a range of workers: let Berth resize the running job, so that it grows into idle GPUs and gives them back",
+        "only with `berth.Gang`",
+        "Let Berth resize an elastic job within its worker range, so that it [grows into idle GPUs](../jobs/resizing.md#borrowing-idle-gpus)",
     ),
     key(
         "preemptible",
         Kind::Flag,
         "true",
-        "With false, the job is never preempted for speed; a higher priority, a quota or a drain still can stop it",
+        "With `false`, the job is never [preempted for optimisation](../operate/priorities.md#preemption); a higher priority, a quota or a drain can still stop it",
     ),
     key(
         "gradient_compression",
         Kind::Choice(&["fp16", "bf16", "powersgd"]),
         "none",
-        "PyTorch's hook for DistributedDataParallel that compresses gradients; changes numerical results",
+        "`fp16`, `bf16` or `powersgd`, [for DDP](../jobs/resizing.md#gradient-compression); changes numerical results",
     ),
     key(
         "notify",
         Kind::Table(super::notify::KEYS),
         "as `berth notify` shows",
-        "Notifications about this job: events and recipients",
+        "A table of [notification settings](#notify)",
     ),
     key(
         "dashboard",
@@ -683,20 +578,25 @@ pub static JOB: &[Key] = &[
             max: 65_535,
         },
         "none",
-        "The port that `berth forward` opens: a number, or 1 for the first of the first worker's own `ports`",
+        "The port that `berth forward ID` opens; 1 means the first of the first worker's `ports`",
     ),
-    key("labels", Kind::Map, "{}", "Free-form labels of the job"),
+    key(
+        "labels",
+        Kind::Map,
+        "none",
+        "A table of user-defined strings",
+    ),
     key(
         "output",
         Kind::Text,
-        "the agent's own file",
-        "File for standard output, such as logs/%x-%j_%a-%t.txt; a relative path starts at the working directory",
+        "the agent's log of the task",
+        "A [file for standard output](../jobs/files.md#output-files), such as `logs/%x-%j.txt`, relative to the working directory",
     ),
     key(
         "error",
         Kind::Text,
-        "that of `output`",
-        "File for standard error",
+        "same as `output`",
+        "A file for standard error",
     ),
     key(
         "append",
@@ -708,43 +608,43 @@ pub static JOB: &[Key] = &[
         "upload",
         Kind::Path,
         "none",
-        "A directory that is uploaded with the job and becomes its working directory",
+        "A [directory to upload with the job](../jobs/files.md#uploads), instead of `work_dir`",
     ),
     key(
         "download",
         Kind::Texts,
-        "[]",
-        "Files of the working directory that `berth fetch` brings back, such as out/**",
+        "none",
+        "Patterns of the [result files to download](../jobs/files.md#results), such as `out/**`",
     ),
     key(
         "datasets",
         Kind::Map,
-        "{}",
-        "Paths or URLs by name: fetched once for each node, and found in BERTH_DATASET_NAME",
+        "none",
+        "A table of [paths or URLs](../jobs/files.md#datasets) by name; fetched once per node, and found in `BERTH_DATASET_NAME`",
     ),
     key(
         "secrets",
         Kind::Texts,
-        "[]",
-        "Your secrets that become variables",
+        "none",
+        "Names of [secrets](../jobs/secrets.md) to expose as environment variables",
     ),
     key(
         "secret_files",
         Kind::Texts,
-        "[]",
-        "Your secrets that become files; the variable has the path",
+        "none",
+        "Names of secrets to expose as files; the variable holds the path",
     ),
     key(
         "image",
         Kind::Text,
         "none",
-        "The container: docker://REPOSITORY:TAG, an image file, a directory, or sha256:DIGEST",
+        "A [container image](../jobs/containers.md): `docker://REPOSITORY:TAG`, an image file, a directory, or `sha256:DIGEST`",
     ),
     key(
         "mounts",
         Kind::Texts,
-        "[]",
-        "Paths of the node inside the container: SOURCE[:TARGET][:ro]",
+        "none",
+        "Host paths to bind-mount into the container, each as `SOURCE[:TARGET][:ro]`",
     ),
 ];
 

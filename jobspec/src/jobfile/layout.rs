@@ -8,31 +8,31 @@ use berth_types::{Booking, Fault, Layout};
 use super::keys::{Key, Kind, key};
 use super::reader::Table;
 
-const fn count(name: &'static str, doc: &'static str) -> Key {
+const fn count(name: &'static str, default: &'static str, doc: &'static str) -> Key {
     let max = MAX_LAYOUT_TASKS as i64;
-    key(
-        name,
-        Kind::Integer { min: 0, max },
-        "as follows from the others",
-        doc,
-    )
+    key(name, Kind::Integer { min: 0, max }, default, doc)
 }
 
 const KEYS: &[Key] = &[
-    count("nodes", "Fewest nodes"),
-    count("max_nodes", "Most nodes"),
-    count("tasks", "Tasks on all nodes, which `srun` starts"),
+    count(
+        "nodes",
+        "as few as fit the request",
+        "Minimum number of nodes",
+    ),
+    count("max_nodes", "`nodes`", "Maximum number of nodes"),
+    count("tasks", "derived", "Total tasks across all nodes"),
     count(
         "tasks_per_node",
-        "Tasks on each node; the most, beside `tasks`",
+        "derived",
+        "Tasks on each node; a maximum if `tasks` is also set",
     ),
-    count("tasks_per_gpu", "Tasks for each GPU"),
-    count("cpus_per_task", "CPUs of each task"),
-    count("cpus_per_gpu", "CPUs for each GPU"),
-    count("cpus_per_node", "Fewest CPUs on each node"),
-    count("gpus", "GPUs on all nodes"),
-    count("gpus_per_node", "GPUs on each node"),
-    count("gpus_per_task", "GPUs of each task"),
+    count("tasks_per_gpu", "derived", "Tasks for each GPU"),
+    count("cpus_per_task", "1", "CPUs of each task"),
+    count("cpus_per_gpu", "derived", "CPUs for each GPU"),
+    count("cpus_per_node", "derived", "Minimum CPUs on each node"),
+    count("gpus", "0", "Total GPUs across all nodes"),
+    count("gpus_per_node", "derived", "GPUs on each node"),
+    count("gpus_per_task", "derived", "GPUs of each task"),
     key(
         "memory_per_node",
         Kind::Memory,
@@ -55,20 +55,25 @@ const KEYS: &[Key] = &[
         "whole_nodes",
         Kind::Flag,
         "false",
-        "All CPUs and GPUs of its nodes",
+        "Exclusive nodes: allocate all their CPUs and GPUs",
     ),
-    key("all_memory", Kind::Flag, "false", "All memory of its nodes"),
+    key(
+        "all_memory",
+        Kind::Flag,
+        "false",
+        "Allocate all memory of each node",
+    ),
     key(
         "overcommit",
         Kind::Flag,
         "false",
-        "The tasks of a node share the CPUs of one",
+        "All tasks on a node share one task's CPUs",
     ),
     key(
         "features",
         Kind::Texts,
         "any node",
-        "A node must have all features of one of these, such as \"a100&nvme\"",
+        "Constraints such as `[\"a100&nvme\", \"h100\"]`: a node must have every feature of at least one item, in its `features` label or as its GPU model",
     ),
 ];
 
@@ -76,7 +81,7 @@ pub(super) const LAYOUT: Key = key(
     "layout",
     Kind::Table(KEYS),
     "none",
-    "Nodes and tasks, instead of workers and their resources: one worker on each node holds all that the job has there",
+    "[Nodes and tasks](#layout), instead of workers and their resources",
 );
 
 pub(super) const ACCOUNTING: Key = key(
@@ -86,9 +91,14 @@ pub(super) const ACCOUNTING: Key = key(
             "account",
             Kind::Text,
             "the user's name",
-            "Account to charge",
+            "The account to charge",
         ),
-        key("qos", Kind::Text, "\"normal\"", "Quality of service (QoS)"),
+        key(
+            "qos",
+            Kind::Text,
+            "`normal`",
+            "The quality of service (QoS)",
+        ),
         key("comment", Kind::Text, "none", "Free text"),
         key(
             "wckey",
@@ -100,20 +110,25 @@ pub(super) const ACCOUNTING: Key = key(
             "reservation",
             Kind::Text,
             "none",
-            "The reservation to run in",
+            "The [reservation](../operate/queues.md#reservations) to run in",
         ),
         key(
             "other_queues",
             Kind::Texts,
             "none",
-            "Tried in turn if `queue` does not take the job",
+            "Fallback queues, tried in order if `queue` does not accept the job",
         ),
     ]),
     "none",
-    "Accounting settings: account, QoS and reservation",
+    "A table of [accounting settings](#accounting): account, QoS and reservation",
 );
 
-pub(super) const BOOKING: Key = key("booking", ACCOUNTING.kind, "none", "Alias of `accounting`");
+pub(super) const BOOKING: Key = key(
+    "booking",
+    ACCOUNTING.kind,
+    "none",
+    "An alias of `accounting`",
+);
 
 /// What a layout decides.
 const DERIVED: [&str; 7] = [

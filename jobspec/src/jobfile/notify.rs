@@ -10,26 +10,26 @@ pub(super) const KEYS: &[Key] = &[
     key(
         "on",
         Kind::Texts,
-        "end",
-        "Any of end, failure, wait and idle; an empty list for nothing",
+        "`end`",
+        "The [events that trigger a notification](../jobs/watching.md#notifications): `end`, `failure`, `wait` or `idle`; an empty list for none",
     ),
     key(
         "to",
         Kind::Texts,
         "as `berth notify` shows",
-        "Webhooks and mail addresses",
+        "Up to 8 webhooks and email addresses",
     ),
     key(
         "wait",
         Kind::Duration,
-        "1h",
+        "`1h`",
         "How long a job must be pending to trigger `wait`",
     ),
     key(
         "idle",
         Kind::Duration,
-        "30m",
-        "For how long a GPU must have been idle",
+        "`30m`",
+        "How long a GPU must be idle to trigger `idle`",
     ),
 ];
 

@@ -59,8 +59,21 @@ fn property(key: &Key) -> Value {
     } else {
         format!("{}. Default: {}.", key.doc, key.default)
     };
-    schema["description"] = description.into();
+    schema["description"] = without_links(&description).into();
     schema
+}
+
+/// `[text](target)` becomes `text`: an editor cannot follow links into the manual.
+fn without_links(markdown: &str) -> String {
+    let (mut text, mut rest) = (String::new(), markdown);
+    while let Some((head, tail)) = rest.split_once("](")
+        && let Some((before, label)) = head.rsplit_once('[')
+        && let Some((_, after)) = tail.split_once(')')
+    {
+        text.extend([before, label]);
+        rest = after;
+    }
+    text + rest
 }
 
 fn value(kind: Kind) -> Value {

@@ -520,26 +520,6 @@ fn the_published_schema_is_the_one_that_the_reader_uses() {
 }
 
 #[test]
-fn the_guide_names_every_key() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
-    let guide = std::fs::read_to_string(path).unwrap();
-    let tables = [
-        keys::JOB,
-        keys::GROUP,
-        keys::RESOURCES,
-        keys::CHECKPOINT,
-        keys::RESTART,
-    ];
-    for key in tables.iter().flat_map(|t| t.iter()) {
-        assert!(
-            guide.contains(&format!("| `{}` |", key.name)),
-            "docs/reference/job-file.md does not explain `{}`",
-            key.name
-        );
-    }
-}
-
-#[test]
 fn the_guide_s_example_is_a_job() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/job-file.md");
     let guide = std::fs::read_to_string(path).unwrap();

@@ -35,9 +35,9 @@ enum Source {
     /// One for each GPU that was read.
     Reading(fn(&GpuReading) -> Option<f64>),
     /// Any number, with labels of their own beside those of the GPU.
-    Many(fn(&GpuSnapshot, Sink)),
+    Many(&'static [&'static str], fn(&GpuSnapshot, Sink)),
     /// Any number, with labels of their own.
-    NodeMany(fn(&Snapshot, Sink)),
+    NodeMany(&'static [&'static str], fn(&Snapshot, Sink)),
 }
 
 /// One metric.
@@ -57,6 +57,14 @@ impl Metric {
         match self.kind {
             Kind::Gauge => self.name.into(),
             Kind::Counter => format!("{}_total", self.name),
+        }
+    }
+
+    /// The labels of its series, besides those of the node and the GPU.
+    pub fn labels(&self) -> &'static [&'static str] {
+        match self.source {
+            Source::Many(labels, _) | Source::NodeMany(labels, _) => labels,
+            Source::Node(_) | Source::Gpu(_) | Source::Reading(_) => &[],
         }
     }
 
@@ -86,14 +94,14 @@ impl Metric {
             let value = match self.source {
                 Source::Gpu(value) => value(gpu),
                 Source::Reading(value) => gpu.gpu.reading.as_ref().and_then(value),
-                Source::Many(each) => {
+                Source::Many(_, each) => {
                     each(gpu, &mut |mut labels, value| {
                         labels.splice(0..0, gpu.labels.iter().cloned());
                         sink(labels, value);
                     });
                     None
                 }
-                Source::Node(_) | Source::NodeMany(_) => break,
+                Source::Node(_) | Source::NodeMany(..) => break,
             };
             if let Some(value) = value {
                 sink(gpu.labels.clone(), value);
@@ -106,11 +114,11 @@ impl Metric {
                     sink(node(), value);
                 }
             }
-            Source::NodeMany(each) => each(snapshot, &mut |mut labels, value| {
+            Source::NodeMany(_, each) => each(snapshot, &mut |mut labels, value| {
                 labels.splice(0..0, node());
                 sink(labels, value);
             }),
-            Source::Gpu(_) | Source::Reading(_) | Source::Many(_) => {}
+            Source::Gpu(_) | Source::Reading(_) | Source::Many(..) => {}
         }
     }
 }
@@ -375,8 +383,8 @@ pub const METRICS: &[Metric] = &[
     ),
     gauge(
         "berth_gpu_condition",
-        "1 for the condition that the GPU is in",
-        Source::Many(|gpu, sink| {
+        "1 for the condition that the GPU is in: `answering`, `unresponsive`, `lost`, `reset_required` or `unknown`",
+        Source::Many(&["condition"], |gpu, sink| {
             for (condition, name) in CONDITIONS {
                 let is = *condition == gpu.gpu.condition;
                 sink(vec![("condition", (*name).into())], f64::from(u8::from(is)));
@@ -386,7 +394,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_task_info",
         "1 for each live task that holds a share of the GPU",
-        Source::Many(|gpu, sink| {
+        Source::Many(&["job", "attempt", "rank", "name", "user"], |gpu, sink| {
             for Holder { key, name, user } in &gpu.tasks {
                 let labels = vec![
                     ("job", key.job.to_string()),
@@ -417,7 +425,7 @@ pub const METRICS: &[Metric] = &[
     counter(
         "berth_gpu_xid",
         "XIDs since the agent started",
-        Source::Many(|gpu, sink| {
+        Source::Many(&["xid"], |gpu, sink| {
             for (xid, count) in &gpu.gpu.xids {
                 sink(vec![("xid", xid.to_string())], *count as f64);
             }
@@ -426,7 +434,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_throttled",
         "1 for each active clock throttle reason",
-        Source::Many(|gpu, sink| {
+        Source::Many(&["reason"], |gpu, sink| {
             let Some(bits) = gpu.gpu.reading.as_ref().and_then(|r| r.throttle) else {
                 return;
             };
@@ -441,7 +449,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_processes",
         "Processes with a context on the GPU",
-        Source::Many(|gpu, sink| {
+        Source::Many(&["of"], |gpu, sink| {
             let Some(processes) = gpu.gpu.reading.as_ref().and_then(|r| r.processes.as_ref())
             else {
                 return;
@@ -457,7 +465,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_gpu_process_memory_bytes",
         "Memory of the GPU that a task's processes hold",
-        Source::Many(process_memory),
+        Source::Many(&["job", "attempt", "rank"], process_memory),
     ),
     read("berth_gpu_memory_used_bytes", "Memory in use", |r| {
         bytes(r, |m| m.used_bytes)
@@ -497,7 +505,7 @@ pub const METRICS: &[Metric] = &[
     gauge(
         "berth_agent_info",
         "The agent, and the driver that it reads GPUs from",
-        Source::NodeMany(|s, sink| {
+        Source::NodeMany(&["version", "driver_version"], |s, sink| {
             let labels = vec![
                 ("version", s.version.clone()),
                 (

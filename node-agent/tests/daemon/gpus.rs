@@ -197,10 +197,13 @@ async fn each_declared_metric_is_served() {
     let text = machine.get("/metrics");
     for metric in METRICS {
         let name = metric.served_name();
-        assert!(
-            text.contains(&format!("\n{name}{{")),
-            "{name} is declared and not served:\n{text}"
-        );
+        let series = text
+            .lines()
+            .find(|line| line.starts_with(&format!("{name}{{")));
+        let series = series.unwrap_or_else(|| panic!("{name} is declared and not served:\n{text}"));
+        for label in metric.labels() {
+            assert!(series.contains(&format!(",{label}=")), "{series}");
+        }
     }
     let line = "DCGM_FI_DEV_GPU_TEMP{gpu=\"1\",UUID=\"GPU-fa4e0000-0000-4000-8000-000000000001\",device=\"nvidia1\",modelName=\"NVIDIA H100 80GB HBM3\",Hostname=\"n1\"} 61.0";
     assert!(text.contains(line), "{text}");

@@ -10,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::{Labels, counter, each, gauge, nonsense, read, real, signed};
+use super::{Labels, counter, each, gauge, nonsense, read, real, register, signed, table};
 use crate::shared::Shared;
 
 /// What GPU time was for is told of the last day.
@@ -55,38 +55,17 @@ fn of_cluster(registry: &mut Registry, status: &StatusView) {
         let labels = vec![("state", format!("{state:?}").to_lowercase())];
         jobs.get_or_create(&labels).set(signed(*count));
     }
-    registry.register("jobs", "Jobs by state", jobs);
+    register(registry, &table::JOBS, jobs);
     let (used, usable) = status.milligpu;
-    gauge(
-        registry,
-        "gpus_used_milli",
-        "Allocated GPUs, in thousandths",
-        signed(used),
-    );
-    gauge(
-        registry,
-        "gpus_usable_milli",
-        "GPUs in service, in thousandths",
-        signed(usable),
-    );
-    counter(
-        registry,
-        "rounds",
-        "Scheduling rounds of this leader",
-        status.rounds.0,
-    );
+    gauge(registry, &table::GPUS_USED_MILLI, signed(used));
+    gauge(registry, &table::GPUS_USABLE_MILLI, signed(usable));
+    counter(registry, &table::ROUNDS, status.rounds.0);
     real(
         registry,
-        "round_seconds",
-        "Duration of the last scheduling round",
+        &table::ROUND_SECONDS,
         status.rounds.1 as f64 / 1e6,
     );
-    gauge(
-        registry,
-        "alarm",
-        "1 if scheduling has stopped because the cluster state is inconsistent: see `berth status`",
-        i64::from(!status.alarm.is_empty()),
-    );
+    gauge(registry, &table::ALARM, i64::from(!status.alarm.is_empty()));
 }
 
 fn of_masters(registry: &mut Registry, status: &StatusView) {
@@ -99,14 +78,12 @@ fn of_masters(registry: &mut Registry, status: &StatusView) {
     };
     each(
         registry,
-        "master_reachable",
-        "1 if the leader is in contact with this master",
+        &table::MASTER_REACHABLE,
         each_master(|_, master| f64::from(u8::from(master.reachable || master.leader))),
     );
     each(
         registry,
-        "master_entries_behind",
-        "Log entries that this master does not have yet",
+        &table::MASTER_ENTRIES_BEHIND,
         each_master(|status, master| status.applied.saturating_sub(master.matched) as f64),
     );
 }
@@ -141,24 +118,21 @@ fn of_nodes(registry: &mut Registry, nodes: &[NodeView]) {
         count.into_iter().for_each(|(_, count)| *count += 1);
     }
     let counts = counts.map(|(state, count)| (vec![("state", state.to_owned())], f64::from(count)));
-    each(registry, "nodes", "Nodes by state", counts);
+    each(registry, &table::NODES, counts);
     let name = |node: &NodeView| ("node", node.spec.name.clone());
     each(
         registry,
-        "node_state",
-        "1 for the state that the node is in",
+        &table::NODE_STATE,
         (nodes.iter()).map(|node| (vec![name(node), ("state", state(node).to_owned())], 1.0)),
     );
     each(
         registry,
-        "node_gpus",
-        "GPUs of the node",
+        &table::NODE_GPUS,
         (nodes.iter()).map(|node| (vec![name(node)], node.spec.gpus.len() as f64)),
     );
     each(
         registry,
-        "node_gpus_used",
-        "Allocated GPUs of the node",
+        &table::NODE_GPUS_USED,
         nodes.iter().map(|node| {
             let used = node.used_milligpu.iter().map(|milli| u64::from(*milli));
             (vec![name(node)], whole(used.sum()))
@@ -166,8 +140,7 @@ fn of_nodes(registry: &mut Registry, nodes: &[NodeView]) {
     );
     each(
         registry,
-        "node_gpus_out_of_service",
-        "Unhealthy GPUs of the node, which get no tasks",
+        &table::NODE_GPUS_OUT_OF_SERVICE,
         nodes.iter().map(|node| {
             let out = |h: &&berth_types::HealthView| h.gpu.is_some() && !h.stage.is_usable();
             (
@@ -182,20 +155,17 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
     let labels = |queue: &QueueView| vec![("queue", queue.name.clone())];
     each(
         registry,
-        "queue_jobs_waiting",
-        "Pending jobs of the queue",
+        &table::QUEUE_JOBS_WAITING,
         (queues.iter()).map(|queue| (labels(queue), queue.pending as f64)),
     );
     each(
         registry,
-        "queue_gpus_used",
-        "GPUs allocated to jobs of the queue",
+        &table::QUEUE_GPUS_USED,
         (queues.iter()).map(|queue| (labels(queue), whole(queue.used_milligpu))),
     );
     each(
         registry,
-        "queue_gpus_quota",
-        "Guaranteed GPU quota of the queue",
+        &table::QUEUE_GPUS_QUOTA,
         (queues.iter()).map(|queue| (labels(queue), whole(queue.rules.quota_milligpu))),
     );
     let limited = queues
@@ -203,8 +173,7 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
         .filter(|queue| queue.rules.limit_milligpu != NO_LIMIT);
     each(
         registry,
-        "queue_gpus_limit",
-        "GPU limit of the queue; absent without a limit",
+        &table::QUEUE_GPUS_LIMIT,
         limited.map(|queue| (labels(queue), whole(queue.rules.limit_milligpu))),
     );
 }
@@ -233,8 +202,7 @@ fn of_time(registry: &mut Registry, report: Report) {
     let all = rows.flat_map(|row| series(&row.queue, &row.user, &row.classes));
     each(
         registry,
-        "gpu_time_seconds",
-        "GPU time of the last 24 hours by category; users with little usage are summed under an empty name",
+        &table::GPU_TIME_SECONDS,
         all.chain(series("", "", &others)),
     );
 }
@@ -246,24 +214,15 @@ fn of_policy(registry: &mut Registry, policy: &PolicyView) {
         let labels = vec![("mode", name.to_owned())];
         mode.get_or_create(&labels).set(i64::from(is_on));
     }
-    registry.register(
-        "policy_mode",
-        "1 for the current rollout mode of the learned policy",
-        mode,
-    );
+    register(registry, &table::POLICY_MODE, mode);
     let tally = &policy.tally;
-    let help = "Decisions of the learned policy under this leader";
-    counter(registry, "policy_decisions", help, tally.decisions);
+    counter(registry, &table::POLICY_DECISIONS, tally.decisions);
     let fallbacks = Family::<Labels, Counter>::default();
     for (reason, count) in &tally.fallbacks {
         let labels = vec![("reason", reason.clone())];
         fallbacks.get_or_create(&labels).inc_by(*count);
     }
-    let help = "Decisions of the learned policy that fell back to the configured policy, by reason";
-    registry.register("policy_fallbacks", help, fallbacks);
-    let help = "Jobs about which the learned and the configured policy did not agree";
-    counter(registry, "policy_differing_jobs", help, tally.differing);
-    let help =
-        "Mean regret of the learned policy's recent decisions, as a fraction of total utility";
-    real(registry, "policy_regret", help, tally.regret);
+    register(registry, &table::POLICY_FALLBACKS, fallbacks);
+    counter(registry, &table::POLICY_DIFFERING_JOBS, tally.differing);
+    real(registry, &table::POLICY_REGRET, tally.regret);
 }

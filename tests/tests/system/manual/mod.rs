@@ -3,6 +3,7 @@
 //! CONTRIBUTING.md says how the blocks of a page are written.
 
 mod page;
+mod reference;
 mod shell;
 mod transcript;
 

@@ -89,7 +89,7 @@ fn anchor(heading: &str) -> String {
     dashed.chars().filter(is_kept).collect()
 }
 
-fn root() -> &'static Path {
+pub(super) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 

@@ -1,0 +1,122 @@
+//! The keys of `[checkpoint]` and `[restart]`.
+
+use super::{Key, Kind, key};
+
+/// Keys of `[checkpoint]`.
+pub static CHECKPOINT: &[Key] = &[
+    key(
+        "dir",
+        Kind::Path,
+        "the node's disk",
+        "A directory on shared storage, or a node-local directory if `copies` is set",
+    ),
+    key(
+        "keep",
+        Kind::Integer {
+            min: 1,
+            max: 10_000,
+        },
+        "3",
+        "How many checkpoints to retain",
+    ),
+    key(
+        "every",
+        Kind::Duration,
+        "chosen by Berth",
+        "The checkpoint interval sent to tasks; with `watch`, the program keeps its own schedule",
+    ),
+    key(
+        "grace",
+        Kind::Duration,
+        "three times the last save, within `30s` to `10m`",
+        "Time allowed for a final checkpoint before the job is moved; `0s` skips the request",
+    ),
+    key(
+        "copies",
+        Kind::Integer { min: 0, max: 3 },
+        "1, or 0 with `dir`",
+        "How many other nodes get a copy, up to 3",
+    ),
+    key(
+        "watch",
+        Kind::Text,
+        "none",
+        "A pattern matching the checkpoints that the program writes by itself, such as `output/checkpoint-*`, relative to the working directory",
+    ),
+    key(
+        "complete",
+        Kind::Text,
+        "by framework",
+        "The file that marks a watched checkpoint as complete",
+    ),
+    key(
+        "resume",
+        Kind::Command,
+        "none",
+        "The arguments that [`{resume}`](../jobs/checkpoints.md#programs-that-need-an-option-to-resume) in the command expands to if there is a checkpoint, such as `--resume {path}`",
+    ),
+];
+
+/// Words of `restart.on_lost_node`.
+pub static LOST_NODE: &[&str] = &["restart", "fence", "wait"];
+
+/// Keys of `[restart]`.
+pub static RESTART: &[Key] = &[
+    key(
+        "max_restarts",
+        Kind::Integer {
+            min: 0,
+            max: 1_000_000,
+        },
+        "3",
+        "Maximum retries after failures",
+    ),
+    key(
+        "backoff",
+        Kind::Duration,
+        "`1s`",
+        "The delay before the second restart; doubles with each further restart, up to 32 times this value",
+    ),
+    key(
+        "on_lost_node",
+        Kind::Choice(LOST_NODE),
+        "`restart`",
+        "The response to a node failure: `restart`, `fence` or `wait`",
+    ),
+    key(
+        "hang_timeout",
+        Kind::Duration,
+        "`10m`",
+        "An attempt fails after this long without a training step",
+    ),
+    key(
+        "standby",
+        Kind::Flag,
+        "true; false on real GPUs",
+        "[Preload Python imports](../jobs/resizing.md#standbys) before a restart",
+    ),
+    key(
+        "cure_slow",
+        Kind::Flag,
+        "true",
+        "An alias of `mitigate_stragglers`",
+    ),
+    key(
+        "mitigate_stragglers",
+        Kind::Flag,
+        "true",
+        "[Mitigate stragglers](../design/slow-jobs.md) instead of only reporting them",
+    ),
+    key(
+        "after_time_limit",
+        Kind::Flag,
+        "false",
+        "Restart after the time limit, if the attempt saved a checkpoint",
+    ),
+    key(
+        "requeue",
+        Kind::Flag,
+        "true",
+        "`false` ends the job after an eviction or the loss of a node",
+    ),
+];

@@ -1,0 +1,56 @@
+//! Every metric that a master serves, declared once. docs/reference/metrics.md is generated from these.
+
+/// One metric.
+pub struct Metric {
+    /// The name that it is served under.
+    pub name: &'static str,
+    /// The labels of its series.
+    pub labels: &'static [&'static str],
+    /// What it measures.
+    pub help: &'static str,
+}
+
+/// Declares a constant for each metric, and a list of them all.
+macro_rules! metrics {
+    ($(#[$doc:meta])* $list:ident: $($id:ident = $name:literal [$($label:ident),*] $help:literal;)*) => {
+        $(pub(super) const $id: Metric = Metric { name: $name, labels: &[$(stringify!($label)),*], help: $help };)*
+        $(#[$doc])*
+        pub const $list: &[Metric] = &[$($id),*];
+    };
+}
+
+metrics! {
+    /// What every master serves.
+    OF_MASTER:
+    LEADER = "berth_leader" [] "1 if this master is the leader";
+    CLOCK_AHEAD_SECONDS = "berth_clock_ahead_seconds" [] "Seconds by which this master's clock is ahead of the median of all masters";
+    DISK_WAITS_MILLISECONDS = "berth_disk_waits_milliseconds" [] "How long this master's disk writes have been stalled; 0 while the disk is healthy";
+}
+
+metrics! {
+    /// What only the leader serves.
+    OF_LEADER:
+    JOBS = "berth_jobs" [state] "Jobs by state";
+    GPUS_USED_MILLI = "berth_gpus_used_milli" [] "Allocated GPUs, in thousandths";
+    GPUS_USABLE_MILLI = "berth_gpus_usable_milli" [] "GPUs in service, in thousandths";
+    ROUNDS = "berth_rounds_total" [] "Scheduling rounds of this leader";
+    ROUND_SECONDS = "berth_round_seconds" [] "Duration of the last scheduling round";
+    ALARM = "berth_alarm" [] "1 if scheduling has stopped because the cluster state is inconsistent: see `berth status`";
+    MASTER_REACHABLE = "berth_master_reachable" [master] "1 if the leader is in contact with this master";
+    MASTER_ENTRIES_BEHIND = "berth_master_entries_behind" [master] "Log entries that this master does not have yet";
+    NODES = "berth_nodes" [state] "Nodes by state: `ready`, `quarantined`, `draining` or `lost`";
+    NODE_STATE = "berth_node_state" [node, state] "1 for the state that the node is in";
+    NODE_GPUS = "berth_node_gpus" [node] "GPUs of the node";
+    NODE_GPUS_USED = "berth_node_gpus_used" [node] "Allocated GPUs of the node";
+    NODE_GPUS_OUT_OF_SERVICE = "berth_node_gpus_out_of_service" [node] "Unhealthy GPUs of the node, which get no tasks";
+    QUEUE_JOBS_WAITING = "berth_queue_jobs_waiting" [queue] "Pending jobs of the queue";
+    QUEUE_GPUS_USED = "berth_queue_gpus_used" [queue] "GPUs allocated to jobs of the queue";
+    QUEUE_GPUS_QUOTA = "berth_queue_gpus_quota" [queue] "Guaranteed GPU quota of the queue";
+    QUEUE_GPUS_LIMIT = "berth_queue_gpus_limit" [queue] "GPU limit of the queue; absent without a limit";
+    GPU_TIME_SECONDS = "berth_gpu_time_seconds" [queue, user, class] "GPU time of the last 24 hours by class; users with little usage are summed under an empty name";
+    POLICY_MODE = "berth_policy_mode" [mode] "1 for the current rollout mode of the learned policy";
+    POLICY_DECISIONS = "berth_policy_decisions_total" [] "Decisions of the learned policy under this leader";
+    POLICY_FALLBACKS = "berth_policy_fallbacks_total" [reason] "Decisions of the learned policy that fell back to the configured policy, by reason";
+    POLICY_DIFFERING_JOBS = "berth_policy_differing_jobs_total" [] "Jobs about which the learned and the configured policy did not agree";
+    POLICY_REGRET = "berth_policy_regret" [] "Mean regret of the learned policy's recent decisions, as a fraction of total utility";
+}
