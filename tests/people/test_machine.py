@@ -68,7 +68,7 @@ class Own(unittest.TestCase):
         scenario = Path("/srv/fabric.toml")
         scenario.write_text(Path(DRIVER["FAKE_NVML_SCENARIO"]).read_text() + "values.fabric_state = 2\n")
         ada = with_driver("ada", FAKE_NVML_SCENARIO=str(scenario))
-        self.assertRegex(ada.fails("berth doctor --local"), r"fault +this machine: fabric")
+        self.assertRegex(ada.fails("berth doctor --local"), r"error +this machine: fabric")
         self.addCleanup(ada, "berth down --purge")
         ada("berth up")
         until(lambda: "fabric" in ada.tries("berth nodes; berth node n1").stdout, "the node's fault")

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use berth_proto::{step, v1};
 use berth_types::TaskKey;
+use berth_types::units::counted;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
@@ -139,8 +140,8 @@ fn free_gpus(visible: &str, taken: &Taken, count: u32) -> Result<String, Refusal
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     if names.len() < count {
         let text = format!(
-            "the task has {} GPUs, and {count} are asked for",
-            names.len()
+            "the task has {}, and {count} are asked for",
+            counted(names.len(), "GPU")
         );
         return Err(Refusal::new(v1::PipeError::NotFound, text));
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use berth_agent_core::telemetry::GpuReading;
 use berth_api::diagnosis::{Diagnosis, GpusSeen, Verdict};
 use berth_types::GpuCondition;
+use berth_types::units::counted;
 
 use crate::gpu::inventory::FABRIC_DOWN;
 use crate::gpu::line::{Driver, Line};
@@ -159,7 +160,10 @@ impl Survey {
             ),
             (None, Some(driver)) => {
                 let version = driver.version.as_deref().unwrap_or("of unknown version");
-                Diagnosis::ok("driver", format!("{version}, with {listed} GPUs"))
+                Diagnosis::ok(
+                    "driver",
+                    format!("{version}, with {}", counted(listed, "GPU")),
+                )
             }
         }
     }

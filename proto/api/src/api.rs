@@ -398,7 +398,7 @@ pub struct WhyView {
     pub unblock: String,
     /// Jobs ahead of it in the queue, if it waits.
     pub ahead: Option<u32>,
-    /// What was looked at: a line per group of equal nodes, such as `12 nodes a100x8: 3 GPUs free of 96, needs 4 on one node`.
+    /// What was looked at: a line per group of equal nodes, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
     pub evidence: Vec<String>,
     /// How the policy ranks it, if it waits and the policy says.
     #[serde(default)]

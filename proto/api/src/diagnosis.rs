@@ -17,13 +17,13 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// As in JSON.
+    /// For people. JSON keeps the released name `fault`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Untested => "untested",
             Self::Warning => "warning",
-            Self::Fault => "fault",
+            Self::Fault => "error",
         }
     }
 }

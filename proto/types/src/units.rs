@@ -34,6 +34,13 @@ pub fn bytes(text: &str) -> Option<u64> {
     }
 }
 
+/// A number with its noun: `1 GPU`, `0.5 GPUs`.
+pub fn counted(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    let plural = if number == "1" { "" } else { "s" };
+    format!("{number} {noun}{plural}")
+}
+
 /// A duration for people, in the unit that suits it: `5 min`.
 pub fn duration(ms: u64) -> String {
     match ms / 1000 {

@@ -13,6 +13,7 @@ pub(crate) mod turns;
 pub(crate) mod usage;
 mod users;
 
+use berth_types::units::counted;
 use berth_types::{
     AttemptPhase, DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement,
 };
@@ -218,9 +219,9 @@ impl<'a> Queues<'a> {
     pub(crate) fn told(&self, spec: &JobSpec) -> Option<String> {
         let queue = self.standing(spec)?;
         let mut text = format!(
-            "queue {}: {} GPUs in use, {}",
+            "queue {}: {} in use, {}",
             queue.name,
-            reason::milli(queue.taken()),
+            counted(reason::milli(queue.taken()), "GPU"),
             match queue.rules.quota_milligpu {
                 0 => "none of them guaranteed".to_owned(),
                 quota => format!("{} guaranteed by its quota", reason::milli(quota)),

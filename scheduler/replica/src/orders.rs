@@ -66,6 +66,6 @@ pub(super) fn done_text(name: &str, gpu: Option<&str>, order: &HealthOrder) -> S
         HealthOrder::Quarantine { .. } => {
             format!("{what} takes no new work; what runs there moves away at its next checkpoint")
         }
-        HealthOrder::Return => format!("{what} is used again once it has passed its test"),
+        HealthOrder::Return => format!("{what} returns to service once it has passed its test"),
     }
 }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::local_cluster::Cluster;
+use berth_types::units::counted;
 use serde_json::json;
 
 use crate::args::{Dev, Down, Up};
@@ -113,11 +114,6 @@ fn tell_guests(started: &Started, addresses: &str) {
             "note: {guests} may submit jobs with BERTH_ADDR={addresses}. These run as you, and can read all your files; --invite '' ends that"
         ));
     }
-}
-
-fn counted(n: usize, what: &str) -> String {
-    let plural = if n == 1 { "" } else { "s" };
-    format!("{n} {what}{plural}")
 }
 
 fn directory(context: &Context) -> Result<PathBuf, Failure> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::NodeSpec;
+use berth_types::units::counted;
 
 /// GPU indexes of a node by NVLink group.
 pub(crate) type Links = Vec<Vec<u16>>;
@@ -19,7 +20,7 @@ pub(crate) struct Class<'a> {
 }
 
 impl Class<'_> {
-    /// Such as `a100x8`, with mixed models joined by `+`.
+    /// Such as `with 8 a100 GPUs`.
     pub(crate) fn name(&self) -> String {
         let mut counts: Vec<(&str, usize)> = Vec::new();
         for gpu in &self.spec.gpus {
@@ -33,9 +34,9 @@ impl Class<'_> {
         }
         let parts: Vec<String> = counts
             .iter()
-            .map(|(model, count)| format!("{model}x{count}"))
+            .map(|(model, count)| counted(count, &format!("{model} GPU")))
             .collect();
-        parts.join("+")
+        format!("with {}", parts.join(" and "))
     }
 }
 

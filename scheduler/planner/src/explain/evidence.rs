@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::units::counted;
 use berth_types::{GroupSpec, Mismatch, NodeState, Resources};
 
 use crate::capacity::class::Class;
@@ -27,7 +28,7 @@ struct Tally {
     out: u32,
 }
 
-/// A line per class of equal nodes and state, such as `12 nodes a100x8: 3 GPUs free of 96, needs 4 on one node`.
+/// A line per class of equal nodes and state, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
 pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     let Some(group) = groups.iter().max_by_key(|group| group.resources.milligpu) else {
         return Vec::new();
@@ -146,10 +147,9 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
         );
     }
     format!(
-        "{text}; room for {} of {} {}",
-        tally.workers,
-        group.min_workers,
-        plural("worker", group.min_workers)
+        "{text}; room for {}, needs {}",
+        counted(tally.workers, "worker"),
+        group.min_workers
     )
 }
 
@@ -252,7 +252,10 @@ fn unmet_gpus(state: &State, group: &GroupSpec, nodes: &[&Node]) -> Option<(Stri
         let what = format!("no node has more than {most} such {}", plural("GPU", most));
         return Some((
             what,
-            format!("at most {most} GPUs per worker, with more workers"),
+            format!(
+                "at most {} per worker, with more workers",
+                counted(most, "GPU")
+            ),
         ));
     }
     let gpus = state.nodes.values().flat_map(|node| &node.spec.gpus);

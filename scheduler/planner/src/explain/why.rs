@@ -1,5 +1,6 @@
 //! Why one job is where it is: the one reason, and the nearest change that would start it.
 
+use berth_types::units::counted;
 use berth_types::{Attempt, JobId, JobState, NodeState};
 
 use crate::HeadReservation;
@@ -214,7 +215,8 @@ impl<'a> Pending<'a> {
         Some((
             code,
             format!(
-                "it needs {needs} GPUs, and the {} of queue {name} is {ceiling}",
+                "it needs {}, and the {} of queue {name} is {ceiling}",
+                counted(&needs, "GPU"),
                 flag.replace('-', " ")
             ),
             format!(
@@ -269,9 +271,9 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let missing = needs.saturating_sub(queues.headroom(spec));
         let WaitReason { code, text } = queues.why_at_limit(spec, needs);
         let unblock = format!(
-            "jobs of queue {} releasing {} more GPUs, or a higher limit",
+            "jobs of queue {} releasing {}, or a higher limit",
             queues.name_of(spec),
-            reason::milli(missing)
+            counted(reason::milli(missing), "more GPU")
         );
         (missing > 0).then(|| (code, text.to_string(), unblock))
     }
@@ -390,7 +392,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
     }
 
-    /// Such as `the end of job 17, expected in about 5 min; or 2 more free GPUs on n3`.
+    /// Such as `the end of job 17, at the latest in about 5 min by time limits; or 2 more free GPUs on n3`.
     fn unblock(
         &self,
         capacity: &Capacity<'_>,
@@ -403,7 +405,14 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         };
         if let Some(start_ms) = told.start_ms {
             let wait = reason::about(start_ms.saturating_sub(self.now_ms));
-            text = format!("{text}, expected in {wait}");
+            let mut awaited = told.waits_for.iter().filter_map(|id| self.state.job(*id));
+            text += &if awaited.clone().any(|job| job.spec.expected_ms > 0) {
+                format!(", expected in {wait} by stated runtimes")
+            } else if awaited.any(|job| job.spec.time_limit_ms > 0) {
+                format!(", at the latest in {wait} by time limits")
+            } else {
+                format!(", expected in {wait}")
+            };
         }
         if let [group] = shape.groups
             && group.min_workers == 1

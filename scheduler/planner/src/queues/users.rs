@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_state::{Job, State, held_milligpu, milligpu_of};
+use berth_types::units::counted;
 use berth_types::{JobSpec, NO_LIMIT, QueueTerms};
 
 use super::Queues;
@@ -125,11 +126,11 @@ impl Queues<'_> {
         }
         (spec.min_milligpu() > self.user_headroom(spec)).then(|| {
             let (most, held) = (
-                reason::milli(terms.user_limit_milligpu),
+                counted(reason::milli(terms.user_limit_milligpu), "GPU"),
                 reason::milli(user.held),
             );
             let text = format!(
-                "queue {queue} gives one user at most {most} GPUs, and {} has {held}",
+                "queue {queue} gives one user at most {most}, and {} has {held}",
                 spec.user
             );
             WaitReason::new(WaitCode::QosMaxGresPerUser, text)

@@ -5,6 +5,7 @@
 
 use std::cell::{LazyCell, RefCell};
 
+use berth_types::units::counted;
 use berth_types::{Attempt, AttemptPhase, Epoch, JobId, Rank, TaskKey, TaskPhase, TaskRecord};
 
 use super::session::Session;
@@ -220,8 +221,7 @@ fn evidence(late: &Late, tasks: usize, task: &TaskRecord) -> String {
     let usual = seconds(late.usual_ms);
     let price = match task.placement.milligpu() {
         0 => "no GPU".to_owned(),
-        1_000 => "1 GPU".to_owned(),
-        milligpu => format!("{} GPUs", milligpu as f64 / 1000.0),
+        milligpu => counted(milligpu as f64 / 1000.0, "GPU"),
     };
     format!(
         "it takes {:.1} s so far, {} of {tasks} tasks took {usual:.1} s in the median; a copy costs about {usual:.1} s of {price}",

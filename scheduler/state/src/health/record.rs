@@ -521,7 +521,7 @@ impl Health {
             }
             HealthStage::Quarantined => {
                 let left = units::duration(self.until_ms.saturating_sub(now_ms));
-                format!("{why}; tested in {left}, then used again")
+                format!("{why}; returns to service if it passes a health test in {left}")
             }
             _ => why.to_owned(),
         }

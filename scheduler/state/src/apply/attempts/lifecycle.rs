@@ -189,7 +189,11 @@ impl Transition<'_> {
     }
 
     pub(super) fn evict_now(&mut self, job: JobId, reason: String) {
-        self.job_event("job.evicted", job, &format!("is evicted: {reason}"));
+        let text = match reason.starts_with("preempted ") {
+            true => format!("is {reason}"),
+            false => format!("is evicted: {reason}"),
+        };
+        self.job_event("job.evicted", job, &text);
         self.stop(job, AttemptEnd::Evicted { reason });
     }
 

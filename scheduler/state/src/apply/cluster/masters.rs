@@ -1,8 +1,10 @@
 //! The cluster's identity, its masters' addresses and its version. Who votes is Raft's own record.
 
+use berth_types::units::counted;
 use berth_types::{MasterId, MasterInfo, NodeId};
 
-use crate::apply::{Rejection, transition::Transition};
+use crate::apply::Rejection;
+use crate::apply::transition::Transition;
 use crate::records::order::ORDER_SINCE;
 
 impl Transition<'_> {
@@ -23,8 +25,8 @@ impl Transition<'_> {
             self.state.masters.insert(*id, info.clone());
         }
         let text = format!(
-            "cluster {cluster_id:016x} begins with {} masters",
-            masters.len()
+            "cluster {cluster_id:016x} begins with {}",
+            counted(masters.len(), "master")
         );
         self.event("cluster.bootstrapped", None, None, text);
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::units::counted;
 use berth_types::units::exact_duration;
 use berth_types::{
     DEFAULT_QUEUE, JobId, MILLI, NO_LIMIT, QueueChange, QueueRules, QueueTerms, Sharing,
@@ -160,9 +161,9 @@ fn rules_text(rules: &QueueRules) -> String {
         NO_LIMIT => "without a limit".to_owned(),
         limit => format!("at most {}", gpus(limit)),
     };
-    let quota = gpus(rules.quota_milligpu);
+    let quota = counted(gpus(rules.quota_milligpu), "GPU");
     format!(
-        "has a quota of {quota} GPUs, {limit}, and weight {}",
+        "has a quota of {quota}, {limit}, and weight {}",
         rules.weight
     )
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::units::counted;
 use berth_types::{
     AttemptEnd, AttemptPhase, Drain, JobId, NodeId, NodeSpec, NodeState, TaskPlacement,
 };
@@ -132,7 +133,10 @@ impl Transition<'_> {
             return;
         };
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
-        let text = format!("offers something else now: {}", self.offer_text(spec));
+        let text = format!(
+            "has changed its resources or settings: {}",
+            self.offer_text(spec)
+        );
         self.node_event("node.changed", id, &text);
         let (mut millicpu, mut mem_bytes) = (0u64, 0u64);
         let shrinks = spec.millicpu < old.millicpu || spec.mem_bytes < old.mem_bytes;
@@ -280,14 +284,14 @@ fn offer_text(spec: &NodeSpec, names_models: bool) -> String {
             let models: Vec<String> = models.iter().map(|(m, n)| format!("{n} {m}")).collect();
             format!("{} GPUs ({})", spec.gpus.len(), models.join(", "))
         }
-        Some(first) => format!("{} GPUs {}", spec.gpus.len(), first.model),
+        Some(first) => format!("{} {}", counted(spec.gpus.len(), "GPU"), first.model),
     };
-    let cpus = spec.millicpu / 1000;
+    let cpus = counted(spec.millicpu / 1000, "CPU");
     let gib = spec.mem_bytes >> 30;
     let simulated = if spec.simulated_gpus && !spec.gpus.is_empty() {
         " (simulated)"
     } else {
         ""
     };
-    format!("{gpus}{simulated}, {cpus} CPUs, {gib} GiB of memory")
+    format!("{gpus}{simulated}, {cpus}, {gib} GiB of memory")
 }
