@@ -9,11 +9,13 @@ mod pmix;
 mod policy;
 mod queue;
 mod reservation;
+mod sbatch;
 mod service;
 mod setup;
 mod update;
 mod watch;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use berth_frontend::values;
@@ -40,13 +42,35 @@ pub(crate) use watch::{Demo, NotifyAction, Wait};
 
 use self::values::duration;
 
+/// What the process was asked to do.
+pub(crate) enum Invocation {
+    Berth(Box<Cli>),
+    /// One of Slurm's commands, with its arguments.
+    Slurm(&'static str, Global, Vec<OsString>),
+}
+
 /// Parses the process's arguments, or prints help or a usage error and exits.
-pub(crate) fn parse() -> Cli {
+pub(crate) fn parse() -> Invocation {
+    let arguments = || std::env::args_os().skip(1);
+    if let Some(name) = berth_slurm_commands::called_as() {
+        return Invocation::Slurm(name, Global::usual(), arguments().collect());
+    }
+    crate::complete::answer_shell();
+    let error = match Cli::try_parse() {
+        Ok(cli) => return Invocation::Berth(Box::new(cli)),
+        Err(error) => error,
+    };
+    let words: Option<Vec<String>> = arguments().map(|word| word.into_string().ok()).collect();
+    if let Some((global, words)) = words.and_then(|words| sbatch::as_slurm(words, &error)) {
+        return Invocation::Slurm(
+            "sbatch",
+            global,
+            words.into_iter().map(Into::into).collect(),
+        );
+    }
     // The full help is built only when it may be printed, so that it does not slow down every command.
-    Cli::try_parse().unwrap_or_else(|error| {
-        let with_help = help::command().try_get_matches().err();
-        with_help.unwrap_or(error).exit()
-    })
+    let with_help = help::command().try_get_matches().err();
+    with_help.unwrap_or(error).exit()
 }
 
 /// Run and manage jobs on a Berth GPU cluster.
@@ -648,8 +672,9 @@ pub(crate) struct TokenMetrics {
     /// Name of the token; replaces any token of that name
     pub(crate) name: String,
     /// The `tls_dir` of this master or agent; the token's hash is stored in the file `metrics-tokens` there
-    #[arg(long, value_name = "DIR", default_value = "/etc/berth/tls")]
-    pub(crate) into: PathBuf,
+    /// [default: --tls-dir, or else /etc/berth/tls]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) into: Option<PathBuf>,
 }
 
 /// `berth join`.

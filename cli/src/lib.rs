@@ -22,10 +22,7 @@ use berth_frontend::{console, context, failure, pmi, process, show, step, submit
 
 /// Runs the command that the process was started with, and returns its exit code.
 pub fn run() -> ExitCode {
-    let command = berth_slurm_commands::called_as().ok_or_else(|| {
-        complete::answer_shell();
-        Box::new(args::parse())
-    });
+    let command = args::parse();
     // One thread: a command waits for one thing at a time, and threads would only make it start later.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -33,8 +30,10 @@ pub fn run() -> ExitCode {
     let result = match runtime {
         Ok(runtime) => {
             let result = match command {
-                Ok(name) => Ok(runtime.block_on(berth_slurm_commands::run(name))),
-                Err(cli) => run_own(&runtime, *cli),
+                args::Invocation::Slurm(name, global, words) => {
+                    Ok(runtime.block_on(berth_slurm_commands::run(name, global, words)))
+                }
+                args::Invocation::Berth(cli) => run_own(&runtime, *cli),
             };
             // Whatever still runs has no business left.
             runtime.shutdown_background();

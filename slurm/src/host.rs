@@ -27,13 +27,13 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(command: &'static str) -> Self {
+    pub(super) fn new(command: &'static str, global: Global) -> Self {
         let texts = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         Self {
             command,
-            context: Context::new(Global::usual()),
+            context: Context::new(global),
             env: texts.collect(),
         }
     }

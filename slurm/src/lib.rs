@@ -17,6 +17,7 @@ mod site;
 mod srun;
 mod tasks;
 
+use std::ffi::OsString;
 use std::io::Write;
 
 use berth_frontend::{console, context, failure, pmi, pmix, show, step, submitter, upload};
@@ -26,7 +27,7 @@ use berth_types::script::TASKS_COMMAND;
 use futures_util::future::LocalBoxFuture;
 
 use crate::console::printable_lines;
-use crate::context::Context;
+use crate::context::{Context, Global};
 use crate::failure::{Failure, Outcome};
 use host::Host;
 
@@ -83,9 +84,13 @@ pub fn called_as() -> Option<&'static str> {
         .find(|own| name == *own)
 }
 
-/// Runs the command of this name with the process's arguments, and returns its exit code.
-pub fn run(name: &'static str) -> LocalBoxFuture<'static, u8> {
-    Box::pin(run_command(name))
+/// Runs the command of this name, and returns its exit code.
+pub fn run(
+    name: &'static str,
+    global: Global,
+    words: Vec<OsString>,
+) -> LocalBoxFuture<'static, u8> {
+    Box::pin(run_command(name, global, words))
 }
 
 /// `berth slurm`.
@@ -93,11 +98,9 @@ pub fn run_action(context: &Context, action: SlurmAction) -> LocalBoxFuture<'_, 
     Box::pin(site::run(context, action))
 }
 
-async fn run_command(name: &'static str) -> u8 {
-    let host = Host::new(name);
-    let words = std::env::args_os()
-        .skip(1)
-        .map(std::ffi::OsString::into_string);
+async fn run_command(name: &'static str, global: Global, words: Vec<OsString>) -> u8 {
+    let host = Host::new(name, global);
+    let words = words.into_iter().map(OsString::into_string);
     let done = match words.collect::<Result<Vec<_>, _>>() {
         Ok(words) => carry_out(&host, &words).await,
         Err(word) => refuse(format!("{} is not UTF-8", word.display())),

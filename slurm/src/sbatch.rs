@@ -20,6 +20,7 @@ use berth_types::{After, HeldFor, JobFilter, JobId, JobSpec, Workflow, WorkflowJ
 
 use super::host::Host;
 use super::{Done, Stop, allocation, components, print, refuse};
+use crate::context::Global;
 use crate::failure::Failure;
 use crate::submitter::read_document;
 use crate::upload;
@@ -99,7 +100,7 @@ fn limited(input: impl Read) -> std::io::Result<Vec<u8>> {
 
 /// The job of a script, as `berth submit` has it. `set` are keys, as in its `#BERTH` lines.
 pub fn workflow(file: &Path, text: Vec<u8>, set: &[String]) -> Result<Workflow, Failure> {
-    let host = Host::new("berth");
+    let host = Host::new("berth", Global::usual());
     let command = [file.display().to_string()];
     let (asked, mut after, _) =
         ask(&host, text, (&[Options::default()], set), &command).map_err(|stop| match stop {

@@ -20,6 +20,9 @@ class Scripts(Case):
         refusal = "sbatch: error: #BERTH takes no `gpus`: a script says that with #SBATCH"
         self.says(r"printf '#!/bin/sh\n#BERTH gpus = 1\n' | sbatch", refusal)
 
+    def test_berth_sbatch_wraps_a_command_and_its_priority_reads_as_set(self) -> None:
+        self.says("berth sbatch --parsable -b now+1hour --wrap true; scontrol update JobId=1 Priority=7; squeue -h -o %Q", "1", "7")
+
     def test_outlines_of_jobs_give_each_field_as_whole_jobs_do(self):
         script = """
             printf '#!/bin/sh\\nsleep 600\\n' > job

@@ -97,7 +97,9 @@ pub(crate) async fn token(context: &Context, action: TokenAction) -> Outcome {
 
 /// `berth token metrics`.
 fn metrics_token(context: &Context, args: &TokenMetrics) -> Outcome {
-    let dir = absolute(&args.into);
+    // Not BERTH_TLS_DIR, which usually names the admin's own certificate, where no daemon looks.
+    let named = args.into.as_deref().or(context.global.tls_dir.as_deref());
+    let dir = absolute(named.unwrap_or(Path::new("/etc/berth/tls")));
     let token = berth_tls::new_metrics_token(&dir, &args.name)?;
     let file = dir.join(METRICS_TOKENS);
     let text = format!(

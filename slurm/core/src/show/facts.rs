@@ -109,7 +109,7 @@ impl Row<'_> {
         if self.is_held() {
             0
         } else {
-            self.job.spec.priority.max(0).unsigned_abs() + 1
+            self.job.spec.priority.max(1).unsigned_abs()
         }
     }
 

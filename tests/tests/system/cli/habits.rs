@@ -224,7 +224,7 @@ async fn the_doctor_names_a_node_that_is_gone() {
     let mut cluster = small().await;
     cluster.kill_agent(1);
     let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
-    let parts = ["n1: driver", "simulated", "fault", "n2", "fix:", "exit 1"];
+    let parts = ["n1: driver", "simulated", "error", "n2", "fix:", "exit 1"];
     prints(&cluster, script, &parts).await;
 }
 
@@ -326,4 +326,18 @@ async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
         let refusal = format!("{:?}", client.submit(&spec).await.unwrap_err());
         assert!(refusal.contains(why), "{refusal}");
     }
+}
+
+#[test]
+fn a_metrics_token_goes_into_the_named_tls_dir() {
+    let (programs, dir) = (
+        berth_tests::programs::Programs::find().unwrap(),
+        tempfile::tempdir().unwrap(),
+    );
+    let mut berth = std::process::Command::new(programs.berth);
+    berth
+        .args(["token", "metrics", "prometheus", "--tls-dir"])
+        .arg(dir.path());
+    assert!(berth.output().unwrap().status.success());
+    assert!(dir.path().join("metrics-tokens").is_file());
 }

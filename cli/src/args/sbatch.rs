@@ -1,0 +1,95 @@
+//! `berth sbatch` is an alias of `berth submit`, and is Slurm's `sbatch` when it is given options that only Slurm has.
+
+use berth_slurm::commands::SBATCH;
+use clap::Parser;
+use clap::error::ContextKind;
+
+use super::{Cli, Global};
+
+/// The global options that say how to reach the cluster. `sbatch` has none of these names.
+const CONNECTION: [&str; 4] = ["--addr", "--dir", "--tls-dir", "--timeout"];
+
+/// Berth's connection options and the arguments for `sbatch`, if a command line that `berth` refuses is meant for that.
+pub(super) fn as_slurm(
+    arguments: Vec<String>,
+    refusal: &clap::Error,
+) -> Option<(Global, Vec<String>)> {
+    let (mut connection, mut words) = (Vec::new(), Vec::new());
+    let mut arguments = arguments.into_iter();
+    while let Some(word) = arguments.next() {
+        match word.split_once('=') {
+            Some((name, _)) if CONNECTION.contains(&name) => connection.push(word),
+            None if CONNECTION.contains(&word.as_str()) => {
+                connection.extend([word, arguments.next()?])
+            }
+            None if word == "--" => words.extend([word].into_iter().chain(&mut arguments)),
+            _ => words.push(word),
+        }
+    }
+    let (command, words) = words.split_first()?;
+    if command != "sbatch" || !refusal.use_stderr() {
+        return None;
+    }
+    let is_slurm = match SBATCH.read(words) {
+        // Only options before the script count: a misspelt `--dry-run` after it must not become its argument.
+        Ok((_, script)) => submit(&words[..words.len() - script.len()]).is_none(),
+        // Both refuse the line. `sbatch` explains why if it knows the option at which `berth` stopped.
+        Err(_) => {
+            let option = refusal.get(ContextKind::InvalidArg)?.to_string();
+            option.starts_with('-') && SBATCH.read(&[option, "value".into()]).is_ok()
+        }
+    };
+    is_slurm.then_some((submit(&connection)?.global, words.to_vec()))
+}
+
+fn submit(options: &[String]) -> Option<Cli> {
+    let start = ["berth", "submit", "script"].map(String::from);
+    Cli::try_parse_from(start.iter().chain(options)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn route(line: &str) -> Option<(Option<String>, String)> {
+        let words = Vec::from_iter(line.split(' ').map(String::from));
+        let refusal = Cli::try_parse_from(&words).err()?;
+        let (global, words) = as_slurm(words[1..].to_vec(), &refusal)?;
+        Some((global.addr, words.join(" ")))
+    }
+
+    #[test]
+    fn slurm_options_go_to_sbatch_with_the_address() {
+        for words in [
+            "--wrap true",
+            "-o out.txt a.sh",
+            "-N2 a.sh --lr 3",
+            "--wrap=true --nonsense",
+        ] {
+            for line in [
+                format!("berth --addr m:1 sbatch {words}"),
+                format!("berth sbatch {words} --addr=m:1"),
+            ] {
+                assert_eq!(
+                    route(&line),
+                    Some((Some("m:1".into()), words.into())),
+                    "{line}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn berth_keeps_its_own_options_and_errors() {
+        for line in [
+            "berth sbatch",
+            "berth sbatch --help",
+            "berth sbatch -o json --set gpus=2 a.toml",
+            "berth sbatch --wait a.sh --dry-rn",
+            "berth sbatch --dry-rn a.sh",
+            "berth submit --wrap true",
+        ] {
+            assert_eq!(route(line), None, "{line}");
+        }
+    }
+}
