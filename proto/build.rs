@@ -1,5 +1,6 @@
 //! Compiles `berth/v1/*.proto` without protoc.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
@@ -21,13 +22,37 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, ["."])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptor.bin"), descriptors.encode_to_vec())?;
+    let all = protox::compile(files.iter().map(String::as_str).chain(APART), ["."])?;
+    let (mut code, mut messages) = (String::new(), BTreeSet::new());
+    for service in all.file.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            let [request, response] = [method.input_type(), method.output_type()]
+                .map(|name| name.replace(".berth.v1.", "v1::"));
+            if !method.client_streaming() && !method.server_streaming() {
+                code += &unary(service.name(), method.name(), &request, &response);
+            }
+            messages.extend([request, response]);
+        }
+    }
+    code.extend(messages.iter().map(|name| format!("wire!({name});\n")));
+    fs::write(out.join("rpc.rs"), code)?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
         .boxed(".berth.v1.SubmitRequest.versioned")
-        .compile_fds(protox::compile(
-            files.iter().map(String::as_str).chain(APART),
-            ["."],
-        )?)?;
+        .codec_path("crate::rpc::Codec")
+        .compile_fds(all)?;
     Ok(())
+}
+
+/// The constant of a unary method in `rpc`, such as `JOBS_GET_LEDGER`.
+fn unary(service: &str, method: &str, request: &str, response: &str) -> String {
+    let mut name = service.to_uppercase();
+    for letter in method.chars() {
+        name.extend(letter.is_uppercase().then_some('_'));
+        name.push(letter.to_ascii_uppercase());
+    }
+    format!(
+        "/// `{service}.{method}`.\npub const {name}: Unary<{request}, {response}> = Unary::at(\"/berth.v1.{service}/{method}\");\n"
+    )
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use berth_api::error_line::{TAIL_BYTES, error_in, is_symptom, lines_of};
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobView};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 
 use crate::client::Client;
@@ -52,44 +53,51 @@ pub fn failed_attempt(job: &JobView, epoch: Option<Epoch>) -> Option<(Epoch, u32
 }
 
 /// The cause of the failure of an attempt, or of the newest one. `None` if it has not failed, or its output cannot be read.
-pub async fn of(client: &Client, job: &JobView, epoch: Option<Epoch>) -> Option<Cause> {
-    let (epoch, first) = failed_attempt(job, epoch)?;
-    let read = |rank| async move { (rank, tail(client, job, epoch, rank).await) };
-    let mut found = read(first).await;
-    // A process closes its connections before it ends, so a peer can be seen to end first.
-    let mut is_effect = false;
-    if found.1.iter().any(|line| is_symptom(line)) {
-        let ranks = 0..workers::with_output(job, epoch).min(MAX_FOLLOWED);
-        let others = ranks.filter(|rank| *rank != first);
-        let mut all = vec![found];
-        all.extend(join_all(others.map(read)).await);
-        let mut blamed = origin(&all);
-        if blamed.is_none() && error_in(&all[0].1).is_none() {
-            let of_output = all.iter().map(async |(rank, _)| {
-                let task = of_attempt(job.id, epoch, *rank);
-                let lines = tail_of(client, task, LogStream::Stdout).await;
-                (*rank, lines.unwrap_or_default())
-            });
-            blamed = origin(&join_all(of_output).await);
-            is_effect = blamed.is_none() && all.len() > 1;
+pub fn of<'a>(
+    client: &'a Client,
+    job: &'a JobView,
+    epoch: Option<Epoch>,
+) -> BoxFuture<'a, Option<Cause>> {
+    Box::pin(async move {
+        let (epoch, first) = failed_attempt(job, epoch)?;
+        let read = |rank| async move { (rank, tail(client, job, epoch, rank).await) };
+        let mut found = read(first).await;
+        // A process closes its connections before it ends, so a peer can be seen to end first.
+        let mut is_effect = false;
+        if found.1.iter().any(|line| is_symptom(line)) {
+            let ranks = 0..workers::with_output(job, epoch).min(MAX_FOLLOWED);
+            let others = ranks.filter(|rank| *rank != first);
+            let mut all = vec![found];
+            all.extend(join_all(others.map(read)).await);
+            let mut blamed = origin(&all);
+            if blamed.is_none() && error_in(&all[0].1).is_none() {
+                let of_output = all.iter().map(async |(rank, _)| {
+                    let task = of_attempt(job.id, epoch, *rank);
+                    let lines = tail_of(client, task, LogStream::Stdout).await;
+                    (*rank, lines.unwrap_or_default())
+                });
+                blamed = origin(&join_all(of_output).await);
+                is_effect = blamed.is_none() && all.len() > 1;
+            }
+            found = all.swap_remove(blamed.unwrap_or(0));
         }
-        found = all.swap_remove(blamed.unwrap_or(0));
-    }
-    let (rank, mut lines) = (found.0, shown(&found.1));
-    // Many programs log their errors to standard output, and have only old warnings on the other.
-    if error_in(&found.1).is_none() {
-        let out = tail_of(client, of_attempt(job.id, epoch, rank), LogStream::Stdout).await;
-        let out = out.filter(|out| !out.is_empty() && *out != found.1);
-        if let Some(out) = out {
-            let half = |lines: &[String]| lines[lines.len().saturating_sub(SHOWN / 2)..].to_vec();
-            lines = [half(&out), half(&lines)].concat();
+        let (rank, mut lines) = (found.0, shown(&found.1));
+        // Many programs log their errors to standard output, and have only old warnings on the other.
+        if error_in(&found.1).is_none() {
+            let out = tail_of(client, of_attempt(job.id, epoch, rank), LogStream::Stdout).await;
+            let out = out.filter(|out| !out.is_empty() && *out != found.1);
+            if let Some(out) = out {
+                let half =
+                    |lines: &[String]| lines[lines.len().saturating_sub(SHOWN / 2)..].to_vec();
+                lines = [half(&out), half(&lines)].concat();
+            }
         }
-    }
-    (!lines.is_empty()).then_some(Cause {
-        epoch,
-        rank,
-        lines,
-        is_effect,
+        (!lines.is_empty()).then_some(Cause {
+            epoch,
+            rank,
+            lines,
+            is_effect,
+        })
     })
 }
 

@@ -3,7 +3,7 @@
 //! Every call here may be repeated: reads change nothing, a submission carries its key, and the others say what is to
 //! hold afterwards. So a call that got no answer is simply made again, at the next master.
 
-use std::future::Future;
+use std::any::Any;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,6 +15,7 @@ use berth_proto::{FOR_HEADER, MAX_ANSWER_BYTES, channel, from_status};
 use berth_tls::Dialler;
 use berth_types::ErrorKind;
 use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, TryFutureExt};
 use futures_util::stream::FuturesUnordered;
 use tonic::codegen::{Service, http};
 use tonic::transport::Channel as Connection;
@@ -62,6 +63,25 @@ impl Service<Call> for Channel {
         self.0.call(request)
     }
 }
+
+/// The response of any method.
+pub(crate) struct Answer(Box<dyn Any + Send + Sync>);
+
+impl Answer {
+    pub(crate) fn new<T: Any + Send + Sync>(response: T) -> Self {
+        Self(Box::new(response))
+    }
+
+    pub(crate) fn into_inner<T: Any>(self) -> T {
+        *self
+            .0
+            .downcast()
+            .expect("a call takes out the type that it put in")
+    }
+}
+
+/// Makes one attempt of a call.
+type Attempt<'a> = Box<dyn FnMut(Channel) -> BoxFuture<'a, Result<Answer, Status>> + Send + 'a>;
 
 /// A client of one cluster. Tasks and threads may share it.
 pub struct Client {
@@ -243,11 +263,28 @@ impl Client {
         Ok(())
     }
 
-    /// Makes a call at one master after the other until one answers.
-    pub(crate) async fn call<T, F>(&self, mut make: impl FnMut(Channel) -> F) -> Result<T, Error>
+    /// Opens a stream at one master after the other until one answers.
+    pub(crate) fn call<'a, T, F>(
+        &'a self,
+        mut make: impl FnMut(Channel) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, Error>>
     where
-        F: Future<Output = Result<Response<T>, Status>>,
+        T: Any + Send + Sync,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
+        let erase = |response: Response<T>| Answer::new(response.into_inner());
+        let answer = self.retry(Box::new(move |channel| {
+            Box::pin(make(channel).map_ok(erase))
+        }));
+        Box::pin(answer.map_ok(Answer::into_inner))
+    }
+
+    /// Boxed, because an `async fn` is compiled again in every crate that awaits it.
+    pub(crate) fn retry<'a>(&'a self, make: Attempt<'a>) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(self.call_through_outages(make))
+    }
+
+    async fn call_through_outages(&self, mut make: Attempt<'_>) -> Result<Answer, Error> {
         let start = Instant::now();
         loop {
             let (error, tell) = match (self.call_in_time(&mut make).await, self.waits.get()) {
@@ -263,10 +300,7 @@ impl Client {
         }
     }
 
-    async fn call_in_time<T, F>(&self, mut make: impl FnMut(Channel) -> F) -> Result<T, Error>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
+    async fn call_in_time(&self, make: &mut Attempt<'_>) -> Result<Answer, Error> {
         self.check_addresses()?;
         let start = Instant::now();
         let mut pause = PAUSE.0;
@@ -288,7 +322,7 @@ impl Client {
                 let turn = (remaining() / left).clamp(MIN_TRY_TIMEOUT, TRY_TIMEOUT);
                 match tokio::time::timeout(turn, make(Channel(channel, self.person.clone()))).await
                 {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                    Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) => {
                         let error = from_status(&status);
                         // The leader has answered, so another connection would not help.

@@ -27,6 +27,7 @@ mod submit;
 #[cfg(test)]
 mod tests;
 pub mod tiles;
+mod unary;
 pub mod upload;
 pub mod workers;
 

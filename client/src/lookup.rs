@@ -1,6 +1,7 @@
 //! Which job a text means: an id, the start of one, a name, or an element of an array.
 
 use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobView, MAX_PAGE};
+use futures_util::future::BoxFuture;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -66,39 +67,41 @@ pub fn is_hidden(job: &JobView) -> bool {
 }
 
 /// The job that an id, the start of one, or a name means.
-pub async fn find(client: &Client, text: &str) -> Result<JobView, Error> {
-    if let Some((array, indices)) = elements(text)
-        && let (Some(index), 1) = (indices.at(0), indices.len())
-    {
-        return find_element(client, array, index).await;
-    }
-    let number = text.parse::<u64>().ok();
-    if let Some(number) = number {
-        match client.job(JobId(number)).await {
-            Err(error) if error.is_refusal(ErrorKind::NotFound) => {}
-            other => return other,
+pub fn find<'a>(client: &'a Client, text: &'a str) -> BoxFuture<'a, Result<JobView, Error>> {
+    Box::pin(async move {
+        if let Some((array, indices)) = elements(text)
+            && let (Some(index), 1) = (indices.at(0), indices.len())
+        {
+            return find_element(client, array, index).await;
         }
-    }
-    let list = |id_prefix, name_prefix| async move {
-        let filter = JobFilter {
-            id_prefix,
-            name_prefix,
-            finished: true,
-            limit: LOOKED_AT,
-            ..JobFilter::default()
+        let number = text.parse::<u64>().ok();
+        if let Some(number) = number {
+            match client.job(JobId(number)).await {
+                Err(error) if error.is_refusal(ErrorKind::NotFound) => {}
+                other => return other,
+            }
+        }
+        let list = |id_prefix, name_prefix| async move {
+            let filter = JobFilter {
+                id_prefix,
+                name_prefix,
+                finished: true,
+                limit: LOOKED_AT,
+                ..JobFilter::default()
+            };
+            client.list(&filter).await
         };
-        client.list(&filter).await
-    };
-    let (mut jobs, more) = list(None, Some(text.to_owned())).await?;
-    let mut more = more.is_some();
-    // A number may be a name, too, and a whole name is worth more than the start of an id.
-    if number.is_some() && !jobs.iter().any(|job| job.spec.name == text) {
-        let (by_id, more_by_id) = list(Some(text.to_owned()), None).await?;
-        jobs.retain(|job| by_id.iter().all(|other| other.id != job.id));
-        jobs.splice(0..0, by_id);
-        more |= more_by_id.is_some();
-    }
-    choose(text, jobs, more)
+        let (mut jobs, more) = list(None, Some(text.to_owned())).await?;
+        let mut more = more.is_some();
+        // A number may be a name, too, and a whole name is worth more than the start of an id.
+        if number.is_some() && !jobs.iter().any(|job| job.spec.name == text) {
+            let (by_id, more_by_id) = list(Some(text.to_owned()), None).await?;
+            jobs.retain(|job| by_id.iter().all(|other| other.id != job.id));
+            jobs.splice(0..0, by_id);
+            more |= more_by_id.is_some();
+        }
+        choose(text, jobs, more)
+    })
 }
 
 /// Of one service, whose every update is another job. What is over counts only if nothing else is there.

@@ -5,14 +5,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_api::Accepted;
-use berth_proto::{DecodeError, run, v1};
+use berth_proto::{DecodeError, rpc, run, v1};
 use berth_types::options::DASHBOARD_LABEL;
 use berth_types::rules::RELEASE_0_3;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, Fault, JobId, JobSpec, Workflow};
+use futures_util::future::BoxFuture;
 use prost::Message;
 
-use crate::client::{Client, PAUSE, jobs};
+use crate::client::{Client, PAUSE};
 use crate::error::Error;
 
 /// How long masters that have just started take to agree on their version.
@@ -47,35 +48,38 @@ fn as_released(spec: &mut JobSpec) {
 
 impl Client {
     /// Submits a job under a key; repeating it makes no second job. Returns its id, and whether it was there already.
-    pub async fn submit(&self, key: uuid::Uuid, spec: &JobSpec) -> Result<(JobId, bool), Error> {
-        // Asking for the version first would cost a short command a second round trip.
-        let has_one_form = spec.since() > RELEASE_0_3 || spec.has_settings_of_0_3();
-        if has_one_form && spec.since() > self.version.load(Ordering::Relaxed) {
-            let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(spec.since());
-            match self.send(request).await {
-                Err(Error::Api(error)) if NOT_VOUCHED.contains(&error.reason.as_str()) => {}
-                answer => return answer,
+    pub fn submit<'a>(
+        &'a self,
+        key: uuid::Uuid,
+        spec: &'a JobSpec,
+    ) -> BoxFuture<'a, Result<(JobId, bool), Error>> {
+        Box::pin(async move {
+            // Asking for the version first would cost a short command a second round trip.
+            let has_one_form = spec.since() > RELEASE_0_3 || spec.has_settings_of_0_3();
+            if has_one_form && spec.since() > self.version.load(Ordering::Relaxed) {
+                let request = v1::SubmitRequest::new(key.as_u128(), spec).for_version(spec.since());
+                match self.send(request).await {
+                    Err(Error::Api(error)) if NOT_VOUCHED.contains(&error.reason.as_str()) => {}
+                    answer => return answer,
+                }
             }
-        }
-        let mut spec = Cow::Borrowed(spec);
-        if spec.since() >= RELEASE_0_3 && self.version_from(FIRST_RELEASED).await? < RELEASE_0_3 {
-            as_released(spec.to_mut());
-        }
-        let since = match berth_template::needs_filling(&spec) {
-            true => spec.since().max(RELEASE_0_3),
-            false => spec.since(),
-        };
-        self.needs_version(since).await?;
-        self.send(v1::SubmitRequest::new(key.as_u128(), &spec))
-            .await
+            let mut spec = Cow::Borrowed(spec);
+            if spec.since() >= RELEASE_0_3 && self.version_from(FIRST_RELEASED).await? < RELEASE_0_3
+            {
+                as_released(spec.to_mut());
+            }
+            let since = match berth_template::needs_filling(&spec) {
+                true => spec.since().max(RELEASE_0_3),
+                false => spec.since(),
+            };
+            self.needs_version(since).await?;
+            self.send(v1::SubmitRequest::new(key.as_u128(), &spec))
+                .await
+        })
     }
 
     async fn send(&self, request: v1::SubmitRequest) -> Result<(JobId, bool), Error> {
-        let answer = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).submit(request).await }
-        });
-        let answer = answer.await?;
+        let answer = self.unary(rpc::JOBS_SUBMIT, request).await?;
         Ok((JobId(answer.job), answer.duplicate))
     }
 
@@ -123,10 +127,7 @@ impl Client {
             );
         }
         self.needs_version(workflow.since()).await?;
-        let answer = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).submit_workflow(request).await }
-        });
+        let answer = self.unary(rpc::JOBS_SUBMIT_WORKFLOW, request);
         let accepted = Accepted::from(answer.await?);
         match accepted.jobs.len() == workflow.jobs.len() {
             true => Ok(accepted),

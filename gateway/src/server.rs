@@ -13,8 +13,8 @@ use hyper::header::HeaderValue;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::door::ALL_BODIES_BYTES;
 use crate::pages::{self, Caller};
@@ -124,21 +124,7 @@ impl Gateway {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };
-                let _ = stream.set_nodelay(true);
-                let (gateway, ending) = (Arc::clone(&self), ending.subscribe());
-                tokio::spawn(async move {
-                    match &gateway.options.tls {
-                        None => gateway.converse(stream, peer, ending).await,
-                        Some(tls) => {
-                            if let Ok(Ok(stream)) =
-                                Box::pin(tokio::time::timeout(PATIENCE, tls.accept(stream))).await
-                            {
-                                gateway.converse(Box::new(stream), peer, ending).await;
-                            }
-                        }
-                    }
-                    drop(permit);
-                });
+                self.spawn(stream, peer, ending.subscribe(), permit);
             }
         };
         tokio::select! {
@@ -148,6 +134,31 @@ impl Gateway {
         drop(listener);
         ending.send_replace(true);
         ending.closed().await;
+    }
+
+    /// Serves a connection. Neither generic nor async, so that the request path is compiled in this crate and with its optimisation.
+    fn spawn(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        ending: watch::Receiver<bool>,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let _ = stream.set_nodelay(true);
+        let gateway = Arc::clone(self);
+        tokio::spawn(async move {
+            match &gateway.options.tls {
+                None => gateway.converse(stream, peer, ending).await,
+                Some(tls) => {
+                    if let Ok(Ok(stream)) =
+                        Box::pin(tokio::time::timeout(PATIENCE, tls.accept(stream))).await
+                    {
+                        gateway.converse(Box::new(stream), peer, ending).await;
+                    }
+                }
+            }
+            drop(permit);
+        });
     }
 
     async fn converse(

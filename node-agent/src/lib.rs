@@ -18,6 +18,7 @@
 
 mod acting;
 mod attach;
+mod blocking;
 mod cache;
 pub mod cgroup;
 mod checkpoint;

@@ -12,6 +12,7 @@ pub mod channel;
 pub mod chunk;
 pub mod convert;
 pub mod page;
+pub mod rpc;
 pub mod run;
 pub mod status;
 pub mod step;

@@ -16,9 +16,6 @@ pub struct JobPage {
     pub next_page_token: Option<u64>,
 }
 
-/// For a call of `Jobs.List` that is answered with a [`JobPage`].
-pub type Codec = tonic_prost::ProstCodec<v1::ListJobsRequest, JobPage>;
-
 impl JobPage {
     /// Its jobs.
     pub fn jobs(&self) -> impl DoubleEndedIterator<Item = Result<JobView, DecodeError>> + '_ {

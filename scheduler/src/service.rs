@@ -87,7 +87,8 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
     let messages = MessagesServer::new(messages::Messages(shared.clone()));
     let views = ViewsServer::new(views::Views(shared.clone()));
     let large = jobs.clone().max_decoding_message_size(MAX_WORKFLOW_BYTES);
-    let large = post_service(large).layer(from_fn(workflow_size::limit));
+    // Within `Routes` it gets the same body type as the other `jobs`, and is compiled once.
+    let large = post_service(Routes::new(large)).layer(from_fn(workflow_size::limit));
     let workflows = Routes::default().into_axum_router();
     let workflows = workflows.route(workflow_size::PATH, large);
     // An agent's inventory grows with its tasks, and a frame holds many messages.

@@ -1,6 +1,8 @@
 //! `berth ui`: the server of the web UI in `ui/web`. It decides nothing: masters say what each person may see and do.
 //!
 //! Browsers ask again and again, which passes every proxy and recovers by itself. The leader is asked once for all who ask the same.
+//!
+//! Must not know: what a role may do. Start reading at `answer`, which routes every request.
 
 mod actions;
 mod args;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_proto::v1::attach_request::Kind;
 use berth_proto::v1::{self, AttachTo};
 use berth_types::{Attempt, AttemptPhase, JobView, TaskPhase};
+use futures_util::future::BoxFuture;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -21,22 +22,24 @@ pub type Outbox = tokio::sync::mpsc::Sender<v1::AttachRequest>;
 
 impl Client {
     /// A connection to a step or a port of a running task: what goes there, and what comes from it.
-    pub async fn attach(
-        &self,
-        to: &v1::AttachTo,
-    ) -> Result<(Outbox, Streaming<v1::AttachResponse>), Error> {
-        let mut outbox = None;
-        let call = self.call(|c| {
-            let (sender, requests) = tokio::sync::mpsc::channel(ATTACH_AHEAD);
-            let kind = Some(Kind::To(to.clone()));
-            // There is room for the first.
-            let _ = sender.try_send(v1::AttachRequest { kind });
-            outbox = Some(sender);
-            async move { jobs(c).attach(ReceiverStream::new(requests)).await }
-        });
-        let answers = call.await?;
-        let outbox = outbox.expect("a call was made");
-        Ok((outbox, answers))
+    pub fn attach<'a>(
+        &'a self,
+        to: &'a v1::AttachTo,
+    ) -> BoxFuture<'a, Result<(Outbox, Streaming<v1::AttachResponse>), Error>> {
+        Box::pin(async move {
+            let mut outbox = None;
+            let call = self.call(|c| {
+                let (sender, requests) = tokio::sync::mpsc::channel(ATTACH_AHEAD);
+                let kind = Some(Kind::To(to.clone()));
+                // There is room for the first.
+                let _ = sender.try_send(v1::AttachRequest { kind });
+                outbox = Some(sender);
+                async move { jobs(c).attach(ReceiverStream::new(requests)).await }
+            });
+            let answers = call.await?;
+            let outbox = outbox.expect("a call was made");
+            Ok((outbox, answers))
+        })
     }
 }
 

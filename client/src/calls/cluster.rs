@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use berth_api::{MasterView, StatusView};
 use berth_proto::v1::cluster_client::ClusterClient;
-use berth_proto::v1::security_client::SecurityClient;
-use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_proto::{MAX_ANSWER_BYTES, rpc, v1};
 use berth_types::{CertificateView, ErrorKind, Event, Identity, Report};
+use futures_util::future::BoxFuture;
 use tonic::Streaming;
 
 use crate::client::Channel;
@@ -15,22 +15,24 @@ use crate::error::Error;
 
 impl Client {
     /// The cluster at a glance.
-    pub async fn status(&self) -> Result<StatusView, Error> {
-        let call = self.call(|c| async move { cluster(c).status(v1::StatusRequest {}).await });
-        Ok(StatusView::try_from(call.await?)?)
+    pub fn status(&self) -> BoxFuture<'_, Result<StatusView, Error>> {
+        Box::pin(async move {
+            let call = self.unary(rpc::CLUSTER_STATUS, v1::StatusRequest {});
+            Ok(StatusView::try_from(call.await?)?)
+        })
     }
 
     /// What the GPU time of the cluster was for.
     pub async fn report(&self, last: Duration) -> Result<Report, Error> {
         let last_ms = u64::try_from(last.as_millis()).unwrap_or(u64::MAX);
         let request = v1::ReportRequest { last_ms };
-        let call = self.call(|c| async move { cluster(c).report(request).await });
+        let call = self.unary(rpc::CLUSTER_REPORT, request);
         Ok(Report::try_from(call.await?)?)
     }
 
     /// All masters.
     pub async fn masters(&self) -> Result<Vec<MasterView>, Error> {
-        let call = self.call(|c| async move { cluster(c).members(v1::MembersRequest {}).await });
+        let call = self.unary(rpc::CLUSTER_MEMBERS, v1::MembersRequest {});
         let views = call.await?.masters.into_iter().map(MasterView::try_from);
         Ok(views.collect::<Result<_, _>>()?)
     }
@@ -47,18 +49,14 @@ impl Client {
             address: address.to_owned(),
             replaces,
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { cluster(c).add_master(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::CLUSTER_ADD_MASTER, request).await?.text)
     }
 
     /// Removes a master.
     pub async fn remove_master(&self, id: u64) -> Result<String, Error> {
         let was_member = self.masters().await?.iter().any(|m| m.id.0 == id);
         let request = v1::RemoveMasterRequest { id };
-        let call = self.call(|c| async move { cluster(c).remove_master(request).await });
+        let call = self.unary(rpc::CLUSTER_REMOVE_MASTER, request);
         match call.await {
             // The answer to an earlier try went with the master that it removed.
             Err(error) if was_member && error.is_refusal(ErrorKind::NotFound) => {
@@ -73,20 +71,13 @@ impl Client {
         &self,
         request: v1::CreateTokenRequest,
     ) -> Result<v1::CreateTokenResponse, Error> {
-        self.call(|c| {
-            let request = request.clone();
-            async move { SecurityClient::new(c).create_token(request).await }
-        })
-        .await
+        self.unary(rpc::SECURITY_CREATE_TOKEN, request).await
     }
 
     /// Certificates on record.
     pub async fn certificates(&self) -> Result<Vec<CertificateView>, Error> {
         let request = v1::ListCertificatesRequest {};
-        let call = self.call(|c| async move {
-            let client = SecurityClient::new(c).max_decoding_message_size(MAX_ANSWER_BYTES);
-            { client }.list_certificates(request).await
-        });
+        let call = self.unary(rpc::SECURITY_LIST_CERTIFICATES, request);
         Ok(Vec::try_from(call.await?)?)
     }
 
@@ -96,25 +87,18 @@ impl Client {
             role: v1::Role::from(identity.role).into(),
             name: identity.name.clone(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { SecurityClient::new(c).revoke(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::SECURITY_REVOKE, request).await?.text)
     }
 
     /// The replicated state, in chunks.
-    pub async fn snapshot(&self) -> Result<Streaming<v1::SnapshotChunk>, Error> {
+    pub fn snapshot(&self) -> BoxFuture<'_, Result<Streaming<v1::SnapshotChunk>, Error>> {
         self.call(|c| async move { cluster(c).snapshot(v1::SnapshotRequest {}).await })
-            .await
     }
 
     /// A page of events, and the number to ask for next.
     pub async fn events(&self, since_seq: u64, limit: u32) -> Result<(Vec<Event>, u64), Error> {
         let request = v1::EventsRequest { since_seq, limit };
-        let answer = self
-            .call(|c| async move { cluster(c).events(request).await })
-            .await?;
+        let answer = self.unary(rpc::CLUSTER_EVENTS, request).await?;
         let events = answer.events.into_iter().map(Event::try_from);
         Ok((events.collect::<Result<_, _>>()?, answer.next_seq))
     }

@@ -3,13 +3,12 @@
 use std::ops::RangeInclusive;
 
 use berth_api::WhyView;
-use berth_proto::page::{Codec, JobPage};
+use berth_proto::page::JobPage;
 use berth_proto::v1::change_job_request::Change;
-use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_proto::{rpc, v1};
 use berth_types::{JobFilter, JobId, JobLedger, JobView};
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Status, Streaming};
+use futures_util::future::BoxFuture;
+use tonic::Streaming;
 
 use crate::client::{Client, jobs};
 use crate::error::Error;
@@ -29,9 +28,11 @@ async fn decode(page: JobPage, all: &mut Vec<JobView>) -> Result<(), Error> {
 
 impl Client {
     /// One job.
-    pub async fn job(&self, id: JobId) -> Result<JobView, Error> {
-        let call = self.call(|c| async move { jobs(c).get(v1::GetJobRequest { job: id.0 }).await });
-        Ok(JobView::try_from(call.await?)?)
+    pub fn job(&self, id: JobId) -> BoxFuture<'_, Result<JobView, Error>> {
+        Box::pin(async move {
+            let call = self.unary(rpc::JOBS_GET, v1::GetJobRequest { job: id.0 });
+            Ok(JobView::try_from(call.await?)?)
+        })
     }
 
     /// A page of jobs, and the token of the next one.
@@ -69,18 +70,7 @@ impl Client {
     }
 
     async fn page(&self, request: v1::ListJobsRequest) -> Result<JobPage, Error> {
-        self.call(|channel| {
-            let request = tonic::Request::new(request.clone());
-            async move {
-                let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
-                grpc.ready()
-                    .await
-                    .map_err(|error| Status::unavailable(error.to_string()))?;
-                let path = PathAndQuery::from_static("/berth.v1.Jobs/List");
-                grpc.unary(request, path, Codec::default()).await
-            }
-        })
-        .await
+        self.unary(rpc::JOBS_LIST_PAGE, request).await
     }
 
     /// Cancels a job; returns a sentence for people.
@@ -89,11 +79,7 @@ impl Client {
             job: id.0,
             user: user.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).cancel(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::JOBS_CANCEL, request).await?.text)
     }
 
     /// Gives a job another number of workers; returns a sentence for people.
@@ -111,11 +97,7 @@ impl Client {
             max_workers: Some(*workers.end()),
             user: user.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).scale(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::JOBS_SCALE, request).await?.text)
     }
 
     /// Holds, releases or requeues a job, or changes an array; returns a sentence for people.
@@ -125,46 +107,40 @@ impl Client {
             change: Some(change),
             user: user.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { jobs(c).change(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::JOBS_CHANGE, request).await?.text)
     }
 
     /// Why a job waits.
     pub async fn why(&self, id: JobId) -> Result<WhyView, Error> {
-        let call = self.call(|c| async move { jobs(c).why(v1::WhyRequest { job: id.0 }).await });
+        let call = self.unary(rpc::JOBS_WHY, v1::WhyRequest { job: id.0 });
         Ok(WhyView::try_from(call.await?)?)
     }
 
     /// Events from a sequence number on (0: from now on), then as they happen.
-    pub async fn watch(
+    pub fn watch(
         &self,
         from_seq: u64,
         job: Option<JobId>,
-    ) -> Result<Streaming<v1::Event>, Error> {
+    ) -> BoxFuture<'_, Result<Streaming<v1::Event>, Error>> {
         let request = v1::WatchRequest {
             from_seq,
             job: job.map(|j| j.0),
         };
-        self.call(|c| async move { jobs(c).watch(request).await })
-            .await
+        self.call(move |c| async move { jobs(c).watch(request).await })
     }
 
     /// Output of a task.
-    pub async fn logs(&self, request: &v1::LogsRequest) -> Result<Streaming<v1::LogChunk>, Error> {
-        let call = self.call(|c| {
-            let request = *request;
-            async move { jobs(c).logs(request).await }
-        });
-        call.await
+    pub fn logs(
+        &self,
+        &request: &v1::LogsRequest,
+    ) -> BoxFuture<'_, Result<Streaming<v1::LogChunk>, Error>> {
+        self.call(move |c| async move { jobs(c).logs(request).await })
     }
 
     /// What the GPU time that a job held was for.
     pub async fn ledger(&self, job: JobId) -> Result<JobLedger, Error> {
         let request = v1::GetLedgerRequest { job: job.0 };
-        let call = self.call(|c| async move { jobs(c).get_ledger(request).await });
+        let call = self.unary(rpc::JOBS_GET_LEDGER, request);
         Ok(JobLedger::try_from(call.await?)?)
     }
 }

@@ -1,21 +1,22 @@
 //! Calls about nodes.
 
-use berth_proto::v1::nodes_client::NodesClient;
-use berth_proto::{MAX_ANSWER_BYTES, v1};
+use berth_proto::{rpc, v1};
 use berth_types::NodeView;
+use futures_util::future::BoxFuture;
 
-use crate::client::Channel;
 use crate::client::Client;
 use crate::error::Error;
 
 impl Client {
     /// All nodes.
-    pub async fn nodes(&self) -> Result<Vec<NodeView>, Error> {
-        let call = self.call(|c| async move { nodes(c).list(v1::ListNodesRequest {}).await });
-        let views = call.await?.nodes.into_iter().map(NodeView::try_from);
-        let mut nodes: Vec<NodeView> = views.collect::<Result<_, _>>()?;
-        nodes.sort_by(|a, b| natural(&a.spec.name).cmp(&natural(&b.spec.name)));
-        Ok(nodes)
+    pub fn nodes(&self) -> BoxFuture<'_, Result<Vec<NodeView>, Error>> {
+        Box::pin(async move {
+            let call = self.unary(rpc::NODES_LIST, v1::ListNodesRequest {});
+            let views = call.await?.nodes.into_iter().map(NodeView::try_from);
+            let mut nodes: Vec<NodeView> = views.collect::<Result<_, _>>()?;
+            nodes.sort_by(|a, b| natural(&a.spec.name).cmp(&natural(&b.spec.name)));
+            Ok(nodes)
+        })
     }
 
     /// Takes a node out of service.
@@ -25,11 +26,7 @@ impl Client {
             reason: reason.to_owned(),
             evict,
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { nodes(c).drain(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::NODES_DRAIN, request).await?.text)
     }
 
     /// Puts a node back into service.
@@ -37,11 +34,7 @@ impl Client {
         let request = v1::UndrainRequest {
             name: name.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { nodes(c).undrain(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::NODES_UNDRAIN, request).await?.text)
     }
 
     /// Says that a lost node is not running anything.
@@ -49,11 +42,7 @@ impl Client {
         let request = v1::FenceRequest {
             name: name.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { nodes(c).fence(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::NODES_FENCE, request).await?.text)
     }
 
     /// Takes a node, or one of its GPUs, out of service.
@@ -68,11 +57,7 @@ impl Client {
             gpu,
             reason: reason.to_owned(),
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { nodes(c).quarantine(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::NODES_QUARANTINE, request).await?.text)
     }
 
     /// Has a node, or one of its GPUs, tested and used again.
@@ -81,11 +66,7 @@ impl Client {
             name: name.to_owned(),
             gpu,
         };
-        let call = self.call(|c| {
-            let request = request.clone();
-            async move { nodes(c).r#return(request).await }
-        });
-        Ok(call.await?.text)
+        Ok(self.unary(rpc::NODES_RETURN, request).await?.text)
     }
 }
 
@@ -93,8 +74,4 @@ impl Client {
 fn natural(name: &str) -> (&str, u64, &str) {
     let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
     (prefix, name[prefix.len()..].parse().unwrap_or(0), name)
-}
-
-fn nodes(channel: Channel) -> NodesClient<Channel> {
-    NodesClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES)
 }

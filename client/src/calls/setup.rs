@@ -1,20 +1,17 @@
 //! Calls about secrets and uploads.
 
-use berth_proto::v1;
-use berth_proto::v1::secrets_client::SecretsClient;
-use berth_proto::v1::supplies_client::SuppliesClient;
+use berth_proto::{rpc, v1};
 
 use crate::client::Client;
 use crate::error::Error;
 
 /// A call whose request and answer are those of the wire.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident = $client:ident::$method:ident($request:ident) -> $answer:ident;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $method:ident($request:ident) -> $answer:ident;)*) => {
         impl Client {$(
             $(#[$doc])*
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$answer, Error> {
-                let request = &request;
-                self.call(|channel| async move { $client::new(channel).$method(request.clone()).await }).await
+                self.unary(rpc::$method, request).await
             }
         )*}
     };
@@ -22,15 +19,15 @@ macro_rules! calls {
 
 calls! {
     /// Makes a secret, or gives it another value.
-    set_secret = SecretsClient::set(SetSecretRequest) -> Done;
+    set_secret = SECRETS_SET(SetSecretRequest) -> Done;
     /// Deletes a secret.
-    delete_secret = SecretsClient::delete(DeleteSecretRequest) -> Done;
+    delete_secret = SECRETS_DELETE(DeleteSecretRequest) -> Done;
     /// Secrets, without their values.
-    secrets = SecretsClient::list(ListSecretsRequest) -> ListSecretsResponse;
+    secrets = SECRETS_LIST(ListSecretsRequest) -> ListSecretsResponse;
     /// Seals all secrets under the newest key.
-    reseal = SecretsClient::reseal(ResealRequest) -> Done;
+    reseal = SECRETS_RESEAL(ResealRequest) -> Done;
     /// Those of these chunks that the masters lack.
-    missing_chunks = SuppliesClient::missing_chunks(ChunkNames) -> ChunkNames;
+    missing_chunks = SUPPLIES_MISSING_CHUNKS(ChunkNames) -> ChunkNames;
     /// Gives the masters chunks of an upload.
-    put_chunks = SuppliesClient::put_chunks(Chunks) -> Done;
+    put_chunks = SUPPLIES_PUT_CHUNKS(Chunks) -> Done;
 }

@@ -131,6 +131,15 @@ impl Screen {
         rows: impl IntoIterator<Item = Vec<String>>,
         right: &[&str],
     ) -> String {
+        self.table_of(headings, &mut rows.into_iter(), right)
+    }
+
+    fn table_of(
+        &self,
+        headings: &[&str],
+        rows: &mut dyn Iterator<Item = Vec<String>>,
+        right: &[&str],
+    ) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         if self.heading {

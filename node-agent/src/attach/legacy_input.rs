@@ -114,7 +114,7 @@ impl Input for Adapter {
         let denied = || Status::permission_denied("this is no call for this task");
         let first = pieces.message().await?.ok_or_else(denied)?;
         let (layout, key) = (self.0.clone(), task_of(&first.secret).ok_or_else(denied)?);
-        let manifest = tokio::task::spawn_blocking(move || TaskManifest::of(&layout, key)).await;
+        let manifest = crate::blocking::spawn(move || TaskManifest::of(&layout, key)).await;
         let manifest = manifest.ok().and_then(Result::ok).ok_or_else(denied)?;
         let secret = manifest.input.as_ref().and_then(|i| i.secret.as_ref());
         // Hashes, so that the time of the comparison tells nothing.

@@ -74,7 +74,7 @@ impl Pipes {
                 lookup.pid = started.await.ok().flatten();
             }
             let turn = turn.lock_owned().await;
-            let found = tokio::task::spawn_blocking(move || (lookup.target(), turn).0).await;
+            let found = crate::blocking::spawn(move || (lookup.target(), turn).0).await;
             found.unwrap_or_else(|error| Err(of_node(&error.to_string())))
         };
         let (data, taken) = mpsc::unbounded_channel();

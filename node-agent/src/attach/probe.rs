@@ -100,7 +100,7 @@ impl Replica {
             Err(error) => error,
         };
         let (lookup, port) = (self.lookup.clone(), self.port);
-        let own = tokio::task::spawn_blocking(move || {
+        let own = crate::blocking::spawn(move || {
             let (key, layout) = (lookup.key()?, &lookup.preparer.layout);
             let uid = crate::task::manifest::TaskManifest::of(layout, key)
                 .ok()?
@@ -179,7 +179,7 @@ impl Replica {
         self.connect().await?;
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.address))?;
         let service = service.to_owned();
-        let answer = HealthClient::new(endpoint.connect().await?)
+        let answer = HealthClient::new(endpoint.connect_lazy())
             .check(HealthCheckRequest { service })
             .await;
         let answer = answer.map_err(|status| {
@@ -208,7 +208,7 @@ impl Replica {
             start: true,
             ..v1::StepOf::default()
         }));
-        let target = tokio::task::spawn_blocking(move || lookup.target()).await?;
+        let target = crate::blocking::spawn(move || lookup.target()).await?;
         let Target::Step(socket, uid) = target.map_err(|refusal| anyhow!(refusal.text))? else {
             bail!("the step is not there");
         };

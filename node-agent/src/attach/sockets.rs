@@ -46,7 +46,7 @@ async fn reach(
 ) -> io::Result<UnixStream> {
     let (deadline, mut pause) = (Instant::now() + START_TIMEOUT, PAUSE.0);
     let stream = loop {
-        match tokio::task::spawn_blocking(connect.clone()).await? {
+        match crate::blocking::spawn(connect.clone()).await? {
             Err(error) if Some(error.kind()) != lasting && Instant::now() < deadline => {}
             connected => break connected?,
         }

@@ -277,7 +277,7 @@ impl Agent {
         }
         self.starts_steps = starts_steps;
         let layout = self.layout.clone();
-        tokio::task::spawn_blocking(move || steps::sweep(&layout));
+        crate::blocking::spawn(move || steps::sweep(&layout));
         tracing::info!(%isolation, "task isolation");
         self.sampler.set_group(&group);
         self.standbys.group.clone_from(&group);
@@ -340,7 +340,7 @@ impl Agent {
     /// Imports an image in the background.
     pub(crate) fn on_import(&self, order: v1::ImportImage) {
         let (preparer, out) = (Arc::clone(&self.preparer), self.out.clone());
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             let account = preparer
                 .accounts
                 .of(&order.user, order.account.map(Into::into).as_ref());
@@ -425,7 +425,7 @@ impl Agent {
         // A look costs less than waking a thread.
         if TaskManifest::exists(&self.layout, key) {
             let layout = self.layout.clone();
-            tokio::task::spawn_blocking(move || output::close(&layout, key));
+            crate::blocking::spawn(move || output::close(&layout, key));
         }
         for task_mounts in self
             .preparer
@@ -434,7 +434,7 @@ impl Agent {
             .filter(|task_mounts| task_mounts.of(key).exists())
         {
             let task_mounts = task_mounts.clone();
-            tokio::task::spawn_blocking(move || task_mounts.end(key));
+            crate::blocking::spawn(move || task_mounts.end(key));
         }
         self.feed(Input::TaskExited { key, exit });
     }
@@ -524,19 +524,19 @@ impl Agent {
     /// Signals a task before its time limit.
     pub(crate) fn warn(&self, key: TaskKey, signal: u8) {
         let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
-        tokio::task::spawn_blocking(move || signals::before_limit(key, first, signal, &layout));
+        crate::blocking::spawn(move || signals::before_limit(key, first, signal, &layout));
     }
 
     pub(crate) fn deliver(&self, key: TaskKey, delivery: berth_types::Delivery) {
         let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             signals::deliver(key, first, (delivery.signal, delivery.to), &layout)
         });
     }
 
     pub(crate) fn tell_stop(&self, key: TaskKey, cause: berth_types::StopCause) {
         let (layout, node) = (self.layout.clone(), self.node.name.clone());
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             let line = cause.line(
                 &format!("JOB {}", key.job),
                 &node,
@@ -565,7 +565,7 @@ impl Agent {
             .map(Retention::due)
             .unwrap_or_default();
         if !due.is_empty() {
-            tokio::task::spawn_blocking(move || retention::delete(due));
+            crate::blocking::spawn(move || retention::delete(due));
         }
     }
 

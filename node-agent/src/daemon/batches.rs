@@ -62,7 +62,7 @@ impl Batches {
     fn add_thread(&self, state: &mut State) {
         state.threads += 1;
         let own = self.clone();
-        tokio::task::spawn_blocking(move || own.work());
+        crate::blocking::spawn(move || own.work());
     }
 
     fn work(&self) {

@@ -129,7 +129,7 @@ fn of_checkpoint(agent: &mut Agent, effect: Effect) {
 fn prune_checkpoints(agent: &Agent, dir: String, job: JobId, epoch: Epoch, step: u64, keep: u32) {
     let preparer = Arc::clone(&agent.preparer);
     let prune = move || files::prune(Path::new(&dir), job, epoch, step, keep as usize);
-    tokio::task::spawn_blocking(move || as_writer(&preparer, job, epoch, prune));
+    crate::blocking::spawn(move || as_writer(&preparer, job, epoch, prune));
 }
 
 fn renew_lease(agent: &mut Agent, ms: u64) {
@@ -151,7 +151,7 @@ fn record(agent: &mut Agent, key: TaskKey, exit: TaskExit) {
 fn end_process(agent: &mut Agent, key: TaskKey, pid: u32, start_ticks: u64, gpu: u16) {
     tracing::warn!(job = %key.job, attempt = %key.epoch, rank = %key.rank, pid, gpu, "a process outlived its task and holds a GPU: killing it");
     let out = agent.out.clone();
-    tokio::task::spawn_blocking(move || {
+    crate::blocking::spawn(move || {
         if inventory::end_process(pid, start_ticks) {
             out.send(Event::LeftoverEnded { pid, start_ticks });
         }
@@ -186,7 +186,7 @@ fn prepare_task(agent: &mut Agent, launch: Arc<LaunchTask>) {
         return agent.batches.push(prepare);
     }
     let out = agent.out.clone();
-    tokio::task::spawn_blocking(move || out.send(prepare()));
+    crate::blocking::spawn(move || out.send(prepare()));
 }
 
 fn spawn_task(agent: &mut Agent, launch: &LaunchTask, memo: &TaskMemo) {
@@ -237,7 +237,7 @@ fn join_checkpoint(agent: &Agent, part: Part, reported: Reported) {
     let out = agent.out.clone();
     let preparer = Arc::clone(&agent.preparer);
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
-    tokio::task::spawn_blocking(move || {
+    crate::blocking::spawn(move || {
         let result = match as_writer(&preparer, job, epoch, || shards::join(part, reported))
             .flatten()
         {
@@ -264,7 +264,7 @@ fn verify_checkpoint(agent: &Agent, reported: Reported) {
     let (job, epoch, step) = (reported.job, reported.epoch, reported.step);
     tokio::spawn(async move {
         let permit = verifiers.acquire_owned().await;
-        let verifying = tokio::task::spawn_blocking(move || {
+        let verifying = crate::blocking::spawn(move || {
             let verify = || files::verify(reported).map_err(|fault| fault.to_string());
             let result = as_writer(&preparer, job, epoch, verify).flatten();
             drop(permit);

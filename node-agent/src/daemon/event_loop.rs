@@ -256,7 +256,7 @@ impl EventLoop {
             sleep(after).await;
             if let Some(mut child) = child {
                 // It has closed its connection, so it is ending.
-                let _ = tokio::task::spawn_blocking(move || child.wait()).await;
+                let _ = crate::blocking::spawn(move || child.wait()).await;
             }
             let keeper = KeeperClient::connect_or_start(&layout, &program, &groups).await;
             out.send(Event::Keeper(Box::new(keeper)));

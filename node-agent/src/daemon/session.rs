@@ -73,7 +73,7 @@ impl Agent {
         };
         session.publish_at = Some(now + leader::EVERY);
         let (address, socket) = (session.address.clone(), self.layout().task_socket());
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             if let Err(error) = leader::publish(&socket, &address) {
                 tracing::debug!(%error, "cannot pass the leader's address to steps");
             }

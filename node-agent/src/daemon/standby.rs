@@ -70,7 +70,7 @@ impl Agent {
             Arc::clone(&self.preparer),
             self.out.clone(),
         );
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             let result = prepare(&preparer, node, key, &order, runs);
             // Its process uses none of them.
             preparer

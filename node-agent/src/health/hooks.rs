@@ -38,7 +38,7 @@ pub(crate) fn start(
     };
     let time_limit = settings.timeout;
     tokio::spawn(async move {
-        let result = match (program, tokio::task::spawn_blocking(entry).await) {
+        let result = match (program, crate::blocking::spawn(entry).await) {
             (Some(program), Ok(Ok(entry))) => {
                 env.extend(login_env(entry.account.as_ref()));
                 run_program(&program, &env, &entry, time_limit).await

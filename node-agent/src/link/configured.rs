@@ -25,7 +25,7 @@ pub(crate) fn follow(file: Option<PathBuf>, masters: Vec<String>) -> watch::Rece
             while !sender.is_closed() {
                 let file = file.clone();
                 // The disk may be slow, or another host's.
-                let look = tokio::task::spawn_blocking(move || look(&file, known));
+                let look = crate::blocking::spawn(move || look(&file, known));
                 let Ok((now, masters)) = look.await else {
                     return;
                 };

@@ -252,7 +252,7 @@ impl Reader {
 
     async fn input_line(&self) -> Option<std::io::Result<String>> {
         let (address, key) = (self.input_address.clone()?, self.key);
-        let line = tokio::task::spawn_blocking(move || address.line(key));
+        let line = crate::blocking::spawn(move || address.line(key));
         line.await.ok()?
     }
 
@@ -288,7 +288,7 @@ impl Reader {
             output.stream,
             output.path.clone(),
         );
-        match tokio::task::spawn_blocking(move || open_part(&layout, key, stream, &own)).await {
+        match crate::blocking::spawn(move || open_part(&layout, key, stream, &own)).await {
             Ok(Ok((file, part))) => {
                 (output.file, output.part, output.fault) = (Some(Arc::new(file)), part, None);
             }
@@ -315,7 +315,7 @@ impl Reader {
         };
         // The job's own file may lie on a file system that hangs.
         let measured = Arc::clone(&file);
-        let found = tokio::task::spawn_blocking(move || measured.metadata())
+        let found = crate::blocking::spawn(move || measured.metadata())
             .await
             .map_err(|_| None)?;
         let end = found
@@ -401,7 +401,7 @@ fn open_part(
 
 /// Reads beside the event loop, because a disk may be slow.
 async fn read_chunk(file: Arc<File>, offset: u64, want: u64) -> Result<Bytes, String> {
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = crate::blocking::spawn(move || {
         let mut chunk = vec![0; usize::try_from(want).unwrap_or(0)];
         let read = file.read_at(&mut chunk, offset)?;
         chunk.truncate(read);

@@ -31,7 +31,7 @@ impl Write for Pieces {
 /// The archive in pieces, made as fast as they are taken.
 pub(crate) fn archive(manifest: TaskManifest) -> mpsc::Receiver<io::Result<Bytes>> {
     let (pieces, taken) = mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
+    crate::blocking::spawn(move || {
         let out = BufWriter::with_capacity(PIECE_BYTES, Pieces(pieces.clone()));
         if let Err(error) = acting(manifest.account(), || pack(&manifest, out)).flatten() {
             // The reader may be gone.

@@ -235,7 +235,7 @@ async fn connection(stream: UnixStream, tasks_dir: PathBuf, out: EventSender) {
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
     let pid = pid.and_then(Pid::from_raw);
     // The environment of a process that waits for a file system that hangs can be as long in coming.
-    let marked = tokio::task::spawn_blocking(move || marked_task(pid?, &tasks_dir));
+    let marked = crate::blocking::spawn(move || marked_task(pid?, &tasks_dir));
     let marked = marked.await.ok().flatten();
     let uid = stream.peer_cred().ok().map(|peer| peer.uid());
     let speaker = Speaker { pid, uid, marked };

@@ -55,7 +55,7 @@ pub(crate) async fn show(
     layout: Layout,
     key: TaskKey,
 ) {
-    let found = tokio::task::spawn_blocking(move || {
+    let found = crate::blocking::spawn(move || {
         // A process that is gone may have left its number to another one.
         let by_itself = by_itself.filter(|by| marked_task(by.pid, &layout.tasks()) == Some(key));
         match by_itself.map(|by| (by.pid, by.signal)) {

@@ -60,7 +60,7 @@ impl Sampler {
                     tasks.into_iter().filter_map(one).collect(),
                 )));
             };
-            let _ = tokio::task::spawn_blocking(all).await;
+            let _ = crate::blocking::spawn(all).await;
             tokio::time::sleep((began.elapsed() * PAUSE).clamp(INTERVAL, 15 * INTERVAL)).await;
         }));
     }

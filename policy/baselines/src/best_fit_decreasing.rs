@@ -105,7 +105,7 @@ fn pack(
     shapes: &Shapes<'_>,
 ) -> Option<Vec<Placed>> {
     let mut order: Vec<usize> = (0..admitted.len()).collect();
-    order.sort_by_key(|&index| Reverse(demand(&admitted[index])));
+    order.sort_by_cached_key(|&index| Reverse(demand(&admitted[index])));
     let mut packed: Vec<Option<Placed>> = vec![None; admitted.len()];
     let mut checks = 0;
     for index in order {

@@ -340,10 +340,8 @@ impl<R: Rule> Packer<R> {
         for row in &mut self.rows {
             row.too_many = None;
         }
-        let mut order: Vec<usize> = (0..jobs.len()).collect();
-        order.sort_by_key(|&index| Reverse(demand(jobs[index].0, &jobs[index].1.sizes)));
         let mut again: Vec<Option<Seated>> = jobs.iter().map(|_| None).collect();
-        for index in order {
+        for index in largest_first(jobs) {
             let (job, seated) = &jobs[index];
             let sizes = seated.sizes.clone();
             again[index] = self.seat_job(job, Some(&sizes), rng);
@@ -452,6 +450,13 @@ impl<R: Rule> Policy for Packer<R> {
 /// True if it could start now, as far as it is up to the job.
 fn is_idle(job: &Job, view: &View) -> bool {
     job.not_before_ms <= view.now_ms && !view.state.reservations.contains_key(&job.id)
+}
+
+/// The indexes of `jobs` by falling demand.
+fn largest_first(jobs: &[(&Job, Seated)]) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..jobs.len()).collect();
+    order.sort_by_cached_key(|&index| Reverse(demand(jobs[index].0, &jobs[index].1.sizes)));
+    order
 }
 
 /// GPUs of all workers, then of one worker, then CPUs.

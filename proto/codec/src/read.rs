@@ -37,25 +37,32 @@ impl<'de> Reader<'de> {
         fields: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        if self.layout == Layout::Fixed {
-            let known = fixed::fields(name, variant).map_or(fields, |known| known.min(fields));
-            return visitor.visit_seq(Elements {
-                reader: self,
-                left: known,
-            });
-        }
+        // One call of the visitor for both layouts: it is most of the code of a type.
+        let (left, behind) = match self.layout {
+            Layout::Fixed => (
+                fixed::fields(name, variant).map_or(fields, |known| known.min(fields)),
+                None,
+            ),
+            Layout::Growing => (usize::MAX, Some(self.enter()?)),
+        };
+        let value = visitor.visit_seq(Fields { reader: self, left })?;
+        // Fields of a newer version are passed over.
+        self.rest = behind.unwrap_or(self.rest);
+        Ok(value)
+    }
+
+    /// Narrows the reader to a record with a length, and returns what is behind the record.
+    #[inline]
+    fn enter(&mut self) -> Result<&'de [u8], Error> {
         let length: usize = self.plain()?;
         let (own, behind) = (self.rest.split_at_checked(length))
             .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
         self.rest = own;
-        let value = visitor.visit_seq(Fields { reader: self })?;
-        // Fields of a newer version are passed over.
-        self.rest = behind;
-        Ok(value)
+        Ok(behind)
     }
 }
 
-/// Elements of a list, a tuple or a map, or fields of a record without a length.
+/// Elements of a list, a tuple or a map.
 struct Elements<'a, 'de> {
     reader: &'a mut Reader<'de>,
     left: usize,
@@ -106,9 +113,10 @@ impl<'de> MapAccess<'de> for Elements<'_, 'de> {
     }
 }
 
-/// Fields of a record that ends where its bytes do.
+/// Fields of a record. One with a length also ends where its bytes do.
 struct Fields<'a, 'de> {
     reader: &'a mut Reader<'de>,
+    left: usize,
 }
 
 impl<'de> SeqAccess<'de> for Fields<'_, 'de> {
@@ -118,9 +126,11 @@ impl<'de> SeqAccess<'de> for Fields<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, Error> {
-        if self.reader.rest.is_empty() {
+        if self.left == 0 || (self.reader.rest.is_empty() && self.reader.layout == Layout::Growing)
+        {
             return Ok(None);
         }
+        self.left -= 1;
         seed.deserialize(&mut *self.reader).map(Some)
     }
 }

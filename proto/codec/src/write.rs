@@ -100,20 +100,19 @@ pub(crate) struct Record<'a> {
 
 impl Record<'_> {
     fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let Some(left) = self.left.checked_sub(1) else {
-            return self.leave_out(value);
-        };
-        self.left = left;
-        value.serialize(&mut *self.writer)
+        let end = self.writer.bytes.len();
+        value.serialize(&mut *self.writer)?;
+        match self.left.checked_sub(1) {
+            Some(left) => self.left = left,
+            None => self.leave_out(end),
+        }
+        Ok(())
     }
 
     /// Nothing, none, no and zero are written as zeros: who does not know the field takes it for that.
-    fn leave_out<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let end = self.writer.bytes.len();
-        value.serialize(&mut *self.writer)?;
+    fn leave_out(&mut self, end: usize) {
         self.writer.lossy |= self.writer.bytes[end..].iter().any(|byte| *byte != 0);
         self.writer.bytes.truncate(end);
-        Ok(())
     }
 
     fn finish(self) -> Result<(), Error> {

@@ -3,10 +3,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use berth_proto::channel;
 use berth_types::Role;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
@@ -135,9 +137,7 @@ impl Dialler {
         let endpoint = channel::endpoint(address)?;
         Ok(match &self.trust {
             None if let Some(believed) = self.believes => {
-                endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
-                    to_believed(uri, believed)
-                }))
+                endpoint.connect_with_connector_lazy(plain_connector(believed))
             }
             None => endpoint.connect_lazy(),
             Some(trust) => endpoint.connect_with_connector_lazy(connector(trust)),
@@ -148,19 +148,23 @@ impl Dialler {
     ///
     /// # Errors
     /// If `address` is no `host:port`, or nobody there answers in time.
-    pub async fn connect(&self, address: &str, within: Duration) -> Result<Channel, Error> {
-        let endpoint = channel::endpoint(address)?.connect_timeout(within);
-        match &self.trust {
-            None if let Some(believed) = self.believes => {
-                endpoint
-                    .connect_with_connector(tower::service_fn(move |uri| {
-                        to_believed(uri, believed)
-                    }))
-                    .await
+    pub fn connect<'a>(
+        &'a self,
+        address: &'a str,
+        within: Duration,
+    ) -> BoxFuture<'a, Result<Channel, Error>> {
+        Box::pin(async move {
+            let endpoint = channel::endpoint(address)?.connect_timeout(within);
+            match &self.trust {
+                None if let Some(believed) = self.believes => {
+                    endpoint
+                        .connect_with_connector(plain_connector(believed))
+                        .await
+                }
+                None => endpoint.connect().await,
+                Some(trust) => endpoint.connect_with_connector(connector(trust)).await,
             }
-            None => endpoint.connect().await,
-            Some(trust) => endpoint.connect_with_connector(connector(trust)).await,
-        }
+        })
     }
 }
 
@@ -272,21 +276,39 @@ pub(crate) fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 pub(crate) type Encrypted = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
 
-fn connector(
-    trust: &Arc<Trust>,
-) -> impl tower::Service<
-    Uri,
-    Response = Encrypted,
-    Error = io::Error,
-    Future = impl Future<Output = io::Result<Encrypted>> + Send,
-> + Clone
-+ Send
-+ 'static {
+/// One type for all ways to dial a stream `S`: tonic compiles its transport for each connector type.
+pub(crate) struct Connector<S>(Box<dyn Fn(Uri) -> Dialling<S> + Send>);
+
+type Dialling<S> = BoxFuture<'static, io::Result<S>>;
+
+impl<S> tower::Service<Uri> for Connector<S> {
+    type Response = S;
+    type Error = io::Error;
+    type Future = Dialling<S>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Dialling<S> {
+        self.0(uri)
+    }
+}
+
+pub(crate) fn dial_with<S, F>(dial: impl Fn(Uri) -> F + Send + 'static) -> Connector<S>
+where
+    F: Future<Output = io::Result<S>> + Send + 'static,
+{
+    Connector(Box::new(move |uri| Box::pin(dial(uri))))
+}
+
+fn connector(trust: &Arc<Trust>) -> Connector<Encrypted> {
     let trust = Arc::clone(trust);
-    tower::service_fn(move |uri: Uri| {
-        let config = trust.config();
-        encrypted(uri, config, MASTER_NAME)
-    })
+    dial_with(move |uri| encrypted(uri, trust.config(), MASTER_NAME))
+}
+
+fn plain_connector(believed: Believed) -> Connector<TokioIo<TcpStream>> {
+    dial_with(move |uri| to_believed(uri, believed))
 }
 
 async fn dial(uri: &Uri) -> io::Result<TcpStream> {
@@ -337,7 +359,6 @@ pub(crate) async fn connect_with(
     endpoint: Endpoint,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, Error> {
-    let connector =
-        tower::service_fn(move |uri: Uri| encrypted(uri, Arc::clone(&config), MASTER_NAME));
+    let connector = dial_with(move |uri| encrypted(uri, Arc::clone(&config), MASTER_NAME));
     endpoint.connect_with_connector(connector).await
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use berth_proto::channel;
 use berth_types::{Identity, Role};
+use futures_util::future::BoxFuture;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientCertVerifierBuilder, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
@@ -21,7 +22,7 @@ use tonic::transport::{Channel, Error};
 
 use crate::accept::{Bounds, Connection, Door, Registry, begins_with_tls, through, tls_only};
 use crate::authority::NODE_NAME;
-use crate::dial::{Believed, encrypted, provider};
+use crate::dial::{Believed, dial_with, encrypted, provider};
 use crate::{Dialler, Incoming, Leaf, TlsError};
 
 /// A node's side of connections that other nodes open.
@@ -107,32 +108,34 @@ impl Dialler {
     ///
     /// # Errors
     /// If `address` is no `host:port`, nobody there answers in time, or it is not this node.
-    pub async fn connect_node(
-        &self,
-        node: &str,
-        address: &str,
+    pub fn connect_node<'a>(
+        &'a self,
+        node: &'a str,
+        address: &'a str,
         within: Duration,
-    ) -> Result<Channel, Error> {
-        let endpoint = channel::endpoint(address)?.connect_timeout(within);
-        let Some(trust) = self.trust.clone() else {
-            return endpoint.connect().await;
-        };
-        let node: Arc<str> = Arc::from(node);
-        let connector = tower::service_fn(move |uri: Uri| {
-            let (config, node) = (trust.config(), Arc::clone(&node));
-            async move {
-                let stream = encrypted(uri, config, NODE_NAME).await?;
-                let (_, session) = stream.inner().get_ref();
-                let leaf = first_leaf(session.peer_certificates())?;
-                must_be_node(&leaf)?;
-                if *leaf.identity.name != *node {
-                    let what = format!("{} answers, not node {node}", leaf.identity);
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+    ) -> BoxFuture<'a, Result<Channel, Error>> {
+        Box::pin(async move {
+            let endpoint = channel::endpoint(address)?.connect_timeout(within);
+            let Some(trust) = self.trust.clone() else {
+                return endpoint.connect().await;
+            };
+            let node: Arc<str> = Arc::from(node);
+            let connector = dial_with(move |uri: Uri| {
+                let (config, node) = (trust.config(), Arc::clone(&node));
+                async move {
+                    let stream = encrypted(uri, config, NODE_NAME).await?;
+                    let (_, session) = stream.inner().get_ref();
+                    let leaf = first_leaf(session.peer_certificates())?;
+                    must_be_node(&leaf)?;
+                    if *leaf.identity.name != *node {
+                        let what = format!("{} answers, not node {node}", leaf.identity);
+                        return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+                    }
+                    Ok(stream)
                 }
-                Ok(stream)
-            }
-        });
-        endpoint.connect_with_connector(connector).await
+            });
+            endpoint.connect_with_connector(connector).await
+        })
     }
 
     /// Takes a connection of whoever has a certificate.

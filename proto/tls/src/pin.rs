@@ -6,6 +6,7 @@ use std::sync::Arc;
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_types::{Identity, Role};
+use futures_util::future::BoxFuture;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
@@ -39,33 +40,40 @@ pub struct Joined {
 /// # Errors
 /// If the token is none, the master is not of the cluster that made it, or refuses, or the files cannot be written. If
 /// `dir` holds something else, the master is not asked, so that the token stays good.
-pub async fn join(address: &str, token: &str, name: &str, dir: &Path) -> Result<Joined, TlsError> {
-    let claims = Claims::read(token)?;
-    let identity = claims.identity(name)?;
-    files::make_dir(dir)?;
-    check_dir(dir, claims.authority, &identity)?;
-    let channel = anonymous(address, claims.authority).await?;
-    let request = Request::new()?;
-    let call = v1::JoinRequest {
-        token: token.trim().to_owned(),
-        name: identity.name.clone(),
-        signing_request: request.der.clone().into(),
-    };
-    let answer = SecurityClient::new(channel).join(call).await?.into_inner();
-    let known = authorities(&answer);
-    if known.first().map(|c| fingerprint(c)) != Some(claims.authority) {
-        let what = "the master answers with another authority than the token's";
-        return Err(TlsError::Certificate(what.to_owned()));
-    }
-    if identity.role == Role::Master {
-        files::save_master(dir, &known, &answer.authority_key)?;
-    } else {
-        request.save(dir, &answer, &identity)?;
-    }
-    Ok(Joined {
-        identity,
-        expires_ms: answer.expires_ms,
-        masters: answer.masters,
+pub fn join<'a>(
+    address: &'a str,
+    token: &'a str,
+    name: &'a str,
+    dir: &'a Path,
+) -> BoxFuture<'a, Result<Joined, TlsError>> {
+    Box::pin(async move {
+        let claims = Claims::read(token)?;
+        let identity = claims.identity(name)?;
+        files::make_dir(dir)?;
+        check_dir(dir, claims.authority, &identity)?;
+        let channel = anonymous(address, claims.authority).await?;
+        let request = Request::new()?;
+        let call = v1::JoinRequest {
+            token: token.trim().to_owned(),
+            name: identity.name.clone(),
+            signing_request: request.der.clone().into(),
+        };
+        let answer = SecurityClient::new(channel).join(call).await?.into_inner();
+        let known = authorities(&answer);
+        if known.first().map(|c| fingerprint(c)) != Some(claims.authority) {
+            let what = "the master answers with another authority than the token's";
+            return Err(TlsError::Certificate(what.to_owned()));
+        }
+        if identity.role == Role::Master {
+            files::save_master(dir, &known, &answer.authority_key)?;
+        } else {
+            request.save(dir, &answer, &identity)?;
+        }
+        Ok(Joined {
+            identity,
+            expires_ms: answer.expires_ms,
+            masters: answer.masters,
+        })
     })
 }
 

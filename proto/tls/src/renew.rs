@@ -6,6 +6,7 @@ use std::time::Duration;
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_types::Identity;
+use futures_util::future::BoxFuture;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::CertificateDer;
 use tokio::time::{sleep, timeout};
@@ -80,24 +81,26 @@ pub async fn renew_if_due(dialler: &Dialler, address: &str) -> Result<bool, TlsE
 ///
 /// # Errors
 /// As [`renew_if_due`].
-pub async fn renew(dialler: &Dialler, address: &str) -> Result<(), TlsError> {
-    let (Some(dir), Some(leaf)) = (dialler.dir(), dialler.leaf()) else {
-        return Ok(());
-    };
-    let no_connection = |why: String| TlsError::Connect {
-        address: address.to_owned(),
-        why,
-    };
-    let connect = dialler.connect(address, ANSWER).await;
-    let channel = connect.map_err(|e| no_connection(root(&e)))?;
-    let request = Request::new()?;
-    let call = v1::RenewRequest {
-        signing_request: request.der.clone().into(),
-    };
-    let mut client = SecurityClient::new(channel);
-    let answer = timeout(ANSWER, client.renew(call)).await;
-    let answer = answer.map_err(|_| no_connection("no answer in time".to_owned()))??;
-    request.save(dir, &answer.into_inner(), &leaf.identity)
+pub fn renew<'a>(dialler: &'a Dialler, address: &'a str) -> BoxFuture<'a, Result<(), TlsError>> {
+    Box::pin(async move {
+        let (Some(dir), Some(leaf)) = (dialler.dir(), dialler.leaf()) else {
+            return Ok(());
+        };
+        let no_connection = |why: String| TlsError::Connect {
+            address: address.to_owned(),
+            why,
+        };
+        let connect = dialler.connect(address, ANSWER).await;
+        let channel = connect.map_err(|e| no_connection(root(&e)))?;
+        let request = Request::new()?;
+        let call = v1::RenewRequest {
+            signing_request: request.der.clone().into(),
+        };
+        let mut client = SecurityClient::new(channel);
+        let answer = timeout(ANSWER, client.renew(call)).await;
+        let answer = answer.map_err(|_| no_connection("no answer in time".to_owned()))??;
+        request.save(dir, &answer.into_inner(), &leaf.identity)
+    })
 }
 
 /// Renews the dialler's certificate for ever, at one of the masters that `masters` names. Ends at once without TLS.

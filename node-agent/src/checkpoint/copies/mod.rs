@@ -165,7 +165,7 @@ impl Copies {
         let copies = Arc::clone(self);
         tokio::spawn(async move {
             let permit = Arc::clone(&copies.background).acquire_owned().await;
-            tokio::task::spawn_blocking(move || {
+            crate::blocking::spawn(move || {
                 let (job, step) = (order.job, order.record.step);
                 match copies.fetch(&order, false) {
                     Ok(_) => {
@@ -187,7 +187,7 @@ impl Copies {
     /// Deletes copies in the background.
     pub(crate) fn drop_copies(self: &Arc<Self>, keys: Vec<CheckpointKey>) {
         let copies = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             keys.into_iter().for_each(|key| copies.store.remove(key));
             copies.tell();
         });

@@ -53,7 +53,7 @@ impl v1::copies_server::Copies for Reader {
         let record = CheckpointRecord::try_from(record).map_err(|e| to_status(&e.into()))?;
         let (pieces, stream) = mpsc::channel(AHEAD);
         let (copy, layout) = (self.store.path(record.key(job)), self.layout.clone());
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             let from = |place: &Path| {
                 find(place, &record, layout.cover().exists())
                     .map(|found| send(&found, offset, &pieces))
@@ -88,7 +88,7 @@ impl v1::copies_server::Copies for Reader {
             .ok_or_else(|| Status::not_found("this node does not have it"))?;
         let mut file = Skipped::new(file, 0)?;
         let (pieces, stream) = mpsc::channel(AHEAD);
-        tokio::task::spawn_blocking(move || {
+        crate::blocking::spawn(move || {
             // What is cut short has another hash.
             while let Ok(Some(data)) = file.next()
                 && pieces.blocking_send(Ok(v1::ItemPiece { data })).is_ok()

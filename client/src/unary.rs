@@ -1,0 +1,94 @@
+//! Unary calls. The message types are erased, so that tonic's client and the retries are compiled once, not for each method and caller.
+
+use std::sync::Arc;
+
+use berth_proto::MAX_ANSWER_BYTES;
+use berth_proto::rpc::{Unary, Wire};
+use futures_util::future::{BoxFuture, TryFutureExt};
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Request, Status};
+
+use crate::client::{Answer, Channel, Client};
+use crate::error::Error;
+
+impl Client {
+    /// Calls a method at one master after the other until one answers.
+    pub(crate) fn unary<Q: Wire, A: Wire>(
+        &self,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> impl Future<Output = Result<A, Error>> {
+        let codec = Erased(|buffer| Ok(Answer::new(A::read(buffer)?)));
+        self.erased(method.path, Arc::new(request), codec)
+            .map_ok(Answer::into_inner)
+    }
+
+    fn erased(
+        &self,
+        path: &'static str,
+        request: Arc<dyn Wire>,
+        codec: Erased,
+    ) -> BoxFuture<'_, Result<Answer, Error>> {
+        self.retry(Box::new(move |channel| {
+            Box::pin(send(channel, path, Arc::clone(&request), codec))
+        }))
+    }
+}
+
+async fn send(
+    channel: Channel,
+    path: &'static str,
+    request: Arc<dyn Wire>,
+    codec: Erased,
+) -> Result<Answer, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    let answer = grpc.unary(
+        Request::new(AnyRequest(request)),
+        PathAndQuery::from_static(path),
+        codec,
+    );
+    Ok(answer.await?.into_inner())
+}
+
+struct AnyRequest(Arc<dyn Wire>);
+
+/// Encodes any request, and decodes the response with this function.
+#[derive(Clone, Copy)]
+struct Erased(fn(&mut DecodeBuf<'_>) -> Result<Answer, Status>);
+
+impl Codec for Erased {
+    type Encode = AnyRequest;
+    type Decode = Answer;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for Erased {
+    type Item = AnyRequest;
+    type Error = Status;
+
+    fn encode(&mut self, request: AnyRequest, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        request.0.write(buffer)
+    }
+}
+
+impl Decoder for Erased {
+    type Item = Answer;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Answer>, Status> {
+        self.0(buffer).map(Some)
+    }
+}
