@@ -81,7 +81,7 @@ soak: prerequisites ## property tests and the chaos simulation with a new seed; 
 	@seed=$(or $(SEED),$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')); echo "seed $$seed"; \
 	SEED=$$seed $(PHASES) "make soak SEED=$$seed" build soak-tests chaos || { \
 	    echo "all of it again: make soak SEED=$$seed"; \
-	    echo "one test again:  PROPTEST_RNG_SEED=$$seed BERTH_RAFT_FIRST_SEED=$$seed cargo nextest run NAME"; exit 1; }
+	    echo "one test again:  BERTH_SOAK=1 PROPTEST_RNG_SEED=$$seed BERTH_RAFT_FIRST_SEED=$$seed cargo nextest run NAME"; exit 1; }
 
 frameworks: prerequisites ## run real training frameworks on several agents and print the results; installs several gigabytes
 	@$(CARGO) xtask frameworks
@@ -229,7 +229,7 @@ upgrade-tests: nextest
 	@$(NEXTEST) --tests --profile upgrade
 
 soak-tests: nextest
-	@PROPTEST_RNG_SEED=$(SEED) BERTH_RAFT_FIRST_SEED=$(SEED) $(NEXTEST) --tests --profile soak --status-level slow
+	@BERTH_SOAK=1 PROPTEST_RNG_SEED=$(SEED) BERTH_RAFT_FIRST_SEED=$(SEED) $(NEXTEST) --tests --profile soak --status-level slow
 
 chaos:
 	@"$${CARGO_TARGET_DIR:-target}/debug/berth-sim" chaos --start $(SEED) --seeds 1000

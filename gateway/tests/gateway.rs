@@ -115,12 +115,7 @@ impl Door {
     }
 
     async fn until(&self, is_so: impl Fn(&berth_api::GatewayReport) -> bool) {
-        let look = async {
-            while !is_so(&self.0.report()) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(SOON, look).await.unwrap();
+        berth_testkit::wait::holds("the report", || is_so(&self.0.report())).await;
     }
 }
 

@@ -107,7 +107,11 @@ pub fn policy(choice: u64) -> Box<dyn Policy> {
 
 /// Runs the seeds asked for. `quiet` shows no progress.
 pub fn run(options: &ChaosOptions, quiet: bool) -> Campaign {
-    let seeds = options.seeds();
+    run_seeds(&options.seeds(), options, quiet)
+}
+
+/// Runs exactly these seeds, without the regression seeds that [`run`] adds.
+pub fn run_seeds(seeds: &[u64], options: &ChaosOptions, quiet: bool) -> Campaign {
     let begin = Instant::now();
     let bar = progress_bar(seeds.len() as u64, quiet);
     let queue = Mutex::new(seeds.iter().copied().enumerate());

@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_told_interval_is_a_good_one() {
-        for seed in 1..=3 {
+        for seed in 1..=berth_testkit::seeds(1, 3) {
             let (over_best, saved) = summary(&cases(seed));
             assert!(over_best <= MOST_OVER_BEST, "{over_best} over the best");
             assert!(saved >= LEAST_SAVED, "{saved} less than a fixed one");

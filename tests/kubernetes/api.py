@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
-from processes import DEADLINE
+from harness import DEADLINE
 
 PORT = 6443
 #: What a call meets while the server is away.

@@ -15,9 +15,9 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import Cluster
+from harness import Daemon
 from objects import GPU, device_class, name_of, node, node_of, pod, resource_slice
 from plane import Plane
-from processes import Daemon
 
 GPUS = 8
 NO_LIMIT = {"qps": -1}
@@ -83,7 +83,7 @@ def measure(who: str, sizes: dict[str, int], nodes: list[str], dra: bool) -> flo
             list(pool.map(plane.api.create, things))
         cluster = None if who in PEERS else berth(plane, nodes)
         scheduler = cluster.bridge(wait=False) if cluster else peer(plane, *PEERS[who], dra)
-        others = [list(cluster.masters.values()) if cluster else [], [plane.server, plane.etcd]]
+        others = [cluster.masters if cluster else [], [plane.server, plane.etcd]]
 
         def cpu() -> list[float]:
             return [sum(daemon.cpu_seconds() for daemon in group) for group in others]

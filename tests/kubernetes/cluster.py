@@ -7,9 +7,10 @@ import json
 import os
 import shutil
 
+import harness
 import objects
+from harness import Daemon, output
 from plane import HERE, Plane
-from processes import Daemon, output, until
 
 CHART = HERE.parents[1] / "deploy/helm/berth"
 
@@ -23,45 +24,17 @@ def bridge_token(plane: Plane) -> str:
     return plane.kubectl("create", "token", "berth-bridge", "-n", "berth", "--duration=24h").strip()
 
 
-class Cluster:
+class Cluster(harness.Cluster):
     def __init__(self, plane: Plane, masters: int = 1) -> None:
-        self.plane = plane
-        self.addresses = [f"127.0.0.1:{7600 + index}" for index in range(masters)]
-        self.address = ",".join(self.addresses)
-        self.agents: dict[str, Daemon] = {}
-        self.masters = {number: self.master(number) for number in range(1, masters + 1)}
-        self.masters[1].until("answers", lambda: self.berth("jobs", "-o", "json", check=False))
-
-    def daemon(self, program: str, name: str, settings: str, **env: str) -> Daemon:
-        file = self.plane.write(f"{name}.toml", f'data_dir = "{self.plane.directory / name}"\n{settings}')
-        return self.plane.start(name, program, "--config", file, **env)
-
-    def master(self, number: int) -> Daemon:
-        peers = ", ".join(f'{{ id = {peer}, address = "{at}" }}' for peer, at in enumerate(self.addresses, 1))
-        settings = f"""
-            id = {number}
-            listen = "{self.addresses[number - 1]}"
-            masters = [{peers}]
-            policy = "learned"
-            timeouts.node = "2m"  # a busy machine must lose no node
-        """
-        return self.daemon("berth-scheduler", f"master-{number}", settings)
+        super().__init__(masters, plane.directory / "berth", port=7600)
+        plane.push(self)
+        self.plane, self.logs = plane, plane.logs
+        self.masters = self.start_masters({"policy": "learned"})
 
     def agent(self, name: str, gpus: int = 0, cpus: int = 64, more: str = "", **env: str) -> Daemon:
-        declared = f'gpus = [{{ model = "a100", memory = "80GiB", count = {gpus} }}]' if gpus else ""
-        settings = f"""
-            name = "{name}"
-            masters = {json.dumps(self.addresses)}
-            accounts = "agent"
-            cpus = {cpus}
-            memory = "256GiB"
-            isolation.cgroup = "off"
-            metrics = "off"
-            {declared}
-            {more}
-        """
-        self.agents[name] = self.daemon("berth-agent", f"agent-{name}", settings, **env)
-        return self.agents[name]
+        declared = [{"model": "a100", "memory": "80GiB", "count": gpus}] if gpus else None
+        keys = {"cpus": cpus, "memory": "256GiB", "isolation.cgroup": "off", "gpus": declared}
+        return self.start_agent(name, keys, more, env={**self.env, **env})
 
     def node(self, name: str, gpus: int = 8, dra: bool = True, cpus: int = 64, **spec) -> None:
         """A made-up Node with a real agent. Without DRA it has a device plugin."""
@@ -90,9 +63,6 @@ class Cluster:
             self.plane.api.create(objects.device_class())
         self.plane.api.create(objects.resource_slice(name, uuids))
 
-    def await_agents(self) -> None:
-        until("all agents register", lambda: set(self.agents) <= set(self.berth("nodes", "-o", "name").split()))
-
     @functools.cached_property
     def token(self) -> str:
         return bridge_token(self.plane)
@@ -100,16 +70,10 @@ class Cluster:
     def bridge(self, *flags: str, name: str = "bridge", wait: bool = True) -> Daemon:
         self.await_agents()
         config = self.plane.kubeconfig(name, self.token, "berth")
-        bridge = self.plane.start(name, "berth-kube", "--addr", self.address, *flags, KUBECONFIG=str(config))
+        bridge = self.plane.start(name, "berth-kube", "--addr", self.env["BERTH_ADDR"], *flags, KUBECONFIG=str(config))
         if wait:
             bridge.says("schedules pods")
         return bridge
-
-    def berth(self, *words, **options) -> str:
-        return output("berth", "--addr", self.address, *words, cwd=self.plane.directory, **options)
-
-    def json(self, *words):
-        return json.loads(self.berth(*words, "-o", "json"))
 
     def submit(self, name: str, script: str, **settings) -> str:
         """A plain job, and its id."""
@@ -118,7 +82,3 @@ class Cluster:
 
     def jobs(self, *flags: str) -> list[dict]:
         return self.json("jobs", "--limit=1000", *flags)["jobs"]
-
-    def leader(self) -> Daemon:
-        leaders = until("a master leads", lambda: [one for one in self.json("masters")["masters"] if one["leader"]])
-        return self.masters[int(leaders[0]["id"])]

@@ -12,8 +12,8 @@ import tempfile
 from pathlib import Path
 
 from api import AWAY, PORT, Api, Refused
+from harness import Daemon, output
 from objects import condition
-from processes import Daemon, output
 
 HERE = Path(__file__).resolve().parent
 ETCD = "http://127.0.0.1:2379"
@@ -91,7 +91,7 @@ class Plane(contextlib.ExitStack):
         return file
 
     def start(self, name: str, *command, **env: str) -> Daemon:
-        daemon = Daemon(self.logs / name, [str(word) for word in command], env)
+        daemon = Daemon(self.logs / name, [str(word) for word in command], env={**os.environ, **env})
         self.callback(daemon.kill)
         return daemon
 

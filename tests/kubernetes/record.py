@@ -9,9 +9,9 @@ import urllib.request
 import uuid
 from collections.abc import Iterator
 
+from harness import DEADLINE
 from objects import ENDED, devices, name_of, node_of, thing
 from plane import ETCD, HERE, Plane
-from processes import DEADLINE
 
 
 class RecordedPlane(Plane):

@@ -6,8 +6,8 @@ import unittest
 from collections.abc import Callable
 
 from cluster import Cluster
+from harness import DEADLINE, until
 from objects import condition, name_of, node_of, thing
-from processes import DEADLINE, until
 from record import Record, RecordedPlane
 
 

@@ -22,8 +22,8 @@ import tomllib
 import yaml
 from api import PORT
 from cluster import CHART
+from harness import output, until
 from plane import Plane
-from processes import output, until
 
 ROOT = CHART.parents[2]
 BUILD = ROOT / "deploy/image/build"

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterator
 
 from api import path
+from harness import Daemon
 from kubelets import Kubelets
 from objects import ENDED, claim_template, condition, job, name_of, node_of, pod
-from processes import Daemon
 from record import Record
 from scenario import Scenario
 

@@ -6,22 +6,15 @@ import os
 import pwd
 import re
 import subprocess
-import time
 import unittest
 from pathlib import Path
 
-DEADLINE = 90
+import harness
+from harness import DEADLINE, until
+
 # The network is this host's own.
 PORTS = itertools.count(7700)
 NUMBERS = itertools.count(1)
-
-
-def until(condition, what="the condition"):
-    end = time.monotonic() + DEADLINE
-    while not (found := condition()):
-        assert time.monotonic() < end, f"{what} did not come"
-        time.sleep(0.05)
-    return found
 
 
 def logged_in(name, **env):
@@ -93,105 +86,70 @@ class Person:
             assert text in logs.stdout or not is_over, (logs, self(f"berth job {job}"))
             return text in logs.stdout and logs.stdout
 
-        return until(is_there, f"`{text}` of job {job}")
+        return until(f"`{text}` of job {job}", is_there)
 
     def job(self, job):
         return json.loads(self(f"berth job {job} -o json"))
 
     def ended(self, job):
-        until(lambda: self.job(job)["ended_at"], f"the end of job {job}")
+        self.tries(f"berth wait {job}")
         return self.job(job)["state"]
 
 
-class Cluster:
+class Cluster(harness.Cluster):
     """Masters under the account `berth`, as their unit runs them."""
 
-    def __init__(self, tls=True, masters=1, keys=""):
-        self.dir, self.tls, self.daemons, self.agents = Path(f"/srv/c{next(NUMBERS)}"), tls, {}, set()
-        self.addresses = [f"127.0.0.1:{next(PORTS)}" for _ in range(masters)]
-        self.env = {"BERTH_ADDR": ",".join(self.addresses)}
-        self.own = self.dir / "masters"
-        self.own.mkdir(parents=True)
+    def __init__(self, tls=True, masters=1, keys="", **how):
+        # No address is used twice: `berth join` remembers a certificate for it.
+        port, *_ = itertools.islice(PORTS, masters)
+        super().__init__(masters, Path(f"/srv/c{next(NUMBERS)}"), port=port, **how)
+        self.tls, self.own = tls, self.dir / "masters"
+        self.reach = {"BERTH_ADDR": self.env["BERTH_ADDR"]}
+        self.own.mkdir()
         root = Person("root")
         root(f"berth secret new-key {self.own}/keys")
-        keys = f'secret_keys = "{self.own}/keys"\naudit_log = "{self.own}/audit"\n' + keys.replace("OWN", str(self.own))
         if tls:
             root(f"berth init {self.own}/tls")
-            keys = f'tls_dir = "{self.own}/tls"\n{keys}'
         root(f"chown -R berth {self.own}")
-        listed = "".join(f'[[masters]]\nid = {n}\naddress = "{a}"\n' for n, a in enumerate(self.addresses, 1))
-        for n, address in enumerate(self.addresses, 1):
-            own = f'id = {n}\ndata_dir = "{self.own}/{n}"\nlisten = "{address}"\n{keys}\n{listed}'
-            self.start(f"m{n}", "berth-scheduler", own, "berth")
-        self.admin = Person("root", **self.env, **({"BERTH_TLS_DIR": f"{self.own}/tls/admin"} if tls else {}))
-        until(lambda: self.admin.tries("berth secret list").returncode == 0, "a leader")
-
-    def start(self, name, program, config, account, **env):
-        self.kill(name)
-        file = self.dir / f"{name}.toml"
-        file.write_text(config)
-        with open(self.dir / f"{name}.log", "w") as log:
-            quiet = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.daemons[name] = subprocess.Popen([program, "--config", file], **quiet, **logged_in(account, **env))
-
-    def kill(self, name):
-        if daemon := self.daemons.pop(name, None):
-            daemon.kill()
-            daemon.wait()
+        self.admin = Person("root", **self.reach, **({"BERTH_TLS_DIR": f"{self.own}/tls/admin"} if tls else {}))
+        self.env.update(self.admin.env)
+        files = {"secret_keys": self.own / "keys", "audit_log": self.own / "audit", "tls_dir": self.own / "tls" if tls else None}
+        self.start_masters(files, keys.replace("OWN", str(self.own)), self.own, **logged_in("berth"))
+        until("the masters agree on their version", lambda: self.admin.tries("berth secret list").returncode == 0)
 
     def log(self, name):
-        return (self.dir / f"{name}.log").read_text()
+        return self.daemons[name].log()
 
     def join(self, person, role, name, directory):
-        # On a starved machine an answer may be lost, and the token is used up by then.
-        for _ in range(3):
-            token = json.loads(self.admin(f"berth token create --role {role} --name {name} -o json"))["token"]
-            done = person.tries(f"berth join --token {token} --tls-dir {directory}")
-            if "used up" not in done.stderr:
-                break
-        assert done.returncode == 0, done
+        token = self.json("token", "create", "--role", role, "--name", name)["token"]
+        person(f"berth join --token {token} --tls-dir {directory}")
 
     def agent(self, name, keys="", account="root", **env):
         """Starts it, or starts it again with these keys."""
-        runner, data = Person(account, **self.env), self.dir / name
+        data, first = self.dir / name, 20000 + 100 * int(name[1:])
         subprocess.run(["install", "-d", "-m", "711", "-o", account, data], check=True)
+        usual = {"accounts": None, "ports": f"{first}-{first + 99}", "cpus": 4, "copies.reserve": "1MiB"}
         if self.tls:
-            keys = f'tls_dir = "{data}/tls"\n{keys}'
+            usual["tls_dir"] = data / "tls"
             if name not in self.agents:
-                self.join(runner, "node", name, data / "tls")
-        self.agents.add(name)
-        first = 20000 + 100 * int(name[1:])
-        own = f'name = "{name}"\nmasters = {self.addresses}\ndata_dir = "{data}"\nports = "{first}-{first + 99}"\n'
-        self.start(
-            name, "berth-agent", f'{own}cpus = 4\nmetrics = "off"\ncopies.reserve = "1MiB"\n{keys}', account, **env
-        )
-
-        def is_there():
-            assert self.daemons[name].poll() is None, self.log(name)
-            return "registering" in self.log(name) and "files" in self.admin.tries(f"berth node {name}").stdout
-
-        until(is_there, f"node {name}")
+                self.join(Person(account, **self.reach), "node", name, data / "tls")
+        agent = self.start_agent(name, usual, keys, **logged_in(account, **env))
+        agent.says("registering")
+        agent.until("takes files", lambda: "files" in self.berth("node", name, check=False))
 
     def person(self, account, name=None, role="submitter"):
-        person = Person(account, **self.env)
+        person = Person(account, **self.reach)
         if self.tls:
             self.join(person, role, name or account, f"{person.dir}-tls")
             person.env["BERTH_TLS_DIR"] = f"{person.dir}-tls"
         return person
 
     def count(self, text):
-        return sum(len(re.findall(text, self.log(name))) for name in self.agents)
+        return sum(len(re.findall(text, self.log(name))) for name in self.agents & set(self.daemons))
 
     def close(self):
-        died = {
-            name: f"{daemon.returncode} {self.log(name)[-1500:]}"
-            for name, daemon in self.daemons.items()
-            if daemon.poll()
-        }
-        for name in list(self.daemons):
-            self.kill(name)
-        for name in self.agents:
-            self.admin.tries(f"berth-agent keeper-stop --grace 100ms --dir {self.dir / name}")
+        died = {name: daemon.log()[-1500:] for name, daemon in self.daemons.items() if daemon.process.poll()}
+        super().close()
         assert not died, died
 
 

@@ -44,22 +44,16 @@ class Host:
 class Hosts(Cluster):
     """A cluster whose agents each have a host."""
 
+    host = BRIDGE
+
     def __init__(self, names, **how):
         self.hosts = {name: Host(f"host-{name}") for name in names}
         super().__init__(**how)
 
-    @property
-    def addresses(self):
-        return self._addresses
-
-    @addresses.setter
-    def addresses(self, on_loopback):
-        self._addresses = [address.replace("127.0.0.1", BRIDGE) for address in on_loopback]
-
-    def start(self, name, program, config, account, **env):
+    def start(self, name, program, config, **how):
         if host := self.hosts.get(name):
             program, config = host.program(program), f'address = "{host.address}"\n{config}'
-        super().start(name, program, config, account, **env)
+        return super().start(name, program, config, **how)
 
     def close(self):
         try:

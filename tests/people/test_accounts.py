@@ -5,7 +5,8 @@ import json
 import os
 from pathlib import Path
 
-from cluster import PORTS, Person, Scenario, owner, until
+from cluster import PORTS, Person, Scenario, logged_in, owner
+from harness import until
 from tasks import DRIVER, GPUS, OPENS_GPUS, REPORT, SAVES_AND_RESUMES, SAY
 
 WHO = "id; echo $HOME $USER $SHELL; grep -E '^([UG]id|Cap(Prm|Eff|Amb)):' /proc/self/status"
@@ -82,7 +83,7 @@ class OneNode(Scenario):
         sources.write_text("passwd: files sss\ngroup: files sss\n")
         late = self.cluster.person("bob", "late")
         job = late.submit("id -un", work_dir="/tmp")
-        until(lambda: "does not answer" in late(f"berth job {job}; berth why {job}"), "the reason")
+        until("the reason", lambda: "does not answer" in late(f"berth job {job}; berth why {job}"))
         self.admin("useradd --create-home late")
         self.assertEqual(late.ended(job), "completed")
         self.assertEqual(late(f"berth logs {job}"), "late")
@@ -117,7 +118,7 @@ class OneNode(Scenario):
         self.ada(f"scancel {held}")
 
     def test_who_has_no_home_can_join(self):
-        self.cluster.join(Person("bob", **self.cluster.env, HOME="/none"), "viewer", "homeless", "tls")
+        self.cluster.join(Person("bob", **self.cluster.reach, HOME="/none"), "viewer", "homeless", "tls")
 
     def test_a_task_opens_its_own_gpus_alone(self):
         self.assertIn("devices by mount namespace", self.ada("berth node n1"))
@@ -159,7 +160,7 @@ class OneNode(Scenario):
         serve = "$s = IO::Socket::INET->new(LocalPort => 7001, Listen => 5); print { $s->accept } 'private' while 1"
         hers = self.ada.submit(["perl", "-MIO::Socket::INET", "-e", serve])
         his = self.bob.start("echo ready; sleep 600")
-        until(lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7001").stdout, "her server")
+        until("her server", lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7001").stdout)
         for person, job, told in ((self.ada, hers, "private"), (self.bob, hers, ""), (self.bob, his, "")):
             port = next(PORTS)
             read = f"until cat < /dev/tcp/127.0.0.1/{port} || ! kill -0 $!; do sleep 0.1; done"
@@ -170,14 +171,14 @@ class OneNode(Scenario):
         serve = "$s = IO::Socket::INET->new(LocalPort => 7003, Listen => 5, Reuse => 1);"
         serve += "print { $s->accept } $ENV{BERTH_ATTEMPT} while 1"
         job, port = self.ada.submit(["perl", "-MIO::Socket::INET", "-e", serve]), next(PORTS)
-        until(lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7003").stdout, "her server")
+        until("her server", lambda: self.ada.tries("cat < /dev/tcp/127.0.0.1/7003").stdout)
         pid = self.ada(f"berth forward {job} {port}:7003 > /dev/null 2>&1 & echo $!")
         self.addCleanup(self.ada.tries, f"kill {pid}")
         read = f"cat < /dev/tcp/127.0.0.1/{port}"
-        until(lambda: self.ada.tries(read).stdout == "1", "the first attempt")
+        until("the first attempt", lambda: self.ada.tries(read).stdout == "1")
         self.assertEqual(self.bob.tries(read).stdout, "")
         self.ada(f"berth requeue {job}")
-        until(lambda: self.ada.tries(read).stdout == "2", "the second attempt")
+        until("the second attempt", lambda: self.ada.tries(read).stdout == "2")
 
     def test_a_task_reaches_nothing_of_another(self):
         job, hers = self.hers()
@@ -243,7 +244,7 @@ class Changes(Scenario):
             f"umask 077; {SAVES_AND_RESUMES}", node_labels={"pair": "1"}, checkpoint={"copies": 1, "grace": "0s"}
         )
         self.cluster.agent("n3", 'labels.pair = "1"')
-        until(lambda: self.cluster.count("a checkpoint was copied here"), "a copy")
+        until("a copy", lambda: self.cluster.count("a checkpoint was copied here"))
         self.assertNotIn("copied here", self.cluster.log("n6"))
         original = self.cluster.dir / f"n2/checkpoints/{job}"
         self.assertEqual((original / "epoch-1/5/berth-manifest.json").owner(), "ada")
@@ -265,7 +266,7 @@ class OneHost(Scenario):
 
     @classmethod
     def setUpClass(cls):
-        cls.begin(tls=False, keys='socket = "OWN/berth.sock"\naccounts = "send"')
+        cls.begin(tls=False, short_detectors=True, keys='socket = "OWN/berth.sock"\naccounts = "send"')
         cls.cluster.agent("n1", "account_rules.same_name = false")
 
     def test_callers_are_who_the_kernel_says(self):
@@ -289,11 +290,11 @@ class OneHost(Scenario):
             self.cluster.agent(name, 'labels.pair = "1"')
         keys = {"workers": 2, "gang": False, "cpus": 3, "node_labels": {"pair": "1"}, "restart": {"max_restarts": 1}}
         job = self.ada.start("echo $BERTH_NODE_NAME ready; sleep 600", **keys)
-        lost = until(lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout).split()[0]
+        lost = until("its output", lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout).split()[0]
         self.cluster.agent("n6", 'labels.pair = "1"')
         self.cluster.kill(lost)
-        until(lambda: "job.replaced" in self.ada("berth events --since 5m -o json"))
-        until(lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout == "n6 ready\n")
+        until("the replacement", lambda: "job.replaced" in self.ada("berth events --since 5m -o json"))
+        until("the new task", lambda: self.ada.tries(f"berth logs {job} --rank 1").stdout == "n6 ready\n")
         self.assertEqual(self.ada(f"berth shell {job} --rank 1 -- printenv BERTH_NODE_NAME"), "n6")
 
     def test_masters_refuse_at_once(self):
@@ -302,11 +303,11 @@ class OneHost(Scenario):
 
     def test_an_agent_that_is_root_obeys_no_master_of_a_user(self):
         master = f'id = 1\ndata_dir = "{self.bob.dir}/m"\nlisten = "127.0.0.1:7699"\n[[masters]]\nid = 1\naddress = "127.0.0.1:7699"'
-        self.cluster.start("his", "berth-scheduler", master, "bob")
-        until(lambda: self.bob.tries("berth --addr 127.0.0.1:7699 status").returncode == 0)
+        self.cluster.start("his", "berth-scheduler", master, **logged_in("bob"))
+        until("his master", lambda: self.bob.tries("berth --addr 127.0.0.1:7699 status").returncode == 0)
         self.cluster.agents.add("n9")
         self.cluster.start(
-            "n9", "berth-agent", f'masters = ["127.0.0.1:7699"]\ndata_dir = "{self.cluster.dir}/n9"', "root"
+            "n9", "berth-agent", f'masters = ["127.0.0.1:7699"]\ndata_dir = "{self.cluster.dir}/n9"', **logged_in("root")
         )
-        until(lambda: "must run as root or a system account" in self.cluster.log("n9"))
+        until("the refusal", lambda: "must run as root or a system account" in self.cluster.log("n9"))
         self.assertNotIn("registering", self.cluster.log("n9"))

@@ -5,7 +5,8 @@ import os
 import unittest
 from pathlib import Path
 
-from cluster import Scenario, until
+from cluster import Scenario
+from harness import until
 from images import LOGIN, Registry, root_file_system
 from tasks import DRIVER, GPUS, OPENS_GPUS, SAVES_AND_RESUMES, SAY
 
@@ -86,7 +87,7 @@ class Containers(Scenario):
         self.ada(f"berth cancel {job}")
         self.ada.ended(job)
         self.assertEqual(self.ada(f"berth logs {job}"), "ready\n1 inside")
-        until(lambda: self.admin.tries("pgrep -u ada").returncode == 1, "the end of all its processes")
+        until("the end of all its processes", lambda: self.admin.tries("pgrep -u ada").returncode == 1)
 
     def test_an_image_is_pulled_once_for_each_digest(self):
         image, layer = self.registry.push("team/moving", "one")
@@ -131,7 +132,7 @@ class Containers(Scenario):
         self.assertEqual(self.ada.ended(self.ada.submit("true", image="none.sif", array="1-3")), "failed")
         self.assertNotIn("job.evicted", self.bob("berth events --since 5m -o json"))
         self.ada.submit("sleep 600", image=self.image, gpus=2, priority=9)
-        until(lambda: self.bob.job(low)["state"] != "running", "an eviction for an image that there is")
+        until("an eviction for an image that there is", lambda: self.bob.job(low)["state"] != "running")
 
     @only_apptainer
     def test_a_file_is_imported_and_known_by_its_digest(self):

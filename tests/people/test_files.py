@@ -4,7 +4,8 @@ import json
 import re
 import socket
 
-from cluster import Person, Scenario, owner, until
+from cluster import Person, Scenario, owner
+from harness import until
 
 EVERY_NODE = {"workers": 3, "cpus": 3}
 
@@ -168,6 +169,6 @@ class Files(Scenario):
     def test_a_fetch_ends_with_its_job(self):
         with socket.create_server(("127.0.0.1", 0)) as silent:
             job = self.ada.submit("true", datasets={"d": f"http://127.0.0.1:{silent.getsockname()[1]}/x"})
-            until(lambda: self.admin.tries("pgrep -u nobody curl").stdout, "the fetch")
+            until("the fetch", lambda: self.admin.tries("pgrep -u nobody curl").stdout)
             self.ada(f"berth cancel {job}")
-            until(lambda: not self.admin.tries("pgrep -u nobody").stdout, "its end")
+            until("its end", lambda: not self.admin.tries("pgrep -u nobody").stdout)

@@ -9,7 +9,8 @@ import shutil
 import signal
 from pathlib import Path
 
-from cluster import Scenario, until
+from cluster import Scenario
+from harness import until
 from hosts import Hosts
 from tasks import GPUS
 
@@ -90,7 +91,7 @@ class Launchers(Scenario):
         # Asking the cluster costs more than looking at files.
         looks = itertools.count()
         with contextlib.suppress(AssertionError):
-            until(lambda: are_there() or next(looks) % 20 == 19 and self.ada.job(self.job)["ended_at"])
+            until("the ranks", lambda: are_there() or next(looks) % 20 == 19 and self.ada.job(self.job)["ended_at"])
         if not are_there():
             self.fail(f"no `{name}` of {ranks}: {self.logs()}")
         return [json.loads(file.read_text()) for file in files]

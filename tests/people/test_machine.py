@@ -6,7 +6,8 @@ import re
 import unittest
 from pathlib import Path
 
-from cluster import PORTS, Person, Scenario, until
+from cluster import PORTS, Person, Scenario
+from harness import until
 from tasks import DRIVER, GPUS, OPENS_GPUS
 
 LIBRARIES = Path("/srv/driver")
@@ -42,7 +43,7 @@ class Own(unittest.TestCase):
         ada, address = with_driver("ada"), f"127.0.0.1:{next(PORTS)}"
         pid = ada(f"berth dev --port {address.split(':')[1]} > said 2>&1 & echo $!")
         self.addCleanup(ada, f"kill {pid}; while kill -0 {pid}; do sleep 0.1; done")
-        until(lambda: "this machine's 2 GPUs" in ada("cat said"), "the real GPUs")
+        until("the real GPUs", lambda: "this machine's 2 GPUs" in ada("cat said"))
         ada.env["BERTH_ADDR"] = address
         self.assertEqual(ada("berth run -g 1 id -un"), "ada")
         self.assertNotIn("ada\n", Person("bob", BERTH_ADDR=address).fails("berth --timeout 2s run id -un"))
@@ -71,7 +72,7 @@ class Own(unittest.TestCase):
         self.assertRegex(ada.fails("berth doctor --local"), r"error +this machine: fabric")
         self.addCleanup(ada, "berth down --purge")
         ada("berth up")
-        until(lambda: "fabric" in ada.tries("berth nodes; berth node n1").stdout, "the node's fault")
+        until("the node's fault", lambda: "fabric" in ada.tries("berth nodes; berth node n1").stdout)
 
 
 class Filtered(Scenario):

@@ -3,7 +3,8 @@
 import json
 import os
 
-from cluster import Scenario, until
+from cluster import Scenario
+from harness import until
 
 VALUE = "p4ss $(id) 'w\"ord"
 
@@ -33,7 +34,7 @@ class Secrets(Scenario):
         self.assertNotIn("p4ss", ada(f"berth job {job} -o json; berth secret list; berth events --since 5m"))
         file = ada(f"berth logs {job}").split()[0]
         ada(f"berth cancel {job}")
-        until(lambda: not os.path.exists(file), "the end of the file")
+        until("the end of the file", lambda: not os.path.exists(file))
         self.assertIn("name it in `secret_files`", ada.refused("true", secrets=["FILE"]))
 
     def test_mistakes_are_told_without_the_value(self):
@@ -76,7 +77,7 @@ class Secrets(Scenario):
         job = self.ada.submit("sleep 600")
         self.bob.fails(f"berth cancel {job}; berth hold {job}; berth drain n1")
         self.ada("berth secret set LAST", "x")
-        until(lambda: "LAST" in audit.read_text())
+        until("the last entry", lambda: "LAST" in audit.read_text())
         lines = [json.loads(line) for line in audit.read_text().splitlines()][-5:]
         self.assertEqual(
             [(line["who"], line["call"], line["object"], line["result"]) for line in lines],

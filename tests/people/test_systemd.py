@@ -6,7 +6,8 @@ import subprocess
 import unittest
 from pathlib import Path
 
-from cluster import Person, until
+from cluster import Person
+from harness import until
 from tasks import DRIVER, OPENS_GPUS
 from test_machine import GROUPS, with_driver
 
@@ -66,15 +67,15 @@ class Team(unittest.TestCase):
             children = subprocess.run(["pgrep", "-P", str(self.machine.pid), "-x", "systemd"], capture_output=True, check=False)
             return children.stdout.decode().strip()
 
-        root, ada, bob = (Booted(name, until(init, "systemd")) for name in ("root", "ada", "bob"))
-        until(lambda: root.tries("systemctl is-active multi-user.target").returncode == 0, "the end of the boot")
+        root, ada, bob = (Booted(name, until("systemd", init)) for name in ("root", "ada", "bob"))
+        until("the end of the boot", lambda: root.tries("systemctl is-active multi-user.target").returncode == 0)
         return root, ada, bob
 
     def power_off(self):
         self.machine.kill()
         self.machine.wait()
         remove = f"find {self.group} -depth -type d -delete"
-        until(lambda: Person("root").tries(remove).returncode == 0, "the group's end")
+        until("the group's end", lambda: Person("root").tries(remove).returncode == 0)
 
     def test_one_command_gives_a_cluster_that_outlasts_restarts_and_a_power_cut(self):
         root, ada, bob = self.boot()

@@ -19,12 +19,12 @@ from cluster import ADDRESS, PROJECT, Cluster, project
 
 def open_directory(cluster: Cluster, fixture: Path) -> None:
     unpack = ["tar", "--extract", "--no-same-owner", "--file", fixture / "directory.tar.gz"]
-    subprocess.run(unpack, cwd=cluster.home, check=True)
+    subprocess.run(unpack, cwd=cluster.dir, check=True)
 
 
 def open_backup(cluster: Cluster, fixture: Path) -> None:
     open_directory(cluster, fixture)
-    old = cluster.data.rename(cluster.home / "old")
+    old = cluster.data.rename(cluster.dir / "old")
     cluster.berth("restore", fixture / "state.backup", "--data-dir", cluster.data, "--id", "1", "--address", ADDRESS)
     # A backup has no uploads: an operator copies them.
     shutil.copytree(old / "uploads", cluster.data / "uploads", dirs_exist_ok=True)

@@ -10,17 +10,18 @@ import contextlib
 import fcntl
 import os
 import shutil
-import subprocess
+import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+import harness
 
 HERE = Path(__file__).resolve().parent
 PROJECT = Path("/tmp/berth-released-project")
 #: Below the ports of `tests/src/ports.rs`.
 PORT = 11_500
 ADDRESS = f"127.0.0.1:{PORT}"
-PORTS_PER_AGENT = 100
-DEADLINE_S = 60
 
 
 @contextlib.contextmanager
@@ -38,70 +39,20 @@ def project() -> Iterator[None]:
         os.close(lock)
 
 
-class Cluster(contextlib.ExitStack):
-    """Its processes end with the block of `with`. `env` is for all of them."""
+class Cluster(harness.Cluster):
+    """`env` is for all its processes."""
 
     def __init__(self, programs: Path, home: Path, env: dict[str, str] | None = None) -> None:
-        super().__init__()
-        home.mkdir(exist_ok=True)
-        self.programs, self.home = programs, home
-        self.client = programs / "berth"
+        super().__init__(1, home, {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(home), **(env or {})}, PORT)
         self.data, self.secret_keys = home / "data", home / "secret-keys"
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), **(env or {})}
 
-    def berth(self, *arguments: str | Path, typed: str = "", umask: int = 0o022, code: int = 0) -> str:
-        done = subprocess.run(
-            [self.client, *arguments],
-            cwd=PROJECT,
-            env={**self.env, "BERTH_ADDR": ADDRESS},
-            input=typed,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            umask=umask,
-            check=False,
-        )
-        assert done.returncode == code, done
-        return done.stdout
+    def berth(self, *words: Any, typed: str = "", umask: int = 0o022, **how: Any) -> str:
+        return super().berth(*words, cwd=PROJECT, stdin=typed, umask=umask, **how)
 
     def start_master(self) -> None:
-        text = f"""
-            id = 1
-            data_dir = "{self.data}"
-            listen = "{ADDRESS}"
-            secret_keys = "{self.secret_keys}"
-            disk_reserve = "1MiB"
-            check_every = 1
-            masters = [{{ id = 1, address = "{ADDRESS}" }}]
-        """
-        self._start("berth-scheduler", "master", text)
-        # `berth` waits for a leader, but hardly for a process that does not listen yet.
-        wait = f"until '{self.programs}/berth' --addr {ADDRESS} status; do sleep 0.1; done"
-        subprocess.run(["sh", "-c", wait], env=self.env, capture_output=True, timeout=DEADLINE_S, check=True)
+        [master] = self.start_masters({"data_dir": self.data, "secret_keys": self.secret_keys, "disk_reserve": "1MiB", "check_every": 1})
+        # Fixtures are directories that were closed in good order.
+        self.callback(master.kill, signal.SIGTERM)
 
     def start_agents(self) -> None:
-        for number in (1, 2):
-            data, first = self.home / f"n{number}", PORT + number * PORTS_PER_AGENT
-            text = f"""
-                name = "n{number}"
-                data_dir = "{data}"
-                masters = ["{ADDRESS}"]
-                accounts = "agent"
-                metrics = "off"
-                cpus = 8
-                memory = "16GiB"
-                ports = "{first}-{first + PORTS_PER_AGENT - 1}"
-                gpus = [{{ model = "a100", memory = "40GiB", count = 2 }}]
-            """
-            stop = [self.programs / "berth-agent", "keeper-stop", "--grace", "0s", "--dir", data]
-            self.callback(subprocess.run, stop, capture_output=True, timeout=DEADLINE_S, check=False)
-            self._start("berth-agent", f"n{number}", text)
-
-    def _start(self, program: str, name: str, text: str) -> None:
-        config = self.home / f"{name}.toml"
-        config.write_text(text)
-        with (self.home / f"{name}.log").open("a") as log:
-            command = [self.programs / program, "--config", config]
-            daemon = subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self.callback(daemon.wait, DEADLINE_S)
-        self.callback(daemon.terminate)
+        self.start_nodes(2, address=None, cpus=8, memory="16GiB", gpus=[{"model": "a100", "memory": "40GiB", "count": 2}])

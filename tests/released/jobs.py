@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import time
 from typing import Any
 
 from cluster import PROJECT, Cluster
 
-DEADLINE_S = 120
 SECRET = "it's a $ecret"
 SWEEP = {"LR": ["0.1", "1e-3"]}
 ONCE = {"max_restarts": 0}
@@ -131,14 +129,13 @@ def submit(cluster: Cluster, release: str) -> None:
 
 
 def wait_for_ends(cluster: Cluster, but: set[str]) -> list[dict[str, Any]]:
-    end = time.monotonic() + DEADLINE_S
-    while True:
-        jobs = json.loads(cluster.berth("jobs", "--all", "--limit", "200", "-o", "json"))["jobs"]
-        left = [job for job in jobs if job["state"] not in ENDED and job["name"] not in but]
-        if not left:
-            return sorted(jobs, key=lambda job: job["name"])
-        assert time.monotonic() < end, f"these do not end: {json.dumps(left, indent=1)}"
-        time.sleep(0.3)
+    def listed() -> list[dict[str, Any]]:
+        return sorted(cluster.json("jobs", "--all", "--limit", "200")["jobs"], key=lambda job: job["name"])
+
+    for job in listed():
+        if job["state"] not in ENDED and job["name"] not in but:
+            cluster.berth("wait", job["id"], check=False)
+    return listed()
 
 
 def outcome(cluster: Cluster, release: str) -> str:

@@ -9,7 +9,8 @@ from datetime import datetime
 from itertools import pairwise
 from statistics import median
 
-from cluster import ROOT, Cluster, Job, send, until
+from cluster import ROOT, Cluster, Job, send
+from harness import until
 
 PROGRAMS = ROOT / "tests/resizing/programs"
 ROUNDS = 3
@@ -63,7 +64,7 @@ def pause(job: Job, pid: int, since: float) -> tuple[float, int]:
 
 def in_place() -> None:
     pauses: dict[str, list[tuple[float, int]]] = {}
-    with Cluster() as cluster:
+    with Cluster(short_detectors=True) as cluster:
         command = f"python {ROOT}/examples/gang/train.py --width 2500 --steps 99999 --sleep 0.1 --log {{log}}"
         job = cluster.submit(command, workers=2, restart={"max_restarts": 99})
         pids = job.trains(2)
@@ -95,7 +96,7 @@ def silent_node(cluster: Cluster, command: str) -> None:
     job = cluster.submit(command, min_workers=2, max_workers=4, borrow=False)
     pids = job.trains(4)
     job.settled()
-    frozen = [cluster.daemon("agent-" + job.details()["current_attempt"]["tasks"][3]["node"]), pids[2], pids[3]]
+    frozen = [cluster.daemons[job.details()["current_attempt"]["tasks"][3]["node"]].process.pid, pids[2], pids[3]]
     began = time.time()
     send(signal.SIGSTOP, *frozen)
     try:
@@ -110,7 +111,7 @@ def silent_node(cluster: Cluster, command: str) -> None:
 
 
 def overhead() -> None:
-    with Cluster() as cluster:
+    with Cluster(short_detectors=True) as cluster:
         job = cluster.submit(f"python {PROGRAMS}/overhead.py", workers=2)
         job.wait()
         print("steps of 100 ms that are never resized, beside a plain loop:", job.logs().strip())

@@ -6,14 +6,14 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import sys
-import tempfile
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
+
+import harness
+from harness import until
 
 ROOT = Path(__file__).resolve().parents[2]
 T = TypeVar("T")
@@ -29,46 +29,22 @@ class Step(NamedTuple):
     pid: int
 
 
-def until(what: str, find: Callable[[], T | None], seconds: float = 120) -> T:
-    """Waits for something that is true."""
-    deadline = time.monotonic() + seconds
-    while not (found := find()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"not within {seconds} s: {what}")
-        time.sleep(0.03)
-    return found
-
-
-class Cluster(contextlib.AbstractContextManager["Cluster"]):
+class Cluster(harness.Cluster):
     """Its directory is also where jobs work."""
 
-    def __init__(self, masters: int = 1, agents: int = 2, gpus: int = 2, policy: str = "fifo") -> None:
-        self._temporary = tempfile.TemporaryDirectory(prefix="resizing-")
-        self.dir = Path(self._temporary.name)
-        self._env = {**os.environ, "BERTH_DIR": str(self.dir / "c"), "XDG_CONFIG_HOME": str(self.dir)}
+    def __init__(self, masters: int = 1, agents: int = 2, gpus: int = 2, policy: str = "fifo", short_detectors: bool = False) -> None:
+        super().__init__(masters, short_detectors=short_detectors)
         self._jobs = 0
-        self.berth("up", f"--masters={masters}", f"--agents={agents}", f"--gpus-per-agent={gpus}", f"--policy={policy}", "--cpus-per-agent=16")
+        try:
+            self.start_masters({"policy": policy})
+            self.start_nodes(agents, cpus=16, private=True, gpus=[{"model": "sim", "memory": "16GiB", "count": gpus}])
+        except BaseException:
+            self.close()
+            raise
 
-    def __exit__(self, *_error: object) -> None:
-        self.berth("down", check=False)
-        self._temporary.cleanup()
-
-    def crash(self, name: str) -> None:
-        """Kills a daemon, and starts it again a second later where `berth down` finds it."""
-        pid = self.daemon(name)
-        words = Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").split("\0")
-        send(signal.SIGKILL, pid)
-        time.sleep(1)
-        again = subprocess.Popen(words, env=self._env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
-        began = Path(f"/proc/{again.pid}/stat").read_text().rpartition(")")[2].split()[19]
-        (self.dir / "c" / name / "pid").write_text(f"{again.pid} {began}\n")
-        threading.Thread(target=again.wait, daemon=True).start()
-
-    def berth(self, *words: object, check: bool = True) -> str:
-        """What a command prints."""
-        done = subprocess.run(["berth", *map(str, words)], env=self._env, capture_output=True, text=True, check=False, timeout=300)
-        if check and done.returncode:
-            raise RuntimeError(f"berth {words}: {done.stdout}{done.stderr}")
+    def berth(self, *words: Any, **how: Any) -> str:
+        """What a command prints, with its errors."""
+        done = self.run(*words, timeout=300, **how)
         return done.stdout if "json" in words else done.stdout + done.stderr
 
     def submit(self, command: str, **keys: Any) -> Job:
@@ -81,18 +57,9 @@ class Cluster(contextlib.AbstractContextManager["Cluster"]):
         (work / "job.json").write_text(json.dumps({"command": command, "gpus": 1, "cpus": 1, "work_dir": str(work), "env": env, **keys}))
         return Job(self, json.loads(self.berth("submit", work / "job.json", "-o", "json"))["id"], work)
 
-    def leader(self) -> str:
-        """Its name as a daemon."""
-        rows = self.berth("masters").splitlines()
-        return "master-" + next(row for row in rows if "leader" in row).split()[0]
-
     @staticmethod
     def is_alive(pid: int) -> bool:
         return Path(f"/proc/{pid}").exists()
-
-    def daemon(self, name: str) -> int:
-        """The process id of one such as `master-1` or `agent-n2`."""
-        return int((self.dir / "c" / name / "pid").read_text().split()[0])
 
 
 class Job:
@@ -125,8 +92,8 @@ class Job:
         """Tells its story if that does not come."""
         try:
             return until(what, find, 180)
-        except TimeoutError as error:
-            raise TimeoutError(f"{error}\n{self.story()}") from None
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.story()}") from None
 
     def settled(self) -> None:
         """Waits until the log has its generation."""

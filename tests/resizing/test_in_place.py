@@ -7,7 +7,8 @@ import tempfile
 import time
 import unittest
 
-from cluster import ROOT, Cluster, send, until
+from cluster import ROOT, Cluster, send
+from harness import Daemon, until
 
 TRAIN = f"python {ROOT}/examples/gang/train.py --log {{log}}"
 SLOW = "--sleep 0.03"
@@ -116,18 +117,20 @@ class Long(unittest.TestCase):
 
     def test_anybody_may_die_in_the_middle_of_a_change(self):
         dice = random.Random(1)
-        with Cluster(masters=3) as cluster:
+        with Cluster(masters=3, short_detectors=True) as cluster:
             job = cluster.submit(f"{TRAIN} {SLOW} --steps 99999", workers=2, restart=MANY, checkpoint={"every": "1s"})
             pids = job.trains(2)
             for turn in range(30):
                 job.settled()
                 size = dice.choice([size for size in (1, 2, 3) if size != len(pids)])
-                agent = f"agent-n{dice.randint(1, 2)}"
+                agent = cluster.daemons[f"n{dice.randint(1, 2)}"]
                 victim = [dice.choice(list(pids.values())), cluster.leader(), agent][turn % 3]
                 job.scale(size)
                 time.sleep(dice.uniform(0, 0.8))
-                if isinstance(victim, str):
-                    cluster.crash(victim)
+                if isinstance(victim, Daemon):
+                    victim.kill()
+                    time.sleep(1)
+                    victim.start()
                 else:
                     send(signal.SIGKILL, victim)
                 pids = job.trains(size, without=victim)

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import lightning
 import transformers.trainer  # noqa: F401 (once, for all forks)
-from cluster import ROOT, send, until
+from cluster import ROOT, send
+from harness import until
 
 PROGRAMS = ROOT / "tests/resizing/programs/same"
 STOPPED = 75

@@ -8,7 +8,8 @@ import sys
 import unittest
 from pathlib import Path
 
-from cluster import ROOT, Cluster, send, until
+from cluster import ROOT, Cluster, send
+from harness import until
 
 PROGRAMS = ROOT / "tests/resizing/programs"
 LIBRARIES = {
@@ -57,7 +58,7 @@ class Quick(unittest.TestCase):
         file = Path(f"{self.job.work}/out{self.attempt}")
         try:
             until("the next attempt", lambda: file.exists() and file.read_text().endswith("}"), 60)
-        except TimeoutError:
+        except AssertionError:
             self.fail(self.job.story())
         until("its steps", lambda: "job.running" in self.job.events().splitlines()[-1] and (self.job.details()["progress"] or {}).get("step", 0) > 5)
         return json.loads(file.read_text())

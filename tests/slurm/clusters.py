@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
+
+from harness import Cluster
 
 HERE = Path(__file__).resolve().parent
 #: A Debian 13 with Slurm 24.11, which `make slurm` makes.
@@ -21,33 +21,17 @@ def environment(directory: Path) -> dict[str, str]:
     return {"PATH": os.environ["PATH"], "HOME": str(directory), "USER": getpass.getuser(), "LC_ALL": "C", "TZ": "UTC", "CASES": str(HERE / "cases")}
 
 
-@contextlib.contextmanager
-def berth(*options: str) -> Iterator[tuple[Path, dict[str, str]]]:
-    """A directory to work in, and an environment in which Slurm's commands are Berth's."""
-    with tempfile.TemporaryDirectory(prefix="slurm-") as name:
-        directory = Path(name, "work")
-        directory.mkdir()
-        env = {**environment(directory), "BERTH_DIR": f"{name}/c"}
-
-        def call(*words: str) -> None:
-            done = subprocess.run(["berth", *words], env=env, check=False, capture_output=True, text=True, timeout=120)
-            if done.returncode:
-                raise RuntimeError(done.stderr)
-
-        try:
-            nodes = ["--agents=2", "--gpus-per-agent=4", "--gpu-model=a100", "--cpus-per-agent=16", "--memory-per-agent=32000MiB"]
-            call("up", "--masters=1", *nodes, *options)
-            call("slurm", "install", f"{name}/bin")
-            call("slurm", "import", "--apply", str(HERE / "slurm.conf"))
-            yield directory, {**env, "PATH": f"{name}/bin:{env['PATH']}"}
-        finally:
-            call("down")
-
-
 def under_berth(command: list[str]) -> str:
-    """What a command prints."""
-    with berth() as (directory, env):
-        return run(command, directory, env).replace(str(directory), "DIR")
+    """What a command prints where Slurm's commands are Berth's. It finds the master by SCHEDULER_PID and SCHEDULER_CONFIG."""
+    with tempfile.TemporaryDirectory(prefix="slurm-") as name, Cluster(env=environment(Path(name))) as cluster:
+        cluster.berth("secret", "new-key", "keys")
+        [master] = cluster.start_masters({"policy": "learned", "secret_keys": cluster.dir / "keys", "users": []})
+        cluster.start_nodes(2, cpus=16, memory="32000MiB", private=True, gpus=[{"model": "a100", "memory": "16GiB", "count": 4}])
+        cluster.berth("slurm", "install", cluster.dir / "bin")
+        cluster.berth("slurm", "import", "--apply", HERE / "slurm.conf")
+        env = {**cluster.env, "PATH": f"{cluster.dir}/bin:{cluster.env['PATH']}"}
+        env.update(SCHEDULER_PID=str(master.process.pid), SCHEDULER_CONFIG=str(master.command[-1]))
+        return run(command, Path(name), env).replace(name, "DIR")
 
 
 def under_slurm(command: list[str]) -> str:

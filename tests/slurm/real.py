@@ -9,8 +9,9 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from pathlib import Path
+
+from harness import Daemon, run
 
 HERE = Path(__file__).resolve().parent
 DATABASE = ["--no-defaults", "--user=root", "--datadir=/run/db", "--tmpdir=/run", "--innodb-log-file-size=16M"]
@@ -55,13 +56,7 @@ def configure() -> None:
 
 def start(daemon: list[str], is_up: str) -> None:
     """Waits until a command of the shell succeeds."""
-    with Path("/run/log").open("a") as log:
-        subprocess.Popen(daemon, stdout=log, stderr=log)
-    deadline = time.monotonic() + 120
-    while subprocess.run(is_up, shell=True, capture_output=True, check=False).returncode:
-        if time.monotonic() > deadline:
-            sys.exit(f"{daemon[0]} has not come up:\n{Path('/run/log').read_text()[-3_000:]}")
-        time.sleep(0.2)
+    Daemon(Path(f"/run/{daemon[0]}.log"), daemon).until("comes up", lambda: run("sh", "-c", is_up, check=False).returncode == 0)
 
 
 if __name__ == "__main__":

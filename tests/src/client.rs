@@ -19,6 +19,8 @@ pub const TRY: Duration = Duration::from_secs(2);
 pub const PATIENCE: Duration = Duration::from_secs(30);
 /// Pause between two tries.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Longest wait for an event: some changes have none, and a stream may come from a frozen master.
+const QUIET: Duration = Duration::from_millis(250);
 
 /// Channels to all masters.
 #[derive(Debug)]
@@ -183,6 +185,35 @@ impl Client {
         Ok(explained(answer)?.into_inner().text)
     }
 
+    /// Looks again after each event of a job.
+    async fn watch<T>(
+        &self,
+        job: u64,
+        what: &str,
+        deadline: Duration,
+        look: impl AsyncFnMut() -> Result<T, String>,
+    ) -> anyhow::Result<(T, Duration)> {
+        let mut events: Option<tonic::Streaming<v1::Event>> = None;
+        let next_event = async |pause| {
+            if let Some(stream) = &mut events {
+                if let Ok(Ok(None) | Err(_)) = tokio::time::timeout(QUIET, stream.message()).await {
+                    events = None;
+                }
+                return;
+            }
+            tokio::time::sleep(pause).await;
+            let mut jobs = JobsClient::new(self.channel(self.good.load(Ordering::Relaxed)));
+            let opening = jobs.watch(v1::WatchRequest {
+                from_seq: 0,
+                job: Some(job),
+            });
+            if let Ok(Ok(stream)) = tokio::time::timeout(QUIET, opening).await {
+                events = Some(stream.into_inner());
+            }
+        };
+        wait::pausing(what, deadline, look, next_event).await
+    }
+
     /// Waits until `seen` says so about a job, and tells how long it took.
     ///
     /// # Errors
@@ -194,7 +225,7 @@ impl Client {
         deadline: Duration,
         seen: impl Fn(&v1::Job) -> bool,
     ) -> anyhow::Result<(v1::Job, Duration)> {
-        wait::until(&format!("job {job} {what}"), deadline, async || {
+        self.watch(job, &format!("job {job} {what}"), deadline, async || {
             let view = self.job(job).await.map_err(|error| format!("{error:#}"))?;
             if seen(&view) {
                 Ok(view)

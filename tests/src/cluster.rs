@@ -14,7 +14,7 @@ use berth_fake_nvml::scenario::Scenario;
 use berth_proto::v1;
 
 use crate::client::Client;
-use crate::config::{AgentFile, MasterFile, Settings};
+use crate::config::{AgentFile, MasterFile, Settings, configure};
 use crate::ports::{self, Ports};
 use crate::process::{self, Daemon};
 use crate::programs::Programs;
@@ -49,6 +49,9 @@ pub struct Plan {
     pub disks_lose_power: bool,
     /// Put a proxy before each master, so that links can be cut.
     pub proxied: bool,
+    /// Detect lost nodes and leaders as fast as in production: for tests about failures. Otherwise the timeouts are so long that
+    /// a busy machine loses neither.
+    pub short_detectors: bool,
     /// Masters' settings.
     pub settings: Settings,
     /// Where to make the cluster's directory; the system's temporary directory if `None`.
@@ -66,6 +69,7 @@ impl Default for Plan {
             wrong_clocks: false,
             disks_lose_power: false,
             proxied: false,
+            short_detectors: false,
             settings: Settings::default(),
             dir: None,
         }
@@ -154,9 +158,10 @@ pub struct Cluster {
     pub agents: Vec<Agent>,
     /// Cuts links, if the plan asked for it.
     pub network: Option<Network>,
+    /// Free ports, also for what a test starts beside the cluster.
+    pub ports: Ports,
     plan: Plan,
     programs: Programs,
-    ports: Ports,
     // Last, so that the daemons are gone before their files.
     scratch: Scratch,
 }
@@ -168,8 +173,7 @@ impl Cluster {
     /// If something does not come up; the files stay.
     pub async fn start(plan: Plan) -> anyhow::Result<Self> {
         let mut cluster = Self::lay_out(plan).await?;
-        let started = cluster.start_all().await;
-        cluster.explain(started)?;
+        cluster.start_all().await?;
         Ok(cluster)
     }
 
@@ -200,17 +204,22 @@ impl Cluster {
         Ok(cluster)
     }
 
-    async fn start_all(&mut self) -> anyhow::Result<()> {
+    /// Starts what [`Self::lay_out`] has prepared, and waits until it is [ready](Self::ready).
+    ///
+    /// # Errors
+    /// If something does not come up; the files stay.
+    pub async fn start_all(&mut self) -> anyhow::Result<()> {
         for id in self.masters.keys().copied().collect::<Vec<_>>() {
             self.start_master(id)?;
         }
         for number in 0..self.agents.len() {
             self.start_agent(number)?;
         }
-        self.ready().await
+        let ready = self.ready().await;
+        self.explain(ready)
     }
 
-    /// Waits until there is a leader that reaches every master, and every agent is connected and ready.
+    /// Waits until there is a leader that reaches every master, and every node takes every kind of work.
     ///
     /// # Errors
     /// After a minute.
@@ -226,7 +235,9 @@ impl Cluster {
             }
             let nodes = client.nodes().await.map_err(|e| format!("{e:#}"))?;
             let ready = |node: &&v1::Node| node.connected && node.state() == v1::NodeState::Ready;
-            let ready = nodes.iter().filter(ready).count();
+            // A node that came before the masters agreed on their version says what it takes only with its next heartbeat.
+            let takes_all = |node: &&v1::Node| node.spec.iter().any(|spec| spec.takes_services);
+            let ready = nodes.iter().filter(ready).filter(takes_all).count();
             if ready >= self.agents.len() {
                 Ok(Ok(()))
             } else {
@@ -336,6 +347,7 @@ impl Cluster {
             listen: &listen,
             masters: &masters,
             join,
+            short_detectors: self.plan.short_detectors,
             settings: &self.plan.settings,
         };
         std::fs::write(&master.config, file.text())
@@ -462,6 +474,7 @@ impl Cluster {
             library: library.as_deref(),
             port_first,
             port_count: PORTS_PER_AGENT,
+            short_detectors: self.plan.short_detectors,
         };
         std::fs::write(&agent.config, file.text())
             .with_context(|| format!("cannot write {}", agent.config.display()))?;
@@ -596,16 +609,7 @@ impl Cluster {
     /// If the file cannot be written.
     pub fn tell_agent_of_masters(&self, number: usize) -> anyhow::Result<()> {
         let file = &self.agents.get(number).context("no such agent")?.config;
-        let now = format!("masters = {:?}", self.addresses());
-        let text = std::fs::read_to_string(file)?;
-        let lines = text
-            .lines()
-            .map(|line| match line.starts_with("masters = ") {
-                true => now.as_str(),
-                false => line,
-            });
-        let text: Vec<&str> = lines.collect();
-        std::fs::write(file, text.join("\n")).context("cannot write an agent's file")
+        configure(file, &format!("masters = {:?}", self.addresses()))
     }
 
     // --- the CLI ---
@@ -638,7 +642,25 @@ impl Cluster {
 
     /// `berth` with these arguments, free of the caller's settings.
     pub fn berth_command(&self, addresses: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.programs.berth);
+        self.command(&self.programs.berth, addresses, args)
+    }
+
+    /// A script of bash, in which `berth` is the one under test and calls this cluster.
+    pub fn bash(&self, script: &str) -> tokio::process::Command {
+        let programs = self.programs.berth.with_file_name("");
+        let bash = self.command(
+            Path::new("bash"),
+            &self.addresses().join(","),
+            &["-c", script],
+        );
+        let mut bash = tokio::process::Command::from(bash);
+        bash.env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
+        bash.kill_on_drop(true);
+        bash
+    }
+
+    fn command(&self, program: &Path, addresses: &str, args: &[&str]) -> Command {
+        let mut command = Command::new(program);
         command
             .args(args)
             .current_dir(self.dir())

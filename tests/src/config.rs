@@ -1,7 +1,29 @@
 //! The configuration files of the daemons, as a person would write them.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
+
+use anyhow::Context;
+use toml::{Table, Value};
+
+/// Sets keys, given as TOML, in a daemon's file.
+///
+/// # Errors
+/// If they are not valid TOML, or the file cannot be replaced.
+pub fn configure(file: &Path, keys: &str) -> anyhow::Result<()> {
+    let mut config: Table = std::fs::read_to_string(file)?.parse()?;
+    for (key, value) in keys.parse::<Table>()? {
+        match (config.get_mut(&key), value) {
+            (Some(Value::Table(table)), Value::Table(more)) => table.extend(more),
+            (_, value) => _ = config.insert(key, value),
+        }
+    }
+    // A running agent reads its file again, and must not see half of it.
+    let fresh = file.with_extension("new");
+    std::fs::write(&fresh, config.to_string())?;
+    std::fs::rename(fresh, file).with_context(|| format!("cannot replace {}", file.display()))
+}
 
 /// A master's file.
 pub(crate) struct MasterFile<'a> {
@@ -11,6 +33,7 @@ pub(crate) struct MasterFile<'a> {
     /// The first masters, with the addresses under which they are known.
     pub(crate) masters: &'a [(u64, String)],
     pub(crate) join: bool,
+    pub(crate) short_detectors: bool,
     pub(crate) settings: &'a Settings,
 }
 
@@ -57,11 +80,17 @@ impl MasterFile<'_> {
         if let Some(entries) = settings.snapshot_entries {
             let _ = writeln!(text, "snapshot_entries = {entries}");
         }
-        if !settings.timeouts.is_empty() {
-            text.push_str("[timeouts]\n");
-            for (key, value) in &settings.timeouts {
-                let _ = writeln!(text, "{key} = {value:?}");
+        let mut timeouts = BTreeMap::new();
+        if !self.short_detectors {
+            timeouts.extend([("node", "2m"), ("lease", "2m")]);
+            if self.masters.len() > 1 {
+                // No longer, because a new cluster waits for this time, too.
+                timeouts.extend([("election", "2s"), ("heartbeat", "200ms")]);
             }
+        }
+        timeouts.extend(settings.timeouts.iter().copied());
+        for (key, value) in timeouts {
+            let _ = writeln!(text, "timeouts.{key} = {value:?}");
         }
         text.push_str(&settings.tables);
         for (id, address) in self.masters {
@@ -82,6 +111,7 @@ pub(crate) struct AgentFile<'a> {
     pub(crate) library: Option<&'a Path>,
     pub(crate) port_first: u16,
     pub(crate) port_count: u16,
+    pub(crate) short_detectors: bool,
 }
 
 impl AgentFile<'_> {
@@ -91,6 +121,9 @@ impl AgentFile<'_> {
             "name = {:?}\ndata_dir = {:?}\nmasters = {:?}\ncpus = {}\nmemory = \"16GiB\"\naccounts = \"agent\"\nmetrics = \"off\"\nports = \"{}-{last}\"\n",
             self.name, self.data_dir, self.masters, self.cpus, self.port_first
         );
+        if !self.short_detectors {
+            text.push_str("silence = \"1m\"\n");
+        }
         if self.library.is_some() {
             text.push_str("gpus = \"auto\"\n");
         }

@@ -69,6 +69,7 @@ pub async fn leaders(
         agents: 1,
         gpus: 1,
         dir,
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
@@ -267,6 +268,7 @@ pub async fn nodes(
 ) -> anyhow::Result<NodeTimes> {
     let plan = Plan {
         dir,
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
@@ -335,6 +337,7 @@ fn saving_gang(cluster: &Cluster, ledger: &Ledger) -> v1::JobSpec {
 pub async fn tasks(dir: Option<PathBuf>, kills: usize, tell: Tell<'_>) -> anyhow::Result<Times> {
     let plan = Plan {
         dir,
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

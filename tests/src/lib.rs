@@ -30,9 +30,9 @@ pub mod scenario;
 pub mod scratch;
 pub mod spec;
 pub mod streams;
-pub mod wait;
 
+pub use berth_testkit::wait;
 pub use client::Client;
 pub use cluster::{Cluster, Plan};
-pub use config::Settings;
+pub use config::{Settings, configure};
 pub use ledger::Ledger;

@@ -77,6 +77,7 @@ pub async fn run(cuts: &Cuts, tell: &mut (dyn FnMut(usize) + Send)) -> anyhow::R
             ..Settings::default()
         },
         dir: cuts.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{self, SignalKind};
 
@@ -87,11 +87,9 @@ impl Daemon {
     /// # Errors
     /// If it has not ended by `deadline`.
     pub async fn wait(&mut self, deadline: Duration) -> anyhow::Result<ExitStatus> {
-        let pid = self.pid();
-        match wait::polled(deadline, || self.ended()).await {
-            Some(status) => Ok(status),
-            None => bail!("process {pid} still runs after {deadline:?}"),
-        }
+        let what = format!("process {} ends", self.pid());
+        let look = async || self.ended().ok_or("it runs".to_owned());
+        Ok(wait::until(&what, deadline, look).await?.0)
     }
 
     /// What it has printed so far.

@@ -105,6 +105,7 @@ pub async fn run(
 ) -> anyhow::Result<Outcome> {
     let plan = Plan {
         dir: rounds.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
@@ -116,11 +117,6 @@ pub async fn run(
     cluster.explain(outcome)
 }
 
-/// Cluster version from which on the load can be submitted.
-const WITH_ARRAYS: u32 = 6;
-/// Longest time until all masters have said that they know it.
-const UP: Duration = Duration::from_secs(60);
-
 /// When which submission was acknowledged.
 type Acknowledged = Arc<Mutex<Vec<(u64, Instant)>>>;
 
@@ -129,19 +125,6 @@ async fn all_rounds(
     rounds: &Rounds,
     tell: &mut (dyn FnMut(&Round) + Send),
 ) -> anyhow::Result<Outcome> {
-    let client = cluster.client()?;
-    wait::until(
-        "arrays and jobs that come after others are known",
-        UP,
-        async || {
-            let status = client.status().await.map_err(|e| format!("{e:#}"))?;
-            match status.cluster_version {
-                version if version >= WITH_ARRAYS => Ok(()),
-                version => Err(format!("the cluster has version {version}")),
-            }
-        },
-    )
-    .await?;
     let ledger = Ledger::new(cluster.dir(), "ledger");
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Acknowledged::default();

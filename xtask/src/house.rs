@@ -251,6 +251,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("berth-workspace-hack", &[]),
     ("berth-fake-host", &[]),
     ("berth-fake-nvml", &[]),
+    ("berth-testkit", &[]),
     (
         "berth-train",
         &[
@@ -270,8 +271,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
 /// Crates of ours that may depend on anything.
 pub(crate) const FREE: &[&str] = &["berth-tests", "xtask"];
 
-/// Crates of ours that stand in for something in tests: anybody's development dependencies may name them.
-pub(crate) const STAND_INS: &[&str] = &["berth-fake-host", "berth-fake-nvml"];
+/// Crates of ours that only tests use: anybody's development dependencies may name them.
+pub(crate) const STAND_INS: &[&str] = &["berth-fake-host", "berth-fake-nvml", "berth-testkit"];
 
 /// Never reachable from a PURE crate through normal dependencies: async runtimes, their I/O, and libtorch.
 pub(crate) const NEVER_IN_PURE: &[&str] = &[

@@ -140,7 +140,7 @@ async fn the_guard_ends_a_task_with_its_lease_while_the_keeper_is_frozen() {
     let task = key(1, 1, 0);
     // One process leaves the group, and is found by what it was started with.
     let script = "setsid sleep 600 & echo $!; wait";
-    keeper.start_task(task, script, 1_500);
+    keeper.start_task(task, script, 5_000);
     let pid = keeper.running(task).await;
     keeper.guard().await;
     let log = keeper.task_dir(task).join("stdout.log");

@@ -168,11 +168,14 @@ async fn steps_share_a_task_and_end_with_it() {
     let absent = Caller::open(&master, 4, task, of("fourth000"));
     absent.say(to_step::Kind::Begin(begin(&["absent-program"])));
     assert_eq!(absent.ends().await.1, 127);
+    absent.say(to_step::Kind::Over(to_step::Done {}));
 
     master.tombstone(task).await;
     let (text, code) = first.ends().await;
     assert!(text.ends_with("saved\n"), "{text}");
     assert_eq!(code, 3);
+    // A step waits for this, and its task with it.
+    first.say(to_step::Kind::Over(to_step::Done {}));
     assert_eq!(master.ended(task).await.code, 143);
     drop(node);
 }

@@ -1,5 +1,5 @@
-//! Nobody is evicted for a job that does not start: 100,000 small clusters, a tenth of them in each test, under every
-//! policy that evicts.
+//! Nobody is evicted for a job that does not start: at least 20,000 small clusters (100,000 under `make soak`), a tenth of them in
+//! each test, under every policy that evicts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use berth_types::{
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// Clusters of one test.
+/// Most clusters of one test.
 const CLUSTERS: u32 = 10_000;
 /// Fewest evictions of each policy in one test.
 const LEAST: usize = 50;
@@ -287,7 +287,11 @@ impl Lab {
 
 fn nobody_goes_in_vain(tenth: u64) {
     let mut evictions: BTreeMap<&str, usize> = BTreeMap::new();
+    let enough = berth_testkit::seeds(2_000, CLUSTERS.into());
     for number in 0..CLUSTERS {
+        if u64::from(number) >= enough && evictions.values().all(|count| *count > LEAST) {
+            break;
+        }
         let seed = tenth << 32 | u64::from(number);
         let name = POLICIES[number as usize % POLICIES.len()];
         let mut policy = by_name(name).expect("it is listed");

@@ -2,11 +2,10 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::tls::Secured;
-use crate::support::{DEADLINE, ok, one_master, spec, submit, within};
+use crate::support::{DEADLINE, ok, one_master, spec, submit, until, within};
 use berth_proto::v1;
 use berth_proto::v1::security_client::SecurityClient;
 use berth_tls::new_metrics_token;
@@ -127,18 +126,14 @@ async fn every_master_names_all_that_serves_metrics() {
     }
     let viewer = cluster.issue(Role::Viewer, "prometheus");
     for master in 0..3 {
-        let nodes = async {
-            loop {
-                let channel = cluster.channel(&viewer, master);
-                let (status, text) = read(channel, "/targets?role=node", "").await;
-                // Registrations take a moment.
-                if status == 200 && text != "[]" {
-                    return text;
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
+        let nodes = async || {
+            let channel = cluster.channel(&viewer, master);
+            match read(channel, "/targets?role=node", "").await {
+                (200, text) if text != "[]" => Ok(text),
+                other => Err(format!("{other:?}")),
             }
         };
-        let text = within(nodes).await;
+        let (text, _) = until("a node is a target", DEADLINE, nodes).await.unwrap();
         let known: Value = serde_json::from_str(&text).unwrap();
         let expected = json!([{
             "targets": ["10.9.0.1:9400"],
@@ -178,16 +173,14 @@ async fn texts_of_users_stay_texts() {
         ..spec("x", 1_000)
     };
     within(submit(&mut master.jobs(), 1, &job)).await;
-    let settled = async {
-        loop {
-            let (_, text) = read(master.channel(), "/metrics", "").await;
-            if text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {
-                return text;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+    let settled = async || {
+        let (_, text) = read(master.channel(), "/metrics", "").await;
+        match text.contains("berth_gpu_time_seconds{") && text.contains("berth_node_state{") {
+            true => Ok(text),
+            false => Err(text),
         }
     };
-    let text = within(settled).await;
+    let (text, _) = until("both series", DEADLINE, settled).await.unwrap();
     assert!(text.contains(r#"user="a\"b\\c""#), "{text}");
     assert!(
         text.contains(r#"berth_node_state{node="n\"1",state="ready"} 1.0"#),

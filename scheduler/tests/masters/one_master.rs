@@ -2,8 +2,8 @@
 
 use crate::support::agent::{FakeAgent, node};
 use crate::support::{
-    Running, configs, finished, free_ports, job, ok, one_master, output, spec, submission, submit,
-    within,
+    DEADLINE, Running, configs, finished, free_ports, job, ok, one_master, output, spec,
+    submission, submit, until, within,
 };
 use berth_proto::v1;
 use berth_types::{JobState, Outcome};
@@ -120,13 +120,11 @@ async fn nodes_are_listed_and_drained() {
             .expect("registered");
         let agent = tokio::spawn(agent.obey());
         let mut nodes = master.nodes();
-        while ok(nodes.list(v1::ListNodesRequest {}))
-            .await
-            .nodes
-            .is_empty()
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
+        let listed = async || {
+            let mut listed = ok(nodes.list(v1::ListNodesRequest {})).await;
+            listed.nodes.pop().ok_or("none".to_owned())
+        };
+        until("a node is listed", DEADLINE, listed).await.unwrap();
         let drain = v1::DrainRequest {
             name: "n1".into(),
             reason: "new kernel".into(),

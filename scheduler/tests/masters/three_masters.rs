@@ -1,10 +1,11 @@
 //! Three masters over real gRPC: any of them serves, and losing the leader loses nothing.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::support::agent::{FakeAgent, node};
-use crate::support::{Running, configs, error, free_ports, job, ok, output, spec, submit, within};
+use crate::support::{
+    DEADLINE, Running, configs, error, free_ports, job, ok, output, spec, submit, until, within,
+};
 use berth_proto::v1;
 use berth_proto::v1::master_message::Kind;
 use berth_scheduler::Config;
@@ -152,14 +153,11 @@ async fn a_new_master_joins_learns_everything_and_votes() {
             replaces: None,
         };
         ok(cluster.masters[&1].cluster().add_master(add)).await;
-        loop {
-            let members = joined.cluster().members(v1::MembersRequest {}).await;
-            let votes = |m: &v1::MembersResponse| m.masters.iter().any(|m| m.id == 4 && m.voter);
-            if members.is_ok_and(|m| votes(m.get_ref())) {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let votes = async || match joined.cluster().members(v1::MembersRequest {}).await {
+            Ok(all) if all.get_ref().masters.iter().any(|m| m.id == 4 && m.voter) => Ok(()),
+            other => Err(format!("{other:?}")),
+        };
+        until("master 4 votes", DEADLINE, votes).await.unwrap();
         job(&mut joined.jobs(), id).await;
         cluster.masters.insert(4, joined);
         cluster.stop_all().await;

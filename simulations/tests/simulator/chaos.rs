@@ -17,9 +17,10 @@ fn options(start: u64, seeds: u64) -> ChaosOptions {
     }
 }
 
+/// Seed 199 has a gang of 1,024. `make soak` runs a thousand new seeds.
 #[test]
-fn three_hundred_seeds_keep_every_promise() {
-    let campaign = chaos::run(&options(1, 300), true);
+fn regressions_and_a_hundred_seeds_keep_every_promise() {
+    let campaign = chaos::run(&options(100, 100), true);
     let totals = Totals::of(&campaign);
     let failures: Vec<String> = totals
         .failures
@@ -27,7 +28,7 @@ fn three_hundred_seeds_keep_every_promise() {
         .map(|f| format!("{}\n  again: {}", f.what, f.command))
         .collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    assert!(totals.seeds >= 300);
+    assert!(totals.seeds >= 100);
     // A swarm that injects nothing proves nothing.
     assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
     assert!(totals.jobs_completed > 1_000 && totals.jobs_restarted > 100);
@@ -65,21 +66,19 @@ const MENDED: [(u64, &str); 6] = [
 #[test]
 fn mended_seeds_keep_every_promise() {
     for (seed, about) in MENDED {
-        let totals = Totals::of(&chaos::run(&options(seed, 1), true));
+        let totals = Totals::of(&chaos::run_seeds(&[seed], &options(seed, 1), true));
         assert!(totals.failures.is_empty(), "{seed}: {about}");
     }
 }
 
 #[test]
 fn the_hash_does_not_depend_on_threads() {
-    let one = ChaosOptions {
-        jobs: 1,
-        ..options(500, 6)
+    let hash = |jobs| {
+        let options = ChaosOptions {
+            jobs,
+            ..options(500, 6)
+        };
+        Totals::of(&chaos::run_seeds(&Vec::from_iter(500..506), &options, true)).hash
     };
-    let two = ChaosOptions {
-        jobs: 3,
-        ..options(500, 6)
-    };
-    let hash = |options: &ChaosOptions| Totals::of(&chaos::run(options, true)).hash;
-    assert_eq!(hash(&one), hash(&two));
+    assert_eq!(hash(1), hash(3));
 }

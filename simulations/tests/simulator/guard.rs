@@ -117,12 +117,12 @@ fn share(random: &mut ChaCha8Rng) -> f64 {
     f64::from(random.next_u32()) / f64::from(u32::MAX)
 }
 
-fn setting() -> Setting {
+fn setting(count: u64) -> Setting {
     let mut random = ChaCha8Rng::seed_from_u64(7);
     let applications = SIZES.map(application);
     let mut at_ms = 0.0;
     let mut jobs = Vec::new();
-    for number in 0..JOBS {
+    for number in 0..count {
         at_ms -= (1.0 - 0.999 * share(&mut random)).ln() * 200_000.0;
         let size = (share(&mut random).powi(2) * 3.999) as usize;
         jobs.push(job(number, at_ms as u64, &applications[size]));
@@ -239,7 +239,7 @@ fn adverse() -> Vec<(&'static str, Network)> {
 
 #[test]
 fn whatever_the_weights_jobs_are_as_well_off_as_under_the_heuristic() {
-    let setting = setting();
+    let setting = setting(JOBS);
     let mut watcher = Watcher(flow(), Gathered::default());
     let plain = run(&setting, &mut watcher, &mut unwatched).expect("it runs");
     let (usual, expected_s) = (watcher.1.usual(), mean_jct_s(&plain));
@@ -261,7 +261,7 @@ fn whatever_the_weights_jobs_are_as_well_off_as_under_the_heuristic() {
 #[test]
 fn decisions_by_weights_against_it_break_nothing() {
     let wanted = std::env::var("DECISIONS").map_or(1_000, |text| text.parse().expect("a number"));
-    let setting = setting();
+    let setting = setting(berth_testkit::seeds(JOBS / 2, JOBS));
     let mut random = ChaCha8Rng::seed_from_u64(11);
     let (mut decisions, mut jobs) = (0, 0);
     while decisions < wanted {

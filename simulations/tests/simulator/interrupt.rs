@@ -3,13 +3,9 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
+use berth_testkit::wait;
 use serde_json::Value;
-
-/// Longest time until something is asked for again.
-const DEADLINE: Duration = Duration::from_secs(120);
 
 /// One job that runs for good, and one that fails again and again: a run that takes as long as it is let.
 const CLUSTER: &str = r#"
@@ -55,21 +51,16 @@ fn spawn(folder: &Path, arguments: &[&str]) -> Child {
 /// Presses Ctrl-C until it ends, since the first one may come before it listens, in which case it ends at once and leaves
 /// nothing. What it said.
 fn interrupt(mut child: Child, ready: impl Fn() -> bool) -> Output {
-    let begun = Instant::now();
-    while !ready() {
-        assert!(begun.elapsed() < DEADLINE, "it is never ready");
+    let is_ready = || {
         assert!(child.try_wait().expect("it is ours").is_none(), "it ended");
-        sleep(Duration::from_millis(20));
-    }
+        ready().then_some(())
+    };
+    wait::blocking("it is ready", is_ready).expect("in time");
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("it runs");
-    let begun = Instant::now();
-    while child.try_wait().expect("it is ours").is_none() {
-        if begun.elapsed() > DEADLINE {
-            child.kill().expect("it is ours");
-            panic!("Ctrl-C did not end it");
-        }
-        sleep(Duration::from_millis(20));
+    if wait::blocking("it ends", || child.try_wait().expect("it is ours")).is_err() {
+        child.kill().expect("it is ours");
+        panic!("Ctrl-C did not end it");
     }
     child.wait_with_output().expect("it has ended")
 }

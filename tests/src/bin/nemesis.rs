@@ -403,7 +403,7 @@ async fn times_of_kills(args: &Args, work: &Work, json: bool) -> anyhow::Result<
 async fn scenarios(args: &Args, chosen: &[&Scenario], json: bool) -> (bool, Value) {
     let ground = Ground {
         dir: args.dir.clone(),
-        slack: 1,
+        timed: true,
     };
     let mut held = true;
     let mut values = Vec::new();

@@ -15,8 +15,6 @@ use crate::wait;
 
 /// Longest time for anything; some frameworks compile at their first start.
 const LONG: Duration = Duration::from_secs(400);
-/// Pause between two looks.
-const LOOK: Duration = Duration::from_millis(200);
 
 /// Its id.
 #[derive(Clone, Copy)]
@@ -110,22 +108,22 @@ impl Job {
         what: &str,
         is_so: impl Fn(&Seen) -> bool,
     ) -> anyhow::Result<Seen> {
-        let began = Instant::now();
-        loop {
-            let seen = self.look(cluster).await?;
-            if is_so(&seen) {
-                return Ok(seen);
-            }
-            ensure!(
-                seen.job.ended_ms.is_none() && began.elapsed() < LONG,
-                "job {} never {what}; it is {:?}: {}\n{}",
-                self.0,
-                seen.job.state(),
-                seen.job.reason_text,
-                seen.logs.concat()
-            );
-            tokio::time::sleep(LOOK).await;
-        }
+        let story = |seen: &Seen| {
+            let (state, logs) = (seen.job.state(), seen.logs.concat());
+            format!("it is {state:?}: {}\n{logs}", seen.job.reason_text)
+        };
+        let look = async || match self.look(cluster).await {
+            Ok(seen) if !is_so(&seen) && seen.job.ended_ms.is_none() => Err(story(&seen)),
+            last => Ok(last),
+        };
+        let seen = crate::wait::until(what, LONG, look).await?.0?;
+        ensure!(
+            is_so(&seen),
+            "job {} never {what}; {}",
+            self.0,
+            story(&seen)
+        );
+        Ok(seen)
     }
 
     pub(super) async fn prints(self, cluster: &Cluster, text: &str) -> anyhow::Result<Seen> {

@@ -111,10 +111,18 @@ pub fn environment(name: &str) -> anyhow::Result<PathBuf> {
 /// # Errors
 /// If the cluster does not start.
 pub async fn cluster() -> anyhow::Result<Cluster> {
-    cluster_of(Nodes::Alike(3)).await
+    cluster_of(Nodes::Alike(3), false).await
 }
 
-async fn cluster_of(nodes: Nodes) -> anyhow::Result<Cluster> {
+/// A [`cluster`] with short failure detectors.
+///
+/// # Errors
+/// If the cluster does not start.
+pub async fn cluster_that_loses_nodes() -> anyhow::Result<Cluster> {
+    cluster_of(Nodes::Alike(3), true).await
+}
+
+async fn cluster_of(nodes: Nodes, short_detectors: bool) -> anyhow::Result<Cluster> {
     let (agents, gpus) = match nodes {
         Nodes::Alike(agents) => (agents, 2),
         Nodes::Sites { .. } => (4, 0),
@@ -123,26 +131,20 @@ async fn cluster_of(nodes: Nodes) -> anyhow::Result<Cluster> {
         masters: 1,
         agents,
         gpus,
+        short_detectors,
         ..Plan::default()
     };
     let mut cluster = Cluster::lay_out(plan).await?;
     for (number, agent) in cluster.agents.iter().enumerate() {
-        let text = std::fs::read_to_string(&agent.config)?;
         let address = format!("127.0.0.1{}", number + 1);
         let labels = match number {
             0 => "[labels]\nsite = \"cloud\"\n",
             _ => "[labels]\nsite = \"hospital\"\ntier = \"edge\"\n",
         };
-        let text = text.replace("[labels]\n", labels);
-        let text = format!("address = \"{address}\"\n{text}[copies]\nlisten = \"{address}:0\"\n");
-        std::fs::write(&agent.config, text)?;
+        let keys = format!("address = '{address}'\ncopies.listen = '{address}:0'\n{labels}");
+        crate::configure(&agent.config, &keys)?;
     }
-    cluster.start_master(1)?;
-    for agent in 0..agents {
-        cluster.start_agent(agent)?;
-    }
-    let ready = cluster.ready().await;
-    cluster.explain(ready)?;
+    cluster.start_all().await?;
     Ok(cluster)
 }
 
@@ -161,7 +163,7 @@ impl Example {
     /// # Errors
     /// If the cluster does not start.
     pub async fn cluster(&self) -> anyhow::Result<Cluster> {
-        cluster_of(self.nodes).await
+        cluster_of(self.nodes, true).await
     }
 
     /// Runs it to its end. Then runs it again, takes a node from it, and cancels it once it works again.

@@ -1,7 +1,5 @@
 //! An agent is killed and restarted under running tasks. Elsewhere it does not adopt them.
 
-use std::time::Duration;
-
 use anyhow::{Context, ensure};
 use berth_proto::v1::{JobState, NodeState};
 
@@ -45,10 +43,9 @@ async fn adopted(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measu
         .context("the leader notices at once that the agent's stream ended")?;
     std::fs::write(&gate, "")?;
     wait_for("the short task ends while the agent is away", SOON, || {
-        !ledger.of(short, "end").is_empty()
+        !ledger.of(short, "end").is_empty() && cluster.tasks_of(short).is_empty()
     })
     .await?;
-    tokio::time::sleep(Duration::from_millis(500)).await;
     ensure!(procfs::alive(task.pid), "the task died with its agent");
     cluster.start_agent(task.agent)?;
     let (_, back) = client

@@ -19,6 +19,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
         masters: FIRST.len() as u64,
         agents: 1,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

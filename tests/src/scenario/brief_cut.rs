@@ -20,6 +20,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
         agents: 3,
         proxied: true,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

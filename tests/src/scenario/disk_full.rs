@@ -25,6 +25,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let plan = Plan {
         agents: 0,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::lay_out(plan).await?;

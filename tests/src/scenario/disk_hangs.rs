@@ -19,6 +19,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
         agents: 0,
         disks_lose_power: true,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

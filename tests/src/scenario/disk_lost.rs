@@ -43,6 +43,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
         agents: 4,
         gpus: 1,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

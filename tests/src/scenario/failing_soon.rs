@@ -80,7 +80,7 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     });
     cluster.play(0, &dying)?;
     let over = |view: &v1::Job| view.ended_ms.is_some();
-    let (view, _) = client.wait(job, "is over", SOON, over).await?;
+    let (view, _) = client.wait(job, "is over", 3 * SOON, over).await?;
     ensure!(
         view.state() == JobState::Completed,
         "it is {:?}",

@@ -22,6 +22,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
             ..Settings::default()
         },
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

@@ -10,13 +10,15 @@ use serde_json::Value;
 use super::{Ground, Measured, SOON};
 use crate::client::Client;
 use crate::cluster::{Cluster, Plan};
-use crate::config::Settings;
+use crate::config::{Settings, configure};
 use crate::{lessons, wait};
 
 /// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest jobs.
 const GPUS: u32 = 1;
 /// Jobs of the history.
 const HISTORY: usize = 80;
+/// Restarted masters have a leader by then; without one, the training is skipped.
+const ELECTED: Duration = Duration::from_secs(12);
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let settings = Settings {
@@ -31,14 +33,14 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
-    let result = play(&mut cluster, ground).await;
+    let result = play(&mut cluster).await;
     cluster.explain(result)
 }
 
-async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured> {
+async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     let (mut measured, client) = (Measured::default(), cluster.client()?);
     lessons::give(&client, HISTORY).await?;
-    train_in(cluster, ground.within(Duration::from_secs(2))).await?;
+    train_in(cluster, ELECTED).await?;
     // At the lowest priority, it waits for whatever else the machine does.
     let (first, _) = wait::until("the leader has trained", 5 * SOON, async || {
         let told = steps(&client).await.map_err(|error| error.to_string())?;
@@ -97,14 +99,7 @@ async fn train_in(cluster: &mut Cluster, time: Duration) -> anyhow::Result<()> {
     let then = String::from_utf8(then.stdout)?;
     for id in ids {
         let file = &cluster.master(id)?.config;
-        std::fs::write(
-            file,
-            format!(
-                "train_at = {:?}\n{}",
-                then.trim(),
-                std::fs::read_to_string(file)?
-            ),
-        )?;
+        configure(file, &format!("train_at = {:?}", then.trim()))?;
         cluster.start_master(id)?;
     }
     cluster.ready().await
@@ -114,11 +109,15 @@ async fn train_in(cluster: &mut Cluster, time: Duration) -> anyhow::Result<()> {
 async fn try_harmful(cluster: &Cluster) -> anyhow::Result<Value> {
     let mut artifact = shipped();
     artifact.card.version = "harmful".to_owned();
-    // For jobs of a second `mean` is at its least, -4, and `size` is -1: together they keep the score within its bounds.
+    for (_, weights) in artifact.order.tensors_mut() {
+        weights.fill(0.0);
+    }
+    // `size` is -1, and `mean` at least -4. So the score rises from bound to bound over predictions of 1 to 30 s: after a short
+    // history they are far above the true runtimes.
     for (weight, name) in artifact.order.linear.iter_mut().zip(urgency::NAMES) {
         *weight = match name {
-            "mean" => 8.0,
-            "size" => -32.0,
+            "mean" => 2.5,
+            "size" => -8.0,
             _ => 0.0,
         };
     }

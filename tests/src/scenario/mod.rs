@@ -61,28 +61,26 @@ use crate::{figures, spec, wait};
 pub const HEAL: Duration = Duration::from_secs(5);
 /// For what no promise bounds: work itself, or a busy machine.
 pub const SOON: Duration = Duration::from_secs(60);
+/// Stands for every promised time in tests. Below the minute after which an agent ends a step by itself.
+const UNTIMED: Duration = Duration::from_secs(50);
 
 /// Where and how strictly a scenario runs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Ground {
     /// Where to make clusters; the system's temporary directory if `None`.
     pub dir: Option<PathBuf>,
-    /// Promised times are multiplied by this: 1 on a machine that does nothing else.
-    pub slack: u32,
-}
-
-impl Default for Ground {
-    fn default() -> Self {
-        Self {
-            dir: None,
-            slack: 1,
-        }
-    }
+    /// Check the promised times, which needs an idle machine. Tests do not.
+    pub timed: bool,
 }
 
 impl Ground {
     fn within(&self, promised: Duration) -> Duration {
-        promised * self.slack
+        if self.timed { promised } else { UNTIMED }
+    }
+
+    /// Factor of tolerance for what depends on step rates.
+    fn slack(&self) -> u32 {
+        if self.timed { 1 } else { 4 }
     }
 }
 
@@ -268,13 +266,7 @@ async fn wait_for(
     deadline: Duration,
     mut is_so: impl FnMut() -> bool,
 ) -> anyhow::Result<Duration> {
-    let look = async || {
-        if is_so() {
-            Ok(())
-        } else {
-            Err("not yet".to_owned())
-        }
-    };
+    let look = async || is_so().then_some(()).ok_or("not yet".to_owned());
     Ok(wait::until(what, deadline, look).await?.1)
 }
 

@@ -46,6 +46,7 @@ pub(super) async fn lasting(
     let plan = Plan {
         agents: 2,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
@@ -55,7 +56,6 @@ pub(super) async fn lasting(
 
 async fn play(cluster: &mut Cluster, faults: u32, outage: Duration) -> anyhow::Result<Measured> {
     let dir = cluster.dir().to_owned();
-    service::until_nodes_take_services(cluster).await?;
     let (_gateway, address) = streams::gateway(cluster).await?;
     std::fs::write(dir.join("tokens.py"), streams::SERVER)?;
     service::submit(

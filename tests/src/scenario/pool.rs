@@ -34,6 +34,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
             ..Settings::default()
         },
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::lay_out(plan).await?;
@@ -68,7 +69,7 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     ensure!(nodes == 2, "{nodes} nodes for a gang that needs 2");
     measured.say("nodes that came for a gang of 4 GPUs", nodes);
     client.wait_state(gang, JobState::Completed, SOON).await?;
-    measured.time("idle nodes given back", until(&client, 0).await?);
+    measured.time("idle nodes given back", shrinks_to(&client, 0).await?);
 
     let single = client
         .submit(&spec::shell("single", "sleep 600").gpus(1))
@@ -82,7 +83,7 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     let alone = submit(cluster).await?;
     runs(alone).await?;
     end(cluster, &client, single).await?;
-    let took = until(&client, 1).await?;
+    let took = shrinks_to(&client, 1).await?;
     measured.time("two nodes with a job each, until one has both", took);
     let (one, _) = runs(beside).await?;
     let (other, _) = runs(alone).await?;
@@ -105,7 +106,7 @@ async fn there(client: &Client) -> anyhow::Result<usize> {
 }
 
 /// Waits until only so many nodes are there.
-async fn until(client: &Client, count: usize) -> anyhow::Result<Duration> {
+async fn shrinks_to(client: &Client, count: usize) -> anyhow::Result<Duration> {
     let look = async || match there(client).await {
         Ok(left) if left == count => Ok(()),
         Ok(left) => Err(format!("{left} nodes are still there")),

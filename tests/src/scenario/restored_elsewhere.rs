@@ -19,6 +19,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let plan = Plan {
         agents: 2,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

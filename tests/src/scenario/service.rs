@@ -22,6 +22,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let plan = Plan {
         settings,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;
@@ -71,24 +72,8 @@ async fn settled(
     )
 }
 
-/// A node that came before the masters agreed on their version says so only with its next heartbeat.
-pub(super) async fn until_nodes_take_services(cluster: &Cluster) -> anyhow::Result<()> {
-    let client = cluster.client()?;
-    let look = async || {
-        let nodes = client.nodes().await.map_err(|error| format!("{error:#}"))?;
-        let mut specs = nodes.iter().filter_map(|node| node.spec.as_ref());
-        match specs.find(|spec| !spec.takes_services) {
-            Some(spec) => Err(format!("{} takes none", spec.name)),
-            None => Ok(()),
-        }
-    };
-    wait::until("all nodes take services", SOON, look).await?;
-    Ok(())
-}
-
 async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     let mut measured = Measured::default();
-    until_nodes_take_services(cluster).await?;
     let (_gateway, address) = streams::gateway(cluster).await?;
     std::fs::write(cluster.dir().join("tokens.py"), streams::SERVER)?;
     submit(cluster, "exec python3 tokens.py $BERTH_PORT first")

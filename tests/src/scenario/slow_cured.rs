@@ -59,7 +59,7 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         );
         measured.say(&format!("{}: {what}", trouble.name()), text);
         ensure!(
-            won >= WON / f64::from(ground.slack),
+            won >= WON / f64::from(ground.slack()),
             "only {:.0} % of the pace came back",
             won * 100.0
         );

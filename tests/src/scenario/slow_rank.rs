@@ -41,7 +41,7 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
         ensure!(event.contains(&expected), "not {expected}: {event}");
         let expected = format!("cause {}:", trouble.cause());
         ensure!(event.contains(&expected), "not {expected} {event}");
-        let most = STEPS * u64::from(ground.slack);
+        let most = STEPS * u64::from(ground.slack());
         ensure!(steps <= most, "{steps} steps until {event}");
         measured.say(
             &format!("{}: named after", trouble.name()),

@@ -40,6 +40,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
     let plan = Plan {
         agents: 1,
         dir: ground.dir.clone(),
+        short_detectors: true,
         ..Plan::default()
     };
     let mut cluster = Cluster::start(plan).await?;

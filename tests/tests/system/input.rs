@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_proto::v1::JobState;
 use berth_tests::{Cluster, Plan, wait};
 use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -21,19 +21,9 @@ async fn cluster(masters: u64) -> Cluster {
 
 /// Starts a line of bash in the cluster's directory, with a pipe as its input.
 fn shell(cluster: &Cluster, line: &str) -> Child {
-    let berth = cluster.berth_command(&cluster.addresses().join(","), &[]);
-    let programs = cluster.programs().berth.parent().unwrap().display();
-    let mut bash = Command::new("bash");
-    bash.args(["-c", line]).current_dir(cluster.dir());
-    for (name, value) in berth.get_envs() {
-        match value {
-            Some(value) => bash.env(name, value),
-            None => bash.env_remove(name),
-        };
-    }
-    bash.env("PATH", format!("{programs}:/usr/bin:/bin"));
+    let mut bash = cluster.bash(line);
     bash.stdin(Stdio::piped()).stdout(Stdio::piped());
-    bash.stderr(Stdio::piped()).kill_on_drop(true);
+    bash.stderr(Stdio::piped());
     bash.spawn().unwrap()
 }
 
@@ -49,8 +39,8 @@ async fn output(child: Child, what: &str) -> String {
 
 async fn has_read(cluster: &Cluster, text: &str) {
     let file = cluster.dir().join("read");
-    let look = || (std::fs::read_to_string(&file).ok()? == text).then_some(());
-    wait::polled(SOON, look).await.expect(text);
+    let has_it = || std::fs::read_to_string(&file).is_ok_and(|read| read == text);
+    wait::holds(text, has_it).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use berth_tests::{Cluster, Plan, Settings, wait};
+use berth_tests::{Cluster, Plan, Settings};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ fn receive(listener: TcpListener, status: Arc<AtomicU16>) -> mpsc::Receiver<(Str
 }
 
 /// A cluster whose user is told of failures and nodes, at both.
-async fn subscribed(origin: &str, sendmail: &Path) -> Cluster {
+async fn subscribed(origin: &str, sendmail: &Path, short_detectors: bool) -> Cluster {
     std::fs::write(sendmail, "#!/bin/sh\n{ echo \"$@\"; cat; } >> \"$0.out\"\n").unwrap();
     std::fs::set_permissions(sendmail, PermissionsExt::from_mode(0o755)).unwrap();
     let settings = Settings {
@@ -45,6 +45,7 @@ async fn subscribed(origin: &str, sendmail: &Path) -> Cluster {
     let plan = Plan {
         agents: 1,
         settings,
+        short_detectors,
         ..Plan::default()
     };
     let cluster = Cluster::start(plan).await.unwrap();
@@ -59,12 +60,7 @@ async fn subscribed(origin: &str, sendmail: &Path) -> Cluster {
         "--to",
         "ada@example.org",
     ];
-    wait::until("the masters agree on their version", SOON, async || {
-        let done = cluster.berth(&set).await.and_then(|done| done.ok());
-        done.map_err(|error| error.to_string())
-    })
-    .await
-    .unwrap();
+    cluster.berth(&set).await.unwrap().ok().unwrap();
     cluster
 }
 
@@ -77,7 +73,7 @@ async fn a_message_outlives_its_leader_and_a_receiver_that_fails() {
         receive(listener, Arc::clone(&status)),
         post.path().join("sendmail"),
     );
-    let mut cluster = subscribed(&origin, &sendmail).await;
+    let mut cluster = subscribed(&origin, &sendmail, true).await;
     let elsewhere = ["notify", "set", "--to", "http://127.0.0.1:1/"];
     let refused = cluster.berth(&elsewhere).await.unwrap();
     assert!(refused.err.contains("messages.hosts"), "{refused:?}");
@@ -127,7 +123,7 @@ async fn a_sweep_names_the_values_and_the_error_of_what_has_failed() {
         receive(listener, Arc::new(AtomicU16::new(204))),
         tempfile::tempdir().unwrap(),
     );
-    let cluster = subscribed(&origin, &dir.path().join("sendmail")).await;
+    let cluster = subscribed(&origin, &dir.path().join("sendmail"), false).await;
     let file = dir.path().join("sweep.toml");
     let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\
                parameters.lr = [0.1, 0.5]\nrestart.max_restarts = 0";

@@ -77,10 +77,14 @@ async fn who_ends_the_nemesis_ends_its_cluster() {
         .arg(dir.path());
     let mut nemesis = Daemon::start(&mut command, &logs.path().join("log")).unwrap();
     let left = || procfs::belonging_to(dir.path());
-    let is_keeper = |p: procfs::Process| p.command.iter().any(|word| word == "keeper");
-    let runs = || left().into_iter().any(is_keeper).then_some(());
-    let began = wait::polled(DEADLINE, runs).await;
-    assert!(began.is_some(), "{}", nemesis.output());
+    let is_keeper = |p: &procfs::Process| p.command.iter().any(|word| word == "keeper");
+    let runs = async || {
+        left()
+            .into_iter()
+            .find(is_keeper)
+            .ok_or_else(|| nemesis.output())
+    };
+    wait::until("a keeper runs", DEADLINE, runs).await.unwrap();
     // As `timeout` does it: everybody in its group is told.
     let group = Pid::from_raw(nemesis.pid()).unwrap();
     kill_process_group(group, Signal::TERM).unwrap();

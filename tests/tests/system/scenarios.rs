@@ -1,14 +1,9 @@
-//! Every named scenario as a test. Promised times get slack, because tests share the machine with other work.
+//! Every named scenario as a test. Only `cargo xtask nemesis` checks the promised times.
 
 use berth_tests::scenario::{self, Ground};
 
-const SLACK: u32 = 4;
-
 async fn holds(name: &str) {
-    let ground = Ground {
-        slack: SLACK,
-        ..Ground::default()
-    };
+    let ground = Ground::default();
     if let Err(error) = scenario::named(name).unwrap().run(&ground).await {
         panic!("{name}: {error:#}");
     }

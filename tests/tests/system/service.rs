@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -11,13 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use berth_tests::programs::Programs;
+use berth_tests::wait::{self, DEADLINE};
+use berth_tests::{Cluster, Plan};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// What the manager allows between two signs of life.
 const WATCHDOG: Duration = Duration::from_secs(8);
-/// How long anything may take before a test fails.
-const DEADLINE: Duration = Duration::from_secs(120);
 
 /// The service manager's side: a socket that daemons write to.
 struct Manager {
@@ -41,7 +39,7 @@ impl Manager {
     }
 
     /// Waits for a word, whatever else comes before.
-    fn until(&self, word: &str) {
+    fn hears(&self, word: &str) {
         let end = Instant::now() + DEADLINE;
         while Instant::now() < end {
             let heard = self.hear(Duration::from_secs(1)).unwrap_or_default();
@@ -62,7 +60,8 @@ struct Service {
 }
 
 impl Service {
-    fn start(dir: &Path, program: &Path, config: &Path) -> Self {
+    fn start(program: &Path, config: &Path) -> Self {
+        let dir = config.parent().unwrap();
         let manager = Manager::new(dir);
         let (mut reader, log) = std::io::pipe().unwrap();
         let child = Command::new(program)
@@ -106,13 +105,11 @@ impl Service {
         }
     }
 
-    /// Signs of life come at less than half of what is allowed.
+    /// The manager would not restart it.
     fn is_fed(&self) {
-        self.manager.until("WATCHDOG=1");
+        self.manager.hears("WATCHDOG=1");
         for _ in 0..4 {
-            let began = Instant::now();
-            self.manager.until("WATCHDOG=1");
-            assert!(began.elapsed() < WATCHDOG / 2, "{:?}", began.elapsed());
+            assert_eq!(self.manager.hear(WATCHDOG).unwrap().trim(), "WATCHDOG=1");
         }
     }
 
@@ -124,6 +121,10 @@ impl Service {
         std::thread::spawn(move || {
             let _ = log.write_all(&vec![b'\n'; 1 << 20]);
         });
+        // Only the first page of a full pipe can have room left.
+        let full = rustix::pipe::fcntl_getpipe_size(&self.log).unwrap() as u64 - 4_096;
+        let is_full = || (rustix::io::ioctl_fionread(&self.log).unwrap() > full).then_some(());
+        wait::blocking("the pipe is full", is_full).unwrap();
     }
 
     /// The manager would have restarted it.
@@ -141,7 +142,7 @@ impl Service {
     fn stops_when_asked(mut self) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         kill_process(pid, Signal::TERM).unwrap();
-        self.manager.until("STOPPING=1");
+        self.manager.hears("STOPPING=1");
         assert!(self.child.wait().unwrap().success());
     }
 }
@@ -153,47 +154,28 @@ impl Drop for Service {
     }
 }
 
-fn ports(number: usize) -> Vec<u16> {
-    let held: Vec<TcpListener> = (0..number)
-        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-        .collect();
-    held.iter()
-        .map(|l| l.local_addr().unwrap().port())
-        .collect()
+async fn files_of(masters: u64) -> Cluster {
+    let plan = Plan {
+        masters,
+        agents: 1,
+        ..Plan::default()
+    };
+    Cluster::lay_out(plan).await.unwrap()
 }
 
-/// Writes a master's file, below a directory of its own.
-fn master(dir: &Path, id: usize, ports: &[u16]) -> (PathBuf, PathBuf) {
-    let own = dir.join(format!("m{id}"));
-    std::fs::create_dir(&own).unwrap();
-    let mut text = format!(
-        "id = {id}\ndata_dir = {:?}\nlisten = \"127.0.0.1:{}\"\n",
-        own.join("data"),
-        ports[id - 1]
-    );
-    for (id, port) in (1..).zip(ports) {
-        text.push_str(&format!(
-            "[[masters]]\nid = {id}\naddress = \"127.0.0.1:{port}\"\n"
-        ));
-    }
-    let config = own.join("scheduler.toml");
-    std::fs::write(&config, text).unwrap();
-    (own, config)
+fn master(cluster: &Cluster, id: u64) -> Service {
+    Service::start(&cluster.programs().scheduler, &cluster.masters[&id].config)
 }
 
-#[test]
-fn a_master_feeds_the_watchdog_from_the_thread_that_owns_the_replica() {
-    let programs = Programs::find().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let ports = ports(3);
-    let (own, config) = master(dir.path(), 1, &ports);
-    let first = Service::start(&own, &programs.scheduler, &config);
-    first.manager.until("READY=1");
+#[tokio::test]
+async fn a_master_feeds_the_watchdog_from_the_thread_that_owns_the_replica() {
+    let cluster = files_of(3).await;
+    let first = master(&cluster, 1);
+    first.manager.hears("READY=1");
     first.is_fed();
     // It has nobody to elect a leader with. When it has, its loop has something to say, and stands still.
     first.block_log();
-    let (own, config) = master(dir.path(), 2, &ports);
-    let second = Service::start(&own, &programs.scheduler, &config);
+    let second = master(&cluster, 2);
     first.starves();
     first.release_log();
     first.is_fed();
@@ -201,41 +183,15 @@ fn a_master_feeds_the_watchdog_from_the_thread_that_owns_the_replica() {
     second.stops_when_asked();
 }
 
-/// An agent's keeper outlives it: ended with the test.
-struct KeeperGuard(PathBuf, PathBuf);
-
-impl Drop for KeeperGuard {
-    fn drop(&mut self) {
-        let _ = Command::new(&self.0)
-            .args(["keeper-stop", "--grace", "0s", "--dir"])
-            .arg(&self.1)
-            .stderr(Stdio::null())
-            .status();
-    }
-}
-
-#[test]
-fn an_agent_feeds_the_watchdog_from_its_loop() {
-    let programs = Programs::find().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let ports = ports(1);
-    let own = dir.path().join("a1");
-    std::fs::create_dir(&own).unwrap();
-    let data = own.join("data");
-    let config = own.join("agent.toml");
-    let text = format!(
-        "accounts = 'agent'\nname = \"n1\"\nmasters = [\"127.0.0.1:{}\"]\ndata_dir = {data:?}\nmetrics = \"off\"\n",
-        ports[0]
-    );
-    std::fs::write(&config, text).unwrap();
-    let _guard = KeeperGuard(programs.agent.clone(), data);
-    let agent = Service::start(&own, &programs.agent, &config);
+#[tokio::test]
+async fn an_agent_feeds_the_watchdog_from_its_loop() {
+    let cluster = files_of(1).await;
+    let agent = Service::start(&cluster.programs().agent, &cluster.agents[0].config);
     // Also without a master, since tasks may be there to look after.
-    agent.manager.until("READY=1");
+    agent.manager.hears("READY=1");
     agent.is_fed();
     agent.block_log();
-    let (own, config) = master(dir.path(), 1, &ports);
-    let master = Service::start(&own, &programs.scheduler, &config);
+    let master = master(&cluster, 1);
     agent.starves();
     agent.release_log();
     agent.is_fed();

@@ -19,14 +19,16 @@ export async function admit(role, name) {
   await berth("join", "--token", token, "--tls-dir", name);
 }
 
-export async function startCluster() {
+/** A busy machine must lose no node, and no leader unless `failover` asks for elections as fast as in production. */
+export async function startCluster({ failover = false } = {}) {
+  const timeouts = `[timeouts]\nnode = "2m"\n${failover ? "" : 'election = "2s"'}`;
   await berth("init", "tls");
   const addresses = [];
   for (const _ of [1, 2, 3]) addresses.push(`127.0.0.1:${await freePort()}`);
   const members = addresses.map((address, at) => `[[masters]]\nid = ${at + 1}\naddress = "${address}"\n`).join("");
   addresses.forEach((address, at) => {
     const own = `id = ${at + 1}\nlisten = "${address}"\ndata_dir = "${dir}/master-${at + 1}"\ntls_dir = "${dir}/tls"\n`;
-    writeFileSync(join(dir, `master-${at + 1}.toml`), `${own}policy = "learned"\n${members}[timeouts]\nnode = "30s"\n`);
+    writeFileSync(join(dir, `master-${at + 1}.toml`), `${own}policy = "learned"\n${members}${timeouts}\n`);
     startMaster(at + 1);
   });
   Object.assign(env, { BERTH_ADDR: addresses.join(), BERTH_TLS_DIR: `${dir}/tls/admin` });

@@ -88,7 +88,7 @@ const views = () => [
 ];
 
 before(async () => {
-  await startCluster();
+  await startCluster({ failover: true });
   ids.gang = await submit(training(900, { name: MARKUP, labels: { note: MARKUP }, workers: 2, gpus: 1 }));
   ids.sweep = await submit(training(0, { gpus: 1, parameters: { TEXT: [MARKUP, "plain"] } }));
   ids.failed = await submit({ command: "echo 'ValueError: no' >&2; exit 3", restart: { max_restarts: 0 } });

@@ -8,10 +8,11 @@ use std::time::Duration;
 use berth_agent_protocol::LaunchTask;
 use berth_types::{Epoch, JobId, LostNodeRule, Rank, TaskKey};
 
+pub(crate) use berth_testkit::wait::holds as until;
 pub(crate) use master::FakeMaster;
 pub(crate) use node::{Node, signal};
 
-/// How long anything may take before a test fails; generous, because the machine may be busy.
+/// Longest wait for an event. No longer than the tasks' grace, so that an end by its expiry does not pass.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(crate) fn key(job: u64, epoch: u32, rank: u32) -> TaskKey {
@@ -49,15 +50,6 @@ pub(crate) fn shell(key: TaskKey, script: &str) -> LaunchTask {
         lost_node: LostNodeRule::Restart,
         grace_ms: 60_000,
         ..LaunchTask::default()
-    }
-}
-
-/// Waits until a condition holds that nothing announces.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = tokio::time::Instant::now() + DEADLINE;
-    while !holds() {
-        assert!(tokio::time::Instant::now() < end, "in vain: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 

@@ -135,11 +135,8 @@ impl Probe {
     /// Closes its standard input, as the agent's end does, and waits for its own end.
     pub(crate) fn hang_up(mut self) {
         self.child.stdin.take();
-        let end = Instant::now() + DEADLINE;
-        while self.child.try_wait().unwrap().is_none() {
-            assert!(Instant::now() < end, "the probe outlives its agent");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let ended = || self.child.try_wait().unwrap();
+        berth_testkit::wait::blocking("the probe ends with its agent", ended).unwrap();
     }
 }
 

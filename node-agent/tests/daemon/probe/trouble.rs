@@ -96,9 +96,8 @@ fn xids_come_as_they_happen() {
         },
     ];
     let mut probe = Probe::fake(&Scenario::healthy(2));
-    // Events are heard once somebody listens; a reading shows that the library is loaded.
+    // The first readings wait until the probe listens for events.
     probe.reading(1, "a reading", |_| true);
-    std::thread::sleep(std::time::Duration::from_millis(200));
     probe.play(&scenario);
     let mut xids = Vec::new();
     probe.until("two XIDs", |line| {
@@ -116,7 +115,6 @@ fn a_gpu_without_events_does_not_take_them_from_the_others() {
     scenario.gpu[0].unsupported = vec!["nvmlDeviceRegisterEvents".into()];
     let mut probe = Probe::fake(&scenario);
     probe.reading(1, "a reading", |_| true);
-    std::thread::sleep(std::time::Duration::from_millis(200));
     scenario.event = vec![Event {
         at: 0.1,
         gpu: 1,
@@ -135,7 +133,6 @@ fn a_gpu_that_vanishes_is_lost_and_its_last_word_is_heard() {
     let mut scenario = Scenario::healthy(2);
     let mut probe = Probe::fake(&scenario);
     probe.reading(0, "a reading", |_| true);
-    std::thread::sleep(std::time::Duration::from_millis(200));
     scenario.gpu[0].lost_from = Some(0.0);
     scenario.event = vec![Event {
         at: 0.0,

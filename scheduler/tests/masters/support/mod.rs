@@ -5,7 +5,6 @@ pub(crate) mod tls;
 
 use std::net::TcpListener;
 use std::path::Path;
-use std::time::Duration;
 
 use berth_proto::v1::cluster_client::ClusterClient;
 use berth_proto::v1::jobs_client::JobsClient;
@@ -17,8 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Nothing here takes this long; a test that does has found something.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) use berth_testkit::wait::{DEADLINE, until};
 
 /// A master that runs until it is stopped.
 pub(crate) struct Running {
@@ -88,10 +86,16 @@ pub(crate) fn configs(dir: &Path, ports: &[u16]) -> Vec<Config> {
         .zip(ports)
         .map(|(id, port)| format!("[[masters]]\nid = {id}\naddress = '127.0.0.1:{port}'\n"))
         .collect();
+    // A busy machine must lose no node and no leader.
+    let election = if ports.len() > 1 {
+        "election = '2s'\n"
+    } else {
+        ""
+    };
     let config = |(id, port): (usize, &u16)| {
         let data_dir = dir.join(format!("m{id}"));
         let text = format!(
-            "id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{port}'\ncheck_every = 1\n{masters}",
+            "id = {id}\ndata_dir = '{}'\nlisten = '127.0.0.1:{port}'\ncheck_every = 1\n[timeouts]\nnode = '2m'\n{election}{masters}",
             data_dir.display()
         );
         Config::parse(&text, Path::new("test.toml")).expect("a sound configuration")
@@ -174,13 +178,14 @@ pub(crate) async fn job(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
 
 /// Polls until the job is over.
 pub(crate) async fn finished(jobs: &mut JobsClient<Channel>, id: u64) -> JobView {
-    loop {
-        let view = job(jobs, id).await;
-        if view.state.is_final() {
-            return view;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let look = async || match job(jobs, id).await {
+        view if view.state.is_final() => Ok(view),
+        view => Err(format!("{:?}", view.state)),
+    };
+    until("the job ends", DEADLINE, look)
+        .await
+        .expect("in time")
+        .0
 }
 
 /// All output of rank 0.

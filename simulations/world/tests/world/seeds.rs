@@ -64,7 +64,7 @@ fn twenty_seeds_keep_every_promise() {
 /// limit, no back-off is frozen and no submission is refused for it.
 #[test]
 fn wrong_clocks_break_no_promise() {
-    for seed in 1..=24 {
+    for seed in 1..=berth_testkit::seeds(8, 24) {
         let mut options = Options::draw(seed);
         options.masters = [1, 3, 3, 5][seed as usize % 4];
         options.faults = vec![

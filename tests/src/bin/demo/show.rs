@@ -32,6 +32,7 @@ pub(crate) async fn show(args: &Args) -> anyhow::Result<()> {
             policy: Some("learned"),
             ..Settings::default()
         },
+        short_detectors: true,
         ..Plan::default()
     })
     .await?;

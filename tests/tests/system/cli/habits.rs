@@ -1,7 +1,5 @@
 //! What people do with other schedulers, typed into a shell.
 
-use std::process::Stdio;
-
 use berth_tests::Cluster;
 use tokio::process::Command;
 
@@ -16,19 +14,8 @@ is() { berth job $1 -o json | grep -q "^  \"state\": \"$2\""; }
 
 /// Runs a script of bash to its end, which must print these parts in this order. Returns all that it printed.
 async fn prints(cluster: &Cluster, script: &str, parts: &[&str]) -> String {
-    let berth = cluster.berth_command(&cluster.addresses().join(","), &[]);
-    let programs = cluster.programs().berth.parent().unwrap().display();
-    let mut bash = Command::new("bash");
-    bash.args(["-c", &format!("{PRELUDE}{script}")]);
-    for (name, value) in berth.get_envs() {
-        match value {
-            Some(value) => bash.env(name, value),
-            None => bash.env_remove(name),
-        };
-    }
-    bash.env("PATH", format!("{programs}:/usr/bin:/bin"));
-    bash.current_dir(cluster.dir()).stdin(Stdio::null());
-    let done = tokio::time::timeout(2 * SOON, bash.kill_on_drop(true).output()).await;
+    let mut bash = cluster.bash(&format!("{PRELUDE}{script}"));
+    let done = tokio::time::timeout(2 * SOON, bash.output()).await;
     let done = done.expect(script).unwrap();
     let text = String::from_utf8_lossy(&done.stdout).into_owned();
     assert!(done.status.success(), "{script}\n{text}");
@@ -221,7 +208,7 @@ async fn a_job_that_has_ended_shows_its_last_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_doctor_names_a_node_that_is_gone() {
-    let mut cluster = small().await;
+    let mut cluster = super::losing_nodes().await;
     cluster.kill_agent(1);
     let script = r#"till 'berth node n2 | grep -qi lost'; berth doctor || echo "exit $?""#;
     let parts = ["n1: driver", "simulated", "error", "n2", "fix:", "exit 1"];

@@ -28,6 +28,16 @@ async fn small() -> Cluster {
     Cluster::start(plan).await.unwrap()
 }
 
+async fn losing_nodes() -> Cluster {
+    let plan = Plan {
+        masters: 1,
+        agents: 2,
+        short_detectors: true,
+        ..Plan::default()
+    };
+    Cluster::start(plan).await.unwrap()
+}
+
 async fn ok(cluster: &Cluster, args: &[&str]) -> String {
     cluster.berth(args).await.unwrap().ok().unwrap()
 }
@@ -659,9 +669,9 @@ async fn looking_takes_what_people_type() {
 /// The output of the first attempt is gone with its node; that of the next one is shown, and the command ends with its code.
 #[tokio::test]
 async fn a_run_goes_on_after_its_node_is_lost() {
-    let mut cluster = small().await;
+    let mut cluster = losing_nodes().await;
     let client = cluster.client().unwrap();
-    let script = "echo attempt $BERTH_ATTEMPT; sleep 2; exit 5";
+    let script = "echo attempt $BERTH_ATTEMPT; [ $BERTH_ATTEMPT != 1 ] || sleep 600; exit 5";
     let addresses = cluster.addresses().join(",");
     let run = cluster
         .berth_command(&addresses, &["run", "--", "sh", "-c", script])

@@ -178,14 +178,10 @@ async fn a_script_waits_for_a_worker_whose_node_is_late() {
     let late = "#!/bin/sh\n[ \"n$BERTH_JOB_ID\" != \"$BERTH_NODE_NAME\" ] || sleep 1\n";
     let prolog = job_file(cluster.dir(), "prolog", late);
     std::fs::set_permissions(&prolog, PermissionsExt::from_mode(0o755)).unwrap();
-    cluster.start_master(1).unwrap();
-    for number in 0..2 {
-        let config = &cluster.agents[number].config;
-        let text = std::fs::read_to_string(config).unwrap();
-        std::fs::write(config, format!("{text}\n[hooks]\nprolog = {prolog:?}\n")).unwrap();
-        cluster.start_agent(number).unwrap();
+    for agent in &cluster.agents {
+        berth_tests::configure(&agent.config, &format!("hooks.prolog = {prolog:?}")).unwrap();
     }
-    cluster.ready().await.unwrap();
+    cluster.start_all().await.unwrap();
     let text = format!(
         "allocation = true\nworkers = 2\ngpus = 2\ncommand = '{} run echo here'\nrestart.max_restarts = 0\n",
         cluster.programs().berth.display()

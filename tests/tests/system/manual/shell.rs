@@ -3,13 +3,10 @@
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
-
-/// No command of the manual takes this long.
-pub(super) const DEADLINE: Duration = Duration::from_secs(90);
+use berth_tests::wait;
 
 pub(super) struct Shell {
     bash: Child,
@@ -61,19 +58,16 @@ impl Shell {
         )
         .unwrap();
         let read = |name| std::fs::read_to_string(self.scratch.path().join(name));
-        let began = Instant::now();
-        loop {
-            let status = read(&status).unwrap_or_default();
-            let output = read(&output).unwrap_or_default();
-            if status.ends_with('\n') {
-                let succeeded = status == "0\n";
-                return Ok(Ran { succeeded, output });
-            }
-            if began.elapsed() > DEADLINE || self.bash.try_wait().unwrap().is_some() {
-                return Err(format!("`{command}` does not end. It printed:\n{output}"));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let status = wait::blocking(command, || match read(&status) {
+            Ok(status) if status.ends_with('\n') => Some(Some(status)),
+            _ => self.bash.try_wait().unwrap().map(|_| None),
+        });
+        let output = read(&output).unwrap_or_default();
+        let Ok(Some(status)) = status else {
+            return Err(format!("`{command}` does not end. It printed:\n{output}"));
+        };
+        let succeeded = status == "0\n";
+        Ok(Ran { succeeded, output })
     }
 
     /// Writes a file into the shell's current directory.

@@ -1,8 +1,8 @@
 //! A `console` block: commands after `$ `, each followed by what it prints.
 
-use std::time::{Duration, Instant};
+use berth_tests::wait;
 
-use super::shell::{DEADLINE, Shell};
+use super::shell::Shell;
 
 /// Within a line it stands for any text, and as a line for any number of lines.
 const ANY: &str = "...";
@@ -21,21 +21,20 @@ pub(super) fn replay(block: &str, shell: &mut Shell) -> Result<(), String> {
         let may_fail = steps.get(index + 1).is_some_and(|s| s.command == "echo $?");
         let words: Vec<&str> = command.split(' ').collect();
         let only_looks = matches!(words[..], ["berth", verb, ..] if LOOKING.contains(&verb));
-        let began = Instant::now();
-        loop {
+        let mut run = || {
             let ran = shell.run(command)?;
             let printed: Vec<&str> = ran.output.lines().collect();
             if (ran.succeeded || may_fail) && lines_match(expected, &printed) {
-                break;
+                return Ok(());
             }
-            if !only_looks || began.elapsed() > DEADLINE {
-                let end = if ran.succeeded { "succeeded" } else { "failed" };
-                let (printed, shown) = (&ran.output, expected.join("\n"));
-                return Err(format!(
-                    "`{command}` {end}, and printed:\n{printed}\nThe page shows:\n{shown}"
-                ));
-            }
-            std::thread::sleep(Duration::from_millis(200));
+            let end = if ran.succeeded { "succeeded" } else { "failed" };
+            let (printed, shown) = (&ran.output, expected.join("\n"));
+            Err(format!(
+                "`{command}` {end}, and printed:\n{printed}\nThe page shows:\n{shown}"
+            ))
+        };
+        if !only_looks || wait::blocking(command, || run().ok()).is_err() {
+            run()?;
         }
     }
     Ok(())

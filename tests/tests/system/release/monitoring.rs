@@ -5,20 +5,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use berth_fake_nvml::Stage;
-use berth_fake_nvml::scenario::Scenario;
 use berth_tests::ports::{Ports, loopback};
 use berth_tests::process::Daemon;
-use berth_tests::programs::Programs;
-use berth_tests::scratch::Scratch;
+use berth_tests::{Cluster, Plan, configure, wait};
 use serde_json::Value;
 
 use super::pack::repository;
-
-/// Nothing here takes this long; a test that does has found something.
-const DEADLINE: Duration = Duration::from_secs(90);
 
 fn files() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/monitoring")
@@ -40,106 +33,57 @@ fn succeeds(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn until<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = found() {
-            return found;
-        }
-        assert!(start.elapsed() < DEADLINE, "{what} does not come about");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-}
-
 /// A master and two agents with GPUs, each with certificates.
-struct Cluster {
-    programs: Programs,
-    scratch: Scratch,
-    master: String,
-    daemons: Vec<Daemon>,
+async fn with_certificates() -> Cluster {
+    let plan = Plan {
+        masters: 1,
+        agents: 2,
+        driver_gpus: Some(2),
+        ..Plan::default()
+    };
+    let mut cluster = Cluster::lay_out(plan).await.unwrap();
+    succeeds(&mut admin(&cluster, &["init", "tls"]));
+    let tls = cluster.dir().join("tls");
+    configure(&cluster.masters[&1].config, &format!("tls_dir = {tls:?}")).unwrap();
+    cluster.start_master(1).unwrap();
+    wait::holds("a leader", || {
+        admin(&cluster, &["status"])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    })
+    .await;
+    for number in 0..2 {
+        let metrics = loopback(cluster.ports.one().unwrap());
+        let agent = &cluster.agents[number];
+        let tls = join(&cluster, "node", &agent.name);
+        configure(
+            &agent.config,
+            &format!("tls_dir = {tls:?}\nmetrics = {metrics:?}"),
+        )
+        .unwrap();
+        cluster.start_agent(number).unwrap();
+    }
+    cluster
 }
 
-impl Cluster {
-    fn start(ports: &mut Ports) -> Self {
-        let mut cluster = Self {
-            programs: Programs::find().unwrap(),
-            scratch: Scratch::new(None).unwrap(),
-            master: loopback(ports.one().unwrap()),
-            daemons: Vec::new(),
-        };
-        cluster.berth(&["init", "tls"]);
-        let (address, tls) = (cluster.master.clone(), cluster.place("tls"));
-        let text = format!(
-            "id = 1\ndata_dir = {:?}\nlisten = {address:?}\ntls_dir = {tls:?}\n[[masters]]\nid = 1\naddress = {address:?}\n",
-            cluster.place("m1"),
-        );
-        let program = cluster.programs.scheduler.clone();
-        cluster.daemon(&program, "master", &text, &[]);
-        until("a leader", || {
-            let status = cluster.command(&["status"]).output().unwrap();
-            status.status.success().then_some(())
-        });
-        for name in ["gpu-1", "gpu-2"] {
-            cluster.start_agent(name, ports);
-        }
-        cluster
-    }
+/// `berth`, as the admin.
+fn admin(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let mut command = cluster.berth_command(&cluster.masters[&1].address, arguments);
+    command.env("BERTH_TLS_DIR", cluster.dir().join("tls/admin"));
+    command
+}
 
-    fn place(&self, name: &str) -> PathBuf {
-        self.scratch.path().join(name)
-    }
-
-    fn daemon(&mut self, program: &Path, name: &str, text: &str, env: &[(&str, &Path)]) {
-        let file = self.place(&format!("{name}.toml"));
-        std::fs::write(&file, text).unwrap();
-        let mut command = Command::new(program);
-        command.arg("--config").arg(file).envs(env.iter().copied());
-        let log = self.place(&format!("{name}.log"));
-        self.daemons
-            .push(Daemon::start(&mut command, &log).unwrap());
-    }
-
-    fn start_agent(&mut self, name: &str, ports: &mut Ports) {
-        let tls = self.join("node", name);
-        let mut stage = Stage::new(&tls);
-        stage.play(&Scenario::healthy(2)).unwrap();
-        let text = format!(
-            "accounts = 'agent'\nname = {name:?}\nmasters = [{:?}]\ndata_dir = {:?}\ntls_dir = {tls:?}\nmetrics = {:?}\ngpus = \"auto\"\n[telemetry]\nlibrary = {:?}\n",
-            self.master,
-            self.place(&format!("{name}-data")),
-            loopback(ports.one().unwrap()),
-            berth_fake_nvml::library().unwrap(),
-        );
-        let program = self.programs.agent.clone();
-        let env = [("FAKE_NVML_SCENARIO", stage.file())];
-        self.daemon(&program, name, &text, &env);
-    }
-
-    /// `berth`, as the admin.
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.programs.berth);
-        command.args(arguments).current_dir(self.scratch.path());
-        command.env("BERTH_ADDR", &self.master);
-        command.env("BERTH_TLS_DIR", self.place("tls/admin"));
-        command.env("HOME", self.scratch.path());
-        command
-    }
-
-    fn berth(&self, arguments: &[&str]) -> String {
-        succeeds(&mut self.command(arguments))
-    }
-
-    /// Where a new certificate lies.
-    fn join(&self, role: &str, name: &str) -> PathBuf {
-        let create = [
-            "token", "create", "--role", role, "--name", name, "-o", "name",
-        ];
-        let token = self.berth(&create);
-        let tls = self.place(name);
-        let mut join = self.command(&["join", "--token", token.trim()]);
-        succeeds(join.arg("--tls-dir").arg(&tls));
-        tls
-    }
+/// Where a new certificate lies.
+fn join(cluster: &Cluster, role: &str, name: &str) -> PathBuf {
+    let create = [
+        "token", "create", "--role", role, "--name", name, "-o", "name",
+    ];
+    let token = succeeds(&mut admin(cluster, &create));
+    let tls = cluster.dir().join(format!("tls-{name}"));
+    succeeds(admin(cluster, &["join", "--token", token.trim(), "--tls-dir"]).arg(&tls));
+    tls
 }
 
 /// A running Prometheus.
@@ -189,18 +133,21 @@ const ONLY_ONE: &str =
 
 /// The example as a site would fill it in, and the same again with a token over HTTP/1.1.
 fn config(cluster: &Cluster) -> String {
-    let tls = cluster.join("viewer", "prometheus");
-    let mut make = cluster.command(&["token", "metrics", "prometheus", "-o", "name", "--into"]);
-    let token = succeeds(make.arg(cluster.place("tls")));
+    let tls = join(cluster, "viewer", "prometheus");
+    let mut make = admin(
+        cluster,
+        &["token", "metrics", "prometheus", "-o", "name", "--into"],
+    );
+    let token = succeeds(make.arg(cluster.dir().join("tls")));
     std::fs::write(tls.join("token"), token.trim()).unwrap();
-    for node in ["gpu-1", "gpu-2"] {
-        let from = cluster.place("tls/metrics-tokens");
-        std::fs::copy(from, cluster.place(node).join("metrics-tokens")).unwrap();
+    for node in ["tls-n1", "tls-n2"] {
+        let from = cluster.dir().join("tls/metrics-tokens");
+        std::fs::copy(from, cluster.dir().join(node).join("metrics-tokens")).unwrap();
     }
     let example = std::fs::read_to_string(files().join("prometheus.yml")).unwrap();
     let tls = tls.display().to_string();
     let example = example
-        .replace("10.0.0.1:7600", &cluster.master)
+        .replace("10.0.0.1:7600", &cluster.masters[&1].address)
         .replace("/etc/prometheus/berth", &tls)
         .replace(
             "berth-alerts.yml",
@@ -214,7 +161,7 @@ fn config(cluster: &Cluster) -> String {
     format!(
         "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{example}\n  - {{job_name: by-token, enable_http2: false, {ONLY_ONE}, {}, http_sd_configs: [{{url: 'https://{}/targets?role=node', {}}}]}}\n",
         by_token("node"),
-        cluster.master,
+        cluster.masters[&1].address,
         by_token("master"),
     )
 }
@@ -235,41 +182,44 @@ fn expressions() -> Vec<(String, String)> {
     all.collect()
 }
 
-#[test]
-fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
-    let mut ports = Ports::new();
-    let cluster = Cluster::start(&mut ports);
-    until("all GPUs", || {
-        let nodes = cluster.berth(&["nodes", "-o", "json"]);
+#[tokio::test]
+async fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
+    let mut cluster = with_certificates().await;
+    wait::blocking("all GPUs", || {
+        let nodes = succeeds(&mut admin(&cluster, &["nodes", "-o", "json"]));
         (nodes.matches("\"ready\"").count() == 2).then_some(())
-    });
+    })
+    .unwrap();
     // Two run and one waits.
     let job = "name = 'bert'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n[groups.resources]\ngpus = 2\n";
-    std::fs::write(cluster.place("job.toml"), job).unwrap();
+    std::fs::write(cluster.dir().join("job.toml"), job).unwrap();
     for _ in 0..3 {
-        cluster.berth(&["submit", "job.toml"]);
+        succeeds(&mut admin(&cluster, &["submit", "job.toml"]));
     }
-    let dir = cluster.place("prometheus");
+    let dir = cluster.dir().to_owned();
     let config = config(&cluster);
-    let prometheus = Prometheus::start(&dir, &config, &mut ports);
+    let prometheus = Prometheus::start(&dir, &config, &mut cluster.ports);
     // The master, and each node in two ways.
-    until("five targets that answer", || {
+    wait::blocking("five targets that answer", || {
         (prometheus.query("up == 1").len() == 5).then_some(())
-    });
+    })
+    .unwrap();
     assert_eq!(prometheus.query("up == 0"), [] as [Value; 0]);
     for (panel, expression) in expressions() {
-        until(&format!("{panel}: {expression}"), || {
+        wait::blocking(&format!("{panel}: {expression}"), || {
             (!prometheus.query(&expression).is_empty()).then_some(())
-        });
+        })
+        .unwrap();
     }
-    until("all rules", || {
+    wait::blocking("all rules", || {
         let rules = prometheus.get("rules")?;
         let groups = rules["groups"].as_array()?;
         let rules = groups.iter().flat_map(|group| group["rules"].as_array());
         let mut rules = rules.flatten().peekable();
         rules.peek()?;
         rules.all(|rule| rule["health"] == "ok").then_some(())
-    });
+    })
+    .unwrap();
     let firing = prometheus.query("ALERTS{alertstate=\"firing\"}");
     assert_eq!(firing, [] as [Value; 0]);
 }

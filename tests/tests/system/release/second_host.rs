@@ -4,14 +4,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use berth_tests::process::Daemon;
 use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
+use berth_tests::wait;
 
-/// Nothing here takes this long; a test that does has found something.
-const DEADLINE: Duration = Duration::from_secs(60);
 const PORT: u16 = 7600;
 
 /// Where the two hosts are.
@@ -150,14 +148,6 @@ fn succeeds(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < DEADLINE, "{what} does not come about");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 fn state_of(cluster: &Cluster, node: &str) -> String {
     let nodes = cluster.admin(&["nodes", "-o", "json"]);
     let nodes: serde_json::Value = serde_json::from_str(&nodes).expect("JSON");
@@ -293,9 +283,10 @@ fn a_second_host_joins_works_and_is_shut_out_in_namespaces() {
         &cluster.place("master.log"),
     )
     .unwrap();
-    until("a leader", || {
-        cluster.admin(&["status", "-o", "name"]).len() > 1
-    });
+    wait::blocking("a leader", || {
+        (cluster.admin(&["status", "-o", "name"]).len() > 1).then_some(())
+    })
+    .unwrap();
     cluster.join("node", "gpu-02");
     let mut agent = cluster.hosts.on(1, &programs.agent);
     let mut agent = Daemon::start(
@@ -303,9 +294,10 @@ fn a_second_host_joins_works_and_is_shut_out_in_namespaces() {
         &cluster.place("agent.log"),
     )
     .unwrap();
-    until("the second host", || {
-        state_of(&cluster, "gpu-02") == "ready"
-    });
+    wait::blocking("the second host", || {
+        (state_of(&cluster, "gpu-02") == "ready").then_some(())
+    })
+    .unwrap();
 
     people_work(&cluster);
     // Measurements speak with the caller's certificate, too; the master asks for one.
@@ -321,9 +313,10 @@ fn a_second_host_joins_works_and_is_shut_out_in_namespaces() {
     assert!(measured.contains("a second"), "{measured}");
     people_are_shut_out(&cluster);
     cluster.admin(&["cert", "revoke", "node", "gpu-02"]);
-    until("the loss of the second host", || {
-        state_of(&cluster, "gpu-02") == "lost"
-    });
+    wait::blocking("the loss of the second host", || {
+        (state_of(&cluster, "gpu-02") == "lost").then_some(())
+    })
+    .unwrap();
 
     agent.kill_9();
     let mut stop = Command::new(&programs.agent);

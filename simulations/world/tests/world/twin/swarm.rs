@@ -193,11 +193,11 @@ fn whatever_a_policy_does_every_promise_holds() {
         evictions += outcome.evictions;
         lost += outcome.ledger()[TimeClass::Rework];
         idle += outcome.ledger()[TimeClass::Idle];
+        if seed + 1 >= berth_testkit::seeds(40, 150) && evictions > 500 && lost > 0 && idle > 0 {
+            return;
+        }
     }
-    assert!(
-        evictions > 500 && lost > 0 && idle > 0,
-        "{evictions} evictions, {lost} lost, {idle} idle"
-    );
+    panic!("the test tests little: {evictions} evictions, {lost} lost, {idle} idle");
 }
 
 #[test]
