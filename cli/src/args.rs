@@ -37,7 +37,7 @@ pub(crate) use reservation::ReservationAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
 pub(crate) use update::Update;
-pub(crate) use values::{NewLimit, is_unlimited, time_limit};
+pub(crate) use values::{is_unlimited, time_limit};
 pub(crate) use watch::{Demo, NotifyAction, Wait};
 
 use self::values::duration;
@@ -209,7 +209,7 @@ pub(crate) enum Command {
         id: String,
         /// New limit per attempt, such as 12h or `none`; +2h extends the current limit
         #[arg(value_parser = values::new_limit)]
-        limit: NewLimit,
+        limit: berth_types::NewTimeLimit,
         /// Do not ask for confirmation if the job is already past the new limit and will be stopped
         #[arg(short, long)]
         yes: bool,
@@ -221,7 +221,7 @@ pub(crate) enum Command {
     },
     /// Change the number of a job's workers or a service's replicas
     Scale(Scale),
-    /// Change a job's priority, name or comment
+    /// Change a job's priority, name, time limit, queue or dependencies
     Update(Update),
     /// Explain why a job is pending and what would let it start
     Why {

@@ -59,8 +59,8 @@ pub async fn submit_again(
 ) -> Result<(JobId, JobSpec), Error> {
     check_requeueable(job)?;
     let mut spec = match job.element {
-        Some(element) => JobSpec::clone(&client.job(element.array).await?.spec),
-        None => JobSpec::clone(&job.spec),
+        Some(element) => client.job(element.array).await?.spec.as_submitted(),
+        None => job.spec.as_submitted(),
     };
     if let Some(array) = &mut spec.array {
         array.part_of = Some(array.whole(job.element.map_or(job.id, |element| element.array)));

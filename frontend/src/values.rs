@@ -1,6 +1,7 @@
 //! Values that flags of several commands take.
 
 use berth_job::jobfile::{duration_ms, is_minutes_or_months};
+use berth_types::NewTimeLimit;
 use berth_types::hostlist;
 
 use crate::failure::Failure;
@@ -32,20 +33,11 @@ pub fn time_limit(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A job's next time limit, in milliseconds.
-#[derive(Clone, Copy, Debug)]
-pub enum NewLimit {
-    /// Replaces the limit.
-    Whole(u64),
-    /// Extends the limit.
-    More(u64),
-}
-
 /// Parses a time limit, or `+` and an extension.
-pub fn new_limit(text: &str) -> Result<NewLimit, String> {
+pub fn new_limit(text: &str) -> Result<NewTimeLimit, String> {
     match text.strip_prefix('+') {
-        Some(more) => time_limit(more).map(NewLimit::More),
-        None => time_limit(text).map(NewLimit::Whole),
+        Some(more) => time_limit(more).map(NewTimeLimit::More),
+        None => time_limit(text).map(NewTimeLimit::Whole),
     }
 }
 

@@ -33,7 +33,7 @@ pub fn by_rank(view: &View, ranked: &[JobId], why: &str) -> Proposal {
         failed: BTreeMap::new(),
         victims: (jobs.iter().zip(&admitted).rev())
             .filter(|(job, admitted)| !**admitted && berth_planner::is_evictable(&view.state, job))
-            .filter(|(job, _)| job.spec.pods.is_none())
+            .filter(|(job, _)| job.kind().yields_for_speed())
             .map(|(job, _)| *job)
             .collect(),
     };

@@ -51,7 +51,7 @@ pub(crate) struct ReservationSet {
     pub(crate) maintenance: bool,
 }
 
-fn start_ms(text: &str) -> Result<u64, String> {
+pub(super) fn start_ms(text: &str) -> Result<u64, String> {
     if text.trim() == "now" {
         return Ok(now_ms());
     }

@@ -1,6 +1,11 @@
 //! `berth update`.
 
+use berth_job::jobfile::dependency;
+use berth_types::{After, NewTimeLimit};
 use clap::{ArgGroup, Args};
+
+use super::reservation::start_ms;
+use super::values::new_limit;
 
 /// `berth update`.
 #[derive(Debug, Args)]
@@ -18,4 +23,44 @@ pub(crate) struct Update {
     /// The new comment
     #[arg(long, group = "change")]
     pub(crate) comment: Option<String>,
+    /// The new time limit, such as 12h, +2h or `none`
+    #[arg(short, long, group = "change", value_name = "LIMIT", value_parser = new_limit)]
+    pub(crate) time: Option<NewTimeLimit>,
+    /// How many elements of an array may run at a time; 0 for no limit
+    #[arg(long, group = "change", value_name = "N")]
+    pub(crate) array_limit: Option<u32>,
+    /// The queue of a pending job; with several, such as `lab,shared`, it starts where there is room first
+    #[arg(
+        short,
+        long,
+        group = "change",
+        visible_alias = "partition",
+        value_delimiter = ','
+    )]
+    pub(crate) queue: Vec<String>,
+    /// The account of a pending job
+    #[arg(long, group = "change")]
+    pub(crate) account: Option<String>,
+    /// The QOS of a pending job
+    #[arg(long, group = "change")]
+    pub(crate) qos: Option<String>,
+    /// Nodes that a pending job must not use, such as `n[1-3]`; '' for none
+    #[arg(long, group = "change", value_name = "NODES")]
+    pub(crate) exclude_nodes: Option<String>,
+    /// The earliest start of a pending job: `now`, or a time such as "2035-01-08 08:00 Europe/Berlin"
+    #[arg(long, group = "change", value_name = "WHEN", value_parser = start_ms)]
+    pub(crate) begin: Option<u64>,
+    /// All dependencies of a pending job, such as `5,6:any`; '' for none
+    #[arg(long, group = "change", value_name = "JOBS", value_delimiter = ',', value_parser = after)]
+    pub(crate) after: Vec<After>,
+    /// With --after: start when any one dependency is satisfied
+    #[arg(long, requires = "after")]
+    pub(crate) after_one_of: bool,
+    /// Do not ask before setting a time limit that ends the job at once
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+}
+
+fn after(text: &str) -> Result<After, String> {
+    dependency(text).map_err(|(what, hint)| format!("{what}; {hint}"))
 }

@@ -116,7 +116,7 @@ pub(super) const ACCOUNTING: Key = key(
             "other_queues",
             Kind::Texts,
             "none",
-            "Fallback queues, tried in order if `queue` does not accept the job",
+            "further queues; the job starts in the one that has room first",
         ),
     ]),
     "none",

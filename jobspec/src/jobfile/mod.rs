@@ -44,6 +44,7 @@ use berth_types::{
 use crate::Files;
 use crate::launchers::{self, LauncherFile, Launchers};
 pub use document::{Document, Format, MAX_FILE_BYTES, decode, parse, set};
+pub use order::dependency;
 use paths::{Paths, Scope};
 use reader::Table;
 use serde_json::Value;
@@ -164,6 +165,7 @@ pub(crate) fn read_keys(
         notify: notify::read(&table, faults).map(Arc::new),
         booking: layout::read_booking(&table, faults),
         pods: None,
+        requested: None,
         batch: None,
         launcher: None,
         origin: None,

@@ -17,27 +17,35 @@ use super::units;
 pub(super) fn read_after(table: &Table<'_>, faults: &mut Vec<Fault>) -> Vec<After> {
     let mut after = Vec::new();
     for text in table.texts("after", faults).unwrap_or_default() {
-        // Names of jobs may have colons, conditions have none.
-        let (job, when) = match text.rsplit_once(':') {
-            Some((job, condition)) => match when_of(condition) {
-                Some(when) => (job, when),
-                None => {
-                    let names: Vec<&str> = When::ALL.iter().map(|(name, _)| *name).collect();
-                    let what = format!(
-                        "`{}` is not a dependency condition",
-                        condition.escape_debug()
-                    );
-                    let hint = format!("one of {}", names.join(", "));
-                    faults.push(Fault::new(table.path("after"), what, hint));
-                    continue;
-                }
-            },
-            None => (text.as_str(), When::Ok),
-        };
-        let name = job.trim().to_owned();
-        after.push(After { name, when });
+        match dependency(&text) {
+            Ok(one) => after.push(one),
+            Err((what, hint)) => faults.push(Fault::new(table.path("after"), what, hint)),
+        }
     }
     after
+}
+
+/// Reads `JOB` or `JOB:CONDITION`.
+///
+/// # Errors
+/// For an unknown condition: what is wrong, and a hint.
+pub fn dependency(text: &str) -> Result<After, (String, String)> {
+    // Names of jobs may have colons, conditions have none.
+    let (job, condition) = text.rsplit_once(':').unwrap_or((text, "ok"));
+    let when = when_of(condition).ok_or_else(|| {
+        let what = format!(
+            "`{}` is not a dependency condition",
+            condition.escape_debug()
+        );
+        (
+            what,
+            format!("one of {}", When::ALL.map(|(name, _)| name).join(", ")),
+        )
+    })?;
+    Ok(After {
+        name: job.trim().to_owned(),
+        when,
+    })
 }
 
 /// Also by Slurm's names.

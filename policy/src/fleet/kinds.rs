@@ -540,7 +540,7 @@ fn managed<'a>(
         || takes_largest
         || job.fencing.is_some()
         || job.spec.start_now
-        || job.spec.pods.is_some()
+        || !job.kind().yields_for_speed()
     {
         return None;
     }

@@ -287,8 +287,7 @@ impl<'v> Round<'v, '_> {
         let mut victims = Vec::new();
         for job in view.state.active_jobs() {
             let yields = self.yields(job);
-            // In Kubernetes a lower priority means just that.
-            let may_lose = || job.spec.pods.is_some() || !would_lose(job, view);
+            let may_lose = || job.kind().always_yields_to_priority() || !would_lose(job, view);
             let is_outranked = || Some(Reverse(job.spec.priority)) > highest && may_lose();
             let lends =
                 !view.state.served.is_empty() && job.replica.is_none() && !would_lose(job, view);

@@ -2,11 +2,12 @@
 
 use berth_types::{
     Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, Epoch, HeldFor, HostUsage,
-    JobChange, JobId, Layout, Recipients, SecretValue, StepExit, StepRecord, StopCause, StopNote,
+    JobChange, JobId, JobUpdate, Layout, LimitSignal, Recipients, Requested, RequestedGroup,
+    SecretValue, StepExit, StepRecord, StopCause, StopNote,
 };
 use prost::Message;
 
-use super::{DecodeError, required};
+use super::{DecodeError, optional, required};
 use crate::v1;
 use crate::v1::change_job_request::{Change, Finish};
 
@@ -39,6 +40,12 @@ alike!(Booking {
     other_queues
 });
 alike!(ComponentNames { name, queue });
+alike!(RequestedGroup {
+    queue,
+    nodes,
+    node_labels,
+    default_memory
+});
 alike!(Amendment {
     name,
     comment,
@@ -52,6 +59,31 @@ impl v1::Parcel {
     /// As [`Batch::parcel`] has it.
     pub fn packed(&self) -> SecretValue {
         SecretValue(self.encode_to_vec())
+    }
+
+    /// Pieces whose concatenation decodes to this parcel: the script, each long variable, and the others in a few groups by name. So
+    /// jobs that differ in a variable or two have most pieces in common.
+    pub fn pieces(self) -> Vec<SecretValue> {
+        const GROUPS: usize = 16;
+        const LONG_BYTES: usize = 1_024;
+        let mut pieces = vec![Self::default(); GROUPS];
+        for (name, value) in self.env {
+            let mut at = name.bytes().map(usize::from).sum::<usize>() % GROUPS;
+            if value.len() >= LONG_BYTES {
+                at = pieces.len();
+                pieces.push(Self::default());
+            }
+            pieces[at].env.insert(name, value);
+        }
+        pieces.push(Self {
+            script: self.script,
+            ..Self::default()
+        });
+        pieces
+            .iter()
+            .map(Self::packed)
+            .filter(|piece| !piece.0.is_empty())
+            .collect()
     }
 
     /// `None` for one that is empty or sealed.
@@ -302,8 +334,76 @@ impl TryFrom<Change> for JobChange {
                 Self::Finish(Epoch(attempt), exit.unwrap_or_default().into())
             }
             Change::Signal(signal) => signal.read().map(|(signal, to)| Self::Signal(signal, to))?,
+            Change::Update(update) if update == v1::JobUpdate::default() => {
+                return Err(DecodeError::new(
+                    "update",
+                    "is empty",
+                    "set at least one field",
+                ));
+            }
+            Change::Update(update) => Self::Update(Box::new(JobUpdate {
+                amendment: update.amendment.map(Into::into),
+                revision: optional(update.revision, "revision")?,
+                time_limit_ms: update.time_limit_ms,
+                array_limit: update.array_limit,
+                by_admin: false,
+            })),
             Change::Amend(amendment) => Self::Amend(amendment.into()),
             Change::Revise(revision) => Self::Revise(Box::new(revision.try_into()?)),
         })
+    }
+}
+
+/// An update with one part goes as the call that older masters know.
+impl From<&JobUpdate> for Change {
+    fn from(update: &JobUpdate) -> Self {
+        let amendment = update.amendment.clone().map(Into::into);
+        let revision = update.revision.as_ref().map(v1::Revision::from);
+        match (
+            amendment,
+            revision,
+            update.time_limit_ms,
+            update.array_limit,
+        ) {
+            (Some(amendment), None, None, None) => Self::Amend(amendment),
+            (None, Some(revision), None, None) if revision.other_queues.is_empty() => {
+                Self::Revise(revision)
+            }
+            (None, None, Some(limit_ms), None) => Self::TimeLimitMs(limit_ms),
+            (None, None, None, Some(limit)) => Self::Limit(limit),
+            (amendment, revision, time_limit_ms, array_limit) => Self::Update(v1::JobUpdate {
+                amendment,
+                revision,
+                time_limit_ms,
+                array_limit,
+            }),
+        }
+    }
+}
+
+impl From<&Requested> for v1::Requested {
+    fn from(r: &Requested) -> Self {
+        Self {
+            queue: r.queue.clone(),
+            default_time: r.default_time,
+            signal: r.signal.map_or(0, |signal| signal.signal.into()),
+            signal_before_ms: r.signal.map_or(0, |signal| signal.before_ms),
+            groups: r.groups.iter().cloned().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<v1::Requested> for Requested {
+    fn from(r: v1::Requested) -> Self {
+        let signal = u8::try_from(r.signal).ok().filter(|signal| *signal > 0);
+        Self {
+            queue: r.queue,
+            default_time: r.default_time,
+            signal: signal.map(|signal| LimitSignal {
+                signal,
+                before_ms: r.signal_before_ms,
+            }),
+            groups: r.groups.into_iter().map(Into::into).collect(),
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The keys under which masters keep secrets.
 //!
-//! A sealed value is a version byte, a random nonce, and the value under ChaCha20-Poly1305. User and name are authenticated with it, so
+//! A sealed value is a version byte, a nonce, and the value under ChaCha20-Poly1305. User and name are authenticated with it, so
 //! it opens for nobody else. A key file has one key a line, in Base64: the first seals, and all open.
 
 use std::path::Path;
@@ -19,12 +19,21 @@ const KEY_BYTES: usize = 32;
 
 /// Keys, newest first.
 #[derive(Debug)]
-pub struct SealingKeys(Vec<LessSafeKey>, Option<hmac::Key>);
+pub struct SealingKeys(Vec<Key>, Option<hmac::Key>);
 
-fn key(bytes: &[u8]) -> Option<LessSafeKey> {
-    UnboundKey::new(&CHACHA20_POLY1305, bytes)
-        .ok()
-        .map(LessSafeKey::new)
+#[derive(Clone, Debug)]
+struct Key {
+    cipher: LessSafeKey,
+    /// Derives the nonces of [`SealingKeys::seal_repeatably`].
+    nonces: hmac::Key,
+}
+
+fn key(bytes: &[u8]) -> Option<Key> {
+    let nonces = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"berth nonces 1");
+    Some(Key {
+        cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, bytes).ok()?),
+        nonces: hmac::Key::new(hmac::HMAC_SHA256, nonces.as_ref()),
+    })
 }
 
 fn random<const N: usize>() -> [u8; N] {
@@ -89,10 +98,41 @@ impl SealingKeys {
 
     /// `None` if there is no key.
     pub fn seal(&self, user: &str, name: &str, value: &SecretValue) -> Option<SecretValue> {
-        let (nonce, mut body) = (random::<NONCE_LEN>(), value.0.clone());
+        self.seal_with(random(), user, name, value)
+    }
+
+    /// Like [`seal`](Self::seal), but equal values of one user give equal bytes. The nonce is a keyed hash of all the input, as in SIV mode.
+    pub fn seal_repeatably(
+        &self,
+        user: &str,
+        name: &str,
+        value: &SecretValue,
+    ) -> Option<SecretValue> {
+        let mut hash = hmac::Context::with_key(&self.0.first()?.nonces);
+        for part in [user.as_bytes(), name.as_bytes(), &value.0] {
+            hash.update(&(part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+        self.seal_with(*hash.sign().as_ref().first_chunk()?, user, name, value)
+    }
+
+    /// True if there is no key.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn seal_with(
+        &self,
+        nonce: [u8; NONCE_LEN],
+        user: &str,
+        name: &str,
+        value: &SecretValue,
+    ) -> Option<SecretValue> {
+        let mut body = value.0.clone();
         let unique = Nonce::assume_unique_for_key(nonce);
         self.0
             .first()?
+            .cipher
             .seal_in_place_append_tag(unique, whose(user, name), &mut body)
             .ok()?;
         Some(SecretValue([&[VERSION][..], &nonce, &body].concat()))
@@ -110,7 +150,7 @@ impl SealingKeys {
         let (nonce, body) = sealed.0.strip_prefix(&[VERSION])?.split_first_chunk()?;
         self.0.iter().find_map(|key| {
             let mut body = body.to_vec();
-            let value = key.open_in_place(
+            let value = key.cipher.open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
                 whose(user, name),
                 &mut body,

@@ -48,6 +48,9 @@ pub struct Needs {
     /// The [selector](crate::pods::PodRef::selector) of its pods; 0 if it has none.
     #[serde(default)]
     pub pod_selector: u64,
+    /// Its queue or reservation no longer has any of the nodes that it requests.
+    #[serde(default)]
+    pub outside_queue: bool,
 }
 
 impl Admission {
@@ -60,7 +63,9 @@ impl Admission {
     /// Why the node does not take such a job; `None` if it does.
     pub fn refusal(&self, needs: &Needs) -> Option<&'static str> {
         let (has, wanted) = (self.abilities, needs.abilities);
-        if needs.pod_selector != 0 {
+        if needs.outside_queue {
+            Some("the requested nodes have left the job's queue or reservation")
+        } else if needs.pod_selector != 0 {
             let is_out = self
                 .pod_selectors
                 .binary_search(&needs.pod_selector)

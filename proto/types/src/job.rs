@@ -273,6 +273,9 @@ pub struct JobSpec {
     /// With `false`, Berth never stops it for speed. A higher priority, a quota or a drain still can.
     #[serde(default)]
     pub preemptible: Option<bool>,
+    /// What was submitted, if masters have put the nodes or defaults of a queue into the fields above. No caller sets it.
+    #[serde(default)]
+    pub requested: Option<Arc<crate::Requested>>,
 }
 
 impl Default for JobSpec {
@@ -310,6 +313,7 @@ impl Default for JobSpec {
             booking: None,
             pods: None,
             preemptible: None,
+            requested: None,
         }
     }
 }

@@ -43,6 +43,7 @@ pub mod pace;
 pub mod pattern;
 pub mod pods;
 pub mod queue;
+pub mod requested;
 pub mod resources;
 pub mod revision;
 pub mod rollout;
@@ -99,8 +100,9 @@ pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeSpec, NodeState, NodeView}
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
 pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
+pub use requested::{Requested, RequestedGroup};
 pub use resources::{GpuShare, MILLI, Resources};
-pub use revision::{Conditions, Revision};
+pub use revision::{Conditions, JobUpdate, NewTimeLimit, Revision};
 pub use rollout::{
     Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
     PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,

@@ -270,6 +270,7 @@ impl Pods {
             expected_ms: spec.expected_ms,
             grace_ms: spec.grace_ms,
             booking: spec.booking.clone(),
+            requested: spec.requested.clone(),
             ..self.clone().into_job()
         };
         if *spec != allowed {

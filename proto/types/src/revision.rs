@@ -1,10 +1,93 @@
-//! A job that waits is to wait for something else, or elsewhere.
+//! Updates of a job's settings.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Dependency, JobSpec};
+use crate::{Amendment, Dependency, JobChange, JobSpec};
+
+/// Changes to a job that take effect together or not at all. What is `None` stays.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobUpdate {
+    /// What can change at any time.
+    pub amendment: Option<Amendment>,
+    /// What can change only while the job is pending.
+    pub revision: Option<Revision>,
+    /// The time limit, also of the current attempt; 0 lifts it.
+    pub time_limit_ms: Option<u64>,
+    /// How many elements of an array may run at a time; 0 lifts the limit.
+    pub array_limit: Option<u32>,
+    /// Masters vouch that an admin asks, who may give a running job more time and exceed its queue's time limit.
+    pub by_admin: bool,
+}
+
+impl JobUpdate {
+    /// With those of the two that change something.
+    pub fn of(amendment: Amendment, revision: Revision) -> Self {
+        Self {
+            amendment: Some(amendment).filter(|amendment| *amendment != Amendment::default()),
+            revision: Some(revision).filter(|revision| *revision != Revision::default()),
+            ..Self::default()
+        }
+    }
+
+    /// Changes a spec. Its queues are not resolved.
+    pub fn apply(&self, spec: &mut JobSpec) {
+        self.amendment
+            .iter()
+            .for_each(|amendment| amendment.apply(spec));
+        self.revision
+            .iter()
+            .for_each(|revision| revision.apply(spec));
+        if let Some(limit_ms) = self.time_limit_ms {
+            spec.time_limit_ms = limit_ms;
+            if let Some(requested) = &mut spec.requested {
+                Arc::make_mut(requested).default_time = false;
+            }
+        }
+    }
+}
+
+/// A time limit as users give it, in milliseconds. Clients work out the total, so that a repeated call adds nothing twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewTimeLimit {
+    /// The total; 0 for none.
+    Whole(u64),
+    /// Added to the present limit.
+    More(u64),
+    /// Taken from it.
+    Less(u64),
+}
+
+impl NewTimeLimit {
+    /// The total; `None` if there is no limit to add to or take from.
+    pub fn after(self, before_ms: u64) -> Option<u64> {
+        match self {
+            Self::Whole(ms) => Some(ms),
+            _ if before_ms == 0 => None,
+            Self::More(ms) => Some(before_ms.saturating_add(ms)),
+            Self::Less(ms) => Some(before_ms.saturating_sub(ms).max(1)),
+        }
+    }
+}
+
+impl JobChange {
+    /// The update that it stands for, if it changes settings.
+    pub fn as_update(&self) -> Option<JobUpdate> {
+        let mut update = JobUpdate::default();
+        match self {
+            Self::Update(whole) => update.clone_from(whole),
+            Self::Amend(amendment) => update.amendment = Some(amendment.clone()),
+            Self::Revise(revision) => update.revision = Some(Revision::clone(revision)),
+            Self::Limit(limit) => update.array_limit = Some(*limit),
+            Self::TimeLimit { limit_ms, by_admin } => {
+                (update.time_limit_ms, update.by_admin) = (Some(*limit_ms), *by_admin)
+            }
+            _ => return None,
+        }
+        Some(update)
+    }
+}
 
 /// What of a job without an attempt is to be different. What is `None` stays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +106,9 @@ pub struct Revision {
     pub exclude_nodes: Option<Vec<String>>,
     /// The job as the leader has admitted it anew, if [`Self::moves`]. No caller sets it.
     pub admitted: Option<Arc<JobSpec>>,
+    /// With `queue`: [`Booking::other_queues`](crate::Booking::other_queues).
+    #[serde(default)]
+    pub other_queues: Vec<String>,
 }
 
 /// Jobs that come first.
@@ -60,11 +146,21 @@ impl Revision {
         }
         if let Some(queue) = &self.queue {
             spec.queue.clone_from(queue);
-            let batch = spec.batch.as_mut().filter(|own| !own.components.is_empty());
-            let components = batch
-                .into_iter()
-                .flat_map(|own| &mut Arc::make_mut(own).components);
-            components.for_each(|own| own.queue.clear());
+            spec.components_mut()
+                .iter_mut()
+                .for_each(|component| component.queue.clear());
+            if let Some(requested) = spec.requested.as_mut().map(Arc::make_mut) {
+                requested.queue.clone_from(queue);
+                requested
+                    .groups
+                    .iter_mut()
+                    .for_each(|group| group.queue.clear());
+                if spec.has_several_queues() || !self.other_queues.is_empty() {
+                    Arc::make_mut(spec.booking.get_or_insert_default())
+                        .other_queues
+                        .clone_from(&self.other_queues);
+                }
+            }
         }
         if let Some(nodes) = &self.exclude_nodes {
             (spec.groups.iter_mut()).for_each(|group| group.exclude_nodes.clone_from(nodes));

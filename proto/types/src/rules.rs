@@ -199,12 +199,16 @@ pub enum JobChange {
     Amend(Amendment),
     /// It waits for something else, or elsewhere.
     Revise(Box<Revision>),
+    /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
+    Update(Box<crate::JobUpdate>),
 }
 
 impl JobChange {
     /// The first cluster version whose masters know it.
     pub fn since(&self) -> u32 {
         match self {
+            JobChange::Update(_) => REQUESTS_SINCE,
+            JobChange::Revise(revision) if !revision.other_queues.is_empty() => REQUESTS_SINCE,
             JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
                 GUARANTEES_SINCE
             }

@@ -80,7 +80,7 @@ pub struct Booking {
     pub wckey: String,
     /// The reservation that it runs in.
     pub reservation: String,
-    /// Queues to try in turn if its own does not take it.
+    /// Further queues. It starts in the one that has room first.
     pub other_queues: Vec<String>,
 }
 
@@ -234,11 +234,9 @@ impl Amendment {
     pub fn apply(&self, spec: &mut JobSpec) {
         if let Some(name) = &self.name {
             spec.name.clone_from(name);
-            let batch = spec.batch.as_mut().filter(|own| !own.components.is_empty());
-            let components = batch
-                .into_iter()
-                .flat_map(|own| &mut Arc::make_mut(own).components);
-            components.for_each(|own| own.name.clear());
+            spec.components_mut()
+                .iter_mut()
+                .for_each(|own| own.name.clear());
         }
         if let Some(comment) = &self.comment {
             let booking = Arc::make_mut(spec.booking.get_or_insert_default());
@@ -333,6 +331,15 @@ impl JobSpec {
         let name = own.map(|own| &own.name).filter(|name| !name.is_empty());
         let queue = own.map(|own| &own.queue).filter(|queue| !queue.is_empty());
         (name.unwrap_or(&self.name), queue.unwrap_or(&self.queue))
+    }
+
+    /// The components of a heterogeneous script; none for any other job.
+    pub fn components_mut(&mut self) -> &mut [ComponentNames] {
+        let batch = self
+            .batch
+            .as_mut()
+            .filter(|batch| !batch.components.is_empty());
+        batch.map_or(&mut [], |batch| &mut Arc::make_mut(batch).components)
     }
 
     /// The same job without its parcel, if it has one.

@@ -119,6 +119,8 @@ impl Default for PlanLimits {
 /// What a round decided.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
+    /// Jobs that go to another of their queues before the bundles are carried out.
+    pub moves: Vec<(JobId, String)>,
     /// In order; each is carried out whole or not at all.
     pub bundles: Vec<Bundle>,
     /// Why jobs wait; the first [`MAX_WAITING`] in order. Any other pending job waits for its turn (`Priority`).
@@ -221,6 +223,9 @@ impl Planner {
     }
 
     fn ask(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
+        let moves = self.choose_queues(view, limits);
+        let moved = (!moves.is_empty()).then(|| WhatIf::with_moves(view, &moves));
+        let view = moved.as_ref().map_or(view, WhatIf::view);
         let mut proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
         let verdict = proposal.verdict.take();
         let mut notes = Vec::new();
@@ -229,6 +234,7 @@ impl Planner {
             self.noted = (view.now_ms, policy.note(&mut notes));
         }
         let mut plan = Plan {
+            moves,
             verdict,
             notes: self.noted.1.then_some(notes),
             ..self.plan(view, &proposal, limits)

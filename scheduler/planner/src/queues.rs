@@ -7,6 +7,7 @@
 //!
 //! Without rules for any queue there is one lane for all.
 
+mod choice;
 pub(crate) mod lane;
 pub(crate) mod order;
 pub(crate) mod turns;

@@ -107,7 +107,7 @@ fn listed(filter: &JobFilter, mut view: JobView) -> JobView {
 
 /// True for what has not come about if the job is over.
 fn needs_live_job(request: &Request) -> bool {
-    use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit};
+    use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit, Update};
     matches!(
         request,
         Request::ChangeJob {
@@ -116,7 +116,8 @@ fn needs_live_job(request: &Request) -> bool {
                 | BeginStep(_)
                 | Signal(..)
                 | Amend(_)
-                | Revise(_),
+                | Revise(_)
+                | Update(_),
             ..
         }
     )

@@ -510,7 +510,7 @@ fn order(
     let rank = placement.rank.0 as usize - outsiders;
     let here = gang.nodes.get(&placement.node);
     let waits = waits_for_steps(spec, task);
-    let parcel = state.parcel_of(job).filter(|_| !waits);
+    let parcel = (!waits).then(|| state.parcel_of(job)).flatten();
     LaunchTask {
         key: TaskKey {
             job: job.id,

@@ -33,7 +33,6 @@ mod members;
 mod messages;
 mod misspelt;
 mod orders;
-mod partition;
 mod peer;
 mod pools;
 mod proposals;

@@ -233,6 +233,9 @@ impl Leader<'_> {
     }
 
     fn propose_plan(&mut self, plan: Plan) {
+        if !plan.moves.is_empty() {
+            self.proposals.push(Command::MoveJobs(plan.moves), None);
+        }
         if !plan.turns.is_empty() {
             self.proposals.push(Command::RecordTurns(plan.turns), None);
         }

@@ -17,11 +17,12 @@ pub(super) fn scripts(state: &State, after: JobId) -> Vec<SealedScript> {
             break;
         }
         if let Some(parcel) = job.batch.as_ref().and_then(|batch| batch.parcel.as_deref()) {
+            let parcel = state.pieces.whole(parcel);
             bytes += parcel.0.len();
             page.push(SealedScript {
                 job: *id,
                 user: job.spec.user.clone(),
-                sealed: parcel.clone(),
+                sealed: parcel,
             });
         }
     }
@@ -70,14 +71,14 @@ pub(super) fn are_set(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
 /// For the task that runs a script.
 pub(super) fn with_parcel(
     others: &Arc<[TaskSecret]>,
-    parcel: Option<&berth_types::SecretValue>,
+    parcel: Option<berth_types::SecretValue>,
 ) -> Arc<[TaskSecret]> {
     let Some(parcel) = parcel else {
         return Arc::clone(others);
     };
     let parcel = TaskSecret {
         name: berth_types::script::PARCEL.to_owned(),
-        value: Ok(parcel.clone()),
+        value: Ok(parcel),
     };
     others.iter().cloned().chain([parcel]).collect()
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use berth_api::{Accepted, Request, Response};
 use berth_state::command::{Command, WorkflowOrder};
-use berth_state::{State, codec, query};
+use berth_state::{State, codec, query, resolve};
 use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, Workflow};
 
 use super::leader::Leader;
-use super::{misspelt, partition, secrets};
+use super::{misspelt, secrets};
 
 /// Most faults in the answer to a workflow. An error travels in headers, of which gRPC clients take 8 KiB.
 pub const MAX_WORKFLOW_FAULTS: usize = 5;
@@ -63,14 +63,20 @@ impl Leader<'_> {
             .array_of(id)
             .filter(|_| self.state.is_to_come(id));
         let job = self.state.job(id).or(array.map(|(array, _)| array));
-        if let (JobChange::Revise(revision), Some(job)) = (&mut change, job)
-            && revision.moves()
-            && job.attempt.is_none()
-        {
-            let mut spec = partition::without_terms(self.state, &job.spec);
-            revision.apply(&mut spec);
-            let queue = spec.queue.clone();
-            let admitted = admitted_to(&self.with_full_pools(), &Arc::new(spec), &queue);
+        let (Some(update), Some(job)) =
+            (change.as_update(), job.filter(|job| job.attempt.is_none()))
+        else {
+            return Ok(change);
+        };
+        let revision = match &mut change {
+            JobChange::Revise(revision) => Some(&mut **revision),
+            JobChange::Update(update) => update.revision.as_mut(),
+            _ => None,
+        };
+        if let Some(revision) = revision.filter(|revision| revision.moves()) {
+            let mut spec = resolve::with_request(self.state, &job.spec);
+            update.apply(&mut spec);
+            let admitted = in_first_queue(&self.with_full_pools(), &Arc::new(spec));
             revision.admitted =
                 Some(admitted.map_err(|(why, faults)| ApiError::faults(why, faults))?);
         }
@@ -78,11 +84,40 @@ impl Leader<'_> {
     }
 }
 
-/// The job as it goes into the log, in the first of its queues that takes it.
+/// A new job as it goes into the log.
 fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
-    let first = admitted_to(state, spec, &spec.queue);
-    let mut others = spec.booking.iter().flat_map(|own| &own.other_queues);
-    first.or_else(|refusal| {
+    let mut spec = Arc::clone(spec);
+    // A caller may send back a spec that it was shown, with changes.
+    if spec.requested.is_some() {
+        Arc::make_mut(&mut spec).requested = None;
+    }
+    let mut spec = in_first_queue(state, &spec)?;
+    // Older masters would drop it.
+    if state.cluster_version < berth_types::rules::RELEASE_0_3
+        && spec.groups.iter().any(|group| group.resources.cpus_by_gpus)
+    {
+        Arc::make_mut(&mut spec)
+            .groups
+            .iter_mut()
+            .for_each(|group| group.resources.cpus_by_gpus = false);
+    }
+    if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
+        Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
+    }
+    if let Some(parcel) = spec
+        .batch
+        .as_ref()
+        .map(|batch| state.pieces.abridged(&batch.parcel))
+    {
+        Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default()).parcel = parcel;
+    }
+    Ok(spec)
+}
+
+/// The job in the first of its queues that takes it.
+fn in_first_queue(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
+    admitted_to(state, spec, &spec.queue).or_else(|refusal| {
+        let mut others = spec.queues().filter(|queue| *queue != spec.queue);
         others
             .find_map(|queue| admitted_to(state, spec, queue).ok())
             .ok_or(refusal)
@@ -93,7 +128,7 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
 fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<JobSpec>, Refusal> {
     let invalid = |faults| ("JOB_INVALID", faults);
     let spec =
-        &partition::on_terms(state, spec, queue).map_err(|faults| ("QUEUE_REFUSES", faults))?;
+        &resolve::in_queue(state, spec, queue).map_err(|faults| ("QUEUE_REFUSES", faults))?;
     let faults = berth_template::faults(spec);
     if !faults.is_empty() {
         return Err(invalid(faults));
@@ -102,8 +137,10 @@ fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<Jo
     inherits_within_reach(state, spec).map_err(|fault| invalid(vec![fault]))?;
     secrets::are_set(state, spec).map_err(invalid)?;
     let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);
-    let spec = query::with_layouts(state, &spec).map_or(spec, Arc::new);
-    partition::within_user_limit(state, &spec).map_err(|fault| ("QUEUE_REFUSES", vec![fault]))?;
+    let spec = resolve::with_layouts(state, &spec).map_or(spec, Arc::new);
+    if let Some(fault) = resolve::user_limit_fault(state, &spec) {
+        return Err(("QUEUE_REFUSES", vec![fault]));
+    }
     query::can_ever_fit(state, &spec).map_err(|faults| ("JOB_NEVER_FITS", faults))?;
     Ok(spec)
 }

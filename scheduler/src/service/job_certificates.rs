@@ -25,6 +25,14 @@ pub(super) fn may_ask(change: Option<&Change>) -> bool {
     use Change::{Amend, BeginStep, EndStep, Requeue, Signal, Step, TimeLimitMs};
     match change {
         Some(Amend(amendment)) => amendment.priority.is_none(),
+        Some(Change::Update(update)) => {
+            update.revision.is_none()
+                && update.array_limit.is_none()
+                && update
+                    .amendment
+                    .as_ref()
+                    .is_none_or(|amendment| amendment.priority.is_none())
+        }
         // Only an admin gives a job that runs more time.
         Some(Step(_) | BeginStep(_) | EndStep(_) | Requeue(_) | Signal(_) | TimeLimitMs(_)) => true,
         _ => false,

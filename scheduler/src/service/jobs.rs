@@ -96,10 +96,13 @@ impl v1::jobs_server::Jobs for Jobs {
             request.user.clone_from(&leaf.identity.name);
         }
         let mut call = berth_api::Request::try_from(request)?;
-        if let berth_api::Request::ChangeJob { change, .. } = &mut call
-            && let JobChange::TimeLimit { by_admin, .. } = change
-        {
-            *by_admin = caller.is_none_or(|leaf| leaf.identity.role == Role::Admin);
+        if let berth_api::Request::ChangeJob { change, .. } = &mut call {
+            let is_admin = caller.is_none_or(|leaf| leaf.identity.role == Role::Admin);
+            match change {
+                JobChange::TimeLimit { by_admin, .. } => *by_admin = is_admin,
+                JobChange::Update(update) => update.by_admin = is_admin,
+                _ => {}
+            }
         }
         let answer = self.0.call(call).await.and_then(v1::Done::try_from);
         answer.map(Response::new).map_err(|e| to_status(&e))
@@ -163,7 +166,7 @@ fn action_of(change: Option<&Change>) -> &'static str {
         Some(Change::Step(_) | Change::BeginStep(_) | Change::EndStep(_)) => "note a step",
         Some(Change::Finish(_)) => "finish",
         Some(Change::Signal(_)) => "signal",
-        Some(Change::Amend(_) | Change::Revise(_)) => "amend",
+        Some(Change::Update(_) | Change::Amend(_) | Change::Revise(_)) => "amend",
         None => "nothing",
     }
 }

@@ -3,10 +3,14 @@
 //! A cluster with neither certificates nor `secret_keys` has no key, and keeps them as they are. The first byte says which.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use berth_api::{Request, Response};
+use berth_proto::v1::Parcel;
+use berth_state::parcel;
 use berth_tls::SealingKeys;
-use berth_types::script::PARCEL;
+use berth_types::rules::REQUESTS_SINCE;
+use berth_types::script::{MAX_PARCEL_BYTES, PARCEL};
 use berth_types::secret::SealedScript;
 use berth_types::{ApiError, ErrorKind, Fault, HeldFor, JobId, JobSpec, SecretValue};
 use futures_util::future::join_all;
@@ -36,15 +40,23 @@ pub(super) fn seal(shared: &Shared, spec: &mut JobSpec) -> Result<(), ApiError> 
             "ask an admin about `secret_keys`",
         )
     })?;
-    batch.parcel = sealed(&keys, &spec.user, parcel);
+    batch.parcel = sealed(shared, &keys, &spec.user, parcel);
     Ok(())
 }
 
-fn sealed(keys: &SealingKeys, user: &str, parcel: SecretValue) -> SecretValue {
-    let (mark, bytes) = keys
-        .seal(user, PARCEL, &parcel)
-        .map_or((OPEN, parcel), |sealed| (SEALED, sealed));
-    SecretValue([&[mark][..], &bytes.0].concat())
+/// In pieces that masters store once, unless some master is too old for those or they would exceed the size limit.
+fn sealed(shared: &Shared, keys: &SealingKeys, user: &str, parcel: SecretValue) -> SecretValue {
+    let seal = |plain: SecretValue| {
+        let (mark, bytes) = keys
+            .seal_repeatably(user, PARCEL, &plain)
+            .map_or((OPEN, plain), |sealed| (SEALED, sealed));
+        SecretValue([&[mark][..], &bytes.0].concat())
+    };
+    Parcel::unpacked(&parcel)
+        .filter(|_| shared.cluster_version.load(Ordering::Relaxed) >= REQUESTS_SINCE)
+        .map(|parcel| parcel::join(parcel.pieces().into_iter().map(seal).collect()))
+        .filter(|pieces| pieces.0.len() <= MAX_PARCEL_BYTES)
+        .unwrap_or_else(|| seal(parcel))
 }
 
 /// Puts every script under the first key, and returns how many there are. A repeated call skips those that are done.
@@ -71,18 +83,12 @@ async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Re
         user,
         sealed: old,
     } = script;
-    if let Some((&SEALED, bytes)) = old.0.split_first()
-        && keys.is_under_first(&user, PARCEL, &SecretValue(bytes.to_vec()))
-    {
-        return Ok(());
-    }
     let parcel = open(keys, &user, &old).ok_or_else(|| {
         let what = format!("no key of this master decrypts the script of job {job}");
         let hint = format!("put its key back into the file, or run `berth cancel {job}`");
         ApiError::new(ErrorKind::FailedPrecondition, "NO_SECRET_KEY", what, hint)
     })?;
-    let sealed = sealed(keys, &user, parcel);
-    if sealed.0.first() == Some(&OPEN) {
+    if keys.is_empty() {
         let (what, hint) = (
             "this cluster has no key for secrets",
             "run `berth secret new-key FILE`, and set `secret_keys` to it",
@@ -94,6 +100,10 @@ async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Re
             hint,
         ));
     }
+    let sealed = sealed(shared, keys, &user, parcel);
+    if sealed == old {
+        return Ok(());
+    }
     match shared
         .call(Request::ResealScript(SealedScript { job, user, sealed }))
         .await?
@@ -104,6 +114,10 @@ async fn reseal(shared: &Shared, keys: &SealingKeys, script: SealedScript) -> Re
 }
 
 pub(super) fn open(keys: &SealingKeys, user: &str, kept: &SecretValue) -> Option<SecretValue> {
+    if let Some(pieces) = parcel::split(kept) {
+        let opened = pieces.iter().map(|piece| Some(open(keys, user, piece)?.0));
+        return Some(SecretValue(opened.collect::<Option<Vec<_>>>()?.concat()));
+    }
     match kept.0.split_first()? {
         (&OPEN, bytes) => Some(SecretValue(bytes.to_vec())),
         (_, bytes) => keys.open(user, PARCEL, &SecretValue(bytes.to_vec())),

@@ -228,6 +228,12 @@ fn outline(spec: &JobSpec) -> JobSpec {
         share_gpus: spec.share_gpus,
         borrow: spec.borrow,
         preemptible: spec.preemptible,
+        requested: spec.requested.as_ref().map(|requested| {
+            Arc::new(berth_types::Requested {
+                queue: requested.queue.clone(),
+                ..Default::default()
+            })
+        }),
         gradient_compression: spec.gradient_compression,
         service: spec.service.as_deref().map(|service| {
             Arc::new(berth_types::ServiceSpec {
@@ -249,6 +255,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
                 account: own.account.clone(),
                 qos: own.qos.clone(),
                 reservation: own.reservation.clone(),
+                other_queues: own.other_queues.clone(),
                 ..Default::default()
             })
         }),

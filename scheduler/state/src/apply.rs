@@ -211,6 +211,7 @@ impl Transition<'_> {
             Command::SetWindow(window) => self.set_window(window).into(),
             Command::DeleteWindow(name) => self.delete_window(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
+            Command::MoveJobs(moves) => self.move_jobs(moves),
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),

@@ -20,6 +20,7 @@ mod nodes;
 mod order;
 mod orphans;
 mod outbox;
+mod pieces;
 mod pods;
 mod ports;
 mod queues;
@@ -69,6 +70,7 @@ impl State {
         services::check(self, &mut report);
         setups::check(self, &mut report);
         steps::check(self, &mut report);
+        pieces::check(self, &mut report);
         keys::check(self, &mut report);
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);

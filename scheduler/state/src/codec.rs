@@ -11,6 +11,8 @@
 
 mod fixed;
 
+use std::sync::Arc;
+
 pub use berth_codec::Layout;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -38,7 +40,7 @@ pub const MAX_COMMANDS: usize = 65_536;
 /// Holds most commands, so that their buffer need not grow.
 const USUAL_BYTES: usize = 512;
 /// Commands known to this binary.
-const COMMANDS: u32 = 50;
+const COMMANDS: u32 = 51;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]
@@ -177,7 +179,17 @@ pub fn decode_entry(bytes: &[u8]) -> Result<LogEntry, CodecError> {
 pub fn encode_state(state: &State) -> Bytes {
     match layout(state.cluster_version) {
         Layout::Fixed => fixed::encode_state(state),
-        layout => berth_codec::extend(layout, state, vec![STATE_VERSION]).into(),
+        layout => {
+            let terms = state
+                .queues
+                .iter()
+                .filter_map(|(name, queue)| Some((Arc::clone(name), queue.terms.clone()?)));
+            let stored = State {
+                stored_terms: terms.collect(),
+                ..state.clone()
+            };
+            berth_codec::extend(layout, &stored, vec![STATE_VERSION]).into()
+        }
     }
 }
 
@@ -187,6 +199,11 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
         Some(version) if fixed::STATE_VERSIONS.contains(version) => fixed::decode_state(bytes)?,
         _ => decode(bytes, "state", STATE_VERSION)?,
     };
+    for (name, terms) in std::mem::take(&mut state.stored_terms) {
+        if let Some(queue) = state.queues.get_mut(&name) {
+            queue.terms = Some(terms);
+        }
+    }
     state.rebuild_derived();
     Ok(state)
 }
@@ -316,7 +333,7 @@ pub fn workflow_hash(workflow: &berth_types::Workflow) -> u128 {
     short_hash(&berth_codec::to_vec(Layout::Growing, workflow))
 }
 
-fn short_hash(bytes: &[u8]) -> u128 {
+pub(crate) fn short_hash(bytes: &[u8]) -> u128 {
     let digest = Sha256::digest(bytes);
     let mut first = [0; 16];
     first.copy_from_slice(&digest[..16]);

@@ -323,6 +323,8 @@ pub enum Command {
     ResealScript(berth_types::secret::SealedScript),
     /// A node has these tasks, which were started after the backup from which the cluster was restored.
     RecordOrphans(NodeId, Vec<berth_types::orphan::TaskDescription>),
+    /// Each of these pending jobs goes to another of the queues that it names.
+    MoveJobs(Vec<(JobId, String)>),
 }
 
 /// A leader's order about an attempt that regroups.
@@ -487,6 +489,7 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
+            Command::MoveJobs(_) => REQUESTS_SINCE,
             Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::Serve(ServiceOrder::Replace(_)) => GUARANTEES_SINCE,

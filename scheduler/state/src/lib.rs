@@ -14,8 +14,10 @@ pub mod codec;
 pub mod command;
 pub mod health;
 pub mod ledger;
+pub mod parcel;
 pub mod query;
 mod records;
+pub mod resolve;
 
 pub use command::{
     Bundle, Command, CopyNote, Eviction, LogEntry, PaceNote, PolicyOrder, SpeculationChange,

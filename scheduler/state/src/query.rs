@@ -1,14 +1,13 @@
 //! Reads: jobs, nodes and counts as callers see them. Pure functions of the state; who may read when is the replica's.
 
-mod fit;
-mod layout;
+pub(crate) mod fit;
 mod ledger;
 mod models;
 mod pods;
 mod queues;
 mod reason;
 mod services;
-mod short;
+pub(crate) mod short;
 mod supplies;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +24,6 @@ use crate::records::order::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
-pub use layout::with_layouts;
 pub use ledger::{finished_ledger, job_ledger, report};
 pub use models::with_known_models;
 pub use pods::pod_work;
@@ -303,7 +301,9 @@ fn matches_job(filter: &JobFilter, job: &Job) -> bool {
     (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
         && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
         && same(&filter.user, &job.spec.user)
-        && same(&filter.queue, &job.spec.queue)
+        && (same(&filter.queue, &job.spec.queue)
+            || job.first_started_ms.is_none()
+                && job.spec.queues().any(|queue| same(&filter.queue, queue)))
         && name.is_none_or(|prefix| job.spec.name.starts_with(prefix))
         && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }

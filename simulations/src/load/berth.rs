@@ -75,7 +75,7 @@ pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError
         .iter()
         .map(|(name, queue)| (name.to_string(), queue.rules));
     Arc::make_mut(&mut setting.cluster).queues = queues.collect();
-    for (name, terms) in &state.terms {
+    for (name, terms) in state.queues.keys().filter_map(|name| state.terms_in(name)) {
         setting
             .share_gpus
             .entry(name.to_string())

@@ -31,6 +31,9 @@ pub fn check(view: &View, plan: &Plan) -> Checked {
     if plan.bundles.is_empty() {
         return progress(view, plan);
     }
+    let moved =
+        (!plan.moves.is_empty()).then(|| berth_planner::WhatIf::with_moves(view, &plan.moves));
+    let view = moved.as_ref().map_or(view, |moved| moved.view());
     plan.bundles
         .iter()
         .try_for_each(|bundle| preemption::check(view, bundle))?;

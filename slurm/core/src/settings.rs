@@ -1,7 +1,7 @@
 //! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
 
 use berth_job::moment::Nearest;
-use berth_types::{Amendment, QueueChange, Revision, Window};
+use berth_types::{Amendment, JobUpdate, NewTimeLimit, QueueChange, Revision, Window};
 
 use crate::dependency::{self, Dependencies};
 use crate::show::Site;
@@ -16,17 +16,13 @@ pub struct Settings(Vec<(String, String)>);
 
 /// What `scontrol update JobId=` changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JobUpdate {
-    /// Name, comment and priority.
-    pub amendment: Amendment,
-    /// Start, queue, account, class of service and excluded nodes.
-    pub revision: Revision,
+pub struct JobSettings {
+    /// All that is the same for each job.
+    pub update: JobUpdate,
     /// Jobs that come first, which have to be looked up.
     pub after: Option<Dependencies>,
-    /// Milliseconds, and whether they are added to the limit (1), taken from it (-1) or the limit (0).
-    pub time_limit: Option<(u64, i8)>,
-    /// So many elements may run at a time.
-    pub throttle: Option<u32>,
+    /// The new time limit.
+    pub time_limit: Option<NewTimeLimit>,
 }
 
 /// True for the beginning of a keyword, with at least so many letters.
@@ -110,11 +106,11 @@ impl Settings {
 
     /// # Errors
     /// For a key or a value that will not do.
-    pub fn job(mut self, site: &Site) -> Result<JobUpdate, Refusal> {
+    pub fn job(mut self, site: &Site) -> Result<JobSettings, Refusal> {
         let limit = |text: &str| match text.split_at_checked(1)? {
-            ("+", more) => Some((values::time_limit(more)?, 1)),
-            ("-", less) if less != "1" => Some((values::time_limit(less)?, -1)),
-            _ => Some((values::time_limit(text)?, 0)),
+            ("+", more) => values::time_limit(more).map(NewTimeLimit::More),
+            ("-", less) if less != "1" => values::time_limit(less).map(NewTimeLimit::Less),
+            _ => values::time_limit(text).map(NewTimeLimit::Whole),
         };
         let nice = self.read("nice", 2, |text| text.parse::<i32>().ok())?;
         let moment = |text: &str| {
@@ -125,40 +121,46 @@ impl Settings {
         let after = after
             .map(|text| dependency::read(&text, "Job dependency problem"))
             .transpose()?;
-        let queue = self.take("partition", 2);
-        if after.as_ref().is_some_and(|own| own.one_at_a_time)
-            || queue.as_ref().is_some_and(|own| own.contains(','))
-        {
-            return Err(Refusal::new(
-                "`singleton` and several partitions can only be set at submission",
-            ));
+        let queues = self.take("partition", 2);
+        let mut queues = queues
+            .iter()
+            .flat_map(|names| names.split(','))
+            .map(str::to_owned);
+        if after.as_ref().is_some_and(|own| own.one_at_a_time) {
+            return Err(Refusal::new("`singleton` can only be set at submission"));
         }
-        let update = JobUpdate {
-            after,
-            revision: Revision {
-                begin_ms: self.read("starttime", 2, moment)?.or(self.read(
-                    "eligibletime",
-                    2,
-                    moment,
-                )?),
-                queue,
-                account: self.take("account", 2),
-                qos: self.take("qos", 2),
-                exclude_nodes: self.read("excnodelist", 3, values::nodes)?,
-                ..Revision::default()
-            },
-            time_limit: self.read("timelimit", 5, limit)?,
-            throttle: self.read("arraytaskthrottle", 6, |text| text.parse().ok())?,
-            amendment: Amendment {
-                name: self.take("jobname", 4).or(self.take("name", 2)),
-                comment: self.take("comment", 3),
-                priority: self
-                    .read("priority", 3, |text| text.parse().ok())?
-                    .or(nice.map(i32::saturating_neg)),
-            },
+        let revision = Revision {
+            begin_ms: self.read("starttime", 2, moment)?.or(self.read(
+                "eligibletime",
+                2,
+                moment,
+            )?),
+            queue: queues.next(),
+            other_queues: queues.collect(),
+            account: self.take("account", 2),
+            qos: self.take("qos", 2),
+            exclude_nodes: self.read("excnodelist", 3, values::nodes)?,
+            ..Revision::default()
+        };
+        let time_limit = self.read("timelimit", 5, limit)?;
+        let array_limit = self.read("arraytaskthrottle", 6, |text| text.parse().ok())?;
+        let amendment = Amendment {
+            name: self.take("jobname", 4).or(self.take("name", 2)),
+            comment: self.take("comment", 3),
+            priority: self
+                .read("priority", 3, |text| text.parse().ok())?
+                .or(nice.map(i32::saturating_neg)),
         };
         self.finish("a job's TimeLimit, JobName, Comment, Priority, Nice, ArrayTaskThrottle, Dependency, StartTime, Partition, Account, QOS and ExcNodeList; for more, submit it again")?;
-        Ok(update)
+        let update = JobUpdate {
+            array_limit,
+            ..JobUpdate::of(amendment, revision)
+        };
+        Ok(JobSettings {
+            update,
+            after,
+            time_limit,
+        })
     }
 
     /// # Errors

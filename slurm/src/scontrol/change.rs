@@ -1,14 +1,14 @@
 //! What `scontrol` changes: jobs, nodes, partitions and reservations.
 
 use berth_client::{Client, Error};
-use berth_proto::v1::{self, change_job_request::Change};
+use berth_proto::v1::change_job_request::Change;
 use berth_slurm::dependency::Dependencies;
 use berth_slurm::options::Options;
-use berth_slurm::settings::{JobUpdate, Settings, abbreviates};
+use berth_slurm::settings::{JobSettings, Settings, abbreviates};
 use berth_slurm::show::select::Selection;
 use berth_slurm::values::{self, Named};
 use berth_slurm::{Refusal, refusals};
-use berth_types::{Amendment, Conditions, Dependency, HealthStage, JobId, Revision, Window};
+use berth_types::{Conditions, Dependency, HealthStage, JobId, NewTimeLimit, Window};
 
 use super::super::host::Host;
 use super::super::scancel::{jobs_of, own_id, selected};
@@ -102,13 +102,14 @@ async fn called(host: &Host, name: &str) -> Done<Vec<Named>> {
 pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done {
     let mut settings = Settings::of(words)?;
     if let Some(ids) = settings.take("jobid", 3) {
-        let mut update = settings.job(&host.site(&Options::default(), &[]))?;
-        if let Some(after) = &update.after {
-            update.revision.after = Some(looked_up(host, after).await?);
+        let mut wanted = settings.job(&host.site(&Options::default(), &[]))?;
+        if let Some(after) = &wanted.after {
+            wanted.update.revision.get_or_insert_default().after =
+                Some(looked_up(host, after).await?);
         }
         let user = host.context.user();
         return for_jobs(host, &ids, async |client, job| {
-            update_job(client, job, &update, &user).await
+            update_job(client, job, &wanted, &user).await
         })
         .await;
     }
@@ -147,60 +148,18 @@ async fn looked_up(host: &Host, after: &Dependencies) -> Done<Conditions> {
 async fn update_job(
     client: &Client,
     job: JobId,
-    update: &JobUpdate,
+    settings: &JobSettings,
     user: &str,
 ) -> Result<(), Error> {
-    let revise = async || match update.revision == Revision::default() {
-        true => Ok(()),
-        false => client
-            .change(job, Change::Revise((&update.revision).into()), user)
-            .await
-            .map(drop),
+    let mut update = settings.update.clone();
+    update.time_limit_ms = match settings.time_limit {
+        None => None,
+        Some(NewTimeLimit::Whole(ms)) => Some(ms),
+        Some(limit) => limit
+            .after(client.job(job).await?.spec.time_limit_ms)
+            .or(Some(0)),
     };
-    // With a new partition, a shorter limit may be what admits the job, and a longer one what only that partition allows.
-    let mut revised = revise().await;
-    if let Some((ms, sign)) = update.time_limit {
-        let before_ms = if sign == 0 {
-            0
-        } else {
-            client.job(job).await?.spec.time_limit_ms
-        };
-        let limit_ms = match sign {
-            0 => ms,
-            _ if before_ms == 0 => 0,
-            1 => before_ms.saturating_add(ms),
-            _ => before_ms.saturating_sub(ms).max(1),
-        };
-        client
-            .change(job, Change::TimeLimitMs(limit_ms), user)
-            .await?;
-        if revised.is_err() {
-            revised = revise().await;
-        }
-    }
-    revised?;
-    if let Some(most) = update.throttle {
-        client.change(job, Change::Limit(most), user).await?;
-    }
-    if update.amendment != Amendment::default() {
-        let Amendment {
-            name,
-            comment,
-            priority,
-        } = update.amendment.clone();
-        client
-            .change(
-                job,
-                Change::Amend(v1::Amendment {
-                    name,
-                    comment,
-                    priority,
-                }),
-                user,
-            )
-            .await?;
-    }
-    Ok(())
+    client.change(job, (&update).into(), user).await.map(drop)
 }
 
 async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> Done {

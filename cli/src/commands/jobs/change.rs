@@ -7,14 +7,16 @@ use berth_client::change::requeue;
 use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
+use berth_frontend::values::names_in;
 use berth_job::summary::label;
-use berth_proto::v1::Amendment;
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
-use berth_types::{ErrorKind, JobId, JobView};
+use berth_types::{
+    Amendment, Conditions, Dependency, ErrorKind, JobId, JobUpdate, JobView, NewTimeLimit, Revision,
+};
 use serde_json::{Value, json};
 
-use crate::args::{Cancel, NewLimit, Scale, Several, Update};
+use crate::args::{Cancel, Scale, Several, Update};
 use crate::console::agrees;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
@@ -22,20 +24,31 @@ use crate::show::View;
 
 /// `berth requeue`.
 pub(crate) async fn rerun(context: &Context, jobs: &Several, hold: bool, fresh: bool) -> Outcome {
-    change_each(context, &jobs.ids, requeue(hold), fresh).await
+    change_each(
+        context,
+        &jobs.ids,
+        vec![requeue(hold); jobs.ids.len()],
+        fresh,
+    )
+    .await
 }
 
 /// `berth hold`, `berth release` and the like.
 pub(crate) async fn change(context: &Context, ids: &[String], change: Change) -> Outcome {
-    change_each(context, ids, change, false).await
+    change_each(context, ids, vec![change; ids.len()], false).await
 }
 
 /// Tries all of them; fails if one failed.
-async fn change_each(context: &Context, ids: &[String], change: Change, fresh: bool) -> Outcome {
+async fn change_each(
+    context: &Context,
+    ids: &[String],
+    changes: Vec<Change>,
+    fresh: bool,
+) -> Outcome {
     let client = context.client()?;
     let user = context.user();
     let (mut done, mut code, mut again) = (Vec::new(), 0, BTreeMap::new());
-    for text in ids {
+    for (text, change) in ids.iter().zip(changes) {
         let changed = async {
             let id = match waiting_element(&client, text).await? {
                 Some((id, _)) => id,
@@ -140,30 +153,73 @@ pub(crate) async fn update(context: &Context, args: Update) -> Outcome {
         comment: args.comment,
         priority: args.priority,
     };
-    change(context, &args.ids, Change::Amend(amendment)).await
+    let client = context.client()?;
+    let mut jobs = Vec::new();
+    for after in args.after.iter().filter(|after| !after.name.is_empty()) {
+        jobs.push(Dependency {
+            job: id_of(&client, &after.name).await?,
+            when: after.when,
+        });
+    }
+    let mut queues = args.queue.into_iter();
+    let revision = Revision {
+        after: (!args.after.is_empty()).then_some(Conditions {
+            jobs,
+            one_of: args.after_one_of,
+            delay_ms: 0,
+        }),
+        begin_ms: args.begin.map(|ms| if ms > now_ms() { ms } else { 0 }),
+        queue: queues.next(),
+        other_queues: queues.collect(),
+        account: args.account,
+        qos: args.qos,
+        exclude_nodes: args
+            .exclude_nodes
+            .map(|list| names_in(&[list]))
+            .transpose()?,
+        admitted: None,
+    };
+    let mut update = JobUpdate {
+        array_limit: args.array_limit,
+        ..JobUpdate::of(amendment, revision)
+    };
+    let mut changes = Vec::new();
+    for id in &args.ids {
+        if let Some(limit) = args.time {
+            update.time_limit_ms = Some(total_limit(&client, id, limit, args.yes).await?);
+        }
+        changes.push(Change::from(&update));
+    }
+    change_each(context, &args.ids, changes, false).await
 }
 
 /// `berth time-limit`.
 pub(crate) async fn time_limit(
     context: &Context,
     id: String,
-    limit: NewLimit,
+    limit: NewTimeLimit,
     yes: bool,
 ) -> Outcome {
-    let client = context.client()?;
-    let (element, array) = waiting_element(&client, &id).await?.unzip();
+    let limit_ms = total_limit(&context.client()?, &id, limit, yes).await?;
+    change(context, &[id], Change::TimeLimitMs(limit_ms)).await
+}
+
+/// Asks before a limit that ends the job.
+async fn total_limit(
+    client: &Client,
+    id: &str,
+    limit: NewTimeLimit,
+    yes: bool,
+) -> Result<u64, Failure> {
+    let (element, array) = waiting_element(client, id).await?.unzip();
     let job = match (element, array) {
         (Some(element), Some(array)) => client.job(element).await.unwrap_or(array),
-        _ => client.job(id_of(&client, &id).await?).await?,
+        _ => client.job(id_of(client, id).await?).await?,
     };
-    let limit_ms = match (limit, job.spec.time_limit_ms) {
-        (NewLimit::Whole(ms), _) => ms,
-        (NewLimit::More(_), 0) => {
-            let what = format!("job {} has no time limit to add to", label(&job));
-            return Err(Failure::usage(what, "give the total limit, without +"));
-        }
-        (NewLimit::More(ms), before_ms) => before_ms.saturating_add(ms),
-    };
+    let limit_ms = limit.after(job.spec.time_limit_ms).ok_or_else(|| {
+        let what = format!("job {} has no time limit to add to", label(&job));
+        Failure::usage(what, "give the total limit, without +")
+    })?;
     let run_ms = job
         .attempt
         .as_ref()
@@ -178,7 +234,7 @@ pub(crate) async fn time_limit(
             "+ before the time adds it to the limit; --yes ends the job",
         ));
     }
-    change(context, &[id], Change::TimeLimitMs(limit_ms)).await
+    Ok(limit_ms)
 }
 
 /// The id of an element whose turn has not come, so that no list may have it, and its array.

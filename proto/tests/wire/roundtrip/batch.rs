@@ -125,6 +125,7 @@ fn a_revision_arrives_without_what_only_a_leader_says() {
     use berth_types::{Conditions, Dependency, Revision, When};
     let (job, when) = (JobId(1), When::Started);
     let asked = Revision {
+        other_queues: vec!["shared".into()],
         after: Some(Conditions {
             jobs: vec![Dependency { job, when }],
             one_of: true,

@@ -184,6 +184,18 @@ fn spec() -> JobSpec {
         notify: None,
         borrow: Some(true),
         preemptible: Some(false),
+        requested: Some(Arc::new(berth_types::Requested {
+            queue: "lab".into(),
+            default_time: true,
+            signal: Some(berth_types::LimitSignal {
+                signal: 10,
+                before_ms: 5,
+            }),
+            groups: vec![berth_types::RequestedGroup {
+                nodes: vec!["n1".into()],
+                ..Default::default()
+            }],
+        })),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         batch: Some(batch::batch()),
         booking: Some(batch::booking()),

@@ -2,7 +2,7 @@
 
 use berth_state::apply::apply;
 use berth_state::command::{Bundle, Command, LogEntry, ProposalTag};
-use berth_types::{NodeId, NodeSpec};
+use berth_types::{JobId, NodeId, NodeSpec};
 
 use crate::policy::View;
 
@@ -20,6 +20,16 @@ impl WhatIf {
             view: view.clone(),
             changes: 0,
         }
+    }
+
+    /// The same once these jobs are in these queues.
+    pub fn with_moves(view: &View, moves: &[(JobId, String)]) -> Self {
+        let mut moved = Self::new(view);
+        moved.change(Command::MoveJobs(moves.to_vec()));
+        // Policies go by the numbers of events, which the log has yet to give.
+        (moved.view.state.events, moved.view.state.next_event) =
+            (view.state.events.clone(), view.state.next_event);
+        moved
     }
 
     /// What there would be.

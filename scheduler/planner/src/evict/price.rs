@@ -1,5 +1,6 @@
 //! What an eviction costs, so that it can be chosen whom it costs least.
 
+use berth_state::JobKind;
 use berth_types::MILLI;
 
 use crate::policy::View;
@@ -70,7 +71,11 @@ pub fn would_lose(job: &Job, view: &View) -> bool {
                 || (!job.checkpoints.is_empty() && job.spec.grace_ms > 0)
         }
     };
-    // Slurm never stops a job of its own accord, so scripts are not written to run twice.
-    let is_fragile = || job.spec.batch.is_some() || has_much_unsaved(job, view);
-    job.spec.runs_once() || job.resumes_badly() || (!saves && job.replica.is_none() && is_fragile())
+    let is_fragile = || match job.kind() {
+        JobKind::Command | JobKind::Pods => has_much_unsaved(job, view),
+        // Slurm never stops a job of its own accord, so scripts are not written to run twice.
+        JobKind::Script | JobKind::Allocation => true,
+        JobKind::Service => false,
+    };
+    job.spec.runs_once() || job.resumes_badly() || (!saves && is_fragile())
 }

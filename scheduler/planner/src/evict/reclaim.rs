@@ -195,7 +195,7 @@ impl<'a> Round<'a> {
         let mut victims = Vec::from_iter(lower.filter_map(|other| self.evictable(other.id)));
         victims.retain(|victim| {
             let may_lose = self.by_priority == ByPriority::Always
-                || victim.spec.pods.is_some()
+                || victim.kind().always_yields_to_priority()
                 || !would_lose(victim, view);
             may_lose && self.preemptions.ground(victim, job) == Some(Ground::Priority)
         });

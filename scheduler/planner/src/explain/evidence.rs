@@ -156,7 +156,9 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
 /// Why a class does not suit a group at all.
 fn mismatch(class: &Class<'_>, group: &GroupSpec) -> Option<String> {
     Some(match group.constraints().mismatch(class.spec)? {
-        Mismatch::Name => "excluded by `nodes` or `exclude_nodes`".to_owned(),
+        Mismatch::Name => {
+            "outside its queue or reservation, or excluded by `nodes` or `exclude_nodes`".to_owned()
+        }
         Mismatch::Admission(why) => why.to_owned(),
         Mismatch::Label(name, value) => format!("no label {name}={value}"),
         Mismatch::Gpus(0) => format!("no {}", reason::gpus_wanted(group)),
@@ -214,7 +216,7 @@ fn unmet_by_group(state: &State, group: &GroupSpec) -> Option<(String, String)> 
     let mismatches = || nodes().map(|node| constraints.mismatch(&*node.spec));
     let named = || mismatches().filter(|mismatch| *mismatch != Some(Mismatch::Name));
     let Some(first) = named().next() else {
-        let what = "`nodes` and `exclude_nodes` leave no node".to_owned();
+        let what = "its queue, `nodes` and `exclude_nodes` leave no node".to_owned();
         return Some((what, "a change to `nodes` or `exclude_nodes`".to_owned()));
     };
     if let Some(Mismatch::Admission(why)) = first

@@ -1,6 +1,6 @@
 //! Who may be stopped for whom. The planner refuses everything else; policies ask in order to choose victims that it will accept.
 
-use berth_state::{Job, State};
+use berth_state::{Job, JobKind, State};
 use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
@@ -50,7 +50,7 @@ impl<'a> Preemptions<'a> {
             return if outranks {
                 Some(Ground::Priority)
             } else {
-                victim.spec.pods.is_none().then_some(Ground::Speed)
+                victim.kind().yields_for_speed().then_some(Ground::Speed)
             };
         }
         let is_rival = state.queue_name(&victim.spec) == state.queue_name(&job.spec)
@@ -137,7 +137,12 @@ pub(crate) fn can_move(state: &State, job: &Job, is_told: bool, now_ms: u64) -> 
 
 /// True if an eviction that nobody has asked for waits for this job's checkpoint. A replica is drained instead.
 pub(crate) fn needs_checkpoint(state: &State, job: &Job) -> bool {
-    state.has_guarantees() && job.replica.is_none()
+    match job.kind() {
+        JobKind::Service => false,
+        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => {
+            state.has_guarantees()
+        }
+    }
 }
 
 impl<'a> Round<'a> {

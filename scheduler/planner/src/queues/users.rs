@@ -25,7 +25,7 @@ struct User {
 
 impl<'a> Users<'a> {
     pub(super) fn of(state: &'a State, queue: &str) -> Option<Self> {
-        let terms = state.terms.get(queue)?;
+        let (_, terms) = state.terms_in(queue)?;
         let counts = terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
         counts.then(|| Self {
             terms,

@@ -52,7 +52,9 @@ pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
         | JobChange::EndStep(..)
         | JobChange::Finish(..) => format!("recorded for job {job}"),
         JobChange::Signal(signal, _) => format!("job {job} is sent signal {signal}"),
-        JobChange::Amend(_) | JobChange::Revise(_) => format!("job {job} is changed"),
+        JobChange::Update(_) | JobChange::Amend(_) | JobChange::Revise(_) => {
+            format!("job {job} is changed")
+        }
         JobChange::CancelElements(indices) => {
             format!("elements {indices} of array {job} are cancelled")
         }

@@ -8,14 +8,14 @@ use berth_replica::Input;
 use berth_state::Job;
 use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, Pods};
 use berth_types::{
-    Amendment, ArraySpec, Batch, HeldFor, Indices, JobChange, JobId, JobSpec, JobState, Readiness,
-    Recipients, Revision, SecretValue, ServiceSpec, Window,
+    Amendment, ArraySpec, Batch, HeldFor, Indices, JobChange, JobFilter, JobId, JobSpec, JobState,
+    Readiness, Recipients, Revision, SecretValue, ServiceSpec, Window,
 };
 
 use crate::cluster::{Cluster, exit, gang, key, node, running};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/jobs/changing.md");
-const KINDS: [&str; 7] = [
+pub(crate) const KINDS: [&str; 7] = [
     "job",
     "array",
     "script",
@@ -24,9 +24,9 @@ const KINDS: [&str; 7] = [
     "service",
     "pods",
 ];
-const HOUR_MS: u64 = 3_600_000;
+pub(crate) const HOUR_MS: u64 = 3_600_000;
 
-fn spec(kind: &str) -> JobSpec {
+pub(crate) fn spec(kind: &str) -> JobSpec {
     let mut spec = gang(1);
     if kind.ends_with("array") {
         let indices = Indices::of_numbers(0..2);
@@ -81,7 +81,7 @@ fn spec(kind: &str) -> JobSpec {
 
 impl Cluster {
     /// Two nodes that take every kind.
-    fn for_all_kinds() -> Self {
+    pub(crate) fn for_all_kinds() -> Self {
         let mut cluster = Self::new(1);
         for (session, name) in [(1, "n1"), (2, "n2")] {
             let mut node = node(name);
@@ -104,13 +104,13 @@ impl Cluster {
         cluster
     }
 
-    fn must(&mut self, request: Request) {
+    pub(crate) fn must(&mut self, request: Request) {
         let answer = self.ask(self.leader(), request);
         assert!(matches!(answer, Response::Done(_)), "{answer:?}");
     }
 
     /// For so many half seconds, agents start and stop what they are told to.
-    fn obey(&mut self, rounds: u32) {
+    pub(crate) fn obey(&mut self, rounds: u32) {
         for _ in 0..rounds {
             for session in [1, 2] {
                 let mut events = Vec::new();
@@ -188,12 +188,12 @@ fn operations(job: JobId) -> [Operation; 9] {
         ("`berth scale`", scale, is_scaled),
         ("`berth time-limit`", change(limit), has_limit),
         (
-            "`berth update`",
+            "`berth update --priority`",
             change(JobChange::Amend(priority)),
             |_, job| job.spec.priority == 5,
         ),
         (
-            "`scontrol update Partition=`",
+            "`berth update --queue`",
             change(JobChange::Revise(Box::new(queue))),
             is_moved,
         ),
@@ -254,6 +254,50 @@ fn is_signalled(cluster: &Cluster, job: &Job) -> bool {
     sent.any(|delivery| delivery.job == job.id && delivery.signal == 10)
 }
 
+/// Lists, single jobs and the queue's counts show what the state has.
+fn assert_views_agree(cluster: &mut Cluster, cell: &str) {
+    let filter = JobFilter {
+        elements: true,
+        limit: 100,
+        ..JobFilter::default()
+    };
+    let Response::Jobs { jobs, .. } = cluster.ask(cluster.leader(), Request::ListJobs(filter))
+    else {
+        panic!("{cell}: no list")
+    };
+    assert_eq!(jobs.len(), cluster.state().jobs.len(), "{cell}");
+    for listed in jobs {
+        let single = cluster.job(listed.id);
+        let job = &cluster.state().jobs[&listed.id];
+        assert_eq!(
+            (&listed.spec, listed.state, &listed.reason),
+            (&single.spec, single.state, &single.reason),
+            "{cell}"
+        );
+        assert_eq!(
+            (listed.state, listed.spec.priority, &listed.spec.queue),
+            (job.state(), job.spec.priority, &job.spec.queue),
+            "{cell}"
+        );
+    }
+    let Response::Queues(queues) = cluster.ask(cluster.leader(), Request::ListQueues) else {
+        panic!("{cell}: no queues")
+    };
+    let jobs = || cluster.state().jobs.values();
+    assert_eq!(
+        queues[0].pending,
+        jobs().filter(|job| job.is_pending()).count() as u64,
+        "{cell}"
+    );
+    assert_eq!(
+        queues[0].used_milligpu,
+        jobs()
+            .map(|job| berth_state::held_milligpu(job))
+            .sum::<u64>(),
+        "{cell}"
+    );
+}
+
 /// True if the operation is accepted.
 fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation) -> bool {
     let cell = format!("{name} of a {state:?} {kind}");
@@ -297,6 +341,7 @@ fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation
         );
         return false;
     }
+    assert_views_agree(&mut cluster, &cell);
     for leaf in leaves {
         let after = cluster.state().job(leaf.id);
         let is_cancel = matches!(request, Request::Cancel { .. });

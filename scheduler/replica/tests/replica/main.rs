@@ -16,6 +16,7 @@ mod pace;
 mod patience;
 mod pools;
 mod reopened;
+mod requests;
 mod restore;
 mod service;
 mod speculation;

@@ -107,7 +107,7 @@ fn the_largest_scripts_are_listed_in_pages_and_resealed_through_a_follower() {
         (page[0].sealed, after) = (parcel(2), job);
         cluster.ask(follower, Request::ResealScript(page.remove(0)));
         let state = cluster.replicas[&follower].state();
-        assert_eq!(state.parcel_of(&state.jobs[&job]), Some(&parcel(2)));
+        assert_eq!(state.parcel_of(&state.jobs[&job]), Some(parcel(2)));
     }
     assert_eq!(
         cluster.ask(follower, Request::ListScripts { after }),

@@ -39,6 +39,9 @@ pub enum Rejection {
     /// Too many unfinished jobs.
     #[error("{0} unfinished jobs are the limit")]
     QueueFull(usize),
+    /// A submission names a piece of its script that the state no longer has.
+    #[error("the jobs that shared this script's environment have just ended")]
+    PieceGone,
     /// No job has this id.
     #[error("job {0} does not exist")]
     NoSuchJob(JobId),
@@ -261,6 +264,7 @@ impl Rejection {
                 "KEY_FROM_FUTURE",
                 "set the clock of this machine (`timedatectl`), or those of the masters (`berth masters` shows them)",
             ),
+            Rejection::PieceGone => (ErrorKind::Unavailable, "TRY_AGAIN", "submit it again"),
             Rejection::QueueFull(_) => (
                 ResourceExhausted,
                 "QUEUE_FULL",

@@ -130,7 +130,7 @@ fn scattered(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
 }
 
 /// The workers fit only with nodes that the group excludes.
-pub(super) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
+pub(crate) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fault> {
     if group.exclude_nodes.is_empty() {
         return None;
     }
@@ -154,7 +154,7 @@ pub(super) fn shut_out(state: &State, i: usize, group: &GroupSpec) -> Option<Fau
 }
 
 /// Workers of a group that fit on empty nodes, counted up to `enough`.
-pub(super) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) -> u64 {
+pub(crate) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) -> u64 {
     let mut workers = 0u64;
     if !group.nodes.is_empty() {
         let wanted = group.nodes.iter().filter_map(|name| state.node_named(name));
@@ -174,7 +174,7 @@ pub(super) fn workers_that_fit(state: &State, group: &GroupSpec, enough: u64) ->
 }
 
 /// Workers of a group that fit on one empty node.
-pub(super) fn workers_on(shape: &NodeShape, group: &GroupSpec) -> u64 {
+pub(crate) fn workers_on(shape: &NodeShape, group: &GroupSpec) -> u64 {
     group.workers_on(shape, shape.millicpu, shape.mem_bytes)
 }
 

@@ -16,9 +16,8 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
         fair_share: state.has_fair_share(name),
         fair_share_off: false,
         ..state
-            .terms
-            .get(name)
-            .map_or_else(QueueTerms::default, |terms| QueueTerms::clone(terms))
+            .terms_in(name)
+            .map_or_else(QueueTerms::default, |(_, terms)| terms.clone())
     };
     if state.queues.is_empty() {
         let gpus = state.nodes.values().flat_map(|node| &node.gpus);

@@ -98,6 +98,18 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         };
         return Some((code, hold.text.clone()));
     }
+    if job
+        .spec
+        .groups
+        .iter()
+        .any(|group| group.needs.outside_queue)
+    {
+        let queue = &job.spec.queue;
+        let text = format!(
+            "the nodes that it requests have left queue {queue} or its reservation; `berth update --queue` moves it"
+        );
+        return Some(("BadConstraints", text));
+    }
     if job.spec.awaited_image().is_some() {
         let text = match super::importers(state, &job.spec).next() {
             Some(_) => "its image is being imported",

@@ -286,7 +286,7 @@ fn no_node(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
 }
 
 /// `1 GPU`, `0.5 GPUs`.
-pub(super) fn gpus_of(milligpu: u64) -> String {
+pub(crate) fn gpus_of(milligpu: u64) -> String {
     counted(milligpu, "GPU")
 }
 

@@ -50,12 +50,33 @@ impl Asked {
     }
 }
 
+/// For a job that names several queues: what decides which of them take it.
+fn choice(spec: &JobSpec) -> Option<impl Ord> {
+    let booking = spec
+        .booking
+        .as_ref()
+        .filter(|_| spec.has_several_queues())?;
+    let names = (
+        &booking.other_queues,
+        &booking.account,
+        &booking.qos,
+        &booking.reservation,
+    );
+    Some((
+        spec.queues().next(),
+        names,
+        spec.time_limit_ms,
+        spec.priority,
+    ))
+}
+
 impl Ord for Asked {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_request = || match Arc::ptr_eq(&self.spec, &other.spec) {
             true => Ordering::Equal,
             false => (self.spec.user.cmp(&other.spec.user))
-                .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups))),
+                .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups)))
+                .then_with(|| choice(&self.spec).cmp(&choice(&other.spec))),
         };
         (self.is_plain.cmp(&other.is_plain))
             .then_with(|| self.queue.cmp(&other.queue))

@@ -93,10 +93,10 @@ impl Job {
 
 impl State {
     /// The script and environment of a job, as masters keep them.
-    pub fn parcel_of<'a>(&'a self, job: &'a Job) -> Option<&'a SecretValue> {
+    pub fn parcel_of(&self, job: &Job) -> Option<SecretValue> {
         let owner = job
             .element
             .map_or(Some(job), |of| self.job(of.array).map(AsRef::as_ref));
-        owner?.batch.as_ref()?.parcel.as_deref()
+        Some(self.pieces.whole(owner?.batch.as_ref()?.parcel.as_deref()?))
     }
 }

@@ -33,6 +33,22 @@ impl JobKind {
             None => Self::Command,
         }
     }
+
+    /// True if a policy may stop or move it to speed up other jobs. Kubernetes would replace a pod, and not resume it.
+    pub fn yields_for_speed(self) -> bool {
+        match self {
+            Self::Command | Self::Script | Self::Allocation | Self::Service => true,
+            Self::Pods => false,
+        }
+    }
+
+    /// True if a higher priority preempts it even where work is lost, as users of Kubernetes expect.
+    pub fn always_yields_to_priority(self) -> bool {
+        match self {
+            Self::Pods => true,
+            Self::Command | Self::Script | Self::Allocation | Self::Service => false,
+        }
+    }
 }
 
 impl Job {

@@ -227,9 +227,9 @@ pub struct State {
     /// Names of nodes that jobs ask for or will not have, and how often. Derived from `jobs`.
     #[serde(skip)]
     pub named: OrdMap<String, u32>,
-    /// Who may submit what, for those of `queues` that say so.
+    /// Where snapshots have [`Queue::terms`]. Empty outside the codec.
     #[serde(default, with = "persistent::map")]
-    pub terms: OrdMap<Arc<str>, Arc<QueueTerms>>,
+    pub stored_terms: OrdMap<Arc<str>, Arc<QueueTerms>>,
     /// What policies have learned.
     #[serde(default)]
     pub notes: Notes,
@@ -260,6 +260,9 @@ pub struct State {
     /// What came after the backup from which the cluster was restored.
     #[serde(default)]
     pub restored: Restored,
+    /// The scripts and environments of batch jobs.
+    #[serde(default)]
+    pub pieces: crate::parcel::Pieces,
 }
 
 /// Index into [`State::finished_by_class`].
@@ -301,8 +304,16 @@ impl State {
 
     /// The queue by which a job goes, and its terms, if it has any.
     pub fn terms_of(&self, spec: &JobSpec) -> Option<(&str, &QueueTerms)> {
-        let (name, terms) = self.terms.get_key_value(self.queue_of(spec)?)?;
-        Some((name, terms))
+        self.terms_in(&spec.queue)
+    }
+
+    /// The same for the jobs that name this queue.
+    pub fn terms_in(&self, queue: &str) -> Option<(&str, &QueueTerms)> {
+        let (name, queue) = self
+            .queues
+            .get_key_value(queue)
+            .or_else(|| self.queues.get_key_value(berth_types::DEFAULT_QUEUE))?;
+        Some((name, queue.terms.as_deref()?))
     }
 
     /// An unfinished job.

@@ -9,7 +9,9 @@
 
 use std::sync::Arc;
 
-use berth_types::{DEFAULT_QUEUE, JobId, JobSpec, QueueRules, TaskPhase, TaskPlacement};
+use berth_types::{
+    DEFAULT_QUEUE, JobId, JobSpec, QueueRules, QueueTerms, TaskPhase, TaskPlacement,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -25,10 +27,13 @@ const FORGOTTEN_HOURS: u64 = 10 * 168;
 pub const COUNTED_MS: u64 = HOUR_MS * (1 << 32) / ((1 << 32) - LEFT_PER_HOUR);
 
 /// A queue's record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
-    /// What an admin has set.
+    /// Its quota, weight and limit.
     pub rules: QueueRules,
+    /// Its nodes, defaults and other limits, if any is set. Stored in [`State::stored_terms`].
+    #[serde(skip)]
+    pub terms: Option<Arc<QueueTerms>>,
     /// What it held when its rules were last set, or jobs joined it by a change of rules: that much may go on above its
     /// limit.
     pub kept_milligpu: u64,
@@ -145,7 +150,10 @@ impl State {
 
     /// True if the users of this queue share it fairly.
     pub fn has_fair_share(&self, queue: &str) -> bool {
-        let terms = self.terms.get(queue);
+        let terms = self
+            .queues
+            .get(queue)
+            .and_then(|queue| queue.terms.as_ref());
         match self.has_guarantees() {
             true => terms.is_none_or(|terms| !terms.fair_share_off),
             false => terms.is_some_and(|terms| terms.fair_share),
@@ -329,7 +337,7 @@ mod tests {
     fn how_often_it_is_settled_does_not_matter() {
         let mut often = Queue::new(12_345);
         often.used_milligpu = 8_000;
-        let seldom = often;
+        let seldom = often.clone();
         for minute in 0..3_000 {
             often.settle(12_345 + minute * 60_000);
         }

@@ -3,7 +3,7 @@
 use berth_types::generation::MAX_FORMER_TASKS;
 use berth_types::{Attempt, AttemptPhase, Generation, GroupSpec, TaskPhase, TaskRecord};
 
-use super::{Job, held_milligpu};
+use super::{Job, JobKind, held_milligpu};
 
 /// After so many planned changes in a row that have ended in a restart, a job only restarts.
 const MAX_FAILED_REGROUPS: u32 = 2;
@@ -11,7 +11,10 @@ const MAX_FAILED_REGROUPS: u32 = 2;
 impl Job {
     /// Its workers, if they are one gang and nothing else.
     pub fn only_gang(&self) -> Option<&GroupSpec> {
-        let is_plain = self.spec.service.is_none() && !self.spec.tasks.allocation;
+        let is_plain = match self.kind() {
+            JobKind::Command | JobKind::Pods => !self.spec.tasks.allocation,
+            JobKind::Script | JobKind::Allocation | JobKind::Service => false,
+        };
         match self.spec.groups.as_slice() {
             [group] if group.gang && is_plain => Some(group),
             _ => None,

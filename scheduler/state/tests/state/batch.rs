@@ -16,7 +16,7 @@ use crate::setups::{NOW, after, run};
 
 const JOB: JobId = JobId(1);
 
-pub(crate) fn commands() -> [(&'static str, Command); 8] {
+pub(crate) fn commands() -> [(&'static str, Command); 9] {
     let amendment = Amendment {
         name: Some("other".into()),
         comment: None,
@@ -34,7 +34,19 @@ pub(crate) fn commands() -> [(&'static str, Command); 8] {
             "ChangeJob.Signal",
             order(JobChange::Signal(10, Recipients::Step(2))),
         ),
-        ("ChangeJob.Amend", order(JobChange::Amend(amendment))),
+        (
+            "ChangeJob.Amend",
+            order(JobChange::Amend(amendment.clone())),
+        ),
+        (
+            "ChangeJob.Update",
+            order(JobChange::Update(Box::new(berth_types::JobUpdate {
+                amendment: Some(amendment),
+                time_limit_ms: Some(60_000),
+                array_limit: Some(3),
+                ..Default::default()
+            }))),
+        ),
         ("SetWindow", window(NOW + 1)),
         ("DeleteWindow", Command::DeleteWindow("course".into())),
     ]

@@ -45,6 +45,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("SetTime", Command::SetTime { now_ms }));
     let (job, epoch) = (JobId(300), Epoch(2));
     all.push(("RecordTurns", Command::RecordTurns(vec![job])));
+    all.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
     all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
     all
 }

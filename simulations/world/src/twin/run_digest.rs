@@ -73,6 +73,7 @@ impl RunDigest {
             | Command::DeleteWindow(_)
             | Command::RecordPods(_)
             | Command::RecordTurns(_)
+            | Command::MoveJobs(_)
             | Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::WithdrawEviction { .. }

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use berth_api::Request;
 use berth_types::{
-    Amendment, Batch, Conditions, Dependency, Epoch, GroupSpec, JobChange, JobSpec, Layout,
-    NodeSpec, Recipients, Revision, SecretValue, StepExit, StepRecord, When, Window,
+    Amendment, Batch, Booking, Conditions, Dependency, Epoch, GroupSpec, JobChange, JobSpec,
+    JobUpdate, Layout, NodeSpec, Recipients, Revision, SecretValue, StepExit, StepRecord, When,
+    Window,
 };
 
 use super::World;
 use crate::dice::Dice;
-use crate::workload::{Behaviour, Workload};
+use crate::workload::{Behaviour, QUEUES, Workload};
 
-/// Some jobs of a fifth of the seeds become scripts.
+/// Some jobs of a fifth of the seeds become scripts, and others name several queues.
 pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
     if seed % 5 != 2 || nodes.len() < 2 {
         return;
@@ -21,6 +22,13 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
     nodes
         .iter_mut()
         .for_each(|node| node.admission.abilities.scripts = true);
+    for job in load.jobs.iter_mut().step_by(2) {
+        let other_queues = QUEUES[1..3].iter().map(ToString::to_string).collect();
+        Arc::make_mut(&mut job.spec).booking = Some(Arc::new(Booking {
+            other_queues,
+            ..Booking::default()
+        }));
+    }
     for (number, job) in load
         .jobs
         .iter_mut()
@@ -44,7 +52,11 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
             restart: job.spec.restart.clone(),
             grace_ms: job.spec.grace_ms,
             batch: Some(Arc::new(Batch {
-                parcel: SecretValue(b"\0script".to_vec()),
+                parcel: berth_state::parcel::join(
+                    [3, number % 3]
+                        .map(|piece| SecretValue(format!("\0piece {piece}").into()))
+                        .into(),
+                ),
                 ..Batch::default()
             })),
             ..JobSpec::default()
@@ -58,6 +70,19 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
         };
         job.fits = true;
     }
+}
+
+fn maintenance(name: String, now_ms: u64, dice: &mut Dice) -> Request {
+    let from_ms = now_ms + dice.between(0, 2_000);
+    let nodes = vec![format!("node-{}", dice.between(0, 1))];
+    Request::SetWindow(Arc::new(Window {
+        name,
+        from_ms,
+        until_ms: from_ms + 2_000,
+        nodes,
+        maintenance: true,
+        ..Window::default()
+    }))
 }
 
 impl World<'_> {
@@ -90,10 +115,16 @@ impl World<'_> {
             }
             3 => JobChange::EndStep(key, StepExit::default()),
             4 | 5 => JobChange::Signal(10, dice.pick(&[Recipients::Steps, Recipients::Script])?),
-            6 => JobChange::Amend(Amendment {
-                comment: Some(key),
-                ..Amendment::default()
-            }),
+            6 => JobChange::Update(Box::new(JobUpdate::of(
+                Amendment {
+                    comment: Some(key),
+                    ..Amendment::default()
+                },
+                Revision {
+                    queue: dice.pick(&[None, Some(QUEUES[1])])?.map(str::to_owned),
+                    ..Revision::default()
+                },
+            ))),
             10 | 11 => JobChange::Revise(Box::new(Revision {
                 after: Some(Conditions {
                     jobs: Vec::from_iter(scripts.iter().rev().skip(1).take(2).map(|job| {
@@ -111,16 +142,7 @@ impl World<'_> {
             })),
             7 => return Some(Request::DeleteWindow(name)),
             _ => {
-                let from_ms = now_ms + dice.between(0, 2_000);
-                let nodes = vec![format!("node-{}", dice.between(0, 1))];
-                return Some(Request::SetWindow(Arc::new(Window {
-                    name,
-                    from_ms,
-                    until_ms: from_ms + 2_000,
-                    nodes,
-                    maintenance: true,
-                    ..Window::default()
-                })));
+                return Some(maintenance(name, now_ms, dice));
             }
         };
         Some(Request::ChangeJob {

@@ -242,6 +242,13 @@ impl Row<'_> {
                 .component
                 .map_or(&*spec.name, |at| spec.names_of(at).0)
                 .to_owned(),
+            "Partition"
+                if spec.has_several_queues()
+                    && self.component.is_none()
+                    && self.state() == "PENDING" =>
+            {
+                Vec::from_iter(spec.queues()).join(",")
+            }
             "Partition" => self
                 .component
                 .map_or(&*spec.queue, |at| spec.names_of(at).1)
@@ -276,7 +283,17 @@ impl Row<'_> {
                 .as_ref()
                 .map(|own| own.submit_host.clone())
                 .unwrap_or_default(),
-            "ReqNodes" => folded(group().map(|own| &own.nodes)),
+            "ReqNodes" => {
+                let requested = spec
+                    .requested
+                    .as_ref()
+                    .and_then(|requested| requested.groups.get(self.component.unwrap_or(0)));
+                folded(
+                    requested
+                        .map(|group| &group.nodes)
+                        .or(group().map(|group| &group.nodes)),
+                )
+            }
             "ExcNodes" => folded(group().map(|own| &own.exclude_nodes)),
             "Dependency" => self.dependency(),
             _ => self

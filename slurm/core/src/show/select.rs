@@ -115,7 +115,14 @@ impl Selection {
                     .get(&row.job.spec.user)
                     .is_some_and(|ids| ids.uid.to_string() == *user)
         };
-        let has = |(field, values): &(&str, Vec<String>)| values.contains(&row.bare(site, field));
+        let has = |(field, values): &(&str, Vec<String>)| {
+            let value = row.bare(site, field);
+            values.contains(&value)
+                || *field == "Partition"
+                    && value
+                        .split(',')
+                        .any(|queue| values.iter().any(|wanted| wanted == queue))
+        };
         let passes = (self.states.is_empty() || self.states.contains(&state))
             && (self.users.is_empty() || self.users.iter().any(is_user))
             && self.fields.iter().all(has)

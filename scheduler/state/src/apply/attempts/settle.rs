@@ -16,6 +16,7 @@
 //!
 //! An attempt with tasks on a lost node is over only when the job's rule says so, see `fencing`.
 
+use crate::JobKind;
 use std::sync::Arc;
 
 use berth_types::unreleased::TERMS_SINCE;
@@ -291,6 +292,7 @@ impl Transition<'_> {
             Some(step) => self.origin_text(id, step),
             None => "from the beginning".to_owned(),
         };
+        self.renew(id, false);
         self.consider(id);
         let text = format!("restarts as attempt {number} {from}: {why}");
         self.job_event("job.restarting", id, &text);
@@ -334,7 +336,8 @@ impl Transition<'_> {
         let node_names = self.names_of(&job, &places);
         let mut job = Arc::unwrap_or_clone(job);
         if let Some(own) = &mut job.batch {
-            (own.parcel, own.signals) = (None, Vec::new());
+            self.state.pieces.release(own.parcel.take().as_deref());
+            own.signals = Vec::new();
         }
         self.finished.push(FinishedJob {
             seq: self.state.finished,
@@ -445,8 +448,12 @@ pub(in crate::apply) fn may_run_again(job: &Job, end: &AttemptEnd) -> bool {
 
 /// True if an exit code asks for another attempt. Slurm gives this one no meaning.
 fn asks_again(job: &Job, code: i32) -> bool {
-    let is_heard = job.spec.batch.is_none() || job.spec.restart.max_restarts > 0;
-    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard && job.spec.pods.is_none()
+    let is_heard = match job.kind() {
+        JobKind::Command | JobKind::Service => true,
+        JobKind::Script | JobKind::Allocation => job.spec.restart.max_restarts > 0,
+        JobKind::Pods => false,
+    };
+    code == EXIT_REQUEUE && job.requeues < MAX_REQUEUES && is_heard
 }
 
 /// True if a job that runs once has had its run.

@@ -10,6 +10,7 @@ use berth_types::{
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
+use crate::resolve::resolves_alike;
 use crate::{Queue, State};
 
 /// Most queues with rules: each round looks at all of them.
@@ -25,10 +26,11 @@ impl Transition<'_> {
         let rules = known.unwrap_or_default().with(change);
         let before = self
             .state
-            .terms
+            .queues
             .get(name)
-            .map(|terms| QueueTerms::clone(terms));
-        let before = before.unwrap_or_default();
+            .and_then(|queue| queue.terms.as_deref())
+            .cloned()
+            .unwrap_or_default();
         let mut terms = before.clone().with(change);
         if let Some(is_fair) = change.fair_share.filter(|_| self.state.has_guarantees()) {
             terms.fair_share_off = !is_fair;
@@ -43,16 +45,11 @@ impl Transition<'_> {
         if known.is_none() && self.state.queues.len() >= MAX_QUEUES {
             return Err(Rejection::TooManyQueues(MAX_QUEUES));
         }
-        self.put_rules(name, rules);
         let text = format!("queue {name} {}{}", rules_text(&rules), terms_text(&terms));
         if terms.is_default {
-            self.leave_default_to(name);
+            self.clear_default();
         }
-
-        match terms == QueueTerms::default() {
-            true => self.state.terms.remove(name),
-            false => self.state.terms.insert(name.into(), Arc::new(terms)),
-        };
+        self.put_queue(name, rules, terms);
         if !self.state.has_fair_share(name) {
             self.forget_shares(name);
         }
@@ -64,16 +61,17 @@ impl Transition<'_> {
     pub(in crate::apply) fn delete_queue(&mut self, name: &str) -> Result<(), Rejection> {
         let known = rules_of(self.state, name);
         let known = known.ok_or_else(|| Rejection::NoSuchQueue(name.to_owned()))?;
-        let had_terms = self.state.terms.remove(name).is_some();
         self.forget_shares(name);
         if name != DEFAULT_QUEUE {
+            let jobs = self.jobs_of_queue(name);
             self.state.queues.remove(name);
             self.state.regroup_jobs();
             self.keep_within_limits();
-        } else if known == QueueRules::default() && !had_terms {
+            jobs.into_iter().for_each(|job| self.renew(job, false));
+        } else if known == QueueRules::default() && self.state.terms_in(name).is_none() {
             return Ok(());
         } else {
-            self.put_rules(name, QueueRules::default());
+            self.put_queue(name, QueueRules::default(), QueueTerms::default());
         }
         let text = format!("the settings of queue {name} are deleted");
         self.event("queue.deleted", None, None, text);
@@ -81,21 +79,23 @@ impl Transition<'_> {
     }
 
     /// Only one queue takes the jobs that name none.
-    fn leave_default_to(&mut self, name: &str) {
-        let mut all = self.state.terms.iter();
-        let other = all.find(|(own, terms)| terms.is_default && ***own != *name);
-        if let Some((other, terms)) =
-            other.map(|(own, terms)| (Arc::clone(own), QueueTerms::clone(terms)))
-        {
-            let terms = QueueTerms {
-                is_default: false,
-                ..terms
-            };
-            match terms == QueueTerms::default() {
-                true => self.state.terms.remove(&other),
-                false => self.state.terms.insert(other, Arc::new(terms)),
-            };
-        }
+    fn clear_default(&mut self) {
+        self.state.each_queue(|queue| {
+            if let Some(terms) = queue.terms.as_deref().filter(|terms| terms.is_default) {
+                queue.terms = unless_usual(QueueTerms {
+                    is_default: false,
+                    ..terms.clone()
+                });
+            }
+        });
+    }
+
+    /// Jobs with a group that goes by this queue's settings, or is about to.
+    fn jobs_of_queue(&mut self, name: &str) -> Vec<JobId> {
+        let queues = self.state.queues.clone();
+        let is_it =
+            |queue: &str| queue == name || name == DEFAULT_QUEUE && !queues.contains_key(queue);
+        self.dependants(|spec| (0..spec.groups.len()).any(|group| is_it(spec.names_of(group).1)))
     }
 
     fn forget_shares(&mut self, name: &str) {
@@ -109,7 +109,15 @@ impl Transition<'_> {
         }
     }
 
-    fn put_rules(&mut self, name: &str, rules: QueueRules) {
+    fn put_queue(&mut self, name: &str, rules: QueueRules, terms: QueueTerms) {
+        let usual = QueueTerms::default();
+        let before = self.state.terms_in(name).map_or(&usual, |(_, terms)| terms);
+        let is_same = self.state.queues.contains_key(name) && resolves_alike(before, &terms);
+        let jobs = if is_same {
+            Vec::new()
+        } else {
+            self.jobs_of_queue(name)
+        };
         let now = self.now();
         let queues = &mut self.state.queues;
         let is_new = !queues.contains_key(name);
@@ -119,12 +127,13 @@ impl Transition<'_> {
             }
         }
         if let Some(queue) = queues.get_mut(name) {
-            queue.rules = rules;
+            (queue.rules, queue.terms) = (rules, unless_usual(terms));
         }
         if is_new {
             self.state.regroup_jobs();
         }
         self.keep_within_limits();
+        jobs.into_iter().for_each(|job| self.renew(job, false));
     }
 
     /// What runs goes on. What is kept for jobs of a queue that is at its limit now could never start, so it is let go.
@@ -147,6 +156,10 @@ impl Transition<'_> {
             self.drop_reservation(job);
         }
     }
+}
+
+fn unless_usual(terms: QueueTerms) -> Option<Arc<QueueTerms>> {
+    (terms != QueueTerms::default()).then(|| Arc::new(terms))
 }
 
 /// Rules of a queue; `default` always has some.

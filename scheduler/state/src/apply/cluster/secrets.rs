@@ -15,12 +15,16 @@ const MAX_OF_USER: usize = 100;
 impl Transition<'_> {
     /// A script never changes, so only the end of its job can have come between.
     pub(in crate::apply) fn reseal_script(&mut self, script: &SealedScript) -> CommandResult {
-        let batch = self
+        let old = self
             .state
-            .job_mut(script.job)
-            .and_then(|job| job.batch.as_mut());
-        if let Some(parcel) = batch.and_then(|batch| batch.parcel.as_mut()) {
-            *parcel = Arc::new(script.sealed.clone());
+            .job(script.job)
+            .and_then(|job| job.batch.as_ref()?.parcel.clone());
+        if old.is_some() {
+            let new = self.state.pieces.store(&script.sealed);
+            self.state.pieces.release(old.as_deref());
+            if let Some(batch) = self.batch_mut(script.job) {
+                batch.parcel = Some(new);
+            }
         }
         CommandResult::Done
     }

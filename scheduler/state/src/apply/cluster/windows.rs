@@ -33,7 +33,11 @@ impl Transition<'_> {
             return Err(Rejection::BadWindow(faults));
         }
         let all = others.into_iter().chain([window]);
-        self.state.windows = all.map(|own| (own.name.clone(), Arc::clone(own))).collect();
+        let all = all.map(|own| (own.name.clone(), Arc::clone(own))).collect();
+        let jobs =
+            self.dependants(|spec| spec.booked(|booking| &booking.reservation) == window.name);
+        self.state.windows = all;
+        jobs.into_iter().for_each(|job| self.renew(job, false));
         let text = format!("reservation {} is set", window.name);
         self.event("reservation.set", None, None, text);
         Ok(())

@@ -21,7 +21,7 @@ impl Transition<'_> {
                 .as_deref()
                 .map(Setup::abilities)
                 .unwrap_or_default(),
-            pod_selector: 0,
+            ..Needs::default()
         };
         needs.abilities.services = spec.service.is_some();
         needs.abilities.scripts = spec.batch.is_some();

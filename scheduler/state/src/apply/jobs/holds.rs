@@ -7,7 +7,7 @@ use berth_types::rules::RELEASE_0_3;
 use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::transition::{Transition, short};
-use crate::{Hold, HoldCause, Job};
+use crate::{Hold, HoldCause, Job, JobKind};
 
 impl Transition<'_> {
     /// Keeps a job without an attempt from starting.
@@ -56,10 +56,22 @@ impl Transition<'_> {
     /// Somebody wants a job to wait, or all of an array that has not started.
     pub(in crate::apply) fn hold_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
         let job = self.known_job(id)?;
-        let serves = job.service.as_ref().is_some_and(|own| own.begun.is_some());
-        // As under Slurm, a script that runs goes on, and waits if it is queued again.
-        let is_script = job.spec.batch.is_some() && self.state.cluster_version >= RELEASE_0_3;
-        if !is_script && (job.attempt.is_some() || job.fencing.is_some() || serves) {
+        let runs = job.attempt.is_some() || job.fencing.is_some();
+        let can_hold = match job.kind() {
+            JobKind::Command | JobKind::Pods => !runs,
+            // As under Slurm, a script that runs goes on, and waits if it is queued again.
+            JobKind::Script | JobKind::Allocation => {
+                !runs || self.state.cluster_version >= RELEASE_0_3
+            }
+            JobKind::Service => {
+                !runs
+                    && job
+                        .service
+                        .as_ref()
+                        .is_none_or(|service| service.begun.is_none())
+            }
+        };
+        if !can_hold {
             return Err(Rejection::Runs(id));
         }
         let is_free =

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use berth_types::{Fault, JobId, JobSpec, Outcome};
+use berth_types::{Fault, JobId, JobSpec, Outcome, QueueTerms};
 
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
+use crate::resolve::{renewed, resolves_alike};
 use crate::{HoldCause, Job};
 
 /// Most unfinished jobs; bounds a master's memory.
@@ -37,6 +38,7 @@ impl Transition<'_> {
         if self.state.jobs.len() >= MAX_UNFINISHED {
             return Err(Rejection::QueueFull(MAX_UNFINISHED));
         }
+        self.check_pieces(spec)?;
         self.check_dependencies(&spec.starts.after)?;
         let id = JobId(self.state.next_job.max(1));
         self.remember_key(key, hash, id);
@@ -44,12 +46,31 @@ impl Transition<'_> {
         Ok((id, false))
     }
 
+    /// The last job with a piece may have ended since the leader left the piece out.
+    pub(super) fn check_pieces(&self, spec: &JobSpec) -> Result<(), Rejection> {
+        let is_whole = spec
+            .batch
+            .as_ref()
+            .is_none_or(|batch| self.state.pieces.has_all(&batch.parcel));
+        is_whole.then_some(()).ok_or(Rejection::PieceGone)
+    }
+
     /// Makes a job, with the next free id, of a spec that has passed every check.
     pub(super) fn accept(&mut self, id: JobId, spec: &Arc<JobSpec>) {
         self.state.next_job = spec.id_behind(id).0;
         let mut job = Job::new(id, self.with_needs(spec), self.now());
+        // Its queue may have changed since the leader resolved it.
+        let inherits = self
+            .state
+            .terms_of(spec)
+            .is_some_and(|(_, terms)| !resolves_alike(terms, &QueueTerms::default()));
+        if (spec.requested.is_some() || inherits && self.state.keeps_requests())
+            && let Some(renewed) = renewed(self.state, &job, &job.spec, false)
+        {
+            job.spec = Arc::new(renewed);
+        }
         if let Some(batch) = spec.batch.as_ref().filter(|own| !own.parcel.0.is_empty()) {
-            job.batch.get_or_insert_default().parcel = Some(Arc::new(batch.parcel.clone()));
+            job.batch.get_or_insert_default().parcel = Some(self.state.pieces.store(&batch.parcel));
         }
         self.inherit(&mut job);
         job.array = self.begin_array(&job);

@@ -51,6 +51,7 @@ impl Transition<'_> {
         };
         let job = &workflow.jobs[index];
         let mut spec = JobSpec::clone(&job.spec);
+        self.check_pieces(&spec)?;
         // These name jobs that exist already, never one that is about to.
         self.check_dependencies(&spec.starts.after)?;
         let mut is_met = false;

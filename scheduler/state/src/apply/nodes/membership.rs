@@ -59,6 +59,7 @@ impl Transition<'_> {
         self.touched.insert(id);
         let text = format!("joins: {}", self.offer_text(spec));
         self.node_event("node.registered", id, &text);
+        self.resize_layouts();
         Ok(())
     }
 
@@ -110,6 +111,7 @@ impl Transition<'_> {
             self.note_node_users(spec);
             self.change_offer(id, spec);
             self.fit_to_kubelet(id);
+            self.resize_layouts();
         }
     }
 

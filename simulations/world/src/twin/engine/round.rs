@@ -173,6 +173,7 @@ impl Run<'_> {
             .map(|(job, reason)| Command::RejectJob { job, reason })
             .collect();
         let rejects = commands.len();
+        commands.extend((!plan.moves.is_empty()).then_some(Command::MoveJobs(plan.moves)));
         if !plan.turns.is_empty() {
             commands.push(Command::RecordTurns(plan.turns));
         }

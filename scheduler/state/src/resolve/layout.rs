@@ -1,12 +1,10 @@
 //! Layouts become workers: one on each node, with all that the job has there.
-//!
-//! Whoever takes a submission asks, so the log has numbers that all masters read alike.
 
 use std::collections::BTreeMap;
 
 use berth_types::{GroupSpec, JobSpec, Layout, MILLI, NodeShare};
 
-use super::fit::{shut_out, workers_on, workers_that_fit};
+use crate::query::fit::{shut_out, workers_on, workers_that_fit};
 use crate::{NodeShape, State};
 
 /// The job with workers for its layouts, on the fewest nodes that this cluster needs for them. `None` if it has no layout.
