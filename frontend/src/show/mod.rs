@@ -5,6 +5,7 @@
 
 mod csv;
 pub mod curves;
+pub mod eviction;
 mod health;
 pub mod job;
 pub mod ledger;

@@ -116,7 +116,7 @@ pub(super) const ACCOUNTING: Key = key(
             "other_queues",
             Kind::Texts,
             "none",
-            "further queues; the job starts in the one that has room first",
+            "Further queues; the job starts in the one that has room first",
         ),
     ]),
     "none",
