@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: kubernetes bench-kubernetes image kubernetes-tests
+.PHONY: bench-scripts kubernetes bench-kubernetes image kubernetes-tests
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -51,6 +51,8 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 
 # Before `make test`, which has the fast tests too, `make check FAST=` leaves them out.
 FAST := fast-tests
+# CI checks the documentation beside the tests.
+DOCS := documentation
 
 check: prerequisites ## for the edit loop: format, lints and the fast tests
 	@$(PHASES) 'make check' lint rust-lint $(FAST)
@@ -59,7 +61,7 @@ test: prerequisites ## all tests that need only Rust, a C compiler and Python
 	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
 
 test-release: release-prerequisites ## test packages, installs, accounts, frameworks, web UI, trainer and licences; needs Debian, 3 GB
-	@$(PHASES) 'make test-release' tools release-build licences documentation page-lint release-tests kubernetes-tests page-tests torch-tests
+	@$(PHASES) 'make test-release' tools release-build licences $(DOCS) page-lint release-tests kubernetes-tests page-tests torch-tests
 
 test-long: release-prerequisites nextest ## slow tests: stragglers on real processes, multi-host launchers, more frameworks, many resizes
 	@$(PHASES) 'make test-long' tools build long-tests
@@ -92,34 +94,38 @@ bench-against: prerequisites ## compare speed and memory with COMMIT=..., in alt
 
 restarts: prerequisites ## time restarts and in-place resizes, with and without standbys; needs micromamba, the Hugging Face hub
 	@$(PYTHON) tests/frameworks/environment.py torch .deps/frameworks/torch
-	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" .deps/frameworks/torch/bin/python tests/resizing/bench.py $(PARTS)
 
 slurm: prerequisites ## run the same commands on Berth and a real Slurm, and record Slurm's output; needs root, debootstrap
 	@tests/slurm/install-real .deps/slurm
-	@$(CARGO) build --quiet --locked --bins --tests
+	@$(CARGO) build --locked --bins --tests
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/debug" && pwd):$$PATH" $(PYTHON) tests/slurm/compare.py --record
 
 bench-slurm: prerequisites ## benchmark sbatch, srun and squeue against a real Slurm; needs root, debootstrap
 	@tests/slurm/install-real .deps/slurm
-	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench.py $(ROUNDS)
+
+bench-scripts: prerequisites ## a master's memory and disk writes for 10,000 pending scripts with a 40 kB environment; JOBS=N
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench_scripts.py $(JOBS)
 
 kubernetes: prerequisites ## test the bridge and Helm chart on a real control plane and kubelet; needs root, micromamba, nftables
 	@tests/kubernetes/install .deps/kubernetes
-	@$(CARGO) build --quiet --locked --bins --tests
+	@$(CARGO) build --locked --bins --tests
 	@$(call KUBE,debug) $(TESTS)
 
 bench-kubernetes: prerequisites ## compare pods per second with kube-scheduler; SIZE="[--dra] PODS NODES"; needs root, micromamba
 	@tests/kubernetes/install .deps/kubernetes
-	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
-	@$(CARGO) build --quiet --locked --release -p berth-kube
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@$(CARGO) build --locked --release -p berth-kube
 	@$(call KUBE,release) tests/kubernetes/bench.py $(SIZE)
 
 image: prerequisites ## build the Helm chart's image into target/berth-image.tar, without a Docker engine
-	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-sim -p berth-train --bins
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-sim -p berth-train --bins
 	@# By itself, or the features that kube asks of TLS and HTTP would reach the others.
-	@$(CARGO) build --quiet --locked --release -p berth-kube
+	@$(CARGO) build --locked --release -p berth-kube
 	@cd "$${CARGO_TARGET_DIR:-target}" && $(PYTHON) "$(CURDIR)/deploy/image/build" release berth-image.tar
 
 bench-gateway: prerequisites ## compare the gateway's CPU, latency and memory with nginx
@@ -127,7 +133,7 @@ bench-gateway: prerequisites ## compare the gateway's CPU, latency and memory wi
 	@ulimit -n 8192; PATH="$(CURDIR)/.deps/frameworks/nginx/bin:$$PATH" $(CARGO) bench --quiet --locked -p berth-gateway --bench nginx
 
 bench-page: prerequisites $(PAGE) ## benchmark the web UI on 10,000 simulated nodes with 100,000 jobs; NODES=N for fewer
-	@$(CARGO) build --quiet --locked --release -p berth-cli -p berth-scheduler -p berth-agent --bins
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent --bins
 	@$(call NODE,release) tests/bench.js $(NODES)
 
 page: $(PAGE) ## build the web UI into ui/web/dist, which `berth` embeds; needs Node.js 20
@@ -177,7 +183,7 @@ fast-tests: nextest
 
 # Tests with real processes start the programs. They are built together, so that they have the same features.
 build:
-	@$(MAKE) $(STAMP) & $(CARGO) build --quiet --locked --bins --tests; wait $$!
+	@$(MAKE) $(STAMP) & $(CARGO) build --locked --bins --tests; wait $$!
 
 doc-tests:
 	@$(CARGO) test --quiet --locked --doc
@@ -190,7 +196,7 @@ tools: .deps/tools/bin/cargo-deny
 	@$(MAKE) libtorch prometheus & $(XTASK) tools; wait $$!
 
 release-build:
-	@$(MAKE) environments & $(CARGO) build --quiet --locked --bins --tests && $(CARGO) test --quiet --locked $(TORCH) --lib --no-run; wait $$!
+	@$(MAKE) environments & $(CARGO) build --locked --bins --tests && $(CARGO) test --quiet --locked $(TORCH) --lib --no-run; wait $$!
 
 licences:
 	@$(XTASK) deny
@@ -215,12 +221,14 @@ torch-tests: nextest
 
 RELEASES := 1d2f392 539a154 9fb97b12
 
-released-build: $(RELEASES:%=.deps/released/%/quick/berth)
+released-build: $(RELEASES:%=.deps/released/%/berth)
 
-.deps/released/%/quick/berth:
-	@mkdir -p .deps/released/$*/source && git archive $* | tar -x -C .deps/released/$*/source
-	@cd .deps/released/$*/source && $(CARGO) build --quiet --locked --profile quick --target-dir .. -p berth-cli --bin berth \
-	    --config 'profile.quick.inherits="dev"' --config profile.quick.opt-level=0 --config profile.quick.debug=false
+# They share their dependencies. Cargo tells their sources apart by the time of unpacking.
+.deps/released/%/berth:
+	@mkdir -p $(@D)/source && git archive $* | tar -x --touch -C $(@D)/source
+	@cd $(@D)/source && $(CARGO) build --locked --profile quick --target-dir ../../target -p berth-cli --bin berth \
+	    $(addprefix --config profile.quick.,'inherits="dev"' opt-level=0 debug=false debug-assertions=false overflow-checks=false incremental=false)
+	@cp .deps/released/target/quick/berth $@
 
 serving-tests: nextest
 	@$(NEXTEST) --tests --profile serving

@@ -98,7 +98,7 @@ impl Tool {
         );
         let mut install = cargo();
         install
-            .args(["install", "--quiet", "--locked", "--force", "--root"])
+            .args(["install", "--locked", "--force", "--root"])
             .arg(&home)
             .args(self.features)
             .arg(format!("{}@{}", self.name, self.version))

@@ -14,12 +14,17 @@ pub(crate) fn here() -> PathBuf {
 
 /// Runs the jobs on today's programs, and compares with what was recorded.
 pub(crate) fn check(release: &str, way: &[&str]) {
+    run("check.py", &[here().join(release)], way);
+}
+
+/// Runs a script of `tests/released`.
+pub(crate) fn run(script: &str, fixtures: &[PathBuf], way: &[&str]) {
     let (programs, scratch) = (Programs::find().unwrap(), Scratch::new(None).unwrap());
     let done = Command::new("python3")
         .arg("-B")
-        .arg(here().join("check.py"))
+        .arg(here().join(script))
         .arg(programs.berth.parent().unwrap())
-        .arg(here().join(release))
+        .args(fixtures)
         .arg(scratch.path())
         .args(way)
         .output()
@@ -30,7 +35,7 @@ pub(crate) fn check(release: &str, way: &[&str]) {
     );
     assert!(
         done.status.success(),
-        "{release}: {told}\nlogs are kept in {logs}"
+        "{script} {fixtures:?}: {told}\nlogs are kept in {logs}"
     );
 }
 
