@@ -63,7 +63,9 @@ pub async fn id_of(client: &Client, text: &str) -> Result<JobId, Error> {
 
 /// True for the job of another, of which the masters show only an outline.
 pub fn is_hidden(job: &JobView) -> bool {
-    job.spec.launcher.is_none() && job.spec.groups.iter().all(|group| group.command.is_empty())
+    job.spec.launcher.is_none()
+        && !job.spec.has_roles()
+        && job.spec.groups.iter().all(|group| group.command.is_empty())
 }
 
 /// The job that an id, the start of one, or a name means.

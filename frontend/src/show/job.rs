@@ -265,13 +265,22 @@ fn group_text(group: &GroupSpec) -> String {
     if !r.gpu_types.is_empty() {
         needs.push(r.gpu_types.join("|"));
     }
-    let gang = if group.gang { ", gang" } else { "" };
+    let traits = [
+        group.gang.then(|| ", gang".to_owned()),
+        group.has_own_world().then(|| ", own world".to_owned()),
+        group
+            .launcher()
+            .map(|launcher| format!(", launcher {}", launcher.name)),
+        group.ready().map(|check| format!(", ready ({check})")),
+        (!group.after().is_empty()).then(|| format!(", after {}", group.after().join(" and "))),
+    ];
+    let traits: String = traits.into_iter().flatten().collect();
     let command = match (shell_text(&group.command), group.command.as_slice()) {
         (Some(text), _) => text.trim().to_owned(),
         (None, words) => Vec::from_iter(words.iter().map(|word| quoted(word))).join(" "),
     };
     format!(
-        "{}: {size} x ({}){gang}: {command}",
+        "{}: {size} x ({}){traits}: {command}",
         group.name,
         needs.join(", ")
     )

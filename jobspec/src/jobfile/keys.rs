@@ -80,7 +80,7 @@ pub(super) const fn key(
     }
 }
 
-const CHECK: Kind = Kind::Check(&[
+pub(super) const CHECK: Kind = Kind::Check(&[
     key(
         "http",
         Kind::Text,
@@ -284,6 +284,13 @@ pub static GROUP: &[Key] = &[
     EXCLUDE_NODES,
     WITHIN_KEY,
     super::layout::LAYOUT,
+    super::role::KEYS[0],
+    super::role::KEYS[1],
+    super::role::KEYS[2],
+    super::role::KEYS[3],
+    super::role::KEYS[4],
+    super::role::KEYS[5],
+    super::role::KEYS[6],
 ];
 
 /// Words of `if_unmet`.
@@ -650,6 +657,9 @@ pub static JOB: &[Key] = &[
 
 /// The table that a key belongs to, when it is known somewhere but not where it was found.
 pub(super) fn home_of(name: &str) -> Option<&'static str> {
+    if name != "world" && super::role::KEYS.iter().any(|key| key.name == name) {
+        return Some("the top level");
+    }
     let tables: [(&str, &[Key]); 5] = [
         ("the top level", JOB),
         ("[[groups]]", GROUP),

@@ -16,6 +16,7 @@ mod paths;
 #[cfg(test)]
 mod paths_tests;
 mod reader;
+mod role;
 pub mod schema;
 mod service;
 mod setup;
@@ -104,6 +105,29 @@ fn read_job(own: &Value, key: &str, submitter: &Submitter<'_>) -> Result<Workflo
     if let Some(launcher) = &launcher {
         launcher.attach(&mut spec, &launchers::secret(&submitter.secret, key));
     }
+    let groups = own
+        .get("groups")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    for (index, group) in groups.enumerate() {
+        let mut found: Vec<Fault> = Vec::new();
+        if let Some(file) = read_launcher(group, submitter, &mut found) {
+            let secret = launchers::secret(&submitter.secret, key);
+            found.extend(
+                launchers::adopt_file(&mut spec, Some(index), &file, &secret)
+                    .err()
+                    .into_iter()
+                    .flatten(),
+            );
+        }
+        faults.extend(
+            found
+                .into_iter()
+                .map(|fault| fault.within(&format!("groups[{index}]"))),
+        );
+    }
+    spec.arrange_roles();
     if short && own.get("command").is_none() && !spec.has_head() {
         let hint = "give a list such as [\"python3\", \"train.py\"]";
         faults.push(Fault::new("command", "no command and no [[groups]]", hint));
@@ -131,8 +155,15 @@ pub(crate) fn read_keys(
     take_environment(&table, submitter, &mut env, faults);
     let array = order::read_array(&table, faults);
     let paths = Paths::new(submitter, &env, array.as_ref());
-    for group in groups.iter_mut().filter(|_| !submitter.from_shell) {
-        paths.arguments(group);
+    for group in &mut groups {
+        let mut env = Cow::Borrowed(&env);
+        if let Some(role) = group.role.as_mut().map(Arc::make_mut) {
+            role.env = paths.role_env(&role.env);
+            env.to_mut().extend(role.env.clone());
+        }
+        if !submitter.from_shell {
+            paths.with_env(&env, |paths| paths.arguments(group));
+        }
     }
     let mut spec = JobSpec {
         name: (table.text("name", faults)).unwrap_or_else(|| submitter.job_name.clone()),
@@ -234,6 +265,7 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
     let sizes = read_sizes(table, faults);
     let (min_workers, max_workers) = read_workers(table, &sizes, faults);
     GroupSpec {
+        role: role::read(table, faults),
         name: table
             .text("name", faults)
             .unwrap_or_else(|| "worker".into()),

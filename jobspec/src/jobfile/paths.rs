@@ -118,6 +118,41 @@ impl<'a> Paths<'a> {
         own.iter().map(variable).collect()
     }
 
+    /// A role's variables. In its own value, as in `PATH = "/opt/bin:$PATH"`, a name means the job's variable if there is one.
+    pub(super) fn role_env(&self, role: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let inherit = |(name, text): (&String, &String)| {
+            let is_inherited = |found: &Placeholder<'_>| {
+                found.has_dollar() && found.name == name && self.env.contains_key(name)
+            };
+            (
+                name.clone(),
+                placeholder::replace(text, |found| {
+                    is_inherited(&found).then(|| self.variable(name, "", 0))?
+                }),
+            )
+        };
+        let role: BTreeMap<String, String> = role.iter().map(inherit).collect();
+        let all = self.env.clone().into_iter().chain(role.clone()).collect();
+        self.with_env(&all, |paths| paths.env(&role))
+    }
+
+    /// Reads texts with other variables, within the same limit on bytes.
+    pub(super) fn with_env<T>(
+        &self,
+        env: &BTreeMap<String, String>,
+        read: impl FnOnce(&Paths<'_>) -> T,
+    ) -> T {
+        let paths = Paths {
+            submitter: self.submitter,
+            env,
+            array: self.array,
+            used: self.used.clone(),
+        };
+        let result = read(&paths);
+        self.used.set(paths.used.get());
+        result
+    }
+
     /// Arguments that no shell has read or will read.
     pub(super) fn arguments(&self, group: &mut GroupSpec) {
         for index in 0..group.command.len() {

@@ -28,8 +28,7 @@ pub fn document() -> Value {
         { "required": ["launcher"], "not": { "anyOf": [{ "required": ["command"] }, { "required": ["groups"] }, { "required": ["jobs"] }] } },
     ]);
     schema["if"] = json!({ "not": { "required": ["launcher"] } });
-    schema["then"] =
-        json!({ "properties": { "groups": { "items": { "required": ["command"] } } } });
+    schema["then"] = json!({ "properties": { "groups": { "items": { "anyOf": [{ "required": ["command"] }, { "required": ["launcher"] }] } } } });
     schema
 }
 
@@ -109,7 +108,7 @@ fn value(kind: Kind) -> Value {
             json!({ "type": ["integer", "string"], "minimum": 0, "examples": [2, "0-8"] })
         }
         Kind::Check(keys) => {
-            json!({ "oneOf": [{ "type": "string", "pattern": "^/" }, table(keys)] })
+            json!({ "oneOf": [{ "type": "string", "pattern": "^(/|port$)" }, table(keys)] })
         }
         Kind::Parameters => json!({ "type": ["object", "array"] }),
         Kind::Jobs => json!({ "type": "object", "additionalProperties": { "type": "object" } }),

@@ -88,10 +88,15 @@ fn target(text: &str) -> Option<(u32, u64)> {
     Some((share_ppm, duration_ms(time.trim()).ok()?))
 }
 
-fn check(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Option<Check> {
+pub(super) fn check(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Option<Check> {
     if let Value::String(path) = table.get(key)? {
-        return Some(Check::Http(path.clone()));
+        return Some(if path == "port" {
+            Check::Port
+        } else {
+            Check::Http(path.clone())
+        });
     }
+    let field = table.path(key);
     let (before, table) = (faults.len(), table.table(key, faults));
     let given = [
         table.text("http", faults).map(Check::Http),
@@ -102,7 +107,7 @@ fn check(table: &Table<'_>, key: &str, faults: &mut Vec<Fault>) -> Option<Check>
     if given.len() != 1 && faults.len() == before {
         let what = format!("{} checks", given.len());
         faults.push(Fault::new(
-            key,
+            field,
             what,
             "give one of `http`, `grpc` and `command`, or a path such as \"/health\"",
         ));

@@ -411,7 +411,8 @@ fn sample(key: &Key) -> Value {
         Kind::Texts => json!(["text"]),
         Kind::Map => json!({ "A": "/b" }),
         Kind::Table(keys) => sample_table(keys),
-        Kind::Tables(keys) => json!([sample_table(keys)]),
+        // The keys of roles come last, and need several groups.
+        Kind::Tables(keys) => json!([sample_table(&keys[..keys.len() - super::role::KEYS.len()])]),
     }
 }
 

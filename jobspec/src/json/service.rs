@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::units::seconds;
 
-fn check_value(check: &Check) -> Value {
+pub(super) fn check_value(check: &Check) -> Value {
     match check {
         Check::Port => Value::Null,
         Check::Http(path) => json!({ "http": path }),

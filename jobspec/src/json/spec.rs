@@ -183,7 +183,25 @@ fn group_value(g: &GroupSpec) -> Value {
         "exclude_nodes": g.exclude_nodes,
         "within": g.within.map(Within::name),
         "layout": g.layout,
+        "role": role_value(g),
     })
+}
+
+fn role_value(group: &GroupSpec) -> Option<Value> {
+    let role = group.role.as_ref()?;
+    let check = |check: &berth_types::Check| match check {
+        berth_types::Check::Port => json!("port"),
+        other => super::service::check_value(other),
+    };
+    Some(json!({
+        "launcher": role.launcher,
+        "env": role.env,
+        "world": if group.has_own_world() { "group" } else { "job" },
+        "after": role.after,
+        "ready": role.ready.as_ref().map(check),
+        "live": role.live.as_ref().map(check),
+        "start_timeout_seconds": seconds(group.start_timeout_ms()),
+    }))
 }
 
 fn setup_value(spec: &JobSpec) -> Option<Value> {

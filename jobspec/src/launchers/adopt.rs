@@ -1,10 +1,10 @@
-//! A launcher's file for a job that came without a job file, as over gRPC.
+//! A launcher's file for a role, or for a job that came without a job file, as over gRPC.
 
 use berth_types::{Fault, GroupSpec, JobSpec};
 use serde_json::{Value, json};
 
 use super::Launchers;
-use super::file::{LauncherFile, secret, unusable};
+use super::file::{LauncherFile, SECRET, secret, unusable};
 use crate::NoFiles;
 use crate::jobfile::{Submitter, read_keys};
 
@@ -17,19 +17,38 @@ macro_rules! beneath {
     )*};
 }
 
-/// Gives a job the launcher of this file. Its table `job` holds wherever the job has the default, since a spec does not tell that
-/// from what was not said. `key` and `job` are those of the submission, and of the job in its workflow.
+/// Gives a job, or one of its groups, the launcher of this file. Its table `job` holds wherever the job has the default,
+/// since a spec does not tell that from what was not said.
+/// `key` and `job` are those of the submission, and of the job in its workflow.
 ///
 /// # Errors
 /// If the file cannot be used.
 pub fn adopt(
     spec: &mut JobSpec,
+    group: Option<usize>,
     name: &str,
     text: &str,
     key: u128,
     job: &str,
 ) -> Result<(), Vec<Fault>> {
-    let file = LauncherFile::read(name, text).map_err(|e| vec![unusable("its file", &e)])?;
+    let file = LauncherFile::read(name, text).map_err(|e| vec![unusable("its file", &e)]);
+    let adopted =
+        file.and_then(|file| adopt_file(spec, group, &file, &secret(&format!("{key:032x}"), job)));
+    adopted.map_err(|faults| match group {
+        Some(index) => faults
+            .into_iter()
+            .map(|fault| fault.within(&format!("groups[{index}]")))
+            .collect(),
+        None => faults,
+    })
+}
+
+pub(crate) fn adopt_file(
+    spec: &mut JobSpec,
+    group: Option<usize>,
+    file: &LauncherFile,
+    secret: &str,
+) -> Result<(), Vec<Fault>> {
     let submitter = Submitter {
         user: String::new(),
         job_name: String::new(),
@@ -42,7 +61,7 @@ pub fn adopt(
         from_shell: false,
     };
     let mut faults = Vec::new();
-    let (set, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut faults);
+    let (mut set, _) = read_keys(&Value::Object(file.job.clone()), &submitter, &mut faults);
     let (unset, _) = read_keys(&json!({}), &submitter, &mut faults);
     if let Some(key) = ["after", "begin"]
         .iter()
@@ -56,12 +75,41 @@ pub fn adopt(
             .map(|f| f.within("launcher.job"))
             .collect());
     }
-    lay_beneath(spec, &set, &unset);
-    file.attach(spec, &secret(&format!("{key:032x}"), job));
+    let Some(index) = group else {
+        lay_beneath(spec, None, &set, &unset);
+        file.attach(spec, secret);
+        return Ok(());
+    };
+    if set.tasks.allocation {
+        let hint = "for MPI in one group, use the launcher `pmix` or `pmi`";
+        return Err(vec![Fault::new(
+            "launcher",
+            "it takes all workers of a job",
+            hint,
+        )]);
+    }
+    if let Some(group) = spec.groups.get_mut(index) {
+        let role = std::sync::Arc::make_mut(group.role.get_or_insert_default());
+        role.launcher = Some(file.template());
+        for (name, value) in std::mem::take(&mut set.env) {
+            if !spec.env.contains_key(&name) {
+                role.env.entry(name).or_insert(if value == SECRET {
+                    secret.to_owned()
+                } else {
+                    value
+                });
+            }
+        }
+        // The job's dashboard is at the first port of rank 0.
+        set.dashboard = set.dashboard.filter(|_| index == 0 && role.ready.is_none());
+    }
+    set.groups[0].gang = true;
+    lay_beneath(spec, group, &set, &unset);
     Ok(())
 }
 
-fn lay_beneath(spec: &mut JobSpec, set: &JobSpec, unset: &JobSpec) {
+/// The keys of a group go to the one with the index `only`, or else to all in the job's world.
+fn lay_beneath(spec: &mut JobSpec, only: Option<usize>, set: &JobSpec, unset: &JobSpec) {
     let default = JobSpec::default();
     beneath!(spec, set, unset, default;
         queue, priority, work_dir, time_limit_ms, expected_ms, grace_ms, start_now, speculation, array, ends_with, setup, dashboard,
@@ -79,7 +127,10 @@ fn lay_beneath(spec: &mut JobSpec, set: &JobSpec, unset: &JobSpec) {
     let own = std::mem::take(&mut spec.labels);
     spec.labels = set.labels.clone().into_iter().chain(own).collect();
     let (set, unset, default) = (&set.groups[0], &unset.groups[0], GroupSpec::default());
-    for group in &mut spec.groups {
+    for (index, group) in spec.groups.iter_mut().enumerate() {
+        if only.map_or(group.has_own_world(), |only| only != index) {
+            continue;
+        }
         beneath!(group, set, unset, default;
             min_workers, max_workers, sizes, gang, node_labels, nodes, exclude_nodes, within,
             resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types, resources.gpu_mem_bytes, resources.ports,

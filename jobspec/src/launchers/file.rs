@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use crate::jobfile::keys;
 
 /// A value of `[job.env]` that stands for a text which only this job knows.
-const SECRET: &str = "{secret}";
+pub(super) const SECRET: &str = "{secret}";
 /// What a launcher may not set: it is the job's own, or it would make another job of it.
 const NOT_SET: [&str; 6] = ["command", "groups", "jobs", "launcher", "name", "user"];
 
@@ -82,6 +82,7 @@ impl LauncherFile {
                 .into_iter()
                 .flatten()
                 .filter_map(Value::as_object_mut)
+                .filter(|group| !has_own_world(group))
             {
                 if !keys::RESOURCES.iter().any(|key| is(&key)) {
                     lay_beneath(group, name, value);
@@ -105,7 +106,11 @@ impl LauncherFile {
                 secret.clone_into(value);
             }
         }
-        spec.launcher = Some(Arc::new(Launcher {
+        spec.launcher = Some(Arc::new(self.template()));
+    }
+
+    pub(super) fn template(&self) -> Launcher {
+        Launcher {
             name: self.name.clone(),
             drops: self.drops.clone(),
             prepare: self.prepare.clone(),
@@ -114,8 +119,16 @@ impl LauncherFile {
             ready: self.ready.clone(),
             command: self.command.clone(),
             ssh: self.ssh,
-        }));
+        }
     }
+}
+
+/// True for a group that the job's launcher does not start.
+fn has_own_world(group: &Map<String, Value>) -> bool {
+    let by_default = group.contains_key("launcher") || group.contains_key("ready");
+    group
+        .get("world")
+        .map_or(by_default, |world| world == "group")
 }
 
 /// The fault of a job whose launcher has a file that cannot be read.

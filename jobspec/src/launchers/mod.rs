@@ -13,6 +13,7 @@ use berth_types::Fault;
 
 use crate::Files;
 pub use adopt::adopt;
+pub(crate) use adopt::adopt_file;
 pub(crate) use file::{LauncherFile, secret};
 
 macro_rules! shipped {

@@ -234,7 +234,7 @@ fn a_launchers_file_gives_the_same_job_without_a_job_file() {
     for found in Launchers::default().all(&Disk) {
         let job = json!({ "command": "train.py", "workers": 3, "gpus": 1, "env": { "A": "1" } });
         let mut adopted = shipped(job.clone());
-        adopt(&mut adopted, &found.name, &found.text, 7, "").unwrap();
+        adopt(&mut adopted, None, &found.name, &found.text, 7, "").unwrap();
         adopted.arrange_head();
         let mut job = job;
         job["launcher"] = found.name.clone().into();
@@ -248,7 +248,7 @@ fn a_launchers_file_gives_the_same_job_without_a_job_file() {
         }
         assert_eq!(adopted, read, "{}", found.name);
     }
-    let faults = adopt(&mut JobSpec::default(), "x", "about = 1", 7, "").unwrap_err();
+    let faults = adopt(&mut JobSpec::default(), None, "x", "about = 1", 7, "").unwrap_err();
     assert_eq!(faults[0].field, "launcher");
 }
 

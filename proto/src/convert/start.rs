@@ -1,6 +1,6 @@
 //! How the commands of a job start.
 
-use berth_types::{Launcher, Origin, Terminal, Watch};
+use berth_types::{Launcher, Origin, RoleSpec, Terminal, Watch};
 
 use super::{DecodeError, narrow, optional};
 use crate::v1;
@@ -47,14 +47,52 @@ impl TryFrom<v1::Launcher> for Launcher {
 }
 
 impl v1::JobSpec {
-    /// Takes the launcher out if it is the text of a file, which has to be read first: its name, and that text.
-    pub fn take_launcher_file(&mut self) -> Option<(String, String)> {
-        let is_file = |l: &mut v1::Launcher| matches!(l.source, Some(Source::File(_)));
-        let launcher = self.launcher.take_if(is_file)?;
-        match launcher.source? {
-            Source::File(text) => Some((launcher.name, text)),
-            Source::Template(_) => None,
+    /// Takes out the launchers that are texts of files, which have to be read first. Each comes as the index of its group, unless
+    /// it is the job's, its name, and that text. The job's is last.
+    pub fn take_launcher_files(&mut self) -> Vec<(Option<usize>, String, String)> {
+        let groups = self.groups.iter_mut().enumerate();
+        let of_roles = groups
+            .filter_map(|(index, group)| Some((Some(index), &mut group.role.as_mut()?.launcher)));
+        let files = of_roles
+            .chain([(None, &mut self.launcher)])
+            .filter_map(|(group, launcher)| {
+                let launcher = launcher.take_if(|l| matches!(l.source, Some(Source::File(_))))?;
+                match launcher.source? {
+                    Source::File(text) => Some((group, launcher.name, text)),
+                    Source::Template(_) => None,
+                }
+            });
+        files.collect()
+    }
+}
+
+impl From<&RoleSpec> for v1::RoleSpec {
+    fn from(r: &RoleSpec) -> Self {
+        Self {
+            launcher: r.launcher.as_ref().map(Into::into),
+            env: r.env.clone(),
+            own_world: r.own_world,
+            after: r.after.clone(),
+            ready: r.ready.as_ref().map(Into::into),
+            live: r.live.as_ref().map(Into::into),
+            start_timeout_ms: r.start_timeout_ms,
         }
+    }
+}
+
+impl TryFrom<v1::RoleSpec> for RoleSpec {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::RoleSpec) -> Result<Self, DecodeError> {
+        Ok(Self {
+            launcher: optional(r.launcher, "launcher")?,
+            env: r.env,
+            own_world: r.own_world,
+            after: r.after,
+            ready: r.ready.map(Into::into),
+            live: r.live.map(Into::into),
+            start_timeout_ms: r.start_timeout_ms,
+        })
     }
 }
 

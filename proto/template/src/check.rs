@@ -36,6 +36,13 @@ pub fn faults(spec: &JobSpec) -> Vec<Fault> {
         faults.push(fault);
     }
     faults.extend(crate::resume::fault(spec));
+    if faults.is_empty() && spec.groups.len() > 1 && spec.batch.is_none() {
+        faults.extend(
+            texts(spec)
+                .iter()
+                .filter_map(|(field, _, text)| crate::roles::unknown_variable(spec, field, text)),
+        );
+    }
     if !faults.is_empty() || spec.batch.is_some() || is_plain(spec) {
         return faults;
     }
@@ -92,6 +99,7 @@ fn is_plain(spec: &JobSpec) -> bool {
     let has_some = |text: &str| text.contains(['{', '$']);
     spec.array.is_none()
         && spec.launcher.is_none()
+        && !spec.has_roles()
         && spec.setup.is_none()
         && !has_some(&spec.work_dir)
         && !has_some(&spec.checkpoint.dir)
@@ -165,6 +173,9 @@ fn texts(spec: &JobSpec) -> Vec<(String, Use, &str)> {
         for argument in &group.command {
             add(&format!("groups[{index}].command"), Use::Text, argument);
         }
+        for (name, value) in group.env() {
+            add(&format!("groups[{index}].env.{name}"), Use::Text, value);
+        }
         for model in &group.resources.gpu_types {
             add(
                 &format!("groups[{index}].resources.gpu_types"),
@@ -236,7 +247,10 @@ fn misspelt(
     let is_longer = |(name, _): &&(&str, String)| begins_with(found, name, text);
     let (near, _) = near.or_else(|| names.iter().find(is_longer))?;
     let mut secrets = spec.setup.iter().flat_map(|setup| setup.secret_names());
-    let is_set = spec.env.contains_key(found.name) || secrets.any(|name| name == found.name);
+    let mut of_roles = spec.groups.iter().flat_map(berth_types::GroupSpec::env);
+    let is_set = spec.env.contains_key(found.name)
+        || of_roles.any(|(name, _)| name == found.name)
+        || secrets.any(|name| name == found.name);
     let name = found.name.split(':').next().unwrap_or_default();
     if (found.has_dollar() && is_set) || is_assigned(text, name) {
         return None;
@@ -386,6 +400,7 @@ fn size(filled: &Filled) -> usize {
     let env = filled
         .env
         .iter()
+        .chain(filled.role_envs.iter().flatten())
         .map(|(name, value)| name.len() + value.len());
     filled.commands.iter().map(command).max().unwrap_or(0)
         + env.sum::<usize>()

@@ -29,6 +29,8 @@ pub struct Filled {
     pub commands: Vec<Arc<[String]>>,
     /// The job's variables, and its parameters.
     pub env: BTreeMap<String, String>,
+    /// What overrides `env`, by group; empty without roles.
+    pub role_envs: Vec<BTreeMap<String, String>>,
     /// [`JobSpec::work_dir`].
     pub work_dir: String,
     /// [`CheckpointSpec::dir`](berth_types::CheckpointSpec::dir).
@@ -39,8 +41,8 @@ pub struct Filled {
     pub setup: Option<Arc<Setup>>,
 }
 
-/// The variable that has the port of a replica.
-const PORT: &str = "BERTH_PORT";
+/// The variable that has the port of a replica, or of a role with a check.
+pub const PORT: &str = "BERTH_PORT";
 
 /// With a replica's port in the place of `$BERTH_PORT`, also where no shell reads the text.
 pub fn with_port(text: &str, port: u16) -> String {
@@ -52,13 +54,27 @@ pub fn with_port(text: &str, port: u16) -> String {
 impl Filled {
     /// For a replica: all its workers are told where the first one is to listen.
     pub fn set_port(&mut self, port: u16) {
+        self.set_variables(BTreeMap::from([(PORT.to_owned(), port.to_string())]));
+    }
+
+    /// Adds variables that depend on the placement, and expands them also where no shell reads the text.
+    pub fn set_variables(&mut self, variables: BTreeMap<String, String>) {
+        let expand = |text: &String| {
+            placeholder::replace(text, |found| {
+                variables
+                    .get(found.name)
+                    .filter(|_| found.has_dollar())
+                    .cloned()
+            })
+        };
         for command in &mut self.commands {
-            *command = command.iter().map(|word| with_port(word, port)).collect();
+            *command = command.iter().map(expand).collect();
         }
-        self.env
-            .values_mut()
-            .for_each(|value| *value = with_port(value, port));
-        self.env.insert(PORT.to_owned(), port.to_string());
+        for env in self.role_envs.iter_mut().chain([&mut self.env]) {
+            env.retain(|name, _| !variables.contains_key(name));
+            env.values_mut().for_each(|value| *value = expand(value));
+        }
+        self.env.extend(variables);
     }
 }
 
@@ -90,14 +106,17 @@ pub(crate) fn fill_with(spec: &JobSpec, instance: Instance<'_>, values: &Values<
         }
         Arc::new(setup)
     });
-    let command = |(index, group)| match &spec.launcher {
+    let command = |(index, group)| match spec.launcher_of(group) {
         Some(template) => launcher::command(template, (index, group), values).into(),
         None => resume::arguments(&group.command, values).into(),
     };
+    let role_env = |group: &berth_types::GroupSpec| group.env().map(variable).collect();
+    let roles = spec.groups.iter().filter(|_| spec.has_roles());
     env.extend(instance.parameters.clone());
     Filled {
         commands: spec.groups.iter().enumerate().map(command).collect(),
         watch: (spec.checkpoint.watch.as_deref()).map(|own| Arc::new(watch(own, values))),
+        role_envs: roles.map(role_env).collect(),
         name: values.name.clone(),
         env,
         work_dir,
@@ -123,6 +142,7 @@ pub fn pasted(spec: &JobSpec, parameters: &[(&str, &str)]) -> Filled {
     Filled {
         name: spec.name.clone(),
         commands: commands.collect(),
+        role_envs: Vec::new(),
         env,
         work_dir: spec.work_dir.clone(),
         checkpoint_dir: spec.checkpoint.dir.clone(),

@@ -83,10 +83,17 @@ impl Worker<'_> {
         if launcher.has_head() {
             let ready = self.fill(or(&launcher.ready, READY));
             lines.push(format!("ready() {{ {}\n}}", ready.trim()));
-            if !is_first {
-                lines.push("until ready; do sleep 0.2; done".to_owned());
-                lines.push(self.fill(or(&launcher.each, "sleep infinity")));
-                return lines;
+            if !is_first || self.group.has_head() {
+                let each = self.fill(or(&launcher.each, "sleep infinity"));
+                let serve = format!("until ready; do sleep 0.2; done\n{}", each.trim());
+                if !self.group.has_head() {
+                    lines.push(serve);
+                    return lines;
+                }
+                // A role's head shares its group, and so its script, with the other workers.
+                lines.push(format!(
+                    "if [ $BERTH_GROUP_RANK != 0 ]; then\n{serve}\nexit\nfi"
+                ));
             }
             lines.push(self.in_background(&launcher.first));
             lines.push(AWAIT_SERVICE.to_owned());
@@ -130,6 +137,7 @@ impl Worker<'_> {
                 "{cpus}" => cpus.into(),
                 "{threads}"
                     if spec.env.contains_key(THREADS)
+                        || group.env().any(|(name, _)| name == THREADS)
                         || self.values.parameter(THREADS).is_some() =>
                 {
                     return Some(format!("${THREADS}"));

@@ -12,12 +12,13 @@ mod misspelt;
 pub mod placeholder;
 mod prefix;
 mod resume;
+pub mod roles;
 mod shell;
 mod values;
 mod workflow;
 
 pub use check::{faults, needs_filling, unsplit, url_fault};
-pub use job::{Filled, Instance, fill, fill_view, pasted, with_port};
+pub use job::{Filled, Instance, PORT, fill, fill_view, pasted, with_port};
 pub use shell::{is_shell_text, shell_text};
 pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};
 pub use workflow::workflow_faults;

@@ -82,7 +82,7 @@ impl Admission {
         } else if wanted.datasets && !has.datasets {
             Some("no program fetches datasets (`store.fetch_dataset` of the agent)")
         } else if wanted.services && !has.services {
-            Some("the agent is too old for services")
+            Some("the agent is too old for services and roles")
         } else if wanted.scripts && !has.scripts {
             Some("the agent is too old for Slurm's jobs, or `berth` is not installed beside it")
         } else {

@@ -81,6 +81,9 @@ pub struct GroupSpec {
     /// The only numbers of workers that the program supports, ascending; any if empty.
     #[serde(default)]
     pub sizes: Vec<u32>,
+    /// Its own launcher, variables, world and checks.
+    #[serde(default)]
+    pub role: Option<Arc<crate::RoleSpec>>,
 }
 
 impl Default for GroupSpec {
@@ -100,6 +103,7 @@ impl Default for GroupSpec {
             needs: Needs::default(),
             layout: None,
             sizes: Vec::new(),
+            role: None,
         }
     }
 }
@@ -445,6 +449,7 @@ impl JobSpec {
         }
         self.setting_faults(&mut faults);
         self.order_faults(&mut faults);
+        self.role_faults(&mut faults);
         if let Some(service) = &self.service {
             service.faults(self, &mut faults);
         }
@@ -559,6 +564,7 @@ impl JobSpec {
             return;
         }
         for (i, group) in self.groups.iter().enumerate() {
+            let may_serve = group.has_head() || may_serve && !group.has_own_world();
             group.faults(&format!("groups[{i}]"), may_serve, faults);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
                 let what = format!(
@@ -585,20 +591,7 @@ impl JobSpec {
             let hint = format!("at most {MAX_TEXT_BYTES}; put large data into files");
             faults.push(Fault::new("env", what, hint));
         }
-        for key in self.env.keys() {
-            if key.is_empty() || key.contains(['=', '\0']) {
-                let what = format!("`{}` is no variable name", key.escape_debug());
-                let hint = "use letters, digits and `_`";
-                faults.push(Fault::new("env", what, hint));
-            }
-        }
-        if self.env.values().any(|v| v.contains('\0')) {
-            faults.push(Fault::new(
-                "env",
-                "a value contains a NUL byte",
-                "remove it",
-            ));
-        }
+        env_faults(&self.env, faults);
         let directories = [
             ("work_dir", &self.work_dir),
             ("checkpoint.dir", &self.checkpoint.dir),
@@ -628,7 +621,8 @@ impl JobSpec {
                 let nodes = g.nodes.iter().chain(&g.exclude_nodes);
                 let nodes: usize = nodes.map(String::len).sum();
                 let command = g.command.iter().map(String::len).sum::<usize>();
-                command + map(&g.node_labels) + types + nodes
+                let role = g.role.as_deref().map_or(0, crate::RoleSpec::text_bytes);
+                command + map(&g.node_labels) + types + nodes + role
             })
             .sum();
         groups
@@ -711,6 +705,23 @@ impl GroupSpec {
                 hint,
             ));
         }
+    }
+}
+
+pub(crate) fn env_faults(env: &BTreeMap<String, String>, faults: &mut Vec<Fault>) {
+    for key in env.keys() {
+        if key.is_empty() || key.contains(['=', '\0']) {
+            let what = format!("`{}` is no variable name", key.escape_debug());
+            let hint = "use letters, digits and `_`";
+            faults.push(Fault::new("env", what, hint));
+        }
+    }
+    if env.values().any(|v| v.contains('\0')) {
+        faults.push(Fault::new(
+            "env",
+            "a value contains a NUL byte",
+            "remove it",
+        ));
     }
 }
 

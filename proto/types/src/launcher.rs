@@ -35,16 +35,26 @@ impl Launcher {
         !self.first.is_empty()
     }
 
-    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
-        name_faults("launcher.name", &self.name, faults);
-        let scripts = [
+    fn scripts(&self) -> [&String; 5] {
+        [
             &self.prepare,
             &self.first,
             &self.each,
             &self.ready,
             &self.command,
-        ];
-        let texts = || scripts.into_iter().chain(&self.drops);
+        ]
+    }
+
+    /// True if one of its scripts has the name of this variable.
+    pub fn mentions(&self, variable: &str) -> bool {
+        self.scripts()
+            .iter()
+            .any(|script| script.contains(variable))
+    }
+
+    pub(crate) fn text_faults(&self, faults: &mut Vec<Fault>) {
+        name_faults("launcher.name", &self.name, faults);
+        let texts = || self.scripts().into_iter().chain(&self.drops);
         let bytes: usize = texts().map(|text| text.len() + 1).sum();
         if bytes > MAX_TEMPLATE_BYTES {
             let what = format!("its texts take {bytes} bytes");
@@ -54,11 +64,16 @@ impl Launcher {
         if texts().any(|text| text.contains('\0')) {
             faults.push(Fault::new("launcher", "contains a NUL byte", "remove it"));
         }
+        if !self.has_head() && (!self.each.is_empty() || !self.ready.is_empty()) {
+            let what = "`each` and `ready` belong to `first`, which is not there";
+            faults.push(Fault::new("launcher", what, "add `first`, or drop them"));
+        }
+    }
+
+    /// What is wrong with the launcher of a whole job.
+    pub(crate) fn faults(&self, spec: &JobSpec, faults: &mut Vec<Fault>) {
+        self.text_faults(faults);
         if !self.has_head() {
-            if !self.each.is_empty() || !self.ready.is_empty() {
-                let what = "`each` and `ready` belong to `first`, which is not there";
-                faults.push(Fault::new("launcher", what, "add `first`, or drop them"));
-            }
             return;
         }
         if let Some(head) = spec.groups.first().filter(|head| head.max_workers > 1) {
@@ -67,7 +82,7 @@ impl Launcher {
             faults.push(Fault::new("groups[0].workers", what, hint));
         }
         for (index, group) in spec.groups.iter().enumerate().skip(1) {
-            if !group.command.is_empty() {
+            if !group.command.is_empty() && !group.has_own_world() {
                 let at = format!("groups[{index}].command");
                 let hint = "drop it: the launcher says what the other groups run";
                 faults.push(Fault::new(at, "given beside `launcher`", hint));

@@ -46,6 +46,7 @@ pub mod queue;
 pub mod requested;
 pub mod resources;
 pub mod revision;
+pub mod role;
 pub mod rollout;
 pub mod rules;
 pub mod script;
@@ -103,6 +104,7 @@ pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, Qu
 pub use requested::{Requested, RequestedGroup};
 pub use resources::{GpuShare, MILLI, Resources};
 pub use revision::{Conditions, JobUpdate, NewTimeLimit, Revision};
+pub use role::RoleSpec;
 pub use rollout::{
     Canary, MAX_ARTIFACT_BYTES, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
     PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,

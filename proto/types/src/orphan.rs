@@ -30,6 +30,8 @@ pub struct TaskDescription {
 impl crate::JobSpec {
     /// True for the record of a job that the backup lacked. No other job is without a command and a launcher.
     pub fn is_lost(&self) -> bool {
-        self.launcher.is_none() && self.groups.iter().all(|group| group.command.is_empty())
+        self.launcher.is_none()
+            && !self.has_roles()
+            && self.groups.iter().all(|group| group.command.is_empty())
     }
 }

@@ -71,6 +71,9 @@ impl JobSpec {
 
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.has_roles() {
+            return REQUESTS_SINCE;
+        }
         if self.needs_guarantees() {
             return GUARANTEES_SINCE;
         }

@@ -75,7 +75,7 @@ impl Default for ServiceSpec {
 /// An order to check a task until it ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckOrder {
-    /// The first task of a replica.
+    /// The first task of a replica, or a task of a role.
     pub key: TaskKey,
     /// Where it is to listen.
     pub port: u16,
@@ -196,7 +196,7 @@ impl std::fmt::Display for Check {
 }
 
 impl Check {
-    fn fault(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn fault(&self) -> Option<(&'static str, String)> {
         let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
         let (what, hint) = match self {
             _ if self.to_string().len() > MAX_CHECK_BYTES => {

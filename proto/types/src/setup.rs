@@ -112,6 +112,11 @@ impl Setup {
             for name in names {
                 faults.extend(variable_fault(field, name));
                 if spec.env.contains_key(name)
+                    || spec
+                        .groups
+                        .iter()
+                        .flat_map(crate::GroupSpec::env)
+                        .any(|(key, _)| key == name)
                     || self.secret_names().filter(|other| *other == name).count() > 1
                 {
                     let what = format!("the variable `{}` is set twice", name.escape_debug());

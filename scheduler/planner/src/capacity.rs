@@ -336,7 +336,7 @@ impl<'a> Capacity<'a> {
         };
         for task in tasks {
             let group = groups.get(usize::from(task.group));
-            for _ in 0..group.map_or(0, |group| group.resources.ports) {
+            for _ in 0..group.map_or(0, GroupSpec::leased_ports) {
                 self.lease_port(task.node, job, behind);
             }
         }
@@ -348,7 +348,7 @@ impl<'a> Capacity<'a> {
         let mut wanted: BTreeMap<NodeId, u32> = BTreeMap::new();
         for task in tasks {
             let group = groups.get(usize::from(task.group));
-            let ports = group.map_or(0, |group| group.resources.ports);
+            let ports = group.map_or(0, GroupSpec::leased_ports);
             if ports > 0 {
                 *wanted.entry(task.node).or_default() += ports;
             }

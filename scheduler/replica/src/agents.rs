@@ -172,6 +172,7 @@ impl Agents {
             if matches!(inventory, TaskInventory::Ended(_)) {
                 session.known.remove(key);
                 session.ended.remove(key);
+                session.checking.remove(key);
                 session.out.forget.push(*key);
                 if !has_others(key) {
                     let attempt = (key.job, key.epoch);
@@ -179,7 +180,6 @@ impl Agents {
                     session.signals.remove(&attempt);
                     session.delivered.remove(&attempt);
                     session.on_notice.remove(&attempt);
-                    session.checking.remove(&attempt);
                     session.launched.remove(&attempt);
                     session.generations.remove(&key.job);
                 }

@@ -1,5 +1,7 @@
 //! What an agent needs to know to run a task, put together from the replicated state.
 
+mod world;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,6 +15,8 @@ use berth_template::{Filled, Instance};
 
 use berth_state::checkpoint::copies::{holders, within_reach};
 use berth_state::{Job, Node, Speculation, State, ports_of};
+
+use world::{World, group_of, has_both};
 
 /// Runs until it is stopped.
 const WAITER: [&str; 2] = ["sleep", "infinity"];
@@ -39,18 +43,20 @@ pub(super) fn tasks_on<'a>(
     })
 }
 
-/// What all tasks of an attempt are told alike, and where each sits among the others.
+/// What all tasks of a world are told alike, and where each sits among the others.
 struct Gang {
     nodes: BTreeMap<NodeId, Here>,
     /// By rank.
     local_ranks: Vec<u32>,
     node_names: Arc<[String]>,
     master_addr: String,
-    /// Its `env` is in the field of that name.
+    master_port: u16,
+    /// Its variables are in `envs`.
     filled: Filled,
     /// What the workers of an allocation do until there is a step.
     waiter: Arc<[String]>,
-    env: Arc<BTreeMap<String, String>>,
+    /// By group.
+    envs: Vec<Arc<BTreeMap<String, String>>>,
     checkpoint_dir: String,
     resume_from: Arc<[CheckpointRecord]>,
     /// Of the nodes, by node rank.
@@ -78,7 +84,7 @@ struct Here {
 }
 
 impl Gang {
-    fn of(state: &State, job: &Job, attempt: &Attempt) -> Self {
+    fn of(state: &State, job: &Job, attempt: &Attempt, amend: impl FnOnce(&mut Filled)) -> Self {
         let spec = &job.spec;
         let mut nodes: BTreeMap<NodeId, Here> = BTreeMap::new();
         let (mut names, mut local_ranks) = (Vec::new(), Vec::with_capacity(attempt.tasks.len()));
@@ -112,7 +118,7 @@ impl Gang {
         for here in nodes.values_mut() {
             here.shared_gpus = std::mem::take(&mut here.gpus).into();
         }
-        let first = attempt.tasks.iter().find(|task| is_of_gang(spec, task));
+        let first = attempt.tasks.iter().find(|task| group_of(spec, task).gang);
         let first = first.or(attempt.tasks.first()).map(|t| t.placement.node);
         let master = first.and_then(|node| state.nodes.get(&node));
         // A rank that is launched late must not resume from what its own attempt has saved meanwhile.
@@ -121,20 +127,19 @@ impl Gang {
         if let Some((_, port)) = job.door() {
             filled.set_port(port);
         }
-        let ports = Vec::from_iter(ports_of(spec, attempt).map(|(_, ports)| ports.to_vec()));
+        amend(&mut filled);
+        let ports = world::task_ports(spec, attempt);
         let groups = groups_of(job, attempt);
+        let epoch = format_args!("epoch-{}", attempt.epoch);
         Self {
             nodes,
             local_ranks,
             node_names: names.into(),
             master_addr: master.map(|n| n.spec.address.clone()).unwrap_or_default(),
             waiter: WAITER.map(String::from).into(),
-            env: Arc::new(std::mem::take(&mut filled.env)),
-            checkpoint_dir: below_checkpoints(
-                &filled.checkpoint_dir,
-                job.id,
-                format_args!("epoch-{}", attempt.epoch),
-            ),
+            master_port: attempt.master_port,
+            envs: world::take_envs(&mut filled),
+            checkpoint_dir: below_checkpoints(&filled.checkpoint_dir, job.id, epoch),
             filled,
             resume_from: older.cloned().collect(),
             addresses: addresses.into(),
@@ -230,7 +235,7 @@ fn usable_millicpu(state: &State, spec: &JobSpec, task: &TaskRecord) -> u32 {
 fn with_usable_cpus(state: &State, spec: &Arc<JobSpec>, attempt: &Attempt) -> Arc<JobSpec> {
     let mut usable = Arc::clone(spec);
     for (index, group) in (0u16..).zip(&spec.groups) {
-        if spec.launcher.is_some() && group.resources.cpus_by_gpus {
+        if spec.launcher_of(group).is_some() && group.resources.cpus_by_gpus {
             let tasks = attempt
                 .tasks
                 .iter()
@@ -274,38 +279,11 @@ fn groups_of(job: &Job, attempt: &Attempt) -> Vec<GroupOfTask> {
             first_rank: first,
             size,
             independent: !group.gang,
-            serves: !group.gang && has_both(&job.spec),
+            serves: !group.gang && !group.has_own_world() && has_both(&job.spec),
             ..GroupOfTask::default()
         }
     };
     sizes.map(group).collect()
-}
-
-/// True if some tasks work together and others do not, such as trainers beside TensorBoard, or the head of a Ray cluster and its
-/// workers.
-fn has_both(spec: &JobSpec) -> bool {
-    let is_gang = |group: &GroupSpec| group.gang;
-    spec.groups.iter().any(is_gang) && !spec.groups.iter().all(is_gang)
-}
-
-fn is_of_gang(spec: &JobSpec, task: &TaskRecord) -> bool {
-    let group = spec.groups.get(usize::from(task.placement.group));
-    group.is_some_and(|group| group.gang)
-}
-
-/// An attempt without the tasks that work alone.
-fn together(spec: &JobSpec, attempt: &Attempt) -> Attempt {
-    let (mut tasks, mut ports) = (Vec::new(), Vec::new());
-    for ((_, own), task) in ports_of(spec, attempt).zip(&attempt.tasks) {
-        if is_of_gang(spec, task) {
-            ports.extend(own);
-            tasks.push(task.clone());
-        }
-    }
-    Attempt {
-        ports,
-        ..numbered(attempt, tasks.into_iter())
-    }
 }
 
 /// An attempt with these tasks alone, numbered from 0.
@@ -321,29 +299,11 @@ fn numbered(attempt: &Attempt, tasks: impl Iterator<Item = TaskRecord>) -> Attem
     }
 }
 
-/// For a task of a gang: tasks before its group that work alone. Groups come one after the other.
-fn outsiders(spec: &JobSpec, attempt: &Attempt, task: &TaskRecord) -> usize {
-    if !(has_both(spec) && is_of_gang(spec, task)) {
-        return 0;
-    }
-    let group = usize::from(task.placement.group);
-    let before = |end: usize| {
-        let is_before = |task: &TaskRecord| usize::from(task.placement.group) < end;
-        attempt.tasks.partition_point(is_before)
-    };
-    let groups = spec.groups.iter().enumerate().take(group);
-    let alone = groups.filter(|(_, group)| !group.gang);
-    alone
-        .map(|(index, _)| before(index + 1) - before(index))
-        .sum()
-}
-
 /// Writes orders to run tasks. What the tasks of an attempt have in common is put together once, however many nodes are
 /// told.
 pub(super) struct Launcher<'a> {
     state: &'a State,
-    /// By job, and for those of its tasks that work together if others do not.
-    gangs: BTreeMap<(JobId, bool), Gang>,
+    gangs: BTreeMap<(JobId, World), Gang>,
     /// Whom a node asks for checkpoints; its tasks come one after the other.
     holders: Option<(JobId, NodeId, Arc<[CheckpointHolder]>)>,
 }
@@ -367,12 +327,9 @@ impl<'a> Launcher<'a> {
         if attempt.generation.is_some() {
             return self.newcomer(job, attempt, task);
         }
-        let in_world = has_both(&job.spec) && is_of_gang(&job.spec, task);
-        let new = || match in_world {
-            true => Gang::of(state, job, &together(&job.spec, attempt)),
-            false => Gang::of(state, job, attempt),
-        };
-        let gang = self.gangs.entry((job.id, in_world)).or_insert_with(new);
+        let world = World::of(&job.spec, task);
+        let new = || world.gang(state, job, attempt);
+        let gang = self.gangs.entry((job.id, world)).or_insert_with(new);
         let reader = task.placement.node;
         let known = self.holders.take();
         let known = known.filter(|(id, node, _)| (*id, *node) == (job.id, reader));
@@ -393,8 +350,8 @@ impl<'a> Launcher<'a> {
             .unwrap_or(0);
         let gang = self
             .gangs
-            .entry((job.id, false))
-            .or_insert_with(|| Gang::of(self.state, job, &seen));
+            .entry((job.id, World::Job))
+            .or_insert_with(|| World::Job.gang(self.state, job, &seen));
         let mut launch = order(
             self.state,
             gang,
@@ -436,7 +393,7 @@ impl<'a> Launcher<'a> {
             phase: TaskPhase::Assigned,
         };
         let seen = numbered(&attempt, [task].into_iter());
-        let gang = Gang::of(self.state, job, &seen);
+        let gang = World::of(&job.spec, &seen.tasks[0]).gang(self.state, job, &seen);
         let launch = order(
             self.state,
             &gang,
@@ -464,7 +421,7 @@ impl<'a> Launcher<'a> {
         for (own, port) in seen.ports.iter_mut().skip(first).zip(ports) {
             *own = *port;
         }
-        let gang = Gang::of(self.state, job, &seen);
+        let gang = World::of(&job.spec, copy).gang(self.state, job, &seen);
         let reader = copy.placement.node;
         let holders = holders(self.state, job.id, &gang.resume_from, reader);
         let mut launch = order(self.state, &gang, (job, &seen), copy, holders.into());
@@ -506,12 +463,12 @@ fn order(
     let group = usize::from(placement.group);
     let (resources, own) = (&spec.groups[group].resources, &gang.filled.commands[group]);
     let count = |tasks: usize| u32::try_from(tasks).unwrap_or(u32::MAX);
-    let outsiders = outsiders(spec, attempt, task);
+    let outsiders = World::of(spec, task).outsiders(spec, attempt, group);
     let rank = placement.rank.0 as usize - outsiders;
     let here = gang.nodes.get(&placement.node);
     let waits = waits_for_steps(spec, task);
     let parcel = (!waits).then(|| state.parcel_of(job)).flatten();
-    LaunchTask {
+    let launch = LaunchTask {
         key: TaskKey {
             job: job.id,
             epoch: attempt.epoch,
@@ -520,7 +477,7 @@ fn order(
         job_name: gang.filled.name.clone(),
         user: spec.user.clone(),
         command: Arc::clone(if waits { &gang.waiter } else { own }),
-        env: Arc::clone(&gang.env),
+        env: Arc::clone(&gang.envs[group]),
         work_dir: gang.filled.work_dir.clone(),
         gpus: placement.gpus.clone(),
         millicpu: resources.millicpu,
@@ -531,7 +488,7 @@ fn order(
         node_rank: here.map_or(0, |here| here.rank),
         node_names: Arc::clone(&gang.node_names),
         master_addr: gang.master_addr.clone(),
-        master_port: attempt.master_port,
+        master_port: gang.master_port,
         checkpoint_dir: gang.checkpoint_dir.clone(),
         checkpoint_keep: spec.checkpoint.keep,
         resume_from: Arc::clone(&gang.resume_from),
@@ -543,7 +500,7 @@ fn order(
         seats: Arc::clone(&gang.seats),
         group: GroupOfTask {
             outsiders: count(outsiders),
-            all: count(attempt.tasks.len()),
+            all: count(world::size(spec, attempt, task)),
             ..gang.groups[group].clone()
         },
         node_gpus: here.map_or_else(Arc::default, |here| Arc::clone(&here.shared_gpus)),
@@ -562,5 +519,6 @@ fn order(
         queue: spec.queue.clone(),
         joins: false,
         gradient_compression: spec.gradient_compression,
-    }
+    };
+    world::for_role(launch, gang, spec, &spec.groups[group])
 }

@@ -160,6 +160,7 @@ impl Leader<'_> {
         self.watch_standbys();
         self.watch_waits();
         self.tend_services();
+        self.expire_role_starts();
         let knows_all_tasks = !self.awaits_inventories();
         if knows_all_tasks {
             self.watch_stragglers();

@@ -183,7 +183,10 @@ impl Onlooker {
                 AttemptPhase::Starting | AttemptPhase::Running => None,
             });
         for end in stopping.chain(job.past.iter_mut().map(|past| &mut past.end)) {
-            if let AttemptEnd::Failed { reason, .. } | AttemptEnd::NotStarted { reason } = end {
+            if let AttemptEnd::Failed { reason, .. }
+            | AttemptEnd::NotStarted { reason }
+            | AttemptEnd::Hung { reason } = end
+            {
                 reason.clear();
             }
         }
@@ -192,7 +195,9 @@ impl Onlooker {
 
 /// True if the text of such a reason may have what a node said of the job.
 fn may_quote(state: JobState, reason: &str) -> bool {
-    state.is_final() || state == JobState::Stopping || ["BeginTime", "Replicas"].contains(&reason)
+    state.is_final()
+        || state == JobState::Stopping
+        || ["BeginTime", "Replicas", "RoleNotReady"].contains(&reason)
 }
 
 async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {

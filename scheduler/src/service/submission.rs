@@ -17,8 +17,8 @@ use super::earlier;
 use crate::depot;
 use crate::shared::Shared;
 
-/// Name and text of a launcher's file.
-type LauncherFile = Option<(String, String)>;
+/// Group, name and text of each launcher's file.
+type LauncherFiles = Vec<(Option<usize>, String, String)>;
 
 /// `Jobs.Submit`.
 pub(super) async fn job(
@@ -35,7 +35,7 @@ pub(super) async fn job(
             "upgrade every master, or start it; then it works at once",
         ));
     }
-    let file = (request.spec.as_mut()).and_then(v1::JobSpec::take_launcher_file);
+    let file = (request.spec.as_mut()).map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
     let mut call = Call::try_from(request)?;
     if let Call::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);
@@ -95,7 +95,9 @@ fn checked(
     caller: Option<&Leaf>,
 ) -> Result<(u128, Workflow, BTreeSet<String>), ApiError> {
     let specs = request.jobs.iter_mut().map(|job| job.spec.as_mut());
-    let files: Vec<LauncherFile> = specs.map(|spec| spec?.take_launcher_file()).collect();
+    let files: Vec<LauncherFiles> = specs
+        .map(|spec| spec.map_or_else(Vec::new, v1::JobSpec::take_launcher_files))
+        .collect();
     let Call::SubmitWorkflow { key, workflow, .. } = Call::try_from(request)? else {
         unreachable!("that is what the message converts to");
     };
@@ -132,7 +134,7 @@ fn checked(
 fn prepare(
     spec: &mut JobSpec,
     caller: Option<&Leaf>,
-    file: LauncherFile,
+    files: LauncherFiles,
     (key, job): (u128, &str),
 ) -> Vec<Fault> {
     if spec.pods.is_some() {
@@ -143,10 +145,11 @@ fn prepare(
         // Whoever a certificate names, and not whoever the job says.
         spec.user.clone_from(&leaf.identity.name);
     }
-    if let Some((name, text)) = file
-        && let Err(faults) = berth_job::launchers::adopt(spec, &name, &text, key, job)
-    {
-        return faults;
+    spec.arrange_roles();
+    for (group, name, text) in files {
+        if let Err(faults) = berth_job::launchers::adopt(spec, group, &name, &text, key, job) {
+            return faults;
+        }
     }
     spec.arrange_head();
     berth_template::faults(spec)

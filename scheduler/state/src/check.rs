@@ -25,6 +25,7 @@ mod pods;
 mod ports;
 mod queues;
 mod reservations;
+mod roles;
 mod rollout;
 mod scaling;
 mod services;
@@ -68,6 +69,7 @@ impl State {
         reservations::check(self, &mut report);
         scaling::check(self, &mut report);
         services::check(self, &mut report);
+        roles::check(self, &mut report);
         setups::check(self, &mut report);
         steps::check(self, &mut report);
         pieces::check(self, &mut report);

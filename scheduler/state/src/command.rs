@@ -386,6 +386,8 @@ pub enum ServiceOrder {
     ChangeKey(berth_types::AccessKey),
     /// A replica gets a successor, and is cancelled once that is ready.
     Replace(JobId),
+    /// What the checks of a role's task say, or that its time to start is over.
+    RecordRoleReadiness(TaskKey, berth_types::Readiness),
 }
 
 /// Jobs that are accepted together.
@@ -493,6 +495,7 @@ impl Command {
             Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::Serve(ServiceOrder::Replace(_)) => GUARANTEES_SINCE,
+            Command::Serve(ServiceOrder::RecordRoleReadiness(..)) => REQUESTS_SINCE,
             Command::RecordTurns(_) | Command::WithdrawEviction { .. } => GUARANTEES_SINCE,
             Command::Serve(_)
             | Command::Regroup(_)

@@ -98,6 +98,9 @@ pub(crate) struct PlannedJob {
     pub(crate) fits: bool,
 }
 
+/// The role that runs until it is stopped.
+pub(crate) const SERVER: &str = "server";
+
 /// All jobs of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
@@ -128,7 +131,7 @@ impl Workload {
 
     /// Behaviour of the task that an agent is to start: its command names the planned job.
     pub(crate) fn behaviour(&self, task: &LaunchTask) -> Option<&Behaviour> {
-        if task.rules.allocation && task.key.rank.0 > 0 {
+        if task.rules.allocation && task.key.rank.0 > 0 || task.group.name == SERVER {
             return Some(&WAITING);
         }
         let number: usize = task.command.get(1)?.parse().ok()?;

@@ -129,6 +129,22 @@ pub const ALL: &[Example] = &[
         ..PLAIN
     },
     Example {
+        name: "grpo",
+        folder: "grpo",
+        environment: "training",
+        says: "the server answers 10 of 10 prompts correctly",
+        loss: Loss::Resumes("trainer 0 of 2 starts at step "),
+        ..PLAIN
+    },
+    Example {
+        name: "pipeline",
+        folder: "pipeline",
+        environment: "training",
+        says: "3 stages have learned the digits",
+        loss: Loss::Resumes("stage 0 of 3 starts at step "),
+        ..PLAIN
+    },
+    Example {
         name: "lightning",
         folder: "lightning",
         says: "rank 0 of 4 ends at step ",

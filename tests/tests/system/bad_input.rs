@@ -72,6 +72,18 @@ const SUBMISSIONS: &[Row] = &[
         "name",
     ),
     (
+        "a role that waits for no group",
+        |r| group(r).role.get_or_insert_default().after = vec!["none".into()],
+        ErrorKind::InvalidArgument,
+        "after",
+    ),
+    (
+        "a role without time to start",
+        |r| group(r).role.get_or_insert_default().start_timeout_ms = Some(0),
+        ErrorKind::InvalidArgument,
+        "start_timeout",
+    ),
+    (
         "no group",
         |r| job(r).groups.clear(),
         ErrorKind::InvalidArgument,

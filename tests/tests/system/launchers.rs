@@ -65,3 +65,53 @@ command = "echo {cpus} && {command}"
     assert!(logs("0").await.contains("2\n"));
     assert_eq!(logs("1").await, "b'hello\\n'\n");
 }
+
+/// The second worker of `client` only serves its head, and `files` never exits.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_start_in_order_under_their_own_launchers() {
+    let cluster = launched::cluster().await.unwrap();
+    let launcher = r#"
+about = "A head that waits for one worker"
+first = "sleep infinity"
+ready = "true"
+each = "touch joined-$RANK; sleep infinity"
+command = "until [ -e joined-1 ]; do sleep 0.1; done; {command}"
+"#;
+    let job = r#"
+work_dir = "."
+restart.max_restarts = 0
+[[groups]]
+name = "download"
+command = "sleep 1; mkdir model; echo weights-$WORLD_SIZE > model/file"
+[[groups]]
+name = "files"
+command = "cd model && exec python3 -m http.server --bind $BERTH_ADDRESS $BERTH_PORT"
+after = "download"
+ready = "/file"
+[[groups]]
+name = "client"
+launcher = "./head.toml"
+workers = 2
+after = "files"
+env.URL = "http://$BERTH_ROLE_FILES_ADDR/file"
+command = """python3 -c "import urllib.request as r; r.urlretrieve('$URL', 'got-$RANK-of-$WORLD_SIZE'); print('fetched')" """
+"#;
+    let file = cluster.dir().join("job.toml");
+    std::fs::write(cluster.dir().join("head.toml"), launcher).unwrap();
+    std::fs::write(&file, job).unwrap();
+    let submitted = cluster
+        .berth(&["submit", file.to_str().unwrap()])
+        .await
+        .unwrap();
+    submitted.ok().unwrap();
+    let followed = cluster
+        .berth(&["logs", "1", "--rank=2", "--follow"])
+        .await
+        .unwrap();
+    assert!(format!("{followed:?}").contains("fetched"), "{followed:?}");
+    let ran = cluster.berth(&["wait", "1"]).await.unwrap();
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let got = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
+    assert_eq!(got("got-0-of-2").as_deref(), Some("weights-1\n"));
+    assert_eq!(got("got-1-of-2"), None);
+}

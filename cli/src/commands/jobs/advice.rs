@@ -95,7 +95,9 @@ pub(super) fn on_commands(spec: &JobSpec) {
 }
 
 fn of_scripts(spec: &JobSpec) -> Option<String> {
-    let has_gpus = |group: &GroupSpec| group.resources.devices() > 1;
+    let has_gpus = |group: &GroupSpec| {
+        group.resources.devices() > 1 && group.launcher().is_none() && !group.is_server()
+    };
     let has_several = spec.launcher.is_none() && spec.groups.iter().any(has_gpus);
     let commands = || spec.groups.iter().flat_map(|group| &group.command);
     let words = commands().flat_map(|argument| argument.split_whitespace());

@@ -1,5 +1,6 @@
 //! `berth logs`, and output of tasks at this terminal.
 
+use berth_client::attach::once_started;
 use std::io::Write;
 use std::sync::Mutex;
 
@@ -46,7 +47,7 @@ pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
     let epoch = args.attempt.map(Epoch).or_else(|| newest_attempt(&job));
     let shown = match epoch.filter(|_| args.all) {
         Some(epoch) => of_all(&client, (&job, epoch), request, args.tail, *sink).await,
-        None => of_one(&client, request, args.tail, sink).await,
+        None => of_one(&client, &job, request, args.tail, sink).await,
     };
     if shown.is_ok() && context.screen.for_people() {
         let job = if args.follow {
@@ -66,6 +67,21 @@ pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
                     what,
                     hint: format!("`berth job {}` shows all of its attempts", job.id),
                 },
+                None if error.reason == "LOG_UNREADABLE"
+                    && job
+                        .spec
+                        .groups
+                        .iter()
+                        .any(|group| !group.after().is_empty()) =>
+                {
+                    Failure::Named {
+                        what: error.to_string(),
+                        hint: format!(
+                            "a group with `after` has no output until it starts; see `berth why {0}` and `berth logs {0} --all`",
+                            job.id
+                        ),
+                    }
+                }
                 None => Failure::Api(error),
             })
         }
@@ -75,10 +91,18 @@ pub(crate) async fn show(context: &Context, args: &Logs) -> Outcome {
 
 async fn of_one(
     client: &Client,
+    job: &JobView,
     request: LogsRequest,
     tail: Option<u64>,
     sink: &mut (impl Sink + Clone),
 ) -> Result<(), Error> {
+    // A role may wait for another one for many minutes.
+    let is_newest = request
+        .attempt
+        .is_none_or(|epoch| Some(Epoch(epoch)) == newest_attempt(job));
+    if request.follow && is_newest && job.spec.has_roles() {
+        once_started(client, job.clone(), Some(request.rank)).await?;
+    }
     match tail {
         Some(lines) => copy_last_lines(client, request, lines, sink).await,
         None => copy(client, request, sink).await,
@@ -107,7 +131,7 @@ async fn of_all(
         };
         (
             rank,
-            of_one(client, request, tail, &mut Labelled::new(sink, rank)).await,
+            of_one(client, job, request, tail, &mut Labelled::new(sink, rank)).await,
         )
     });
     let at_once = if request.follow { workers as usize } else { 1 };

@@ -99,6 +99,18 @@ fn group() -> GroupSpec {
         needs: Default::default(),
         layout: Some(batch::layout()),
         sizes: vec![2, 4],
+        role: Some(
+            berth_types::RoleSpec {
+                launcher: Some(berth_types::Launcher::default()),
+                env: map(&[("STAGE", "1")]),
+                own_world: Some(false),
+                after: vec!["server".into()],
+                ready: Some(berth_types::Check::Port),
+                live: Some(berth_types::Check::Http("/health".into())),
+                start_timeout_ms: Some(1),
+            }
+            .into(),
+        ),
     }
 }
 

@@ -247,7 +247,8 @@ fn refresh(
             AttemptPhase::Stopping(_) => stop(job, attempt, session, advice),
             AttemptPhase::Starting | AttemptPhase::Running => {
                 let launched = may_launch && start(launcher, record, (job, attempt), session);
-                let timed = time_signal(job, attempt, session) | order_checks(job, node, session);
+                let timed = time_signal(state, node, (job, attempt), session)
+                    | order_checks(job, node, session);
                 let asked = !advice.standbys.holds_back(job)
                     && give_notice(job, attempt, session, advice) == Some(true);
                 advise(state, (job, attempt), session, advice) || launched || timed || asked
@@ -294,7 +295,7 @@ fn stop(job: &Job, attempt: &Attempt, session: &mut Session, advice: &mut Advice
 }
 
 /// Has the tasks of an attempt started that have not been seen to run. All of them are known when it begins, so once is
-/// enough, unless it regroups.
+/// enough, unless it regroups or a role waits.
 fn start(
     launcher: &mut Launcher<'_>,
     node: &Node,
@@ -320,6 +321,11 @@ fn start(
         if speculation::is_superseded(state, key) || is_let_go || session.known.contains(&key) {
             continue;
         }
+        let group = &job.spec.groups[usize::from(task.placement.group)];
+        if job.awaited_by(group).is_some() {
+            session.launched.remove(&(job.id, attempt.epoch));
+            continue;
+        }
         if session.known.len() >= session.most_tasks as usize {
             session.surplus.push(key);
             continue;
@@ -328,7 +334,7 @@ fn start(
         let launch = launcher.task(job, attempt, task);
         session.out.launch.push(launch);
         // What the attempt's other tasks here were told, this one was not.
-        if own.is_some() {
+        if own.is_some() || !group.after().is_empty() {
             session.intervals.remove(&(job.id, attempt.epoch));
         }
     }
@@ -336,10 +342,25 @@ fn start(
 }
 
 /// Says when the signal before the time limit is due, if that is new.
-fn time_signal(job: &Job, attempt: &Attempt, session: &mut Session) -> bool {
+fn time_signal(
+    state: &State,
+    node: NodeId,
+    (job, attempt): (&Job, &Attempt),
+    session: &mut Session,
+) -> bool {
     let Some(after_ms) = job.signal_after_ms() else {
         return false;
     };
+    // Agents count from a task's start, and the limit from the attempt's.
+    let waited_ms = state.tasks_on(job, node).filter_map(|task| {
+        let TaskPhase::Running { since_ms } = task.phase else {
+            return None;
+        };
+        let group = &job.spec.groups[usize::from(task.placement.group)];
+        (!group.after().is_empty() && job.spec.trains(group))
+            .then(|| since_ms.saturating_sub(attempt.started_ms))
+    });
+    let after_ms = after_ms.saturating_sub(waited_ms.max().unwrap_or(0));
     let (job, epoch) = (job.id, attempt.epoch);
     let is_news = session.signals.insert((job, epoch), after_ms) != Some(after_ms);
     let time = SignalTime {

@@ -259,6 +259,12 @@ impl Leader<'_> {
         {
             return;
         }
+        if job
+            .task_and_group(key.rank)
+            .is_some_and(|(_, group)| !job.spec.trains(group))
+        {
+            return;
+        }
         // Two copies of a task would be taken for one that goes back and forth.
         let node = self.agents.node_of(id);
         let copy = self.state.speculation(key.job, key.rank);

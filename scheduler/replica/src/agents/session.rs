@@ -47,8 +47,8 @@ pub(super) struct Session {
     pub(super) signals: BTreeMap<(JobId, Epoch), u64>,
     /// The newest signal of people that it was told.
     pub(super) delivered: BTreeMap<(JobId, Epoch), u32>,
-    /// Replicas that it was told to check.
-    pub(super) checking: BTreeSet<(JobId, Epoch)>,
+    /// Tasks that it was told to check; true for those of roles whose last answer was no.
+    pub(super) checking: BTreeMap<TaskKey, bool>,
     /// The newest generations that it was told.
     pub(super) generations: BTreeMap<JobId, berth_types::GenerationOrder>,
     /// Jobs that it has a standby for, or was told to.
@@ -170,7 +170,7 @@ impl Leader<'_> {
             has_unrecorded: false,
             host: None,
             copy_store: None,
-            checking: BTreeSet::new(),
+            checking: BTreeMap::new(),
             generations: BTreeMap::new(),
             standbys: BTreeMap::new(),
             ready_for: None,

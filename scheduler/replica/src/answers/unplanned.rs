@@ -16,6 +16,10 @@ impl Leader<'_> {
     pub(super) fn why_unplanned(&self, job: &Job) -> Option<WhyView> {
         let ((reason, text), unblock) = match self.alarm {
             _ if job.is_orphaned() => (query::of_order(self.state, job)?, ""),
+            _ if job.state() == berth_types::JobState::Starting => (
+                ("RoleNotReady", job.role_wait_text()?),
+                "once that group is ready; its `start_timeout` ends the wait",
+            ),
             _ if !job.is_pending() => return None,
             Some(alarm) => (
                 ("Alarm", format!("scheduling is stopped: {alarm}")),

@@ -18,6 +18,7 @@ mod pools;
 mod reopened;
 mod requests;
 mod restore;
+mod roles;
 mod service;
 mod speculation;
 

@@ -11,6 +11,7 @@ pub(super) mod pace;
 mod pods;
 mod regrouping;
 pub(super) mod reservations;
+mod roles;
 mod saving;
 pub(super) mod settle;
 pub(super) mod speculation;

@@ -34,6 +34,9 @@ impl Transition<'_> {
                 epoch,
                 readiness,
             } => self.record_readiness(*job, *epoch, readiness),
+            ServiceOrder::RecordRoleReadiness(key, readiness) => {
+                self.record_role_readiness(*key, readiness)
+            }
             ServiceOrder::Expire(job) => {
                 self.known_job(*job)?;
                 self.stop_service(

@@ -20,12 +20,8 @@ pub fn of_wait(state: &State, job: &Job, now_ms: u64) -> Option<String> {
 pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (String, String) {
     let both = |code: &str, text: String| (code.to_owned(), text);
     if let Some(fencing) = &job.fencing {
-        let names: Vec<&str> = fencing
-            .nodes
-            .iter()
-            .filter_map(|id| state.nodes.get(id))
-            .map(|node| node.name())
-            .collect();
+        let nodes = fencing.nodes.iter().filter_map(|id| state.nodes.get(id));
+        let names: Vec<&str> = nodes.map(|node| node.name()).collect();
         if let Some(text) = of_wait(state, job, state.time_ms) {
             return both("NodeDown", text);
         }
@@ -50,6 +46,9 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
                     "IdleGpus",
                     format!("one of its GPUs is idle; its queue evicts it after {limit} of that"),
                 )
+            }
+            AttemptPhase::Starting if let Some(text) = job.role_wait_text() => {
+                both("RoleNotReady", text)
             }
             AttemptPhase::Starting | AttemptPhase::Running => (String::new(), String::new()),
             AttemptPhase::Stopping(end) => {

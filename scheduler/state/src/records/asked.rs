@@ -126,7 +126,7 @@ impl Request<'_> {
             .then_with(|| a.needs.cmp(&b.needs))
             .then_with(|| a.sizes.cmp(&b.sizes))
             .then_with(|| Self::selects(a).cmp(&Self::selects(b)))
-            .then_with(|| (a.within, a.resources.ports).cmp(&(b.within, b.resources.ports)))
+            .then_with(|| (a.within, a.leased_ports()).cmp(&(b.within, b.leased_ports())))
             .then_with(|| a.resources.per_node.cmp(&b.resources.per_node))
             .then_with(|| (&a.nodes, &a.exclude_nodes).cmp(&(&b.nodes, &b.exclude_nodes)))
     }

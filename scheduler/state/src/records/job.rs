@@ -114,6 +114,9 @@ pub struct Job {
     /// How long later submissions have kept it waiting.
     #[serde(default)]
     pub delay: super::Delay,
+    /// The checked tasks of the current attempt's roles: why each is not ready yet, or `None` once it has been.
+    #[serde(default)]
+    pub readiness: BTreeMap<Rank, Option<String>>,
 }
 
 /// How many tasks of an attempt are how far.
@@ -251,6 +254,7 @@ impl Job {
             batch: None,
             saving: None,
             delay: super::Delay::default(),
+            readiness: BTreeMap::new(),
         }
     }
 

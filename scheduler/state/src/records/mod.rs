@@ -23,6 +23,7 @@ mod ports;
 mod queue;
 mod resizing;
 mod restored;
+mod roles;
 mod rollout;
 mod saving;
 mod service;

@@ -12,7 +12,7 @@ pub fn ports_of<'a>(
     let mut left = attempt.ports.as_slice();
     attempt.tasks.iter().map(move |task| {
         let group = spec.groups.get(usize::from(task.placement.group));
-        let wanted = group.map_or(0, |group| group.resources.ports as usize);
+        let wanted = group.map_or(0, |group| group.leased_ports() as usize);
         let (own, rest) = left.split_at(wanted.min(left.len()));
         left = rest;
         (task.placement.node, own)

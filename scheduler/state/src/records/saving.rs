@@ -78,6 +78,7 @@ impl Job {
             .iter()
             .any(|group| group.resources.milligpu > 0);
         !has_failed
+            && !self.spec.has_roles()
             && self
                 .spec
                 .restart

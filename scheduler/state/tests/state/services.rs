@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::script::Script;
 
-pub(crate) fn commands() -> [(&'static str, Command); 6] {
+pub(crate) fn commands() -> [(&'static str, Command); 7] {
     let attempt = (JobId(300), Epoch(2));
     let key = AccessKey {
         user: "ann".into(),
@@ -33,6 +33,17 @@ pub(crate) fn commands() -> [(&'static str, Command); 6] {
         (
             "Serve replace",
             Command::Serve(ServiceOrder::Replace(attempt.0)),
+        ),
+        (
+            "Serve role readiness",
+            Command::Serve(ServiceOrder::RecordRoleReadiness(
+                berth_types::TaskKey {
+                    job: attempt.0,
+                    epoch: attempt.1,
+                    rank: berth_types::Rank(2),
+                },
+                Readiness::NotReady("503".into()),
+            )),
         ),
         (
             "SubmitJob service",

@@ -115,6 +115,8 @@ fn completed_truly(done: &FinishedJob, machines: &[Machine]) -> Checked {
         // The first group, in simulations.
         true => 0..spec.groups[0].min_workers as usize,
         false if spec.tasks.allocation => 0..1,
+        // The last task is the server.
+        false if spec.has_roles() => 0..last.nodes.len() - 1,
         false => 0..last.nodes.len(),
     };
     for rank in ranks {

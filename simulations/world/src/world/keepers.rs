@@ -100,6 +100,7 @@ impl World<'_> {
             [key.job.0, key.epoch.0.into(), key.rank.0.into(), 0],
         );
         let verdict = self.checkers.on_spawn(&self.machines, number, key);
+        self.judge(self.check_role_order(number, key));
         self.judge(verdict);
         let machine = &mut self.machines[number];
         machine.spawned.insert(key);

@@ -23,6 +23,7 @@ mod peers;
 mod pods;
 mod replay;
 pub(crate) mod resizing;
+mod roles;
 mod services;
 mod setup;
 mod steps;
@@ -103,6 +104,8 @@ pub(crate) struct World<'p> {
     pub(crate) faults: BTreeMap<FaultKind, u64>,
     /// The furthest state that any master of the real cluster has applied, and its index.
     pub(crate) newest: (u64, State),
+    /// Attempts of which a task has passed a readiness probe.
+    passed_probes: std::collections::BTreeSet<(berth_types::JobId, berth_types::Epoch)>,
     /// Nodes that faults have drained.
     pub(crate) drained: BTreeSet<String>,
     /// A master that is being replaced, if one is.

@@ -269,6 +269,9 @@ impl World<'_> {
             false => Answer::Failed("it listens on no port yet".to_owned()),
         };
         let (key, delay) = (probe.key, self.fates.machine.between(1, 50));
+        if matches!(ready, Answer::Passed(_)) {
+            self.passed_probes.insert((key.job, key.epoch));
+        }
         self.agent_later(
             at,
             delay,

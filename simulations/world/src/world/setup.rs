@@ -33,6 +33,7 @@ impl<'p> World<'p> {
         let mut load = Workload::draw(options.jobs, &nodes, &mut plan);
         super::resizing::vary(&mut load, &nodes, seed);
         super::batch::vary(&mut load, &mut nodes, seed);
+        super::roles::vary(&mut load, &mut nodes, seed);
         if options.gang > 0 {
             load.add_gang(options.gang, &mut nodes);
         }
@@ -86,6 +87,7 @@ impl<'p> World<'p> {
             checkers: Checkers::default(),
             counts: Counts::default(),
             faults: BTreeMap::new(),
+            passed_probes: Default::default(),
             newest: (0, State::new()),
             drained: BTreeSet::new(),
             replacing: None,

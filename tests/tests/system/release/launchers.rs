@@ -59,3 +59,14 @@ async fn flower() {
 async fn jax() {
     run("jax").await;
 }
+
+/// Each runs to its end, and then resumes after the loss of a node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles() {
+    for name in ["grpo", "pipeline"] {
+        let example = launched::Example::named(name).unwrap();
+        let mut cluster = example.cluster().await.unwrap();
+        let ran = example.run(&mut cluster).await;
+        cluster.explain(ran).unwrap();
+    }
+}

@@ -59,7 +59,7 @@ impl Transition<'_> {
         let mut attempt = attempt(start, now, resumed_step);
         for task in &attempt.tasks {
             let group = job.spec.groups.get(usize::from(task.placement.group));
-            let wanted = group.map_or(0, |group| group.resources.ports as usize);
+            let wanted = group.map_or(0, |group| group.leased_ports() as usize);
             let node = state.nodes.get_mut(&task.placement.node);
             let Some(node) = node.filter(|_| wanted > 0).map(Arc::make_mut) else {
                 continue;

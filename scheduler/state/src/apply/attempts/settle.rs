@@ -157,6 +157,7 @@ impl Transition<'_> {
         };
         job.failure = None;
         job.lost.clear();
+        job.readiness.clear();
         job.idle_told_ms = None;
         job.saving.iter_mut().for_each(|saving| saving.close());
         if let Some(own) = &mut job.batch {
@@ -376,6 +377,9 @@ impl Transition<'_> {
                 let job = self.state.jobs.get(&id);
                 match job.and_then(|job| job.spec.ends_with.as_ref()) {
                     Some(group) => format!("group {group} has ended"),
+                    None if job.is_some_and(|job| job.ends_early()) => {
+                        "every task but its servers exited 0".to_owned()
+                    }
                     None => "every task exited 0".to_owned(),
                 }
             }

@@ -64,7 +64,7 @@ impl Transition<'_> {
         };
         let claim = Claim::of(known, place);
         let group = known.spec.groups.get(usize::from(place.group));
-        let wanted = group.map_or(0, |group| group.resources.ports as usize);
+        let wanted = group.map_or(0, |group| group.leased_ports() as usize);
         let mut ports = Vec::new();
         if let Some(node) = self.state.nodes.get_mut(&place.node).map(Arc::make_mut) {
             node.take_task(job, claim);
@@ -374,7 +374,7 @@ fn check_task(
         !failed && !was_there,
         "a task of its attempt has failed on that node",
     )?;
-    let ports = group.map_or(0, |group| group.resources.ports as usize);
+    let ports = group.map_or(0, |group| group.leased_ports() as usize);
     let node = state.nodes.get(&place.node);
     let has_ports =
         node.is_none_or(|node| node.free_ports(0).nth(ports.saturating_sub(1)).is_some());

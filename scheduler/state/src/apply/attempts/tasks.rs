@@ -79,6 +79,14 @@ impl Transition<'_> {
                 self.set_phase(key.job, key.rank, |started_ms| TaskPhase::Running {
                     since_ms: (*since_ms).max(started_ms).min(now),
                 });
+                // The signal before the time limit is timed anew for a role that has waited.
+                if self
+                    .state
+                    .job(key.job)
+                    .is_some_and(|job| job.spec.has_roles())
+                {
+                    self.touched.insert(node);
+                }
                 true
             }
             (TaskPhase::Assigned | TaskPhase::Running { .. }, TaskInventory::Ended(exit)) => {
@@ -100,6 +108,7 @@ impl Transition<'_> {
                 if exit.code == 0 && !exit.node_fault {
                     self.original_done(key.job, key.rank);
                     self.member_done(key.job, key.rank);
+                    self.role_task_done(key);
                 } else if !self.is_up_to_copy(key.job, key.rank) && !self.is_let_go(key) {
                     self.task_failed(key.job, key.rank, exit, lost);
                 }
@@ -111,9 +120,14 @@ impl Transition<'_> {
     /// True if its attempt goes on without it, so that its end says nothing of the job or the node.
     fn is_let_go(&self, key: TaskKey) -> bool {
         let own = self.state.job(key.job).and_then(|job| job.generation());
-        own.is_some_and(|own| {
-            own.is_rid_of(key.rank) || (own.survives && own.leaving.contains(&key.rank))
-        })
+        let head = self
+            .state
+            .job(key.job)
+            .and_then(|job| job.head_of(key.rank));
+        head.is_some_and(|head| matches!(head.phase, TaskPhase::Ended { code: 0, .. }))
+            || own.is_some_and(|own| {
+                own.is_rid_of(key.rank) || (own.survives && own.leaving.contains(&key.rank))
+            })
     }
 
     /// True if a task ran before its node was lost, and the node has ended it for that. It may be back since.
@@ -332,17 +346,14 @@ fn ended_with(state: &State, job: &Job) -> Option<AttemptEnd> {
         .then(|| job.failure().unwrap_or(AttemptEnd::Completed))
 }
 
-/// How the group has ended with which its job ends. What became of the others does not matter then.
+/// How the groups have ended with which its job ends. What became of the others does not matter then.
 pub(in crate::apply) fn end_of_group(state: &State, job: &Job) -> Option<AttemptEnd> {
-    let name = job.spec.ends_with.as_ref()?;
-    let mut groups = job.spec.groups.iter();
-    let group = groups.position(|group| group.name == *name)?;
-    let tasks = &job.attempt.as_ref()?.tasks;
+    let tasks = &job.attempt.as_ref().filter(|_| job.ends_early())?.tasks;
     let mut is_good = true;
-    for task in tasks {
-        if usize::from(task.placement.group) != group {
-            continue;
-        }
+    for task in tasks
+        .iter()
+        .filter(|task| job.ends_with(task.placement.rank))
+    {
         let TaskPhase::Ended { code, .. } = task.phase else {
             return None;
         };
@@ -356,10 +367,19 @@ pub(in crate::apply) fn end_of_group(state: &State, job: &Job) -> Option<Attempt
     Some(failure.unwrap_or(AttemptEnd::Completed))
 }
 
+/// True if the attempt cannot go on without a task.
 fn in_gang(job: &Job, rank: Rank) -> bool {
-    let index = usize::try_from(rank.0).unwrap_or(usize::MAX);
-    let task = job.attempt.as_ref().and_then(|a| a.tasks.get(index));
-    let group = task.and_then(|t| job.spec.groups.get(usize::from(t.placement.group)));
+    // Other roles would not learn the address of a replacement, and a replacement would not wait for its turn.
+    let is_needed = |group: &berth_types::GroupSpec| {
+        group.gang
+            || group.has_own_world()
+            || group.ready().is_some()
+            || job.spec.is_awaited(group)
+            || job.awaited_by(group).is_some()
+    };
     // The controller of pods judges their failures.
-    job.spec.pods.is_none() && group.is_none_or(|g| g.gang)
+    job.spec.pods.is_none()
+        && job
+            .task_and_group(rank)
+            .is_none_or(|(_, group)| is_needed(group))
 }

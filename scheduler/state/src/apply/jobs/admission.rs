@@ -23,7 +23,7 @@ impl Transition<'_> {
                 .unwrap_or_default(),
             ..Needs::default()
         };
-        needs.abilities.services = spec.service.is_some();
+        needs.abilities.services = spec.service.is_some() || spec.has_roles();
         needs.abilities.scripts = spec.batch.is_some();
         let mut spec = spec
             .without_parcel()

@@ -248,7 +248,7 @@ impl<'a> Room<'a> {
         let mut wanted: BTreeMap<NodeId, usize> = BTreeMap::new();
         for placement in &start.placements {
             let group = spec.groups.get(usize::from(placement.group));
-            let ports = group.map_or(0, |group| group.resources.ports as usize);
+            let ports = group.map_or(0, |group| group.leased_ports() as usize);
             if ports > 0 {
                 *wanted.entry(placement.node).or_default() += ports;
             }

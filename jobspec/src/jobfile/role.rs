@@ -1,0 +1,157 @@
+//! The keys that make a group a role.
+
+use std::sync::Arc;
+
+use berth_types::{Fault, RoleSpec};
+
+use super::keys::{CHECK, Key, Kind, key};
+use super::reader::Table;
+use super::service::check;
+
+pub(super) const KEYS: [Key; 7] = [
+    key(
+        "launcher",
+        Kind::Text,
+        "none",
+        "starts a framework on this group alone. This key and those below make the groups [roles](../jobs/roles.md)",
+    ),
+    key(
+        "env",
+        Kind::Map,
+        "none",
+        "variables that override the job's",
+    ),
+    key(
+        "world",
+        Kind::Choice(&["group", "job"]),
+        "by its other keys",
+        "`group` or `job`: the [tasks](../jobs/roles.md#worlds-and-launchers) that `RANK`, `WORLD_SIZE` and `MASTER_ADDR` refer to",
+    ),
+    key(
+        "after",
+        Kind::Texts,
+        "none",
+        "groups that must be ready before this one starts; one without `ready` must have completed",
+    ),
+    key(
+        "ready",
+        CHECK,
+        "none",
+        "readiness probe at `$BERTH_PORT`: `\"port\"`, or a path or table as for a [service](#service)",
+    ),
+    key(
+        "live",
+        CHECK,
+        "none",
+        "liveness probe: the attempt fails once it has failed for two minutes",
+    ),
+    key(
+        "start_timeout",
+        Kind::Duration,
+        "`30m`",
+        "maximum time from the group's start until it is ready",
+    ),
+];
+
+/// Without the launcher, which is attached once the whole job is read.
+pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Arc<RoleSpec>> {
+    let has_launcher = table.text("launcher", faults).is_some();
+    let role = RoleSpec {
+        launcher: None,
+        env: table.map("env", faults).unwrap_or_default(),
+        own_world: table.text("world", faults).map(|world| world == "group"),
+        after: table.texts("after", faults).unwrap_or_default(),
+        ready: check(table, "ready", faults),
+        live: check(table, "live", faults),
+        start_timeout_ms: table.duration_ms("start_timeout", faults),
+    };
+    (has_launcher || role != RoleSpec::default()).then(|| Arc::new(role))
+}
+
+#[cfg(test)]
+mod tests {
+    use berth_types::JobSpec;
+
+    use crate::jobfile::Format;
+    use crate::jobfile::tests::read_text;
+
+    fn read(job: &str, first: &str, second: &str) -> Result<JobSpec, Vec<String>> {
+        let group = |name: &str, keys: &str| {
+            format!("[[groups]]\nname = '{name}'\ncommand = 'x'\n{keys}\n")
+        };
+        read_text(
+            &format!("{job}\n{}{}", group("a", first), group("b", second)),
+            Format::Toml,
+        )
+    }
+
+    #[test]
+    fn worlds_follow_from_the_keys() {
+        for (first, second, worlds) in [
+            ("env.STAGE = 0", "env.STAGE = 1", [false, false]),
+            ("launcher = 'torchrun'", "", [true, false]),
+            ("", "ready = 'port'", [false, true]),
+            ("", "after = 'a'", [true, false]),
+            (
+                "ready = 'port'\nworld = 'job'",
+                "after = 'a'",
+                [false, false],
+            ),
+            ("world = 'group'", "", [true, false]),
+        ] {
+            let spec = read("", first, second).unwrap();
+            assert_eq!(
+                [0, 1].map(|index| spec.groups[index].has_own_world()),
+                worlds,
+                "{first} {second}"
+            );
+            assert_eq!(spec.since(), 17);
+        }
+        assert_eq!(read("", "", "").unwrap().since(), 1);
+    }
+
+    #[test]
+    fn a_launcher_sets_keys_only_for_the_groups_that_it_starts() {
+        let spec = read(
+            "env.LIBS = '/b'",
+            "launcher = 'ray'\nenv.LIBS = '/a:$LIBS'",
+            "",
+        )
+        .unwrap();
+        let env = &spec.groups[0].role.as_ref().unwrap().env;
+        assert_eq!((env["RAY_AUTH_TOKEN"].len(), &*env["LIBS"]), (64, "/a:/b"));
+        assert_eq!(spec.env.len(), 1);
+        for spec in [
+            spec,
+            read("launcher = 'ray'", "", "ready = 'port'").unwrap(),
+        ] {
+            let [a, b] =
+                [0, 1].map(|index| (spec.groups[index].resources.ports, spec.groups[index].gang));
+            assert_eq!((a, b), ((3, true), (0, true)));
+        }
+    }
+
+    #[test]
+    fn errors_name_the_key() {
+        for (job, first, second, error) in [
+            ("", "after = 'c'", "", "groups[0].after: no group"),
+            ("", "after = 'b'", "after = 'a'", "wait for itself"),
+            ("", "", "ready = 'health'", "groups[1].ready: no path"),
+            ("", "", "ready = {}", "groups[1].ready: 0 checks"),
+            ("", "live = 'port'", "", "groups[0].live"),
+            ("", "start_timeout = '1m'", "", "nothing waits"),
+            ("", "launcher = 'torchrn'", "", "groups[0].launcher"),
+            ("", "launcher = 'mpi'", "", "`pmix`"),
+            ("", "launcher = 'jax'\nworld = 'job'", "", "groups[0].world"),
+            ("", "env.'A=' = 'x'", "", "groups[0].env"),
+            ("", "env.P = '$BERTH_ROLE_B_PORT'", "", "will not be set"),
+            ("ends_with = 'a'", "", "after = 'a'", "groups[0].ready"),
+            ("kind = 'service'", "", "after = 'a'", "start together"),
+            ("allocation = true", "env.A = 1", "", "has no roles"),
+            ("secrets = ['A']", "env.A = 1", "", "set twice"),
+        ] {
+            let errors = read(job, first, second).unwrap_err().join("\n");
+            assert!(errors.contains(error), "{error}: {errors}");
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Two trainers beside a server, on one node. The server is task 0.
+
+use std::sync::Arc;
+
+use berth_agent_protocol::{AgentReport, LaunchTask, TaskEvent};
+use berth_api::Request;
+use berth_replica::Input;
+use berth_types::{
+    AttemptEnd, Check, GroupSpec, JobId, JobSpec, JobState, Launcher, LimitSignal, Readiness,
+    RoleSpec, TaskInventory, TaskKey, Watch,
+};
+
+use crate::cluster::{Cluster, exit, gang, key, node, running};
+
+fn role(spec: &mut JobSpec, group: usize) -> &mut RoleSpec {
+    Arc::make_mut(spec.groups[group].role.get_or_insert_default())
+}
+
+fn connect(cluster: &mut Cluster, session: u64, tasks: Vec<(TaskKey, TaskInventory)>) {
+    let mut node = node("n1");
+    node.admission.abilities.services = true;
+    cluster.connect_as(session, node, 7, tasks);
+}
+
+fn started(change: fn(&mut JobSpec)) -> (Cluster, JobId) {
+    let mut spec = gang(2);
+    spec.groups.insert(
+        0,
+        GroupSpec {
+            name: "server".into(),
+            command: vec!["serve".into(), "$BERTH_PORT".into()],
+            ..GroupSpec::default()
+        },
+    );
+    role(&mut spec, 0).ready = Some(Check::Port);
+    role(&mut spec, 1).after = vec!["server".into()];
+    change(&mut spec);
+    spec.arrange_roles();
+    let mut cluster = Cluster::new(3);
+    connect(&mut cluster, 1, Vec::new());
+    let job = cluster.submit(cluster.leader(), spec);
+    cluster.report(1, key(job, 1, 0), running());
+    (cluster, job)
+}
+
+fn answer(cluster: &mut Cluster, session: u64, key: TaskKey, readiness: Readiness) {
+    let report = AgentReport {
+        full_inventory: false,
+        events: vec![TaskEvent::Readiness(key, readiness)],
+    };
+    cluster
+        .inputs
+        .push_back((cluster.leader(), Input::AgentReport { session, report }));
+    cluster.run(1_000);
+}
+
+const READY: Readiness = Readiness::Ready(Vec::new());
+
+fn launched(cluster: &mut Cluster, session: u64) -> Vec<LaunchTask> {
+    cluster
+        .told(session)
+        .into_iter()
+        .flat_map(|told| told.launch)
+        .collect()
+}
+
+#[test]
+fn trainers_wait_for_the_server_and_the_job_ends_without_it() {
+    let (mut cluster, job) = started(|spec| {
+        role(spec, 1)
+            .env
+            .insert("URL".into(), "http://$BERTH_ROLE_SERVER_ADDR/v1".into());
+        spec.checkpoint.watch = Some(Arc::new(Watch {
+            pattern: "last.pt".into(),
+            complete: String::new(),
+        }));
+    });
+    answer(
+        &mut cluster,
+        1,
+        key(job, 1, 0),
+        Readiness::NotReady("503".into()),
+    );
+    let [server] = launched(&mut cluster, 1).try_into().unwrap();
+    assert_eq!(
+        cluster.job(job).reason_text,
+        "group worker waits for group server: task 0: 503"
+    );
+    answer(&mut cluster, 1, server.key, READY);
+    let [first, second] = launched(&mut cluster, 1).try_into().unwrap();
+    let seen = [&server, &first, &second].map(|task| {
+        (
+            task.rank(),
+            task.local_rank,
+            task.world_size,
+            task.watch.is_some(),
+        )
+    });
+    assert_eq!(seen, [(0, 0, 1, false), (0, 0, 2, true), (1, 1, 2, true)]);
+    assert_eq!(first.master_port, second.master_port);
+    let ports =
+        std::collections::BTreeSet::from([first.master_port, server.master_port, server.ports[0]]);
+    assert_eq!(ports.len(), 3);
+    assert_eq!(server.command[1], server.ports[0].to_string());
+    assert_eq!(
+        first.env["URL"],
+        format!("http://127.0.0.1:{}/v1", server.ports[0])
+    );
+    assert!(!server.env.contains_key("URL"));
+    cluster.report(1, first.key, exit(0));
+    cluster.report(1, second.key, exit(0));
+    assert_eq!(cluster.job(job).state, JobState::Stopping);
+    cluster.report(1, server.key, exit(143));
+    assert_eq!(cluster.state().finished_by_class, [1, 0, 0, 0]);
+    assert!(cluster.state().node_named("n1").unwrap().ports.is_empty());
+}
+
+#[test]
+fn a_gang_is_told_of_other_groups_unless_its_launcher_reads_that() {
+    fn plain(spec: &mut JobSpec) {
+        spec.groups.iter_mut().for_each(|group| group.role = None);
+        (spec.groups[0].gang, spec.groups[0].resources.ports) = (false, 1);
+    }
+    let tasks = launched(&mut started(plain).0, 1);
+    assert_eq!(tasks[1].world_size, 2);
+    assert_eq!(
+        tasks[1].env["BERTH_PEERS"],
+        format!(
+            r#"{{"server":["127.0.0.1:{}"],"worker":[]}}"#,
+            tasks[0].ports[0]
+        )
+    );
+    let (mut cluster, _) = started(|spec| {
+        plain(spec);
+        role(spec, 0).own_world = Some(true);
+        spec.groups[1].resources.ports = 1;
+        spec.launcher = Some(Arc::new(Launcher {
+            name: "tf".into(),
+            prepare: "CLUSTER=$BERTH_PEERS".into(),
+            ..Launcher::default()
+        }));
+    });
+    assert_eq!(launched(&mut cluster, 1)[1].peers.len(), 1);
+}
+
+#[test]
+fn a_server_that_is_never_ready_or_leaves_fails_the_attempt() {
+    let (mut cluster, job) = started(|spec| role(spec, 0).start_timeout_ms = Some(500));
+    answer(
+        &mut cluster,
+        1,
+        key(job, 1, 0),
+        Readiness::NotReady("503".into()),
+    );
+    cluster.run(1_000);
+    cluster.report(1, key(job, 1, 0), exit(143));
+    cluster.run(500);
+    cluster.report(1, key(job, 2, 0), exit(0));
+    cluster.run(200);
+    let view = cluster.job(job);
+    assert!(
+        matches!(&view.past[0].end, AttemptEnd::Hung { reason } if reason.ends_with("503")),
+        "{view:?}"
+    );
+    assert!(
+        matches!(&view.past[1].end, AttemptEnd::Failed { reason, .. } if reason.contains("foreground"))
+    );
+    assert_eq!(view.restarts, 2);
+    assert!(
+        launched(&mut cluster, 1)
+            .iter()
+            .all(|task| task.group.name == "server")
+    );
+}
+
+#[test]
+fn a_new_leader_asks_before_it_gives_a_server_up() {
+    let (mut cluster, job) = started(|spec| role(spec, 0).start_timeout_ms = Some(2_500));
+    let server = key(job, 1, 0);
+    answer(&mut cluster, 1, server, Readiness::NotReady("503".into()));
+    cluster.replicas.remove(&cluster.leader());
+    cluster.run(3_000);
+    connect(&mut cluster, 2, vec![(server, running())]);
+    cluster.run(1_000);
+    assert!(launched(&mut cluster, 2).is_empty());
+    answer(&mut cluster, 2, server, READY);
+    assert_eq!(launched(&mut cluster, 2).len(), 2);
+    // The agent restarts before it has started them.
+    connect(&mut cluster, 3, vec![(server, running())]);
+    assert_eq!(launched(&mut cluster, 3).len(), 2);
+}
+
+#[test]
+fn independent_servers_are_all_awaited_and_a_crash_restarts_all_roles() {
+    let (mut cluster, job) = started(|spec| {
+        let server = &mut spec.groups[0];
+        (server.gang, server.min_workers, server.max_workers) = (false, 2, 2);
+    });
+    answer(&mut cluster, 1, key(job, 1, 0), READY);
+    let [first, second] = launched(&mut cluster, 1).try_into().unwrap();
+    assert_ne!(first.command, second.command);
+    answer(&mut cluster, 1, second.key, READY);
+    assert_eq!(launched(&mut cluster, 1).len(), 2);
+    cluster.report(1, first.key, exit(1));
+    assert_eq!(cluster.job(job).state, JobState::Stopping);
+    (1..4).for_each(|rank| cluster.report(1, key(job, 1, rank), exit(143)));
+    cluster.run(500);
+    let keys: Vec<TaskKey> = launched(&mut cluster, 1)
+        .iter()
+        .map(|task| task.key)
+        .collect();
+    assert_eq!(keys, [key(job, 2, 0), key(job, 2, 1)]);
+}
+
+#[test]
+fn only_a_liveness_probe_ends_a_server_that_was_ready() {
+    let with_probe = started(|spec| role(spec, 0).live = Some(Check::Port));
+    for ((mut cluster, job), stops) in [(started(|_| {}), false), (with_probe, true)] {
+        answer(&mut cluster, 1, key(job, 1, 0), READY);
+        answer(
+            &mut cluster,
+            1,
+            key(job, 1, 0),
+            Readiness::Dead("silent".into()),
+        );
+        assert_eq!(cluster.job(job).state == JobState::Stopping, stops);
+    }
+}
+
+#[test]
+fn a_server_after_a_download_runs_on() {
+    let (mut cluster, job) = started(|spec| role(spec, 1).ready = role(spec, 0).ready.take());
+    assert_eq!(launched(&mut cluster, 1).len(), 1);
+    cluster.report(1, key(job, 1, 0), exit(0));
+    assert_eq!(launched(&mut cluster, 1).len(), 2);
+}
+
+#[test]
+fn a_cancel_does_not_wait_for_roles_that_never_started() {
+    let (mut cluster, job) = started(|_| {});
+    cluster.ask(
+        cluster.leader(),
+        Request::Cancel {
+            job,
+            user: "ada".into(),
+        },
+    );
+    cluster.report(1, key(job, 1, 0), exit(143));
+    assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
+}
+
+#[test]
+fn the_signal_before_the_time_limit_allows_for_the_wait() {
+    let (mut cluster, job) = started(|spec| {
+        spec.time_limit_ms = 60_000;
+        spec.tasks.signal = Some(LimitSignal {
+            signal: 10,
+            before_ms: 10_000,
+        });
+    });
+    assert_eq!(launched(&mut cluster, 1)[0].rules.signal, None);
+    answer(&mut cluster, 1, key(job, 1, 0), READY);
+    let since_ms = cluster.job(job).attempt.unwrap().started_ms + 900;
+    cluster.report(1, key(job, 1, 1), TaskInventory::Running { since_ms });
+    let last = cluster
+        .told(1)
+        .into_iter()
+        .flat_map(|told| told.signals)
+        .next_back();
+    assert_eq!(last.unwrap().after_ms, 49_100);
+}

@@ -1,0 +1,126 @@
+//! Which tasks of a job's roles wait, which are waited for, and which decide its end.
+
+use berth_types::{GroupSpec, Rank, TaskPhase, TaskRecord};
+
+use super::Job;
+
+impl Job {
+    /// The tasks of a group in the current attempt. Groups come one after the other.
+    fn tasks_of(&self, group: u16) -> &[TaskRecord] {
+        let tasks: &[TaskRecord] = self.attempt.as_ref().map_or(&[], |attempt| &attempt.tasks);
+        let tasks = &tasks[tasks.partition_point(|task| task.placement.group < group)..];
+        &tasks[..tasks.partition_point(|task| task.placement.group == group)]
+    }
+
+    /// A task of the current attempt, and its group.
+    pub fn task_and_group(&self, rank: Rank) -> Option<(&TaskRecord, &GroupSpec)> {
+        let task = self.attempt.as_ref()?.tasks.get(rank.0 as usize)?;
+        Some((
+            task,
+            self.spec.groups.get(usize::from(task.placement.group))?,
+        ))
+    }
+
+    /// The head that a task serves under its role's launcher. Such a task never ends by itself.
+    pub(crate) fn head_of(&self, rank: Rank) -> Option<&TaskRecord> {
+        let (task, _) = self
+            .task_and_group(rank)
+            .filter(|(_, group)| group.has_head())?;
+        self.tasks_of(task.placement.group)
+            .first()
+            .filter(|head| head.placement.rank != rank)
+    }
+
+    /// True if its role's checks apply to a task: a gang's first, or any independent one.
+    pub fn is_checked(&self, rank: Rank) -> bool {
+        self.task_and_group(rank).is_some_and(|(task, group)| {
+            group.ready().is_some()
+                && (!group.gang || self.tasks_of(task.placement.group).first() == Some(task))
+        })
+    }
+
+    /// True once a task has passed its check in this attempt.
+    pub fn was_ready(&self, rank: Rank) -> bool {
+        self.readiness.get(&rank) == Some(&None)
+    }
+
+    /// The tasks that keep a group from being ready or, if it has no check, from having completed.
+    pub fn unready(&self, group: u16) -> impl Iterator<Item = &TaskRecord> {
+        let has_check = self
+            .spec
+            .groups
+            .get(usize::from(group))
+            .and_then(GroupSpec::ready)
+            .is_some();
+        self.tasks_of(group).iter().filter(move |task| {
+            let rank = task.placement.rank;
+            match has_check {
+                true => self.is_checked(rank) && !self.was_ready(rank),
+                false => {
+                    !matches!(task.phase, TaskPhase::Ended { code: 0, .. })
+                        && self.head_of(rank).is_none()
+                }
+            }
+        })
+    }
+
+    /// A task for which a group still waits. Once there is none, there is none for the rest of the attempt.
+    pub fn awaited_by(&self, group: &GroupSpec) -> Option<&TaskRecord> {
+        let mut earlier = (0u16..)
+            .zip(&self.spec.groups)
+            .filter(|(_, other)| group.after().contains(&other.name));
+        earlier.find_map(|(index, _)| self.unready(index).next())
+    }
+
+    /// What is known of one of the [`unready`](Self::unready) tasks, for people.
+    pub fn unready_text(&self, rank: Rank) -> String {
+        match self.readiness.get(&rank) {
+            Some(Some(why)) => format!("task {rank}: {why}"),
+            _ if self.is_checked(rank) => {
+                format!("task {rank} has not answered its readiness check")
+            }
+            _ => format!("it has no `ready`, and task {rank} has not completed"),
+        }
+    }
+
+    /// Which group waits for which, for people.
+    pub fn role_wait_text(&self) -> Option<String> {
+        self.spec.groups.iter().find_map(|group| {
+            let rank = self.awaited_by(group)?.placement.rank;
+            let (_, earlier) = self.task_and_group(rank)?;
+            let is_cause = self.awaited_by(earlier).is_none();
+            is_cause.then(|| {
+                format!(
+                    "group {} waits for group {}: {}",
+                    group.name,
+                    earlier.name,
+                    self.unready_text(rank)
+                )
+            })
+        })
+    }
+
+    /// True if the end of a group is part of the job's end.
+    fn ends_with_group(&self, group: &GroupSpec) -> bool {
+        match &self.spec.ends_with {
+            Some(name) => *name == group.name,
+            None => !group.is_server(),
+        }
+    }
+
+    /// True if its attempt is over before all tasks are.
+    pub(crate) fn ends_early(&self) -> bool {
+        let groups = || self.spec.groups.iter();
+        // A download before a server is no work of its own.
+        let works = |group: &GroupSpec| !group.is_server() && !self.spec.is_awaited(group);
+        self.spec.ends_with.is_some()
+            || groups().any(|group| group.is_server() || group.has_head()) && groups().any(works)
+    }
+
+    /// True if an attempt that [ends early](Self::ends_early) waits for this task.
+    pub(crate) fn ends_with(&self, rank: Rank) -> bool {
+        self.task_and_group(rank)
+            .is_some_and(|(_, group)| self.ends_with_group(group))
+            && self.head_of(rank).is_none()
+    }
+}
