@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cluster import Cluster, project
 
-JOB = 'name = "long"\ncommand = ["sleep", "600"]\nworkers = 2\nqueue = "vision"\n[resources]\ngpus = 1'
+JOB = 'name = "long"\ncommand = ["sleep", "600"]\nworkers = 2\nqueue = "vision"\ngpus = 1'
 
 
 def main(programs: Path, scratch: Path, client: Path) -> None:
