@@ -175,12 +175,9 @@ impl Transition<'_> {
             | Command::ReviewHealth { .. } => self.about_health(command),
             Command::SetQueue { name, change } => self.set_queue(name, change).into(),
             Command::DeleteQueue { name } => self.delete_queue(name).into(),
-            Command::RecordPace {
-                job,
-                epoch,
-                note,
-                text,
-            } => self.record_pace(*job, *epoch, *note, text).into(),
+            Command::RecordPace { .. } | Command::RecordStraggling { .. } => {
+                self.about_pace(command)
+            }
             Command::ScaleJob {
                 job,
                 group,
@@ -190,9 +187,6 @@ impl Transition<'_> {
             } => self
                 .scale_job(*job, *group, *min_workers..=*max_workers, user)
                 .into(),
-            Command::RecordStraggling { job, waited } => {
-                self.record_straggling(*job, *waited).into()
-            }
             Command::RecordCopy { node, note } => self.record_copy(*node, note).into(),
             Command::ChangePolicy(order) => self.change_policy(order).into(),
             Command::DemotePolicy { serial, reason } => self.demote_policy(*serial, reason).into(),
@@ -215,6 +209,21 @@ impl Transition<'_> {
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
+        }
+    }
+
+    fn about_pace(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::RecordPace {
+                job,
+                epoch,
+                note,
+                text,
+            } => self.record_pace(*job, *epoch, *note, text).into(),
+            Command::RecordStraggling { job, waited } => {
+                self.record_straggling(*job, *waited).into()
+            }
+            _ => CommandResult::Done,
         }
     }
 

@@ -136,7 +136,12 @@ fn is_stopping(state: &State) -> bool {
 #[test]
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     for (name, command) in commands() {
-        assert_eq!(command.since(), RELEASE_0_3, "{name}");
+        let since = if name.ends_with("Update") {
+            berth_types::rules::REQUESTS_SINCE
+        } else {
+            RELEASE_0_3
+        };
+        assert_eq!(command.since(), since, "{name}");
     }
 }
 

@@ -221,6 +221,23 @@ impl Row<'_> {
         )
     }
 
+    /// All that a pending job may start in.
+    fn partition(&self) -> String {
+        let spec = &self.job.spec;
+        match self.component {
+            Some(at) => spec.names_of(at).1.to_owned(),
+            None if spec.has_several_queues() && self.state() == "PENDING" => {
+                Vec::from_iter(spec.queues()).join(",")
+            }
+            None => spec.queue.clone(),
+        }
+    }
+
+    fn requested_nodes(&self) -> Option<&Vec<String>> {
+        let groups = &self.job.spec.requested.as_ref()?.groups;
+        Some(&groups.get(self.component.unwrap_or(0))?.nodes)
+    }
+
     /// What it has for a name, and empty for what it has not.
     pub(super) fn bare(&self, site: &Site, name: &str) -> String {
         let (job, spec) = (self.job, &*self.job.spec);
@@ -242,17 +259,7 @@ impl Row<'_> {
                 .component
                 .map_or(&*spec.name, |at| spec.names_of(at).0)
                 .to_owned(),
-            "Partition"
-                if spec.has_several_queues()
-                    && self.component.is_none()
-                    && self.state() == "PENDING" =>
-            {
-                Vec::from_iter(spec.queues()).join(",")
-            }
-            "Partition" => self
-                .component
-                .map_or(&*spec.queue, |at| spec.names_of(at).1)
-                .to_owned(),
+            "Partition" => self.partition(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
             "UserId" => site.ids(&spec.user).uid.to_string(),
@@ -283,17 +290,7 @@ impl Row<'_> {
                 .as_ref()
                 .map(|own| own.submit_host.clone())
                 .unwrap_or_default(),
-            "ReqNodes" => {
-                let requested = spec
-                    .requested
-                    .as_ref()
-                    .and_then(|requested| requested.groups.get(self.component.unwrap_or(0)));
-                folded(
-                    requested
-                        .map(|group| &group.nodes)
-                        .or(group().map(|group| &group.nodes)),
-                )
-            }
+            "ReqNodes" => folded(self.requested_nodes().or(group().map(|group| &group.nodes))),
             "ExcNodes" => folded(group().map(|own| &own.exclude_nodes)),
             "Dependency" => self.dependency(),
             _ => self
