@@ -75,7 +75,7 @@ fn row(job: &JobView, wide: bool, now_ms: u64) -> Vec<String> {
         label(job),
         job.spec.name.clone(),
         job.spec.user.clone(),
-        job.spec.queue.clone(),
+        queues(job),
         state_code(job.state).into(),
         span(run_time_ms(job, now_ms)),
         nodes.len().to_string(),
@@ -140,7 +140,7 @@ pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ("user", spec.user.clone()),
         (
             "queue",
-            format!("{} (priority {})", spec.queue, spec.priority),
+            format!("{} (priority {})", queues(job), spec.priority),
         ),
         ("state", state_word(job.state).into()),
         ("reason", reason_text(job)),
@@ -475,5 +475,13 @@ fn time_text(job: &JobView, now_ms: u64) -> String {
             span(own_ms),
             span(all_ms)
         ),
+    }
+}
+
+/// All that a pending job may start in.
+fn queues(job: &JobView) -> String {
+    match job.state {
+        berth_types::JobState::Pending => Vec::from_iter(job.spec.queues()).join(","),
+        _ => job.spec.queue.clone(),
     }
 }

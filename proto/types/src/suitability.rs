@@ -159,7 +159,9 @@ impl GroupSpec {
     /// need nothing.
     pub fn workers_on(&self, node: &impl Offer, millicpu: u32, mem_bytes: u64) -> u64 {
         let (constraints, each) = (self.constraints(), &self.resources);
-        if !constraints.allow_host(node) {
+        if !constraints.allow_host(node)
+            || constraints.whole_millicpu.is_some() && !constraints.allow(node)
+        {
             return 0;
         }
         let gpus = || u64::from(constraints.acceptable_gpus(node));

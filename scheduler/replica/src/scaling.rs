@@ -8,7 +8,7 @@ use super::answers::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_state::apply::scale::{scaled, workers_text};
 use berth_state::command::Command;
-use berth_state::query;
+use berth_state::{query, resolve};
 
 impl Leader<'_> {
     /// The command for an order, if the cluster could ever hold the job so.
@@ -41,6 +41,8 @@ impl Leader<'_> {
         let group = group_index(spec, group)?;
         let wanted = scaled(spec, group, workers.clone(), self.state.cluster_version)
             .map_err(|refused| refused.to_api())?;
+        // A restart cannot use the nodes that have left its queue meanwhile.
+        let wanted = resolve::at_next_start(self.state, wanted);
         query::can_ever_fit(&self.with_full_pools(), &wanted)
             .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
         Ok(Command::ScaleJob {

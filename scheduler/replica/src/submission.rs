@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use berth_api::{Accepted, Request, Response};
 use berth_state::command::{Command, WorkflowOrder};
-use berth_state::{State, codec, query, resolve};
+use berth_state::{Job, State, codec, query, resolve};
 use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, Workflow};
 
 use super::leader::Leader;
@@ -74,11 +74,27 @@ impl Leader<'_> {
             _ => None,
         };
         if let Some(revision) = revision.filter(|revision| revision.moves()) {
-            let mut spec = resolve::with_request(self.state, &job.spec);
-            update.apply(&mut spec);
-            let admitted = in_first_queue(&self.with_full_pools(), &Arc::new(spec));
-            revision.admitted =
-                Some(admitted.map_err(|(why, faults)| ApiError::faults(why, faults))?);
+            let state = self.with_full_pools();
+            let updated = |job: &Job| {
+                let mut spec = resolve::with_request(&state, &job.spec);
+                update.apply(&mut spec);
+                Arc::new(spec)
+            };
+            let admitted = in_first_queue(&state, &updated(job))
+                .map_err(|(why, faults)| ApiError::faults(why, faults))?;
+            // Pending elements move along, and may have settings of their own.
+            for element in state
+                .with_children(job)
+                .iter()
+                .skip(1)
+                .filter_map(|id| state.job(*id))
+            {
+                if job.id == id && element.attempt.is_none() {
+                    resolve::in_queue(&state, &updated(element), &admitted.queue)
+                        .map_err(|faults| ApiError::faults("QUEUE_REFUSES", faults))?;
+                }
+            }
+            revision.admitted = Some(admitted);
         }
         Ok(change)
     }

@@ -66,10 +66,26 @@ pub fn in_queue(
 
 /// A pending job as it would be in another of its queues, if that one takes it and could ever run it.
 pub fn moved(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>> {
+    // The list of queues is that of the first component, and says nothing of the others.
+    if job.spec.batch.is_some() && job.spec.groups.len() > 1 {
+        return None;
+    }
     let spec = in_queue(state, &Arc::new(with_request(state, &job.spec)), queue).ok()?;
     let spec = with_layouts(state, &spec).map_or(spec, Arc::new);
     let fits = || user_limit_fault(state, &spec).is_none() && can_ever_fit(state, &spec).is_ok();
     (spec.queue != job.spec.queue && fits()).then_some(spec)
+}
+
+/// A running job's spec with only those nodes that its queue has today.
+pub fn at_next_start(state: &State, spec: JobSpec) -> JobSpec {
+    match spec
+        .requested
+        .as_ref()
+        .map(|_| fill_in(state, &spec, &spec.queue))
+    {
+        Some(Ok((resolved, _))) => resolved,
+        _ => spec,
+    }
 }
 
 /// A spec that says what was requested. Releases up to 0.3.0 kept no record of it: nodes and labels that equal those of the job's queue

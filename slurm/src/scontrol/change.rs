@@ -103,6 +103,17 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
     let mut settings = Settings::of(words)?;
     if let Some(ids) = settings.take("jobid", 3) {
         let mut wanted = settings.job(&host.site(&Options::default(), &[]))?;
+        if ids.contains('+')
+            && wanted
+                .update
+                .revision
+                .as_ref()
+                .is_some_and(|revision| revision.queue.is_some())
+        {
+            return refuse(
+                "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
+            );
+        }
         if let Some(after) = &wanted.after {
             wanted.update.revision.get_or_insert_default().after =
                 Some(looked_up(host, after).await?);

@@ -313,15 +313,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_job_file_has_more_than_six_lines() {
+    fn no_job_file_has_more_than_six_lines_for_each_role() {
         for example in ALL {
             let file = sources()
                 .join("examples")
                 .join(example.folder)
                 .join(example.job);
             let text = std::fs::read_to_string(file).unwrap();
-            let lines = text.lines().filter(|line| !line.starts_with('#'));
-            assert!(lines.count() <= 6, "{}", example.name);
+            let lines = text
+                .lines()
+                .filter(|line| !line.starts_with('#') && !line.is_empty());
+            let roles = text.matches("[[groups]]").count();
+            assert!(lines.count() <= 6 * (1 + roles), "{}", example.name);
         }
     }
 }

@@ -259,10 +259,11 @@ fn an_exclusive_script_is_sized_for_the_node_that_replaces_its_own() {
     let job = cluster.start(script);
     cluster.set_nodes("lab", "n3");
     let mut larger = node("n3");
-    (larger.millicpu, larger.admission.abilities.scripts) = (16_000, true);
+    larger.gpus.extend(node("more").gpus);
+    larger.admission.abilities.scripts = true;
     cluster.connect_as(3, larger, 7, Vec::new());
     assert_eq!(cluster.places(job), "lab/n3");
-    assert_eq!(cluster.job(job).spec.groups[0].resources.millicpu, 16_000);
+    assert_eq!(cluster.job(job).spec.groups[0].resources.milligpu, 4_000);
 }
 
 #[test]
@@ -467,4 +468,48 @@ fn equal_environments_are_stored_once_and_go_with_their_last_job() {
         assert_eq!(cluster.state().check(), Ok(()));
     }
     assert_eq!(cluster.state().pieces, parcel::Pieces::default());
+}
+
+#[test]
+fn an_element_keeps_to_the_limits_of_its_own_queue() {
+    let mut cluster = Cluster::with_partitions();
+    cluster.set_queue(
+        "shared",
+        QueueChange {
+            time_limit_ms: Some(HOUR_MS),
+            ..QueueChange::default()
+        },
+    );
+    cluster.ponders = true;
+    let array = cluster.start(in_queues("script array", "lab"));
+    let [first, second] = [1, 2].map(|offset| JobId(array.0 + offset));
+    let longer = || JobChange::TimeLimit {
+        limit_ms: 2 * HOUR_MS,
+        by_admin: false,
+    };
+    let moved = || {
+        JobChange::Revise(Box::new(Revision {
+            queue: Some("shared".into()),
+            ..Revision::default()
+        }))
+    };
+    assert!(cluster.try_change(first, moved()) && !cluster.try_change(array, longer()));
+    assert!(cluster.try_change(second, longer()) && !cluster.try_change(array, moved()));
+}
+
+#[test]
+fn a_job_is_not_scaled_beyond_what_its_partition_has_left() {
+    let mut cluster = Cluster::with_partitions();
+    let job = cluster.start(whole_node("lab"));
+    cluster.set_nodes("lab", "n1");
+    let scale = Request::Scale {
+        job,
+        group: None,
+        min_workers: 2,
+        max_workers: 2,
+        user: "ada".into(),
+    };
+    assert!(
+        matches!(cluster.ask(cluster.leader(), scale), Response::Error(error) if error.reason == "JOB_NEVER_FITS")
+    );
 }

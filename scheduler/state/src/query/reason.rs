@@ -102,6 +102,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         .groups
         .iter()
         .any(|group| group.needs.outside_queue)
+        && !job.spec.has_several_queues()
     {
         let queue = &job.spec.queue;
         let text = format!(

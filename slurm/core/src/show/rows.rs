@@ -103,6 +103,18 @@ pub fn rows(jobs: &[JobView], singly: bool) -> Vec<Row<'_>> {
     all
 }
 
+/// An element with other settings than its array has a row of its own.
+fn settings(job: &JobView) -> impl PartialEq {
+    let spec = &job.spec;
+    (
+        &spec.name,
+        &spec.queue,
+        spec.priority,
+        spec.time_limit_ms,
+        &spec.booking,
+    )
+}
+
 fn of_array<'a>(
     job: &'a JobView,
     elements: &BTreeMap<u32, &'a JobView>,
@@ -117,6 +129,7 @@ fn of_array<'a>(
             Some(own)
                 if own.state == JobState::Pending
                     && own.past.is_empty()
+                    && settings(own) == settings(job)
                     && (own.reason != "JobHeldUser" || job.reason == own.reason) =>
             {
                 waiting.push(index)

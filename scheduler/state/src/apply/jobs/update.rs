@@ -25,6 +25,25 @@ impl Transition<'_> {
         let known = self.known_job(id)?;
         self.check_update(known, update)?;
         let all = self.state.with_children(known);
+        // An element may be in another queue than its array. One that runs stays there.
+        let in_place = JobUpdate {
+            revision: None,
+            array_limit: None,
+            ..update.clone()
+        };
+        let leaves = |job: &Job| {
+            waits(job)
+                && update
+                    .revision
+                    .as_ref()
+                    .is_some_and(|revision| revision.queue.is_some())
+        };
+        for job in all.iter().filter_map(|id| self.state.job(*id)) {
+            let is_elsewhere = job.spec.queue != known.spec.queue || update.revision.is_some();
+            if self.state.keeps_requests() && job.id != id && is_elsewhere && !leaves(job) {
+                self.check_update(job, &in_place)?;
+            }
+        }
         if let Some(amendment) = &update.amendment {
             all.iter()
                 .for_each(|job| self.amend_spec(*job, |spec| amendment.apply(spec)));
