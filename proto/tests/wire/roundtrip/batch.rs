@@ -120,6 +120,21 @@ pub(super) fn stop_notes() -> Vec<berth_types::StopNote> {
         .into()
 }
 
+pub(super) fn requested() -> berth_types::Requested {
+    berth_types::Requested {
+        queue: "lab".into(),
+        default_time: true,
+        signal: Some(berth_types::LimitSignal {
+            signal: 10,
+            before_ms: 5,
+        }),
+        groups: vec![berth_types::RequestedGroup {
+            nodes: vec!["n1".into()],
+            ..Default::default()
+        }],
+    }
+}
+
 #[test]
 fn a_revision_arrives_without_what_only_a_leader_says() {
     use berth_types::{Conditions, Dependency, Revision, When};

@@ -196,26 +196,11 @@ fn spec() -> JobSpec {
         notify: None,
         borrow: Some(true),
         preemptible: Some(false),
-        requested: Some(Arc::new(requested())),
+        requested: Some(Arc::new(batch::requested())),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         batch: Some(batch::batch()),
         booking: Some(batch::booking()),
         pods: Some(pods::pods().into()),
-    }
-}
-
-fn requested() -> berth_types::Requested {
-    berth_types::Requested {
-        queue: "lab".into(),
-        default_time: true,
-        signal: Some(berth_types::LimitSignal {
-            signal: 10,
-            before_ms: 5,
-        }),
-        groups: vec![berth_types::RequestedGroup {
-            nodes: vec!["n1".into()],
-            ..Default::default()
-        }],
     }
 }
 

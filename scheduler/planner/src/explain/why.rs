@@ -149,6 +149,7 @@ impl<'a> Pending<'a> {
         }
         let ids: Vec<JobId> = job.waits_for.iter().map(|before| before.job).collect();
         match ids.as_slice() {
+            [] if job.array.is_none() => "the return of its nodes, or another queue".to_owned(),
             [] => "the end of running elements, or free resources for more".to_owned(),
             ids => format!("a state change of {}", reason::jobs(ids)),
         }
