@@ -80,7 +80,7 @@ class Filtered(Scenario):
     def setUpClass(cls):
         group = GROUPS / f"berth-people-{os.urandom(4).hex()}"
         remove = f"find {group} -depth -type d -delete"
-        cls.addClassCleanup(until, lambda: Person("root").tries(remove).returncode == 0, "the group's end")
+        cls.addClassCleanup(until, "the group's end", lambda: Person("root").tries(remove).returncode == 0)
         cls.begin()
         cls.cluster.agent("n1", f'{GPUS}isolation.cgroup = "{group}"', **DRIVER)
 

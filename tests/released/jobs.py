@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from cluster import PROJECT, Cluster
+from harness import until
 
 SECRET = "it's a $ecret"
 SWEEP = {"LR": ["0.1", "1e-3"]}
@@ -132,9 +133,8 @@ def wait_for_ends(cluster: Cluster, but: set[str]) -> list[dict[str, Any]]:
     def listed() -> list[dict[str, Any]]:
         return sorted(cluster.json("jobs", "--all", "--limit", "200")["jobs"], key=lambda job: job["name"])
 
-    for job in listed():
-        if job["state"] not in ENDED and job["name"] not in but:
-            cluster.berth("wait", job["id"], check=False)
+    # 0.2.0 has no `berth wait`.
+    until("the jobs end", lambda: all(job["state"] in ENDED or job["name"] in but for job in listed()), pause=0.3)
     return listed()
 
 
