@@ -3,12 +3,10 @@
 //! The state's events say when a job began and ended, so this sees in a master exactly what it sees in a simulation.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use berth_planner::Job;
 use berth_planner::policy::View;
+use berth_planner::{Job, JobEvent, Table};
 use berth_types::JobId;
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use crate::duration;
@@ -17,7 +15,7 @@ use crate::duration;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Changes {
     /// Shared with that view.
-    jobs: OrdMap<JobId, Arc<Job>>,
+    jobs: Table<JobId, Job>,
     /// The first event that was not seen yet.
     next_event: u64,
 }
@@ -59,16 +57,21 @@ impl Changes {
         let new = view.state.events.iter().rev();
         for event in new.take_while(|event| event.seq >= self.next_event) {
             let Some(job) = event.job else { continue };
-            match event.kind.as_str() {
+            match JobEvent::of(event) {
                 // From the newest to the oldest: the last start is the one that counts.
-                "job.started" => {
+                Some(JobEvent::Started) => {
                     let started_ms = &mut seen.entry(job).or_default().started_ms;
                     started_ms.get_or_insert(event.at_ms);
                 }
-                "job.finished" | "job.failed" | "job.cancelled" | "job.timed_out" => {
+                Some(
+                    JobEvent::Completed
+                    | JobEvent::Failed
+                    | JobEvent::Cancelled
+                    | JobEvent::TimedOut,
+                ) => {
                     seen.entry(job).or_default().ended_ms = Some(event.at_ms);
                 }
-                _ => {}
+                Some(JobEvent::Importing) | None => {}
             }
         }
         self.next_event = view.state.next_event;

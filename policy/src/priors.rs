@@ -183,7 +183,7 @@ impl Priors {
     /// Learns from what jobs were seen to do since the last view, and from those that are gone.
     pub fn observe(&mut self, view: &View) {
         let finished: BTreeMap<JobId, u64> = (view.state.events.iter().rev().take(4096))
-            .filter(|event| event.kind == "job.finished")
+            .filter(|event| berth_planner::JobEvent::Completed.is(event))
             .filter_map(|event| Some((event.job?, event.at_ms)))
             .collect();
         let gone: Vec<JobId> = (self.open.keys().copied())

@@ -22,7 +22,7 @@ pub(crate) async fn run(shared: &Shared) {
     loop {
         let is_due = tokio::select! {
             _ = looks.tick() => true,
-            news = events.recv() => news.is_ok_and(|news| news.iter().any(|event| event.kind == "job.importing")),
+            news = events.recv() => news.is_ok_and(|news| news.iter().any(|event| berth_state::JobEvent::Importing.is(event))),
             Some((key, is_settled)) = under_way.next() => busy.remove(&key) && is_settled,
         };
         if !is_due || !shared.leader.borrow().is_self {

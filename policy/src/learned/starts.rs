@@ -273,8 +273,8 @@ impl Starts {
                 .iter()
                 .rev()
                 .take_while(|event| event.at_ms >= at_ms);
-            let Some(started) =
-                events.find(|event| event.job == Some(id) && event.kind == "job.started")
+            let Some(started) = events
+                .find(|event| event.job == Some(id) && berth_planner::JobEvent::Started.is(event))
             else {
                 continue;
             };

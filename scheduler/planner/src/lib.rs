@@ -64,7 +64,8 @@ pub use share::place_beside;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
 pub use berth_state::{
-    Asked, FRESH_MS, Job, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Turns, health,
+    Asked, FRESH_MS, Job, JobEvent, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Table, Turns,
+    health,
 };
 
 /// Most jobs whose reason to wait is told in full; those behind them wait for their turn.

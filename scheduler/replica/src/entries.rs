@@ -47,6 +47,7 @@ impl Replica {
             events,
             finished,
             touched,
+            ..
         } = apply(&mut self.state, index, entry);
         self.clock.on_applied(self.follows());
         if self.state.cluster_version > self.proposals.version {

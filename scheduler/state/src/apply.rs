@@ -60,7 +60,7 @@ pub use plan::check_place;
 pub use rejection::Rejection;
 
 use crate::command::{Command, LogEntry};
-use crate::{FinishedJob, State};
+use crate::{Changes, FinishedJob, State};
 use transition::Transition;
 
 /// What an entry did.
@@ -74,6 +74,8 @@ pub struct Applied {
     pub finished: Vec<FinishedJob>,
     /// Nodes whose desired tasks changed: some were placed there, must stop, or are gone.
     pub touched: BTreeSet<NodeId>,
+    /// The jobs and nodes that it has written to.
+    pub changes: Changes,
 }
 
 /// What a command did.

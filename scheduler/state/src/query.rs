@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{
-    ArrayView, Element, Isolation, JobFilter, JobId, JobState, JobView, NodeState, NodeView,
-    Outcome,
+    ArrayView, Element, Isolation, JobFilter, JobId, JobState, JobView, NodeView, Outcome,
 };
 
 use crate::health;
@@ -361,11 +360,9 @@ pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Teleme
 
 /// Jobs without a place, with the elements that are no jobs yet.
 pub fn waiting(state: &State) -> u64 {
-    let arrays = (state.arrays.iter()).filter_map(|id| state.jobs.get(id)?.array.as_ref());
-    let to_come: u64 = arrays.map(|array| u64::from(array.left)).sum();
     let services: usize = state.served.values().map(|ids| ids.len()).sum();
     let running = state.active.len() + state.restored.orphans.len();
-    (state.jobs.len() - running - state.arrays.len() - services) as u64 + to_come
+    (state.jobs.len() - running - state.arrays.len() - services) as u64 + state.index.elements_left
 }
 
 /// Number of jobs in each state; finished ones since the cluster's start.
@@ -378,8 +375,8 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
     };
     add(JobState::Pending, waiting(state));
     add(JobState::Running, state.restored.orphans.len() as u64);
-    for job in state.active.iter().filter_map(|id| state.jobs.get(id)) {
-        add(job.state(), 1);
+    for (active, count) in &state.index.active_by_state {
+        add(*active, *count);
     }
     let [completed, failed, cancelled, timed_out] = state.finished_by_class;
     add(JobState::Completed, completed);
@@ -387,17 +384,4 @@ pub fn jobs_by_state(state: &State) -> BTreeMap<JobState, u64> {
     add(JobState::Cancelled, cancelled);
     add(JobState::TimedOut, timed_out);
     counts
-}
-
-/// Number of nodes that are ready, draining and lost.
-pub fn nodes_by_state(state: &State) -> (u32, u32, u32) {
-    let count = |wanted| {
-        let nodes = state.nodes.values().filter(|n| n.state() == wanted);
-        u32::try_from(nodes.count()).unwrap_or(u32::MAX)
-    };
-    (
-        count(NodeState::Ready),
-        count(NodeState::Draining),
-        count(NodeState::Lost),
-    )
 }

@@ -2,7 +2,7 @@
 
 use berth_api::{MasterView, NodeCounts, StatusView};
 use berth_state::query;
-use berth_types::{MasterId, NodeState};
+use berth_types::MasterId;
 
 use crate::leader::Leader;
 
@@ -15,24 +15,13 @@ impl Leader<'_> {
             .iter()
             .map(|(id, info)| self.master_view(&raft, *id, info.clone()))
             .collect();
-        let mut nodes = NodeCounts::default();
-        let (mut used, mut usable) = (0u64, 0u64);
-        for node in self.state.nodes.values() {
-            match node.state() {
-                NodeState::Ready if node.resting => nodes.quarantined += 1,
-                NodeState::Ready => nodes.ready += 1,
-                NodeState::Draining => nodes.draining += 1,
-                NodeState::Lost => nodes.lost += 1,
-            }
-            used += node
-                .gpus
-                .iter()
-                .map(|gpu| u64::from(gpu.milligpu.min(berth_types::MILLI)))
-                .sum::<u64>();
-            if node.state() != NodeState::Lost {
-                usable += node.usable_gpus() as u64 * u64::from(berth_types::MILLI);
-            }
-        }
+        let totals = self.state.index.nodes;
+        let nodes = NodeCounts {
+            ready: totals.ready,
+            quarantined: totals.quarantined,
+            draining: totals.draining,
+            lost: totals.lost,
+        };
         StatusView {
             cluster_id: self.state.cluster_id,
             cluster_version: self.state.cluster_version,
@@ -41,7 +30,7 @@ impl Leader<'_> {
             masters,
             jobs: query::jobs_by_state(self.state),
             nodes,
-            milligpu: (used, usable),
+            milligpu: (totals.used_milligpu, totals.usable_milligpu),
             policy: self.config.policy.clone(),
             rounds: (self.rounds.count, self.rounds.last_took_ms * 1000),
             time_ms: self.now_ms.max(self.state.time_ms),

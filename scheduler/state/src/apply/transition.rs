@@ -27,6 +27,7 @@ pub(super) struct Transition<'a> {
 
 impl<'a> Transition<'a> {
     pub(super) fn new(state: &'a mut State) -> Self {
+        state.track_changes();
         Self {
             state,
             finished: Vec::new(),
@@ -44,6 +45,7 @@ impl<'a> Transition<'a> {
             events: self.events,
             finished: self.finished,
             touched: self.touched,
+            changes: self.state.index_changes(),
         }
     }
 

@@ -6,6 +6,11 @@ use crate::State;
 pub(super) fn check(state: &State, report: &mut Report) {
     let mut derived = state.clone();
     derived.rebuild_derived();
+    if let Some(name) = state.index.difference(&derived.index) {
+        report.expect(false, "INDEXES", || {
+            format!("the index of {name} is not what the records say")
+        });
+    }
     report.expect(derived.pending == state.pending, "PENDING_INDEX", || {
         let (is, should) = (state.pending.len(), derived.pending.len());
         format!("{is} jobs in the pending index, {should} jobs wait")

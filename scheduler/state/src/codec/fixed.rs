@@ -74,7 +74,9 @@ pub(super) fn encode_state(state: &State) -> Bytes {
     let changed: Vec<_> = state.jobs.values().filter_map(changed).collect();
     let next = |(id, spec): (&_, &Arc<JobSpec>)| Some((*id, Arc::new(spec.without_settings()?)));
     let next: Vec<_> = state.next_specs.iter().filter_map(next).collect();
-    known.jobs.extend(changed);
+    for (id, job) in changed {
+        known.jobs.insert(id, job);
+    }
     known.next_specs.extend(next);
     let version = vec![*STATE_VERSIONS.end()];
     extend(FIXED, &(&known, parts(&known)), version).into()
@@ -102,9 +104,9 @@ pub(super) fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
     }
     let (mut state, rest) = take::<State>(FIXED, &grown, WHAT)?;
     if *version < 4 {
-        let (health, rest) = take::<Map<_, _>>(FIXED, rest, WHAT)?;
+        let (health, rest) = take(FIXED, rest, WHAT)?;
         finish(rest, WHAT)?;
-        state.health = health.0;
+        state.health = health;
     } else {
         let (parts, rest) = take::<Vec<Part>>(FIXED, rest, WHAT)?;
         finish(rest, WHAT)?;
@@ -209,7 +211,7 @@ fn parts(state: &State) -> Vec<Part> {
 /// Puts a part back where it belongs.
 fn restore(state: &mut State, (number, bytes): Part) -> Result<(), CodecError> {
     match number {
-        HEALTH => state.health = read::<Map<_, _>>(&bytes)?.0,
+        HEALTH => state.health = read(&bytes)?,
         ACCOUNTS => state.accounts = read::<Map<_, _>>(&bytes)?.0,
         HOURS => state.hours = read(&bytes)?,
         QUEUES => state.queues = read::<Map<_, _>>(&bytes)?.0,

@@ -66,16 +66,20 @@ pub(crate) fn blamed(state: &State, node: NodeId) -> Option<Vec<JobId>> {
     if !keeps && own.filter(|f| f.not_started).count() >= ENOUGH {
         return Some(jobs);
     }
+    // The cheap tests come first, and each walk stops early: every failed task comes here.
+    if jobs.len() < ENOUGH {
+        return None;
+    }
     let others = state.health.iter().filter(|(other, _)| **other != node);
-    let elsewhere: usize = others
-        .map(|(_, other)| other.failures.iter().filter(recent).count())
-        .sum();
-    let much_more = if keeps { MUCH_MORE } else { 1 };
-    let mut nodes = state.nodes.values();
-    let another = nodes.any(|other| other.id != node && other.is_schedulable());
-    let is_proof = state.cluster_version < SEVERAL_SINCE || is_proof(state, node, &here);
-    let count = jobs.len();
-    (is_proof && count >= ENOUGH && count > much_more * elsewhere && another).then_some(jobs)
+    let mut elsewhere = others.flat_map(|(_, other)| &other.failures).filter(recent);
+    let too_many = jobs.len().div_ceil(if keeps { MUCH_MORE } else { 1 });
+    let is_blamed = elsewhere.nth(too_many - 1).is_none()
+        && state
+            .nodes
+            .values()
+            .any(|other| other.id != node && other.is_schedulable())
+        && (state.cluster_version < SEVERAL_SINCE || is_proof(state, node, &here));
+    is_blamed.then_some(jobs)
 }
 
 /// True if it is unlikely that the jobs themselves are to blame.

@@ -43,19 +43,24 @@ pub(crate) use record::{Consequence, cooling};
 pub use signs::{Watch, pace};
 pub use surroundings::Surroundings;
 
-use crate::State;
+use crate::{State, Table};
 
 /// Records by node. A persistent map, so a view shares it.
-pub type Records = OrdMap<NodeId, Arc<NodeHealth>>;
+pub type Records = Table<NodeId, NodeHealth>;
 
 /// Newest readings by node, as far as the leader heard any; by GPU. A persistent map, so a view shares it.
 pub type Telemetry = OrdMap<NodeId, Arc<Vec<GpuDigest>>>;
+
+fn unhealthy(state: &State) -> impl Iterator<Item = (&NodeId, &Arc<NodeHealth>)> {
+    let nodes = state.index.unhealthy.iter();
+    nodes.filter_map(|id| Some((id, state.health.get(id)?)))
+}
 
 /// Records whose time has come at `now_ms`: to be tested, or to be forgiven. Each is a
 /// [`ReviewHealth`](crate::Command::ReviewHealth) to propose.
 pub fn due(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
     let mut due = Vec::new();
-    for (id, health) in &state.health {
+    for (id, health) in unhealthy(state) {
         let Some(node) = state.nodes.get(id).filter(|node| !node.lost) else {
             continue;
         };
@@ -77,10 +82,8 @@ pub fn due(state: &State, now_ms: u64) -> Vec<(NodeId, Option<u16>)> {
 
 /// When something will be [`due`] next, lost nodes and GPUs in use apart.
 pub fn next_due_ms(state: &State) -> Option<u64> {
-    let records = state
-        .health
-        .values()
-        .flat_map(|health| std::iter::once(&health.machine).chain(health.gpus.values()));
+    let records = unhealthy(state)
+        .flat_map(|(_, health)| std::iter::once(&health.machine).chain(health.gpus.values()));
     records.filter_map(Health::due_ms).min()
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_types::{JobId, TaskPhase};
 
 use super::usage::Claim;
-use super::{GpuUse, Job, Reservation, Speculation, State, Tally};
+use super::{GpuUse, Indexes, Job, Reservation, Speculation, State, Tally};
 
 impl State {
     /// Builds every derived part anew from jobs, nodes and reservations.
@@ -33,6 +33,7 @@ impl State {
         for node in unwell {
             self.refresh_health(node);
         }
+        self.index = Indexes::of(self);
     }
 
     fn clear_derived(&mut self) {

@@ -11,6 +11,8 @@ mod certificates;
 mod copies;
 mod delay;
 mod derive;
+mod event;
+mod indexes;
 mod job;
 mod kind;
 mod marks;
@@ -31,6 +33,8 @@ mod shape;
 mod sharing;
 mod shift;
 mod speculation;
+mod summary;
+mod table;
 mod turns;
 mod usage;
 
@@ -54,6 +58,8 @@ pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
 pub use copies::Copies;
 pub use delay::Delay;
+pub use event::JobEvent;
+pub use indexes::{Changes, Indexes, NodeTotals};
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use kind::JobKind;
 pub use marks::KeyMarks;
@@ -71,6 +77,8 @@ pub use service::{ReplicaOf, ServiceProgress};
 pub use shape::NodeShape;
 pub(crate) use shift::Shift;
 pub use speculation::{Speculation, Stake};
+pub use summary::{Concern, JobSummary, NodeSummary};
+pub use table::{Change, Summarise, Table, Visiting, visits};
 pub use turns::Turns;
 pub(crate) use usage::Claim;
 
@@ -113,8 +121,7 @@ pub struct State {
     /// run under numbers that the backup does not know, and must not be taken for what starts now.
     pub epoch_floor: u32,
     /// Unfinished jobs.
-    #[serde(with = "persistent::map")]
-    pub jobs: OrdMap<JobId, Arc<Job>>,
+    pub jobs: Table<JobId, Job>,
     /// Jobs that wait for resources, in the order of their turn. Derived from `jobs`.
     #[serde(skip)]
     pub pending: OrdSet<PendingKey>,
@@ -128,8 +135,7 @@ pub struct State {
     #[serde(skip)]
     pub active: OrdSet<JobId>,
     /// All nodes ever seen.
-    #[serde(with = "persistent::map")]
-    pub nodes: OrdMap<NodeId, Arc<Node>>,
+    pub nodes: Table<NodeId, Node>,
     /// Node names. Derived from `nodes`.
     #[serde(skip)]
     pub node_ids: OrdMap<String, NodeId>,
@@ -160,7 +166,7 @@ pub struct State {
     #[serde(skip)]
     pub alarm: Option<String>,
     /// How GPUs and nodes are doing; nodes that there was never anything to say of have no record.
-    #[serde(default, with = "persistent::map")]
+    #[serde(default)]
     pub health: Records,
     /// What jobs that are not over held, and for what; only of those that were ever placed.
     #[serde(default, with = "persistent::map")]
@@ -264,6 +270,9 @@ pub struct State {
     /// The scripts and environments of batch jobs.
     #[serde(default)]
     pub pieces: crate::parcel::Pieces,
+    /// Deadlines, users and counts. Derived.
+    #[serde(skip)]
+    pub index: Indexes,
 }
 
 /// Index into [`State::finished_by_class`].

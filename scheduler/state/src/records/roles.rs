@@ -64,6 +64,14 @@ impl Job {
         })
     }
 
+    /// The tasks whose start timeout runs or has yet to, with their groups.
+    pub fn starting_roles(&self) -> impl Iterator<Item = (&TaskRecord, &GroupSpec)> {
+        let groups = (0u16..).zip(&self.spec.groups);
+        let timed =
+            groups.filter(|(_, group)| group.ready().is_some() || self.spec.is_awaited(group));
+        timed.flat_map(|(index, group)| self.unready(index).map(move |task| (task, group)))
+    }
+
     /// A task for which a group still waits. Once there is none, there is none for the rest of the attempt.
     pub fn awaited_by(&self, group: &GroupSpec) -> Option<&TaskRecord> {
         let mut earlier = (0u16..)

@@ -115,9 +115,9 @@ impl State {
         let shift = Shift::new(self.time_ms, now_ms);
         self.time_ms = now_ms;
         match self.cluster_version >= TERMS_SINCE {
-            true => each(&mut self.jobs, |job| {
-                keep_records(Arc::make_mut(job), shift)
-            }),
+            true => self
+                .jobs
+                .change_each(|job| keep_records(Arc::make_mut(job), shift)),
             false => self.shift_records(shift),
         }
         self.shift_timers(shift);
@@ -140,7 +140,7 @@ impl State {
     }
 
     fn shift_records(&mut self, shift: Shift) {
-        each(&mut self.jobs, |job| {
+        self.jobs.change_each(|job| {
             let job = Arc::make_mut(job);
             shift.apply(&mut job.submitted_ms);
             shift.apply(&mut job.not_before_ms);
@@ -189,14 +189,14 @@ impl State {
 
     fn shift_nodes(&mut self, shift: Shift) {
         let keeps_records = self.has_guarantees();
-        each(&mut self.nodes, |node| {
+        self.nodes.change_each(|node| {
             // Timers run from it only while the node is lost, draining or awaited.
             let is_timer = node.lost || node.drain.is_some() || !node.reason.is_empty();
             if is_timer || !keeps_records || node.since_ms > shift.now_ms {
                 shift.apply(&mut Arc::make_mut(node).since_ms);
             }
         });
-        each(&mut self.health, |health| {
+        self.health.change_each(|health| {
             Arc::make_mut(health).shift(shift);
         });
         each(&mut self.services, |service| {

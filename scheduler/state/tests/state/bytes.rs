@@ -221,7 +221,8 @@ fn states_and_finished_jobs_survive_their_bytes() {
 fn forget_later_parts(state: &mut State) {
     state.cluster_version = 4;
     state.away = Away::default();
-    state.health.clear();
+    state.health = berth_state::Table::default();
+    state.index.unhealthy.clear();
     state.accounts.clear();
     state.hours = Hours::default();
     state.queues.clear();

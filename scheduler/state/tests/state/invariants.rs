@@ -66,6 +66,12 @@ fn copy(state: &mut State) -> &mut Speculation {
 type Case = (&'static str, fn(&mut State));
 
 const CASES: &[Case] = &[
+    ("INDEXES", |s| s.index.by_user.clear()),
+    ("INDEXES", |s| s.index.nodes.used_milligpu += 1),
+    ("INDEXES", |s| {
+        Arc::make_mut(&mut job(s, 1).spec).time_limit_ms = 7
+    }),
+    ("INDEXES", |s| _ = job(s, 7).lost.insert(Rank(0))),
     ("PENDING_INDEX", |s| {
         s.pending.remove(&PendingKey {
             priority: std::cmp::Reverse(0),

@@ -7,7 +7,7 @@ use berth_state::apply::apply;
 use berth_state::health::Telemetry;
 use berth_state::query::{
     can_ever_fit, finished_view, job_view, jobs_by_state, list_jobs, matches_finished, node_view,
-    nodes_by_state, with_known_models,
+    with_known_models,
 };
 use berth_state::{Command, State};
 use berth_types::{Fault, JobFilter, JobId, JobSpec, JobState, NodeState};
@@ -212,7 +212,8 @@ fn counts_cover_every_job_and_node() {
         (JobState::Cancelled, 1),
     ];
     assert_eq!(counts, expected);
-    assert_eq!(nodes_by_state(&script.state), (1, 1, 1));
+    let nodes = script.state.index.nodes;
+    assert_eq!((nodes.ready, nodes.draining, nodes.lost), (1, 1, 1));
     let node = script.state.node_named("n1").expect("known");
     let view = node_view(&script.state, node, true, &Telemetry::new());
     assert_eq!(

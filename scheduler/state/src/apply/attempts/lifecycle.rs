@@ -92,7 +92,7 @@ impl Transition<'_> {
                 self.origin_text(start.job, step)
             )),
         );
-        self.job_event("job.started", start.job, &text);
+        self.job_event(crate::JobEvent::Started.name(), start.job, &text);
         if let Some(before) = before.filter(|_| self.state.cluster_version >= TERMS_SINCE) {
             let sizes = resized_text(before, start.placements.len());
             self.job_event("job.resized", start.job, &format!("is resized: {sizes}"));

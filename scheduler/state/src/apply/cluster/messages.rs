@@ -143,7 +143,8 @@ impl Transition<'_> {
 
     fn send(&mut self, user: &str, to: &[String], (kind, job): (&str, Option<JobId>), text: &str) {
         let at_ms = self.now();
-        let failed = job.filter(|_| kind == "job.failed" && self.state.has_guarantees());
+        let failed =
+            job.filter(|_| kind == crate::JobEvent::Failed.name() && self.state.has_guarantees());
         let failed_job = failed.and_then(|job| first_failed(self.state.job(job)?));
         for to in to {
             let is_full = self.state.outbox.waiting.len() >= MAX_MESSAGES.0;

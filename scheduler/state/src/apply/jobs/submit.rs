@@ -88,7 +88,7 @@ impl Transition<'_> {
         }
         self.state.set_waits_for(id, waits_for);
         if spec.awaited_image().is_some() {
-            self.job_event("job.importing", id, "waits for its image");
+            self.job_event(crate::JobEvent::Importing.name(), id, "waits for its image");
         }
         if spec.starts.held {
             self.hold(id, HoldCause::User, "held since it was submitted");

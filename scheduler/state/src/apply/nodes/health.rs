@@ -85,7 +85,7 @@ impl Transition<'_> {
     }
 
     fn health_of(&mut self, node: NodeId, gpu: Option<u16>) -> &mut Health {
-        let health = self.state.health.entry(node).or_default();
+        let health = self.state.health.get_or_default(node);
         Arc::make_mut(health).of_mut(gpu)
     }
 
@@ -325,7 +325,7 @@ impl Transition<'_> {
             program: known.map_or(String::new(), |job| failures::program_of(&job.spec)),
             sound: false,
         };
-        let health = self.state.health.entry(node).or_default();
+        let health = self.state.health.get_or_default(node);
         failures::note(&mut Arc::make_mut(health).failures, failure);
         self.judge(node);
     }
@@ -336,7 +336,7 @@ impl Transition<'_> {
         let usable = self.health_of(node, None).stage.is_usable();
         if let Some(jobs) = failures::blamed(self.state, node).filter(|_| usable) {
             if self.state.cluster_version < failures::KEPT_SINCE {
-                let health = self.state.health.entry(node).or_default();
+                let health = self.state.health.get_or_default(node);
                 Arc::make_mut(health).failures.clear();
             }
             let why = failures::why(self.state, &jobs);

@@ -1,0 +1,232 @@
+//! Indexes for readers and for the leader's periodic work. They follow from an entry's changes once it is applied, so `apply`
+//! itself must not read them.
+
+use std::borrow::Borrow;
+use std::sync::Arc;
+
+use berth_types::{JobId, JobState, NodeId, NodeState};
+use imbl::{OrdMap, OrdSet};
+
+use super::{Change, Concern, Job, JobSummary, NodeSummary, State};
+
+/// The records that an entry has written to, each once, by id.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Changes {
+    /// Jobs. One that came and went within the entry has neither summary.
+    pub jobs: Vec<Change<JobId, JobSummary>>,
+    /// Nodes.
+    pub nodes: Vec<Change<NodeId, NodeSummary>>,
+}
+
+/// Sums over all nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeTotals {
+    /// Nodes that take work.
+    pub ready: u32,
+    /// Nodes that are out of service only for their health.
+    pub quarantined: u32,
+    /// Nodes that drain.
+    pub draining: u32,
+    /// Lost nodes.
+    pub lost: u32,
+    /// Nodes with jobs that a drain is to evict.
+    pub evicting: u32,
+    /// Held by tasks.
+    pub used_milligpu: u64,
+    /// In service, on nodes that are not lost.
+    pub usable_milligpu: u64,
+}
+
+/// Derived from jobs, nodes and health records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Indexes {
+    /// Unfinished jobs by user.
+    pub by_user: OrdMap<Arc<str>, OrdSet<JobId>>,
+    /// How many unfinished jobs name each queue.
+    pub queue_names: OrdMap<Arc<str>, u64>,
+    /// When attempts that are not stopping reach their time limits.
+    pub deadlines: OrdSet<(u64, JobId)>,
+    /// How many jobs with an attempt are in each state.
+    pub active_by_state: OrdMap<JobState, u64>,
+    /// Elements of arrays that have yet to become jobs.
+    pub elements_left: u64,
+    /// Sums over all nodes.
+    pub nodes: NodeTotals,
+    /// How many nodes there are, by the model of their first GPU and their number of GPUs.
+    pub gpu_models: OrdMap<(Arc<str>, usize), u64>,
+    /// Nodes that are not healthy, or have a GPU that is not.
+    pub unhealthy: OrdSet<NodeId>,
+    concerns: OrdSet<(Concern, JobId)>,
+}
+
+impl Indexes {
+    pub(super) fn of(state: &State) -> Self {
+        let mut indexes = Self::default();
+        state
+            .jobs
+            .insertions()
+            .for_each(|change| indexes.on_job(&change));
+        state
+            .nodes
+            .insertions()
+            .for_each(|change| indexes.on_node(&change));
+        state
+            .health
+            .insertions()
+            .for_each(|change| indexes.on_health(&change));
+        indexes
+    }
+
+    /// The name of an index that is not as in `other`.
+    pub(crate) fn difference(&self, other: &Self) -> Option<&'static str> {
+        let parts = [
+            ("jobs by user", self.by_user == other.by_user),
+            ("deadlines", self.deadlines == other.deadlines),
+            ("concerns", self.concerns == other.concerns),
+            ("unhealthy nodes", self.unhealthy == other.unhealthy),
+            ("counts", self == other),
+        ];
+        parts
+            .into_iter()
+            .find_map(|(name, is_equal)| (!is_equal).then_some(name))
+    }
+
+    fn on_job(&mut self, change: &Change<JobId, JobSummary>) {
+        let id = change.id;
+        for (user, sign) in moves(change, |job| Some(&*job.spec.user)) {
+            match self.by_user.get_mut(user) {
+                Some(jobs) if sign > 0 || jobs.len() > 1 => include(jobs, id, sign),
+                _ if sign > 0 => _ = self.by_user.insert(user.into(), OrdSet::unit(id)),
+                _ => _ = self.by_user.remove(user),
+            }
+        }
+        for (queue, sign) in moves(change, |job| Some(&*job.spec.queue)) {
+            count(&mut self.queue_names, queue, || queue.into(), sign);
+        }
+        for (at_ms, sign) in moves(change, |job| job.deadline_ms) {
+            include(&mut self.deadlines, (at_ms, id), sign);
+        }
+        for (state, sign) in moves(change, |job| job.attempt.map(|_| job.state)) {
+            count(&mut self.active_by_state, &state, || state, sign);
+        }
+        for (left, sign) in moves(change, |job| Some(job.elements_left)) {
+            add(&mut self.elements_left, left.into(), sign);
+        }
+        for concern in Concern::ALL {
+            for (key, sign) in moves(change, |job| job.has(concern).then_some((concern, id))) {
+                include(&mut self.concerns, key, sign);
+            }
+        }
+    }
+
+    fn on_node(&mut self, change: &Change<NodeId, NodeSummary>) {
+        let totals = &mut self.nodes;
+        for (node, sign) in signed(change.before.as_ref(), change.after.as_ref()) {
+            let nodes = match node.state {
+                NodeState::Ready if node.resting => &mut totals.quarantined,
+                NodeState::Ready => &mut totals.ready,
+                NodeState::Draining => &mut totals.draining,
+                NodeState::Lost => &mut totals.lost,
+            };
+            *nodes = nodes.saturating_add_signed(sign);
+            totals.evicting = totals
+                .evicting
+                .saturating_add_signed(sign * i32::from(node.is_evicting));
+            add(&mut totals.used_milligpu, node.used_milligpu, sign);
+            add(&mut totals.usable_milligpu, node.usable_milligpu, sign);
+        }
+        for ((model, gpus), sign) in moves(change, |node| {
+            Some((&*node.spec.gpus.first()?.model, node.spec.gpus.len()))
+        }) {
+            let key: (Arc<str>, usize) = (model.into(), gpus);
+            count(&mut self.gpu_models, &key, || key.clone(), sign);
+        }
+    }
+
+    fn on_health(&mut self, change: &Change<NodeId, bool>) {
+        for (id, sign) in moves(change, |is_unhealthy| is_unhealthy.then_some(change.id)) {
+            include(&mut self.unhealthy, id, sign);
+        }
+    }
+}
+
+fn signed<T>(before: Option<T>, after: Option<T>) -> impl Iterator<Item = (T, i32)> {
+    before
+        .map(|old| (old, -1))
+        .into_iter()
+        .chain(after.map(|new| (new, 1)))
+}
+
+/// A record's old key in an index with -1, then its new one with 1. Nothing if they are equal.
+fn moves<'a, K, S, T: PartialEq>(
+    change: &'a Change<K, S>,
+    key: impl Fn(&'a S) -> Option<T>,
+) -> impl Iterator<Item = (T, i32)> {
+    let (before, after) = (
+        change.before.as_ref().and_then(&key),
+        change.after.as_ref().and_then(&key),
+    );
+    if before == after {
+        signed(None, None)
+    } else {
+        signed(before, after)
+    }
+}
+
+fn include<T: Ord + Clone>(set: &mut OrdSet<T>, key: T, sign: i32) {
+    if sign > 0 {
+        set.insert(key);
+    } else {
+        set.remove(&key);
+    }
+}
+
+fn add(sum: &mut u64, amount: u64, sign: i32) {
+    *sum = sum.saturating_add_signed(amount.cast_signed() * i64::from(sign));
+}
+
+/// Changes a count. Keys with a count of 0 are absent.
+fn count<K: Ord + Clone + Borrow<Q>, Q: Ord + ?Sized>(
+    counts: &mut OrdMap<K, u64>,
+    key: &Q,
+    owned: impl FnOnce() -> K,
+    sign: i32,
+) {
+    match counts.get_mut(key) {
+        Some(count) if sign > 0 || *count > 1 => add(count, 1, sign),
+        _ if sign > 0 => _ = counts.insert(owned(), 1),
+        _ => _ = counts.remove(key),
+    }
+}
+
+impl State {
+    /// The jobs that a concern applies to, by id.
+    pub fn jobs_with(&self, concern: Concern) -> impl Iterator<Item = &Job> {
+        let keys = self
+            .index
+            .concerns
+            .range((concern, JobId(0))..=(concern, JobId(u64::MAX)));
+        keys.filter_map(|(_, id)| self.job(*id).map(AsRef::as_ref))
+    }
+
+    pub(crate) fn track_changes(&mut self) {
+        self.jobs.track();
+        self.nodes.track();
+        self.health.track();
+    }
+
+    /// Brings the indexes up to date with what has changed since [`track_changes`](Self::track_changes).
+    pub(crate) fn index_changes(&mut self) -> Changes {
+        let (jobs, nodes) = (self.jobs.take_changes(), self.nodes.take_changes());
+        for change in &jobs {
+            self.index.on_job(change);
+        }
+        for change in &nodes {
+            self.index.on_node(change);
+        }
+        for change in &self.health.take_changes() {
+            self.index.on_health(change);
+        }
+        Changes { jobs, nodes }
+    }
+}
