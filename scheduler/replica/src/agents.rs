@@ -35,6 +35,7 @@ mod silence;
 mod speculation;
 mod standbys;
 mod standing;
+mod timers;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,9 +43,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::{JobId, NodeId, Progress, TaskInventory, TaskKey};
 
 use berth_planner::insight::{Insights, Reported};
-use berth_state::State;
 use berth_state::command::{Command, CopyNote};
 use berth_state::health::{Telemetry, Watch};
+use berth_state::{Changes, State};
 use copies::Copying;
 use intervals::Intervals;
 use notices::Notices;
@@ -52,6 +53,7 @@ use pace::Paces;
 pub(super) use session::Hello;
 use session::Session;
 use silence::Patience;
+use timers::Timers;
 
 pub(super) use host::{by_operator, is_by_check};
 pub(super) use notices::saves_first;
@@ -67,6 +69,8 @@ pub(super) struct Agents {
     named: BTreeMap<String, BTreeSet<u64>>,
     by_node: BTreeMap<NodeId, u64>,
     heard_ms: BTreeMap<NodeId, u64>,
+    /// When each node may have to be marked lost or fenced, at the earliest.
+    silences: Timers<NodeId>,
     /// When the last directive was sent. It renews the lease also of a node whose answers do not arrive.
     renewed_ms: BTreeMap<NodeId, u64>,
     dirty: BTreeSet<u64>,
@@ -89,6 +93,7 @@ pub(super) struct Agents {
     intervals: Intervals,
     copying: Copying,
     patience: Patience,
+    searches: speculation::Searches,
     census: orphans::Census,
     generations: generations::Generations,
     standbys: standbys::Standbys,
@@ -98,7 +103,10 @@ impl Agents {
     pub(super) fn new(state: &State, now_ms: u64) -> Self {
         // Nobody has reported to this leader yet: every node gets the full timeout to do so, and more after a restore.
         let known = (state.nodes.values()).filter(|node| !node.is_awaited(now_ms));
+        let mut silences = Timers::default();
+        state.nodes.keys().for_each(|node| silences.wake(*node));
         Agents {
+            silences,
             heard_ms: known.map(|node| (node.id, now_ms)).collect(),
             reported: Reported::new(now_ms),
             census: orphans::Census::new(state, now_ms),
@@ -188,6 +196,39 @@ impl Agents {
         self.dirty.insert(id);
     }
 
+    /// Wakes what depends on the records that an entry has changed, and forgets attempts and jobs that are over.
+    pub(super) fn on_changes(&mut self, changes: &Changes) {
+        for change in &changes.nodes {
+            if change.before.as_ref().map(|node| node.state)
+                != change.after.as_ref().map(|node| node.state)
+            {
+                self.silences.wake(change.id);
+            }
+        }
+        for change in &changes.jobs {
+            let Some(before) = &change.before else {
+                continue;
+            };
+            let job = change.id;
+            self.paces.on_job_changed(job);
+            self.generations.on_job_changed(job);
+            if before.attempt != change.after.as_ref().and_then(|after| after.attempt) {
+                self.reported.on_attempt_changed(job);
+                self.intervals
+                    .forget(job, before.attempt.unwrap_or_default());
+                self.meters.remove(&job);
+            }
+            if change.after.is_none() {
+                self.reported.forget(job);
+                self.paces.forget(job);
+                self.notices.forget(job);
+                self.standbys.forget(job);
+                self.progress.remove(&job);
+                self.figures.remove(&job);
+            }
+        }
+    }
+
     /// A committed command, at the leader: what agents learn from it.
     pub(super) fn on_committed(&mut self, state: &State, command: &Command, now_ms: u64) {
         match command {
@@ -245,6 +286,7 @@ impl Agents {
             Command::RegisterNode { spec, .. } => self.trim_readings(state, &spec.name),
             Command::MarkNodeLost { node, .. } | Command::FenceNode { node, .. } => {
                 self.marking.remove(node);
+                self.silences.wake(*node);
             }
             _ => {}
         }

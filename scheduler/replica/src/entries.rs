@@ -47,7 +47,7 @@ impl Replica {
             events,
             finished,
             touched,
-            ..
+            changes,
         } = apply(&mut self.state, index, entry);
         self.clock.on_applied(self.follows());
         if self.state.cluster_version > self.proposals.version {
@@ -75,7 +75,15 @@ impl Replica {
             self.on_applied_command(command, out);
             self.if_leading(|leader| leader.on_applied_command(command, result, out));
         }
-        self.if_leading(|leader| leader.agents.touch(&touched));
+        self.if_leading(|leader| {
+            leader.agents.touch(&touched);
+            leader.agents.on_changes(&changes);
+            for change in &changes.nodes {
+                leader
+                    .pools
+                    .on_node_changed(&leader.config.pools, leader.state, change);
+            }
+        });
         if has_ends {
             self.if_leading(|leader| leader.rounds.want_to_learn(leader.now_ms));
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use berth_raft::Raft;
-use berth_types::{AttemptPhase, JobId, MasterId};
+use berth_types::{JobId, MasterId};
 
 use super::agents::Agents;
 use super::answers::Changes;
@@ -43,12 +43,18 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(state: &State, now_ms: u64, term: u64, office: u8) -> Self {
+    pub(super) fn new(
+        config: &ReplicaConfig,
+        state: &State,
+        now_ms: u64,
+        term: u64,
+        office: u8,
+    ) -> Self {
         Self {
             agents: Agents::new(state, now_ms),
             rounds: Rounds::new(),
             findings: Findings::default(),
-            pools: Pools::new(now_ms),
+            pools: Pools::new(&config.pools, state, now_ms),
             services: Services::default(),
             changes: Changes::new(term, office),
             next_looked_at: JobId(0),
@@ -175,23 +181,15 @@ impl Leader<'_> {
     }
 
     fn expire_attempts(&mut self) {
-        for id in &self.state.active {
-            let Some(job) = self.state.jobs.get(id) else {
-                continue;
-            };
-            let (Some(deadline_ms), Some(attempt)) = (job.deadline_ms(), &job.attempt) else {
-                continue;
-            };
-            let stopping = matches!(attempt.phase, AttemptPhase::Stopping(_));
-            if !stopping && deadline_ms <= self.now_ms {
-                self.proposals.push(
-                    Command::ExpireAttempt {
-                        job: *id,
-                        epoch: attempt.epoch,
-                    },
-                    None,
-                );
-            }
+        let due = self
+            .state
+            .index
+            .deadlines
+            .range(..=(self.now_ms, JobId(u64::MAX)));
+        for job in due.filter_map(|(_, id)| self.state.job(*id)) {
+            let (job, epoch) = (job.id, job.epoch);
+            self.proposals
+                .push(Command::ExpireAttempt { job, epoch }, None);
         }
     }
 }

@@ -53,7 +53,13 @@ impl Replica {
                 self.versions.forget();
                 self.offices = self.offices.wrapping_add(1);
                 let term = self.raft.term();
-                self.lead = Some(Memory::new(&self.state, self.now_ms, term, self.offices));
+                self.lead = Some(Memory::new(
+                    &self.config,
+                    &self.state,
+                    self.now_ms,
+                    term,
+                    self.offices,
+                ));
             }
         }
         let now = (

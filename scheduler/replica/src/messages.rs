@@ -1,6 +1,7 @@
 //! What a leader adds to messages: it finds the jobs that have waited for long. Its shell sends them.
 
 use berth_api::{Request, Response};
+use berth_state::Concern;
 use berth_state::command::Command;
 use berth_types::messages::MessageOrder;
 use berth_types::rules::RELEASE_0_3;
@@ -12,10 +13,12 @@ use crate::leader::Leader;
 const AT_ONCE: usize = 250;
 
 impl Leader<'_> {
-    /// Goes round all jobs, a few at a time.
+    /// Goes round all jobs, a few at a time, while anybody wants notifications.
     pub(crate) fn watch_waits(&mut self) {
         let state = self.state;
-        if state.cluster_version < RELEASE_0_3 {
+        let is_wanted =
+            !state.outbox.users.is_empty() || state.jobs_with(Concern::LongWait).next().is_some();
+        if state.cluster_version < RELEASE_0_3 || !is_wanted {
             return;
         }
         let mut jobs = state.jobs.range(*self.next_looked_at..);

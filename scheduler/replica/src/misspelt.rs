@@ -19,7 +19,7 @@ pub(super) fn queue(state: &State, spec: &JobSpec) -> Result<(), Fault> {
     let known = known.chain([DEFAULT_QUEUE]);
     let near = known.filter(|known| is_slip(name, known));
     let near = near.min_by_key(|known| strsim::damerau_levenshtein(name, known));
-    let is_used = || state.jobs.values().any(|job| job.spec.queue == name);
+    let is_used = || state.index.queue_names.contains_key(name);
     match near {
         Some(near) if !state.queues.is_empty() && !is_used() => {
             let what = format!("there is no queue `{}`", name.escape_debug());

@@ -34,7 +34,7 @@ use berth_planner::policy::{Pool, is_name_of_pool, is_of_pool};
 use berth_state::command::Command;
 use berth_state::{Node, NodeShape, State};
 use leaving::Leaving;
-use members::Members;
+use members::{Members, Roster};
 use spare::LocalCheckpoints;
 
 /// Why a node drains that its pool does not need.
@@ -95,6 +95,8 @@ pub(super) struct Pools {
     /// Nodes that were asked for, by name: until when they are waited for. For ever while the provider has it in hand.
     coming: BTreeMap<String, u64>,
     leaving: Leaving,
+    /// One for each configured pool, by name.
+    rosters: BTreeMap<String, Roster>,
     refusals: BTreeMap<String, Refusals>,
     /// What a node of each pool really offers.
     seen: BTreeMap<String, Arc<NodeSpec>>,
@@ -149,8 +151,12 @@ fn pause_ms(refusals: u32) -> u64 {
 
 impl Pools {
     /// Those of a new leader.
-    pub(super) fn new(now_ms: u64) -> Self {
-        Self {
+    pub(super) fn new(configs: &[PoolConfig], state: &State, now_ms: u64) -> Self {
+        let rosters = configs
+            .iter()
+            .map(|pool| (pool.name.clone(), Roster::default()));
+        let mut pools = Self {
+            rosters: rosters.collect(),
             settled_ms: now_ms + SETTLE_MS,
             shown: BTreeMap::new(),
             targets: BTreeMap::new(),
@@ -158,7 +164,11 @@ impl Pools {
             leaving: Leaving::default(),
             refusals: BTreeMap::new(),
             seen: BTreeMap::new(),
+        };
+        for change in state.nodes.insertions() {
+            pools.on_node_changed(configs, state, &change);
         }
+        pools
     }
 
     /// As policies see them.
@@ -201,9 +211,8 @@ impl Pools {
 
     /// Looks at what real nodes offer. One that has lost a GPU does not speak for the others.
     fn look_at_nodes(&mut self, pool: &PoolConfig, state: &State) {
-        let nodes = state.nodes.values();
-        let nodes = nodes.filter(|node| !node.lost && pool.owns(node));
-        if let Some(best) = nodes.max_by_key(|node| (node.spec.gpus.len(), node.id)) {
+        let largest = self.rosters[&pool.name].by_size.last();
+        if let Some(best) = largest.and_then(|(_, id)| state.nodes.get(id)) {
             self.seen.insert(pool.name.clone(), Arc::clone(&best.spec));
         }
     }
@@ -270,7 +279,7 @@ impl Pools {
         }
         let members = self.members(pool, state, now_ms);
         let over = members.held().min(shown).saturating_sub(target);
-        spare::spare(state, &members, keep, over)
+        spare::spare(state, self.serving(pool, state), keep, over)
     }
 
     /// Brings a pool a step closer to its target.
@@ -296,7 +305,7 @@ impl Pools {
     fn welcome(&mut self, pool: &PoolConfig, state: &State) -> Vec<Step> {
         self.leaving.forget_absent(state);
         let mut steps = Vec::new();
-        let here = state.nodes.values();
+        let here = self.in_transit(state).into_values();
         for node in here.filter(|node| !node.lost && pool.owns(node)) {
             if self.leaving.has(node.name()) {
                 let late = node.drain.is_none();
@@ -333,8 +342,10 @@ impl Pools {
         if unneeded.peek().is_none() {
             return;
         }
-        let nodes = state.nodes.values();
-        let going = nodes.filter(|node| self.leaving.has(node.name()));
+        let going = self
+            .leaving
+            .names()
+            .filter_map(|name| state.node_named(name));
         let mut checkpoints = LocalCheckpoints::new(state, going.map(|node| node.id).collect());
         for node in unneeded {
             if checkpoints.release(node) {

@@ -134,19 +134,16 @@ impl Leader<'_> {
         // What has made room may have left a node idle, and its pool has to hear of that though nobody waits.
         let is_pool_due = (is_woken || rounds.room) && !self.config.pools.is_empty();
         let has_lesson = rounds.lesson_ms.is_some_and(|at| at <= now_ms);
-        let evicting = || {
-            self.state
-                .nodes
-                .values()
-                .any(|n| n.drain.as_ref().is_some_and(|d| d.evict) && !n.jobs.is_empty())
+        let may_grow = || {
+            let mut borrowers = self.state.jobs_with(berth_state::Concern::MayGrow);
+            borrowers.any(|job| self.state.resizable.contains(&job.id))
         };
-        let may_grow = |id: &JobId| self.state.job(*id).is_some_and(|job| may_borrow_more(job));
         let work = || {
             !self.state.pending.is_empty()
                 || !self.state.reservations.is_empty()
                 || !self.state.next_specs.is_empty()
-                || self.state.resizable.iter().any(may_grow)
-                || evicting()
+                || may_grow()
+                || self.state.index.nodes.evicting > 0
                 || is_woken && !self.state.active.is_empty()
                 || is_pool_due
                 || has_lesson
@@ -268,12 +265,4 @@ impl Leader<'_> {
         }
         propose(part);
     }
-}
-
-fn may_borrow_more(job: &berth_state::Job) -> bool {
-    let size = job.attempt.as_ref().map_or(0, |attempt| attempt.size());
-    job.borrows()
-        && job
-            .only_gang()
-            .is_some_and(|group| size < group.max_workers as usize)
 }

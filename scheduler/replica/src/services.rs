@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_api::{GatewayReport, Response, WhyView};
 use berth_state::command::{Command, ServiceOrder};
-use berth_state::{Job, query};
+use berth_state::{Concern, Job, query};
 use berth_types::{AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceView};
 
 use crate::leader::Leader;
@@ -54,6 +54,10 @@ impl Leader<'_> {
         });
         self.end_drains();
         self.scale_services();
+        let has_reservations = state
+            .windows
+            .values()
+            .any(|window| now_ms < window.until_ms);
         let services = state
             .served
             .values()
@@ -68,19 +72,21 @@ impl Leader<'_> {
                 self.proposals
                     .push(Command::Serve(ServiceOrder::Expire(job.id)), None);
             }
-            for command in state
-                .replicas_of(service)
-                .filter_map(|replica| reservations::vacate(state, replica, now_ms))
-            {
-                self.proposals.push(command, None);
+            if has_reservations {
+                for command in state
+                    .replicas_of(service)
+                    .filter_map(|replica| reservations::vacate(state, replica, now_ms))
+                {
+                    self.proposals.push(command, None);
+                }
             }
-            for order in state
-                .replicas_of(service)
-                .filter(|replica| !self.services.passed.contains(&(replica.id, replica.epoch)))
-                .filter_map(|replica| too_slow(replica, now_ms))
-            {
-                self.proposals.push(Command::Serve(order), None);
-            }
+        }
+        for order in state
+            .jobs_with(Concern::ReplicaStart)
+            .filter(|replica| !self.services.passed.contains(&(replica.id, replica.epoch)))
+            .filter_map(|replica| too_slow(replica, now_ms))
+        {
+            self.proposals.push(Command::Serve(order), None);
         }
     }
 

@@ -59,7 +59,9 @@ impl State {
     /// Every broken invariant, up to a few.
     pub fn check(&self) -> Result<(), Vec<Violation>> {
         let mut report = Report::default();
-        derived::check(self, &mut report);
+        let mut rebuilt = self.clone();
+        rebuilt.rebuild_derived();
+        derived::check(self, &rebuilt, &mut report);
         capacity::check(self, &mut report);
         gang::check(self, &mut report);
         generations::check(self, &mut report);
@@ -76,7 +78,7 @@ impl State {
         keys::check(self, &mut report);
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);
-        order::check(self, &mut report);
+        order::check(self, &rebuilt, &mut report);
         orphans::check(self, &mut report);
         outbox::check(self, &mut report);
         pods::check(self, &mut report);

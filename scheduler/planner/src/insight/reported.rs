@@ -7,7 +7,7 @@
 //! All of it is the memory of one leader. The next one knows a running job again after two measurements' time, and a waiting
 //! one after it has run again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{Attempt, BatchReport, Epoch, JobId, MILLI, Rank, StepTimes, TaskProgress};
@@ -36,6 +36,8 @@ pub struct Reported {
     /// Attempts that started before were not seen to start.
     since_ms: u64,
     jobs: BTreeMap<JobId, Known>,
+    /// Those whose insight may be outdated: they have reported, have a new attempt, or are starting.
+    stale: BTreeSet<JobId>,
     speeds: Speeds,
     insights: Insights,
 }
@@ -109,6 +111,7 @@ impl Reported {
             return;
         }
         let known = self.jobs.entry(job.id).or_default();
+        self.stale.insert(job.id);
         if job.generation().is_some_and(|own| own.is_forming) {
             return;
         }
@@ -132,34 +135,42 @@ impl Reported {
         }
     }
 
-    /// What policies may know now.
+    /// An attempt of a job has begun or ended.
+    pub fn on_attempt_changed(&mut self, job: JobId) {
+        if self.jobs.contains_key(&job) {
+            self.stale.insert(job);
+        }
+    }
+
+    /// A job is over.
+    pub fn forget(&mut self, job: JobId) {
+        if self.jobs.remove(&job).is_some() {
+            self.stale.remove(&job);
+            self.insights.remove(&job);
+        }
+    }
+
+    /// What policies may know now. The entries of unchanged jobs are shared with the previous result.
     pub fn insights(&mut self, now_ms: u64, state: &State) -> Insights {
-        let insights = &mut self.insights;
-        self.jobs.retain(|id, _| {
-            let is_there = state.jobs.contains_key(id);
-            if !is_there {
-                insights.remove(id);
+        if !self.jobs.is_empty() && self.speeds.look(state) {
+            for (id, known) in &mut self.jobs {
+                (known.speed, known.is_news) = (None, true);
+                self.stale.insert(*id);
             }
-            is_there
-        });
-        if self.jobs.is_empty() {
-            return Insights::new();
         }
-        let has_changed = self.speeds.look(state);
-        for (id, known) in &mut self.jobs {
-            let Some(job) = state.jobs.get(id) else {
-                continue;
+        self.stale.retain(|id| {
+            let (Some(known), Some(job)) = (self.jobs.get_mut(id), state.job(*id)) else {
+                return false;
             };
-            if has_changed {
-                known.speed = None;
-            }
             let is_starting = known.is_starting(now_ms, job);
-            if known.is_news || has_changed || is_starting != known.is_starting {
+            if known.is_news || is_starting != known.is_starting {
                 (known.is_news, known.is_starting) = (false, is_starting);
-                insights.insert(*id, Arc::new(known.insight(job, &self.speeds)));
+                self.insights
+                    .insert(*id, Arc::new(known.insight(job, &self.speeds)));
             }
-        }
-        insights.clone()
+            is_starting
+        });
+        self.insights.clone()
     }
 }
 

@@ -47,13 +47,10 @@ impl Speeds {
 
     /// Which models there are now. True if that or their speeds have changed.
     pub(super) fn look(&mut self, state: &State) -> bool {
+        // Sizes ascend, so the largest node of each model stays.
         let mut there: BTreeMap<&str, u32> = BTreeMap::new();
-        for node in state.nodes.values() {
-            if let Some(gpu) = node.spec.gpus.first() {
-                let gpus = u32::try_from(node.spec.gpus.len()).unwrap_or(u32::MAX);
-                let most = there.entry(&gpu.model).or_default();
-                *most = gpus.max(*most);
-            }
+        for (model, gpus) in state.index.gpu_models.keys() {
+            there.insert(model, u32::try_from(*gpus).unwrap_or(u32::MAX));
         }
         let known = self.models.iter().map(|(name, (gpus, _))| (&**name, *gpus));
         let is_same = known.eq(there.iter().map(|(name, gpus)| (*name, *gpus)));

@@ -21,6 +21,8 @@ const AGAIN_MS: u64 = 60_000;
 pub(super) struct Copying {
     /// Jobs that may lack a copy.
     due: BTreeSet<JobId>,
+    /// Nodes to compare with the log again: they keep copies, or it lacks their address.
+    keepers: BTreeSet<NodeId>,
     /// One for each job at a time.
     orders: BTreeMap<JobId, Order>,
     /// Nodes that could not take a job's checkpoint, and until when they are left alone.
@@ -97,9 +99,10 @@ impl Leader<'_> {
     pub(crate) fn compare_all_copies(&mut self) {
         let jobs = self.state.copies.keys().map(|key| key.job);
         self.agents.copying.due.extend(jobs);
-        let ids: Vec<u64> = self.agents.by_node.values().copied().collect();
-        for id in ids {
-            self.compare_copies(id);
+        for node in std::mem::take(&mut self.agents.copying.keepers) {
+            if let Some(&id) = self.agents.by_node.get(&node) {
+                self.compare_copies(id);
+            }
         }
     }
 
@@ -112,7 +115,11 @@ impl Leader<'_> {
         let (Some(node), Some(store)) = (session.node, &mut session.copy_store) else {
             return;
         };
-        if state.copy_stores.get(&node).map_or("", |known| &**known) != store.address {
+        let has_moved = state.copy_stores.get(&node).map_or("", |known| &**known) != store.address;
+        if has_moved || !store.copies.is_empty() {
+            self.agents.copying.keepers.insert(node);
+        }
+        if has_moved {
             let note = CopyNote::Served(store.address.clone());
             proposals.push(Command::RecordCopy { node, note }, None);
         }

@@ -63,8 +63,6 @@ impl Leader<'_> {
     }
 
     pub(crate) fn propose_figures(&mut self) {
-        let state = self.state;
-        (self.agents.figures).retain(|job, _| state.jobs.contains_key(job));
         self.propose_figures_of(Vec::from_iter(self.agents.figures.keys().copied()));
     }
 

@@ -3,11 +3,13 @@
 //! The log has every step of a change. Agents repeat what tasks have said, so a new leader goes on where the old one was.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use berth_state::command::{Command, RegroupOrder, RegroupStep};
-use berth_state::{Job, Node, State};
+use berth_state::{Concern, Job, Node, State};
 use berth_types::{
-    Attempt, AttemptPhase, Generation, GenerationOrder, JobId, Membership, Rank, TaskKey, TaskPhase,
+    Attempt, AttemptPhase, Epoch, Generation, GenerationOrder, JobId, Membership, Rank, TaskKey,
+    TaskPhase,
 };
 
 use super::session::Session;
@@ -27,9 +29,26 @@ pub(super) struct Generations {
     said: BTreeMap<TaskKey, Membership>,
     /// Jobs to look at.
     due: BTreeSet<JobId>,
+    /// Jobs to look at after the next tick: they have changed, or their last step may be refused.
+    unsettled: BTreeSet<JobId>,
+}
+
+fn tasks_of(job: JobId) -> RangeInclusive<TaskKey> {
+    let key = |bound: u32| TaskKey {
+        job,
+        epoch: Epoch(bound),
+        rank: Rank(bound),
+    };
+    key(0)..=key(u32::MAX)
 }
 
 impl Generations {
+    pub(super) fn on_job_changed(&mut self, job: JobId) {
+        if self.said.range(tasks_of(job)).next().is_some() {
+            self.unsettled.insert(job);
+        }
+    }
+
     pub(super) fn look_at(&mut self, job: JobId) {
         self.due.insert(job);
     }
@@ -180,6 +199,7 @@ impl Leader<'_> {
                 attempt.and_then(|attempt| self.agents.generations.next_step(job, attempt))
             {
                 self.proposals.push(order(job, step), None);
+                self.agents.generations.unsettled.insert(id);
             }
         }
     }
@@ -188,24 +208,22 @@ impl Leader<'_> {
     pub(crate) fn watch_generations(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms.max(self.state.time_ms));
         let generations = &mut self.agents.generations;
-        generations.said.retain(|key, _| {
-            let attempt = state.job(key.job).and_then(|job| job.attempt.as_ref());
-            let task = attempt
-                .filter(|a| a.epoch == key.epoch)
-                .and_then(|a| a.tasks.get(key.rank.0 as usize));
+        for id in std::mem::take(&mut generations.unsettled) {
+            let attempt = state.job(id).and_then(|job| job.attempt.as_ref());
             let is_forming = attempt
                 .and_then(|a| a.generation.as_ref())
                 .is_some_and(|own| own.is_forming);
-            task.is_some_and(|task| is_forming || !matches!(task.phase, TaskPhase::Ended { .. }))
-        });
-        let jobs = BTreeSet::from_iter(generations.said.keys().map(|key| key.job));
-        generations.due.extend(jobs);
-        for job in state.resizable.iter().filter_map(|id| state.job(*id)) {
-            let runs = job
-                .attempt
-                .as_ref()
-                .is_some_and(|a| a.phase == AttemptPhase::Running);
-            let Some(own) = job.generation().filter(|_| runs) else {
+            let over = generations.said.extract_if(tasks_of(id), |key, _| {
+                let task = attempt
+                    .filter(|a| a.epoch == key.epoch)
+                    .and_then(|a| a.tasks.get(key.rank.0 as usize));
+                task.is_none_or(|task| !is_forming && matches!(task.phase, TaskPhase::Ended { .. }))
+            });
+            over.for_each(drop);
+            generations.look_at(id);
+        }
+        for job in state.jobs_with(Concern::Regrouping) {
+            let Some(own) = job.generation() else {
                 continue;
             };
             if are_overdue(job, own, now_ms) {

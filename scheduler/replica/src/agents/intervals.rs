@@ -43,9 +43,8 @@ impl Intervals {
         changed
     }
 
-    pub(super) fn retain(&mut self, is_current: impl Fn(JobId, Epoch) -> bool) {
-        self.by_attempt
-            .retain(|(job, epoch), _| is_current(*job, *epoch));
+    pub(super) fn forget(&mut self, job: JobId, epoch: Epoch) {
+        self.by_attempt.remove(&(job, epoch));
     }
 
     fn choose(&mut self, state: &State, job: &Job, attempt: &Attempt) -> u64 {

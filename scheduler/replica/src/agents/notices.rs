@@ -37,6 +37,10 @@ pub(super) struct Notices {
 }
 
 impl Notices {
+    pub(super) fn forget(&mut self, job: JobId) {
+        self.saved_ms.remove(&job);
+    }
+
     /// What the tasks of an attempt that is being evicted are told first; `None` if there is nothing more to wait for.
     pub(super) fn of(
         &mut self,
@@ -80,9 +84,9 @@ impl Notices {
 
 impl Agents {
     pub(super) fn on_saved(&mut self, state: &State, job: JobId, epoch: Epoch, now_ms: u64) {
-        self.notices.saved_ms.insert(job, now_ms);
-        if let Some(job) = state.job(job)
-            && let Some(attempt) = job.attempt.as_ref().filter(|a| a.epoch == epoch)
+        let Some(job) = state.job(job) else { return };
+        self.notices.saved_ms.insert(job.id, now_ms);
+        if let Some(attempt) = job.attempt.as_ref().filter(|a| a.epoch == epoch)
             && self.intervals.review(state, job, attempt)
         {
             self.touched.extend(live_nodes(attempt));
@@ -138,9 +142,7 @@ impl Leader<'_> {
         let (state, now_ms) = (self.state, self.now_ms);
         self.agents.begin_notices(state, now_ms);
         let notices = &mut self.agents.notices;
-        notices
-            .saved_ms
-            .retain(|job, _| state.jobs.contains_key(job));
+
         let is_current = |job: JobId, epoch: Epoch| {
             let attempt = state.job(job).and_then(|job| job.attempt.as_ref());
             attempt.is_some_and(|attempt| attempt.epoch == epoch)
@@ -148,7 +150,6 @@ impl Leader<'_> {
         notices
             .until_ms
             .retain(|(job, epoch), _| is_current(*job, *epoch));
-        self.agents.intervals.retain(is_current);
         let notices = &self.agents.notices;
         let up = notices.until_ms.iter();
         let up: Vec<(JobId, Epoch)> = up

@@ -19,6 +19,7 @@ use berth_types::{
 };
 
 use super::Agents;
+use super::timers::Timers;
 use crate::leader::Leader;
 use crate::pace::{Beat, Change, Gang, Thresholds};
 use berth_state::command::{Command, PaceNote, Straggling};
@@ -42,6 +43,8 @@ const POINTS: u32 = 500;
 #[derive(Default)]
 pub(super) struct Paces {
     attempts: BTreeMap<JobId, Pace>,
+    /// When each is looked at next.
+    looks: Timers<JobId>,
     /// What hosts take from their tasks.
     hosts: BTreeMap<NodeId, HostLoad>,
     /// Nodes that slow several jobs down, as told.
@@ -104,6 +107,7 @@ impl Paces {
             *pace = new();
         }
         pace.beat.hear(now_ms, key.rank, said);
+        self.looks.wake(key.job);
         pace.steps.insert(key.rank, (said.step, said.step_us));
         if said.balances {
             pace.balancing.insert(key.rank);
@@ -113,14 +117,24 @@ impl Paces {
         }
     }
 
+    pub(super) fn on_job_changed(&mut self, job: JobId) {
+        if self.attempts.contains_key(&job) {
+            self.looks.wake(job);
+        }
+    }
+
+    pub(super) fn forget(&mut self, job: JobId) {
+        self.care.remove(&job);
+    }
+
     pub(super) fn on_host_load(&mut self, node: NodeId, load: HostLoad) {
         self.hosts.insert(node, load);
     }
 
-    /// Nodes that have come to slow several jobs down, and how many.
-    fn blame_nodes(&mut self, state: &State) -> Vec<(NodeId, usize)> {
+    /// Nodes that have come to slow several jobs down, and how many. Every slow job is among those that are `due`.
+    fn blame_nodes(&mut self, state: &State, due: &[JobId]) -> Vec<(NodeId, usize)> {
         let mut jobs: BTreeMap<NodeId, BTreeSet<JobId>> = BTreeMap::new();
-        for (id, pace) in &self.attempts {
+        for (id, pace) in due.iter().filter_map(|id| self.attempts.get_key_value(id)) {
             let slow = pace.gang.slow().filter(|slow| slow.cause.is_of_node());
             for node in slow.filter_map(|slow| node_of(state.job(*id)?, slow.rank?)) {
                 jobs.entry(node).or_default().insert(*id);
@@ -155,16 +169,17 @@ impl Leader<'_> {
         pace.steps.iter().map(one).collect()
     }
 
-    /// Looks at the pace of every attempt, and does what there is to do about it.
+    /// Looks at the attempts that have reported, changed or gone silent, and does what there is to do about them.
     pub(crate) fn watch_pace(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
         let mut paces = std::mem::take(&mut self.agents.paces);
-        paces.care.retain(|id, _| state.jobs.contains_key(id));
-        paces.attempts.retain(|id, pace| {
-            is_current(state, *id, pace.epoch) && is_steady(state, *id, pace.generation)
-        });
-        for (id, pace) in &mut paces.attempts {
-            let Some(job) = state.jobs.get(id) else {
+        let due = paces.looks.take_due(now_ms);
+        for id in &due {
+            let pace = paces.attempts.get_mut(id).filter(|pace| {
+                is_current(state, *id, pace.epoch) && is_steady(state, *id, pace.generation)
+            });
+            let (Some(pace), Some(job)) = (pace, state.job(*id)) else {
+                paces.attempts.remove(id);
                 continue;
             };
             let hosts = &paces.hosts;
@@ -199,12 +214,13 @@ impl Leader<'_> {
             if let Some(command) = pace.book(now_ms, *id) {
                 self.proposals.push(command, None);
             }
+            paces.looks.set(*id, pace.next_look_ms(care));
             // Last, because nothing is told of an attempt that ends.
             if let Some(bundle) = bundle.flatten() {
                 self.proposals.push(self.rounds.plan_of(bundle), None);
             }
         }
-        for (node, jobs) in paces.blame_nodes(state) {
+        for (node, jobs) in paces.blame_nodes(state, &due) {
             let text = format!("{jobs} jobs have stragglers on this node");
             let (sign, points) = (Sign::SlowsJobs, POINTS);
             let evidence = Evidence::Sign { sign, points, text };
@@ -220,6 +236,20 @@ impl Leader<'_> {
 }
 
 impl Pace {
+    /// When time alone may change something. An attempt in trouble is looked at on every tick.
+    fn next_look_ms(&self, care: &Care) -> u64 {
+        if self.hang.is_some()
+            || self.coming.is_some()
+            || care.is_measuring()
+            || self.gang.slow().next().is_some()
+        {
+            return 0;
+        }
+        self.beat
+            .hangs_from_ms()
+            .min(self.booked_ms + BOOK_EVERY_MS)
+    }
+
     fn told(&self, job: JobId, (note, text): Note) -> Command {
         let epoch = self.epoch;
         Command::RecordPace {

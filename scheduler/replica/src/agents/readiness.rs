@@ -1,10 +1,10 @@
 //! Agents check replicas and roles, and the log has what they find.
 
 use berth_state::command::{Command, ServiceOrder};
-use berth_state::{Job, ports_of};
+use berth_state::{Concern, Job, ports_of};
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS};
 use berth_types::units::exact_duration;
-use berth_types::{AttemptPhase, Check, CheckOrder, NodeId, Rank, Readiness, TaskKey, TaskPhase};
+use berth_types::{Check, CheckOrder, NodeId, Rank, Readiness, TaskKey, TaskPhase};
 
 use super::session::Session;
 use crate::launch::check_at;
@@ -58,26 +58,15 @@ pub(super) fn order_checks(job: &Job, node: NodeId, session: &mut Session) -> bo
 impl Leader<'_> {
     /// Ends the attempts with a role that has had all the time for its start.
     pub(crate) fn expire_role_starts(&mut self) {
-        let state = self.state;
-        for job in state.active.iter().filter_map(|id| state.job(*id)) {
-            if job.spec.has_roles()
-                && let Some(order) = self.late_role(job)
-            {
+        for job in self.state.jobs_with(Concern::RoleStart) {
+            if let Some(order) = self.late_role(job) {
                 self.proposals.push(Command::Serve(order), None);
             }
         }
     }
 
     fn late_role(&self, job: &Job) -> Option<ServiceOrder> {
-        job.attempt
-            .as_ref()
-            .filter(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))?;
-        let groups = (0u16..).zip(&job.spec.groups);
-        let timed =
-            groups.filter(|(_, group)| group.ready().is_some() || job.spec.is_awaited(group));
-        let mut tasks =
-            timed.flat_map(|(index, group)| job.unready(index).map(move |task| (task, group)));
-        tasks.find_map(|(task, group)| {
+        job.starting_roles().find_map(|(task, group)| {
             let TaskPhase::Running { since_ms } = task.phase else {
                 return None;
             };

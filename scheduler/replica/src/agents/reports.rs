@@ -105,13 +105,14 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
-        if let Some(node) = session.node {
-            self.agents.heard_ms.insert(node, self.now_ms);
-        }
+
         // A busy agent renews its lease by what it is told anyway; an idle one needs an answer.
         if report.events.is_empty() || session.sent_ms + 500 <= self.now_ms {
             session.answer_due = true;
             self.agents.dirty.insert(id);
+        }
+        if let Some(node) = session.node {
+            self.hear_node(node);
         }
         self.take_events(id, report.events);
         self.register_if_clean(id);
@@ -332,11 +333,7 @@ impl Leader<'_> {
 
     /// Puts the progress that changed into the log, as one entry for all jobs.
     pub(crate) fn propose_progress(&mut self) {
-        let agents = &mut *self.agents;
-        agents
-            .progress
-            .retain(|job, _| self.state.jobs.contains_key(job));
-        let changed = std::mem::take(&mut agents.progress_changed);
+        let changed = std::mem::take(&mut self.agents.progress_changed);
         self.propose_progress_of(changed);
     }
 

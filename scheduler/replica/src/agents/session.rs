@@ -186,7 +186,7 @@ impl Leader<'_> {
 
     /// This session now speaks for the node; an older one is closed.
     fn adopt_session(&mut self, node: NodeId, id: u64, out: &mut Vec<Effect>) {
-        self.agents.heard_ms.insert(node, self.now_ms);
+        self.hear_node(node);
         if let Some(old) = self
             .agents
             .by_node
@@ -240,7 +240,7 @@ impl Leader<'_> {
         let Some(node) = self.state.node_ids.get(name).copied() else {
             return;
         };
-        self.agents.heard_ms.insert(node, self.now_ms);
+        self.hear_node(node);
         let newest = self.agents.named.get(name).and_then(BTreeSet::last);
         let Some(id) = newest.copied() else { return };
         let Some(session) = self.agents.sessions.get_mut(&id) else {

@@ -1,6 +1,6 @@
 //! Nodes that say nothing: lost after a while, fenced once their lease is certainly over, and waited for as long as that is worth it.
 
-use berth_types::JobId;
+use berth_types::{JobId, NodeId};
 
 use crate::leader::Leader;
 use berth_planner::Elsewhere;
@@ -30,45 +30,65 @@ pub(super) struct Patience {
 }
 
 impl Leader<'_> {
+    /// A node's agent has spoken.
+    pub(super) fn hear_node(&mut self, node: NodeId) {
+        let fence_ms = self.config.lease_ms + self.config.fence_margin_ms;
+        self.agents.heard_ms.insert(node, self.now_ms);
+        self.agents.silences.set(
+            node,
+            self.now_ms + fence_ms.min(self.config.node_timeout_ms),
+        );
+    }
+
     /// Finds nodes that were silent for too long, and lost ones whose lease is certainly over.
     pub(crate) fn watch_nodes(&mut self) {
-        let agents = &mut *self.agents;
-        for (id, node) in &self.state.nodes {
-            if agents.marking.contains(id) {
-                continue;
-            }
-            // After a restore a node has time to report, unless an operator wants its jobs moved.
-            if !agents.heard_ms.contains_key(id)
-                && !node.drain.as_ref().is_some_and(|drain| drain.evict)
-                && (node.is_awaited(self.now_ms) || agents.census.unheard.contains(id))
-            {
-                continue;
-            }
-            let heard = *agents.heard_ms.entry(*id).or_insert(self.now_ms);
-            let silent = self.now_ms.saturating_sub(heard);
-            let renewed = || agents.renewed_ms.get(id).map_or(heard, |ms| heard.max(*ms));
-            if !node.lost && silent >= self.config.node_timeout_ms {
-                let reason = format!(
-                    "no heartbeat from its agent for {:.1} s",
-                    silent as f64 / 1000.0
-                );
-                self.proposals
-                    .push(Command::MarkNodeLost { node: *id, reason }, None);
-                agents.marking.insert(*id);
-            } else if node.lost
-                && !node.fenced
-                && self.now_ms >= renewed() + self.config.lease_ms + self.config.fence_margin_ms
-            {
-                self.proposals.push(
-                    Command::FenceNode {
-                        node: *id,
-                        by_operator: false,
-                    },
-                    None,
-                );
-                agents.marking.insert(*id);
+        for node in self.agents.silences.take_due(self.now_ms) {
+            if let Some(at_ms) = self.watch_node(node) {
+                self.agents.silences.set(node, at_ms);
             }
         }
+    }
+
+    /// Returns when to look again; `None` if only an entry can change anything.
+    fn watch_node(&mut self, id: NodeId) -> Option<u64> {
+        let (agents, now_ms) = (&mut *self.agents, self.now_ms);
+        let node = self.state.nodes.get(&id)?;
+        if agents.marking.contains(&id) || node.lost && node.fenced {
+            return None;
+        }
+        // After a restore a node has time to report, unless an operator wants its jobs moved.
+        if !agents.heard_ms.contains_key(&id)
+            && !node.drain.as_ref().is_some_and(|drain| drain.evict)
+            && (node.is_awaited(now_ms) || agents.census.unheard.contains(&id))
+        {
+            return Some(now_ms);
+        }
+        let heard_ms = *agents.heard_ms.entry(id).or_insert(now_ms);
+        let due_ms = if node.lost {
+            let renewed_ms = agents
+                .renewed_ms
+                .get(&id)
+                .map_or(heard_ms, |ms| heard_ms.max(*ms));
+            renewed_ms + self.config.lease_ms + self.config.fence_margin_ms
+        } else {
+            heard_ms.saturating_add(self.config.node_timeout_ms)
+        };
+        if now_ms < due_ms {
+            return Some(due_ms);
+        }
+        let command = if node.lost {
+            Command::FenceNode {
+                node: id,
+                by_operator: false,
+            }
+        } else {
+            let silent_s = (now_ms - heard_ms) as f64 / 1000.0;
+            let reason = format!("no heartbeat from its agent for {silent_s:.1} s");
+            Command::MarkNodeLost { node: id, reason }
+        };
+        self.proposals.push(command, None);
+        agents.marking.insert(id);
+        None
     }
 
     /// Lets jobs start anew that have waited for a lost node for as long as that was cheaper, if they can, or if others can use what

@@ -6,7 +6,7 @@
 use std::cell::{LazyCell, RefCell};
 
 use berth_types::units::counted;
-use berth_types::{Attempt, AttemptPhase, Epoch, JobId, Rank, TaskKey, TaskPhase, TaskRecord};
+use berth_types::{Attempt, Epoch, JobId, Rank, TaskKey, TaskPhase, TaskRecord};
 
 use super::session::Session;
 use crate::launch;
@@ -16,7 +16,22 @@ use crate::pace::Late;
 use berth_planner::{Spare, free_places, spare_places};
 use berth_state::apply::check_place;
 use berth_state::command::{Command, SpeculationChange, SpeculationOrder};
-use berth_state::{Job, Node, Speculation, Stake, State};
+use berth_state::{Concern, Job, Node, Speculation, Stake, State};
+
+/// A search for a place reads every node. The pause after one that fails is a millisecond for so many nodes, which is less than a
+/// tick up to 1,000 nodes.
+const NODES_PER_MS: u64 = 5;
+
+/// When the next search for a place may begin.
+#[derive(Default)]
+pub(super) struct Searches {
+    stragglers_ms: u64,
+    lost_tasks_ms: u64,
+}
+
+fn next_search_ms(state: &State, now_ms: u64) -> u64 {
+    now_ms + state.nodes.len() as u64 / NODES_PER_MS
+}
 
 /// Copies that hold resources on a node, with their jobs and attempts.
 pub(super) fn copies_on<'a>(
@@ -95,52 +110,59 @@ impl Leader<'_> {
     /// somebody has come to wait for. One at a time: the next one sees what the log made of it.
     pub(crate) fn watch_stragglers(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
-        let asks = |job: &&Job| job.spec.speculation == Some(true);
-        let jobs = state.active.iter().filter_map(|id| state.job(*id));
-        let jobs = jobs.map(AsRef::as_ref).filter(asks);
-        // Looked at once, and only if anybody needs it: on a large cluster that takes long.
-        let spare = LazyCell::new(|| RefCell::new(spare_places(state, now_ms)));
-        let command = jobs
+        if now_ms < self.agents.searches.stragglers_ms {
+            return;
+        }
+        let spare = LazyCell::new(|| {
+            self.agents.searches.stragglers_ms = next_search_ms(state, now_ms);
+            RefCell::new(spare_places(state, now_ms))
+        });
+        let command = state
+            .jobs_with(Concern::Stragglers)
             .filter_map(|job| Some((job, job.attempt.as_deref()?)))
-            .filter(|(_, attempt)| attempt.phase == AttemptPhase::Running)
             .find_map(|(job, attempt)| {
                 give_way(state, job, attempt, &spare)
                     .or_else(|| copy_late(now_ms, state, job, attempt, &spare))
             });
         if let Some(command) = command {
+            self.agents.searches.stragglers_ms = 0;
             self.proposals.push(command, None);
         }
     }
 
     /// Has tasks that were lost with their nodes run elsewhere while the others of their attempt go on. One at a time, too.
     pub(crate) fn replace_lost_tasks(&mut self) {
-        let state = self.state;
-        let free = LazyCell::new(|| RefCell::new(free_places(state)));
-        let jobs = state.active.iter().filter_map(|id| state.job(*id));
-        let command = (jobs
-            .map(AsRef::as_ref)
-            .filter(|job: &&Job| !job.lost.is_empty()))
-        .filter_map(|job| Some((job, job.attempt.as_deref()?)))
-        .filter(|(_, attempt)| attempt.phase == AttemptPhase::Running)
-        .find_map(|(job, attempt)| {
-            // One that is being stopped still holds its place.
-            let has_copy = |rank: &&Rank| {
-                let copy = state.speculation(job.id, **rank);
-                copy.is_some_and(Speculation::is_live)
-            };
-            job.lost
-                .iter()
-                .filter(|rank| !has_copy(rank))
-                .find_map(|rank| {
-                    let task = attempt.tasks.get(rank.0 as usize)?;
-                    let place = free.borrow_mut().place(job, attempt, &task.placement)?;
-                    check_place(state, job, &place).ok()?;
-                    let because = "its node was lost".to_owned();
-                    let start = SpeculationChange::Start(place);
-                    Some(order(job.id, attempt.epoch, start, because))
-                })
+        let (state, now_ms) = (self.state, self.now_ms);
+        if now_ms < self.agents.searches.lost_tasks_ms {
+            return;
+        }
+        let free = LazyCell::new(|| {
+            self.agents.searches.lost_tasks_ms = next_search_ms(state, now_ms);
+            RefCell::new(free_places(state))
         });
+        let command = state
+            .jobs_with(Concern::LostTasks)
+            .filter_map(|job| Some((job, job.attempt.as_deref()?)))
+            .find_map(|(job, attempt)| {
+                // One that is being stopped still holds its place.
+                let has_copy = |rank: &&Rank| {
+                    let copy = state.speculation(job.id, **rank);
+                    copy.is_some_and(Speculation::is_live)
+                };
+                job.lost
+                    .iter()
+                    .filter(|rank| !has_copy(rank))
+                    .find_map(|rank| {
+                        let task = attempt.tasks.get(rank.0 as usize)?;
+                        let place = free.borrow_mut().place(job, attempt, &task.placement)?;
+                        check_place(state, job, &place).ok()?;
+                        let because = "its node was lost".to_owned();
+                        let start = SpeculationChange::Start(place);
+                        Some(order(job.id, attempt.epoch, start, because))
+                    })
+            });
         if let Some(command) = command {
+            self.agents.searches.lost_tasks_ms = 0;
             self.proposals.push(command, None);
         }
     }

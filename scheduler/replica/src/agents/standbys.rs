@@ -47,6 +47,10 @@ pub(super) struct Told {
 }
 
 impl Standbys {
+    pub(super) fn forget(&mut self, job: JobId) {
+        self.imports.remove(&job);
+    }
+
     /// What a node may import for a job.
     fn imports_on(&self, state: &State, node: NodeId, id: JobId) -> Option<&Arc<Imports>> {
         let (imports, node) = (self.imports.get(&id)?, state.nodes.get(&node)?);
@@ -256,7 +260,6 @@ impl Leader<'_> {
         let (state, now_ms) = (self.state, self.now_ms);
         let agents = &mut *self.agents;
         let standbys = &mut agents.standbys;
-        standbys.imports.retain(|id, _| state.jobs.contains_key(id));
         standbys
             .lingering
             .retain(|_, since_ms| now_ms < *since_ms + 2 * LINGER_MS);

@@ -84,9 +84,7 @@ impl Leader<'_> {
     /// Of the attempts that are due: all the time where a queue's limit for idle GPUs is near.
     pub(crate) fn propose_usage(&mut self) {
         let (state, now_ms) = (self.state, self.now_ms);
-        self.agents
-            .meters
-            .retain(|job, _| state.active.contains(job));
+
         let is_due = |id: &JobId, meter: &Meter| {
             let job = state.job(*id)?;
             let limit_ms = state
@@ -103,7 +101,7 @@ impl Leader<'_> {
             .agents
             .meters
             .iter()
-            .filter(|(id, meter)| is_due(id, meter) == Some(true));
+            .filter(|(id, meter)| meter.news.is_some() && is_due(id, meter) == Some(true));
         self.propose_usage_of(Vec::from_iter(due.map(|(id, _)| *id)), &[]);
     }
 

@@ -77,12 +77,19 @@ impl Beat {
 
     /// For how long there has been no step, if that is longer than can be.
     pub fn hangs(&self, now_ms: u64) -> Option<u64> {
-        if self.each_ms.len() < KNOWN || self.pauses.values().any(|until| *until > now_ms) {
-            return None;
+        (now_ms >= self.hangs_from_ms()).then(|| now_ms - self.at_ms)
+    }
+
+    /// From when on it hangs, unless it is heard of before.
+    pub(crate) fn hangs_from_ms(&self) -> u64 {
+        if self.each_ms.len() < KNOWN {
+            return u64::MAX;
         }
-        let silent_ms = now_ms.saturating_sub(self.at_ms);
         let usual_ms = (STEPS * self.each_ms.median()) as u64 + MARGIN_MS;
-        (silent_ms > usual_ms.max(2 * self.longest_ms)).then_some(silent_ms)
+        let late_ms = self
+            .at_ms
+            .saturating_add(usual_ms.max(2 * self.longest_ms) + 1);
+        self.pauses.values().copied().fold(late_ms, u64::max)
     }
 }
 

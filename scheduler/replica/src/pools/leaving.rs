@@ -39,6 +39,10 @@ impl Leaving {
         self.0.contains_key(name)
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
     /// How many of a pool.
     pub(super) fn count(&self, pool: &str) -> u32 {
         let of_pool = self.0.values().filter(|departure| departure.pool == pool);

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use berth_types::NodeId;
 
 use super::is_given_back;
-use super::members::Members;
 use berth_state::{Copies, Node, State};
 
 /// Nodes to give back, the newest first: those on which nothing runs and nothing will.
-pub(super) fn spare(
+pub(super) fn spare<'s>(
     state: &State,
-    members: &Members<'_>,
+    serving: impl Iterator<Item = &'s Node>,
     keep: &BTreeSet<NodeId>,
     count: u32,
 ) -> Vec<NodeId> {
@@ -23,9 +22,9 @@ pub(super) fn spare(
     let reserved: BTreeSet<NodeId> = places.map(|place| place.node).collect();
     let going = state.nodes.values().filter(|node| is_given_back(node));
     let mut checkpoints = LocalCheckpoints::new(state, going.map(|node| node.id).collect());
-    let idle = members.present.iter().rev().filter(|node| {
+    let idle = serving.filter(|node| {
         let is_wanted = keep.contains(&node.id) || reserved.contains(&node.id);
-        !node.lost && node.drain.is_none() && node.is_idle() && !is_wanted
+        node.drain.is_none() && node.is_idle() && !is_wanted
     });
     let idle = idle.filter(|node| checkpoints.release(node));
     idle.take(count as usize).map(|node| node.id).collect()

@@ -7,6 +7,8 @@
 mod clocks;
 mod cluster;
 mod copies;
+#[cfg(debug_assertions)]
+mod cost;
 mod disk;
 mod gangs;
 mod gpus;

@@ -3,9 +3,7 @@
 use super::Report;
 use crate::State;
 
-pub(super) fn check(state: &State, report: &mut Report) {
-    let mut derived = state.clone();
-    derived.rebuild_derived();
+pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
     if let Some(name) = state.index.difference(&derived.index) {
         report.expect(false, "INDEXES", || {
             format!("the index of {name} is not what the records say")

@@ -5,9 +5,7 @@ use berth_types::JobId;
 use super::Report;
 use crate::{Job, State};
 
-pub(super) fn check(state: &State, report: &mut Report) {
-    let mut derived = state.clone();
-    derived.rebuild_derived();
+pub(super) fn check(state: &State, derived: &State, report: &mut Report) {
     let same = derived.arrays == state.arrays
         && derived.followers == state.followers
         && derived.singles == state.singles;

@@ -19,6 +19,8 @@ pub enum Concern {
     LostTasks,
     /// A role with a start timeout is not ready.
     RoleStart,
+    /// It is a replica that runs and has not been ready yet.
+    ReplicaStart,
     /// Its workers are changing in place.
     Regrouping,
     /// It borrows GPUs, and has fewer workers than it could use.
@@ -28,10 +30,11 @@ pub enum Concern {
 }
 
 impl Concern {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Stragglers,
         Self::LostTasks,
         Self::RoleStart,
+        Self::ReplicaStart,
         Self::Regrouping,
         Self::MayGrow,
         Self::LongWait,
@@ -63,6 +66,12 @@ impl Concern {
                 job.spec.has_roles()
                     && !matches!(attempt.phase, AttemptPhase::Stopping(_))
                     && job.starting_roles().next().is_some()
+            }
+            Self::ReplicaStart => {
+                runs && job
+                    .replica
+                    .as_ref()
+                    .is_some_and(|replica| !replica.was_ready)
             }
             Self::Regrouping => {
                 runs && job.generation().is_some_and(|generation| {

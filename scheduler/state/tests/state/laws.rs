@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_state::apply::{Applied, CommandResult, apply};
 use berth_state::codec::{decode_entry, decode_state, encode_entry, encode_state, layout};
 use berth_state::command::CLUSTER_VERSION;
-use berth_state::{Command, LogEntry, State};
+use berth_state::{Change, Command, LogEntry, State, Summarise, Table};
 use berth_types::{Epoch, JobId};
 use proptest::prelude::*;
 
@@ -31,6 +31,24 @@ struct Run {
     epochs: BTreeMap<JobId, Epoch>,
     /// How often each kind of result was seen.
     seen: BTreeMap<&'static str, u32>,
+}
+
+/// Every record that differs is among the changes, once, with its true summaries.
+fn assert_changes<K: Ord + Copy, V: Summarise<Summary: PartialEq> + PartialEq>(
+    before: &Table<K, V>,
+    after: &Table<K, V>,
+    changes: &[Change<K, V::Summary>],
+) {
+    assert!(changes.is_sorted_by(|a, b| a.id < b.id));
+    for id in before.keys().chain(after.keys()) {
+        let (old, new) = (before.get(id), after.get(id));
+        assert!(match changes.iter().find(|change| change.id == *id) {
+            Some(change) =>
+                change.before == old.map(|old| old.summary())
+                    && change.after == new.map(|new| new.summary()),
+            None => old == new,
+        });
+    }
 }
 
 impl Run {
@@ -80,6 +98,8 @@ impl Run {
         if let Err(violations) = self.state.check() {
             panic!("{violations:#?}\nafter {entry:#?}");
         }
+        assert_changes(&before.jobs, &self.state.jobs, &applied.changes.jobs);
+        assert_changes(&before.nodes, &self.state.nodes, &applied.changes.nodes);
         before.time_ms = self.state.time_ms;
         if self.note(&applied) {
             assert_eq!(before, self.state, "a refusal changed the state: {entry:?}");

@@ -29,6 +29,11 @@ struct Bought {
 }
 
 impl Care {
+    /// True until it is known what the newest mitigation has gained.
+    pub(super) fn is_measuring(&self) -> bool {
+        self.bought.is_some()
+    }
+
     /// A cure is bought for an attempt that is slowed down.
     pub(super) fn buy(&mut self, pace: &Pace, moves: bool) {
         self.moves += u32::from(moves);
