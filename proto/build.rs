@@ -16,6 +16,9 @@ const FILES: [&str; 23] = [
 /// What no master serves, so that masters do not describe it either.
 const APART: [&str; 2] = ["berth/v1/input.proto", "berth/v1/tasks.proto"];
 
+/// Responses that grow with the cluster. Server stubs take them as `rpc::Encoded`.
+const LARGE: [&str; 3] = ["ListJobsResponse", "ListNodesResponse", "Overview"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=berth");
     let files = FILES.map(|name| format!("berth/v1/{name}.proto"));
@@ -42,7 +45,24 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".berth.v1.SubmitRequest.versioned")
         .codec_path("crate::rpc::Codec")
         .compile_fds(all)?;
+    let file = out.join("berth.v1.rs");
+    fs::write(&file, with_encoded_responses(&fs::read_to_string(&file)?))?;
     Ok(())
+}
+
+/// tonic's generator has no option for a type that differs between client and server.
+fn with_encoded_responses(stubs: &str) -> String {
+    let modules = stubs.split_inclusive("\npub mod ").map(|module| {
+        let is_server = module
+            .lines()
+            .next()
+            .is_some_and(|line| line.ends_with("_server {"));
+        let names = LARGE.iter().filter(|_| is_server);
+        names.fold(module.to_owned(), |code, name| {
+            code.replace(&format!("super::{name}"), "crate::rpc::Encoded")
+        })
+    });
+    modules.collect()
 }
 
 /// The constant of a unary method in `rpc`, such as `JOBS_GET_LEDGER`.

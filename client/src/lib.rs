@@ -31,5 +31,6 @@ mod unary;
 pub mod upload;
 pub mod workers;
 
+pub use calls::Listing;
 pub use client::Client;
 pub use error::Error;

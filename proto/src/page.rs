@@ -1,6 +1,6 @@
-//! A page of `Jobs.List` whose jobs are decoded one at a time. A [`v1::Job`] takes kilobytes, however little it holds.
+//! A page of `Jobs.List` whose jobs are encoded and decoded one at a time. A [`v1::Job`] takes kilobytes, however little it holds.
 
-use berth_types::JobView;
+use berth_types::{JobBrief, JobView};
 use prost::Message;
 use prost::bytes::Bytes;
 
@@ -14,6 +14,8 @@ pub struct JobPage {
     /// Absent on the last page.
     #[prost(uint64, optional, tag = "2")]
     pub next_page_token: Option<u64>,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    briefs: Vec<Bytes>,
 }
 
 impl JobPage {
@@ -21,13 +23,44 @@ impl JobPage {
     pub fn jobs(&self) -> impl DoubleEndedIterator<Item = Result<JobView, DecodeError>> + '_ {
         self.jobs.iter().map(decoded)
     }
+
+    /// Its briefs.
+    pub fn briefs(&self) -> impl Iterator<Item = Result<JobBrief, DecodeError>> + '_ {
+        self.briefs.iter().map(decoded_brief)
+    }
 }
 
 fn decoded(bytes: &Bytes) -> Result<JobView, DecodeError> {
+    message::<v1::Job>(bytes, "jobs")?.try_into()
+}
+
+fn decoded_brief(bytes: &Bytes) -> Result<JobBrief, DecodeError> {
+    message::<v1::JobBrief>(bytes, "briefs").map(Into::into)
+}
+
+fn message<M: Message + Default>(bytes: &[u8], field: &str) -> Result<M, DecodeError> {
     let hint = "client and master may be of different versions";
-    v1::Job::decode(&bytes[..])
-        .map_err(|error| DecodeError::new("jobs", error.to_string(), hint))?
-        .try_into()
+    M::decode(bytes).map_err(|error| DecodeError::new(field, error.to_string(), hint))
+}
+
+/// The bytes of a [`v1::ListJobsResponse`].
+pub(crate) fn encode(
+    briefs: Vec<JobBrief>,
+    jobs: Vec<JobView>,
+    next_page_token: Option<u64>,
+) -> Vec<u8> {
+    let mut bytes = JobPage {
+        next_page_token,
+        ..JobPage::default()
+    }
+    .encode_to_vec();
+    for job in jobs {
+        prost::encoding::message::encode(1, &v1::Job::from(&job), &mut bytes);
+    }
+    for brief in briefs {
+        prost::encoding::message::encode(3, &v1::JobBrief::from(brief), &mut bytes);
+    }
+    bytes
 }
 
 #[cfg(test)]
@@ -45,9 +78,11 @@ mod tests {
         let sent = v1::ListJobsResponse {
             jobs: vec![job(9), job(7)],
             next_page_token: Some(7),
+            briefs: vec![v1::JobBrief::default()],
         };
         let mut page = JobPage::decode(&sent.encode_to_vec()[..]).unwrap();
         assert_eq!(page.next_page_token, Some(7));
+        assert_eq!(page.briefs().flatten().count(), 1);
         assert_eq!(
             Vec::from_iter(page.jobs().map(|job| job.unwrap().id.0)),
             [9, 7]

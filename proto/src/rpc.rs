@@ -5,6 +5,7 @@
 
 use std::marker::PhantomData;
 
+use prost::bytes::{Buf, BufMut};
 use tonic::Status;
 use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
 
@@ -33,6 +34,21 @@ macro_rules! wire {
             }
         }
     };
+}
+
+/// A response that a master has encoded ahead, so that a large one does not hold up the threads that serve connections.
+#[derive(Debug, Default)]
+pub struct Encoded(pub(crate) Vec<u8>);
+
+impl Wire for Encoded {
+    fn write(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&self.0);
+        Ok(())
+    }
+
+    fn read(buffer: &mut DecodeBuf<'_>) -> Result<Self, Status> {
+        Ok(Self(buffer.copy_to_bytes(buffer.remaining()).into()))
+    }
 }
 
 #[cold]

@@ -12,10 +12,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use berth_api::Response;
 use berth_host::service::{self, Watchdog};
 use berth_raft::Persist;
-use berth_replica::{Effect, Input, Replica};
+use berth_replica::{Effect, Input, Origin, Read, Replica};
 use berth_state::{Certificates, Revocation};
 use berth_types::{Identity, MasterId, MasterInfo};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -23,10 +22,11 @@ use tracing::{error, info, warn};
 
 use crate::clock::{Clock, Complaint};
 use crate::history::{self, Task};
-use crate::inbox::{Inbox, Message};
-use crate::peers::Peers;
+use crate::inbox::{Inbox, Message, Reply};
+use crate::peers::{Outgoing, Peers};
 use crate::planning::Planning;
 use crate::provider::Provider;
+use crate::readers::Confirmed;
 use crate::sessions::{Outbox, ToAgent};
 use crate::shared::{Leader, Shared};
 use crate::snapshots;
@@ -71,7 +71,7 @@ pub(crate) struct EventLoop {
     tick: Duration,
     inbox: Receiver<Message>,
     out: Outlets,
-    calls: HashMap<u64, oneshot::Sender<Response>>,
+    calls: HashMap<u64, oneshot::Sender<Reply>>,
     last_call: u64,
     agents: BTreeMap<u64, Outbox>,
     inputs: Vec<Input>,
@@ -199,6 +199,7 @@ impl EventLoop {
                     most_tasks: hello.most_tasks,
                 });
             }
+            Message::Answered { to, answer } => self.out.peers.send(to, Outgoing::Encoded(answer)),
             Message::PeerListens { from, address } => {
                 self.out.peers.hear(from, address);
                 self.refresh_leader();
@@ -293,13 +294,8 @@ impl EventLoop {
                 // A dead storage thread has already said why.
                 let _ = self.out.storage.send(persist);
             }
-            Effect::SendPeer { to, message } => self.out.peers.send(to, message),
-            Effect::Reply { id, response } => {
-                if let Some(reply) = self.calls.remove(&id) {
-                    // Whoever asked may have given up.
-                    let _ = reply.send(response);
-                }
-            }
+            Effect::SendPeer { to, message } => self.out.peers.send(to, Outgoing::Message(message)),
+            Effect::Reply { id, response } => self.reply(id, Reply::Ready(response)),
             Effect::SendAgent { session, directive } => {
                 self.send_agent(session, ToAgent::Directive(directive))
             }
@@ -318,7 +314,7 @@ impl EventLoop {
             }
             Effect::Provide { pool, node, wanted } => self.out.provider.send(&pool, node, wanted),
             Effect::AppendHistory(jobs, layout) => self.history(Task::Append(jobs, layout)),
-            Effect::LookUpHistory { token, lookup } => self.history(Task::LookUp { token, lookup }),
+            Effect::Read(read) => self.read(read),
             Effect::HistoryGap { through } => {
                 self.out
                     .history_through
@@ -347,6 +343,26 @@ impl EventLoop {
                 error!(reason, "this master has stopped for good");
                 self.end = Some(End::Fatal(reason));
             }
+        }
+    }
+
+    fn reply(&mut self, id: u64, reply: Reply) {
+        if let Some(caller) = self.calls.remove(&id) {
+            // Whoever asked may have given up.
+            let _ = caller.send(reply);
+        }
+    }
+
+    fn read(&mut self, read: Box<Read>) {
+        let (history, shared) = (self.out.history.clone(), &self.out.shared);
+        let confirmed = Confirmed { read, history };
+        match confirmed.read.origin {
+            Origin::Local(id) => self.reply(id, Reply::Read(confirmed)),
+            Origin::Peer { from, id, layout } => Arc::clone(&shared.readers).answer_peer(
+                confirmed,
+                (from, id, layout),
+                shared.inbox.clone(),
+            ),
         }
     }
 

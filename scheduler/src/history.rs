@@ -1,4 +1,7 @@
-//! Finished jobs on disk: appended in order on a thread of their own, which also reads them for the replica.
+//! Finished jobs on disk: appended in order on a thread of their own, and searched by the readers.
+
+mod archive;
+mod index;
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
@@ -6,22 +9,17 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use berth_raft_store::{HistoryRecord, HistoryStore};
-use berth_replica::HistoryLookup;
-use berth_replica::Input;
 use berth_state::FinishedJob;
 use berth_state::codec::{self, Layout};
-use berth_state::query;
 use tokio::sync::{Notify, oneshot};
 use tracing::{error, warn};
 
-use crate::history_index::{Index, Wanted};
-use crate::inbox::{Inbox, Message};
+use self::archive::Archive;
+pub(crate) use self::index::Index;
 use crate::storage::chain;
 
-/// Records read from the store at once while looking for matches.
+/// Records read from the store at once while looking for gaps.
 const SCAN_PAGE: u64 = 512;
-/// Rows of the index looked at together.
-const ROWS: u64 = 4_096;
 
 /// Pause between two looks at old records after a start: others come first.
 const VERIFY_EVERY: Duration = Duration::from_millis(20);
@@ -29,14 +27,15 @@ const VERIFY_EVERY: Duration = Duration::from_millis(20);
 const VERIFY_AT_ONCE: usize = 512;
 
 /// What the thread is asked for, in order.
-#[derive(Debug)]
 pub(crate) enum Task {
     /// Keep these.
     Append(Vec<FinishedJob>, Layout),
     /// Keep these, as another master has them.
     Import(Vec<HistoryRecord>, oneshot::Sender<()>),
-    /// Read on behalf of the replica.
-    LookUp { token: u64, lookup: HistoryLookup },
+    /// The record of one job.
+    Get(berth_types::JobId, oneshot::Sender<Option<FinishedJob>>),
+    /// The archive, once it has everything before this.
+    Open(oneshot::Sender<Arc<Archive>>),
     /// Answer once everything before this is kept.
     Barrier(std::sync::mpsc::Sender<()>),
     /// The first gap between these sequence numbers, if there is one.
@@ -54,16 +53,13 @@ pub(crate) type Tasks = Sender<Task>;
 pub(crate) fn start(
     store: Arc<dyn HistoryStore>,
     index: Index,
-    inbox: Inbox,
     has_gap: Arc<Notify>,
 ) -> std::io::Result<(Tasks, JoinHandle<()>)> {
     // Unbounded, because the event loop must never block on what blocks on it; fed by committed entries only.
     let (sender, tasks) = channel();
     let worker = Worker {
         check: Some(Check::of(&*store)),
-        store,
-        index,
-        inbox,
+        archive: Archive::new(store, index),
         has_gap,
     };
     let thread = std::thread::Builder::new()
@@ -73,9 +69,7 @@ pub(crate) fn start(
 }
 
 struct Worker {
-    store: Arc<dyn HistoryStore>,
-    index: Index,
-    inbox: Inbox,
+    archive: Arc<Archive>,
     /// What is left to do of the look at all that earlier starts have kept.
     check: Option<Check>,
     /// Told when something is missing that was there.
@@ -104,15 +98,14 @@ impl Check {
 
 impl Worker {
     fn run(mut self, tasks: &Receiver<Task>) {
-        let mut behind = self.first_behind();
-        while let Some(first) = self.next(tasks, &mut behind) {
+        while let Some(first) = self.next(tasks) {
             // Everything that waits is appended with one write.
             let mut records = Vec::new();
             for task in std::iter::once(first).chain(tasks.try_iter()) {
                 match task {
                     Task::Append(jobs, layout) => {
                         records.extend(jobs.iter().map(|job| record(job, layout)));
-                        self.index.put(&jobs);
+                        self.archive.index.put(&jobs);
                     }
                     other => {
                         self.append(&mut records);
@@ -130,6 +123,7 @@ impl Worker {
             return;
         };
         let found = match self
+            .archive
             .store
             .verify(check.next..=check.through, VERIFY_AT_ONCE)
         {
@@ -154,26 +148,19 @@ impl Worker {
             lost,
             "finished jobs are missing or damaged in the history; other masters are asked for them"
         );
-        if let Err(failure) = self.store.note_missing(check.left) {
+        if let Err(failure) = self.archive.store.note_missing(check.left) {
             error!(error = %chain(&failure), "cannot correct the history");
         }
         self.has_gap.notify_one();
     }
 
-    /// The newest record, if there are records that the index has no place for: from an older version, a backup, or another
-    /// master.
-    fn first_behind(&self) -> u64 {
-        let last = self.store.last_seq().unwrap_or(0);
-        if self.index.is_behind(last) { last } else { 0 }
-    }
-
     /// The next task. While there is none, the index catches up, the newest records first; then old records are looked at.
-    fn next(&mut self, tasks: &Receiver<Task>, behind: &mut u64) -> Option<Task> {
-        while *behind > 0 {
+    fn next(&mut self, tasks: &Receiver<Task>) -> Option<Task> {
+        while self.archive.index.behind() > 0 {
             match tasks.try_recv() {
                 Ok(task) => return Some(task),
                 Err(TryRecvError::Disconnected) => return None,
-                Err(TryRecvError::Empty) => self.catch_up(behind),
+                Err(TryRecvError::Empty) => self.archive.catch_up(),
             }
         }
         while self.check.is_some() {
@@ -186,17 +173,11 @@ impl Worker {
         tasks.recv().ok()
     }
 
-    fn catch_up(&self, behind: &mut u64) {
-        let oldest = behind.saturating_sub(SCAN_PAGE - 1).max(1);
-        self.read(oldest, *behind);
-        *behind = oldest - 1;
-    }
-
     fn append(&self, records: &mut Vec<HistoryRecord>) {
         if records.is_empty() {
             return;
         }
-        if let Err(failure) = self.store.append(records) {
+        if let Err(failure) = self.archive.store.append(records) {
             // The log has them until the next snapshot, and other masters keep theirs: a gap that is filled later.
             error!(error = %chain(&failure), records = records.len(), "cannot keep finished jobs");
         }
@@ -208,31 +189,20 @@ impl Worker {
             Task::Append(..) => {}
             Task::Import(mut records, done) => {
                 let jobs = records.iter().filter_map(|(_, _, data)| decode(data));
-                self.index.put(&jobs.collect::<Vec<_>>());
+                self.archive.index.put(&jobs.collect::<Vec<_>>());
                 self.append(&mut records);
                 // It changes what the look at old records expects.
-                self.check = self.check.is_some().then(|| Check::of(&*self.store));
+                self.check = self
+                    .check
+                    .is_some()
+                    .then(|| Check::of(&*self.archive.store));
                 let _ = done.send(());
             }
             Task::Barrier(done) => {
                 let _ = done.send(());
             }
-            Task::LookUp { token, lookup } => {
-                let jobs = match lookup {
-                    HistoryLookup::Job(job) => self.job(job.0).into_iter().collect(),
-                    HistoryLookup::Newest { before, limit } if before > 1 && limit > 0 => {
-                        self.read(before.saturating_sub(limit.into()).max(1), before - 1)
-                    }
-                    HistoryLookup::Newest { .. } => Vec::new(),
-                    HistoryLookup::List {
-                        filter,
-                        before,
-                        limit,
-                    } => self.list(&filter, before, limit),
-                };
-                self.inbox
-                    .send_blocking(Message::Input(Input::HistoryFound { token, jobs }));
-            }
+            Task::Get(job, found) => _ = found.send(self.archive.job(job)),
+            Task::Open(archive) => _ = archive.send(Arc::clone(&self.archive)),
             Task::FindGap {
                 after,
                 through,
@@ -243,80 +213,15 @@ impl Worker {
         }
     }
 
-    fn job(&self, job: u64) -> Option<FinishedJob> {
-        match self.store.get(job) {
-            Ok(data) => data.and_then(|data| decode(&data)),
-            Err(failure) => {
-                error!(error = %chain(&failure), job, "cannot read the history");
-                None
-            }
-        }
-    }
-
-    fn scan(&self, from_seq: u64, most: usize, newest_first: bool) -> Vec<HistoryRecord> {
-        self.store
-            .scan(from_seq, most, newest_first)
-            .unwrap_or_else(|failure| {
-                error!(error = %chain(&failure), "cannot read the history");
-                Vec::new()
-            })
-    }
-
-    fn list(&self, filter: &berth_types::JobFilter, before: u64, limit: u32) -> Vec<FinishedJob> {
-        let (wanted, mut jobs) = (Wanted::of(filter), Vec::new());
-        let limit = limit as usize;
-        let newest = self.store.last_seq().unwrap_or(0);
-        let mut next = before.saturating_sub(1).min(newest);
-        while next > 0 {
-            let first = next.saturating_sub(ROWS - 1).max(1);
-            let rows = self.index.rows(first, next);
-            let may_be = |seq: u64| {
-                let row = usize::try_from(seq - first)
-                    .ok()
-                    .and_then(|at| rows.get(at));
-                row.is_none_or(|row| row.is_none_or(|row| wanted.may_be(&row)))
-            };
-            while next >= first {
-                if !may_be(next) {
-                    next -= 1;
-                    continue;
-                }
-                // Neighbours that may match as well are read together.
-                let least = next.saturating_sub(SCAN_PAGE - 1).max(first);
-                let oldest = (least..=next).rev().take_while(|seq| may_be(*seq)).last();
-                let oldest = oldest.unwrap_or(next);
-                let found = self.read(oldest, next).into_iter();
-                let found = found.filter(|job| query::matches_finished(filter, job));
-                jobs.extend(found.take(limit.saturating_sub(jobs.len())));
-                if jobs.len() >= limit {
-                    return jobs;
-                }
-                next = oldest - 1;
-            }
-        }
-        jobs
-    }
-
-    /// Records of these numbers, newest first; the index knows them from now on.
-    fn read(&self, oldest: u64, newest: u64) -> Vec<FinishedJob> {
-        let count = usize::try_from(newest - oldest + 1).unwrap_or(usize::MAX);
-        let records = self.scan(newest, count, true).into_iter();
-        // With numbers missing there are older ones among them.
-        let wanted = records.take_while(|(seq, _, _)| *seq >= oldest);
-        let jobs: Vec<FinishedJob> = wanted.filter_map(|(_, _, data)| decode(&data)).collect();
-        self.index.put(&jobs);
-        jobs
-    }
-
     /// The first run of missing sequence numbers behind `after`, up to `through`.
     fn gap(&self, after: u64, through: u64) -> Option<(u64, u64)> {
-        let last = self.store.last_seq().unwrap_or(0);
-        if self.store.count() == last {
+        let last = self.archive.store.last_seq().unwrap_or(0);
+        if self.archive.store.count() == last {
             return (last < through).then_some((last + 1, through));
         }
         let mut next = after + 1;
         while next <= through {
-            let page = self.scan(next, SCAN_PAGE as usize, false);
+            let page = self.archive.scan(next, SCAN_PAGE as usize, false);
             if page.is_empty() {
                 return Some((next, through));
             }
@@ -347,7 +252,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use berth_raft_store::{Backend, StoreError, StoreOptions, Verified};
-    use berth_state::Job;
+    use berth_state::{Job, query};
     use berth_types::{JobFilter, JobId, JobSpec, JobState, Outcome};
     use bytes::Bytes;
 
@@ -420,13 +325,20 @@ mod tests {
         };
         FinishedJob {
             seq,
-            job: Job::new(JobId(seq + 100), Arc::new(spec), 5),
+            job: Job {
+                element: (seq % 1_000 == 9).then_some(berth_types::Element {
+                    array: JobId(1 + seq % 3),
+                    index: 0,
+                }),
+                ..Job::new(JobId(seq + 100), Arc::new(spec), 5)
+            },
             outcome: match seq % 5 {
                 0 => Outcome::Cancelled,
                 _ => Outcome::Completed,
             },
             reason: String::new(),
-            ended_ms: 9,
+            // The cluster's time was set back once.
+            ended_ms: seq % 7_000 * 400,
             node_names: Vec::new(),
             ledger: None,
             places: Vec::new(),
@@ -440,17 +352,14 @@ mod tests {
         let read = AtomicU64::new(0);
         let lost = AtomicU64::new(0);
         let store = Arc::new(Counting { store, read, lost });
-        let (inbox, _) = crate::inbox::inbox();
         let worker = Worker {
-            store: store.clone(),
-            index: Index::open(&dir.join("history.index")),
-            inbox,
+            archive: Archive::new(store.clone(), Index::open(dir)),
             check: None,
             has_gap: Arc::default(),
         };
         for first in (1..=jobs).step_by(1_000) {
             let jobs: Vec<FinishedJob> = (first..=jobs.min(first + 999)).map(finished).collect();
-            worker.index.put(&jobs);
+            worker.archive.index.put(&jobs);
             let records = jobs.iter().map(|job| record(job, Layout::Growing));
             worker.append(&mut records.collect());
         }
@@ -478,6 +387,9 @@ mod tests {
             of(|f| f.id_prefix = Some("11".into())),
             of(|f| f.states = vec![JobState::Cancelled]),
             of(|f| f.states = vec![JobState::Pending]),
+            of(|f| f.array = Some(JobId(2))),
+            of(|f| f.ended_since_ms = 2_000_100),
+            of(|f| (f.user, f.ended_since_ms) = (Some("ada".into()), 500_000)),
         ]
     }
 
@@ -485,16 +397,20 @@ mod tests {
     fn lists_are_the_same_with_and_without_an_index() {
         const JOBS: u64 = 9_000;
         let dir = tempfile::tempdir().unwrap();
-        let (mut worker, _) = worker(dir.path(), JOBS);
-        let empty = |name: &str| Index::open(&dir.path().join(name));
-        for index in [empty("history.index"), empty("fresh")] {
-            worker.index = index;
+        let (worker, store) = worker(dir.path(), JOBS);
+        let fresh = tempfile::tempdir().unwrap();
+        let partly_loaded = [dir.path(), fresh.path()].map(|dir| {
+            let archive = Archive::new(store.clone(), Index::open(dir));
+            archive.catch_up();
+            archive
+        });
+        for archive in partly_loaded.iter().chain([&worker.archive]) {
             for filter in filters() {
                 for (before, limit) in [(JOBS + 1, 5), (JOBS + 1, 20_000), (4_500, 100), (1, 9)] {
                     let matching = (1..before).rev().map(finished);
                     let matching = matching.filter(|job| query::matches_finished(&filter, job));
                     let expected: Vec<u64> = matching.take(limit).map(|job| job.seq).collect();
-                    let found = worker.list(&filter, before, limit as u32);
+                    let found = archive.list(&filter, before, limit as u32);
                     let found: Vec<u64> = found.iter().map(|job| job.seq).collect();
                     assert_eq!(found, expected, "{filter:?} {before} {limit}");
                 }
@@ -505,21 +421,23 @@ mod tests {
     #[test]
     fn a_list_that_matches_little_reads_little() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut worker, store) = worker(dir.path(), 5_000);
-        let filter = &filters()[1];
-        assert_eq!(worker.list(filter, u64::MAX, 100).len(), 5);
-        assert_eq!(store.read.swap(0, Ordering::Relaxed), 5);
-        // One that is missing is made while there is nothing else to do.
-        worker.index = Index::open(&dir.path().join("fresh"));
-        let mut behind = worker.first_behind();
-        assert_eq!(behind, 5_000);
-        while behind > 0 {
-            worker.catch_up(&mut behind);
+        let (_, store) = worker(dir.path(), 5_000);
+        let fresh = tempfile::tempdir().unwrap();
+        for (dir, rebuilt) in [(dir.path(), 0), (fresh.path(), 5_000)] {
+            let archive = Archive::new(store.clone(), Index::open(dir));
+            while archive.index.behind() > 0 {
+                archive.catch_up();
+            }
+            assert_eq!(store.read.swap(0, Ordering::Relaxed), rebuilt);
+            let mut filter = filters().swap_remove(1);
+            assert_eq!(archive.list(&filter, u64::MAX, 100).len(), 5);
+            assert_eq!(store.read.swap(0, Ordering::Relaxed), 5);
+            filter.ended_since_ms = finished(3_000).ended_ms;
+            let rows = archive.index.candidates(&index::Wanted::of(&filter), 5_000);
+            assert_eq!(rows, [4_003, 3_003]);
         }
-        assert_eq!(store.read.swap(0, Ordering::Relaxed), 5_000);
-        assert_eq!(worker.list(filter, u64::MAX, 100).len(), 5);
-        assert_eq!(store.read.load(Ordering::Relaxed), 5);
     }
+
     #[test]
     fn a_loss_is_noticed_although_jobs_finish_meanwhile() {
         let dir = tempfile::tempdir().unwrap();

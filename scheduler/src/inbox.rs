@@ -25,8 +25,10 @@ pub(crate) enum Message {
     /// A client's call. Whoever waits may have gone by the time there is an answer.
     Call {
         request: Request,
-        reply: oneshot::Sender<Response>,
+        reply: oneshot::Sender<Reply>,
     },
+    /// The encoded answer to a read of another master.
+    Answered { to: MasterId, answer: bytes::Bytes },
     /// An agent connected.
     AgentConnected {
         session: u64,
@@ -37,6 +39,13 @@ pub(crate) enum Message {
     PeerListens { from: MasterId, address: String },
     /// Hand over leadership, then stop.
     Stop,
+}
+
+/// What a caller gets from the event loop.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Ready(Response),
+    Read(crate::readers::Confirmed),
 }
 
 /// What an agent says first.
@@ -59,7 +68,7 @@ pub(crate) fn inbox() -> (Inbox, Receiver<Message>) {
     (Inbox(sender), receiver)
 }
 
-fn stopping() -> ApiError {
+pub(crate) fn stopping() -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
         "STOPPING",
@@ -68,18 +77,22 @@ fn stopping() -> ApiError {
     )
 }
 
+pub(crate) fn overloaded() -> ApiError {
+    ApiError::new(
+        ErrorKind::ResourceExhausted,
+        "OVERLOADED",
+        "this master is overloaded",
+        "slow down and try again with the same key",
+    )
+}
+
 impl Inbox {
     /// Hands in a call and returns where its answer will arrive.
-    pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<Response>, ApiError> {
+    pub(crate) fn call(&self, request: Request) -> Result<oneshot::Receiver<Reply>, ApiError> {
         let (reply, answer) = oneshot::channel();
         match self.0.try_send(Message::Call { request, reply }) {
             Ok(()) => Ok(answer),
-            Err(TrySendError::Full(_)) => Err(ApiError::new(
-                ErrorKind::ResourceExhausted,
-                "OVERLOADED",
-                "this master is overloaded",
-                "slow down and try again with the same key",
-            )),
+            Err(TrySendError::Full(_)) => Err(overloaded()),
             Err(TrySendError::Disconnected(_)) => Err(stopping()),
         }
     }

@@ -1,7 +1,7 @@
 //! The master daemon: the shell around `berth_replica`.
 //!
 //! Owns the event loop that feeds the replica and carries out its effects, the threads for what may block (storage,
-//! policy, snapshots, history), the gRPC services, the streams to other masters, the configuration file, and making a
+//! policy, snapshots, history, reads), the gRPC services, the streams to other masters, the configuration file, and making a
 //! master's files from a backup. Must not know how anything is decided: that is `berth_replica`'s.
 //!
 //! ```text
@@ -19,7 +19,6 @@ mod depot;
 mod event_loop;
 mod history;
 mod history_gap;
-mod history_index;
 mod imports;
 mod inbox;
 mod master;
@@ -28,6 +27,7 @@ pub mod metrics;
 mod peers;
 mod planning;
 mod provider;
+mod readers;
 pub mod restore;
 mod room;
 mod service;

@@ -35,13 +35,13 @@ use crate::depot::{self, Depot};
 use crate::event_loop::{self, End, EventLoop, Outlets};
 use crate::history;
 use crate::history_gap;
-use crate::history_index::Index;
 use crate::imports;
 use crate::inbox::{Inbox, Message, inbox};
 use crate::metrics;
 use crate::peers::{self, Peers};
 use crate::planning::Planning;
 use crate::provider::Provider;
+use crate::readers::Readers;
 use crate::room::Room;
 use crate::service;
 use crate::sessions::Sessions;
@@ -51,8 +51,6 @@ use crate::storage;
 
 /// What the health service knows; the empty name is the master as a whole.
 const SERVICES: [&str; 4] = ["", "berth.v1.Jobs", "berth.v1.Nodes", "berth.v1.Cluster"];
-/// Beside the store's own files.
-const INDEX: &str = "history.index";
 /// Certificates are looked at so often.
 const TEND_EVERY: Duration = Duration::from_secs(1);
 /// How long open connections may take to end once the master stops.
@@ -346,7 +344,7 @@ fn start_threads(
         inbox.clone(),
         Arc::downgrade(&store),
         known,
-    );
+    )?;
     let (history, history_thread, gap) =
         start_history(config, store, &shared, through, masters_known)?;
     let room = Room::new(config.data_dir.clone(), config.disk_reserve_bytes);
@@ -393,9 +391,9 @@ fn start_history(
     through: watch::Receiver<u64>,
     masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
 ) -> Result<(history::Tasks, JoinHandle<()>, tokio::task::JoinHandle<()>), StartError> {
-    let index = Index::open(&config.data_dir.join(INDEX));
+    let index = history::Index::open(&config.data_dir);
     let has_gap = Arc::new(Notify::new());
-    let (tasks, thread) = history::start(store, index, shared.inbox.clone(), has_gap.clone())?;
+    let (tasks, thread) = history::start(store, index, has_gap.clone())?;
     let dialler = shared.dialler.clone();
     let fill = history_gap::fill(config.id, dialler, through, masters, tasks.clone(), has_gap);
     Ok((tasks, thread, tokio::spawn(fill)))
@@ -411,12 +409,13 @@ fn share(
         watch::Receiver<Leader>,
         watch::Receiver<Vec<(MasterId, MasterInfo)>>,
     ),
-) -> Shared {
+) -> std::io::Result<Shared> {
     let dialler = match &acceptor {
         Some(acceptor) => acceptor.dialler().clone(),
         None => Dialler::plain(),
     };
-    Shared {
+    Ok(Shared {
+        readers: Readers::start(config.timeouts.call)?,
         id: config.id,
         inbox,
         sessions: Sessions::default(),
@@ -436,7 +435,7 @@ fn share(
         messages: Arc::new(config.messages.clone()),
         depot: Arc::new(Depot::new(config)),
         stores: Arc::default(),
-    }
+    })
 }
 
 /// With `tls_dir`: what signs, and who is let in.

@@ -94,11 +94,15 @@ async fn text(shared: &Shared) -> Result<String, ApiError> {
     let is_leader = shared.leader.borrow().is_self;
     of_master(&mut registry, shared, is_leader);
     if is_leader {
-        cluster::add(&mut registry, shared).await?;
+        cluster::text(registry, shared).await
+    } else {
+        encoded(&registry)
     }
+}
+
+fn encoded(registry: &Registry) -> Result<String, ApiError> {
     let mut text = String::new();
-    let encoded = encode(&mut text, &registry);
-    encoded.map_err(|_| nonsense())?;
+    encode(&mut text, registry).map_err(|_| nonsense())?;
     Ok(text)
 }
 

@@ -54,6 +54,12 @@ const LARGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a link that is no longer needed waits until what it sent has been read.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
+/// A message on its way to another master.
+pub(crate) enum Outgoing {
+    Message(PeerMessage),
+    Encoded(Bytes),
+}
+
 /// Closing the queue ends it: what waits in there is still sent, so that a master that is removed hears what was decided
 /// about it.
 struct Link {
@@ -61,7 +67,7 @@ struct Link {
     /// The log has this address. If not, the link ends with its connection and is made again when there is something to
     /// say, so that a master that is gone for good is not dialled for ever.
     listed: bool,
-    queue: mpsc::Sender<PeerMessage>,
+    queue: mpsc::Sender<Outgoing>,
 }
 
 /// Who this master is.
@@ -158,7 +164,7 @@ impl Peers {
     }
 
     /// Sends, or loses.
-    pub(crate) fn send(&mut self, to: MasterId, message: PeerMessage) {
+    pub(crate) fn send(&mut self, to: MasterId, message: Outgoing) {
         let usable = |link: &Link| link.listed || !link.queue.is_closed();
         if !self.links.get(&to).is_some_and(usable)
             && let Some(address) = self.heard.of(to).map(str::to_owned)
@@ -186,7 +192,7 @@ struct Dialler {
     cluster_id: Arc<AtomicU64>,
     dialler: berth_tls::Dialler,
     inbox: Inbox,
-    messages: mpsc::Receiver<PeerMessage>,
+    messages: mpsc::Receiver<Outgoing>,
 }
 
 impl Dialler {
@@ -229,7 +235,7 @@ impl Dialler {
         }
     }
 
-    fn snapshot_lost(&self, message: &PeerMessage) {
+    fn snapshot_lost(&self, message: &Outgoing) {
         if is_snapshot(message) {
             let (to, ok) = (self.to, false);
             self.inbox
@@ -292,13 +298,15 @@ impl Dialler {
     fn frames(
         &self,
         client: &PeersClient<Channel>,
-        batch: &mut Vec<PeerMessage>,
+        batch: &mut Vec<Outgoing>,
     ) -> Vec<v1::PeerFrame> {
         let (mut frames, mut messages, mut bytes) = (Vec::new(), Vec::new(), 0);
         for message in batch.drain(..) {
             let snapshot = is_snapshot(&message);
-            let encoded = message.encode();
-            drop(message);
+            let encoded = match message {
+                Outgoing::Message(message) => message.encode(),
+                Outgoing::Encoded(bytes) => bytes,
+            };
             if snapshot || encoded.len() > LARGE_BYTES {
                 tokio::spawn(self.send_large(client.clone(), encoded, snapshot));
                 continue;
@@ -360,8 +368,8 @@ impl Dialler {
     }
 }
 
-fn is_snapshot(message: &PeerMessage) -> bool {
-    matches!(message, PeerMessage::Raft(raft) if raft.kind() == MessageKind::Snapshot)
+fn is_snapshot(message: &Outgoing) -> bool {
+    matches!(message, Outgoing::Message(PeerMessage::Raft(raft)) if raft.kind() == MessageKind::Snapshot)
 }
 
 /// A refusal is the operator's business; a broken connection is not.

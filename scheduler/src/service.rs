@@ -36,6 +36,7 @@ use axum::middleware::from_fn;
 use axum::routing::post_service;
 use berth_api::{Request, Response as Answer};
 use berth_proto::chunk::MAX_PUT_BYTES;
+use berth_proto::rpc::Encoded;
 use berth_proto::v1::agents_server::AgentsServer;
 use berth_proto::v1::cluster_server::ClusterServer;
 use berth_proto::v1::jobs_client::JobsClient;
@@ -52,6 +53,7 @@ use berth_proto::v1::services_server::ServicesServer;
 use berth_proto::v1::supplies_server::SuppliesServer;
 use berth_proto::v1::views_server::ViewsServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
+use berth_replica::Cost;
 use berth_tls::Leaf;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, JobId, MasterInfo, Role};
@@ -59,6 +61,7 @@ use futures_util::Stream;
 use tonic::service::Routes;
 use tonic::{Response, Status};
 
+use crate::inbox::Reply;
 use crate::shared::Shared;
 
 /// Largest message from somebody without a certificate.
@@ -130,6 +133,30 @@ impl Shared {
             .map_err(|e| to_status(&e))
     }
 
+    /// Serves a read whose answer grows with the cluster. The readers `redact` and encode it.
+    async fn serve_large(
+        &self,
+        request: Request,
+        redact: impl FnOnce(&mut Answer) + Send + 'static,
+    ) -> Result<Response<Encoded>, Status> {
+        let encode: Box<dyn FnOnce(Answer) -> _ + Send> = Box::new(|mut answer| {
+            redact(&mut answer);
+            Encoded::try_from(answer)
+        });
+        let encoded = match self.ask(request).await.map_err(|e| to_status(&e))? {
+            Reply::Read(read) => self.readers.answer(read, encode).await,
+            Reply::Ready(answer) => {
+                self.readers
+                    .run(Cost::of(records(&answer)), || encode(answer))
+                    .await
+            }
+        };
+        encoded
+            .flatten()
+            .map(Response::new)
+            .map_err(|e| to_status(&e))
+    }
+
     /// Refuses a submitter that means somebody else's job.
     async fn check_owner(
         &self,
@@ -172,6 +199,16 @@ impl Shared {
             Some(info) if request.metadata().get(PASSED_ON).is_none() => Ok(Some(info)),
             _ => Err(no_leader()),
         }
+    }
+}
+
+fn records(answer: &Answer) -> usize {
+    match answer {
+        Answer::Jobs { jobs, .. } => jobs.len(),
+        Answer::Briefs { briefs, jobs, .. } => briefs.len() + jobs.len(),
+        Answer::Nodes(nodes) => nodes.len(),
+        Answer::Overview(overview) => overview.nodes.len(),
+        _ => 1,
     }
 }
 

@@ -13,7 +13,8 @@ use tokio::sync::{broadcast, watch};
 
 use crate::config::People;
 use crate::depot::Depot;
-use crate::inbox::Inbox;
+use crate::inbox::{Inbox, Reply};
+use crate::readers::Readers;
 use crate::service::access;
 use crate::sessions::Sessions;
 use crate::stores::Stores;
@@ -36,6 +37,7 @@ pub(crate) struct Leader {
 pub(crate) struct Shared {
     pub(crate) id: MasterId,
     pub(crate) inbox: Inbox,
+    pub(crate) readers: Arc<Readers>,
     pub(crate) sessions: Sessions,
     /// Owned by the history thread; a connection that lingers must not keep the store open.
     pub(crate) history: Weak<dyn HistoryStore>,
@@ -64,9 +66,29 @@ pub(crate) struct Shared {
     pub(crate) stores: Arc<Stores>,
 }
 
+pub(crate) fn timed_out() -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "TIMEOUT",
+        "there was no answer in time",
+        "try again with the same key; it is never counted twice",
+    )
+}
+
 impl Shared {
     /// Asks the replica.
     pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
+        match self.ask(request).await? {
+            Reply::Ready(response) => Ok(response),
+            // Boxed, so that the futures of submissions stay small.
+            Reply::Read(read) => {
+                Box::pin(self.readers.answer(read, Box::new(|response| response))).await
+            }
+        }
+    }
+
+    /// Asks the replica, and leaves it to the caller to have a read computed.
+    pub(crate) async fn ask(&self, request: Request) -> Result<Reply, ApiError> {
         crate::audit::note_request(&request);
         let answer = self.inbox.call(request)?;
         match tokio::time::timeout(self.call_timeout + CALL_SLACK, answer).await {
@@ -77,12 +99,7 @@ impl Shared {
                 "this master stopped before it had an answer",
                 "try another master; a submission with the same key is never counted twice",
             )),
-            Err(_) => Err(ApiError::new(
-                ErrorKind::Unavailable,
-                "TIMEOUT",
-                "there was no answer in time",
-                "try again with the same key; it is never counted twice",
-            )),
+            Err(_) => Err(timed_out()),
         }
     }
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_client::{Client, Error};
+use berth_client::{Client, Error, Listing};
 use berth_slurm::commands::{SACCT, SACCTMGR, SINFO, SPRIO, SQUEUE, SSHARE, SSTAT};
 use berth_slurm::options::Options;
 use berth_slurm::show::nodes::Cluster;
 use berth_slurm::show::select::{Selection, state_names};
+pub(super) use berth_slurm::show::squeue::Detail;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{self, accounts, json, rows::rows};
 use berth_slurm::{Refusal, refusals};
@@ -20,16 +21,6 @@ use crate::show::time::now_ms;
 /// So many jobs are asked for at a time.
 const AT_ONCE: usize = 64;
 
-/// How much of each job a command needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Detail {
-    /// What all users see.
-    Outline,
-    Settings,
-    /// Settings and steps.
-    Steps,
-}
-
 /// The jobs that a selection may mean, with the elements of arrays; those that are over only if they ended since then.
 pub(super) async fn jobs(
     host: &Host,
@@ -37,6 +28,15 @@ pub(super) async fn jobs(
     since_ms: Option<u64>,
     detail: Detail,
 ) -> Done<Vec<JobView>> {
+    Ok(listing(host, selection, since_ms, detail).await?.jobs)
+}
+
+async fn listing(
+    host: &Host,
+    selection: &Selection,
+    since_ms: Option<u64>,
+    detail: Detail,
+) -> Done<Listing> {
     let filter = JobFilter {
         steps: detail == Detail::Steps,
         limit: MAX_PAGE,
@@ -47,6 +47,7 @@ pub(super) async fn jobs(
             user: selection.only("UserName"),
             queue: selection.only("Partition"),
             elements: true,
+            briefs: detail == Detail::Brief,
             ..filter
         };
         return Ok(listed(&host.client()?, filter, since_ms, detail).await?);
@@ -70,7 +71,10 @@ pub(super) async fn jobs(
             all.extend(found?.into_iter().map(|job| (job.id, job)));
         }
     }
-    Ok(all.into_values().collect())
+    Ok(Listing {
+        jobs: all.into_values().collect(),
+        briefs: Vec::new(),
+    })
 }
 
 /// Nothing for a job that is not known.
@@ -95,7 +99,8 @@ async fn with_elements(
             Some(0),
             detail,
         )
-        .await?;
+        .await?
+        .jobs;
     }
     all.push(job);
     Ok(all)
@@ -107,15 +112,16 @@ async fn listed(
     mut filter: JobFilter,
     since_ms: Option<u64>,
     detail: Detail,
-) -> Result<Vec<JobView>, Error> {
-    filter.finished = since_ms.is_some();
-    // Those that are over come last, the latest end first.
-    let is_early = |job: &JobView| job.state.is_final() && job.ended_ms < since_ms;
-    let outlines = detail == Detail::Outline;
-    let mut all = client.list_until(&filter, outlines, is_early).await?;
-    all.retain(|job| !is_early(job));
-    all.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
-    all.dedup_by_key(|job| job.id);
+) -> Result<Listing, Error> {
+    (filter.finished, filter.ended_since_ms) = (since_ms.is_some(), since_ms.unwrap_or(0));
+    let mut all = client.list_all(&filter, detail <= Detail::Outline).await?;
+    let Listing { jobs, briefs } = &mut all;
+    jobs.sort_by_cached_key(|job| (job.id, !job.state.is_final()));
+    jobs.dedup_by_key(|job| job.id);
+    briefs.retain(|brief| {
+        jobs.binary_search_by_key(&brief.id, |job| job.id.0)
+            .is_err()
+    });
     Ok(all)
 }
 
@@ -189,14 +195,10 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
         .then(&said);
     helped(options, show::squeue::FIELDS)?;
     let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
-    let detail = match () {
-        () if options.has("steps") => Detail::Steps,
-        () if show::squeue::needs_settings(options, &selection) => Detail::Settings,
-        () => Detail::Outline,
-    };
+    let detail = show::squeue::detail(options, &selection);
     let text = async || {
         let has_ended = !selection.states.is_empty() || options.has("json");
-        let jobs = jobs(
+        let Listing { jobs, briefs } = listing(
             host,
             &selection,
             has_ended.then(|| now_ms() - MIN_JOB_AGE_MS),
@@ -222,20 +224,25 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
         {
             shown.states = show::rows::STATES.map(|(long, _)| long).into();
         }
-        let rows =
-            show::squeue::selected(rows(&jobs, options.has("array")), &shown, options, &site);
+        let rows = rows(&jobs, options.has("array"));
+        let selected = |rows| show::squeue::selected(rows, &shown, options, &site);
         let text = match () {
             () if options.has("json") => json::answer(
                 "jobs",
-                rows.iter().map(|row| json::job(row, &site)).collect(),
+                selected(rows)
+                    .iter()
+                    .map(|row| json::job(row, &site))
+                    .collect(),
                 &site,
             ),
-            () if options.has("steps") => show::squeue::steps(&rows, &selection, options, &site)?,
-            () => show::squeue::jobs(&rows, options, &site)?,
+            () if options.has("steps") => {
+                show::squeue::steps(&selected(rows), &selection, options, &site)?
+            }
+            () => show::squeue::jobs(rows, &briefs, &shown, options, &site)?,
         };
         if !options.has("iterate") {
             // The process ends, which frees them much faster.
-            std::mem::forget(jobs);
+            std::mem::forget((jobs, briefs));
         }
         Ok(text)
     };

@@ -128,7 +128,7 @@ async fn running_by_queue(client: &Client) -> Result<Value, Refusal> {
         limit: MAX_PAGE,
         ..JobFilter::default()
     };
-    let jobs = client.list_until(&filter, true, |_| false).await?;
+    let jobs = client.list_all(&filter, true).await?.jobs;
     let mut counts = BTreeMap::<&str, u64>::new();
     for job in jobs.iter().filter(|job| job.attempt.is_some()) {
         *counts.entry(&job.spec.queue).or_default() += 1;

@@ -40,6 +40,9 @@ pub(crate) struct BenchSubmit {
     /// Print each master's memory with 10,000 and with 100,000 pending jobs instead
     #[arg(long)]
     pub(crate) report_memory: bool,
+    /// Compare the latency with and without so many clients that list jobs, in turns
+    #[arg(long, value_name = "N", conflicts_with = "report_memory")]
+    pub(crate) listers: Option<std::num::NonZeroU16>,
     /// Number of masters in the temporary cluster
     #[arg(long, default_value_t = 3)]
     pub(crate) masters: u32,

@@ -6,6 +6,7 @@
 mod array;
 mod figures;
 mod latency;
+mod listers;
 mod load;
 mod memory;
 mod run;

@@ -54,7 +54,10 @@ pub(super) async fn measure(context: &Context, args: &BenchSubmit) -> Outcome {
     let target = Target::new(context, &own_cluster(args)).await?;
     let client = target.client(context)?;
     let drained = hold(&client, args, target.own).await?;
-    let result = under_load(args, &client, &context.user(), target.dir.as_deref()).await;
+    let result = match args.listers {
+        Some(listers) => super::listers::compare(context, args, &client, listers.get()).await,
+        None => under_load(args, &client, &context.user(), target.dir.as_deref()).await,
+    };
     let cancelled = match &result {
         Ok((_, jobs)) if !target.own => cancel_all(&client, &context.user(), *jobs).await,
         _ => Ok(()),

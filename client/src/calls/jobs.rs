@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use berth_api::WhyView;
 use berth_proto::page::JobPage;
 use berth_proto::v1::change_job_request::Change;
-use berth_proto::{rpc, v1};
-use berth_types::{JobFilter, JobId, JobLedger, JobView};
+use berth_proto::{DecodeError, rpc, v1};
+use berth_types::{JobBrief, JobFilter, JobId, JobLedger, JobView};
 use futures_util::future::BoxFuture;
 use tonic::Streaming;
 
@@ -16,14 +16,33 @@ use crate::error::Error;
 /// After so many jobs the connection gets a turn, since it may share the thread.
 const DECODED_AT_ONCE: usize = 64;
 
-async fn decode(page: JobPage, all: &mut Vec<JobView>) -> Result<(), Error> {
-    for (at, job) in page.jobs().enumerate() {
-        all.push(job?);
+/// The jobs of all pages of a list.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// Those that are not among the briefs.
+    pub jobs: Vec<JobView>,
+    /// Empty unless [`JobFilter::briefs`] is set.
+    pub briefs: Vec<JobBrief>,
+}
+
+async fn decode<T>(
+    items: impl Iterator<Item = Result<T, DecodeError>>,
+    all: &mut Vec<T>,
+) -> Result<(), Error> {
+    for (at, item) in items.enumerate() {
+        all.push(item?);
         if at % DECODED_AT_ONCE == 0 {
             tokio::task::yield_now().await;
         }
     }
     Ok(())
+}
+
+impl Listing {
+    async fn add(&mut self, page: JobPage) -> Result<(), Error> {
+        decode(page.jobs(), &mut self.jobs).await?;
+        decode(page.briefs(), &mut self.briefs).await
+    }
 }
 
 impl Client {
@@ -41,14 +60,10 @@ impl Client {
         Ok((page.jobs().collect::<Result<_, _>>()?, page.next_page_token))
     }
 
-    /// The jobs of all pages, up to one whose last job `is_enough`. With `outlines`, their settings may be only those that other users
-    /// see.
-    pub async fn list_until(
-        &self,
-        filter: &JobFilter,
-        outlines: bool,
-        is_enough: impl Fn(&JobView) -> bool,
-    ) -> Result<Vec<JobView>, Error> {
+    /// The jobs of all pages. With `outlines`, their settings may be only those that other users see.
+    pub async fn list_all(&self, filter: &JobFilter, outlines: bool) -> Result<Listing, Error> {
+        // Older masters do not filter by time. Finished jobs come last, the latest end first.
+        let is_early = |job: &JobView| job.ended_ms.is_some_and(|ms| ms < filter.ended_since_ms);
         let ask = |page_token| {
             self.page(v1::ListJobsRequest {
                 page_token,
@@ -56,20 +71,22 @@ impl Client {
                 ..filter.into()
             })
         };
-        let (mut all, mut page) = (Vec::new(), ask(filter.page_token).await?);
+        let (mut all, mut page) = (Listing::default(), ask(filter.page_token).await?);
         loop {
             let last = page.jobs().next_back().transpose()?;
-            if page.next_page_token.is_none() || last.as_ref().is_some_and(&is_enough) {
-                decode(page, &mut all).await?;
+            if page.next_page_token.is_none() || last.as_ref().is_some_and(is_early) {
+                all.add(page).await?;
+                all.jobs.retain(|job| !is_early(job));
                 return Ok(all);
             }
             // The master makes the next page meanwhile.
             let next = ask(page.next_page_token);
-            page = tokio::try_join!(next, decode(page, &mut all))?.0;
+            page = tokio::try_join!(next, all.add(page))?.0;
         }
     }
 
-    async fn page(&self, request: v1::ListJobsRequest) -> Result<JobPage, Error> {
+    /// A page whose jobs are still encoded.
+    pub async fn page(&self, request: v1::ListJobsRequest) -> Result<JobPage, Error> {
         self.unary(rpc::JOBS_LIST_PAGE, request).await
     }
 

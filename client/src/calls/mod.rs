@@ -8,3 +8,5 @@ mod scheduling;
 mod services;
 mod setup;
 mod views;
+
+pub use jobs::Listing;

@@ -370,6 +370,15 @@ pub enum Response {
     Pods(Box<berth_types::pods::PodWork>),
     /// To [`Request::ListScripts`]; empty after the last page.
     Scripts(Vec<berth_types::secret::SealedScript>),
+    /// To a [`Request::ListJobs`] that allows briefs.
+    Briefs {
+        /// The jobs that have a brief.
+        briefs: Vec<berth_types::JobBrief>,
+        /// The others.
+        jobs: Vec<JobView>,
+        /// The token of the next page.
+        next: Option<u64>,
+    },
 }
 
 /// A workflow that the cluster has.

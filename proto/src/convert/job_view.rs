@@ -5,7 +5,8 @@ use std::sync::Arc;
 use berth_api::WhyView;
 use berth_types::curves::Figure;
 use berth_types::{
-    ArrayView, Element, ExpectedStart, JobId, JobSpec, JobState, JobView, NodeId, Outcome, Progress,
+    ArrayView, Element, ExpectedStart, JobBrief, JobId, JobSpec, JobState, JobView, NodeId,
+    Outcome, Progress,
 };
 
 use super::{DecodeError, list, optional, required, wire};
@@ -122,6 +123,20 @@ impl From<v1::ExpectedStart> for ExpectedStart {
         }
     }
 }
+
+alike!(JobBrief {
+    id,
+    name,
+    user,
+    queue,
+    priority,
+    time_limit_ms,
+    min_workers,
+    per_node,
+    submitted_ms,
+    reason,
+    position
+});
 
 impl From<&JobView> for v1::Job {
     fn from(j: &JobView) -> Self {

@@ -113,6 +113,8 @@ impl From<&JobFilter> for v1::ListJobsRequest {
             elements: f.elements,
             steps: f.steps,
             outlines: false,
+            ended_since_ms: f.ended_since_ms,
+            briefs: f.briefs,
         }
     }
 }
@@ -141,6 +143,8 @@ impl TryFrom<v1::ListJobsRequest> for Request {
             in_turn: r.in_turn,
             elements: r.elements,
             steps: r.steps,
+            ended_since_ms: r.ended_since_ms,
+            briefs: r.briefs,
         }))
     }
 }

@@ -2,10 +2,12 @@
 
 use berth_api::{MasterView, NodeCounts, Response, StatusView};
 use berth_types::{ApiError, ErrorKind, Event, JobId, MasterId, MasterInfo};
+use prost::Message;
 
 use super::job_view::job_state;
 use super::{DecodeError, list, wire};
-use crate::v1;
+use crate::rpc::Encoded;
+use crate::{page, v1};
 
 /// The answer is an error, or of a kind that does not belong to the call.
 pub(super) fn unexpected(response: Response) -> ApiError {
@@ -65,17 +67,17 @@ impl TryFrom<Response> for v1::Job {
     }
 }
 
-impl TryFrom<Response> for v1::ListJobsResponse {
+impl TryFrom<Response> for Encoded {
     type Error = ApiError;
 
     fn try_from(response: Response) -> Result<Self, ApiError> {
-        match response {
-            Response::Jobs { jobs, next } => Ok(Self {
-                jobs: wire(&jobs),
-                next_page_token: next,
-            }),
-            other => Err(unexpected(other)),
-        }
+        Ok(Self(match response {
+            Response::Jobs { jobs, next } => page::encode(Vec::new(), jobs, next),
+            Response::Briefs { briefs, jobs, next } => page::encode(briefs, jobs, next),
+            Response::Nodes(_) => v1::ListNodesResponse::try_from(response)?.encode_to_vec(),
+            Response::Overview(_) => v1::Overview::try_from(response)?.encode_to_vec(),
+            other => return Err(unexpected(other)),
+        }))
     }
 }
 

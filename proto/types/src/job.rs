@@ -356,10 +356,11 @@ impl Outcome {
 }
 
 /// Where a job is in its life; derived from the replicated record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
     /// Waits for resources (or for its back-off).
+    #[default]
     Pending,
     /// Placed; its tasks are being started.
     Starting,

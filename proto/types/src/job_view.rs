@@ -47,6 +47,56 @@ pub struct JobFilter {
     /// With the records of steps, which lists leave out otherwise.
     #[serde(default)]
     pub steps: bool,
+    /// Of finished jobs, only those that ended at this time or later.
+    #[serde(default)]
+    pub ended_since_ms: u64,
+    /// Pending jobs may come as [`JobBrief`]s.
+    #[serde(default)]
+    pub briefs: bool,
+}
+
+/// The usual table columns of a pending job with one group and one queue, outside any array or service. All users may see them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobBrief {
+    /// Its id.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Its owner.
+    pub user: String,
+    /// Its queue.
+    pub queue: String,
+    /// Its priority.
+    pub priority: i32,
+    /// 0 if it has none.
+    pub time_limit_ms: u64,
+    /// The fewest workers that it starts with.
+    pub min_workers: u32,
+    /// As [`Resources::per_node`](crate::Resources::per_node).
+    pub per_node: u32,
+    /// When it was accepted.
+    pub submitted_ms: u64,
+    /// As [`JobView::reason`].
+    pub reason: String,
+    /// As [`JobView::position`].
+    pub position: Option<u32>,
+}
+
+impl JobBrief {
+    /// Writes its fields into a view, reusing the view's memory.
+    pub fn fill(&self, view: &mut JobView) {
+        (view.id, view.state) = (JobId(self.id), JobState::Pending);
+        (view.submitted_ms, view.position) = (self.submitted_ms, self.position);
+        view.reason.clone_from(&self.reason);
+        let spec = Arc::make_mut(&mut view.spec);
+        spec.name.clone_from(&self.name);
+        spec.user.clone_from(&self.user);
+        spec.queue.clone_from(&self.queue);
+        (spec.priority, spec.time_limit_ms) = (self.priority, self.time_limit_ms);
+        spec.groups.resize_with(1, Default::default);
+        spec.groups[0].min_workers = self.min_workers;
+        spec.groups[0].resources.per_node = self.per_node;
+    }
 }
 
 /// The newest progress that a job reported.
@@ -65,7 +115,7 @@ pub struct Progress {
 }
 
 /// A job as shown to people and scripts.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobView {
     /// Its id.
     pub id: JobId,

@@ -93,7 +93,7 @@ pub use id::{Epoch, JobId, MasterId, NodeId, Rank};
 pub use identity::{CertificateView, Grant, Identity, JoinToken, Role};
 pub use image::{Image, ImageSource, Mount};
 pub use job::{CheckpointSpec, GroupSpec, JobSpec, JobState, LostNodeRule, Outcome, RestartSpec};
-pub use job_view::{ArrayView, ExpectedStart, JobFilter, JobView, MAX_PAGE, Progress};
+pub use job_view::{ArrayView, ExpectedStart, JobBrief, JobFilter, JobView, MAX_PAGE, Progress};
 pub use launcher::Launcher;
 pub use layout::{Layout, NodeShare};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};

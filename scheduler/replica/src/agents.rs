@@ -37,10 +37,13 @@ mod standbys;
 mod standing;
 mod timers;
 mod usage;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use berth_types::{JobId, NodeId, Progress, TaskInventory, TaskKey};
+use imbl::OrdMap;
 
 use berth_planner::insight::{Insights, Reported};
 use berth_state::command::{Command, CopyNote};
@@ -57,6 +60,7 @@ use timers::Timers;
 
 pub(super) use host::{by_operator, is_by_check};
 pub(super) use notices::saves_first;
+pub(super) use view::AgentsView;
 
 /// Keeps a command well below the size of an entry.
 const MAX_TASKS_PER_COMMAND: usize = 400;
@@ -68,6 +72,8 @@ pub(super) struct Agents {
     /// Their numbers by the names of their nodes.
     named: BTreeMap<String, BTreeSet<u64>>,
     by_node: BTreeMap<NodeId, u64>,
+    /// How the nodes of `by_node` isolate tasks.
+    connected: OrdMap<NodeId, Arc<berth_types::Isolation>>,
     heard_ms: BTreeMap<NodeId, u64>,
     /// When each node may have to be marked lost or fenced, at the earliest.
     silences: Timers<NodeId>,
@@ -79,11 +85,11 @@ pub(super) struct Agents {
     reports: BTreeMap<NodeId, Vec<(TaskKey, TaskInventory)>>,
     /// Nodes whose loss or fencing is being proposed.
     marking: BTreeSet<NodeId>,
-    progress: BTreeMap<JobId, (berth_types::Epoch, Progress)>,
+    progress: OrdMap<JobId, (berth_types::Epoch, Progress)>,
     progress_changed: BTreeSet<JobId>,
-    meters: BTreeMap<JobId, usage::Meter>,
+    meters: OrdMap<JobId, Arc<usage::Meter>>,
     tenants: BTreeMap<NodeId, BTreeMap<u16, pods::Tenant>>,
-    figures: BTreeMap<JobId, (berth_types::Epoch, berth_types::curves::Gathered)>,
+    figures: figures::Figures,
     /// What GPUs showed before, to see what changes.
     watches: BTreeMap<NodeId, Watch>,
     telemetry: Telemetry,

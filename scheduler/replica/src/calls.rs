@@ -23,12 +23,14 @@ use berth_state::command::SETUP_SINCE;
 
 /// Who asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub enum Origin {
     /// A client of this master.
     Local(u64),
     /// A client of another master.
     Peer {
+        /// That master.
         from: MasterId,
+        /// Its number for the call.
         id: u64,
         /// In which it asked.
         layout: Layout,
@@ -36,20 +38,23 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    pub(super) fn respond(self, response: Response, out: &mut Vec<Effect>) {
+    /// The effect that delivers an answer.
+    pub fn reply(self, response: Response) -> Effect {
         match self {
-            Origin::Local(id) => out.push(Effect::Reply { id, response }),
-            Origin::Peer { from, id, layout } => {
-                out.push(Effect::SendPeer {
-                    to: from,
-                    message: PeerMessage::Answer {
-                        id,
-                        layout,
-                        response,
-                    },
-                });
-            }
+            Origin::Local(id) => Effect::Reply { id, response },
+            Origin::Peer { from, id, layout } => Effect::SendPeer {
+                to: from,
+                message: PeerMessage::Answer {
+                    id,
+                    layout,
+                    response,
+                },
+            },
         }
+    }
+
+    pub(super) fn respond(self, response: Response, out: &mut Vec<Effect>) {
+        out.push(self.reply(response));
     }
 }
 
@@ -72,8 +77,6 @@ pub(super) struct Calls {
     reads: ReadBatch,
     asked: BTreeMap<u64, ReadBatch>,
     confirmed: Vec<(u64, ReadBatch)>,
-    /// Calls that wait for the history.
-    pub(super) lookups: BTreeMap<u64, (Origin, Request)>,
     /// Callers of `Snapshot`, by the index that is being encoded.
     pub(super) copies: BTreeMap<u64, Vec<Origin>>,
 }
@@ -100,11 +103,6 @@ impl Calls {
     fn id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
-    }
-
-    /// A number for a question to the history.
-    pub(super) fn token(&mut self) -> u64 {
-        self.id()
     }
 
     pub(super) fn on_read_ready(&mut self, context: u64, index: u64) {

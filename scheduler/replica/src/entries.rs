@@ -3,7 +3,7 @@
 use berth_raft::{Entry, EntryKind};
 use berth_types::TaskInventory;
 
-use super::answers::response_to;
+use super::commands::response_to;
 use super::leader::Leader;
 use super::{Effect, Replica};
 use berth_state::apply::{Applied, CommandResult, apply};

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use crate::peer::PeerMessage;
 use crate::pools::ProviderRequest;
+use crate::reads::Read;
 use berth_planner::Plan;
 use berth_planner::policy::View;
 use berth_state::codec::Layout;
@@ -98,13 +99,6 @@ pub enum Input {
         /// True if it was done; then a node that is to come is on its way.
         ok: bool,
     },
-    /// Answer to [`Effect::LookUpHistory`].
-    HistoryFound {
-        /// The token of the question.
-        token: u64,
-        /// What was found, in the order asked for.
-        jobs: Vec<FinishedJob>,
-    },
     /// Answer to [`Effect::CheckState`]: the first broken invariant.
     StateChecked(Option<String>),
     /// Answer to [`Effect::TakeSnapshot`].
@@ -175,13 +169,8 @@ pub enum Effect {
     },
     /// Keep these in the history, written so; done again after a restart, so by sequence number.
     AppendHistory(Vec<FinishedJob>, Layout),
-    /// Read the history and feed [`Input::HistoryFound`].
-    LookUpHistory {
-        /// Repeated in the answer.
-        token: u64,
-        /// What for.
-        lookup: HistoryLookup,
-    },
+    /// Answer this off the event loop. The history that it consults must have what earlier effects have appended.
+    Read(Box<Read>),
     /// The state was replaced by a snapshot: the history up to this sequence number may have to be fetched from
     /// another master.
     HistoryGap {

@@ -9,12 +9,12 @@ use berth_raft::Raft;
 use berth_types::{JobId, MasterId};
 
 use super::agents::Agents;
-use super::answers::Changes;
 use super::calls::Calls;
 use super::clock::Clock;
 use super::leadership::Told;
 use super::pools::Pools;
 use super::proposals::Proposals;
+use super::reads::Changes;
 use super::rollout::Findings;
 use super::rounds::Rounds;
 use super::services::Services;

@@ -11,7 +11,7 @@
 //! does is a method of `Leader`, which a replica has to give only while it serves (`leader`).
 //!
 //! Each concern is one file: `leadership` (who leads), `calls` (clients), `proposals` (commands on their way), `entries` (commands
-//! that are applied), `answers` (reads), `agents`, `rounds` (planning), `pools` (nodes that come and go), `members` (masters),
+//! that are applied), `commands` (what calls ask for), `reads`, `agents`, `rounds` (planning), `pools` (nodes that come and go), `members` (masters),
 //! `rollout` (the learned policy), `services` (their gateways and replicas), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
 //! `snapshots`, `alarm` (broken invariants).
 
@@ -19,12 +19,13 @@ pub mod pace;
 
 mod agents;
 mod alarm;
-mod answers;
 mod calls;
 mod clock;
+mod commands;
 mod config;
 mod disk;
 mod entries;
+mod errors;
 mod io;
 mod launch;
 mod leader;
@@ -36,6 +37,7 @@ mod orders;
 mod peer;
 mod pools;
 mod proposals;
+mod reads;
 mod rollout;
 mod rounds;
 mod scaling;
@@ -49,11 +51,13 @@ use berth_raft::{Raft, Ready, Recovered, Snapshot, Status};
 use berth_types::MasterId;
 use thiserror::Error;
 
+pub use calls::Origin;
 pub use clock::{ClockReport, MAX_CLOCK_DIFFERENCE_MS};
 pub use config::{Bootstrap, ReplicaConfig};
 pub use io::{Effect, HistoryLookup, Input};
 pub use peer::{PeerDecodeError, PeerMessage};
 pub use pools::{GIVEN_BACK, PoolConfig, ProviderRequest};
+pub use reads::{Cost, Read};
 pub use services::{Learnt, history_of, learnt_of};
 pub use submission::MAX_WORKFLOW_FAULTS;
 
@@ -270,7 +274,6 @@ impl Replica {
                 self.if_leading(|leader| leader.on_provided(&node, wanted, ok));
             }
             Input::StateChecked(violation) => self.on_state_checked(violation),
-            Input::HistoryFound { token, jobs } => self.on_history_found(token, jobs, out),
             Input::SnapshotTaken { index, data } => self.on_snapshot_taken(index, data, out),
         }
     }

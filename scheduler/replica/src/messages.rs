@@ -1,11 +1,11 @@
 //! What a leader adds to messages: it finds the jobs that have waited for long. Its shell sends them.
 
-use berth_api::{Request, Response};
+use berth_api::Request;
 use berth_state::Concern;
 use berth_state::command::Command;
 use berth_types::messages::MessageOrder;
 use berth_types::rules::RELEASE_0_3;
-use berth_types::{ApiError, Fault, JobId, JobSpec, MAX_PAGE};
+use berth_types::{ApiError, Fault, JobId, JobSpec};
 
 use crate::leader::Leader;
 
@@ -24,7 +24,7 @@ impl Leader<'_> {
         let mut jobs = state.jobs.range(*self.next_looked_at..);
         for (id, job) in jobs.by_ref().take(AT_ONCE) {
             if state.is_long_wait(job, self.now_ms) {
-                let (job, reason) = (*id, self.view_of(job).reason_text);
+                let (job, reason) = (*id, self.snapshot().view_of(job).reason_text);
                 let order = MessageOrder::RecordWait { job, reason };
                 self.proposals.push(Command::OrderMessages(order), None);
             }
@@ -52,12 +52,6 @@ impl Leader<'_> {
         let hint = "give one here, or for all your jobs with `berth notify set --to ADDRESS`";
         let fault = Fault::new("spec.notify.to", "no address", hint);
         Err(ApiError::faults("INVALID_JOB", vec![fault]))
-    }
-
-    pub(crate) fn messages_after(&self, after: u64) -> Response {
-        let later = self.state.outbox.waiting.range(after.saturating_add(1)..);
-        let page = later.take(MAX_PAGE as usize);
-        Response::Messages(page.map(|(_, one)| one.as_ref().clone()).collect())
     }
 }
 

@@ -81,6 +81,11 @@ impl PeerMessage {
         )
     }
 
+    /// True for the bytes of a [`PeerMessage::Answer`], which other messages may overtake.
+    pub fn is_answer(bytes: &[u8]) -> bool {
+        matches!(bytes.first(), Some(&(ANSWER | ANSWER_GROWING)))
+    }
+
     /// The message as bytes: a kind, then its payload.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();

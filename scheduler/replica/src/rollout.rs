@@ -9,7 +9,7 @@ use berth_types::{
     PolicyTally, PolicyView,
 };
 
-use super::answers::{no_such_job, not_found};
+use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_planner::policy::Verdict;
 use berth_state::command::{Command, PolicyOrder};

@@ -7,6 +7,7 @@
 //! proportion, so that planning never takes more than a part of the machine.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use berth_types::JobId;
 
@@ -46,11 +47,11 @@ pub(super) struct Rounds {
     /// When the policy wants to be asked again though nobody waits: to change what runs.
     wake_ms: Option<u64>,
     /// Why jobs wait, as of the last round.
-    pub(super) waiting: BTreeMap<JobId, WaitReason>,
+    pub(super) waiting: Arc<BTreeMap<JobId, WaitReason>>,
     /// When they will have their turn, as of the last round that has looked ahead.
-    pub(super) foreseen: Foreseen,
+    pub(super) foreseen: Arc<Foreseen>,
     /// The order of waiting jobs, as of the last round that has told it.
-    pub(super) order: QueueOrder,
+    pub(super) order: Arc<QueueOrder>,
     /// The policy keeps notes.
     learns: bool,
     /// When it is to take down what it has learned from jobs that have ended, though nobody may wait.
@@ -155,9 +156,7 @@ impl Leader<'_> {
         rounds.room = false;
         rounds.last_round_ms = now_ms;
         if !work() {
-            rounds.waiting.clear();
-            rounds.foreseen.clear();
-            rounds.order = QueueOrder::default();
+            (rounds.waiting, rounds.foreseen, rounds.order) = Default::default();
             return false;
         }
         rounds.lesson_ms.take_if(|_| has_lesson);
@@ -195,20 +194,21 @@ impl Leader<'_> {
         rounds.last_took_ms = took;
         rounds.next_ms = self.now_ms + took * PAUSE_FACTOR;
         let Some(mut plan) = plan else { return };
-        let before = std::mem::replace(&mut rounds.waiting, std::mem::take(&mut plan.waiting));
-        if rounds.waiting.len() < MAX_WAITING {
+        let mut waiting = std::mem::take(&mut plan.waiting);
+        if waiting.len() < MAX_WAITING {
             // Whom the policy has said nothing about waits for the same as before.
             let waits = |job: &JobId| self.state.job(*job).is_some_and(|job| job.is_pending());
-            for (job, reason) in before.into_iter().filter(|(job, _)| waits(job)) {
-                rounds.waiting.entry(job).or_insert(reason);
+            for (job, reason) in rounds.waiting.iter().filter(|(job, _)| waits(job)) {
+                waiting.entry(*job).or_insert_with(|| reason.clone());
             }
         }
+        rounds.waiting = Arc::new(waiting);
         rounds.wake_ms = plan.wake_ms;
         if let Some(foreseen) = plan.foreseen.take() {
-            rounds.foreseen = foreseen;
+            rounds.foreseen = Arc::new(foreseen);
         }
         if let Some(order) = plan.order.take() {
-            rounds.order = order;
+            rounds.order = Arc::new(order);
         }
         self.aim_pools(&plan);
         self.propose_plan(*plan);

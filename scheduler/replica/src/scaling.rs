@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use berth_types::{ApiError, ErrorKind, JobId, JobSpec};
 
-use super::answers::{no_such_job, not_found};
+use super::errors::{no_such_job, not_found};
 use super::leader::Leader;
 use berth_state::apply::scale::{scaled, workers_text};
 use berth_state::command::Command;

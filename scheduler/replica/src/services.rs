@@ -8,7 +8,9 @@ mod minutes;
 mod reservations;
 mod words;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use berth_api::{GatewayReport, Response, WhyView};
 use berth_state::command::{Command, ServiceOrder};
@@ -16,9 +18,10 @@ use berth_state::{Concern, Job, query};
 use berth_types::{AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceView};
 
 use crate::leader::Leader;
+use crate::reads::Snapshot;
 pub(crate) use gateways::Gateways;
-use load::Load;
 pub use load::{Learnt, history_of, learnt_of};
+use load::{Load, LoadView};
 
 /// What a leader remembers of services.
 #[derive(Default)]
@@ -27,10 +30,34 @@ pub(crate) struct Services {
     /// Replicas whose first passed check is on its way into the log. Their time to start does not run out meanwhile.
     pub(crate) passed: BTreeSet<(JobId, Epoch)>,
     loads: BTreeMap<ServiceName, Load>,
+    /// Shared by the reads until the next report or tick.
+    view: OnceCell<Arc<ServicesView>>,
+}
+
+/// What reads need of [`Services`].
+pub(crate) struct ServicesView {
+    gateways: Gateways,
+    loads: BTreeMap<ServiceName, LoadView>,
+}
+
+impl Services {
+    pub(crate) fn view(&self) -> Arc<ServicesView> {
+        let loads = self
+            .loads
+            .iter()
+            .map(|(name, load)| (name.clone(), load.view(self.gateways.held(name))));
+        Arc::clone(self.view.get_or_init(|| {
+            Arc::new(ServicesView {
+                gateways: self.gateways.clone(),
+                loads: loads.collect(),
+            })
+        }))
+    }
 }
 
 impl Leader<'_> {
     pub(crate) fn on_gateway_report(&mut self, report: &GatewayReport) -> Response {
+        self.services.view.take();
         if self.services.gateways.hear(report, self.clock.steady_ms) {
             for counts in &report.counts {
                 self.count(counts);
@@ -43,6 +70,7 @@ impl Leader<'_> {
     }
 
     pub(crate) fn tend_services(&mut self) {
+        self.services.view.take();
         let (state, now_ms) = (self.state, self.now_ms);
         self.services.gateways.forget_silent(self.clock.steady_ms);
         self.services
@@ -100,7 +128,9 @@ impl Leader<'_> {
             self.agents.touch_job(self.state, job);
         }
     }
+}
 
+impl Snapshot {
     /// Adds what only a leader knows.
     pub(crate) fn complete_service(&self, job: &Job, view: &mut ServiceView) {
         let (name, gateways) = (ServiceName::of(&job.spec), &self.services.gateways);
@@ -114,10 +144,10 @@ impl Leader<'_> {
             .loads
             .get(&name)
             .filter(|_| gateways.urls().next().is_some());
-        view.traffic = load.map(|load| load.traffic(gateways.held(&name)));
+        view.traffic = load.map(|load| load.traffic);
         for replica in &mut view.replicas {
             replica.open = gateways.open(replica.job);
-            if let Some(reason) = self.rounds.waiting.get(&replica.job) {
+            if let Some(reason) = self.waiting.get(&replica.job) {
                 replica.text = reason.text.to_string();
             }
         }
@@ -129,12 +159,12 @@ impl Leader<'_> {
             .service
             .as_ref()
             .filter(|service| service.begun.is_some())?;
-        let view = query::job_view(self.state, job, None);
+        let view = query::job_view(&self.state, job, None);
         let mut own = view.service?;
         self.complete_service(job, &mut own);
         let name = ServiceName::of(&job.spec);
         let mut evidence = match self.services.loads.get(&name).filter(|_| own.traffic.is_some()) {
-            Some(load) => words::evidence(load, job.spec.service.as_ref()?, own.traffic?),
+            Some(load) => words::evidence(load, job.spec.service.as_ref()?),
             None => vec!["no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one".to_owned()],
         };
         let told = own

@@ -18,30 +18,35 @@ const DAY_MS: u64 = 24 * 3_600_000;
 /// Users with series of their own; the others are one.
 const MOST_USERS: usize = 100;
 
-pub(super) async fn add(registry: &mut Registry, shared: &Shared) -> Result<(), ApiError> {
+/// The page, with the cluster's series behind those of `registry`.
+pub(super) async fn text(mut registry: Registry, shared: &Shared) -> Result<String, ApiError> {
     let Response::Status(status) = read(shared, Request::Status).await? else {
         return Err(nonsense());
     };
-    of_cluster(registry, &status);
-    of_masters(registry, &status);
     let Response::Nodes(nodes) = read(shared, Request::ListNodes).await? else {
         return Err(nonsense());
     };
-    of_nodes(registry, &nodes);
     let Response::Queues(queues) = read(shared, Request::ListQueues).await? else {
         return Err(nonsense());
     };
-    of_queues(registry, &queues);
     let last_day = Request::Report { last_ms: DAY_MS };
     let Response::Report(report) = read(shared, last_day).await? else {
         return Err(nonsense());
     };
-    of_time(registry, report);
     let Response::Policy(policy) = read(shared, Request::GetPolicy).await? else {
         return Err(nonsense());
     };
-    of_policy(registry, &policy);
-    Ok(())
+    let page = move || {
+        let registry = &mut registry;
+        of_cluster(registry, &status);
+        of_masters(registry, &status);
+        of_nodes(registry, &nodes);
+        of_queues(registry, &queues);
+        of_time(registry, report);
+        of_policy(registry, &policy);
+        super::encoded(registry)
+    };
+    shared.readers.run(berth_replica::Cost::Large, page).await?
 }
 
 /// Thousandths as what they are thousandths of.

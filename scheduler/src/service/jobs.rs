@@ -1,5 +1,6 @@
 //! `berth.v1.Jobs`.
 
+use berth_proto::rpc::Encoded;
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
 use berth_types::{JobChange, JobId, Role};
@@ -41,9 +42,9 @@ impl v1::jobs_server::Jobs for Jobs {
     async fn list(
         &self,
         request: Request<v1::ListJobsRequest>,
-    ) -> Result<Response<v1::ListJobsResponse>, Status> {
+    ) -> Result<Response<Encoded>, Status> {
         let outlines = request.get_ref().outlines;
-        self.0.show_as(request, outlines).await
+        self.0.show_jobs(request, outlines).await
     }
 
     async fn cancel(

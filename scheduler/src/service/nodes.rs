@@ -1,5 +1,6 @@
 //! `berth.v1.Nodes`.
 
+use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -12,8 +13,10 @@ impl v1::nodes_server::Nodes for Nodes {
     async fn list(
         &self,
         request: Request<v1::ListNodesRequest>,
-    ) -> Result<Response<v1::ListNodesResponse>, Status> {
-        self.0.serve(request.into_inner()).await
+    ) -> Result<Response<Encoded>, Status> {
+        self.0
+            .serve_large(request.into_inner().try_into()?, |_| {})
+            .await
     }
 
     async fn get(

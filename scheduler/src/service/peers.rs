@@ -20,6 +20,9 @@ const MAX_LARGE_BYTES: u64 = 1 << 30;
 /// Most history records in one answer.
 const MAX_RECORDS: usize = 1_000;
 
+/// Answers of this size are decoded by the readers, so that Raft's messages do not wait for them.
+const LARGE_ANSWER_BYTES: usize = 64 << 10;
+
 pub(super) struct Peers(pub(super) Shared);
 
 #[tonic::async_trait]
@@ -158,7 +161,29 @@ async fn hear_address(
 }
 
 async fn deliver(shared: &Shared, from: MasterId, message: Bytes) -> Result<(), Status> {
-    let message = match PeerMessage::decode(message) {
+    if message.len() < LARGE_ANSWER_BYTES || !PeerMessage::is_answer(&message) {
+        return hand_in(shared, from, PeerMessage::decode(message)).await;
+    }
+    let shared = shared.clone();
+    tokio::spawn(async move {
+        // A call whose answer is lost here is repeated.
+        if let Ok(decoded) = shared
+            .readers
+            .run(berth_replica::Cost::Large, || PeerMessage::decode(message))
+            .await
+        {
+            let _ = hand_in(&shared, from, decoded).await;
+        }
+    });
+    Ok(())
+}
+
+async fn hand_in(
+    shared: &Shared,
+    from: MasterId,
+    decoded: Result<PeerMessage, PeerDecodeError>,
+) -> Result<(), Status> {
+    let message = match decoded {
         Ok(message) => message,
         // A newer master says more than this one understands; what matters is said in ways that both know.
         Err(PeerDecodeError::Kind) => return Ok(()),

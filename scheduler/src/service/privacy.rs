@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_api::{Request as Call, Response as Answer};
+use berth_proto::rpc::Encoded;
 use berth_proto::{DecodeError, to_status};
 use berth_types::{
     ApiError, ArraySpec, AttemptEnd, AttemptPhase, Event, GroupSpec, JobId, JobSpec, JobState,
@@ -59,40 +60,44 @@ impl Shared {
         Call: TryFrom<W, Error = DecodeError>,
         A: TryFrom<Answer, Error = ApiError>,
     {
-        self.show_as(request, false).await
-    }
-
-    /// The same. With `outlines`, a list has no more of any job's settings than of those of others.
-    pub(super) async fn show_as<W, A>(
-        &self,
-        request: Request<W>,
-        outlines: bool,
-    ) -> Result<Response<A>, Status>
-    where
-        Call: TryFrom<W, Error = DecodeError>,
-        A: TryFrom<Answer, Error = ApiError>,
-    {
         let onlooker = Onlooker::of(&request);
         let call = Call::try_from(request.into_inner())?;
         let mut answer = self.call(call).await.map_err(|e| to_status(&e))?;
-        if outlines && let Answer::Jobs { jobs, .. } = &mut answer {
-            for job in jobs {
-                job.reason_text.clear();
-                // Those of others follow below.
-                if onlooker
-                    .as_ref()
-                    .is_none_or(|own| own.name == job.spec.user)
-                {
-                    job.spec = Arc::new(outline(&job.spec));
-                }
-            }
-        }
         if let Some(mut onlooker) = onlooker {
             onlooker.hide_in(self, &mut answer).await;
         }
         A::try_from(answer)
             .map(Response::new)
             .map_err(|e| to_status(&e))
+    }
+
+    /// Answers with a page of jobs. With `outlines`, it has no more of any job's settings than of those of others. Briefs are public.
+    pub(super) async fn show_jobs<W>(
+        &self,
+        request: Request<W>,
+        outlines: bool,
+    ) -> Result<Response<Encoded>, Status>
+    where
+        Call: TryFrom<W, Error = DecodeError>,
+    {
+        let onlooker = Onlooker::of(&request);
+        let redact = move |answer: &mut Answer| {
+            let (Answer::Jobs { jobs, .. } | Answer::Briefs { jobs, .. }) = answer else {
+                return;
+            };
+            for job in jobs {
+                if outlines {
+                    job.reason_text.clear();
+                }
+                match &onlooker {
+                    Some(onlooker) if onlooker.name != job.spec.user => onlooker.hide_in_job(job),
+                    _ if outlines => job.spec = Arc::new(outline(&job.spec)),
+                    _ => {}
+                }
+            }
+        };
+        self.serve_large(Call::try_from(request.into_inner())?, redact)
+            .await
     }
 }
 
@@ -112,7 +117,6 @@ impl Onlooker {
     async fn hide_in(&mut self, shared: &Shared, answer: &mut Answer) {
         match answer {
             Answer::Job(job) => self.hide_in_job(job),
-            Answer::Jobs { jobs, .. } => jobs.iter_mut().for_each(|job| self.hide_in_job(job)),
             Answer::Curves(job) if job.user != self.name => {
                 job.curves.figures.clear();
                 job.ranks.clear();

@@ -1,6 +1,7 @@
 //! `berth.v1.Services`.
 
 use berth_api::Request as Call;
+use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use berth_types::AccessKey;
 use tonic::{Request, Response, Status};
@@ -15,8 +16,8 @@ impl v1::services_server::Services for Services {
     async fn list(
         &self,
         request: Request<v1::ListServicesRequest>,
-    ) -> Result<Response<v1::ListJobsResponse>, Status> {
-        self.0.show(request).await
+    ) -> Result<Response<Encoded>, Status> {
+        self.0.show_jobs(request, false).await
     }
 
     async fn route(

@@ -1,5 +1,6 @@
 //! `berth.v1.Views`.
 
+use berth_proto::rpc::Encoded;
 use berth_proto::v1;
 use berth_types::Role;
 use tonic::{Request, Response, Status};
@@ -24,8 +25,10 @@ impl v1::views_server::Views for Views {
     async fn get_overview(
         &self,
         request: Request<v1::GetOverviewRequest>,
-    ) -> Result<Response<v1::Overview>, Status> {
-        self.0.serve(request.into_inner()).await
+    ) -> Result<Response<Encoded>, Status> {
+        self.0
+            .serve_large(request.into_inner().try_into()?, |_| {})
+            .await
     }
 
     async fn get_curves(

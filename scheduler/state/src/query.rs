@@ -2,6 +2,7 @@
 
 pub(crate) mod fit;
 mod ledger;
+mod list;
 mod models;
 mod pods;
 mod queues;
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{
-    ArrayView, Element, Isolation, JobFilter, JobId, JobState, JobView, NodeView, Outcome,
+    ArrayView, Element, Isolation, JobBrief, JobId, JobState, JobView, NodeView, Outcome,
 };
 
 use crate::health;
@@ -24,6 +25,7 @@ use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
 pub use ledger::{finished_ledger, job_ledger, report};
+pub use list::{Cursor, candidates, list_in_turn, list_jobs, matches, matches_finished};
 pub use models::with_known_models;
 pub use pods::pod_work;
 pub use queues::{queue_views, windows};
@@ -84,6 +86,31 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         cancelled_by: cancelled_by(job),
         position: None,
     }
+}
+
+/// The brief of a job that has one, without its position. `reason` is as for [`job_view`].
+pub fn job_brief(state: &State, job: &Job, reason: Option<(&str, &str)>) -> Option<JobBrief> {
+    let spec = &*job.spec;
+    let [group] = &spec.groups[..] else {
+        return None;
+    };
+    let is_plain = job.array.is_none()
+        && job.service.is_none()
+        && job.parent().is_none()
+        && !spec.has_several_queues();
+    (is_plain && job.state() == JobState::Pending).then(|| JobBrief {
+        id: job.id.0,
+        name: spec.name.clone(),
+        user: spec.user.clone(),
+        queue: spec.queue.clone(),
+        priority: spec.priority,
+        time_limit_ms: spec.time_limit_ms,
+        min_workers: group.min_workers,
+        per_node: group.resources.per_node,
+        submitted_ms: job.submitted_ms,
+        reason: reason::of(state, job, reason).0,
+        position: None,
+    })
 }
 
 fn cancelled_by(job: &Job) -> String {
@@ -200,111 +227,6 @@ pub fn final_state(outcome: Outcome) -> JobState {
         Outcome::Cancelled => JobState::Cancelled,
         Outcome::TimedOut => JobState::TimedOut,
     }
-}
-
-/// Unfinished jobs that match, newest first, with ids below `before`: at most `limit`, and whether there may be more.
-pub fn list_jobs(
-    state: &State,
-    filter: &JobFilter,
-    before: Option<JobId>,
-    limit: usize,
-) -> (Vec<Arc<Job>>, bool) {
-    let before = before.unwrap_or(JobId(u64::MAX));
-    let mut found: Vec<Arc<Job>> = Vec::new();
-    // Jobs that run are few among many that wait, so a list of those does not look at the queue.
-    let only_active = !filter.states.is_empty()
-        && filter.states.iter().all(|s| {
-            matches!(
-                s,
-                JobState::Starting | JobState::Running | JobState::Stopping | JobState::Fencing
-            ) || s.is_final()
-        });
-    // Arrays and services have no attempts of their own.
-    let only_active = only_active
-        && state.arrays.is_empty()
-        && state.served.is_empty()
-        && state.restored.orphans.is_empty();
-    let mut jobs: Box<dyn Iterator<Item = &Arc<Job>>> = if only_active {
-        let active = state.active.range(..before).rev();
-        Box::new(active.filter_map(|id| state.jobs.get(id)))
-    } else {
-        Box::new(state.jobs.range(..before).rev().map(|(_, job)| job))
-    };
-    let mut matching = jobs.by_ref().filter(|job| matches(filter, job));
-    while found.len() < limit {
-        match matching.next() {
-            Some(job) => found.push(Arc::clone(job)),
-            None => return (found, false),
-        }
-    }
-    let more = matching.next().is_some();
-    (found, more)
-}
-
-/// Unfinished jobs that match, after the first `skip`: those that wait for room in this order, then the others from
-/// the oldest on. At most `limit`, and whether there are more.
-pub fn list_in_turn(
-    state: &State,
-    order: impl Iterator<Item = JobId>,
-    filter: &JobFilter,
-    skip: usize,
-    limit: usize,
-) -> (Vec<Arc<Job>>, bool) {
-    // An array takes the turn of its next element.
-    let (mut arrays, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    let pending = order.filter_map(|id| {
-        let job = state.jobs.get(&id)?;
-        match job.element.filter(|_| filter.array.is_none()) {
-            Some(of) => state.jobs.get(&of.array).filter(|_| seen.insert(of.array)),
-            None => Some(job),
-        }
-    });
-    let mut found: Vec<&Arc<Job>> = Vec::new();
-    let wanted = skip.saturating_add(limit).saturating_add(1);
-    for job in pending.filter(|job| matches(filter, job)).take(wanted) {
-        arrays.extend(job.array.is_some().then_some(job.id));
-        found.push(job);
-    }
-    let others = state.jobs.values();
-    let others = others.filter(|job| !job.is_pending() && !arrays.contains(&job.id));
-    let left = wanted - found.len();
-    found.extend(others.filter(|job| matches(filter, job)).take(left));
-    let more = found.len() == wanted;
-    (
-        found.into_iter().skip(skip).take(limit).cloned().collect(),
-        more,
-    )
-}
-
-/// True if an unfinished job passes the filter.
-pub fn matches(filter: &JobFilter, job: &Job) -> bool {
-    matches_state(filter, job.state()) && matches_job(filter, job)
-}
-
-/// True if a finished job passes the filter, which must ask for finished ones.
-pub fn matches_finished(filter: &JobFilter, finished: &FinishedJob) -> bool {
-    let state = final_state(finished.outcome);
-    let wanted = filter.finished || filter.states.contains(&state);
-    wanted && matches_state(filter, state) && matches_job(filter, &finished.job)
-}
-
-fn matches_state(filter: &JobFilter, state: JobState) -> bool {
-    filter.states.is_empty() || filter.states.contains(&state)
-}
-
-fn matches_job(filter: &JobFilter, job: &Job) -> bool {
-    let same = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
-    let name = filter.name_prefix.as_ref();
-    let id = filter.id_prefix.as_ref();
-    let workflow = filter.workflow.as_ref();
-    (job.parent() == filter.array || (filter.elements && filter.array.is_none()))
-        && workflow.is_none_or(|name| *name == job.spec.starts.workflow)
-        && same(&filter.user, &job.spec.user)
-        && (same(&filter.queue, &job.spec.queue)
-            || job.first_started_ms.is_none()
-                && job.spec.queues().any(|queue| same(&filter.queue, queue)))
-        && name.is_none_or(|prefix| job.spec.name.starts_with(prefix))
-        && id.is_none_or(|prefix| job.id.to_string().starts_with(prefix))
 }
 
 /// Why a node takes no work; empty if it does.

@@ -164,3 +164,30 @@ async fn a_new_master_joins_learns_everything_and_votes() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_page_through_a_follower_is_the_leaders() {
+    within(async {
+        let cluster = Cluster::start().await;
+        let (leader, follower) = cluster.leader_and_follower().await;
+        let mut held = spec("held", 0);
+        (held.starts.held, held.work_dir) = (true, "/work".repeat(80));
+        let (held, jobs) = (&held, &follower.jobs());
+        futures_util::future::join_all(
+            (0..250).map(|n| async move { submit(&mut jobs.clone(), n, held).await }),
+        )
+        .await;
+        for (briefs, counts) in [(false, (250, 0)), (true, (0, 250))] {
+            let request = v1::ListJobsRequest {
+                page_size: 1_000,
+                briefs,
+                ..Default::default()
+            };
+            let page = ok(follower.jobs().list(request.clone())).await;
+            assert_eq!((page.jobs.len(), page.briefs.len()), counts);
+            assert_eq!(page, ok(leader.jobs().list(request)).await);
+        }
+        cluster.stop_all().await;
+    })
+    .await;
+}

@@ -86,7 +86,7 @@ impl Site {
 /// Users' text must not move a terminal's cursor or begin a line.
 fn plain(text: impl Into<String>) -> String {
     let text = text.into();
-    match text.contains(char::is_control) {
+    match text.bytes().any(|byte| !matches!(byte, b' '..=b'~')) {
         true => text.replace(char::is_control, " "),
         false => text,
     }

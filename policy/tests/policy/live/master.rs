@@ -131,6 +131,9 @@ impl Master {
                     self.inputs.push_back(Input::PolicyAnswer { round, plan });
                 }
                 Effect::SendAgent { session, directive } => self.obey(session, &directive),
+                Effect::Read(read) => self.carry_out(Vec::from_iter(
+                    read.answer().map(|answer| read.origin.reply(answer)),
+                )),
                 Effect::Reply { id, response } => {
                     self.replies.insert(id, response);
                 }

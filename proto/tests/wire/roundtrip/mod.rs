@@ -771,6 +771,8 @@ fn filters_and_submissions() {
         in_turn: false,
         elements: true,
         steps: true,
+        ended_since_ms: 5,
+        briefs: true,
     };
     let wire = v1::ListJobsRequest::from(&filter);
     assert_eq!(Request::try_from(wire), Ok(Request::ListJobs(filter)));

@@ -131,7 +131,7 @@ fn says_nothing(directive: &Directive) -> bool {
 struct Advice<'a> {
     notices: &'a mut Notices,
     intervals: &'a mut Intervals,
-    progress: &'a BTreeMap<JobId, (Epoch, Progress)>,
+    progress: &'a imbl::OrdMap<JobId, (Epoch, Progress)>,
     generations: &'a super::generations::Generations,
     standbys: &'a mut super::standbys::Standbys,
     gateways: &'a mut crate::services::Gateways,

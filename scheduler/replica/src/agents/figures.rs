@@ -1,5 +1,7 @@
 //! Figures that tasks report: gathered by attempt, and put into the log now and then, and before a task's end.
 
+use std::sync::Arc;
+
 use berth_state::Job;
 use berth_state::command::Command;
 use berth_types::curves::{Curves, Figure, FigureReport, Gathered, Points};
@@ -13,13 +15,27 @@ const MOST_POINTS: usize = 4_096;
 /// A loss that comes with progress alone counts after every rank's own figures.
 const AFTER_FIGURES: u32 = 1 << 31;
 
+pub(super) type Figures = imbl::OrdMap<JobId, (berth_types::Epoch, Arc<Gathered>)>;
+
+pub(super) fn heard_curves<'a>(
+    figures: &'a Figures,
+    job: &Job,
+) -> impl Iterator<Item = (&'a String, &'a [(u64, Figure)])> {
+    let heard = figures
+        .get(&job.id)
+        .filter(|(epoch, _)| *epoch == job.epoch);
+    heard
+        .into_iter()
+        .flat_map(|(_, gathered)| gathered.curves())
+}
+
 impl Leader<'_> {
     fn gathered(&mut self, key: TaskKey) -> &mut Gathered {
         let (epoch, gathered) = self.agents.figures.entry(key.job).or_default();
         if std::mem::replace(epoch, key.epoch) != key.epoch {
-            *gathered = Gathered::default();
+            *gathered = Arc::default();
         }
-        gathered
+        Arc::make_mut(gathered)
     }
 
     pub(super) fn on_figures(&mut self, session: u64, key: TaskKey, report: &FigureReport) {
@@ -42,24 +58,13 @@ impl Leader<'_> {
     /// With what the log does not have yet.
     pub(crate) fn curves_of(&self, job: &Job) -> Curves {
         let mut curves = job.curves.as_deref().cloned().unwrap_or_default();
-        let heard = self.heard_curves(job);
+        let heard = heard_curves(&self.agents.figures, job);
         curves.add(
             &heard
                 .map(|(name, own)| (name.clone(), own.to_vec()))
                 .collect(),
         );
         curves
-    }
-
-    pub(crate) fn heard_curves(
-        &self,
-        job: &Job,
-    ) -> impl Iterator<Item = (&String, &[(u64, Figure)])> {
-        let heard = self.agents.figures.get(&job.id);
-        let heard = heard.filter(|(epoch, _)| *epoch == job.epoch);
-        heard
-            .into_iter()
-            .flat_map(|(_, gathered)| gathered.curves())
     }
 
     pub(crate) fn propose_figures(&mut self) {
@@ -75,7 +80,7 @@ impl Leader<'_> {
             let Some((epoch, gathered)) = self.agents.figures.get_mut(&job) else {
                 continue;
             };
-            let news = gathered.news(0).into_iter();
+            let news = Arc::make_mut(gathered).news(0).into_iter();
             let points: Points = news.flat_map(|report| report.points).collect();
             // A name takes the room of a few points.
             size += points.values().map(|own| own.len() + 8).sum::<usize>();

@@ -4,7 +4,7 @@
 //! own and ends it when the check passes again. What an operator said, and what a failed hook said, stays until an
 //! operator says otherwise.
 
-use berth_types::{Drain, Hook, HostReport, Isolation, NodeId, TaskKey};
+use berth_types::{Drain, Hook, HostReport, NodeId, TaskKey};
 
 use super::Agents;
 use crate::leader::Leader;
@@ -44,10 +44,17 @@ fn wanted(drain: Option<&Drain>, unfit: Option<&str>) -> Option<Option<Drain>> {
 }
 
 impl Agents {
-    /// How a connected node isolates tasks, if it has said so.
-    pub(crate) fn isolation(&self, node: NodeId) -> Option<&Isolation> {
-        let session = self.sessions.get(self.by_node.get(&node)?)?;
-        session.host.as_ref().map(|host| &host.isolation)
+    /// Records how a connected node isolates tasks, as far as it has said so.
+    pub(super) fn note_isolation(&mut self, node: NodeId) {
+        if let Some(id) = self.by_node.get(&node) {
+            let host = self
+                .sessions
+                .get(id)
+                .and_then(|session| session.host.as_ref());
+            let isolation = host.map(|host| host.isolation.clone());
+            self.connected
+                .insert(node, isolation.unwrap_or_default().into());
+        }
     }
 }
 
@@ -55,6 +62,9 @@ impl Leader<'_> {
     pub(super) fn on_host_report(&mut self, id: u64, report: HostReport) {
         if let Some(session) = self.agents.sessions.get_mut(&id) {
             session.host = Some(report);
+            if let Some(node) = session.node {
+                self.agents.note_isolation(node);
+            }
         }
     }
 

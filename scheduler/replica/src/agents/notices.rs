@@ -46,7 +46,7 @@ impl Notices {
         &mut self,
         job: &Job,
         attempt: &Attempt,
-        progress: &BTreeMap<JobId, (Epoch, Progress)>,
+        progress: &imbl::OrdMap<JobId, (Epoch, Progress)>,
         now_ms: u64,
     ) -> Option<Notice> {
         if !is_evicted_job(job) {

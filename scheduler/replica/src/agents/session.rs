@@ -201,6 +201,7 @@ impl Leader<'_> {
                 leader: None,
             });
         }
+        self.agents.note_isolation(node);
     }
 
     /// Registers the node of this session if that would change anything and nothing stale runs there.
@@ -287,6 +288,7 @@ impl Leader<'_> {
             .filter(|node| self.agents.by_node.get(node) == Some(&id))
         {
             self.agents.by_node.remove(&node);
+            self.agents.connected.remove(&node);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What agents tell of their tasks' use: summed by attempt, and put into the log now and then, and before a task's end.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use berth_state::Job;
 use berth_state::command::Command;
@@ -17,7 +18,7 @@ const SLACK_MS: u64 = 2_000;
 const HEARD_MS: u64 = 15_000;
 
 /// Of one attempt.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Meter {
     epoch: Epoch,
     /// Not proposed yet.
@@ -28,6 +29,15 @@ pub(super) struct Meter {
 }
 
 impl Meter {
+    /// What the job's current attempt has used and the log does not have yet.
+    pub(super) fn unrecorded(&self, job: &Job, now_ms: u64) -> Option<Usage> {
+        Some(
+            self.report(now_ms)
+                .filter(|_| self.epoch == job.epoch)?
+                .usage,
+        )
+    }
+
     fn report(&self, now_ms: u64) -> Option<UsageReport> {
         let busy_gpus = self
             .tasks
@@ -57,7 +67,7 @@ impl Leader<'_> {
         {
             return;
         }
-        let meter = self.agents.meters.entry(key.job).or_default();
+        let meter = Arc::make_mut(self.agents.meters.entry(key.job).or_default());
         if meter.epoch != key.epoch {
             *meter = Meter {
                 epoch: key.epoch,
@@ -69,16 +79,6 @@ impl Leader<'_> {
             key.rank,
             (self.now_ms, report.idle_ms, report.usage.busy_gpus),
         );
-    }
-
-    /// What the current attempt has used and the log does not have yet.
-    pub(crate) fn unrecorded_usage(&self, job: &Job) -> Option<Usage> {
-        let meter = self
-            .agents
-            .meters
-            .get(&job.id)
-            .filter(|meter| meter.epoch == job.epoch)?;
-        Some(meter.report(self.now_ms)?.usage)
     }
 
     /// Of the attempts that are due: all the time where a queue's limit for idle GPUs is near.
@@ -113,12 +113,14 @@ impl Leader<'_> {
                 .meters
                 .get_mut(&key.job)
                 .filter(|meter| meter.epoch == key.epoch);
-            if let Some(task) = meter.and_then(|meter| meter.tasks.get_mut(&key.rank)) {
+            if let Some(task) =
+                meter.and_then(|meter| Arc::make_mut(meter).tasks.get_mut(&key.rank))
+            {
                 task.1 = 0;
             }
         }
         let report = |id: JobId| {
-            let meter = self.agents.meters.get_mut(&id)?;
+            let meter = Arc::make_mut(self.agents.meters.get_mut(&id)?);
             let report = meter.news.and_then(|_| meter.report(self.now_ms))?;
             (meter.news, meter.recorded_ms) = (None, self.now_ms);
             Some((id, meter.epoch, report))

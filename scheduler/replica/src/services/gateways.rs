@@ -18,7 +18,7 @@ const LEAST_DRAIN_MS: u64 = 1_000;
 const MOST_GATEWAYS: usize = 256;
 const MOST_URL_BYTES: usize = 256;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Gateway {
     heard_ms: u64,
     serial: u64,
@@ -29,7 +29,7 @@ struct Gateway {
 }
 
 /// All times are by the master's steady clock.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Gateways {
     led_since_ms: Option<u64>,
     all: BTreeMap<u64, Gateway>,

@@ -85,6 +85,14 @@ pub(super) struct Load {
     pub(super) last: Option<(Decision, Terms, Measure)>,
 }
 
+/// What reads need of a [`Load`].
+pub(super) struct LoadView {
+    pub(super) traffic: Traffic,
+    /// The length of its history.
+    pub(super) minutes: usize,
+    pub(super) last: Option<(Decision, Terms, Measure)>,
+}
+
 impl Load {
     fn new(state: &State, name: &ServiceName, now_ms: u64) -> Self {
         let (learnt, mut scaler) = (learnt_of(state, name), Scaler::default());
@@ -102,17 +110,18 @@ impl Load {
         }
     }
 
-    pub(super) fn traffic(&self, held: u32) -> Traffic {
-        Traffic {
+    pub(super) fn view(&self, held: u32) -> LoadView {
+        let traffic = Traffic {
             span_ms: self.counts.len() as u64 * TICK_MS,
             requests: self.counts.iter().map(|counts| counts.0).sum(),
             missed: self.counts.iter().map(|counts| counts.1).sum(),
             held,
+        };
+        LoadView {
+            traffic,
+            minutes: self.observer.history().counts().len(),
+            last: self.last,
         }
-    }
-
-    pub(super) fn minutes(&self) -> usize {
-        self.observer.history().counts().len()
     }
 
     fn end_tick(

@@ -6,7 +6,7 @@ use berth_types::ServiceSpec;
 use berth_types::service::Traffic;
 use berth_types::units::duration;
 
-use super::load::Load;
+use super::load::LoadView;
 
 pub(super) fn because(decision: &Decision, terms: &Terms) -> String {
     let Decision { load, expected, .. } = decision;
@@ -21,7 +21,8 @@ pub(super) fn because(decision: &Decision, terms: &Terms) -> String {
     format!("its requests keep {load:.1} replicas busy, and {seen}")
 }
 
-pub(super) fn evidence(load: &Load, spec: &ServiceSpec, traffic: Traffic) -> Vec<String> {
+pub(super) fn evidence(load: &LoadView, spec: &ServiceSpec) -> Vec<String> {
+    let traffic = load.traffic;
     let Traffic {
         requests,
         missed,
@@ -57,7 +58,7 @@ pub(super) fn evidence(load: &Load, spec: &ServiceSpec, traffic: Traffic) -> Vec
         }
         Basis::NoHistory => format!(
             "with {} of the {LEAST_MINUTES} minutes that a forecast needs, the reactive rule",
-            load.minutes()
+            load.minutes
         ),
     };
     let (grow, keep) = (decision.band.0.max(1), decision.band.1.max(1));

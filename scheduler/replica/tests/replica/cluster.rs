@@ -58,6 +58,8 @@ pub(crate) struct Cluster {
     pub(crate) hung: Option<(MasterId, VecDeque<u64>)>,
     /// The policy does not answer.
     pub(crate) ponders: bool,
+    /// Reads are collected here instead of being answered.
+    pub(crate) reads: Option<Vec<berth_replica::Read>>,
     pub(crate) next_id: u64,
     /// Sizes that the policy wants pools to have.
     pub(crate) targets: BTreeMap<String, u32>,
@@ -96,6 +98,7 @@ impl Cluster {
             old,
             hung: None,
             ponders: false,
+            reads: None,
             next_id: 0,
             targets: BTreeMap::new(),
             shown: Arc::default(),
@@ -190,14 +193,19 @@ impl Cluster {
             for id in ids {
                 self.inputs.push_back((id, Input::Tick));
             }
-            while let Some((id, input)) = self.inputs.pop_front() {
-                let Some(replica) = self.replicas.get_mut(&id) else {
-                    continue;
-                };
-                let mut effects = Vec::new();
-                replica.step(self.now_ms, input, &mut effects);
-                self.carry_out(id, effects);
-            }
+            self.settle();
+        }
+    }
+
+    /// Handles all inputs, while time stands still.
+    pub(crate) fn settle(&mut self) {
+        while let Some((id, input)) = self.inputs.pop_front() {
+            let Some(replica) = self.replicas.get_mut(&id) else {
+                continue;
+            };
+            let mut effects = Vec::new();
+            replica.step(self.now_ms, input, &mut effects);
+            self.carry_out(id, effects);
         }
     }
 
@@ -247,6 +255,13 @@ impl Cluster {
                     }
                     self.replies.insert(call, response);
                 }
+                Effect::Read(read) => match &mut self.reads {
+                    Some(held) => held.push(*read),
+                    None => self.carry_out(
+                        id,
+                        Vec::from_iter(read.answer().map(|answer| read.origin.reply(answer))),
+                    ),
+                },
                 Effect::Provide { node, wanted, .. } => self.requests.push((node, wanted)),
                 Effect::CheckState(state) => self
                     .inputs

@@ -17,6 +17,7 @@ mod lease;
 mod pace;
 mod patience;
 mod pools;
+mod reads;
 mod reopened;
 mod requests;
 mod restore;

@@ -513,3 +513,22 @@ fn a_job_is_not_scaled_beyond_what_its_partition_has_left() {
         matches!(cluster.ask(cluster.leader(), scale), Response::Error(error) if error.reason == "JOB_NEVER_FITS")
     );
 }
+
+#[test]
+fn an_array_is_listed_in_each_queue_that_its_elements_may_run_in() {
+    let mut cluster = Cluster::with_partitions();
+    let single = cluster.start(whole_node("lab,shared"));
+    let array = cluster.start(in_queues("array", "lab,shared"));
+    assert!(cluster.places(array).starts_with("shared/n1"));
+    for (queue, expected) in [
+        ("shared", vec![array]),
+        ("lab", vec![array, single]),
+        ("default", vec![]),
+    ] {
+        let filter = berth_types::JobFilter {
+            queue: Some(queue.into()),
+            ..Default::default()
+        };
+        assert_eq!(cluster.pages(filter).0, expected, "{queue}");
+    }
+}

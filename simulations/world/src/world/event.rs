@@ -88,7 +88,7 @@ pub(crate) enum Event {
         /// Whose.
         host: HostBoot,
         /// The question.
-        token: u64,
+        read: Box<berth_replica::Read>,
         /// What was found.
         jobs: Vec<FinishedJob>,
     },

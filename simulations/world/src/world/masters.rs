@@ -1,7 +1,7 @@
 //! Masters: starts and crashes, steps of replicas, and what a shell owes them.
 
 use berth_planner::policy::{Policy, View};
-use berth_replica::{Effect, HistoryLookup, Input, Replica};
+use berth_replica::{Effect, HistoryLookup, Input, Read, Replica};
 use berth_state::FinishedJob;
 use berth_state::codec::encode_state;
 use berth_types::{MasterId, MasterInfo};
@@ -235,7 +235,7 @@ impl World<'_> {
             Effect::AskPolicy { round, view } => self.ask_policy(at, round, &view),
             Effect::Reply { id, response } => self.reply(number, id, response),
             Effect::AppendHistory(jobs, _) => self.append_history(at, jobs),
-            Effect::LookUpHistory { token, lookup } => self.look_up(at, token, &lookup),
+            Effect::Read(read) => self.read(at, read),
             Effect::HistoryGap { through } => {
                 let host = &mut self.hosts[number];
                 host.history_gap = missing_history(host, through);
@@ -395,11 +395,14 @@ impl World<'_> {
         }
     }
 
-    fn look_up(&mut self, host: HostBoot, token: u64, lookup: &HistoryLookup) {
-        let jobs = history_of(&self.hosts[host.host], lookup);
+    fn read(&mut self, host: HostBoot, read: Box<Read>) {
+        let jobs = match read.answer() {
+            Ok(response) => return self.on_master_effect(host.host, read.origin.reply(response)),
+            Err(lookup) => history_of(&self.hosts[host.host], &lookup),
+        };
         let delay = self.fates.disk.between(0, 5);
         self.calendar
-            .after(delay, Event::HistoryAnswers { host, token, jobs });
+            .after(delay, Event::HistoryAnswers { host, read, jobs });
     }
 }
 
@@ -456,7 +459,7 @@ fn kind_of(effect: &Effect) -> u64 {
         Effect::Reply { .. } => 4,
         Effect::Provide { .. } => 6,
         // One store: a look-up sees what was appended before it.
-        Effect::AppendHistory(..) | Effect::LookUpHistory { .. } | Effect::HistoryGap { .. } => 5,
+        Effect::AppendHistory(..) | Effect::Read(_) | Effect::HistoryGap { .. } => 5,
         Effect::Publish(_) => 8,
         Effect::LeaderChanged { .. } => 9,
         Effect::MastersChanged(_) => 10,

@@ -183,8 +183,8 @@ impl World<'_> {
             Event::SnapshotTaken { host, index, data } => {
                 self.on_snapshot_taken(host, index, data);
             }
-            Event::HistoryAnswers { host, token, jobs } => {
-                self.on_history_answers(host, token, jobs);
+            Event::HistoryAnswers { host, read, jobs } => {
+                self.on_history_answers(host, &read, &jobs);
             }
             Event::HistoryFetch(host) => self.on_history_fetch(host),
             Event::MasterDies { host, pause_ms } => self.on_master_dies(host, pause_ms),

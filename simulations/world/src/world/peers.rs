@@ -148,8 +148,8 @@ impl World<'_> {
     pub(crate) fn on_history_answers(
         &mut self,
         host: HostBoot,
-        token: u64,
-        jobs: Vec<FinishedJob>,
+        read: &berth_replica::Read,
+        jobs: &[FinishedJob],
     ) {
         if !self.runs(host) {
             return;
@@ -158,7 +158,7 @@ impl World<'_> {
             // What is asked for may be in the part that is still being fetched; the caller's deadline bounds this.
             return;
         }
-        self.step_master(host.host, Input::HistoryFound { token, jobs });
+        self.carry_out(host.host, vec![read.origin.reply(read.answer_from(jobs))]);
     }
 
     pub(crate) fn on_history_fetch(&mut self, at: HostBoot) {

@@ -280,7 +280,7 @@ impl Row<'_> {
             "ReasonList"
                 if ["PENDING", "FAILED", "TIMEOUT", "OUT_OF_MEMORY"].contains(&self.state()) =>
             {
-                format!("({})", self.reason())
+                ["(", &self.reason(), ")"].concat()
             }
             "NodeList" | "ReasonList" => self.node_list(),
             "NumNodes" | "MaxNodes" => self.node_count().to_string(),

@@ -68,25 +68,38 @@ impl Column {
     }
 
     fn print(&self, text: &str, out: &mut String) {
-        // Slurm cuts no span of time, which would then be another.
-        let is_span = text.starts_with(|c: char| c.is_ascii_digit())
-            && self
-                .field
-                .is_some_and(|field| ["TimeLimit", "TimeLeft", "TimeUsed"].contains(&field.name));
-        let end = text
-            .char_indices()
-            .nth(self.width)
-            .filter(|_| self.width > 0 && !is_span)
-            .map_or(text.len(), |(end, _)| end);
-        let spaces = std::iter::repeat_n(' ', self.width.saturating_sub(text.chars().count()));
-        if self.is_right {
-            out.extend(spaces);
-            out.push_str(&text[..end]);
+        let length = if text.is_ascii() {
+            text.len()
         } else {
-            out.push_str(&text[..end]);
-            out.extend(spaces);
+            text.chars().count()
+        };
+        // Slurm cuts no span of time, which would then be another.
+        let is_span = || {
+            text.starts_with(|c: char| c.is_ascii_digit())
+                && self.field.is_some_and(|field| {
+                    ["TimeLimit", "TimeLeft", "TimeUsed"].contains(&field.name)
+                })
+        };
+        let spaces = self.width.saturating_sub(length);
+        if length > self.width && self.width > 0 && !is_span() {
+            out.extend(text.chars().take(self.width));
+        } else if self.is_right {
+            pad(out, spaces);
+            out.push_str(text);
+        } else {
+            out.push_str(text);
+            pad(out, spaces);
         }
         out.push_str(&self.behind);
+    }
+}
+
+fn pad(out: &mut String, mut spaces: usize) {
+    const SPACES: &str = "                    ";
+    while spaces > 0 {
+        let part = spaces.min(SPACES.len());
+        out.push_str(&SPACES[..part]);
+        spaces -= part;
     }
 }
 
@@ -217,19 +230,40 @@ pub(super) fn sort<R>(
     order: &str,
     value: impl Fn(&R, &str) -> String,
 ) {
-    // The last key first. Most fields have few values, and only those are compared.
-    for (name, falls) in sort_keys(table, order).into_iter().rev() {
-        let mut alike = BTreeMap::<String, Vec<R>>::new();
-        for row in rows.drain(..) {
-            alike.entry(value(&row, name)).or_default().push(row);
+    // Each row is read once. Most fields have few values, and only those are compared.
+    let keys = sort_keys(table, order);
+    let mut rows_by_value = vec![BTreeMap::<String, Vec<usize>>::new(); keys.len()];
+    for (index, row) in rows.iter().enumerate() {
+        for ((name, _), alike) in keys.iter().zip(&mut rows_by_value) {
+            alike.entry(value(row, name)).or_default().push(index);
         }
-        let mut alike = Vec::from_iter(alike);
-        alike.sort_by(|(a, _), (b, _)| naturally(a, b));
-        if falls {
-            alike.reverse();
-        }
-        rows.extend(alike.into_iter().flat_map(|(_, own)| own));
     }
+    let mut sorted = Vec::from_iter(0..rows.len());
+    let mut ranks = vec![0; rows.len()];
+    // A radix sort, the last key first.
+    for ((_, falls), alike) in keys.into_iter().zip(rows_by_value).rev() {
+        let mut alike = Vec::from_iter(alike);
+        alike.sort_by(|(a, _), (b, _)| {
+            if falls {
+                naturally(b, a)
+            } else {
+                naturally(a, b)
+            }
+        });
+        for (rank, (_, indices)) in alike.iter_mut().enumerate() {
+            indices.drain(..).for_each(|index| ranks[index] = rank);
+        }
+        sorted
+            .drain(..)
+            .for_each(|index| alike[ranks[index]].1.push(index));
+        sorted.extend(alike.into_iter().flat_map(|(_, indices)| indices));
+    }
+    let mut unsorted = Vec::from_iter(rows.drain(..).map(Some));
+    rows.extend(
+        sorted
+            .into_iter()
+            .filter_map(|index| unsorted[index].take()),
+    );
 }
 
 /// `n2` before `n10`.

@@ -334,7 +334,9 @@ impl<'a> Row<'a> {
 
     /// Names of the nodes of these workers, each once.
     pub(super) fn names(&self, ranks: impl Iterator<Item = u32>) -> Vec<&'a str> {
-        let nodes = self.run().map(|run| run.nodes).unwrap_or_default();
+        let Some(Run { nodes, .. }) = self.run() else {
+            return Vec::new();
+        };
         let mut seen = std::collections::BTreeSet::new();
         let own = ranks
             .map_while(|rank| nodes.get(rank as usize))

@@ -1,7 +1,9 @@
 //! `squeue` and `sprio`.
 
+use std::cell::RefCell;
+
 use berth_types::script::SCRIPT_STEP;
-use berth_types::{StepRecord, hostlist};
+use berth_types::{JobBrief, JobView, StepRecord, hostlist};
 
 use super::facts::NULL;
 use super::rows::{Row, step_state};
@@ -34,25 +36,76 @@ const OF_SETTINGS: [&str; 9] = [
     "WorkDir",
 ];
 
-/// True if `squeue` shows, sorts or selects jobs by more than all users see of them.
-pub fn needs_settings(options: &Options, selection: &Selection) -> bool {
-    let columns = format::columns(FIELDS, options, "", "job").unwrap_or_default();
-    let shown = columns.iter().filter_map(|column| Some(column.field?.name));
-    let keys = format::sort_keys(FIELDS, options.get("sort").unwrap_or_default());
-    let mut names = shown
-        .chain(keys.iter().map(|(name, _)| *name))
-        .chain(selection.fields());
-    options.has("json") || names.any(|name| OF_SETTINGS.contains(&name))
+/// The fields that the brief of a job gives.
+const OF_BRIEFS: &str = "ArrayJobId ArrayTaskId JobArrayId JobId Name Nice NodeList NumNodes Partition Priority PriorityLong Reason
+    ReasonList State StateCompact SubmitTime TimeLeft TimeLimit TimeUsed UserName";
+
+/// How much of each job a command needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Detail {
+    /// A [`JobBrief`] where there is one, or else an outline.
+    Brief,
+    /// What all users see.
+    Outline,
+    /// All settings.
+    Settings,
+    /// Settings and steps.
+    Steps,
 }
 
-/// The rows that `squeue` shows.
-pub fn selected<'a>(
-    rows: Vec<Row<'a>>,
+/// What `squeue` needs to show, sort and select jobs.
+pub fn detail(options: &Options, selection: &Selection) -> Detail {
+    let columns = columns(options).unwrap_or_default();
+    let shown = columns.iter().filter_map(|column| Some(column.field?.name));
+    let keys = format::sort_keys(FIELDS, order(options));
+    let names = shown
+        .chain(keys.iter().map(|(name, _)| *name))
+        .chain(selection.fields());
+    let needs = names.map(|name| match name {
+        _ if OF_SETTINGS.contains(&name) => Detail::Settings,
+        _ if OF_BRIEFS.split_whitespace().any(|field| field == name) => Detail::Brief,
+        _ => Detail::Outline,
+    });
+    let least = match () {
+        () if options.has("steps") => Detail::Steps,
+        () if options.has("json") => Detail::Settings,
+        // Accounts are not looked up for the owners of briefs.
+        () if selection
+            .users
+            .iter()
+            .any(|user| user.parse::<u32>().is_ok()) =>
+        {
+            Detail::Outline
+        }
+        () => Detail::Brief,
+    };
+    needs.fold(least, Detail::max)
+}
+
+fn columns(options: &Options) -> Result<Vec<format::Column>, Refusal> {
+    let usual = match () {
+        () if options.has("only-job-state") => "%.18i %.2t",
+        () if options.has("start") => "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R",
+        () if options.has("long") => "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
+        () => "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R",
+    };
+    format::columns(FIELDS, options, usual, "job")
+}
+
+fn order(options: &Options) -> &str {
+    let usual = if options.has("start") { "S" } else { "P,t,-p" };
+    options.get("sort").unwrap_or(usual)
+}
+
+/// What `squeue` shows of a row.
+fn shown<'a>(
+    row: Row<'a>,
     selection: &Selection,
     options: &Options,
     site: &Site,
-) -> Vec<Row<'a>> {
-    let is_shown = |row: &Row<'_>| match row.is_over() {
+) -> Option<Row<'a>> {
+    let state = row.state();
+    let is_shown = match row.is_over() {
         true => {
             !selection.states.is_empty()
                 && row
@@ -60,56 +113,113 @@ pub fn selected<'a>(
                     .ended_ms
                     .is_none_or(|ms| ms + MIN_JOB_AGE_MS > site.now_ms)
         }
-        false => row.state() == "PENDING" || !(options.has("start") && selection.states.is_empty()),
+        false => state == "PENDING" || !(options.has("start") && selection.states.is_empty()),
     };
-    let narrowed = |row: Row<'a>| {
-        let state = row.state();
-        selection.narrowed(row, state, site)
-    };
-    let mut rows = Vec::from_iter(rows.into_iter().filter(is_shown).filter_map(narrowed));
-    // Slurm's priorities include age and fair share. Here the planner's order breaks the ties instead.
-    rows.sort_by_cached_key(|row| {
-        let id = row.array_id().unwrap_or(row.job.id);
-        // Slurm has the newest first among those that it does not schedule.
-        let is_queued = matches!(&*row.job.reason, "None" | "Priority" | "Resources");
-        let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
-        (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))
-    });
-    let usual = if options.has("start") { "S" } else { "P,t,-p" };
-    format::sort(
-        &mut rows,
-        FIELDS,
-        options.get("sort").unwrap_or(usual),
-        |row, name| match name {
-            "Priority" => {
-                (i64::from(row.job.spec.priority) + (i64::from(!row.is_held()) << 32) + (1 << 31))
-                    .to_string()
-            }
-            "TimeUsed" => row.elapsed_s(site).to_string(),
-            "TimeLimit" => row.job.spec.time_limit_ms.wrapping_sub(1).to_string(),
-            _ => row.fact(site, name),
-        },
+    selection.narrowed(is_shown.then_some(row)?, state, site)
+}
+
+/// Slurm's priorities include age and fair share. Here the planner's order breaks the ties instead.
+fn tie_breaker(row: &Row<'_>) -> Option<(u32, u64)> {
+    let id = row.array_id().unwrap_or(row.job.id);
+    // Slurm has the newest first among those that it does not schedule.
+    let is_queued = matches!(&*row.job.reason, "None" | "Priority" | "Resources");
+    let by_arrival = if is_queued { id.0 } else { u64::MAX - id.0 };
+    (row.state() == "PENDING").then_some((row.job.position.unwrap_or(u32::MAX), by_arrival))
+}
+
+fn sort_value(row: &Row<'_>, site: &Site, name: &str) -> String {
+    match name {
+        "Priority" => {
+            (i64::from(row.job.spec.priority) + (i64::from(!row.is_held()) << 32) + (1 << 31))
+                .to_string()
+        }
+        "TimeUsed" => row.elapsed_s(site).to_string(),
+        "TimeLimit" => row.job.spec.time_limit_ms.wrapping_sub(1).to_string(),
+        _ => row.fact(site, name),
+    }
+}
+
+/// The rows that `squeue` shows, in its order.
+pub fn selected<'a>(
+    rows: Vec<Row<'a>>,
+    selection: &Selection,
+    options: &Options,
+    site: &Site,
+) -> Vec<Row<'a>> {
+    let mut rows = Vec::from_iter(
+        rows.into_iter()
+            .filter_map(|row| shown(row, selection, options, site)),
     );
+    rows.sort_by_cached_key(tie_breaker);
+    format::sort(&mut rows, FIELDS, order(options), |row, name| {
+        sort_value(row, site, name)
+    });
     rows
 }
 
-/// Its text.
+/// The source of one line of the table.
+#[derive(Clone, Copy)]
+enum Line<'a> {
+    Row(&'a Row<'a>),
+    Brief(&'a JobBrief),
+}
+
+impl Line<'_> {
+    /// All briefs share one view, because a view takes kilobytes.
+    fn with_row<T>(self, view: &RefCell<JobView>, read: impl FnOnce(&Row<'_>) -> T) -> T {
+        match self {
+            Self::Row(row) => read(row),
+            Self::Brief(brief) => {
+                let mut view = view.borrow_mut();
+                if view.id.0 != brief.id {
+                    brief.fill(&mut view);
+                }
+                read(&Row::of(&view))
+            }
+        }
+    }
+}
+
+/// The table of the selected rows and briefs.
 ///
 /// # Errors
 /// For a field that is none.
-pub fn jobs(rows: &[Row<'_>], options: &Options, site: &Site) -> Result<String, Refusal> {
-    let usual = match () {
-        () if options.has("only-job-state") => "%.18i %.2t",
-        () if options.has("start") => "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R",
-        () if options.has("long") => "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R",
-        () => "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R",
-    };
-    let columns = format::columns(FIELDS, options, usual, "job")?;
+pub fn jobs(
+    rows: Vec<Row<'_>>,
+    briefs: &[JobBrief],
+    selection: &Selection,
+    options: &Options,
+    site: &Site,
+) -> Result<String, Refusal> {
+    let view = RefCell::default();
+    let rows = Vec::from_iter(
+        rows.into_iter()
+            .filter_map(|row| shown(row, selection, options, site)),
+    );
+    let briefs = briefs.iter().map(Line::Brief).filter_map(|line| {
+        line.with_row(&view, |row| {
+            Some((
+                tie_breaker(&shown(row.clone(), selection, options, site)?),
+                line,
+            ))
+        })
+    });
+    let mut lines = Vec::from_iter(
+        rows.iter()
+            .map(|row| (tie_breaker(row), Line::Row(row)))
+            .chain(briefs),
+    );
+    lines.sort_by_key(|(key, _)| *key);
+    let mut lines = Vec::from_iter(lines.into_iter().map(|(_, line)| line));
+    format::sort(&mut lines, FIELDS, order(options), |line, name| {
+        line.with_row(&view, |row| sort_value(row, site, name))
+    });
+    let value = |line: &Line<'_>, name: &str| line.with_row(&view, |row| row.fact(site, name));
     Ok(format::lay_out(
-        columns,
-        rows,
+        columns(options)?,
+        &lines,
         !options.has("noheader"),
-        |row, name| row.fact(site, name),
+        value,
     ))
 }
 

@@ -10,8 +10,9 @@ use berth_api::Response;
 use berth_api::views::{Holdings, HoldingsRequest, JobCurves, Overview, OverviewRequest};
 use berth_state::{FinishedJob, Job, query};
 use berth_types::{Event, JobId, MAX_PAGE, NodeId, ServiceName};
+use imbl::OrdMap;
 
-use super::HISTORY_PAGE;
+use super::{HISTORY_PAGE, Snapshot};
 use crate::HistoryLookup;
 use crate::leader::Leader;
 
@@ -20,10 +21,15 @@ use crate::leader::Leader;
 pub(crate) struct Changes {
     /// Versions count from here, so that none of an earlier leadership is taken for one of this.
     pub(super) base: u64,
-    /// The first version, and the newest.
-    versions: Option<(u64, u64)>,
-    nodes: BTreeMap<NodeId, u64>,
+    pub(super) versions: Versions,
     pub(super) bridges: super::pods::Told,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Versions {
+    /// The first version, and the newest.
+    span: Option<(u64, u64)>,
+    nodes: OrdMap<NodeId, u64>,
 }
 
 impl Changes {
@@ -35,26 +41,44 @@ impl Changes {
         }
     }
 
+    /// Keeps versions from now on.
+    pub(super) fn begin(&mut self) {
+        self.versions.span.get_or_insert((self.base, self.base));
+    }
+
     pub(crate) fn note(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<Event>]) {
-        if let Some((_, newest)) = &mut self.versions {
+        if let Some((_, newest)) = &mut self.versions.span {
             *newest += 1;
             let named = events.iter().filter_map(|event| event.node);
             let nodes = touched.iter().copied().chain(named);
-            self.nodes.extend(nodes.map(|node| (node, *newest)));
+            self.versions
+                .nodes
+                .extend(nodes.map(|node| (node, *newest)));
         }
     }
 }
 
 impl Leader<'_> {
-    pub(super) fn overview(&mut self, request: &OverviewRequest) -> Response {
-        let (state, after, (from, more)) = (self.state, request.changed_after, request.more);
-        let begin = self.changes.base;
-        let (first, version) = *self.changes.versions.get_or_insert((begin, begin));
+    pub(super) fn job_curves(&self, job: &Job) -> Response {
+        let service = job.service.as_ref().map(|_| ServiceName::of(&job.spec));
+        Response::Curves(Box::new(JobCurves {
+            user: job.spec.user.clone(),
+            curves: self.curves_of(job),
+            ranks: self.rank_paces(job),
+            minutes: service.map_or_else(Vec::new, |name| self.minutes_of(&name)),
+        }))
+    }
+}
+
+impl Snapshot {
+    pub(super) fn overview(&self, request: &OverviewRequest) -> Response {
+        let (state, after, (from, more)) = (&self.state, request.changed_after, request.more);
+        let (first, version) = self.versions.span.unwrap_or_default();
         let is_whole = !(first..=version).contains(&after);
         let nodes = if is_whole {
             Vec::from_iter(state.nodes.values())
         } else {
-            let changed = self.changes.nodes.iter().filter(|(_, at)| **at > after);
+            let changed = self.versions.nodes.iter().filter(|(_, at)| **at > after);
             let more = state.nodes.range(from..).take(more as usize);
             let ids = (changed.map(|(id, _)| id)).chain(more.map(|(id, _)| id));
             let ids = BTreeSet::from_iter(ids).into_iter();
@@ -63,8 +87,8 @@ impl Leader<'_> {
         let mut jobs = BTreeMap::new();
         let nodes = nodes.into_iter().map(|node| {
             // What a silent node has said last is not what its GPUs do now.
-            let readings = self.agents.telemetry().get(&node.id);
-            let readings = readings.filter(|_| self.agents.is_connected(node.id));
+            let readings = self.agents.telemetry.get(&node.id);
+            let readings = readings.filter(|_| self.agents.connected.contains_key(&node.id));
             tiles::node_tiles(state, node, readings.map_or(&[], |own| own), &mut jobs)
         });
         Response::Overview(Box::new(Overview {
@@ -75,29 +99,25 @@ impl Leader<'_> {
             counts: (query::waiting(state), state.active.len() as u64),
             next_event: state.next_event,
             time_ms: self.now_ms.max(state.time_ms),
-            alarm: self.alarm_text(),
-        }))
-    }
-
-    pub(super) fn job_curves(&self, job: &Job) -> Response {
-        let service = job.service.as_ref().map(|_| ServiceName::of(&job.spec));
-        Response::Curves(Box::new(JobCurves {
-            user: job.spec.user.clone(),
-            curves: self.curves_of(job),
-            ranks: self.rank_paces(job),
-            minutes: service.map_or_else(Vec::new, |name| self.minutes_of(&name)),
+            alarm: state
+                .alarm
+                .clone()
+                .or_else(|| self.alarm.clone())
+                .unwrap_or_default(),
         }))
     }
 
     /// A page of unfinished jobs, or what to ask the history for.
-    #[expect(clippy::result_large_err, reason = "an answer is as large")]
-    pub(super) fn holdings(&self, request: &HoldingsRequest) -> Result<Response, HistoryLookup> {
-        let (state, token) = (self.state, request.page_token.unwrap_or(0));
+    pub(super) fn holdings(
+        &self,
+        request: &HoldingsRequest,
+    ) -> Result<Response, Box<HistoryLookup>> {
+        let (state, token) = (&self.state, request.page_token.unwrap_or(0));
         if token & HISTORY_PAGE != 0 {
             let before = token & !HISTORY_PAGE;
             let left = before.saturating_sub(request.after_finished.saturating_add(1));
             let limit = left.min(MAX_PAGE.into()) as u32;
-            return Err(HistoryLookup::Newest { before, limit });
+            return Err(HistoryLookup::Newest { before, limit }.into());
         }
         // Every job that was ever placed has an account.
         let ids = state.accounts.range(JobId(token)..).map(|(id, _)| *id);

@@ -4,7 +4,7 @@ use berth_api::Request;
 use berth_state::{Job, JobKind, State};
 use berth_types::{ApiError, ErrorKind, JobChange};
 
-use super::pods::for_kubectl;
+use crate::errors::for_kubectl;
 
 /// Why a request is refused for the kind of its job, if it is.
 pub(super) fn refusal(state: &State, request: &Request) -> Option<ApiError> {

@@ -4,11 +4,11 @@ use berth_api::Response;
 use berth_state::{Job, State};
 use berth_types::{ApiError, Epoch, ErrorKind, NodeId, Rank};
 
-use super::not_found;
+use crate::errors::{for_kubectl, not_found};
 
 /// Which node has the log files of a task.
 pub(super) fn locate(state: &State, job: &Job, epoch: Option<Epoch>, rank: Rank) -> Response {
-    if let Some(error) = super::pods::for_kubectl(job, "read their logs or run commands in them") {
+    if let Some(error) = for_kubectl(job, "read their logs or run commands in them") {
         return Response::Error(error);
     }
     let orphan = state.orphan_attempt(job);

@@ -1,11 +1,11 @@
-//! What bridges are told, and what people cannot do to pods.
+//! What bridges are told.
 
 use std::collections::BTreeMap;
 
 use berth_api::Response;
-use berth_state::{Job, State, query};
+use berth_state::{State, query};
+use berth_types::MAX_PAGE;
 use berth_types::pods::PodQuery;
-use berth_types::{ApiError, ErrorKind, MAX_PAGE};
 
 use crate::leader::Leader;
 
@@ -40,7 +40,8 @@ impl Leader<'_> {
             let mut jobs = self.state.jobs.range(from..).map(|(_, job)| job);
             let page = jobs.by_ref().take(MAX_PAGE as usize);
             let waiting = page.filter(|job| job.spec.pods.is_some() && job.attempt.is_none());
-            let views = waiting.map(|job| self.view_of(job));
+            let snapshot = self.snapshot();
+            let views = waiting.map(|job| snapshot.view_of(job));
             work.reasons = views
                 .map(|view| (view.id, view.reason, view.reason_text))
                 .collect();
@@ -48,21 +49,4 @@ impl Leader<'_> {
         }
         Response::Pods(Box::new(work))
     }
-}
-
-/// The answer to what only Kubernetes can do, if the job is of pods.
-pub(super) fn for_kubectl(job: &Job, cure: &str) -> Option<ApiError> {
-    let pods = job.spec.pods.as_ref()?;
-    let what = format!(
-        "job {} consists of pods, such as {}",
-        job.id,
-        pods.members.first()?.name
-    );
-    let hint = format!("{cure} with `kubectl -n {}`", pods.namespace);
-    Some(ApiError::new(
-        ErrorKind::FailedPrecondition,
-        "IS_PODS",
-        what,
-        hint,
-    ))
 }

@@ -4,9 +4,9 @@ use berth_api::WhyView;
 use berth_state::{Job, query};
 use berth_types::ExpectedStart;
 
-use crate::leader::Leader;
+use super::Snapshot;
 
-impl Leader<'_> {
+impl Snapshot {
     /// Policies estimate starts as if the GPUs of orphans were free.
     pub(super) fn if_credible(&self, expected: Option<ExpectedStart>) -> Option<ExpectedStart> {
         expected.filter(|_| self.state.restored.orphans.is_empty())
@@ -14,8 +14,8 @@ impl Leader<'_> {
 
     /// For an orphan, and for a waiting job while nothing is planned.
     pub(super) fn why_unplanned(&self, job: &Job) -> Option<WhyView> {
-        let ((reason, text), unblock) = match self.alarm {
-            _ if job.is_orphaned() => (query::of_order(self.state, job)?, ""),
+        let ((reason, text), unblock) = match &self.alarm {
+            _ if job.is_orphaned() => (query::of_order(&self.state, job)?, ""),
             _ if job.state() == berth_types::JobState::Starting => (
                 ("RoleNotReady", job.role_wait_text()?),
                 "once that group is ready; its `start_timeout` ends the wait",
@@ -25,13 +25,10 @@ impl Leader<'_> {
                 ("Alarm", format!("scheduling is stopped: {alarm}")),
                 "an operator who looks into the alarm",
             ),
-            None if self.awaits_inventories() => {
-                let nodes = match self.unheard_nodes().as_slice() {
-                    [] => String::new(),
-                    names => format!(": {}", names.join(", ")),
-                };
+            None if let Some(nodes) = &self.unheard => {
+                let colon = if nodes.is_empty() { "" } else { ": " };
                 let text = format!(
-                    "the cluster was restored, and nodes have yet to report what they run{nodes}"
+                    "the cluster was restored, and nodes have yet to report what they run{colon}{nodes}"
                 );
                 (
                     ("Restoring", text),

@@ -1,0 +1,238 @@
+//! From calls to commands, and from their results to answers.
+
+mod changes;
+mod kinds;
+
+use berth_api::{Request, Response};
+use berth_state::apply::{CommandResult, Rejection};
+use berth_state::command::{Command, JobOrder, PolicyOrder, ServiceOrder};
+use berth_types::{ApiError, JobChange, JobId, NodeId};
+
+use self::changes::{change_text, changed_text};
+use crate::agents::by_operator;
+use crate::errors::{no_such_node, unknown_job};
+use crate::leader::Leader;
+
+/// The answer to a caller whose command was carried out or refused.
+pub(super) fn response_to(
+    state: &berth_state::State,
+    request: &Request,
+    result: &CommandResult,
+) -> Response {
+    match result {
+        CommandResult::Submitted { job, duplicate } => {
+            super::submission::answer(request, *job, *duplicate)
+        }
+        CommandResult::Rejected(Rejection::AlreadyFinished(job))
+            if !needs_live_job(request) && !state.is_to_come(*job) =>
+        {
+            Response::Done(format!("job {job} had ended already"))
+        }
+        CommandResult::Rejected(rejection) => {
+            let mut error = rejection.to_api();
+            // Who named a node should not be told its number.
+            if let (Request::FenceNode { name }, Rejection::NodeNotLost(_)) = (request, rejection) {
+                error.message = format!("node {name} is not marked lost");
+            }
+            Response::Error(error)
+        }
+        CommandResult::CertificateIssued {
+            serial,
+            issued_ms,
+            expires_ms,
+        } => Response::CertificateIssued {
+            serial: *serial,
+            issued_ms: *issued_ms,
+            expires_ms: *expires_ms,
+        },
+        CommandResult::Done
+            if let Request::Scale { job, .. } = request
+                && let Some(spec) = state.job(*job).and_then(|job| job.spec.service.as_ref()) =>
+        {
+            Response::Done(format!(
+                "service {job} is set to {} replicas",
+                spec.replicas_text()
+            ))
+        }
+        CommandResult::Done
+            if let Request::ChangeJob { job, change, .. } = request
+                && let Some(job) = state.job(*job) =>
+        {
+            Response::Done(changed_text(state, job, change))
+        }
+        CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
+    }
+}
+
+/// True for what has not come about if the job is over.
+fn needs_live_job(request: &Request) -> bool {
+    use JobChange::{Amend, BeginStep, Requeue, Revise, Signal, TimeLimit, Update};
+    matches!(
+        request,
+        Request::ChangeJob {
+            change: Requeue { .. }
+                | TimeLimit { .. }
+                | BeginStep(_)
+                | Signal(..)
+                | Amend(_)
+                | Revise(_)
+                | Update(_),
+            ..
+        }
+    )
+}
+
+fn done_text(request: &Request) -> String {
+    match request {
+        Request::Cancel { job, .. } => format!("job {job} is cancelled"),
+        Request::ChangeJob { job, change, .. } => change_text(*job, change),
+        Request::Scale {
+            job,
+            min_workers,
+            max_workers,
+            ..
+        } => super::scaling::done_text(*job, &(*min_workers..=*max_workers)),
+        Request::SetDrain {
+            name,
+            drain: Some(drain),
+        } if drain.evict => {
+            format!("node {name} takes no new work and its jobs move where they fit")
+        }
+        Request::SetDrain {
+            name,
+            drain: Some(_),
+        } => format!("node {name} takes no new work; what runs may finish"),
+        Request::SetDrain { name, drain: None } => format!("node {name} is no longer drained"),
+        Request::FenceNode { name } => {
+            format!("node {name} is fenced; its jobs may start elsewhere")
+        }
+        Request::SetHealth { name, gpu, order } => {
+            super::orders::done_text(name, gpu.as_deref(), order)
+        }
+        Request::AddMaster {
+            id,
+            replaces: Some(old),
+            ..
+        } => {
+            format!(
+                "master {id} joins as a learner, votes once it has caught up, and then replaces master {old}"
+            )
+        }
+        Request::AddMaster { id, .. } => {
+            format!("master {id} joins as a learner and votes once it has caught up")
+        }
+        Request::RemoveMaster { id } => format!("master {id} is removed"),
+        Request::OrderMessages(order) => crate::messages::done_text(order),
+        Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
+        Request::SetWindow(window) => format!("reservation {} is set", window.name),
+        Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
+        Request::DeleteQueue { name } => {
+            format!("the settings of queue {name} are deleted; its jobs use those of `default`")
+        }
+        Request::ChangePolicy { change, .. } => super::rollout::done_text(change),
+        Request::RevokeCertificates { identity } => format!(
+            "every certificate of {identity} is revoked, and its connections end; a new join token for this name lets it in again"
+        ),
+        _ => "done".to_owned(),
+    }
+}
+
+fn about_certificates(request: &Request) -> Option<Command> {
+    match request {
+        Request::IssueCertificate {
+            identity,
+            lifetime_ms,
+            grant,
+        } => Some(Command::IssueCertificate {
+            identity: identity.clone(),
+            lifetime_ms: *lifetime_ms,
+            grant: *grant,
+        }),
+        Request::SetWindow(window) => Some(Command::SetWindow(std::sync::Arc::clone(window))),
+        Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
+        Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {
+            identity: identity.clone(),
+        }),
+        _ => None,
+    }
+}
+
+impl Leader<'_> {
+    /// The command that a call asks for; `None` for a read.
+    pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
+        let refusal = self.check_addresses(request).err();
+        if let Some(error) = refusal.or_else(|| kinds::refusal(self.state, request)) {
+            return Some(Err(error));
+        }
+        Some(match request {
+            Request::OrderMessages(order) => Ok(Command::OrderMessages(order.clone())),
+            Request::Submit { key, spec } => self.submission(*key, spec),
+            Request::SubmitWorkflow {
+                key,
+                workflow,
+                earlier,
+            } => self.workflow_submission(*key, workflow, earlier),
+            Request::Cancel { job, user } => self.known(*job).map(|job| Command::CancelJob {
+                job,
+                user: user.clone(),
+            }),
+            Request::Scale {
+                job,
+                group,
+                min_workers,
+                max_workers,
+                user,
+            } => self.scaling(*job, group.as_deref(), *min_workers..=*max_workers, user),
+            Request::ChangeJob { job, change, user } => self.known(*job).and_then(|job| {
+                let (change, user) = (self.admitted_anew(job, change)?, user.clone());
+                Ok(Command::ChangeJob(JobOrder { job, change, user }))
+            }),
+            Request::SetDrain { name, drain } => {
+                let node = self.check_is_staying(name).and(self.node_id(name));
+                node.map(|node| Command::SetDrain {
+                    node,
+                    drain: drain.as_ref().map(by_operator),
+                })
+            }
+            Request::FenceNode { name } => self.node_id(name).map(|node| Command::FenceNode {
+                node,
+                by_operator: true,
+            }),
+            Request::SetHealth { name, gpu, order } => {
+                self.health_order(name, gpu.as_deref(), order)
+            }
+            Request::SetQueue { name, change } => Ok(Command::SetQueue {
+                name: name.clone(),
+                change: change.clone(),
+            }),
+            Request::DeleteQueue { name } => Ok(Command::DeleteQueue { name: name.clone() }),
+            Request::ChangePolicy {
+                change,
+                reason,
+                user,
+            } => Ok(Command::ChangePolicy(PolicyOrder {
+                change: change.clone(),
+                reason: reason.clone(),
+                user: user.clone(),
+            })),
+            Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
+            Request::ResealScript(script) => Ok(Command::ResealScript(script.clone())),
+            Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
+            Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
+            Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
+            _ => return about_certificates(request).map(Ok),
+        })
+    }
+
+    fn known(&self, job: JobId) -> Result<JobId, ApiError> {
+        let exists = self.state.was_issued(job);
+        exists
+            .then_some(job)
+            .ok_or_else(|| unknown_job(job, self.awaits_inventories()))
+    }
+
+    pub(super) fn node_id(&self, name: &str) -> Result<NodeId, ApiError> {
+        let found = self.state.node_ids.get(name).copied();
+        found.ok_or_else(|| no_such_node(name))
+    }
+}

@@ -1,0 +1,56 @@
+//! Refusals that commands and reads share.
+
+use berth_state::Job;
+use berth_types::{ApiError, ErrorKind, JobId};
+
+pub(super) fn not_found(reason: &str, message: String, hint: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, reason, message, hint)
+}
+
+pub(super) fn no_such_job(job: JobId) -> ApiError {
+    not_found(
+        "JOB_NOT_FOUND",
+        format!("job {job} does not exist"),
+        "list jobs with `berth jobs`",
+    )
+}
+
+/// After a restore, nodes may yet report it.
+pub(super) fn unknown_job(job: JobId, is_restoring: bool) -> ApiError {
+    if !is_restoring {
+        return no_such_job(job);
+    }
+    let text =
+        format!("job {job} is not in the backup, and not all nodes have reported what they run");
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "RESTORING",
+        text,
+        "try again in a while",
+    )
+}
+
+pub(super) fn no_such_node(name: &str) -> ApiError {
+    not_found(
+        "NODE_NOT_FOUND",
+        format!("node `{name}` does not exist"),
+        "list nodes with `berth nodes`",
+    )
+}
+
+/// The answer to what only Kubernetes can do, if the job is of pods.
+pub(super) fn for_kubectl(job: &Job, cure: &str) -> Option<ApiError> {
+    let pods = job.spec.pods.as_ref()?;
+    let what = format!(
+        "job {} consists of pods, such as {}",
+        job.id,
+        pods.members.first()?.name
+    );
+    let hint = format!("{cure} with `kubectl -n {}`", pods.namespace);
+    Some(ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "IS_PODS",
+        what,
+        hint,
+    ))
+}
