@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: bench-history bench-scripts kubernetes bench-kubernetes image kubernetes-tests
+.PHONY: bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image kubernetes-tests
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -106,6 +106,11 @@ bench-slurm: prerequisites ## benchmark sbatch, srun and squeue against a real S
 	@tests/slurm/install-real .deps/slurm
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/slurm/bench.py $(ROUNDS)
+
+bench-etcd: prerequisites ## compare durable submissions with etcd's puts, in turns; ROUNDS=5; needs micromamba, or ETCD=PATH
+	@$(if $(ETCD),,tests/kubernetes/install .deps/kubernetes)
+	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/release" && pwd):$$PATH" $(PYTHON) tests/bench_etcd.py $(or $(ETCD),.deps/kubernetes/bin/etcd) $(ROUNDS)
 
 bench-scripts: prerequisites ## a master's memory and disk writes for 10,000 pending scripts with a 40 kB environment; JOBS=N
 	@$(CARGO) build --locked --release -p berth-cli -p berth-scheduler -p berth-agent -p berth-gateway --bins

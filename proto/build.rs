@@ -42,6 +42,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
+        // A request is moved from future to future a dozen times, and a spec takes kilobytes.
+        .boxed(".berth.v1.SubmitRequest.spec")
         .boxed(".berth.v1.SubmitRequest.versioned")
         .codec_path("crate::rpc::Codec")
         .compile_fds(all)?;

@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 
 use prost::bytes::{Buf, BufMut};
 use tonic::Status;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::page::JobPage;
 use crate::v1;
@@ -100,12 +100,21 @@ impl<T: Wire, U: Wire> tonic::codec::Codec for Codec<T, U> {
     }
 }
 
+/// Buffers grow as needed. tonic's default of 8 KiB for each call and direction pushes a busy master's data out of the CPU's caches.
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(256, 32 << 10)
+}
+
 impl<T: Wire> Encoder for Half<T> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         message.write(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 
@@ -115,5 +124,9 @@ impl<T: Wire> Decoder for Half<T> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
         T::read(buffer).map(Some)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }

@@ -92,7 +92,7 @@ impl Client {
     pub async fn submit_with(&self, key: &str, spec: &v1::JobSpec) -> anyhow::Result<u64> {
         let request = v1::SubmitRequest {
             key: key.to_owned(),
-            spec: Some(spec.clone()),
+            spec: Some(Box::new(spec.clone())),
             versioned: None,
         };
         let answer = self
@@ -398,7 +398,7 @@ pub async fn submit_once(
 ) -> Result<v1::SubmitResponse, Status> {
     let mut request = Request::new(v1::SubmitRequest {
         key: key.to_owned(),
-        spec: Some(spec.clone()),
+        spec: Some(Box::new(spec.clone())),
         versioned: None,
     });
     request.set_timeout(deadline);

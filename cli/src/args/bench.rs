@@ -41,7 +41,7 @@ pub(crate) struct BenchSubmit {
     #[arg(long)]
     pub(crate) report_memory: bool,
     /// Compare the latency with and without so many clients that list jobs, in turns
-    #[arg(long, value_name = "N", conflicts_with = "report_memory")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["report_memory", "distinct", "etcd"])]
     pub(crate) listers: Option<std::num::NonZeroU16>,
     /// Number of masters in the temporary cluster
     #[arg(long, default_value_t = 3)]
@@ -49,6 +49,15 @@ pub(crate) struct BenchSubmit {
     /// Storage backend of the temporary cluster
     #[arg(long, value_name = "NAME")]
     pub(crate) storage: Option<String>,
+    /// Give each job its own name, so that masters cannot share one specification
+    #[arg(long)]
+    pub(crate) distinct: bool,
+    /// Pending jobs at the last reading of `--report-memory`
+    #[arg(long, default_value_t = 100_000, requires = "report_memory", value_parser = clap::value_parser!(u64).range(10_001..))]
+    pub(crate) jobs: u64,
+    /// For `make bench-etcd`: send the same bytes as puts to this etcd member, which keeps them
+    #[arg(long, hide = true, conflicts_with_all = ["report_memory", "distinct", "follower"])]
+    pub(crate) etcd: Option<String>,
 }
 
 /// `berth bench run`.

@@ -1,26 +1,27 @@
 //! Closed-loop submissions: each client has one in flight and starts the next when it is answered.
 //!
-//! The load shares the machine with the masters, so it does as little as it can: one thread, a few connections, and
-//! requests whose constant part was encoded once.
+//! The load shares the machine with the masters, so it does as little as it can: one thread, a few connections, gRPC
+//! directly on HTTP/2, and requests whose constant part was encoded once.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use berth_proto::channel::{CONNECT_TIMEOUT, KEEPALIVE_INTERVAL};
 use berth_proto::from_status;
-use berth_proto::v1::{SubmitRequest, SubmitResponse};
+use berth_proto::v1::{self, SubmitRequest, SubmitResponse};
 use berth_tls::Dialler;
 use berth_types::{ErrorKind, GroupSpec, JobSpec};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
+use h2::client::SendRequest;
 use hdrhistogram::Histogram;
+use prost::Message;
 use tokio::task::LocalSet;
-use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::codegen::http::{HeaderValue, Request, Uri, header};
+use tonic::{Code, Status};
 use uuid::Uuid;
 
+use crate::args::BenchSubmit;
 use crate::failure::Failure;
 
 /// Pause before a submission that found no leader is repeated, with the same key.
@@ -48,6 +49,26 @@ pub(super) struct Load {
     pub(super) count_from: Instant,
     /// When to stop.
     pub(super) until: Until,
+}
+
+/// What the calls are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Calls {
+    EqualJobs,
+    /// Each has its own name, so that masters cannot share a spec.
+    DistinctJobs,
+    /// The very same bytes as for equal jobs: etcd's `PutRequest` has key and value where a submission has key and spec.
+    EtcdPuts,
+}
+
+impl Calls {
+    pub(super) fn of(args: &BenchSubmit) -> Self {
+        match (&args.etcd, args.distinct) {
+            (Some(_), _) => Self::EtcdPuts,
+            (None, true) => Self::DistinctJobs,
+            (None, false) => Self::EqualJobs,
+        }
+    }
 }
 
 /// When a load ends.
@@ -93,6 +114,10 @@ pub(super) fn trivial_job(user: &str, millicpu: u32) -> JobSpec {
 }
 
 struct Shared {
+    calls: Calls,
+    master: String,
+    dialler: Dialler,
+    uri: Uri,
     template: Bytes,
     count_from: Instant,
     until: Until,
@@ -103,11 +128,25 @@ struct Shared {
     latency_us: RefCell<Histogram<u64>>,
 }
 
-/// Runs a load to its end.
+/// Runs a load of equal jobs to its end.
 pub(super) async fn run(load: &Load) -> std::result::Result<Result, Failure> {
+    run_with(load, Calls::EqualJobs).await
+}
+
+/// Runs a load to its end.
+pub(super) async fn run_with(load: &Load, calls: Calls) -> std::result::Result<Result, Failure> {
+    let path = match calls {
+        Calls::EtcdPuts => "/etcdserverpb.KV/Put",
+        Calls::EqualJobs | Calls::DistinctJobs => berth_proto::rpc::JOBS_SUBMIT.path,
+    };
+    let uri = Uri::try_from(format!("http://{}{path}", load.master));
     let histogram = Histogram::new_with_max(MAX_LATENCY_US, 3)
         .map_err(|e| Failure::local(e.to_string(), ""))?;
     let shared = Rc::new(Shared {
+        calls,
+        master: load.master.clone(),
+        dialler: load.dialler.clone(),
+        uri: uri.map_err(|e| Failure::usage(e.to_string(), "give host:port"))?,
         template: template(&load.spec),
         count_from: load.count_from,
         until: load.until,
@@ -119,8 +158,11 @@ pub(super) async fn run(load: &Load) -> std::result::Result<Result, Failure> {
     });
     let mut channels = Vec::new();
     for _ in 0..load.connections.clamp(1, load.clients.max(1)) {
-        let channel = load.dialler.lazy(&load.master);
-        channels.push(channel.map_err(|e| Failure::usage(e.to_string(), "give host:port"))?);
+        channels.push(
+            connect(&shared).await.map_err(|e| {
+                Failure::local(format!("cannot connect to {}: {e}", load.master), "")
+            })?,
+        );
     }
     let local = LocalSet::new();
     let clients: Vec<_> = (0..load.clients)
@@ -146,10 +188,62 @@ pub(super) async fn run(load: &Load) -> std::result::Result<Result, Failure> {
     })
 }
 
+async fn connect(shared: &Shared) -> std::io::Result<SendRequest<Bytes>> {
+    let stream =
+        tokio::time::timeout(CONNECT_TIMEOUT, shared.dialler.stream(&shared.master)).await??;
+    let (sender, mut connection) = h2::client::handshake(stream)
+        .await
+        .map_err(std::io::Error::other)?;
+    let mut pings = connection.ping_pong().expect("it is taken once");
+    // Ends the calls to a master that hangs, without a timer for each.
+    let keepalive = async move {
+        while let Ok(Ok(_)) =
+            tokio::time::timeout(GIVE_UP_AFTER, pings.ping(h2::Ping::opaque())).await
+        {
+            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+        }
+    };
+    tokio::spawn(async {
+        tokio::select! { _ = connection => {}, () = keepalive => {} }
+    });
+    Ok(sender)
+}
+
+/// One unary call. `answer` gets the response's frame. Returns the status unless it is OK.
+async fn call(
+    sender: &mut SendRequest<Bytes>,
+    uri: &Uri,
+    frame: Bytes,
+    answer: &mut Vec<u8>,
+) -> std::result::Result<Option<Status>, h2::Error> {
+    let request = Request::post(uri)
+        .header(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/grpc"),
+        )
+        .header(header::TE, HeaderValue::from_static("trailers"));
+    std::future::poll_fn(|context| sender.poll_ready(context)).await?;
+    let (response, mut stream) =
+        sender.send_request(request.body(()).expect("its parts are valid"), false)?;
+    stream.send_data(frame, true)?;
+    let (head, mut body) = response.await?.into_parts();
+    answer.clear();
+    while let Some(data) = body.data().await.transpose()? {
+        body.flow_control().release_capacity(data.len())?;
+        answer.extend_from_slice(&data);
+    }
+    let trailers = body.trailers().await?.unwrap_or(head.headers);
+    let status = Status::from_header_map(&trailers)
+        .unwrap_or_else(|| Status::internal("the answer has no gRPC status"));
+    Ok((status.code() != Code::Ok).then_some(status))
+}
+
 /// One client.
-async fn client(channel: Channel, shared: Rc<Shared>) -> std::result::Result<(), Failure> {
-    let mut grpc = Grpc::new(channel);
-    let path = PathAndQuery::from_static("/berth.v1.Jobs/Submit");
+async fn client(
+    mut sender: SendRequest<Bytes>,
+    shared: Rc<Shared>,
+) -> std::result::Result<(), Failure> {
+    let mut answer = Vec::new();
     loop {
         let begin = Instant::now();
         let started = shared.started.get();
@@ -161,35 +255,31 @@ async fn client(channel: Channel, shared: Rc<Shared>) -> std::result::Result<(),
             return Ok(());
         }
         shared.started.set(started + 1);
-        let message = message(&shared.template, Uuid::now_v7());
+        let frame = frame(&shared.template, Uuid::now_v7(), shared.calls);
         loop {
-            let ready = grpc
-                .ready()
-                .await
-                .map_err(|e| Status::unavailable(e.to_string()));
-            let answer = match ready {
-                Ok(()) => {
-                    grpc.unary(Request::new(message.clone()), path.clone(), Encoded)
-                        .await
+            let error = match call(&mut sender, &shared.uri, frame.clone(), &mut answer).await {
+                Ok(None) => break,
+                Ok(Some(status)) => from_status(&status),
+                Err(broken) => {
+                    sender = Box::pin(connect(&shared)).await.unwrap_or(sender);
+                    from_status(&Status::unavailable(broken.to_string()))
                 }
-                Err(status) => Err(status),
             };
-            match answer {
-                Ok(answer) => {
-                    let job = answer.get_ref().job;
-                    shared.first.set(shared.first.get().min(job));
-                    shared.last.set(shared.last.get().max(job));
-                    break;
-                }
-                Err(status) => {
-                    let error = from_status(&status);
-                    if error.kind != ErrorKind::Unavailable || begin.elapsed() > GIVE_UP_AFTER {
-                        return Err(error.into());
-                    }
-                    shared.retries.set(shared.retries.get() + 1);
-                    tokio::time::sleep(RETRY_AFTER).await;
-                }
+            if error.kind != ErrorKind::Unavailable || begin.elapsed() > GIVE_UP_AFTER {
+                return Err(error.into());
             }
+            shared.retries.set(shared.retries.get() + 1);
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+        if shared.calls != Calls::EtcdPuts {
+            let response = answer
+                .get(FRAME_HEAD..)
+                .and_then(|bytes| SubmitResponse::decode(bytes).ok());
+            let job = response
+                .ok_or_else(|| Failure::local("the master's answer is malformed", ""))?
+                .job;
+            shared.first.set(shared.first.get().min(job));
+            shared.last.set(shared.last.get().max(job));
         }
         if begin >= shared.count_from {
             let us = u64::try_from(begin.elapsed().as_micros()).unwrap_or(MAX_LATENCY_US);
@@ -198,6 +288,8 @@ async fn client(channel: Channel, shared: Rc<Shared>) -> std::result::Result<(),
     }
 }
 
+/// gRPC's prefix of a message: whether it is compressed, and its length.
+const FRAME_HEAD: usize = 5;
 /// Length of a UUID as text.
 const KEY_LEN: usize = uuid::fmt::Hyphenated::LENGTH;
 /// Tag of field 1, `key`, and the length of every key.
@@ -210,62 +302,28 @@ fn template(spec: &JobSpec) -> Bytes {
     Bytes::from(bytes).slice(KEY_HEAD.len() + KEY_LEN..)
 }
 
-/// A whole request, encoded.
-fn message(template: &Bytes, key: Uuid) -> Bytes {
-    let mut message = Vec::with_capacity(KEY_HEAD.len() + KEY_LEN + template.len());
-    message.extend_from_slice(&KEY_HEAD);
+/// A whole request, encoded and with gRPC's prefix.
+fn frame(template: &[u8], key: Uuid, calls: Calls) -> Bytes {
     let mut text = [0; KEY_LEN];
-    message.extend_from_slice(key.hyphenated().encode_lower(&mut text).as_bytes());
-    message.extend_from_slice(template);
-    message.into()
-}
-
-/// Requests that are encoded already.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = SubmitResponse;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
+    let key = &*key.hyphenated().encode_lower(&mut text);
+    let mut frame = [&[0; FRAME_HEAD][..], &KEY_HEAD, key.as_bytes(), template].concat();
+    if calls == Calls::DistinctJobs {
+        // Protobuf merges concatenated messages.
+        let spec = Some(Box::new(v1::JobSpec {
+            name: key[KEY_LEN - 12..].to_owned(),
+            ..Default::default()
+        }));
+        frame.extend(
+            SubmitRequest {
+                spec,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+        );
     }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(
-        &mut self,
-        item: Bytes,
-        buffer: &mut EncodeBuf<'_>,
-    ) -> std::result::Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = SubmitResponse;
-    type Error = Status;
-
-    fn decode(
-        &mut self,
-        buffer: &mut DecodeBuf<'_>,
-    ) -> std::result::Result<Option<SubmitResponse>, Status> {
-        let bytes = buffer.copy_to_bytes(buffer.remaining());
-        let answer = prost::Message::decode(bytes);
-        answer
-            .map(Some)
-            .map_err(|e| Status::internal(e.to_string()))
-    }
+    let length = u32::try_from(frame.len() - FRAME_HEAD).expect("the job is small");
+    frame[1..FRAME_HEAD].copy_from_slice(&length.to_be_bytes());
+    frame.into()
 }
 
 #[cfg(test)]
@@ -278,7 +336,10 @@ mod tests {
         let key = Uuid::now_v7();
         let whole = SubmitRequest::new(key.as_u128(), &spec);
         let bytes = prost::Message::encode_to_vec(&whole);
-        assert_eq!(message(&template(&spec), key), bytes);
+        assert_eq!(
+            frame(&template(&spec), key, Calls::EqualJobs).slice(FRAME_HEAD..),
+            bytes
+        );
     }
 
     #[test]

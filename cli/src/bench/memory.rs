@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::load::{self, Load, Until, trivial_job};
+use super::load::{self, Calls, Load, Until, trivial_job};
 use super::submit::{bytes_each, cancel_all, hold, own_cluster, pick_master};
 use super::target::Target;
 use crate::args::BenchSubmit;
@@ -16,8 +16,8 @@ use crate::local::cluster::{self, Plan, master_processes};
 use crate::show::View;
 use crate::show::time::bytes;
 
-/// Pending jobs at which memory is read.
-const STEPS: [u64; 3] = [0, 10_000, 100_000];
+/// Pending jobs at which memory is read on the way.
+const FEW: u64 = 10_000;
 /// Followers apply a little later, and allocators give back what the burst took.
 const SETTLE: Duration = Duration::from_secs(2);
 /// How long masters with all these jobs may take to start.
@@ -37,7 +37,7 @@ pub(super) async fn report(context: &Context, args: &BenchSubmit) -> Outcome {
     let mut jobs = (u64::MAX, 0);
     let mut pending = 0;
     let mut readings: Vec<Vec<(u64, u64)>> = Vec::new();
-    for step in STEPS {
+    for step in [0, FEW, args.jobs] {
         if step > pending {
             let load = Load {
                 master: pick_master(&client, false).await?,
@@ -48,7 +48,7 @@ pub(super) async fn report(context: &Context, args: &BenchSubmit) -> Outcome {
                 count_from: Instant::now(),
                 until: Until::Accepted(step - pending),
             };
-            let result = load::run(&load).await?;
+            let result = load::run_with(&load, Calls::of(args)).await?;
             jobs = (jobs.0.min(result.jobs.0), jobs.1.max(result.jobs.1));
             pending = step;
         }
@@ -70,7 +70,9 @@ pub(super) async fn report(context: &Context, args: &BenchSubmit) -> Outcome {
         }
         cancelled?;
     }
-    context.screen.print(&view(context, &readings, started))?;
+    context
+        .screen
+        .print(&view(context, args.jobs, &readings, started))?;
     Ok(0)
 }
 
@@ -82,7 +84,12 @@ async fn start_again(dir: &Path, plan: &Plan) -> Result<Duration, Failure> {
     Ok(began.elapsed())
 }
 
-fn view(context: &Context, readings: &[Vec<(u64, u64)>], started: Option<Duration>) -> View {
+fn view(
+    context: &Context,
+    jobs: u64,
+    readings: &[Vec<(u64, u64)>],
+    started: Option<Duration>,
+) -> View {
     let at = |step: usize, id: u64| {
         let reading = readings.get(step)?.iter().find(|(i, _)| *i == id);
         reading.map(|(_, bytes)| *bytes)
@@ -104,27 +111,21 @@ fn view(context: &Context, readings: &[Vec<(u64, u64)>], started: Option<Duratio
             id.to_string(),
             bytes(idle),
             bytes(some),
-            format!("{} B", each(some, STEPS[1])),
+            format!("{} B", each(some, FEW)),
             bytes(many),
-            format!("{} B", each(many, STEPS[2])),
+            format!("{} B", each(many, jobs)),
         ]);
         values.push(json!({
             "master": id.to_string(),
             "idle_bytes": idle,
             "bytes_at_10000": some,
-            "bytes_per_job_at_10000": bytes_each(some, idle, STEPS[1]),
-            "bytes_at_100000": many,
-            "bytes_per_job_at_100000": bytes_each(many, idle, STEPS[2]),
+            "bytes_per_job_at_10000": bytes_each(some, idle, FEW),
+            format!("bytes_at_{jobs}"): many,
+            format!("bytes_per_job_at_{jobs}"): bytes_each(many, idle, jobs),
         }));
     }
-    let headings = [
-        "MASTER",
-        "IDLE",
-        "10,000 JOBS",
-        "PER JOB",
-        "100,000 JOBS",
-        "PER JOB",
-    ];
+    let last = format!("{jobs} JOBS");
+    let headings = ["MASTER", "IDLE", "10000 JOBS", "PER JOB", &last, "PER JOB"];
     let mut text = context.screen.table(&headings, rows, &headings);
     if let Some(took) = started {
         let _ = write!(

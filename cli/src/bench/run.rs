@@ -25,8 +25,10 @@ use crate::show::{View, facts};
 
 /// Tasks that the agent of its own cluster runs at once.
 const SLOTS: u32 = 64;
-/// How often finished jobs are counted.
-const COUNT_EVERY: Duration = Duration::from_millis(20);
+/// Shortest and longest pause between two counts of finished jobs.
+const COUNT_EVERY: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
+/// Bare spawns before the jobs, and as many after them: enough for a CPU clock that counts in 10 ms.
+const SPAWNS: u64 = 500;
 /// A measurement in which nothing finishes for so long has failed.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
@@ -65,9 +67,17 @@ pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
     // On a cluster of others nobody knows what fits, so the jobs ask for nothing.
     let millicpu = if target.own { berth_types::MILLI } else { 0 };
     let spec = trivial_job(&context.user(), millicpu);
+    let bare = || {
+        target
+            .dir
+            .as_ref()
+            .and_then(|_| bare_spawns(&spec.groups[0].command[0]))
+    };
+    let before = bare();
     let trivial = throughput(args, &client, &target, Work::Singles(&spec)).await?;
+    let bare_ms = cpu_ms_each(before.zip(bare()).map(|(a, b)| a + b), 2 * SPAWNS);
     let latency = submission(args, &target, &[])?;
-    let mut view = view(args, &trivial, &latency);
+    let mut view = view(args, &trivial, bare_ms, &latency);
     super::start::add(&mut view, args, &target, latency.value_at_quantile(0.5))?;
     context.screen.print(&view)?;
     Ok(0)
@@ -111,6 +121,17 @@ fn cpu_of(processes: &[(&'static str, ProcessId)]) -> Option<Vec<(&'static str, 
         Some((*kind, cpu.own + cpu.children))
     });
     ticks.collect()
+}
+
+/// CPU ticks of parent and children for starting a program [`SPAWNS`] times with `posix_spawn`, and waiting for it.
+fn bare_spawns(program: &str) -> Option<u64> {
+    let own = ProcessId::of(i32::try_from(std::process::id()).ok()?)?;
+    let ticks = || own.cpu().map(|cpu| cpu.own + cpu.children);
+    let (mut command, before) = (std::process::Command::new(program), ticks()?);
+    for _ in 0..SPAWNS {
+        command.status().ok()?;
+    }
+    Some(ticks()? - before)
 }
 
 async fn completed(client: &Client) -> Result<u64, Failure> {
@@ -179,8 +200,14 @@ pub(super) async fn throughput(
 
 async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
     let mut last = (completed(client).await?, Instant::now());
+    let (first, began) = last;
     while last.0 < wanted {
-        tokio::time::sleep(COUNT_EVERY).await;
+        // Counting costs the masters CPU too, so it is frequent only towards the end.
+        let left = began
+            .elapsed()
+            .mul_f64((wanted - last.0) as f64 / (last.0 - first).max(1) as f64);
+        tokio::time::sleep((left.min(began.elapsed()) / 4).clamp(COUNT_EVERY[0], COUNT_EVERY[1]))
+            .await;
         let now = completed(client).await?;
         if now > last.0 {
             last = (now, Instant::now());
@@ -198,10 +225,16 @@ async fn wait_for(client: &Client, wanted: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn view(args: &BenchRun, trivial: &Trivial, latency_us: &Histogram<u64>) -> View {
+fn view(
+    args: &BenchRun,
+    trivial: &Trivial,
+    bare_ms: Option<f64>,
+    latency_us: &Histogram<u64>,
+) -> View {
     let jobs = args.jobs as u64;
     let rate = jobs as f64 / trivial.seconds;
     let each = cpu_ms_each(trivial.cpu, jobs);
+    let ratio = each.zip(bare_ms).map(|(each, bare)| each / bare);
     let parts: Vec<String> = trivial
         .parts
         .iter()
@@ -234,6 +267,11 @@ fn view(args: &BenchRun, trivial: &Trivial, latency_us: &Histogram<u64>) -> View
             ("rate", format!("{rate:.0} a second")),
             ("cpu", format!("{} per job", cpu_text(each))),
             ("breakdown", parts.join(", ")),
+            ("bare spawn", cpu_text(bare_ms)),
+            (
+                "job / spawn",
+                ratio.map_or("n/a".into(), |ratio| format!("{ratio:.2}")),
+            ),
             ("first line", first_line),
         ]),
         value: json!({
@@ -242,6 +280,8 @@ fn view(args: &BenchRun, trivial: &Trivial, latency_us: &Histogram<u64>) -> View
             "rate": rate,
             "cpu_ms_per_job": each,
             "cpu_ms_per_job_by_kind": by_kind,
+            "cpu_ms_per_bare_spawn": bare_ms,
+            "cpu_ratio": ratio,
             "first_line_p50_ms": quantile(0.5) as f64 / 1000.0,
             "first_line_p99_ms": quantile(0.99) as f64 / 1000.0,
             "first_line_runs": latency_us.len(),

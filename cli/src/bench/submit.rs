@@ -8,7 +8,7 @@ use berth_types::{JobFilter, JobId};
 use serde_json::{Value, json};
 
 use super::figures::{cpu_ms_each, cpu_text, millis};
-use super::load::{self, Load, Until, trivial_job};
+use super::load::{self, Calls, Load, Until, trivial_job};
 use super::target::Target;
 use crate::args::BenchSubmit;
 use crate::context::Context;
@@ -50,6 +50,13 @@ pub(super) async fn measure(context: &Context, args: &BenchSubmit) -> Outcome {
             "nothing to measure",
             "at least 1 client and 1 second",
         ));
+    }
+    if let Some(etcd) = &args.etcd {
+        let client = Client::new(vec![etcd.clone()], context.global.timeout);
+        context
+            .screen
+            .print(&under_load(args, &client, &context.user(), None).await?.0)?;
+        return Ok(0);
     }
     let target = Target::new(context, &own_cluster(args)).await?;
     let client = target.client(context)?;
@@ -123,7 +130,10 @@ async fn under_load(
     user: &str,
     dir: Option<&Path>,
 ) -> Result<(View, (u64, u64)), Failure> {
-    let master = pick_master(client, args.follower).await?;
+    let master = match &args.etcd {
+        Some(etcd) => etcd.clone(),
+        None => pick_master(client, args.follower).await?,
+    };
     let processes = dir.map(master_processes).unwrap_or_default();
     let own = ProcessId::of(i32::try_from(std::process::id()).unwrap_or(0));
     let count_from = Instant::now() + WARM_UP;
@@ -154,7 +164,8 @@ async fn under_load(
         let client = after.1.zip(before.1).map(|(a, b)| a.own - b.own);
         (masters, client)
     };
-    let (result, (masters_cpu, client_cpu)) = tokio::join!(load::run(&load), meter);
+    let (result, (masters_cpu, client_cpu)) =
+        tokio::join!(load::run_with(&load, Calls::of(args)), meter);
     let result = result?;
     let figures = Figures {
         accepted: result.latency_us.len(),
@@ -249,8 +260,10 @@ pub(super) async fn cancel_all(
             .filter(|j| j.spec.labels.contains_key(load::LABEL.0))
             .map(|j| j.id)
             .collect();
-        for id in ours {
-            client.cancel(id, user).await?;
+        // Concurrent calls share log entries and flushes.
+        for ids in ours.chunks(256) {
+            futures_util::future::try_join_all(ids.iter().map(|id| client.cancel(*id, user)))
+                .await?;
         }
         if next.is_none() {
             return Ok(());

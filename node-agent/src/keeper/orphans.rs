@@ -5,10 +5,13 @@
 //! in the process group of a recorded task whose leader still has the recorded start time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use berth_types::{Epoch, JobId, Rank, TaskKey};
+use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, kill_process, kill_process_group, pidfd_open, pidfd_send_signal,
 };
@@ -223,7 +226,21 @@ fn is_marked(pid: u32, mark: &[u8]) -> bool {
 fn environ(pid: u32) -> Vec<u8> {
     let read = |what| std::fs::read(format!("/proc/{pid}/{what}")).unwrap_or_default();
     for _ in 0..LOOKS_AT_EXEC {
-        let environ = read("environ");
+        // `/proc` tells no size, so a buffer that grows would take ten reads.
+        let mut environ = Vec::with_capacity(16 << 10);
+        match File::open(format!("/proc/{pid}/environ")) {
+            Ok(mut file) => _ = file.read_to_end(&mut environ),
+            // It has ended, or is a thread of the kernel.
+            Err(error)
+                if matches!(
+                    Errno::from_io_error(&error),
+                    Some(Errno::SRCH | Errno::NOENT)
+                ) =>
+            {
+                break;
+            }
+            Err(_) => {}
+        }
         // Threads of the kernel are in no group, and never have any.
         let may_come = || read_process(pid).is_some_and(|p| !p.zombie && p.group != 0);
         if !environ.is_empty() || !read("cmdline").is_empty() || !may_come() {

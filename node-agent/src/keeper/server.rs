@@ -256,6 +256,7 @@ impl Keeper {
             for event in &events {
                 self.on_event(event.data.u64(), event.flags);
             }
+            self.reap_before_announcing(&mut events);
             self.enforce_lease();
             self.enforce_stop();
             self.end_lingering();
@@ -268,6 +269,25 @@ impl Keeper {
                 self.flush_clients();
                 tracing::info!("keeper ends");
                 return Ok(());
+            }
+        }
+    }
+
+    /// Starting a batch takes longer than [`HOLD`]. Tasks that have ended meanwhile are reported once, with one flush for all.
+    fn reap_before_announcing(&mut self, events: &mut Vec<epoll::Event>) {
+        if self.announce_at.is_none_or(|at| Instant::now() < at) {
+            return;
+        }
+        events.clear();
+        // The next wait reports an error, and the events that are passed over here.
+        let _ = epoll::wait(
+            &self.epoll,
+            rustix::buffer::spare_capacity(events),
+            Some(&Timespec::default()),
+        );
+        for event in events {
+            if let Some(Source::Task(key)) = self.sources.get(&event.data.u64()).copied() {
+                self.on_ended(key);
             }
         }
     }

@@ -50,11 +50,11 @@ pub fn spawn(
     let mut command = command(request, procs, request.fence).map_err(failed)?;
     if request.entry.is_none() {
         let dir = Path::new(&request.task_dir);
-        std::fs::create_dir_all(dir)
-            .map_err(|e| node(format!("cannot make {}: {e}", request.task_dir)))?;
         let log = |name: &str| {
             let path = dir.join(name);
-            let file = OpenOptions::new().create(true).append(true).open(&path);
+            let open = || OpenOptions::new().create(true).append(true).open(&path);
+            // As a rule the agent has made the directory.
+            let file = open().or_else(|_| std::fs::create_dir_all(dir).and_then(|()| open()));
             file.map_err(|e| node(format!("cannot write {}: {e}", path.display())))
         };
         command

@@ -221,6 +221,11 @@ impl Preparer {
                     account,
                 )?;
             }
+        } else {
+            // From the top: most jobs are new here, and a recursive `mkdir` would fail twice first. `give` reports errors.
+            for above in [2, 1].into_iter().filter_map(|up| own.ancestors().nth(up)) {
+                let _ = std::fs::create_dir(above);
+            }
         }
         directories::give(&own, account)?;
         Ok(manifest)
@@ -341,6 +346,16 @@ fn make_checkpoint_dir(dir: &Path, job: JobId, mode: u32, own: bool) -> Result<(
         .ancestors()
         .skip(1)
         .find(|dir| own || dir.ends_with(format!("job-{job}")));
+    // All that a job's first task needs as a rule. What follows handles the other cases, and reports errors.
+    let make_one = |dir: &Path| {
+        std::fs::DirBuilder::new()
+            .mode(directories::PRIVATE)
+            .create(dir)
+            .is_ok()
+    };
+    if of_job.is_some_and(make_one) && make_one(dir) {
+        return Ok(());
+    }
     of_job
         .and_then(Path::parent)
         .map_or(Ok(()), |above| {

@@ -71,7 +71,9 @@ pub(crate) fn delete(dirs: Vec<PathBuf>) {
         let attempt = dir
             .parent()
             .filter(|attempt| std::fs::remove_dir(attempt).is_ok());
-        if let Some(job) = attempt.and_then(|attempt| attempt.parent()) {
+        if let Some(job) = attempt.and_then(|attempt| attempt.parent())
+            && std::fs::remove_dir(job).is_err()
+        {
             let left: Vec<PathBuf> = directories::entries(job).collect();
             if !left.iter().any(|dir| directories::is_number(dir)) {
                 let _ = left

@@ -80,7 +80,7 @@ pub fn take<'de, T: Deserialize<'de>>(
 /// # Panics
 /// As [`to_vec`].
 pub fn as_released<T: Serialize + ?Sized>(value: &T) -> (Vec<u8>, bool) {
-    let mut writer = write::Writer::new(Layout::Fixed, Vec::new());
+    let mut writer = write::Writer::new(Layout::Fixed, Vec::with_capacity(256));
     let written = value.serialize(&mut writer);
     written.expect("plain data in memory serialises");
     let whole = !writer.is_lossy();

@@ -121,14 +121,16 @@ impl Record<'_> {
         }
         let bytes = &mut self.writer.bytes;
         let length = bytes.len() - self.start - SHORT;
+        if let Ok(short @ ..0x80) = u8::try_from(length) {
+            bytes[self.start] = short;
+            return Ok(());
+        }
         let mut text = [0; LONGEST];
         let text = postcard::to_slice(&length, &mut text)?;
         // Longer lengths need room that was not kept free.
         let fields = self.start + SHORT;
         bytes.resize(bytes.len() + text.len() - SHORT, 0);
-        if text.len() > SHORT {
-            bytes.copy_within(fields..fields + length, self.start + text.len());
-        }
+        bytes.copy_within(fields..fields + length, self.start + text.len());
         bytes[self.start..self.start + text.len()].copy_from_slice(text);
         Ok(())
     }

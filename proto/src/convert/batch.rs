@@ -61,18 +61,22 @@ impl v1::Parcel {
         SecretValue(self.encode_to_vec())
     }
 
-    /// Pieces whose concatenation decodes to this parcel: the script, each long variable, and the others in a few groups by name. So
-    /// jobs that differ in a variable or two have most pieces in common.
+    /// Pieces whose concatenation decodes to this parcel: the script, each long variable, and the others in groups by name. So jobs
+    /// that differ in a variable or two have most pieces in common. Those are short as a rule, so short ones have their own groups.
     pub fn pieces(self) -> Vec<SecretValue> {
-        const GROUPS: usize = 16;
-        const LONG_BYTES: usize = 1_024;
-        let mut pieces = vec![Self::default(); GROUPS];
+        const SHORT_GROUPS: usize = 16;
+        const OTHER_GROUPS: usize = 4;
+        let mut pieces = vec![Self::default(); SHORT_GROUPS + OTHER_GROUPS];
         for (name, value) in self.env {
-            let mut at = name.bytes().map(usize::from).sum::<usize>() % GROUPS;
-            if value.len() >= LONG_BYTES {
-                at = pieces.len();
-                pieces.push(Self::default());
-            }
+            let sum: usize = name.bytes().map(usize::from).sum();
+            let at = match value.len() {
+                ..256 => sum % SHORT_GROUPS,
+                256..1_024 => SHORT_GROUPS + sum % OTHER_GROUPS,
+                _ => {
+                    pieces.push(Self::default());
+                    pieces.len() - 1
+                }
+            };
             pieces[at].env.insert(name, value);
         }
         pieces.push(Self {

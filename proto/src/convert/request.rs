@@ -37,7 +37,7 @@ impl v1::SubmitRequest {
     pub fn new(key: u128, spec: &JobSpec) -> Self {
         Self {
             key: Uuid::from_u128(key).to_string(),
-            spec: Some(spec.into()),
+            spec: Some(Box::new(spec.into())),
             versioned: None,
         }
     }
@@ -45,7 +45,7 @@ impl v1::SubmitRequest {
     /// The same in a form that only a cluster of this version or a later one takes.
     pub fn for_version(mut self, min_cluster_version: u32) -> Self {
         self.versioned = Some(Box::new(v1::VersionedSpec {
-            spec: self.spec.take(),
+            spec: self.spec.take().map(|spec| *spec),
             min_cluster_version,
         }));
         self
@@ -66,7 +66,7 @@ impl v1::SubmitRequest {
                 "give one of them",
             ));
         }
-        self.spec = versioned.spec;
+        self.spec = versioned.spec.map(Box::new);
         Ok(versioned.min_cluster_version)
     }
 }
@@ -76,7 +76,7 @@ impl TryFrom<v1::SubmitRequest> for Request {
 
     fn try_from(r: v1::SubmitRequest) -> Result<Self, DecodeError> {
         let key = key_from(&r.key)?;
-        let spec: JobSpec = required(r.spec, "spec")?;
+        let spec: JobSpec = required(r.spec.map(|spec| *spec), "spec")?;
         Ok(Request::Submit {
             key,
             spec: Arc::new(spec),

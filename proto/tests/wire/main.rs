@@ -2,4 +2,5 @@
 
 mod launches;
 mod malformed;
+mod parcels;
 mod roundtrip;

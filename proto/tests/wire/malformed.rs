@@ -20,7 +20,7 @@ fn field<T: std::fmt::Debug>(result: Result<T, DecodeError>) -> String {
 fn submit(key: &str) -> v1::SubmitRequest {
     v1::SubmitRequest {
         key: key.into(),
-        spec: Some(v1::JobSpec::default()),
+        spec: Some(Box::default()),
         versioned: None,
     }
 }
@@ -42,7 +42,7 @@ fn errors_name_the_field() {
         ..v1::JobSpec::default()
     };
     let bad_rule = v1::SubmitRequest {
-        spec: Some(rule),
+        spec: Some(Box::new(rule)),
         ..submit(V7)
     };
     let list = v1::ListJobsRequest {

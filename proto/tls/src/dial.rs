@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
@@ -142,6 +143,30 @@ impl Dialler {
             None => endpoint.connect_lazy(),
             Some(trust) => endpoint.connect_with_connector_lazy(connector(trust)),
         })
+    }
+
+    /// A bare connection, for a caller that speaks HTTP/2 itself.
+    ///
+    /// # Errors
+    /// If `address` is no `host:port`, or no trusted master answers there.
+    pub async fn stream(
+        &self,
+        address: &str,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
+        trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+        impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+        let uri: Uri = address.parse().map_err(io::Error::other)?;
+        let stream: Box<dyn Stream> = match (&self.trust, self.believes) {
+            (Some(trust), _) => Box::new(
+                encrypted(uri, trust.config(), MASTER_NAME)
+                    .await?
+                    .into_inner(),
+            ),
+            (None, Some(believed)) => Box::new(to_believed(uri, believed).await?.into_inner()),
+            (None, None) => Box::new(dial(&uri).await?),
+        };
+        Ok(stream)
     }
 
     /// Dials now.

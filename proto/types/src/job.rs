@@ -1,6 +1,7 @@
 //! Jobs: what a user submits, and where a job is in its life.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -566,7 +567,7 @@ impl JobSpec {
         }
         for (i, group) in self.groups.iter().enumerate() {
             let may_serve = group.has_head() || may_serve && !group.has_own_world();
-            group.faults(&format!("groups[{i}]"), may_serve, faults);
+            group.faults(format_args!("groups[{i}]"), may_serve, faults);
             if self.groups[..i].iter().any(|g| g.name == group.name) {
                 let what = format!(
                     "another group is named `{}`, too",
@@ -645,8 +646,8 @@ impl JobSpec {
 }
 
 impl GroupSpec {
-    fn faults(&self, at: &str, may_serve: bool, faults: &mut Vec<Fault>) {
-        name_faults(&format!("{at}.name"), &self.name, faults);
+    fn faults(&self, at: impl Display + Copy, may_serve: bool, faults: &mut Vec<Fault>) {
+        name_faults_up_to(format_args!("{at}.name"), &self.name, MAX_NAME_LEN, faults);
         if self.command.first().map_or(!may_serve, String::is_empty) {
             faults.push(Fault::new(
                 format!("{at}.command"),
@@ -681,7 +682,7 @@ impl GroupSpec {
         }
         self.size_faults(at, faults);
         if let Some(layout) = &self.layout {
-            layout.faults(at, faults);
+            layout.faults(&at.to_string(), faults);
         }
         let milligpu = self.resources.milligpu;
         if milligpu > MILLI && !milligpu.is_multiple_of(MILLI) {
@@ -731,12 +732,12 @@ pub fn name_faults(field: &str, name: &str, faults: &mut Vec<Fault>) {
     name_faults_up_to(field, name, MAX_NAME_LEN, faults);
 }
 
-fn name_faults_up_to(field: &str, name: &str, most: usize, faults: &mut Vec<Fault>) {
+fn name_faults_up_to(field: impl Display, name: &str, most: usize, faults: &mut Vec<Fault>) {
     if name.is_empty() {
-        faults.push(Fault::new(field, "empty", "give a name"));
+        faults.push(Fault::new(field.to_string(), "empty", "give a name"));
     } else if name.len() > most {
         faults.push(Fault::new(
-            field,
+            field.to_string(),
             format!("{} bytes long", name.len()),
             format!("at most {most}"),
         ));
@@ -746,6 +747,6 @@ fn name_faults_up_to(field: &str, name: &str, most: usize, faults: &mut Vec<Faul
             false => format!("`{}` is no name", name.escape_debug()),
         };
         let hint = "use letters, digits, `-`, `_` and `.`";
-        faults.push(Fault::new(field, what, hint));
+        faults.push(Fault::new(field.to_string(), what, hint));
     }
 }

@@ -18,7 +18,7 @@ impl GroupSpec {
         below.copied().unwrap_or(workers)
     }
 
-    pub(crate) fn size_faults(&self, at: &str, faults: &mut Vec<Fault>) {
+    pub(crate) fn size_faults(&self, at: impl std::fmt::Display, faults: &mut Vec<Fault>) {
         if self.min_workers == 0 {
             faults.push(Fault::new(
                 format!("{at}.min_workers"),
@@ -38,7 +38,7 @@ impl GroupSpec {
             ));
         }
         if !self.sizes.is_empty() {
-            faults.extend(self.list_fault(at));
+            faults.extend(self.list_fault(&at.to_string()));
         }
     }
 

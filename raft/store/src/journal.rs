@@ -153,9 +153,11 @@ impl Journal {
     /// Makes both files, full of zeros, durably.
     pub(crate) fn create(dir: &Path, journal_bytes: u64) -> Result<(), StoreError> {
         let zeros = vec![0; usize::try_from(journal_bytes).unwrap_or(usize::MAX)];
+        // Linux caches a large write in large folios, and every later flush walks the whole folio that it has touched.
+        let parts = Vec::from_iter(zeros.chunks(16 << 10));
         FILES
             .iter()
-            .try_for_each(|name| file::write_atomically(&dir.join(name), &[&zeros]))
+            .try_for_each(|name| file::write_atomically(&dir.join(name), &parts))
     }
 
     /// Opens for appending after `last_seq`, all of which the engine has flushed.

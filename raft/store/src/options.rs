@@ -43,7 +43,7 @@ pub struct StoreOptions {
     pub member: PeerId,
     /// The cluster, where it is known; compared when both the directory and the caller know it.
     pub cluster: Option<String>,
-    /// Memory of the engine's page cache.
+    /// Memory of the engine's page cache. The log is read only at a start, and the kernel caches the history.
     pub cache_bytes: u64,
     /// Size of each of the two journals. A journal is written over again once the engine has flushed what it holds.
     pub journal_bytes: u64,
@@ -55,7 +55,7 @@ impl StoreOptions {
         StoreOptions {
             member,
             cluster: None,
-            cache_bytes: 16 << 20,
+            cache_bytes: 4 << 20,
             journal_bytes: 8 << 20,
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_api::{Accepted, Request, Response};
 use berth_state::command::{Command, WorkflowOrder};
 use berth_state::{Job, State, codec, query, resolve};
-use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, Workflow};
+use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, JobUpdate, Workflow};
 
 use super::leader::Leader;
 use super::{misspelt, secrets};
@@ -68,18 +68,27 @@ impl Leader<'_> {
         else {
             return Ok(change);
         };
+        if let Some(moving) = with_longer_queue(self.state, job, &update) {
+            change = JobChange::Update(Box::new(moving));
+        }
         let revision = match &mut change {
             JobChange::Revise(revision) => Some(&mut **revision),
             JobChange::Update(update) => update.revision.as_mut(),
             _ => None,
         };
-        if let Some(revision) = revision.filter(|revision| revision.moves()) {
+        if let Some(revision) =
+            revision.filter(|revision| revision.moves() || revision.admitted.is_some())
+        {
             let state = self.with_full_pools();
             let updated = |job: &Job| {
                 let mut spec = resolve::with_request(&state, &job.spec);
                 update.apply(&mut spec);
                 Arc::new(spec)
             };
+            if revision.queue.is_some() {
+                resolve::check_queues(&state, &updated(job))
+                    .map_err(|faults| ApiError::faults("QUEUE_REFUSES", faults))?;
+            }
             let admitted = in_first_queue(&state, &updated(job))
                 .map_err(|(why, faults)| ApiError::faults(why, faults))?;
             // Pending elements move along, and may have settings of their own.
@@ -100,6 +109,21 @@ impl Leader<'_> {
     }
 }
 
+/// The update with a move, if its time limit is too long for a waiting job's present queue and another of its queues allows it.
+fn with_longer_queue(state: &State, job: &Job, update: &JobUpdate) -> Option<JobUpdate> {
+    let may_move = state.keeps_requests() && job.spec.service.is_none() && !job.is_orphaned();
+    let (name, terms) = state.terms_of(&job.spec).filter(|_| may_move)?;
+    terms.too_long(name, update.time_limit_ms?)?;
+    let (mut job, mut update) = (job.clone(), update.clone());
+    update.apply(Arc::make_mut(&mut job.spec));
+    let moved = job
+        .spec
+        .queues()
+        .find_map(|queue| resolve::moved(state, &job, queue))?;
+    update.revision.get_or_insert_default().admitted = Some(moved);
+    Some(update)
+}
+
 /// A new job as it goes into the log.
 fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal> {
     let mut spec = Arc::clone(spec);
@@ -107,6 +131,7 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
     if spec.requested.is_some() {
         Arc::make_mut(&mut spec).requested = None;
     }
+    resolve::check_queues(state, &spec).map_err(|faults| ("QUEUE_REFUSES", faults))?;
     let mut spec = in_first_queue(state, &spec)?;
     // Older masters would drop it.
     if state.cluster_version < berth_types::rules::RELEASE_0_3

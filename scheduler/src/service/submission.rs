@@ -35,7 +35,8 @@ pub(super) async fn job(
             "upgrade every master, or start it; then it works at once",
         ));
     }
-    let file = (request.spec.as_mut()).map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
+    let file =
+        (request.spec.as_deref_mut()).map_or_else(Vec::new, v1::JobSpec::take_launcher_files);
     let mut call = Call::try_from(request)?;
     if let Call::Submit { key, spec } = &mut call {
         let spec = Arc::make_mut(spec);

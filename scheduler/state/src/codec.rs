@@ -125,7 +125,8 @@ pub fn encode_entry(entry: &LogEntry, layout: Layout) -> Bytes {
     let bytes = commands.fold(bytes, |bytes, command| {
         berth_codec::extend(layout, command, bytes)
     });
-    bytes.into()
+    // The log's tail stays in memory, and a vector that has grown is up to twice as large as its content.
+    Bytes::copy_from_slice(&bytes)
 }
 
 /// Bytes that a command takes in an entry, at most.
@@ -204,6 +205,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
             queue.terms = Some(terms);
         }
     }
+    state.share_specs();
     state.rebuild_derived();
     Ok(state)
 }

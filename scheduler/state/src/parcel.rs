@@ -25,9 +25,9 @@ enum Piece {
 }
 
 fn encode(pieces: impl Iterator<Item = Piece>) -> SecretValue {
-    let mut bytes = berth_codec::extend(Layout::Growing, &Vec::from_iter(pieces), vec![IN_PIECES]);
-    bytes.shrink_to_fit();
-    SecretValue(bytes)
+    let bytes = berth_codec::extend(Layout::Growing, &Vec::from_iter(pieces), vec![IN_PIECES]);
+    // A copy, because allocators shrink in place and keep the rest.
+    SecretValue(bytes[..].into())
 }
 
 fn decode(parcel: &SecretValue) -> Option<Vec<Piece>> {

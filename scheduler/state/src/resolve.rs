@@ -206,6 +206,15 @@ fn keep_present_nodes(state: &State, job: &Job, spec: &mut JobSpec) {
     }
 }
 
+/// Checks every name in a job's list of queues.
+///
+/// # Errors
+/// If one does not exist, even though another would take the job.
+pub fn check_queues(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
+    spec.queues()
+        .try_for_each(|queue| named(state, spec, queue).map(drop))
+}
+
 /// The queue that a name means.
 fn named<'a>(state: &'a State, spec: &JobSpec, queue: &'a str) -> Result<&'a str, Vec<Fault>> {
     if queue == DEFAULT_QUEUE {

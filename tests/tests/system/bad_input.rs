@@ -245,7 +245,7 @@ async fn submissions() {
     for (what, spoil, kind, field) in SUBMISSIONS {
         let mut request = v1::SubmitRequest {
             key: client::key(),
-            spec: Some(spec::shell("good", "true")),
+            spec: Some(Box::new(spec::shell("good", "true"))),
             versioned: None,
         };
         spoil(&mut request);
@@ -259,7 +259,7 @@ async fn submissions() {
     // Every fault at once.
     let mut request = v1::SubmitRequest {
         key: client::key(),
-        spec: Some(spec::shell("", "true")),
+        spec: Some(Box::new(spec::shell("", "true"))),
         versioned: None,
     };
     job(&mut request).work_dir = "here".into();
@@ -286,7 +286,7 @@ async fn a_key_is_for_one_job() {
     let key = client::key();
     let submit = |name: &str| v1::SubmitRequest {
         key: key.clone(),
-        spec: Some(spec::shell(name, "true")),
+        spec: Some(Box::new(spec::shell(name, "true"))),
         versioned: None,
     };
     let first = jobs.submit(submit("one")).await.unwrap().into_inner();
@@ -306,7 +306,7 @@ async fn messages_over_the_limit() {
     large.env.insert("LARGE".into(), "x".repeat(2 << 20));
     let request = v1::SubmitRequest {
         key: client::key(),
-        spec: Some(large),
+        spec: Some(Box::new(large)),
         versioned: None,
     };
     let error = error("2 MiB", jobs.submit(request).await);

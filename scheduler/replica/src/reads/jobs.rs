@@ -45,7 +45,7 @@ impl Snapshot {
         view.position = self.order.position(waits);
         let standing = self.foreseen.get(&waits.id);
         view.expected = (standing.filter(|_| waits.is_pending()))
-            .and_then(|own| self.if_credible(own.expected));
+            .and_then(|own| self.if_credible(job, own.expected));
         if let Some(service) = &mut view.service {
             self.complete_service(job, service);
         }
@@ -121,7 +121,7 @@ impl Snapshot {
             turn: standing
                 .map(|standing| standing.text.clone())
                 .unwrap_or_default(),
-            expected: standing.and_then(|standing| self.if_credible(standing.expected)),
+            expected: standing.and_then(|standing| self.if_credible(job, standing.expected)),
         }
     }
 }

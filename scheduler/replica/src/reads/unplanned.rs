@@ -7,9 +7,20 @@ use berth_types::ExpectedStart;
 use super::Snapshot;
 
 impl Snapshot {
-    /// Policies estimate starts as if the GPUs of orphans were free.
-    pub(super) fn if_credible(&self, expected: Option<ExpectedStart>) -> Option<ExpectedStart> {
-        expected.filter(|_| self.state.restored.orphans.is_empty())
+    /// Policies estimate starts as if the GPUs of orphans were free, and a job's reservation open.
+    pub(super) fn if_credible(
+        &self,
+        job: &Job,
+        expected: Option<ExpectedStart>,
+    ) -> Option<ExpectedStart> {
+        let name = job.spec.booked(|booking| &booking.reservation);
+        let is_open = name.is_empty()
+            || self
+                .state
+                .windows
+                .get(name)
+                .is_some_and(|window| window.is_open(self.now_ms));
+        expected.filter(|_| is_open && self.state.restored.orphans.is_empty())
     }
 
     /// For an orphan, and for a waiting job while nothing is planned.

@@ -188,6 +188,121 @@ fn a_job_takes_its_turn_in_its_second_queue_and_gets_that_queue_s_defaults() {
 }
 
 #[test]
+fn one_unknown_queue_refuses_the_whole_list() {
+    let mut cluster = Cluster::with_partitions();
+    let [_, job] = ["lab", "lab"].map(|queue| cluster.start(whole_node(queue)));
+    let key = u128::from(cluster.now_ms) << 80 | 7 << 76 | 2 << 62 | 0xffff;
+    for list in ["lab,nope", "nope,lab"] {
+        let answer = cluster.ask(
+            cluster.leader(),
+            Request::Submit {
+                key,
+                spec: whole_node(list).into(),
+            },
+        );
+        assert!(
+            format!("{answer:?}").contains("no queue `nope`"),
+            "{answer:?}"
+        );
+    }
+    for (other, is_accepted) in [("nope", false), ("shared", true)] {
+        let revision = Revision {
+            queue: Some("lab".into()),
+            other_queues: names(other),
+            ..Revision::default()
+        };
+        assert_eq!(
+            cluster.try_change(job, JobChange::Revise(revision.into())),
+            is_accepted
+        );
+    }
+}
+
+#[test]
+fn a_longer_time_limit_moves_a_job_to_the_queue_that_allows_it() {
+    for kind in KINDS
+        .into_iter()
+        .filter(|kind| !["service", "pods"].contains(kind))
+    {
+        let mut cluster = Cluster::with_partitions();
+        let [short, long] = [("lab", 1), ("shared", 3)].map(|(queue, hours)| {
+            cluster.set_queue(
+                queue,
+                QueueChange {
+                    time_limit_ms: Some(hours * HOUR_MS),
+                    ..QueueChange::default()
+                },
+            );
+            cluster.start(whole_node(queue))
+        });
+        let job = cluster.start(in_queues(kind, "lab,shared"));
+        let accepted = [4, 2].map(|hours| {
+            cluster.try_change(
+                job,
+                JobChange::TimeLimit {
+                    limit_ms: hours * HOUR_MS,
+                    by_admin: false,
+                },
+            )
+        });
+        assert_eq!(accepted, [false, true], "{kind}");
+        cluster.end(short);
+        assert_eq!(cluster.places(job), "", "{kind}");
+        cluster.end(long);
+        assert_eq!(cluster.places(job), "shared/n1", "{kind}");
+        assert_eq!(cluster.job(job).spec.time_limit_ms, 2 * HOUR_MS, "{kind}");
+    }
+}
+
+#[test]
+fn a_job_waits_in_the_queue_that_still_has_its_node() {
+    let mut cluster = Cluster::with_partitions();
+    cluster.set_nodes("shared", "n2");
+    cluster.start(whole_node("lab"));
+    let mut pinned = whole_node("lab,shared");
+    pinned.groups[0].nodes = names("n2");
+    let job = cluster.start(pinned);
+    for (queue, reason) in [("lab", "Resources"), ("shared", "BadConstraints")] {
+        cluster.set_nodes(queue, "n1");
+        cluster.obey(3);
+        let Response::Why(why) = cluster.ask(cluster.leader(), Request::Why { job }) else {
+            panic!("no reason")
+        };
+        let view = cluster.job(job);
+        assert_eq!(
+            [&view.spec.queue, &view.reason, &why.reason],
+            ["shared", reason, reason]
+        );
+    }
+}
+
+#[test]
+fn equal_jobs_share_a_spec_also_after_a_snapshot_and_change_separately() {
+    let mut cluster = Cluster::with_partitions();
+    let [_, first, other, second] =
+        ["lab", "lab", "shared", "lab"].map(|queue| cluster.start(whole_node(queue)));
+    cluster.end(other);
+    let restored = codec::decode_state(&codec::encode_state(cluster.state())).unwrap();
+    for state in [cluster.state(), &restored] {
+        assert!(Arc::ptr_eq(
+            &state.jobs[&first].spec,
+            &state.jobs[&second].spec
+        ));
+    }
+    assert!(cluster.try_change(
+        first,
+        JobChange::TimeLimit {
+            limit_ms: HOUR_MS,
+            by_admin: false
+        }
+    ));
+    assert_eq!(
+        [first, second].map(|job| cluster.job(job).spec.time_limit_ms),
+        [HOUR_MS, 0]
+    );
+}
+
+#[test]
 fn a_second_queue_keeps_its_limits() {
     let closed = QueueChange {
         users: Some(names("bob")),

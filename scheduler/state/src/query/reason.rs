@@ -80,9 +80,24 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
         );
         return both("Resources", text);
     }
+    let (code, text) = of_round(state, job, planner);
+    both(code, text.to_owned())
+}
+
+/// The planner's reason. A round looks only at the nodes in service, so it cannot tell that no other node would do either.
+fn of_round<'a>(
+    state: &State,
+    job: &Job,
+    planner: Option<(&'a str, &'a str)>,
+) -> (&'a str, &'a str) {
+    let never_fits = || {
+        state.shapes.is_empty()
+            || job.is_outside_queue()
+            || super::can_ever_fit(state, &job.spec).is_err()
+    };
     match planner {
-        Some((code, text)) => both(code, text.to_owned()),
-        None => both("None", "waits for the next scheduling round".to_owned()),
+        Some(("ReqNodeNotAvail", text)) if never_fits() => ("BadConstraints", text),
+        other => other.unwrap_or(("None", "waits for the next scheduling round")),
     }
 }
 
@@ -97,13 +112,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
         };
         return Some((code, hold.text.clone()));
     }
-    if job
-        .spec
-        .groups
-        .iter()
-        .any(|group| group.needs.outside_queue)
-        && !job.spec.has_several_queues()
-    {
+    if job.is_outside_queue() && !job.spec.has_several_queues() {
         let queue = &job.spec.queue;
         let text = format!(
             "the nodes that it requests have left queue {queue} or its reservation; `berth update --queue` moves it"

@@ -1,11 +1,13 @@
 //! Pending jobs by what they ask for, so that a planner can pass over all those that ask for what is not there.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{GroupSpec, JobSpec};
 use imbl::{OrdMap, OrdSet};
 
+use super::State;
 use super::job::{Job, PendingKey};
 
 /// What a pending job asks for. Equal for jobs of one user that fit the same places and go by the same rules.
@@ -156,6 +158,67 @@ impl PartialEq for Request<'_> {
 }
 
 impl Eq for Request<'_> {}
+
+impl State {
+    /// Lets a new job share an equal spec, or else the equal parts of the newest job's. Loops and sweeps submit much the same many
+    /// times, and the spec is most of a job's memory.
+    pub(crate) fn share_spec(&self, job: &mut Job) {
+        if let Some(equal) = self.equal_spec(job) {
+            job.spec = equal;
+        } else if let Some((_, newest)) = self.jobs.get_max() {
+            share_parts(&mut job.spec, &newest.spec);
+        }
+    }
+
+    /// Looks at the newest job, and at the last one in this job's line.
+    fn equal_spec(&self, job: &Job) -> Option<Arc<JobSpec>> {
+        let if_equal = |other: &Job| (other.spec == job.spec).then(|| Arc::clone(&other.spec));
+        if_equal(&self.jobs.get_max()?.1).or_else(|| {
+            let line = self
+                .lines
+                .get(&Asked::by(job, self.queue_of(&job.spec).cloned()))?;
+            if_equal(self.jobs.get(&line.get_max()?.job)?)
+        })
+    }
+
+    /// Shares equal specs again after a snapshot, which has a copy for each job.
+    pub(crate) fn share_specs(&mut self) {
+        let mut latest: BTreeMap<Asked, Arc<JobSpec>> = BTreeMap::new();
+        for id in Vec::from_iter(self.jobs.keys().copied()) {
+            let job = Arc::make_mut(&mut self.jobs[&id]);
+            let spec = latest
+                .entry(Asked::by(job, None))
+                .or_insert_with(|| Arc::clone(&job.spec));
+            if *spec == job.spec {
+                job.spec = Arc::clone(spec);
+            } else {
+                share_parts(&mut job.spec, spec);
+                *spec = Arc::clone(&job.spec);
+            }
+        }
+    }
+}
+
+fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
+    fn share<T: Clone + PartialEq>(part: &mut T, other: &T) {
+        if part == other {
+            part.clone_from(other);
+        }
+    }
+    // A bare spec is not worth a copy.
+    if spec.origin.is_none() && spec.requested.is_none() && spec.launcher.is_none() {
+        return;
+    }
+    let spec = Arc::make_mut(spec);
+    share(&mut spec.origin, &other.origin);
+    share(&mut spec.requested, &other.requested);
+    share(&mut spec.launcher, &other.launcher);
+    share(&mut spec.setup, &other.setup);
+    share(&mut spec.booking, &other.booking);
+    for (group, other) in spec.groups.iter_mut().zip(&other.groups) {
+        share(&mut group.layout, &other.layout);
+    }
+}
 
 /// A job joins those that wait.
 pub(super) fn join(

@@ -311,6 +311,14 @@ impl Job {
         self.attempt.is_none() && self.fencing.is_none() && self.is_free()
     }
 
+    /// True if the nodes that it requests have left its queue or reservation.
+    pub(crate) fn is_outside_queue(&self) -> bool {
+        self.spec
+            .groups
+            .iter()
+            .any(|group| group.needs.outside_queue)
+    }
+
     /// Where it is in its life.
     pub fn state(&self) -> JobState {
         match &self.array {

@@ -13,8 +13,8 @@ use berth_types::{
 };
 
 use super::settle::remember;
+use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
-use crate::apply::{MAX_UNFINISHED, Rejection};
 use crate::{Hold, HoldCause, Job, Orphan, OrphanTask};
 
 const ORPHANED: &str = "started after the backup from which the cluster was restored; it runs on, and can only be cancelled";
@@ -49,7 +49,7 @@ impl Transition<'_> {
             .min(now);
         if self.state.is_to_come(id) {
             self.make_out_of_turn(id).ok()?;
-        } else if !self.state.was_issued(id) && self.state.jobs.len() < MAX_UNFINISHED {
+        } else if !self.state.was_issued(id) && self.state.jobs.len() < self.max_unfinished() {
             self.state.claim_id(id);
             self.state.jobs.insert(
                 id,

@@ -6,7 +6,6 @@ use berth_types::array::READY_ELEMENTS;
 use berth_types::unreleased::AS_WRITTEN_SINCE;
 use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, JobSpec, Outcome, When};
 
-use super::submit::MAX_UNFINISHED;
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::attempts::settle::EXIT_REQUEUE;
 use crate::apply::{Rejection, transition::Transition};
@@ -167,8 +166,8 @@ impl Transition<'_> {
             Some((Arc::clone(array), array.array.clone()?, position, index))
         });
         let (array, mut progress, position, index) = found.ok_or(Rejection::NoSuchJob(id))?;
-        if self.state.jobs.len() >= MAX_UNFINISHED {
-            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        if self.state.jobs.len() >= self.max_unfinished() {
+            return Err(Rejection::QueueFull(self.max_unfinished()));
         }
         let spec = element_spec(&array.spec);
         let (_, waits_for) = self.make_element(&array, &spec, &mut progress, (position, index));

@@ -60,6 +60,21 @@ impl Transition<'_> {
         {
             self.replace_spec(&job, Arc::new(spec));
         }
+        let is_stranded = |job: &&Arc<Job>| {
+            let waits = job.attempt.is_none()
+                && job.array.is_none()
+                && job.service.is_none()
+                && !job.is_orphaned();
+            waits && job.spec.has_several_queues() && job.is_outside_queue()
+        };
+        if let Some(job) = self.state.job(id).filter(is_stranded).cloned()
+            && let Some(spec) = job
+                .spec
+                .queues()
+                .find_map(|queue| resolve::moved(self.state, &job, queue))
+        {
+            self.move_job(&job, spec, "has the nodes that it requests");
+        }
     }
 
     /// A node has joined or changed, so a layout that no nodes could hold may have a size now.
@@ -89,20 +104,24 @@ impl Transition<'_> {
             let may_move =
                 |job: &&Arc<Job>| job.is_pending() && job.spec.queues().any(|named| named == queue);
             if let Some(job) = self.state.job(*id).filter(may_move).cloned()
-                && let Some(mut spec) = resolve::moved(self.state, &job, queue)
+                && let Some(spec) = resolve::moved(self.state, &job, queue)
             {
-                if job.replica.is_some() {
-                    spec = crate::replica_spec(&spec);
-                }
-                self.job_event(
-                    "job.amended",
-                    *id,
-                    &format!("moves to queue {}, which has room first", spec.queue),
-                );
-                self.replace_spec(&job, spec);
+                self.move_job(&job, spec, "has room first");
             }
         }
         CommandResult::Done
+    }
+
+    fn move_job(&mut self, job: &Job, mut spec: Arc<JobSpec>, why: &str) {
+        if job.replica.is_some() {
+            spec = crate::replica_spec(&spec);
+        }
+        self.job_event(
+            "job.amended",
+            job.id,
+            &format!("moves to queue {}, which {why}", spec.queue),
+        );
+        self.replace_spec(job, spec);
     }
 
     /// The spec may name other nodes, and for a job without an attempt another queue.

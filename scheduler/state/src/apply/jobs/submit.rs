@@ -9,10 +9,19 @@ use crate::apply::{Rejection, transition::Transition};
 use crate::resolve::{renewed, resolves_alike};
 use crate::{HoldCause, Job};
 
-/// Most unfinished jobs; bounds a master's memory.
+/// Most unfinished jobs up to cluster version 16; bounds a master's memory.
 pub const MAX_UNFINISHED: usize = 1_000_000;
+/// Later versions take so many more, so that a million can wait while a large cluster is full.
+const ROOM_FOR_RUNNING: usize = 200_000;
 
 impl Transition<'_> {
+    pub(in crate::apply) fn max_unfinished(&self) -> usize {
+        match self.state.keeps_requests() {
+            true => MAX_UNFINISHED + ROOM_FOR_RUNNING,
+            false => MAX_UNFINISHED,
+        }
+    }
+
     /// Accepts a job: its id, and whether this very submission had been accepted before.
     pub(in crate::apply) fn submit_job(
         &mut self,
@@ -35,8 +44,8 @@ impl Transition<'_> {
         if !faults.is_empty() {
             return Err(Rejection::BadSpec(faults));
         }
-        if self.state.jobs.len() >= MAX_UNFINISHED {
-            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        if self.state.jobs.len() >= self.max_unfinished() {
+            return Err(Rejection::QueueFull(self.max_unfinished()));
         }
         self.check_pieces(spec)?;
         self.check_dependencies(&spec.starts.after)?;
@@ -73,6 +82,7 @@ impl Transition<'_> {
             job.batch.get_or_insert_default().parcel = Some(self.state.pieces.store(&batch.parcel));
         }
         self.inherit(&mut job);
+        self.state.share_spec(&mut job);
         job.array = self.begin_array(&job);
         job.service = spec.service.as_ref().map(|_| Box::default());
         job.not_before_ms = spec.starts.begin_ms;

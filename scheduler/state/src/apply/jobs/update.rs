@@ -36,7 +36,7 @@ impl Transition<'_> {
                 && update
                     .revision
                     .as_ref()
-                    .is_some_and(|revision| revision.queue.is_some())
+                    .is_some_and(|revision| revision.queue.is_some() || revision.admitted.is_some())
         };
         for job in all.iter().filter_map(|id| self.state.job(*id)) {
             let is_elsewhere = job.spec.queue != known.spec.queue || update.revision.is_some();

@@ -6,7 +6,6 @@ use berth_types::rules::RELEASE_0_3;
 use berth_types::workflow::Graph;
 use berth_types::{Dependency, Fault, JobId, JobSpec, When};
 
-use super::submit::MAX_UNFINISHED;
 use crate::apply::{Rejection, transition::Transition};
 use crate::command::WorkflowOrder;
 
@@ -21,8 +20,8 @@ impl Transition<'_> {
         }
         let workflow = &order.workflow;
         let graph = workflow.graph().map_err(Rejection::BadSpec)?;
-        if self.state.jobs.len().saturating_add(workflow.jobs.len()) > MAX_UNFINISHED {
-            return Err(Rejection::QueueFull(MAX_UNFINISHED));
+        if self.state.jobs.len().saturating_add(workflow.jobs.len()) > self.max_unfinished() {
+            return Err(Rejection::QueueFull(self.max_unfinished()));
         }
         let first = JobId(self.state.next_job.max(1));
         let ids = workflow.ids(&graph, first);

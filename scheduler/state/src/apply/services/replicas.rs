@@ -5,7 +5,6 @@ use std::sync::Arc;
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS};
 use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, Outcome, Readiness};
 
-use crate::apply::MAX_UNFINISHED;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
 use crate::{Job, ReplicaOf, replica_spec};
@@ -41,7 +40,7 @@ impl Transition<'_> {
             return;
         };
         let spec = replica_spec(&service.spec);
-        for _ in 0..count.min(MAX_UNFINISHED.saturating_sub(self.state.jobs.len())) {
+        for _ in 0..count.min(self.max_unfinished().saturating_sub(self.state.jobs.len())) {
             let mut job = Job::new(JobId(self.state.next_job), Arc::clone(&spec), self.now());
             self.state.next_job = self.state.next_job.saturating_add(1);
             job.not_before_ms = service.not_before_ms;
