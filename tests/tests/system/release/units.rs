@@ -44,7 +44,8 @@ fn systemd_finds_no_fault_in_the_units() {
 fn the_units_are_as_hardened_as_they_can_be() {
     // In tenths of systemd's measure. What the agent's unit forbids, every job would be forbidden.
     for (file, most) in [
-        ("berth-scheduler.service", 15),
+        // One tenth is for `setpriority`, by which reads, reviews and training yield to Raft.
+        ("berth-scheduler.service", 16),
         ("berth-gateway.service", 20),
         ("berth-agent.service", 94),
     ] {
