@@ -262,27 +262,6 @@ fn rounds(bench: &mut Criterion) {
     }
 }
 
-/// As in a new cluster's master: judged by the guard, and with expected starts.
-fn live(bench: &mut Criterion) {
-    let limits = PlanLimits::default();
-    for (nodes, pending) in [(100, 1_000), (1_000, 10_000), (10_000, 100_000)] {
-        let mut view = view(mixed(nodes, pending, true));
-        Arc::make_mut(&mut view.state.rollout).stage.mode = PolicyMode::Live;
-        let guard = || Guard::timeless(by_name("learned:weights=no").expect("it is listed"));
-        let name = format!("live: {nodes} nodes, {pending} pending");
-        bench.bench_function(&format!("{name}, a leader's first round"), |b| {
-            b.iter_with_large_drop(|| decide(&mut guard(), black_box(&view), &limits));
-        });
-        let mut guard = guard();
-        bench.bench_function(&name, |b| {
-            b.iter(|| {
-                view.now_ms += 60_000;
-                decide(&mut guard, black_box(&view), &limits)
-            });
-        });
-    }
-}
-
 /// How the time of a round grows: nodes and jobs together, then each alone.
 fn scaling(bench: &mut Criterion) {
     let limits = PlanLimits::default();
@@ -449,6 +428,6 @@ criterion_group! {
         .sample_size(10)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = rounds, live, scaling, extremes, sharing
+    targets = rounds, scaling, extremes, sharing
 }
 criterion_main!(benches);

@@ -25,6 +25,8 @@ pub(crate) struct Changes {
 pub(crate) enum Change<'a> {
     /// It is new, or its record is another one.
     Is(&'a Job),
+    /// It runs on as before, and has only reported progress or another checkpoint.
+    Reported(&'a Job),
     /// It is gone, after it has run for so long. That is not known of one that ended while another master led.
     Ended(&'a Job, Option<u64>),
 }
@@ -43,6 +45,9 @@ impl Changes {
         let seen = self.read_events(view);
         for item in jobs.diff(&view.state.jobs) {
             tell(match item {
+                DiffItem::Update { old, new } if has_only_reported(old.1, new.1) => {
+                    Change::Reported(new.1)
+                }
                 DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => Change::Is(job),
                 DiffItem::Remove(id, job) => {
                     let ran_ms = seen.get(id).and_then(|seen| ran_ms(job, seen));
@@ -77,6 +82,16 @@ impl Changes {
         self.next_event = view.state.next_event;
         seen
     }
+}
+
+fn has_only_reported(old: &Job, new: &Job) -> bool {
+    new.attempt.is_some()
+        && old.progress.is_some()
+        && old.progress != new.progress
+        && old.checkpoints.is_empty() == new.checkpoints.is_empty()
+        && !new.saves_on_own_schedule()
+        && (&old.spec, &old.saving, &old.attempt) == (&new.spec, &new.saving, &new.attempt)
+        && old.resumes_badly() == new.resumes_badly()
 }
 
 /// How long a job ran that is gone now, over all its attempts, if its end was seen; 0 if it never started.

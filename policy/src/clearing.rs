@@ -4,7 +4,7 @@
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_planner::{Capacity, Leeway, Placed, ShapeId, Shapes, largest, place};
-use berth_types::NodeId;
+use berth_types::{NodeId, TaskPhase, TaskPlacement};
 
 /// Most running jobs considered for one start. A start that needs more of them gone waits.
 const MAX_VICTIMS: usize = 4_096;
@@ -15,7 +15,7 @@ const MAX_MOVES: usize = 100_000;
 
 /// What is free, without what a proposal has taken, and with what it has vacated.
 pub(crate) struct Scratch<'v> {
-    capacity: Capacity<'v>,
+    capacity: Capacity,
     shapes: Shapes<'v>,
     /// Victims given up or taken back so far.
     moves: usize,
@@ -48,7 +48,7 @@ impl<'v> Scratch<'v> {
         Self::with(Capacity::of(&view.state))
     }
 
-    pub(crate) fn with(capacity: Capacity<'v>) -> Self {
+    pub(crate) fn with(capacity: Capacity) -> Self {
         Self {
             capacity,
             shapes: Shapes::new(),
@@ -57,13 +57,13 @@ impl<'v> Scratch<'v> {
         }
     }
 
-    pub(crate) fn into_capacity(self) -> Capacity<'v> {
+    pub(crate) fn into_capacity(self) -> Capacity {
         self.capacity
     }
 
     /// What a job asks for.
     pub(crate) fn shape(&mut self, job: &'v Job) -> ShapeId {
-        self.shapes.intern(&job.spec, &self.capacity)
+        self.shapes.intern_cached(&job.spec, &mut self.capacity)
     }
 
     /// True if a job holds something that this shape could use.
@@ -83,6 +83,18 @@ impl<'v> Scratch<'v> {
             evicted: Vec::new(),
             placed,
         })
+    }
+
+    /// True if a request is known not to fit.
+    pub(crate) fn is_asleep(&mut self, shape: ShapeId) -> bool {
+        self.capacity
+            .is_asleep(self.shapes.get(shape), &mut self.checks)
+    }
+
+    /// A request did not fit, and is not searched for until a node has room for it.
+    pub(crate) fn put_to_sleep(&mut self, shape: ShapeId) {
+        self.capacity
+            .lacks_room(self.shapes.get(shape), &mut self.checks);
     }
 
     /// The same at the least size.
@@ -127,9 +139,9 @@ impl<'v> Scratch<'v> {
         let mut evicted = Vec::new();
         for victim in victims[..count].iter().rev() {
             self.take_back(victim);
-            let tasks = berth_planner::held(victim);
+
             // GPUs that two jobs share are overdrawn anyway.
-            if !self.capacity.is_sound(&victim.spec.groups, &tasks)
+            if !live(victim).all(|task| self.capacity.is_sound(&victim.spec.groups, task))
                 && !self.capacity.is_sound(groups, &placed.tasks)
             {
                 self.give_up(victim);
@@ -153,13 +165,11 @@ impl<'v> Scratch<'v> {
 
     /// From now on what it holds is free.
     pub(crate) fn give_up(&mut self, victim: &Job) {
-        let tasks = berth_planner::held(victim);
-        self.capacity.give(&victim.spec.groups, &tasks);
+        live(victim).for_each(|task| self.capacity.give(&victim.spec.groups, task));
     }
 
     fn take_back(&mut self, victim: &Job) {
-        let tasks = berth_planner::held(victim);
-        self.capacity.take(&victim.spec.groups, &tasks, Leeway::ALL);
+        live(victim).for_each(|task| self.capacity.take(&victim.spec.groups, task, Leeway::ALL));
     }
 
     /// How many of the victims have to go, those in front first, for a shape to fit, and where it fits then; those victims
@@ -210,4 +220,12 @@ impl<'v> Scratch<'v> {
         let (sizes, checks) = (shape.least(), &mut self.checks);
         place(&self.capacity, shape, &sizes, Leeway::ALL, checks)
     }
+}
+
+/// The placement of each task that has not ended.
+fn live(job: &Job) -> impl Iterator<Item = &[TaskPlacement]> {
+    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    tasks
+        .filter(|task| !matches!(task.phase, TaskPhase::Ended { .. }))
+        .map(|task| std::slice::from_ref(&task.placement))
 }

@@ -62,8 +62,8 @@ pub fn worked_ms(job: &Job, now_ms: u64) -> u64 {
             .map(|past| past.ended_ms.saturating_sub(past.started_ms))
             .fold(current_ms, u64::saturating_add),
         milligpu => {
-            let gpu_ms = u128::from(attained_gpu_ms(job, now_ms)) * u128::from(MILLI);
-            u64::try_from(gpu_ms / u128::from(milligpu)).unwrap_or(u64::MAX)
+            let gpu_ms = attained_gpu_ms(job, now_ms);
+            gpu_ms.saturating_mul(MILLI.into()) / milligpu
         }
     }
 }

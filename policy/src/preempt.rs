@@ -132,3 +132,17 @@ pub(crate) fn bundle(job: JobId, clearing: Clearing<'_>, why: &str) -> ProposedB
         },
     }
 }
+
+/// Starts a job at its least size.
+pub(crate) fn least(job: &Job) -> ProposedBundle {
+    let groups = job.spec.groups.iter();
+    ProposedBundle {
+        actions: vec![Action::Start {
+            job: job.id,
+            workers: Some(groups.map(|group| group.min_workers).collect()),
+            slots: None,
+        }],
+        score: 0.0,
+        reason: String::new(),
+    }
+}

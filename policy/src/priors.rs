@@ -182,13 +182,18 @@ pub fn family(job: &Job) -> String {
 impl Priors {
     /// Learns from what jobs were seen to do since the last view, and from those that are gone.
     pub fn observe(&mut self, view: &View) {
-        let finished: BTreeMap<JobId, u64> = (view.state.events.iter().rev().take(4096))
-            .filter(|event| berth_planner::JobEvent::Completed.is(event))
-            .filter_map(|event| Some((event.job?, event.at_ms)))
-            .collect();
         let gone: Vec<JobId> = (self.open.keys().copied())
             .filter(|id| !view.state.jobs.contains_key(id))
             .collect();
+        let finished: BTreeMap<JobId, u64> = (view
+            .state
+            .events
+            .iter()
+            .rev()
+            .take(if gone.is_empty() { 0 } else { 4096 }))
+        .filter(|event| berth_planner::JobEvent::Completed.is(event))
+        .filter_map(|event| Some((event.job?, event.at_ms)))
+        .collect();
         for id in gone {
             if let (Some(open), Some(&at_ms)) = (self.open.remove(&id), finished.get(&id)) {
                 self.close(&open, at_ms);

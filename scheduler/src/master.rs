@@ -327,6 +327,7 @@ fn start_threads(
     messages: Receiver<Message>,
 ) -> Result<(Shared, Threads), StartError> {
     let configured = rules_for(&config.policy).unwrap_or_else(|| config.policy.clone());
+    let reviewer = berth_planner::Reviewer::new(Box::new(Guard::timeless(policy(&configured)?)));
     let (policy, fallback) = (policy(&configured)?, policy(FALLBACK)?);
     let Opened {
         replica,
@@ -358,7 +359,7 @@ fn start_threads(
         history,
         snapshots,
         provider: Provider::new(&config.pools, inbox.clone()),
-        planning: Planning::start(policy, fallback, limits, deadline, inbox)?,
+        planning: Planning::start(policy, reviewer, fallback, limits, deadline, inbox)?,
         peers,
         leader,
         masters,

@@ -55,6 +55,10 @@ const LARGE_TIMEOUT: Duration = Duration::from_secs(60);
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// A message on its way to another master.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all are of the large variant"
+)]
 pub(crate) enum Outgoing {
     Message(PeerMessage),
     Encoded(Bytes),

@@ -1,12 +1,14 @@
 //! The policy thread: asks the policy and makes a plan of its answer, off the event loop.
 
+mod reviews;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use berth_planner::policy::{Policy, Verdict, View};
-use berth_planner::{Plan, PlanLimits};
+use berth_planner::{LARGE_CLUSTER, Plan, PlanLimits, Reviewer};
 use berth_replica::Input;
 use tracing::{debug, error, info, warn};
 
@@ -29,6 +31,7 @@ impl Planning {
     /// Starts the thread. `fallback` answers a round in which `policy` panicked.
     pub(crate) fn start(
         policy: Box<dyn Policy>,
+        reviewer: Reviewer,
         fallback: Box<dyn Policy>,
         limits: PlanLimits,
         deadline: Duration,
@@ -36,10 +39,11 @@ impl Planning {
     ) -> std::io::Result<Self> {
         let (sender, questions) = sync_channel(1);
         let mut planner = Planner {
+            reviews: reviews::Reviews::start(reviewer, limits.clone())?,
             policy,
             fallback,
             limits,
-            planner: berth_planner::Planner::new(),
+            planner: berth_planner::Planner::with_reviews(LARGE_CLUSTER),
             inbox,
         };
         let thread = std::thread::Builder::new()
@@ -95,6 +99,7 @@ struct Planner {
     fallback: Box<dyn Policy>,
     limits: PlanLimits,
     planner: berth_planner::Planner,
+    reviews: reviews::Reviews,
     inbox: Inbox,
 }
 
@@ -102,6 +107,7 @@ impl Planner {
     fn run(&mut self, questions: &Receiver<Question>) {
         while let Ok(Question { round, view }) = questions.recv() {
             let started = Instant::now();
+            self.reviews.exchange(&mut self.planner, &view);
             let plan = self.plan(&view);
             debug!(round, plan_us = started.elapsed().as_micros(), "planned");
             if let Some(verdict) = plan.as_ref().and_then(|plan| plan.verdict.as_deref()) {

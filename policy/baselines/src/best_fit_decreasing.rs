@@ -64,11 +64,7 @@ impl Policy for BestFitDecreasing {
 }
 
 /// Jobs that fit beside each other, in order.
-fn admit<'a>(
-    view: &'a View,
-    mut capacity: Capacity<'a>,
-    shapes: &mut Shapes<'a>,
-) -> Vec<Admitted<'a>> {
+fn admit<'a>(view: &'a View, mut capacity: Capacity, shapes: &mut Shapes<'a>) -> Vec<Admitted<'a>> {
     let mut admitted = Vec::new();
     let mut failed: Vec<bool> = Vec::new();
     let mut checks = 0;
@@ -101,7 +97,7 @@ fn admit<'a>(
 /// Places for the same jobs at the same sizes, found largest first; `None` if that does not seat them all.
 fn pack(
     admitted: &[Admitted<'_>],
-    mut capacity: Capacity<'_>,
+    mut capacity: Capacity,
     shapes: &Shapes<'_>,
 ) -> Option<Vec<Placed>> {
     let mut order: Vec<usize> = (0..admitted.len()).collect();

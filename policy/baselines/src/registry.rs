@@ -131,6 +131,10 @@ impl Policy for Named {
         &self.name
     }
 
+    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
+        self.inner.set_duty(duty);
+    }
+
     fn recall(&mut self, notes: &Notes) {
         self.inner.recall(notes);
     }

@@ -236,6 +236,10 @@ impl Policy for Autoscale {
         self.inner.note(news) || self.gaps.is_some()
     }
 
+    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
+        self.inner.set_duty(duty);
+    }
+
     fn foresee(&mut self, view: &View) -> Option<Foreseen> {
         self.inner.foresee(view)
     }

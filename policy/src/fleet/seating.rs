@@ -113,6 +113,11 @@ struct Room {
     claimed: BTreeMap<(NodeId, u16), (JobId, Host)>,
     /// CPUs and memory that nobody has or claims.
     host: BTreeMap<NodeId, Host>,
+    /// Nodes with free GPUs, by how many of those nobody claims; and that number by node.
+    by_open: BTreeSet<(usize, NodeId)>,
+    open: BTreeMap<NodeId, usize>,
+    /// Nodes for which those two are out of date.
+    changed: Vec<NodeId>,
 }
 
 impl Room {
@@ -123,6 +128,9 @@ impl Room {
                 .map(|node| (node.node, node.gpus.iter().copied().collect()))
                 .collect(),
             claimed: BTreeMap::new(),
+            by_open: BTreeSet::new(),
+            open: BTreeMap::new(),
+            changed: kind.nodes.iter().map(|node| node.node).collect(),
             host: (kind.nodes.iter())
                 .map(|node| (node.node, node.host))
                 .collect(),
@@ -154,8 +162,25 @@ impl Room {
     }
 
     fn change(&mut self, node: NodeId, change: impl Fn(Host) -> Host) {
+        self.changed.push(node);
         if let Some(host) = self.host.get_mut(&node) {
             *host = change(*host);
+        }
+    }
+
+    fn refile(&mut self) {
+        for node in BTreeSet::from_iter(self.changed.drain(..)) {
+            if let Some(before) = self.open.remove(&node) {
+                self.by_open.remove(&(before, node));
+            }
+            if let Some(free) = self.free.get(&node).filter(|free| !free.is_empty()) {
+                let open = free
+                    .iter()
+                    .filter(|gpu| !self.claimed.contains_key(&(node, **gpu)))
+                    .count();
+                self.open.insert(node, open);
+                self.by_open.insert((open, node));
+            }
         }
     }
 
@@ -219,7 +244,8 @@ impl Room {
         }
     }
 
-    fn find(&self, kind: &Kind, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
+    fn find(&mut self, kind: &Kind, gpus: u32, job: &Managed<'_>) -> Option<Vec<(NodeId, u16)>> {
+        self.refile();
         let (each, needed) = (kind.gpus_per_node.max(1), job.needed());
         let mut found = Vec::with_capacity(gpus as usize);
         // Nodes that it has already, or may not have.
@@ -250,23 +276,25 @@ impl Room {
         used: &BTreeSet<NodeId>,
         needed: &Host,
     ) -> Option<(NodeId, &BTreeSet<u16>)> {
-        let fits = self.free.iter().filter(|(node, free)| {
-            free.len() >= wanted
-                && !used.contains(node)
-                && self.room(**node, free, needed) >= wanted
-        });
-        let least = fits.min_by_key(|(node, free)| {
-            let claimed = free
-                .iter()
-                .filter(|&&gpu| self.claimed.contains_key(&(**node, gpu)));
-            let open = free.len() - claimed.count();
-            (wanted.saturating_sub(open), open, **node)
-        });
-        least.map(|(node, free)| (*node, free))
+        let from = |open: usize| (open, NodeId(0));
+        let with_claims = (0..wanted)
+            .rev()
+            .flat_map(|open| self.by_open.range(from(open)..from(open + 1)));
+        let mut nodes = self
+            .by_open
+            .range(from(wanted)..)
+            .chain(with_claims)
+            .map(|(_, node)| (*node, &self.free[node]));
+        nodes.find(|(node, free)| {
+            free.len() >= wanted && !used.contains(node) && self.room(*node, free, needed) >= wanted
+        })
     }
 
     fn emptiest(&self, used: &BTreeSet<NodeId>, needed: &Host) -> Option<(NodeId, &BTreeSet<u16>)> {
-        let open = self.free.iter().filter(|(node, _)| !used.contains(node));
+        let open = self
+            .free
+            .iter()
+            .filter(|(node, free)| !free.is_empty() && !used.contains(node));
         let open = open.map(|(node, free)| (self.room(*node, free, needed), *node, free));
         let most = open.max_by_key(|(room, node, _)| (*room, Reverse(*node)));
         most.filter(|(room, ..)| *room > 0)

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use berth_planner::Job;
 use berth_planner::policy::{Action, Proposal, ProposedBundle, Rest, View};
 use berth_types::{Canary, JobId};
 
@@ -12,13 +11,21 @@ pub(super) fn merged(
     view: &View,
     canary: &Canary,
     configured: Proposal,
-    learned: Vec<ProposedBundle>,
+    learned: Proposal,
 ) -> Proposal {
     let covers = |id: &JobId| {
         let job = view.state.jobs.get(id);
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
-    let learned = learned.into_iter();
+    let mut resizes = configured.resizes;
+    resizes.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
+    resizes.extend(
+        learned
+            .resizes
+            .into_iter()
+            .filter(|bundle| jobs_of(bundle).all(|id| covers(&id))),
+    );
+    let learned = learned.bundles.into_iter();
     let learned = learned.filter(|bundle| jobs_of(bundle).all(|id| covers(&id)));
     let mut others: Vec<ProposedBundle> = configured.bundles;
     others.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
@@ -32,6 +39,7 @@ pub(super) fn merged(
         bundles: interleaved(others, learned.collect()),
         rest: Rest::Nothing,
         sizes_jobs: true,
+        resizes,
         ..configured
     }
 }
@@ -57,20 +65,6 @@ fn interleaved<T>(a: Vec<T>, b: Vec<T>) -> Vec<T> {
             return all;
         };
         all.push(next);
-    }
-}
-
-/// Starts a job at its least size.
-pub(super) fn least(job: &Job) -> ProposedBundle {
-    let groups = job.spec.groups.iter();
-    ProposedBundle {
-        actions: vec![Action::Start {
-            job: job.id,
-            workers: Some(groups.map(|group| group.min_workers).collect()),
-            slots: None,
-        }],
-        score: 0.0,
-        reason: String::new(),
     }
 }
 

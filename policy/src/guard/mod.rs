@@ -19,7 +19,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use berth_planner::Planner;
-use berth_planner::policy::{Fallback, Foreseen, Note, Policy, Proposal, Verdict, View};
+use berth_planner::policy::{
+    Approval, Duty, Fallback, Foreseen, Note, Policy, Proposal, Verdict, View,
+};
 use berth_planner::{Job, Notes};
 use berth_types::{AttemptEnd, PolicyMode, PolicyStage, SHIPPED};
 use rand_chacha::ChaCha8Rng;
@@ -46,6 +48,9 @@ pub struct Guard {
     clock: Clock,
     both: Both,
     deadline_ms: u64,
+    duty: Duty,
+    /// The configured policy remembers jobs, and so keeps their records in memory.
+    is_configured_warm: bool,
     /// `None` while the learned policy is off.
     served: Option<Served>,
     /// The same with the weights that are on trial, above both others.
@@ -80,11 +85,42 @@ impl Guard {
             both,
             deadline_ms,
             served: None,
+            duty: Duty::All,
+            is_configured_warm: false,
             candidate: None,
         }
     }
 
-    /// For simulations, where nothing takes time.
+    /// Tells the learned policies what they do in this round, and whether the latest review has approved of them.
+    fn assign_duty(&mut self, view: &View) {
+        let approval = match self.duty {
+            Duty::Starts(approval) => {
+                approval.filter(|approval| approval.serial == view.state.rollout.serial)
+            }
+            Duty::All | Duty::Review => None,
+        };
+        for (served, is_approved) in [
+            (&mut self.served, approval.map(|of| of.current)),
+            (&mut self.candidate, approval.map(|of| of.candidate)),
+        ] {
+            let Some(served) = served else { continue };
+            served.learned.set_duty(self.duty);
+            if let Some(is_approved) = is_approved {
+                served.decided_ms =
+                    (is_approved && served.rests_until_ms <= view.now_ms).then_some(view.now_ms);
+            }
+        }
+        let is_idle = approval.is_some()
+            && self
+                .served
+                .as_ref()
+                .is_some_and(|served| served.decides_alone(view));
+        if std::mem::replace(&mut self.is_configured_warm, !is_idle) && is_idle {
+            self.configured.recall(&view.state.notes);
+        }
+    }
+
+    /// Without a deadline: for simulations, where nothing takes time, and for reviews, which no start waits for.
     pub fn timeless(configured: Box<dyn Policy>) -> Self {
         let one_after_the_other: Both = Box::new(|one, other| {
             one();
@@ -105,6 +141,7 @@ impl Policy for Guard {
         let trial = rollout.trial.as_ref().map(|trial| &trial.stage);
         Served::follow(&mut self.served, stage, view);
         Served::follow(&mut self.candidate, trial, view);
+        self.assign_duty(view);
         let asked = |mode| Asked {
             view,
             mode,
@@ -117,10 +154,7 @@ impl Policy for Guard {
             Some(served) => {
                 let asked = asked(&rollout.stage.mode);
                 let (mut configured, mut considered) = (Proposal::default(), None);
-                if rollout.stage.mode == PolicyMode::Live
-                    && served.decided_ms.is_some()
-                    && view.pools.is_empty()
-                {
+                if served.decides_alone(view) {
                     considered = served.consider(&asked);
                     if considered.is_some() {
                         configured = self.configured.propose(view, rng);
@@ -150,7 +184,22 @@ impl Policy for Guard {
             }
             proposal.verdict = demotion.or(proposal.verdict);
         }
+        let [current, candidate] = [&self.served, &self.candidate].map(|served| {
+            served
+                .as_ref()
+                .is_some_and(|served| served.decided_ms.is_some())
+        });
+        proposal.approval = Some(Approval {
+            serial: rollout.serial,
+            current,
+            candidate,
+        });
         proposal
+    }
+
+    fn set_duty(&mut self, duty: Duty) {
+        self.duty = duty;
+        self.configured.set_duty(duty);
     }
 
     fn recall(&mut self, notes: &Notes) {
@@ -219,6 +268,13 @@ impl Served {
         }
     }
 
+    /// True if the configured policy is needed only for comparisons.
+    fn decides_alone(&self, view: &View) -> bool {
+        view.state.rollout.stage.mode == PolicyMode::Live
+            && self.decided_ms.is_some()
+            && view.pools.is_empty()
+    }
+
     /// Takes over what the rollout says now.
     fn follow(slot: &mut Option<Self>, stage: Option<&PolicyStage>, view: &View) {
         let Some(stage) = stage else {
@@ -262,7 +318,8 @@ impl Served {
         };
         let sizes = match decision {
             Some(decision) => decision.sizes,
-            None => self.failed(view),
+            None if self.learned.starts_sized() => self.failed(view),
+            None => Vec::new(),
         };
         let own = self
             .learned
@@ -278,7 +335,7 @@ impl Served {
         let wake_ms = wakes.into_iter().flatten().min();
         let proposal = match asked.mode {
             _ if !asked.mode.decides() || self.decided_ms.is_none() => configured,
-            PolicyMode::Canary(canary) => merge::merged(view, canary, configured, own.bundles),
+            PolicyMode::Canary(canary) => merge::merged(view, canary, configured, own),
             _ => Proposal {
                 pools: configured.pools,
                 keep_nodes: configured.keep_nodes,
@@ -376,7 +433,7 @@ impl Served {
         let pending = view.state.pending.iter();
         let jobs = pending.filter_map(|key| view.state.jobs.get(&key.job));
         jobs.filter(has_failed)
-            .map(|job| merge::least(job))
+            .map(|job| crate::preempt::least(job))
             .collect()
     }
 }

@@ -1,14 +1,19 @@
 //! All unfinished jobs, with those that wait in lines of equal ones. A round costs what lines there are, not what jobs there are.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use berth_planner::policy::View;
+use berth_planner::insight::Insights;
+use berth_planner::policy::{Duty, View};
 use berth_planner::{Asked, Job};
 use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
+use imbl::ordmap::DiffItem;
 
-use super::durations::{Durations, Forecast, Kind, Left, span};
+use super::durations::{Durations, Forecast, Kind, Left, span, start_of};
 use super::families::Families;
+use super::timers::Timers;
 use super::turn::Turn;
+use super::victims::Victims;
 use crate::changes::{Change, Changes};
 use crate::duration;
 
@@ -26,17 +31,18 @@ pub(super) struct Line {
     serves: bool,
 }
 
+/// Small, since there may be a million.
 #[derive(Clone, Debug)]
 struct Entry {
-    kind: Kind,
+    /// The one that it waits in, or did last.
+    line: Arc<Line>,
+    is_in_line: bool,
     /// The spans before this one have been counted for it.
     counted: u8,
-    line: Option<Line>,
-    waiting_milligpu: u64,
-    /// Since when it has waited for its first start, if it does.
-    since_ms: Option<u64>,
-    /// How long it has waited for it, once that is over.
-    waited_ms: u64,
+    /// True while it waits for its first start.
+    is_new: bool,
+    /// Since when it does; afterwards, how long it has.
+    wait_ms: u64,
 }
 
 /// Follows the views.
@@ -46,7 +52,18 @@ pub(super) struct Backlog {
     pub(super) durations: Durations,
     pub(super) families: Families,
     entries: BTreeMap<JobId, Entry>,
-    lines: BTreeMap<Line, BTreeSet<JobId>>,
+    lines: BTreeMap<Arc<Line>, BTreeSet<JobId>>,
+    pub(super) duty: Duty,
+    pub(super) victims: Victims,
+    /// When a round last looked for preemptions that only gain speed.
+    pub(super) sped_ms: u64,
+    /// When running jobs may reach their next span.
+    spans: Timers,
+    /// As of the last count.
+    insights: Insights,
+    /// What sized jobs hold beyond their least size, and the sum.
+    surplus: BTreeMap<JobId, u64>,
+    pub(super) surplus_milligpu: u64,
     /// Jobs whose size or GPU model is there to be chosen.
     sized: BTreeSet<JobId>,
     /// Jobs whose attempt is being stopped.
@@ -79,7 +96,13 @@ impl Backlog {
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
             // Arrays and services have no places of their own.
-            Change::Is(job) if job.spec.array.is_some() || job.service.is_some() => {}
+            Change::Is(job) | Change::Reported(job)
+                if job.spec.array.is_some() || job.service.is_some() => {}
+            // The most frequent change. Timers see to the rest.
+            Change::Reported(job) => {
+                self.families.update(job, view);
+                self.victims.on_report(job.id);
+            }
             Change::Is(job) => {
                 self.families.update(job, view);
                 self.update(job, view);
@@ -92,8 +115,15 @@ impl Backlog {
         self.changes = changes;
         if view.now_ms.abs_diff(self.counted_ms) >= COUNT_EVERY_MS {
             self.counted_ms = view.now_ms;
-            view.state
-                .active_jobs()
+            let before = std::mem::replace(&mut self.insights, view.insights.clone());
+            let mut due = BTreeSet::from_iter(std::iter::from_fn(|| self.spans.pop(view.now_ms)));
+            due.extend(before.diff(&view.insights).map(
+                |(DiffItem::Add(id, _)
+                 | DiffItem::Remove(id, _)
+                 | DiffItem::Update { new: (id, _), .. })| *id,
+            ));
+            let jobs = due.into_iter().filter_map(|id| view.state.job(id));
+            jobs.filter(|job| job.attempt.is_some())
                 .for_each(|job| self.update(job, view));
             self.turns.retain(|_, turn| !turn.is_idle(view.now_ms));
         }
@@ -109,71 +139,117 @@ impl Backlog {
         *self = Self {
             durations,
             families,
+            duty: self.duty,
             ..Self::default()
         };
     }
 
     fn update(&mut self, job: &Job, view: &View) {
-        let span = span(duration::worked_ms(job, view.now_ms));
-        let is_met = self.entries.contains_key(&job.id) || job.element.is_some();
+        let worked_ms = duration::worked_ms(job, view.now_ms);
+        let (span, before) = (span(worked_ms), self.entries.get(&job.id).cloned());
+        let kind = before
+            .as_ref()
+            .map_or_else(|| Kind::of(job, view), |entry| entry.line.kind);
+        if let Some(entry) = &before {
+            self.leave(entry, job.id);
+        }
+        let line = match &before {
+            Some(entry) if !job.is_pending() => Arc::clone(&entry.line),
+            _ => self.line_up(job, kind, span),
+        };
         // What it has run before this leader has met it is not counted: those that ended meanwhile would be missing.
-        let entry = self.entries.entry(job.id).or_insert_with(|| Entry {
-            kind: Kind::of(job, view),
-            counted: span,
-            line: None,
-            waiting_milligpu: 0,
-            since_ms: None,
-            waited_ms: 0,
+        let (counted, was_new, mut wait_ms) = before.as_ref().map_or((span, false, 0), |entry| {
+            (entry.counted, entry.is_new, entry.wait_ms)
         });
         if job.replica.is_none() {
-            self.durations.passed(&entry.kind, entry.counted..span);
+            self.durations.passed(&kind, counted..span);
         }
-        entry.counted = entry.counted.max(span);
         let is_new = job.is_pending() && job.first_started_ms.is_none();
-        if is_new != entry.since_ms.is_some() {
+        if is_new != was_new {
             let turn = self.turns.entry(job.spec.queue.clone()).or_default();
-            // What it was held for, or came after, is no wait for room.
-            let begin_ms = job.not_before_ms.max(job.submitted_ms);
-            let since_ms = if is_met {
-                view.now_ms.max(begin_ms)
+            if is_new {
+                // What it was held for, or came after, is no wait for room.
+                let is_met = before.is_some() || job.element.is_some();
+                wait_ms = job.not_before_ms.max(job.submitted_ms).max(if is_met {
+                    view.now_ms
+                } else {
+                    0
+                });
+                turn.arrives(wait_ms, duration::asked_milligpu(job));
             } else {
-                begin_ms
-            };
-            let before_ms = std::mem::replace(&mut entry.since_ms, is_new.then_some(since_ms));
-            entry.waited_ms = (before_ms.zip(job.first_started_ms))
-                .map_or(0, |(from, to)| to.saturating_sub(from));
-            match is_new {
-                true => turn.arrives(since_ms, duration::asked_milligpu(job)),
-                false => turn.leaves(duration::asked_milligpu(job)),
+                wait_ms = job
+                    .first_started_ms
+                    .map_or(0, |at_ms| at_ms.saturating_sub(wait_ms));
+                turn.leaves(duration::asked_milligpu(job));
             }
         }
-        let line = job.is_pending().then(|| Line {
-            kind: entry.kind,
+        self.entries.insert(
+            job.id,
+            Entry {
+                line,
+                is_in_line: job.is_pending(),
+                counted: counted.max(span),
+                is_new,
+                wait_ms,
+            },
+        );
+        self.spans.set(
+            job.id,
+            job.attempt.as_ref().map(|_| {
+                let left_ms =
+                    ((1000.0 * start_of(usize::from(span) + 1)) as u64).saturating_sub(worked_ms);
+                // With more GPUs than it asks for, it gets there sooner.
+                let speed =
+                    duration::held_milligpu(job).div_ceil(duration::asked_milligpu(job).max(1));
+                view.now_ms + left_ms / speed.max(1)
+            }),
+        );
+        self.victims.on_change(job.id, job.attempt.is_some());
+        self.sort(job, view);
+    }
+
+    /// A job's line, which it joins if it is pending.
+    fn line_up(&mut self, job: &Job, kind: Kind, span: u8) -> Arc<Line> {
+        let line = Arc::new(Line {
+            kind,
             span,
             priority: job.spec.priority,
             share_gpus: job.spec.share_gpus,
             serves: job.replica.is_some(),
             asked: Asked::by(job, Some(job.spec.queue.as_str().into())),
         });
-        let milligpu = line.as_ref().map_or(0, |_| duration::asked_milligpu(job));
-        let before_milligpu = std::mem::replace(&mut entry.waiting_milligpu, milligpu);
-        if let Some(before) = std::mem::replace(&mut entry.line, line.clone()) {
-            self.leave(&before, job.id);
+        if !job.is_pending() {
+            return line;
         }
-        self.waiting_milligpu -= before_milligpu;
-        self.waiting_milligpu += milligpu;
-        if let Some(line) = line {
-            self.lines.entry(line).or_default().insert(job.id);
-        }
-        self.sort(job, view);
+        self.waiting_milligpu += job.spec.min_milligpu();
+        let entry = self.lines.entry(line);
+        let shared = Arc::clone(entry.key());
+        entry.or_default().insert(job.id);
+        shared
+    }
+
+    fn set_surplus(&mut self, id: JobId, milligpu: u64) {
+        let before = if milligpu > 0 {
+            self.surplus.insert(id, milligpu)
+        } else {
+            self.surplus.remove(&id)
+        };
+        self.surplus_milligpu = self.surplus_milligpu + milligpu - before.unwrap_or(0);
     }
 
     fn sort(&mut self, job: &Job, view: &View) {
         let stops = job.is_asked_to_save()
             || (job.attempt.as_ref())
                 .is_some_and(|own| matches!(own.phase, AttemptPhase::Stopping(_)));
+        let is_sized = is_sized(job, view);
+        let held = if is_sized {
+            duration::held_milligpu(job)
+        } else {
+            0
+        };
+        self.set_surplus(job.id, held.saturating_sub(duration::asked_milligpu(job)));
         for (set, belongs) in [
-            (&mut self.sized, is_sized(job, view)),
+            (&mut self.sized, is_sized),
             (&mut self.stopping, stops),
             (
                 &mut self.sharing,
@@ -192,23 +268,31 @@ impl Backlog {
         self.sized.remove(&id);
         self.stopping.remove(&id);
         self.sharing.remove(&id);
+        self.spans.set(id, None);
+        self.set_surplus(id, 0);
+        self.victims.on_change(id, false);
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
-        self.waiting_milligpu -= entry.waiting_milligpu;
-        if let Some(line) = &entry.line {
-            self.leave(line, id);
-        }
-        if let Some(turn) = entry.since_ms.and(self.turns.get_mut(&job.spec.queue)) {
+        self.leave(&entry, id);
+        if entry.is_new
+            && let Some(turn) = self.turns.get_mut(&job.spec.queue)
+        {
             turn.leaves(duration::asked_milligpu(job));
         }
         if let Some(last) = ran_ms.map(span) {
-            self.durations.passed(&entry.kind, entry.counted..last);
-            self.durations.ended(&entry.kind, last.max(entry.counted));
+            self.durations.passed(&entry.line.kind, entry.counted..last);
+            self.durations
+                .ended(&entry.line.kind, last.max(entry.counted));
         }
     }
 
-    fn leave(&mut self, line: &Line, id: JobId) {
+    fn leave(&mut self, entry: &Entry, id: JobId) {
+        if !entry.is_in_line {
+            return;
+        }
+        let line = &entry.line;
+        self.waiting_milligpu -= line.asked.spec().min_milligpu();
         if let Some(jobs) = self.lines.get_mut(line)
             && jobs.remove(&id)
             && jobs.is_empty()
@@ -221,8 +305,14 @@ impl Backlog {
         &self.sized
     }
 
+    /// True if the second part of a round decides about all jobs.
     pub(super) fn has_only_sized(&self) -> bool {
-        self.sized.len() == self.entries.len()
+        self.duty == Duty::All && self.sized.len() == self.entries.len()
+    }
+
+    /// True if sizes are left to reviews, so that the first part of a round starts all kinds of jobs.
+    pub(super) fn only_starts(&self) -> bool {
+        matches!(self.duty, Duty::Starts(_))
     }
 
     pub(super) fn stopping(&self) -> &BTreeSet<JobId> {
@@ -258,18 +348,27 @@ impl Known<'_> {
         let Some(entry) = self.entries.get(&job.id) else {
             return (Left::default(), 0.0);
         };
-        let since_ms = entry.since_ms.or(job.first_started_ms).unwrap_or(now_ms);
-        let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + entry.waited_ms;
+        let (since_ms, before_ms) = match entry.is_new {
+            true => (entry.wait_ms, 0),
+            false => (job.first_started_ms.unwrap_or(now_ms), entry.wait_ms),
+        };
+        let waited_ms = now_ms.saturating_sub(since_ms).saturating_sub(worked_ms) + before_ms;
         let left = match self.families.left_s(job) {
             Some(left_s) => Left::known(left_s),
-            None => self.durations.forecast(&entry.kind).left(span(worked_ms)),
+            None => self
+                .durations
+                .forecast(&entry.line.kind)
+                .left(span(worked_ms)),
         };
         (left, waited_ms as f64 / 1000.0)
     }
 
     /// How long jobs like it run.
     pub(super) fn forecast(&mut self, job: &Job) -> Option<&Forecast> {
-        Some(self.durations.forecast(&self.entries.get(&job.id)?.kind))
+        Some(
+            self.durations
+                .forecast(&self.entries.get(&job.id)?.line.kind),
+        )
     }
 
     /// See [`Durations::has_evidence`].
@@ -279,7 +378,7 @@ impl Known<'_> {
 
     /// Whose jobs that mostly rests on, and about how many of them.
     pub(super) fn basis(&self, job: &Job) -> Option<(&'static str, u32)> {
-        self.durations.basis(&self.entries.get(&job.id)?.kind)
+        self.durations.basis(&self.entries.get(&job.id)?.line.kind)
     }
 
     /// How long jobs of its queue would lately have waited at most in the order of their arrival, in seconds.

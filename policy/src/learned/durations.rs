@@ -4,7 +4,9 @@
 //! have ended in it: a life table (Kaplan and Meier, 1958), in which jobs that still run count, too. A kind of which little is known
 //! leans on the next wider one: the same name, the same user, the same size, all jobs.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use berth_planner::policy::{Note, View};
 use berth_planner::{Job, Notes};
@@ -58,7 +60,9 @@ struct Table {
 /// What may be expected of a job, by the span that it is in.
 #[derive(Clone, Debug)]
 pub(super) struct Forecast {
-    left: [Left; SPANS],
+    /// Worked out when first asked for, since few spans ever are.
+    left: [OnceCell<Left>; SPANS],
+    /// The chance that a job ends in each span, once it has reached that.
     hazard: [f32; SPANS],
 }
 
@@ -86,7 +90,7 @@ impl Left {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Durations {
     tables: Memory<Table, MAX_KINDS>,
-    forecasts: BTreeMap<Kind, Forecast>,
+    forecasts: BTreeMap<Kind, Box<Forecast>>,
     /// By user, whatever their jobs are called: how many have ended with an `expected`, and by how many spans they have overrun it in all.
     overruns: Memory<(f32, f32), MAX_KINDS>,
     ends: u64,
@@ -94,16 +98,22 @@ pub(super) struct Durations {
 
 /// The span of a job that has run for so long.
 pub(super) fn span(ms: u64) -> u8 {
+    if ms == 0 {
+        return 0;
+    }
     let doublings = (ms as f64 / 1000.0 / FIRST_S).log2();
     (2.0 * doublings + 1.0).clamp(0.0, (SPANS - 1) as f64) as u8
 }
 
 /// In seconds.
-fn start_of(span: usize) -> f64 {
-    match span {
-        0 => 0.0,
-        _ => FIRST_S * ((span - 1) as f64 / 2.0).exp2(),
-    }
+pub(super) fn start_of(span: usize) -> f64 {
+    static STARTS: LazyLock<[f64; SPANS + 1]> = LazyLock::new(|| {
+        std::array::from_fn(|span| match span {
+            0 => 0.0,
+            _ => FIRST_S * ((span - 1) as f64 / 2.0).exp2(),
+        })
+    });
+    STARTS[span]
 }
 
 impl Kind {
@@ -241,12 +251,17 @@ impl Durations {
         let expected = kind
             .expected
             .map(|(span, log_sd)| (span.saturating_add(self.overrun(kind)), log_sd));
-        let make = || Forecast::of(hazards(&self.tables, &Kind { expected, ..*kind }));
+        let make = || {
+            Box::new(Forecast {
+                left: [const { OnceCell::new() }; SPANS],
+                hazard: hazards(&self.tables, &Kind { expected, ..*kind }),
+            })
+        };
         self.forecasts.entry(*kind).or_insert_with(make)
     }
 }
 
-fn hazards(tables: &Memory<Table, MAX_KINDS>, kind: &Kind) -> [f64; SPANS] {
+fn hazards(tables: &Memory<Table, MAX_KINDS>, kind: &Kind) -> [f32; SPANS] {
     // Before anything is known: half of all jobs end within five minutes, and a few run for days, as in published traces.
     let mut hazard: [f32; SPANS] = std::array::from_fn(|span| match span {
         ..9 => 0.01,
@@ -266,7 +281,7 @@ fn hazards(tables: &Memory<Table, MAX_KINDS>, kind: &Kind) -> [f64; SPANS] {
         }
     }
     hazard[kind.limit.map_or(SPANS - 1, usize::from)..].fill(1.0);
-    hazard.map(f64::from)
+    hazard
 }
 
 /// The hazards of a log-logistic distribution with its median in this span. Its tail is heavy: who is late may be very late.
@@ -281,29 +296,6 @@ fn around(median: u8, log_sd: f32) -> [f32; SPANS] {
 }
 
 impl Forecast {
-    /// From the chance that a job ends in each span, once it has reached that.
-    fn of(hazard: [f64; SPANS]) -> Self {
-        let spent: [f64; SPANS] = std::array::from_fn(|span| {
-            (start_of(span + 1) - start_of(span)) * (1.0 - hazard[span] / 2.0)
-        });
-        let left = std::array::from_fn(|from| {
-            let (mut alive, mut time_s, mut rate) = (1.0, 0.0, 0.0_f64);
-            for span in from..SPANS {
-                time_s += alive * spent[span];
-                alive *= 1.0 - hazard[span];
-                rate = rate.max((1.0 - alive) / time_s);
-            }
-            Left {
-                mean: f64::ln(time_s),
-                per_end: (1.0 / rate).max(LEAST_PER_END_S).ln(),
-            }
-        });
-        Self {
-            left,
-            hazard: hazard.map(|hazard| hazard as f32),
-        }
-    }
-
     /// The seconds within which this share of the jobs end that have run for so long.
     pub(super) fn quantile_s(&self, worked_ms: u64, share: f64) -> f64 {
         let (worked_s, mut alive) = (worked_ms as f64 / 1000.0, 1.0);
@@ -320,7 +312,19 @@ impl Forecast {
 
     /// Of a job in this span.
     pub(super) fn left(&self, span: u8) -> Left {
-        self.left[usize::from(span)]
+        *self.left[usize::from(span)].get_or_init(|| {
+            let (mut alive, mut time_s, mut rate) = (1.0, 0.0, 0.0_f64);
+            for span in usize::from(span)..SPANS {
+                let hazard = f64::from(self.hazard[span]);
+                time_s += alive * ((start_of(span + 1) - start_of(span)) * (1.0 - hazard / 2.0));
+                alive *= 1.0 - hazard;
+                rate = rate.max((1.0 - alive) / time_s);
+            }
+            Left {
+                mean: f64::ln(time_s),
+                per_end: (1.0 / rate).max(LEAST_PER_END_S).ln(),
+            }
+        })
     }
 }
 

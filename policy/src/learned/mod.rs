@@ -20,14 +20,17 @@ pub mod network;
 mod order;
 mod ranking;
 mod starts;
+mod timers;
 mod turn;
 pub mod urgency;
 pub mod usual;
+mod victims;
 
 use berth_planner::policy::{
-    Action, Backfill, ByPriority, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest, View,
+    Action, Backfill, ByPriority, Duty, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest,
+    View,
 };
-use berth_planner::{CapacityCache, Job, Notes};
+use berth_planner::{CapacityCache, Job, JobIndex, Notes};
 use berth_types::{JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
@@ -61,10 +64,13 @@ const MAX_ROWS: usize = 64;
 pub struct Learned {
     backlog: Backlog,
     cache: CapacityCache,
+    index: JobIndex,
     packer: Packer<LearnedPacking>,
     flow: Flow,
     /// There were jobs for `flow` when it looked last.
     had_sized: bool,
+    /// Reviews have learned in the place of `flow` and `starts`.
+    has_stale_sizes: bool,
     network: Network,
     order_network: Network,
     scales: Scales,
@@ -121,6 +127,8 @@ impl Learned {
         Self {
             backlog: Backlog::default(),
             cache: CapacityCache::default(),
+            index: JobIndex::default(),
+            has_stale_sizes: false,
             packer: Packer::new(LearnedPacking::new(Weights::shipped(), Typical::default())),
             flow: Flow::new(config, priors),
             had_sized: false,
@@ -181,6 +189,11 @@ impl Learned {
         !self.backlog.sized().is_empty()
     }
 
+    /// True if some jobs start only in the second part.
+    pub(crate) fn starts_sized(&self) -> bool {
+        self.has_sized() && self.backlog.duty == Duty::All
+    }
+
     fn weigh(&mut self, view: &View) {
         let is_due = self
             .weighed_ms
@@ -218,7 +231,7 @@ impl Learned {
 
     /// When the next round is due.
     pub fn wake_ms(&self) -> Option<u64> {
-        self.flow.wake_ms()
+        self.flow.wake_ms().filter(|_| !self.backlog.only_starts())
     }
 
     /// The first part of a round: order, evictions and places. Who is not free keeps what it has.
@@ -229,10 +242,16 @@ impl Learned {
         rng: &mut ChaCha8Rng,
     ) -> Order {
         self.backlog.observe(view);
+        self.index.follow(&view.state, view.now_ms);
+        let only_starts = self.backlog.only_starts();
+        if std::mem::replace(&mut self.has_stale_sizes, only_starts) && !only_starts {
+            self.starts.recall(&view.state.notes);
+            self.flow.recall(&view.state.notes);
+        }
         self.weigh(view);
         let mut order = order::decide(
             &mut self.backlog,
-            &mut self.cache,
+            (&mut self.cache, &self.index),
             view,
             self.scales,
             &is_free,
@@ -255,7 +274,9 @@ impl Learned {
                     job, slots: None, ..
                 },
             ] = bundle.actions.as_slice()
-                && let Some(job) = view.state.jobs.get(job).filter(|job| is_packed(job))
+                // The packer looks at all nodes, which a job that does not fit is not worth on a large cluster.
+&& (self.backlog.duty == Duty::All || order.started.contains(job))
+&& let Some(job) = view.state.jobs.get(job).filter(|job| is_packed(job))
             {
                 if !std::mem::replace(&mut has_begun, true) {
                     self.packer.refresh(view);
@@ -272,11 +293,18 @@ impl Learned {
         order: &Order,
         is_free: impl Fn(&Job) -> bool,
     ) -> Option<Examined<'v>> {
+        if self.backlog.only_starts() {
+            return None;
+        }
         let sized = self.backlog.sized();
         let is_free = |job: &Job| {
             // Seats are found in the view, which does not have this round's starts yet.
             let may_displace = order.started.is_empty() && order.blocked.contains(&job.id);
-            let is_open = sized.contains(&job.id) || may_displace;
+            // Rounds start the pending ones, so a review needs only those that are next and do not fit.
+            let is_in_reach = self.backlog.duty == Duty::All
+                || !job.is_pending()
+                || order.blocked.contains(&job.id);
+            let is_open = sized.contains(&job.id) && is_in_reach || may_displace;
             is_open && !order.started.contains(&job.id) && is_free(job)
         };
         let (fleet, prospects) = self.flow.look(view, is_free, &order.taken)?;
@@ -311,9 +339,17 @@ impl Learned {
                 .any(|action| sized.contains(&action.job()))
         });
         let waits = |id: &JobId| view.state.jobs.get(id).is_some_and(|job| job.is_pending());
+        let resizes = sizes.iter().filter(|bundle| {
+            self.backlog.duty == Duty::Review
+                && bundle
+                    .actions
+                    .iter()
+                    .any(|action| matches!(action, Action::Stop(_) | Action::Resize { .. }))
+        });
         Proposal {
+            resizes: resizes.cloned().collect(),
             bundles: [order.first.clone(), sizes, order.last.clone()].concat(),
-            rest: if sized.iter().any(waits) {
+            rest: if !self.backlog.only_starts() && sized.iter().rev().any(waits) {
                 Rest::Nothing
             } else {
                 Rest::InTurn
@@ -340,15 +376,23 @@ impl Policy for Learned {
     fn recall(&mut self, notes: &Notes) {
         // Jobs that have ended under other leaders are in the notes already.
         self.backlog.forget_jobs();
+        (self.cache, self.index) = Default::default();
         self.backlog.durations.recall(notes);
         self.backlog.families.recall(notes);
         self.starts.recall(notes);
         self.flow.recall(notes);
     }
 
+    fn set_duty(&mut self, duty: Duty) {
+        self.backlog.duty = duty;
+    }
+
     fn note(&mut self, news: &mut Vec<Note>) -> bool {
-        self.backlog.durations.note(news);
-        self.backlog.families.note(news);
+        // Reviews miss the jobs that come and go between them.
+        if self.backlog.duty != Duty::Review {
+            self.backlog.durations.note(news);
+            self.backlog.families.note(news);
+        }
         self.starts.note(news);
         self.flow.note(news)
     }

@@ -5,38 +5,36 @@
 
 mod pairs;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{
-    CapacityCache, Job, Preemptions, ShapeId, can_restart, can_wait, may_preempt, would_lose,
+    CapacityCache, Job, JobIndex, Preemptions, ShapeId, can_wait, may_preempt, would_lose,
 };
-use berth_types::{AttemptEnd, JobId, NodeId};
+use berth_types::{JobId, NodeId};
 
 use super::backlog::Backlog;
 use super::ranking::{Head, PATIENCE_S, Ranking, Tier};
 use super::urgency::{Scales, Urgency};
+use super::victims::{self, Victims};
 use crate::clearing::{Claimant, Clearing, Scratch, claimant};
 use crate::duration;
-use crate::preempt::{MAX_PLACED, bundle};
+use crate::preempt::{MAX_PLACED, bundle, least};
 
 /// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
 const MAX_BLOCKED: usize = 256;
 /// Most running jobs that are tried for one start.
 const MAX_VICTIMS: usize = 4_096;
+/// Most running jobs that are looked at for preemptions that only gain speed: for one start, and in a round.
+const MAX_SPEED_LOOKS: (usize, usize) = (512, 2_048);
+/// How often a large cluster looks for such preemptions.
+const SPEED_EVERY_MS: u64 = 1_000;
 /// While somebody waits, urgencies are compared again after so long.
 const LOOK_AGAIN_MS: u64 = 120_000;
 /// For so long a job waits for elastic ones to shrink, before it evicts others.
 const SHRINKING_S: f64 = 120.0;
 /// A job evicts only those that are less than half as urgent.
 const MARGIN: f64 = std::f64::consts::LN_2;
-/// A job runs at least so long before it is evicted for speed, and so many times as long as its start takes.
-const REST_MS: u64 = 300_000;
-const RUNS_PER_START: u64 = 10;
-/// Evictions after which the rest that a job is due grows no more, as a power of two.
-const MOST_DOUBLINGS: usize = 4;
 const FOR_SPEED: &str = "preempted for a job that is predicted to finish sooner";
 
 /// What a round has decided about order.
@@ -70,14 +68,14 @@ pub(crate) struct Weighed {
     pub(crate) rank: (i32, Tier),
 }
 
-/// A running job that may be evicted for a higher priority.
+/// A running job that can be stopped now.
+#[derive(Clone, Copy)]
 struct Victim<'v> {
     job: &'v Job,
-    urgency: f64,
-    /// It may also be evicted for a more urgent job.
+    /// Worked out when first needed.
+    urgency: Option<f64>,
+    /// It may be evicted for a more urgent job.
     yields: bool,
-    /// Or for a replica: it would lose next to nothing.
-    lends: bool,
 }
 
 struct Round<'v, 'r> {
@@ -87,8 +85,13 @@ struct Round<'v, 'r> {
     hosts: Option<pairs::Hosts<'v>>,
     is_free: &'r dyn Fn(&Job) -> bool,
     scratch: Scratch<'v>,
-    /// The least urgent first; found when first needed.
-    victims: Option<Vec<Victim<'v>>>,
+    victims: Victims,
+    has_ranked_victims: bool,
+    /// Those of them that were looked at.
+    checked: BTreeMap<JobId, Option<Victim<'v>>>,
+    speed_looks: usize,
+    /// See [`Backlog::only_starts`].
+    only_starts: bool,
     /// What elastic jobs hold beyond their least size.
     surplus_milligpu: u64,
     /// What this round's starts take, by queue.
@@ -102,7 +105,7 @@ struct Round<'v, 'r> {
 /// Decides about the jobs that are free to change.
 pub(super) fn decide(
     backlog: &mut Backlog,
-    cache: &mut CapacityCache,
+    (cache, index): (&mut CapacityCache, &JobIndex),
     view: &View,
     scales: Scales,
     is_free: &dyn Fn(&Job) -> bool,
@@ -114,9 +117,12 @@ pub(super) fn decide(
     let mut scratch = Scratch::with(cache.take(&view.state));
     // What these will free counts as free, or others would be evicted for it once more.
     (backlog.stopping().iter().filter_map(job)).for_each(|job| scratch.give_up(job));
-    let surplus =
-        |job: &Arc<Job>| duration::held_milligpu(job).saturating_sub(duration::asked_milligpu(job));
-    let surplus_milligpu = backlog.sized().iter().filter_map(job).map(surplus).sum();
+    let (surplus_milligpu, only_starts) = (backlog.surplus_milligpu, backlog.only_starts());
+    let victims = std::mem::take(&mut backlog.victims);
+    let skips_speed = only_starts && view.now_ms.abs_diff(backlog.sped_ms) < SPEED_EVERY_MS;
+    if !skips_speed {
+        backlog.sped_ms = view.now_ms;
+    }
     let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
     let mut round = Round {
         view,
@@ -124,43 +130,58 @@ pub(super) fn decide(
         hosts: None,
         is_free,
         scratch,
-        victims: None,
+        victims,
+        has_ranked_victims: false,
+        checked: BTreeMap::new(),
+        speed_looks: if skips_speed { MAX_SPEED_LOOKS.1 } else { 0 },
+        only_starts,
         surplus_milligpu,
         used_milligpu: BTreeMap::new(),
         failed: BTreeSet::new(),
-        preemptions: Preemptions::new(view),
+        preemptions: Preemptions::with(view, index),
         order: Order::default(),
     };
-    let mut blocked = 0;
-    while let Some(head) = round.ranking.pop() {
-        round.order.weighed.push(Weighed {
-            job: head.job.id,
-            left_s: head.left_s,
-            urgency: head.urgency,
-            rank: (head.job.spec.priority, head.tier),
-        });
-        if round.start(&head) || round.start_beside(&head) {
-            round.ranking.follow(&head);
-        } else {
-            blocked += 1;
-            round.block(&head);
-        }
-        // If the planner makes so many starts, it asks again at once by itself.
-        if blocked >= MAX_BLOCKED || round.order.weighed.len() - blocked >= MAX_PLACED {
-            break;
-        }
-    }
+    round.take_heads();
     sharing.into_iter().for_each(|job| round.review_pair(job));
     round
         .ranking
         .wake_ms
         .into_iter()
         .for_each(|at_ms| round.wake_at(at_ms));
-    cache.put_back(round.scratch.into_capacity());
-    round.order
+    let Round {
+        scratch,
+        victims,
+        order,
+        ..
+    } = { round };
+    cache.put_back(scratch.into_capacity());
+    backlog.victims = victims;
+    order
 }
 
 impl<'v> Round<'v, '_> {
+    fn take_heads(&mut self) {
+        let mut blocked = 0;
+        while let Some(head) = self.ranking.pop() {
+            self.order.weighed.push(Weighed {
+                job: head.job.id,
+                left_s: head.left_s,
+                urgency: head.urgency,
+                rank: (head.job.spec.priority, head.tier),
+            });
+            if self.start(&head) || self.start_beside(&head) {
+                self.ranking.follow(&head);
+            } else {
+                blocked += 1;
+                self.block(&head);
+            }
+            // If the planner makes so many starts, it asks again at once by itself.
+            if blocked >= MAX_BLOCKED || self.order.weighed.len() - blocked >= MAX_PLACED {
+                break;
+            }
+        }
+    }
+
     fn wake_at(&mut self, at_ms: u64) {
         self.order.wake_ms = Some(self.order.wake_ms.map_or(at_ms, |ms| ms.min(at_ms)));
     }
@@ -188,16 +209,18 @@ impl<'v> Round<'v, '_> {
         }
         let is_sized = self.ranking.known.sized.contains(&job.id);
         let free = match is_sized {
+            _ if self.scratch.is_asleep(shape) => None,
             true => self.scratch.fit_least(shape),
             false => self.scratch.fit(shape),
         };
         let Some(clearing) = free.or_else(|| self.clear(head, shape)) else {
+            self.scratch.put_to_sleep(shape);
             self.failed.insert(claimant(shape, job));
             return false;
         };
         self.scratch.carry_out(shape, &clearing);
         *self.used_milligpu.entry(queue).or_default() += duration::asked_milligpu(job);
-        if is_sized && clearing.evicted.is_empty() {
+        if is_sized && !self.only_starts && clearing.evicted.is_empty() {
             // How much of what is free it gets is not decided here.
             return true;
         }
@@ -217,6 +240,8 @@ impl<'v> Round<'v, '_> {
             _ => "",
         };
         self.order.first.push(match clearing.evicted.is_empty() {
+            // It leaves room for the others, and a review may let it grow.
+            true if is_sized && self.view.state.pending.len() > 1 => least(job),
             true => ProposedBundle::start(job.id),
             false => bundle(job.id, clearing, why),
         });
@@ -235,7 +260,7 @@ impl<'v> Round<'v, '_> {
             || head.job.past.is_empty() && head.waited_s >= PATIENCE_S
         {
             self.order.first.push(start);
-        } else if !self.ranking.known.sized.contains(&head.job.id) {
+        } else if self.only_starts || !self.ranking.known.sized.contains(&head.job.id) {
             self.order.last.push(start);
         }
     }
@@ -247,7 +272,9 @@ impl<'v> Round<'v, '_> {
         if job.spec.start_now || may_shrink || !may_preempt(job) {
             return None;
         }
-        let all = self.victims.take().unwrap_or_else(|| self.find_victims());
+        if !std::mem::replace(&mut self.has_ranked_victims, true) {
+            self.victims.refresh(self.view, &mut self.ranking);
+        }
         let serves = head.tier == Tier::Serves;
         // All later jobs queue up behind an overdue one, so it takes the place of whoever can afford to wait.
         let is_overdue = self.view.state.is_overdue(job, self.view.now_ms);
@@ -262,74 +289,91 @@ impl<'v> Round<'v, '_> {
             .as_ref()
             .is_some_and(|pods| pods.completes_gang);
         let priority = job.spec.priority.saturating_sub(is_raised.into());
-        let below =
-            |victim: &&Victim<'v>| (victim.job.spec.priority, victim.urgency) < (priority, most);
-        let may_go = |victim: &&Victim<'v>| {
-            victim.job.spec.priority < priority
-                || victim.yields && (serves || can_wait(self.view, victim.job))
-                || serves && victim.lends
-        };
-        let victims = all.iter().take_while(below).filter(may_go);
-        let victims = victims
-            .filter(|victim| !self.order.touched.contains(&victim.job.id))
-            .filter(|victim| self.scratch.is_in_the_way(shape, victim.job))
-            .filter(|victim| self.preemptions.ground(victim.job, job).is_some())
-            .take(MAX_VICTIMS);
-        let victims = Vec::from_iter(victims.map(|victim| victim.job));
-        let found = self.scratch.clear(shape, &victims);
-        self.victims = Some(all);
+        let ranked = std::mem::take(&mut self.victims);
+        let found = self.clear_among(
+            ranked.below(self.view, job, (priority, most)),
+            job,
+            shape,
+            (priority, most),
+        );
+        self.victims = ranked;
         found
     }
 
-    fn find_victims(&mut self) -> Vec<Victim<'v>> {
-        let view = self.view;
-        let highest = view.state.pending.get_min().map(|key| key.priority);
+    /// Takes candidates in growing batches, since the first few are usually enough.
+    fn clear_among(
+        &mut self,
+        mut candidates: impl Iterator<Item = (i32, JobId)>,
+        job: &'v Job,
+        shape: ShapeId,
+        below: (i32, f64),
+    ) -> Option<Clearing<'v>> {
+        let most_looks = (self.speed_looks + MAX_SPEED_LOOKS.0).min(MAX_SPEED_LOOKS.1);
         let mut victims = Vec::new();
-        for job in view.state.active_jobs() {
-            let yields = self.yields(job);
-            let may_lose = || job.kind().always_yields_to_priority() || !would_lose(job, view);
-            let is_outranked = || Some(Reverse(job.spec.priority)) > highest && may_lose();
-            let lends =
-                !view.state.served.is_empty() && job.replica.is_none() && !would_lose(job, view);
-            if (yields || lends || is_outranked())
-                && berth_planner::is_evictable(&view.state, job)
-                && !self.ranking.known.sized.contains(&job.id)
-                && (self.is_free)(job)
+        for batch in [8, 128, MAX_VICTIMS] {
+            let tried = victims.len();
+            while victims.len() < batch
+                && let Some((priority, id)) = candidates.next()
             {
-                let urgency = self.ranking.urgency(job).sum();
-                victims.push(Victim {
-                    job,
-                    urgency,
-                    yields,
-                    lends,
-                });
+                if priority == below.0 && job.replica.is_none() {
+                    if self.speed_looks >= most_looks {
+                        break;
+                    }
+                    self.speed_looks += 1;
+                }
+                victims.extend(self.victim(id, job, shape, below));
+            }
+            if victims.len() == tried {
+                break;
+            }
+            if let Some(found) = self.scratch.clear(shape, &victims) {
+                return Some(found);
             }
         }
-        victims.sort_by(|a, b| {
-            (a.job.spec.priority.cmp(&b.job.spec.priority)).then(a.urgency.total_cmp(&b.urgency))
-        });
-        victims
+        None
     }
 
-    fn has_saved(&self, job: &Job) -> bool {
-        let is_told = || (self.view.insights.get(&job.id)).is_some_and(|insight| insight.saves);
-        // One that reports its steps would have reported a checkpoint, too.
-        match job.checkpoints.is_empty() {
-            true => job.progress.is_none() && is_told(),
-            false => job.spec.grace_ms > 0 || is_told(),
-        }
-    }
-
-    /// True if it has shown that it saves, and has run for long enough: twice as long after each eviction.
-    fn yields(&self, job: &Job) -> bool {
-        let Some(attempt) = job.attempt.as_ref().filter(|_| self.has_saved(job)) else {
-            return false;
+    /// A running job, if it may be preempted for `job` and that would be of use.
+    fn victim(
+        &mut self,
+        id: JobId,
+        job: &'v Job,
+        shape: ShapeId,
+        (priority, most): (i32, f64),
+    ) -> Option<&'v Job> {
+        let view = self.view;
+        let victim = self
+            .checked
+            .entry(id)
+            .or_insert_with(|| {
+                let job = view.state.job(id)?;
+                (berth_planner::is_evictable(&view.state, job) && (self.is_free)(job)).then(|| {
+                    Victim {
+                        job,
+                        urgency: None,
+                        yields: victims::yields(view, job),
+                    }
+                })
+            })
+            .as_mut()?;
+        let (other, is_outranked) = (victim.job, victim.job.spec.priority < priority);
+        let may_go = if is_outranked {
+            victim.yields || victims::yields_to_priority(view, other)
+        } else if job.replica.is_some() {
+            victim.yields || other.replica.is_none() && !would_lose(other, view)
+        } else {
+            victim.yields && can_wait(view, other)
         };
-        let evictions =
-            (job.past.iter()).filter(|past| matches!(past.end, AttemptEnd::Evicted { .. }));
-        let rest_ms = REST_MS.max(RUNS_PER_START * berth_planner::start_ms(job, self.view));
-        self.view.now_ms.saturating_sub(attempt.started_ms)
-            >= rest_ms << evictions.count().min(MOST_DOUBLINGS)
-            && can_restart(self.view, job)
+        (may_go
+            && !self.order.touched.contains(&id)
+            && self.scratch.is_in_the_way(shape, other)
+            && self.preemptions.ground(other, job).is_some()
+            && (is_outranked
+                || most.is_infinite()
+                || *victim
+                    .urgency
+                    .get_or_insert_with(|| self.ranking.urgency(other).sum())
+                    < most))
+            .then_some(other)
     }
 }

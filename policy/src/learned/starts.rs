@@ -109,7 +109,7 @@ fn left_s(ranking: &mut Ranking<'_, '_>, job: &Job, now_ms: u64) -> [f64; FUTURE
 fn pools(
     view: &View,
     ranking: &mut Ranking<'_, '_>,
-    (capacity, shape): (&Capacity<'_>, &Shape<'_>),
+    (capacity, shape): (&Capacity, &Shape<'_>),
     key: &PoolKey<'_>,
 ) -> [Pool; FUTURES] {
     let (state, &(_, by_gpus, queue)) = (&view.state, key);
@@ -321,7 +321,7 @@ impl Starts {
         &mut self,
         view: &'v View,
         mut ranking: Ranking<'v, '_>,
-        capacity: &Capacity<'v>,
+        capacity: &Capacity,
         started: &BTreeSet<JobId>,
     ) -> Foreseen {
         let (state, mut shapes, mut foreseen) = (&view.state, Shapes::new(), Foreseen::new());

@@ -41,7 +41,10 @@ impl Turn {
             .waiting
             .front()
             .map_or(0, |(at_ms, _)| now_ms.saturating_sub(*at_ms));
-        self.longest_ms = (self.longest_ms * (-(since_ms as f64) / FADE_MS).exp()).max(now as f64);
+        if since_ms > 0 {
+            self.longest_ms *= (-(since_ms as f64) / FADE_MS).exp();
+        }
+        self.longest_ms = self.longest_ms.max(now as f64);
         self.longest_ms / 1000.0
     }
 

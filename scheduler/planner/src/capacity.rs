@@ -8,21 +8,22 @@
 pub(crate) mod cache;
 pub(crate) mod class;
 pub(crate) mod domains;
+mod requests;
 pub(crate) mod room;
 pub(crate) mod seat;
 pub(crate) mod shape;
 pub(crate) mod what_if;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
-use crate::capacity::cache::Layout;
-use crate::capacity::class::Class;
+use crate::capacity::class::{Class, ClassKey, links};
 use crate::capacity::domains::Domains;
+use crate::capacity::requests::Requests;
 use crate::capacity::room::{Amounts, Claim, Look, Room, bytes};
-use crate::capacity::seat::{PortRange, Seat, is_full};
+use crate::capacity::seat::{Access, PortRange, Seat};
 use berth_state::{Node, State};
 
 /// Which promises a job may borrow from, because it ends before they fall due. One bit per promise.
@@ -62,7 +63,9 @@ impl Leeway {
 struct Kept {
     /// By class: the promise that covers it.
     promise: Vec<Option<u8>>,
-    /// Free when the promise falls due, without what was promised. Only seats of covered classes count.
+    /// Seats on which something is promised.
+    seats: BTreeSet<u32>,
+    /// What those have free when the promise falls due, without what was promised. For other seats, what is free now.
     later: Amounts,
     /// The smaller of now and later.
     long: Room,
@@ -70,120 +73,154 @@ struct Kept {
 
 /// Free amounts of the nodes in service, for one round.
 #[derive(Clone, Debug)]
-pub struct Capacity<'a> {
-    pub(crate) seats: Vec<Seat<'a>>,
-    pub(crate) classes: Vec<Class<'a>>,
+pub struct Capacity {
+    pub(crate) seats: Vec<Seat>,
+    pub(crate) classes: Vec<Class>,
     pub(crate) domains: Arc<Domains>,
     pub(crate) now: Room,
     kept: Option<Kept>,
     leased: BTreeMap<(u32, u16), JobId>,
+    /// Seats that are [barred](Seat::barred).
+    barred: Vec<u32>,
+    pub(crate) access: Access,
+    requests: Requests,
 }
 
-impl<'a> Capacity<'a> {
+impl Capacity {
     /// What is free on the nodes in service.
-    pub fn of(state: &'a State) -> Self {
+    pub fn of(state: &State) -> Self {
         Self::of_nodes(
-            state
-                .nodes
-                .values()
-                .map(|n| &**n)
-                .filter(|n| n.is_schedulable()),
+            state.nodes.values().filter(|node| node.is_schedulable()),
             Look::Now,
         )
     }
 
     /// What these nodes, in ascending order of their ids, have free, or would have.
-    pub(crate) fn of_nodes(nodes: impl Iterator<Item = &'a Node>, look: Look) -> Self {
-        let nodes: Vec<&Node> = nodes.collect();
-        Self::of_arranged(&nodes, &Layout::of(&nodes), look)
-    }
-
-    /// The same, if it is known how they are arranged.
-    pub(crate) fn of_arranged(nodes: &[&'a Node], layout: &Layout, look: Look) -> Self {
-        let mut amounts = Amounts::default();
-        let mut seats = layout.seats(nodes);
-        for (seat, node) in seats.iter_mut().zip(nodes) {
-            let ports = PortRange::of(node);
-            seat.ports_left = match look {
-                Look::Now => ports.left(node),
-                Look::Emptied | Look::Mended => ports.count,
+    pub(crate) fn of_nodes<'n>(nodes: impl Iterator<Item = &'n Arc<Node>>, look: Look) -> Self {
+        let (mut seats, mut classes, mut amounts) = (Vec::new(), Vec::new(), Amounts::default());
+        let (mut numbers, mut first_gpu) = (BTreeMap::new(), 0);
+        for node in nodes {
+            let spec = &node.spec;
+            let class = *numbers
+                .entry(ClassKey(spec, node.named.then_some(&*spec.name)))
+                .or_insert_with(|| {
+                    classes.push(Class {
+                        spec: Arc::clone(spec),
+                        nodes: 0,
+                        links: links(spec),
+                    });
+                    u32::try_from(classes.len() - 1).unwrap_or(u32::MAX)
+                });
+            classes[class as usize].nodes += 1;
+            let gpu_count = u16::try_from(spec.gpus.len()).unwrap_or(u16::MAX);
+            let mut seat = Seat {
+                id: node.id,
+                node: Arc::clone(node),
+                class,
+                first_gpu,
+                gpu_count,
+                ports_left: 0,
+                full: false,
+                closed: false,
+                barred: false,
             };
-            seat.full = matches!(look, Look::Now) && is_full(node);
+            seat.reset(look);
+            seats.push(seat);
             amounts.push_node(node, look);
+            first_gpu += u32::from(gpu_count);
         }
-        let room = Room::build(amounts, &seats, layout.class_count());
-        Self::new(seats, layout.classes(nodes), layout.domains(), room)
-    }
-
-    /// From its parts, which belong together.
-    pub(crate) fn new(
-        seats: Vec<Seat<'a>>,
-        classes: Vec<Class<'a>>,
-        domains: Arc<Domains>,
-        now: Room,
-    ) -> Self {
         Self {
+            domains: Arc::new(Domains::of(&Vec::from_iter(
+                seats.iter().map(|seat| &*seat.node),
+            ))),
+            now: Room::build(amounts, &seats, classes.len()),
             seats,
             classes,
-            domains,
-            now,
             kept: None,
             leased: BTreeMap::new(),
+            barred: Vec::new(),
+            access: Access::Now,
+            requests: Requests::default(),
         }
     }
 
-    /// What is free, with what was changed in it.
-    pub(crate) fn into_room(self) -> Room {
-        self.now
-    }
-
-    /// The same nodes as if nothing ran on them. `kept` is an earlier answer's room, if there is one.
-    pub(crate) fn emptied(&self, kept: Option<Room>) -> Self {
-        let mut seats = self.seats.clone();
-        for seat in &mut seats {
-            seat.ports_left = PortRange::of(seat.node).count;
-            (seat.full, seat.closed, seat.barred) = (false, false, false);
-        }
-        let room = kept.unwrap_or_else(|| {
-            let mut amounts = Amounts::default();
-            for seat in &seats {
-                amounts.push_node(seat.node, Look::Emptied);
+    /// Undoes what a round has tried, and reads the touched seats from their records.
+    fn reset(&mut self) {
+        self.set_barred(Vec::new());
+        let mut touched = std::mem::take(&mut self.now.touched);
+        touched.extend(
+            std::mem::take(&mut self.leased)
+                .into_keys()
+                .map(|(seat, _)| seat),
+        );
+        touched.sort_unstable();
+        touched.dedup();
+        for &index in &touched {
+            let seat = &mut self.seats[index as usize];
+            seat.reset(Look::Now);
+            self.now.reset(index, seat);
+            if let Some(kept) = &mut self.kept {
+                kept.later.copy_seat(index, seat, &self.now.amounts);
+                kept.long
+                    .set_least(index, seat, &self.now.amounts, &kept.later);
             }
-            Room::build(amounts, &seats, self.classes.len())
-        });
-        Self::new(seats, self.classes.clone(), Arc::clone(&self.domains), room)
-    }
-
-    /// The same nodes with other free amounts and no promises, as they may be later.
-    pub(crate) fn with_free(&self, amounts: Amounts) -> Self {
-        let mut seats = self.seats.clone();
-        for seat in &mut seats {
-            seat.full = false;
-            // A port that is leased now will be free then.
-            seat.ports_left = seat
-                .ports_left
-                .max(u32::from(seat.node.spec.port_count > 0));
         }
-        Self {
-            now: Room::build(amounts, &seats, self.classes.len()),
-            seats,
-            classes: self.classes.clone(),
-            domains: Arc::clone(&self.domains),
-            kept: None,
-            leased: BTreeMap::new(),
+        if let Some(kept) = &mut self.kept {
+            kept.promise.fill(None);
+            kept.seats.clear();
         }
+        self.requests.on_changed(&touched);
+        touched.clear();
+        self.now.touched = touched;
     }
 
     /// The same amounts at a later time, when nodes that take no task just now do so again.
     #[must_use]
-    pub fn later(&self) -> Self {
-        self.with_free(self.now.amounts.clone())
+    pub fn later(self) -> Self {
+        Self {
+            access: Access::Later,
+            ..self
+        }
+    }
+
+    /// Runs a trial that gives back all that it takes, so that no seat counts as changed.
+    pub(crate) fn undone<T>(&mut self, trial: impl FnOnce(&mut Self) -> T) -> T {
+        let (touched, access) = (self.now.touched.len(), self.access);
+        let result = trial(self);
+        self.now.touched.truncate(touched);
+        self.access = access;
+        result
     }
 
     /// Index of a node in service.
     pub(crate) fn seat_of(&self, node: NodeId) -> Option<u32> {
-        let found = self.seats.binary_search_by_key(&node, |seat| seat.node.id);
+        // Ids count from 1, so this is its seat unless an earlier node is out of service.
+        let usual = node.0.wrapping_sub(1);
+        if self
+            .seats
+            .get(usual as usize)
+            .is_some_and(|seat| seat.id == node)
+        {
+            return Some(usual);
+        }
+        let found = self.seats.binary_search_by_key(&node, |seat| seat.id);
         found.ok().and_then(|index| u32::try_from(index).ok())
+    }
+
+    /// Bars these seats, and no others.
+    pub(crate) fn set_barred(&mut self, seats: Vec<u32>) {
+        for seat in std::mem::replace(&mut self.barred, seats) {
+            self.seats[seat as usize].barred = false;
+        }
+        for seat in &self.barred {
+            self.seats[*seat as usize].barred = true;
+        }
+    }
+
+    /// The class of a node in service.
+    pub(crate) fn class_of(&self, node: NodeId) -> Option<u32> {
+        self.seat_of(node)
+            .map(|seat| self.seats[seat as usize].class)
     }
 
     /// True if some group of a request can run on this node once it is free.
@@ -282,34 +319,57 @@ impl<'a> Capacity<'a> {
         let Some(promise) = kept.promise[seat.class as usize] else {
             return;
         };
-        if !leeway.has(promise) {
+        if !kept.seats.contains(&claim.seat) {
+            kept.later.copy_seat(claim.seat, seat, &self.now.amounts);
+        } else if !leeway.has(promise) {
             kept.later.take(&self.seats, claim);
         }
         kept.long
             .set_least(claim.seat, seat, &self.now.amounts, &kept.later);
     }
 
-    /// Keeps what a promise needs: `later` is what is free when it falls due, without what it promises.
-    pub(crate) fn keep(&mut self, promise: u8, classes: &[u32], later: &Amounts) {
-        let (seats, now) = (&self.seats, &self.now);
-        let count = self.classes.len();
+    /// Keeps what a promise needs in these classes: when it falls due, `released` is free and `promised` is taken.
+    pub(crate) fn keep(
+        &mut self,
+        promise: u8,
+        classes: &[u32],
+        released: &[Claim<'_>],
+        promised: &[Claim<'_>],
+    ) {
+        let (seats, now) = (&self.seats, &mut self.now);
         let kept = self.kept.get_or_insert_with(|| Kept {
-            promise: vec![None; count],
+            promise: vec![None; self.classes.len()],
+            seats: BTreeSet::new(),
             later: now.amounts.clone(),
             long: now.clone(),
         });
         for &class in classes {
             kept.promise[class as usize] = Some(promise);
         }
-        for (index, seat) in (0u32..).zip(seats) {
-            if kept.promise[seat.class as usize] != Some(promise) {
-                continue;
-            }
-            let at = index as usize;
-            kept.later.gpus[seat.gpus()].copy_from_slice(&later.gpus[seat.gpus()]);
-            kept.later.cpu[at] = later.cpu[at];
-            kept.later.mem[at] = later.mem[at];
-            kept.long.set_least(index, seat, &now.amounts, &kept.later);
+        let is_covered =
+            |seat: u32| kept.promise[seats[seat as usize].class as usize] == Some(promise);
+        now.touched.extend(promised.iter().map(|claim| claim.seat));
+        kept.seats.extend(promised.iter().map(|claim| claim.seat));
+        now.touched.sort_unstable();
+        now.touched.dedup();
+        // On all other seats, the three amounts are equal.
+        let touched = || now.touched.iter().copied().filter(|seat| is_covered(*seat));
+        for index in touched() {
+            kept.later
+                .copy_seat(index, &seats[index as usize], &now.amounts);
+        }
+        for claim in released
+            .iter()
+            .filter(|claim| is_covered(claim.seat) && kept.seats.contains(&claim.seat))
+        {
+            kept.later.give(seats, *claim);
+        }
+        for claim in promised {
+            kept.later.take(seats, *claim);
+        }
+        for index in touched() {
+            kept.long
+                .set_least(index, &seats[index as usize], &now.amounts, &kept.later);
         }
     }
 
@@ -375,7 +435,7 @@ impl<'a> Capacity<'a> {
     ) -> Option<u16> {
         let index = self.seat_of(node)?;
         let seat = &mut self.seats[index as usize];
-        let range = PortRange::of(seat.node);
+        let range = PortRange::of(&seat.node);
         let from = from(&range);
         let port = (0..u64::from(range.count))
             .map(|step| range.port(from.wrapping_add(step)))

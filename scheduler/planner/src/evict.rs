@@ -72,6 +72,9 @@ impl<'a> Round<'a> {
     /// Moves jobs off nodes that drain with eviction, each as soon as it can restart elsewhere and not before.
     pub(crate) fn evict_drained(&mut self) {
         let state = &self.view.state;
+        if state.index.nodes.evicting == 0 {
+            return;
+        }
         for node in state.nodes.values() {
             let Some(drain) = node
                 .drain

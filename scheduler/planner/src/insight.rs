@@ -43,6 +43,13 @@ pub struct Insight {
     pub change: Option<Change>,
 }
 
+/// By identity, so that the difference of two [`Insights`] names those that were replaced.
+impl PartialEq for Insight {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
 /// What it has cost a job that ran to get other GPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {

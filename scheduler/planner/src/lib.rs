@@ -25,9 +25,11 @@ mod capacity;
 mod evict;
 mod explain;
 mod guarantees;
+mod index;
 mod place;
 mod queues;
 mod resize;
+mod review;
 mod round;
 mod share;
 mod start;
@@ -41,6 +43,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
 use crate::policy::{Foreseen, Note, Policy, Verdict};
+use crate::review::{Omitted, Reviews};
 use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
@@ -55,11 +58,13 @@ pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{WhyParts, why};
 pub use guarantees::preemption::{Ground, Preemptions, can_restart, can_wait, may_preempt};
 pub use guarantees::size::{kept_size, may_resize};
+pub use index::JobIndex;
 pub use place::elsewhere::Elsewhere;
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
 pub use queues::order::{QueueOrder, arrange};
+pub use review::{LARGE_CLUSTER, Review, ReviewRequest, Reviewer};
 pub use share::place_beside;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
@@ -195,6 +200,12 @@ pub struct PlanStats {
 #[derive(Debug, Default)]
 pub struct Planner {
     cache: CapacityCache,
+    index: JobIndex,
+    reviews: Reviews,
+    /// That of the round at hand.
+    omitted: Omitted,
+    /// See [`audited`](Self::audited).
+    is_audited: bool,
     /// The newest round that a policy was asked in. A leader counts from 1.
     round: Option<u64>,
     /// When it was asked for its notes, and whether it learns.
@@ -211,6 +222,12 @@ impl Planner {
         Self::default()
     }
 
+    /// For tests: it makes each plan a second time with nothing kept, and panics if the two differ.
+    #[must_use]
+    pub fn audited(self, is_audited: bool) -> Self {
+        Self { is_audited, ..self }
+    }
+
     /// One round: asks the policy and makes a plan of its answer. In a leader's first one, the policy recalls its notes.
     pub fn decide(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
         if self
@@ -219,32 +236,54 @@ impl Planner {
             .is_none_or(|before| view.round <= before)
         {
             policy.recall(&view.state.notes);
+            self.reviews.restart();
         }
         self.ask(policy, view, limits)
     }
 
     fn ask(&mut self, policy: &mut dyn Policy, view: &View, limits: &PlanLimits) -> Plan {
+        let (duty, omitted, mut review) = self.reviews.begin(view);
+        self.omitted = omitted;
+        policy.set_duty(duty);
         let moves = self.choose_queues(view, limits);
         let moved = (!moves.is_empty()).then(|| WhatIf::with_moves(view, &moves));
         let view = moved.as_ref().map_or(view, WhatIf::view);
-        let mut proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
-        let verdict = proposal.verdict.take();
+        let (mut proposal, notes) = self.consult(policy, view, limits);
+        if let Some(review) = &mut review {
+            review.propose(view, &mut proposal);
+        }
+        let mut plan = Plan {
+            moves,
+            verdict: proposal.verdict.take(),
+            notes,
+            ..self.plan(view, &proposal, limits)
+        };
+        if let Some(review) = review {
+            review.report(view, &mut plan);
+        }
+        if omitted.review {
+            Self::wake_for_review(view, &mut plan);
+        } else if limits.explain {
+            plan.foreseen = policy.foresee(view);
+            plan.order = self.order(view, &proposal, &plan);
+        }
+        plan
+    }
+
+    /// A policy's proposal, and its new notes if it learns.
+    fn consult(
+        &mut self,
+        policy: &mut dyn Policy,
+        view: &View,
+        limits: &PlanLimits,
+    ) -> (Proposal, Option<Vec<Note>>) {
+        let proposal = policy.propose(view, &mut ChaCha8Rng::seed_from_u64(view.seed));
         let mut notes = Vec::new();
         let keeps = limits.keep_notes && view.state.cluster_version >= RELEASE_0_3;
         if keeps && view.now_ms.abs_diff(self.noted.0) >= NOTES_EVERY_MS {
             self.noted = (view.now_ms, policy.note(&mut notes));
         }
-        let mut plan = Plan {
-            moves,
-            verdict,
-            notes: self.noted.1.then_some(notes),
-            ..self.plan(view, &proposal, limits)
-        };
-        if limits.explain {
-            plan.foreseen = policy.foresee(view);
-            plan.order = self.order(view, &proposal, &plan);
-        }
-        plan
+        (proposal, self.noted.1.then_some(notes))
     }
 
     fn order(&mut self, view: &View, proposal: &Proposal, plan: &Plan) -> Option<QueueOrder> {
@@ -279,9 +318,20 @@ impl Planner {
 
     /// Makes a plan of a proposal.
     pub fn plan(&mut self, view: &View, proposal: &Proposal, limits: &PlanLimits) -> Plan {
-        let cache = std::mem::take(&mut self.cache);
-        let (plan, cache) = round::Round::new(view, limits, cache).run(proposal);
-        self.cache = cache;
+        // Taken out, so that a round that panics leaves no half-updated index.
+        let mut index = std::mem::take(&mut self.index);
+        let plan = round::Round::new(view, limits, &mut self.cache, &mut index)
+            .run(proposal, self.omitted);
+        self.index = index;
+        if self.is_audited {
+            let mut fresh = Self {
+                omitted: self.omitted,
+                ..Self::default()
+            }
+            .plan(view, proposal, limits);
+            fresh.stats.node_checks = plan.stats.node_checks;
+            assert_eq!(plan, fresh, "a plan depends on what the planner has kept");
+        }
         plan
     }
 }

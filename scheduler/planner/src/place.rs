@@ -18,9 +18,9 @@ pub(crate) mod slots;
 pub(crate) mod spare;
 pub(crate) mod trial;
 
-use berth_types::{Layer, Rank, TaskPlacement};
+use berth_types::{Layer, MILLI, Rank, TaskPlacement};
 
-use crate::capacity::shape::Shape;
+use crate::capacity::shape::{GpuMatch, Shape};
 use crate::capacity::{Capacity, Leeway};
 use crate::place::search::search;
 use crate::place::trial::{Trial, Workers};
@@ -49,13 +49,16 @@ pub(crate) enum Spread {
 
 /// Finds places for a job with these numbers of workers by group. Adds the nodes looked at to `checks`.
 pub fn place(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     sizes: &[u32],
     leeway: Leeway,
     checks: &mut u64,
 ) -> Option<Placed> {
-    if sizes.len() != shape.groups.len() || sizes.iter().all(|&n| n == 0) {
+    if sizes.len() != shape.groups.len()
+        || sizes.iter().all(|&n| n == 0)
+        || lacks_gpus(capacity, shape, sizes, leeway)
+    {
         return None;
     }
     let mut trial = Trial::new(capacity, shape, leeway, checks);
@@ -101,7 +104,7 @@ pub fn place(
         .map(|((group, (seat, gpus)), rank)| TaskPlacement {
             rank: Rank(rank),
             group,
-            node: capacity.seats[seat as usize].node.id,
+            node: capacity.seats[seat as usize].id,
             gpus,
         })
         .collect();
@@ -110,6 +113,27 @@ pub fn place(
         sizes: sizes.to_vec(),
         spread,
     })
+}
+
+/// True if some group cannot fit by the count of free GPUs alone. On a busy cluster, most searches end here.
+fn lacks_gpus(capacity: &Capacity, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) -> bool {
+    shape
+        .groups
+        .iter()
+        .zip(shape.matches.iter())
+        .zip(sizes)
+        .any(|((group, by_class), size)| {
+            let each = group.resources.milligpu / MILLI;
+            let suitable = (0u32..)
+                .zip(by_class)
+                .filter(|(_, suits)| **suits != GpuMatch::No);
+            let free = suitable.filter_map(|(class, _)| {
+                let room = capacity.room(class, leeway);
+                let (most, _) = room.by_whole[class as usize].last()?;
+                (u32::from(*most) >= each).then(|| u64::from(room.whole_in_class[class as usize]))
+            });
+            each > 0 && free.sum::<u64>() < u64::from(each) * u64::from(*size)
+        })
 }
 
 fn spread_of(seated: &[Workers]) -> Spread {
@@ -125,7 +149,7 @@ fn spread_of(seated: &[Workers]) -> Spread {
 ///
 /// With several elastic groups, earlier ones grow first.
 pub fn largest(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     leeway: Leeway,
     checks: &mut u64,
@@ -136,7 +160,7 @@ pub fn largest(
 
 /// The same with no more than `most` workers by group, which is at least each group's least.
 pub(crate) fn largest_of(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     most: Vec<u32>,
     leeway: Leeway,
@@ -158,7 +182,7 @@ pub(crate) fn largest_of(
 
 /// The largest size that fits, whether the groups list it or not.
 fn largest_in_range(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     most: Vec<u32>,
     leeway: Leeway,
@@ -201,7 +225,7 @@ fn largest_in_range(
 
 /// How many workers of one group fit, beside nothing else of the job.
 pub(crate) fn workers_that_fit(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     group: usize,
     leeway: Leeway,

@@ -33,10 +33,36 @@ pub trait Policy: Send {
         false
     }
 
+    /// Which part of its work it does from now on. A policy that ignores this does all of it in every round.
+    fn set_duty(&mut self, _duty: Duty) {}
+
     /// Right after `propose`, where people may ask: when waiting jobs will have their turn, and why then.
     fn foresee(&mut self, _view: &View) -> Option<Foreseen> {
         None
     }
+}
+
+/// On a large cluster, a second instance of the policy does the slow work in [reviews](crate::Reviewer), beside the rounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duty {
+    /// Everything.
+    #[default]
+    All,
+    /// Starts and preemptions, given the latest review's approval. It resizes no job, and judges no network.
+    Starts(Option<Approval>),
+    /// Only [`Proposal::resizes`], the verdict, the approval and expected starts are used.
+    Review,
+}
+
+/// Which networks have passed the guard's latest comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Approval {
+    /// The rollout that this is about.
+    pub serial: u64,
+    /// The network in use.
+    pub current: bool,
+    /// The one on trial.
+    pub candidate: bool,
 }
 
 /// A key of [`Notes`], and what is to stand there.
@@ -145,6 +171,10 @@ pub struct Proposal {
     pub sizes_jobs: bool,
     /// Whether a higher priority preempts. The planner needs to know for queues at their limit, where it chooses the victims.
     pub by_priority: ByPriority,
+    /// Under [`Duty::Review`]: those of the bundles that [`Duty::Starts`] leaves out.
+    pub resizes: Vec<ProposedBundle>,
+    /// Set by the guard.
+    pub approval: Option<Approval>,
 }
 
 /// Whether a policy preempts jobs for a higher priority.

@@ -15,10 +15,9 @@ pub(crate) mod usage;
 mod users;
 
 use berth_types::units::counted;
-use berth_types::{
-    AttemptPhase, DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement,
-};
+use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement};
 
+use crate::JobIndex;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use berth_state::{COUNTED_MS, Job, State, held_milligpu, milligpu_of};
 
@@ -62,32 +61,25 @@ pub(crate) struct Turn {
 
 impl<'a> Queues<'a> {
     pub(crate) fn of(state: &'a State, now_ms: u64) -> Self {
+        Self::with(state, &JobIndex::at(state, now_ms))
+    }
+
+    pub(crate) fn with(state: &'a State, index: &JobIndex) -> Self {
+        let holdings = |queue: &str| index.holdings(state).get(queue).into_iter().flatten();
         let standing = state.queues.iter().map(|(name, queue)| Standing {
             name,
             rules: queue.rules,
-            had: queue.had_by(now_ms),
+            had: queue.had_by(index.now_ms),
             held: queue.held_milligpu(),
             lent: queue.lent_milligpu,
             given: 0,
             returned: 0,
-            leaving: 0,
+            leaving: holdings(name).map(|(_, holding)| holding.leaving).sum(),
             evicted: 0,
-            users: users::Users::of(state, name),
+            users: users::Users::of(state, index, name),
         });
         let mut queues = Self(standing.collect());
-        if !queues.0.is_empty() {
-            let active = state.active.iter().filter_map(|id| state.jobs.get(id));
-            let is_stopping = |job: &&std::sync::Arc<Job>| {
-                let phase = job.attempt.as_ref().map(|attempt| &attempt.phase);
-                matches!(phase, Some(AttemptPhase::Stopping(_))) || job.is_asked_to_save()
-            };
-            for job in active.filter(is_stopping) {
-                if let Some(queue) = queues.standing_mut(&job.spec) {
-                    queue.leaving += own_milligpu(job);
-                }
-            }
-            queues.count_users(state);
-        }
+        queues.count_reservations(state);
         queues
     }
 
@@ -169,6 +161,13 @@ impl<'a> Queues<'a> {
                 .saturating_sub(queue.lent + queue.leaving + queue.evicted);
             stays.saturating_sub(queue.rules.quota_milligpu)
         })
+    }
+
+    /// True if some queue holds more than its quota.
+    pub(crate) fn has_borrowers(&self) -> bool {
+        self.0
+            .iter()
+            .any(|queue| queue.held > queue.rules.quota_milligpu)
     }
 
     /// True while jobs of a job's queue are on their way out.

@@ -1,13 +1,12 @@
 //! One round: the walk through a proposal.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use berth_state::command::{Bundle, Start};
 use berth_state::{Job, milligpu_of};
 use berth_types::{AttemptEnd, JobId, JobSpec, TaskPlacement};
 
 use crate::backfill::promise::{self, Promise};
-use crate::backfill::release::{Release, Trust};
 use crate::capacity::cache::CapacityCache;
 use crate::capacity::shape::{ShapeId, Shapes};
 use crate::capacity::{Capacity, Leeway};
@@ -16,10 +15,10 @@ use crate::guarantees::holds::Holds;
 use crate::place::Placed;
 use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
 use crate::queues::lane::is_start;
-use crate::queues::order::overdue;
 use crate::queues::usage::weight;
 use crate::queues::{QueueIndex, Queues, own_milligpu};
-use crate::{IDLE_PAUSE_MS, MAX_WAITING, Plan, PlanLimits, Preemptions, kept_size};
+use crate::review::Omitted;
+use crate::{IDLE_PAUSE_MS, JobIndex, Plan, PlanLimits, Preemptions, kept_size};
 
 /// What a round has found out about a shape.
 #[derive(Clone, Debug, Default)]
@@ -46,35 +45,32 @@ pub(crate) struct Memo {
 pub(crate) struct Round<'a> {
     pub(crate) view: &'a View,
     pub(crate) limits: &'a PlanLimits,
-    pub(crate) capacity: Capacity<'a>,
+    pub(crate) capacity: Capacity,
     pub(crate) queues: Queues<'a>,
     /// Jobs of queues that hold more than their quota, the cheapest to stop first; found when first needed.
     pub(crate) borrowers: Option<Vec<&'a Job>>,
     /// What is kept between rounds, without what is in `capacity`.
-    pub(crate) cache: CapacityCache,
+    pub(crate) cache: &'a mut CapacityCache,
     pub(crate) shapes: Shapes<'a>,
     pub(crate) memos: Vec<Memo>,
+    last_shape: Option<(JobId, ShapeId)>,
     pub(crate) promises: Vec<Promise>,
-    /// The nodes in service as if nothing ran; fetched when first needed.
-    pub(crate) emptied: Option<Capacity<'a>>,
     /// Jobs that do not fit and have not been promised anything yet, in order: whether they are matters only once
     /// another job fits.
     pub(crate) deferred: Vec<(&'a Job, ShapeId)>,
-    /// What attempts and reservations will release, by what is trusted; built when first needed.
-    pub(crate) releases: BTreeMap<Trust, Vec<Release<'a>>>,
+    pub(crate) index: &'a JobIndex,
     /// Jobs that this round has decided about.
     pub(crate) decided: BTreeSet<JobId>,
     /// True once a job that does not fit stops everything behind it (`Strict`).
     pub(crate) stopped: bool,
     /// Shapes whose reason to wait was looked into.
     pub(crate) told: usize,
+    pub(crate) tells_reasons: bool,
     /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
     pub(crate) reserved: usize,
     /// See [`bar`](Self::bar).
     pub(crate) barring: (u64, Vec<usize>),
     pub(crate) holds: Holds<'a>,
-    /// By priority and arrival.
-    pub(crate) overdue: Vec<&'a Job>,
     pub(crate) preemptions: Preemptions<'a>,
     pub(crate) by_priority: ByPriority,
     /// Bundles with starts that have yet to be looked at.
@@ -88,28 +84,37 @@ pub(crate) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    pub(crate) fn new(view: &'a View, limits: &'a PlanLimits, mut cache: CapacityCache) -> Self {
+    pub(crate) fn new(
+        view: &'a View,
+        limits: &'a PlanLimits,
+        cache: &'a mut CapacityCache,
+        index: &'a mut JobIndex,
+    ) -> Self {
+        index.follow(&view.state, view.now_ms);
+        let index = &*index;
         Self {
             capacity: cache.take(&view.state),
-            queues: Queues::of(&view.state, view.now_ms),
+            queues: Queues::with(&view.state, index),
             borrowers: None,
             cache,
             view,
             limits,
             shapes: Shapes::new(),
             memos: Vec::new(),
+            last_shape: None,
             promises: Vec::new(),
-            emptied: None,
+
             deferred: Vec::new(),
-            releases: BTreeMap::new(),
+            index,
             decided: BTreeSet::new(),
             stopped: false,
             told: 0,
+            tells_reasons: false,
             reserved: view.state.reservations.len(),
             barring: (0, Vec::new()),
             holds: Holds::default(),
-            overdue: overdue(view),
-            preemptions: Preemptions::new(view),
+
+            preemptions: Preemptions::with(view, index),
             by_priority: ByPriority::Never,
             starts_proposed: 0,
             has_overruled: false,
@@ -119,8 +124,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The plan, and what is kept for the next round.
-    pub(crate) fn run(mut self, proposal: &'a Proposal) -> (Plan, CapacityCache) {
+    pub(crate) fn run(mut self, proposal: &'a Proposal, omitted: Omitted) -> Plan {
+        self.tells_reasons = self.limits.explain && !omitted.reasons;
         self.by_priority = proposal.by_priority;
         if self.view.state.alarm.is_none() {
             self.start_reserved();
@@ -129,24 +134,25 @@ impl<'a> Round<'a> {
             self.replace_workers();
             self.take_turns(proposal);
             if self.view.state.has_guarantees() && self.plan.stats.starts > 0 {
-                self.find_turns();
+                self.find_turns(!omitted.review);
             }
-            if self.limits.lends && !self.plan.stats.cut && !self.awaits_loans {
+            if self.limits.lends && !omitted.loans && !self.plan.stats.cut && !self.awaits_loans {
                 self.lend(proposal.sizes_jobs);
             }
         }
         self.set_targets(proposal);
         self.wake_for_windows();
+        self.finish()
+    }
+
+    pub(crate) fn finish(mut self) -> Plan {
         self.plan.stats.shapes = self.shapes.len();
         self.plan.stats.node_checks = self.checks;
         let mut told = self.promises.into_iter().map(|promise| promise.told);
         self.plan.reservation = told.next();
         self.plan.further = told.collect();
-        if let Some(emptied) = self.emptied {
-            self.cache.put_back_emptied(emptied);
-        }
         self.cache.put_back(self.capacity);
-        (self.plan, self.cache)
+        self.plan
     }
 
     pub(crate) fn is_spent(&self) -> bool {
@@ -259,7 +265,7 @@ impl<'a> Round<'a> {
             let wait_ms = record.not_before_ms - self.view.now_ms;
             let wake_ms = self.plan.wake_ms.get_or_insert(u64::MAX);
             *wake_ms = record.not_before_ms.min(*wake_ms);
-            if self.limits.explain {
+            if self.tells_why() {
                 let wait = reason::about(wait_ms);
                 let text = match record.epoch.0 {
                     0 => format!("its begin time is in {wait}"),
@@ -280,18 +286,22 @@ impl<'a> Round<'a> {
     }
 
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
-        let (cache, capacity) = (&mut self.cache, &self.capacity);
+        // A job is asked for several times in a row.
+        if let Some((_, shape)) = self.last_shape.filter(|(id, _)| *id == job.id) {
+            return shape;
+        }
         let spec = self.view.state.next_spec(job);
-        let matches = || cache.matches(spec, capacity);
-        let shape = self.shapes.intern_with(spec, matches);
+        let shape = self.shapes.intern_cached(spec, &mut self.capacity);
         let kept = kept_size(self.view, job).map(|size| self.shapes.with_size(shape, size));
-        self.memos.resize(self.shapes.len(), Memo::default());
+        self.memos.resize_with(self.shapes.len(), Memo::default);
         // Rather than wait for ever, it takes another size of its range.
         let is_possible = |kept: &ShapeId| {
             self.shapes.get(*kept).least_milligpu() <= self.queues.ceiling(spec)
                 && self.fits_when_empty(*kept)
         };
-        kept.filter(is_possible).unwrap_or(shape)
+        let shape = kept.filter(is_possible).unwrap_or(shape);
+        self.last_shape = Some((job.id, shape));
+        shape
     }
 
     pub(crate) fn leeway(&self, job: &Job) -> Leeway {
@@ -354,7 +364,7 @@ impl<'a> Round<'a> {
     }
 
     pub(crate) fn wait(&mut self, job: JobId, reason: WaitReason) {
-        if self.limits.explain && self.plan.waiting.len() < MAX_WAITING {
+        if self.tells_why() {
             // The first one is why it did not start; what is found later stands behind it.
             self.plan.waiting.entry(job).or_insert(reason);
         }

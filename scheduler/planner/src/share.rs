@@ -12,7 +12,7 @@ use crate::round::Round;
 
 /// The places of another job, if every hard rule holds there but that the GPUs are taken.
 pub fn place_beside(
-    capacity: &mut Capacity<'_>,
+    capacity: &mut Capacity,
     shape: &Shape<'_>,
     tasks: &[TaskPlacement],
 ) -> Option<Placed> {

@@ -63,8 +63,11 @@ impl<'a> Round<'a> {
                 // Another job of its shape may end before the reservation begins.
                 let is_general = request.is_least(&job.spec) && !self.is_barred(job);
                 let failed = &mut self.memos[shape.index()].failed;
-                if is_general && !failed.contains(&leeway) {
-                    failed.push(leeway);
+                if is_general && !failed.iter().any(|failed| failed.covers(leeway)) {
+                    let lacks_room = self
+                        .capacity
+                        .lacks_room(self.shapes.get(shape), &mut self.checks);
+                    failed.push(if lacks_room { Leeway::ALL } else { leeway });
                 }
                 if self.reclaim(job, shape) {
                     // The next one that asks for the same may be promised its place, so it is looked at, too.
@@ -148,7 +151,12 @@ impl<'a> Round<'a> {
     ) -> (Leeway, Result<Option<Placed>, Refused>) {
         let leeway = self.leeway(job);
         let failed = &self.memos[shape.0 as usize].failed;
-        if request.is_least(&job.spec) && failed.iter().any(|failed| failed.covers(leeway)) {
+        if request.is_least(&job.spec)
+            && (failed.iter().any(|failed| failed.covers(leeway))
+                || self
+                    .capacity
+                    .is_asleep(self.shapes.get(shape), &mut self.checks))
+        {
             return (leeway, Ok(None));
         }
         self.search_for(job);

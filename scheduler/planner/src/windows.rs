@@ -16,12 +16,17 @@ fn barring(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
         .fold(0, |all, (_, bit)| all | 1 << bit)
 }
 
-fn bar(capacity: &mut Capacity<'_>, state: &State, bits: u64) {
+/// The seats of these reservations.
+fn covered(capacity: &Capacity, state: &State, bits: u64) -> Vec<u32> {
+    if bits == 0 {
+        return Vec::new();
+    }
     let all = state.windows.values().zip(0..u64::BITS);
     let barring = Vec::from_iter(all.filter(|(_, bit)| bits >> bit & 1 == 1));
-    for seat in &mut capacity.seats {
-        seat.barred = barring.iter().any(|(own, _)| own.covers(seat.name()));
-    }
+    let seats = (0..)
+        .zip(&capacity.seats)
+        .filter(|(_, seat)| barring.iter().any(|(window, _)| window.covers(seat.name())));
+    seats.map(|(index, _)| index).collect()
 }
 
 /// Why a job waits for the reservation that it names.
@@ -40,7 +45,7 @@ pub(crate) fn awaited(state: &State, spec: &JobSpec, now_ms: u64) -> Option<Wait
 
 /// Why a job waits that would not fit beside the reservations even if nothing ran.
 pub(crate) fn in_the_way(
-    emptied: &mut Capacity<'_>,
+    emptied: &mut Capacity,
     state: &State,
     (spec, shape): (&JobSpec, &Shape<'_>),
     now_ms: u64,
@@ -50,12 +55,11 @@ pub(crate) fn in_the_way(
         .values()
         .filter(|window| state.bars(window, spec, now_ms));
     let first = barring_now.min_by_key(|own| own.from_ms)?;
-    let fits = |capacity: &Capacity<'_>| {
-        place(capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some()
-    };
-    bar(emptied, state, barring(state, spec, now_ms));
+    let fits =
+        |capacity: &Capacity| place(capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some();
+    emptied.set_barred(covered(emptied, state, barring(state, spec, now_ms)));
     let fits_beside = fits(emptied);
-    bar(emptied, state, 0);
+    emptied.set_barred(Vec::new());
     if fits_beside || !fits(emptied) {
         return None;
     }
@@ -98,12 +102,13 @@ impl Round<'_> {
         if (bits, &holds) == (self.barring.0, &self.barring.1) {
             return;
         }
-        bar(&mut self.capacity, &self.view.state, bits);
-        for node in self.held_nodes(&holds) {
-            if let Some(seat) = self.capacity.seat_of(node) {
-                self.capacity.seats[seat as usize].barred = true;
-            }
-        }
+        let mut seats = covered(&self.capacity, &self.view.state, bits);
+        seats.extend(
+            self.held_nodes(&holds)
+                .into_iter()
+                .filter_map(|node| self.capacity.seat_of(node)),
+        );
+        self.capacity.set_barred(seats);
         self.barring = (bits, holds);
     }
 

@@ -3,8 +3,8 @@
 //! ```text
 //! idle --something changed--> asked (policy thread) --plan--> proposed --all its entries applied--> idle
 //! ```
-//! One round at a time: what happens meanwhile shares the next one. A round that took long is followed by a pause in
-//! proportion, so that planning never takes more than a part of the machine.
+//! One round at a time: what happens meanwhile shares the next one. Freed resources are planned at once. Arrivals wait in proportion
+//! to the last round, so that planning leaves most of the machine to a flood of submissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,9 @@ use berth_planner::policy::{Foreseen, Note, View};
 use berth_planner::{MAX_WAITING, NOTES_EVERY_MS, Plan, QueueOrder, WaitReason};
 use berth_state::command::{Bundle, Command};
 
-/// Pause after a round, in multiples of its duration.
+/// Whatever a round takes beyond this, as long a pause follows it.
+const SLOW_ROUND_MS: u64 = 100;
+/// How long arrivals wait after a round, in multiples of its duration.
 const PAUSE_FACTOR: u64 = 3;
 /// Jobs that arrive while nothing fits share a round this often, so that a flood of submissions is not planned one by
 /// one.
@@ -192,17 +194,25 @@ impl Leader<'_> {
         };
         let took = self.now_ms.saturating_sub(asked_ms);
         rounds.last_took_ms = took;
-        rounds.next_ms = self.now_ms + took * PAUSE_FACTOR;
+        rounds.next_ms = self.now_ms + took.saturating_sub(SLOW_ROUND_MS);
+        rounds.arrivals_ms = self.now_ms + took * PAUSE_FACTOR;
         let Some(mut plan) = plan else { return };
-        let mut waiting = std::mem::take(&mut plan.waiting);
-        if waiting.len() < MAX_WAITING {
-            // Whom the policy has said nothing about waits for the same as before.
-            let waits = |job: &JobId| self.state.job(*job).is_some_and(|job| job.is_pending());
-            for (job, reason) in rounds.waiting.iter().filter(|(job, _)| waits(job)) {
-                waiting.entry(*job).or_insert_with(|| reason.clone());
+        if plan.waiting.is_empty() {
+            // Most rounds of a large cluster tell no reasons.
+            for start in plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
+                Arc::make_mut(&mut rounds.waiting).remove(&start.job);
             }
+        } else {
+            let mut waiting = std::mem::take(&mut plan.waiting);
+            if waiting.len() < MAX_WAITING {
+                // Jobs that the policy skipped keep their pending reason.
+                let waits = |job: &JobId| self.state.job(*job).is_some_and(|job| job.is_pending());
+                for (job, reason) in rounds.waiting.iter().filter(|(job, _)| waits(job)) {
+                    waiting.entry(*job).or_insert_with(|| reason.clone());
+                }
+            }
+            rounds.waiting = Arc::new(waiting);
         }
-        rounds.waiting = Arc::new(waiting);
         rounds.wake_ms = plan.wake_ms;
         if let Some(foreseen) = plan.foreseen.take() {
             rounds.foreseen = Arc::new(foreseen);
@@ -243,7 +253,7 @@ impl Leader<'_> {
         let rounds = &mut *self.rounds;
         let bundles = plan.bundles;
         if bundles.is_empty() {
-            rounds.arrivals_ms = self.now_ms + ARRIVALS_PAUSE_MS;
+            rounds.arrivals_ms = rounds.arrivals_ms.max(self.now_ms + ARRIVALS_PAUSE_MS);
             return;
         }
         rounds.plan += 1;

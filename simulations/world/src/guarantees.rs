@@ -126,7 +126,7 @@ fn are_alike(view: &View, one: &Job, other: &Job) -> bool {
         && same_queue(view, one, other)
 }
 
-fn fits<'a>(capacity: &Capacity<'a>, job: &'a Job) -> bool {
+fn fits(capacity: &Capacity, job: &Job) -> bool {
     let mut shapes = Shapes::new();
     let shape = shapes.intern(&job.spec, capacity);
     let shape = shapes.get(shape);

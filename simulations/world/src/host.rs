@@ -59,6 +59,8 @@ pub(crate) struct Host {
     pub(crate) started_wrong_ms: i64,
     /// Decides in its rounds.
     pub(crate) policy: Box<dyn Policy>,
+    pub(crate) planner: berth_planner::Planner,
+    pub(crate) reviewer: berth_planner::Reviewer,
     /// How a new cluster begins; `None` for a master that joins.
     pub(crate) bootstrap: Option<Bootstrap>,
     /// Where the other masters are, as far as it knows.

@@ -39,6 +39,14 @@ impl Policy for Pairing<'_> {
         proposal
     }
 
+    fn set_duty(&mut self, duty: berth_planner::policy::Duty) {
+        self.0.set_duty(duty);
+    }
+
+    fn recall(&mut self, notes: &berth_planner::Notes) {
+        self.0.recall(notes);
+    }
+
     fn note(&mut self, news: &mut Vec<Note>) -> bool {
         self.0.note(news)
     }

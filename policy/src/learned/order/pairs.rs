@@ -10,6 +10,7 @@ use super::{LOOK_AGAIN_MS, Round};
 use crate::duration;
 use crate::learned::families::Need;
 use crate::learned::ranking::Head;
+use crate::learned::victims;
 
 /// What two jobs must get done together, in speeds of one alone: to be paired, and to stay so.
 const WORTH_PAIRING: f64 = 1.3;
@@ -158,7 +159,7 @@ impl<'v> Round<'v, '_> {
         let is_guest = started_ms(job) > started_ms(other);
         let may_stop = |job: &Job, is_guest: bool| {
             berth_planner::can_restart(self.view, job)
-                && (self.has_saved(job)
+                && (victims::has_saved(self.view, job)
                     || is_guest && self.view.now_ms < started_ms(job) + ON_TRIAL_MS)
         };
         let is_to_go = may_stop(job, is_guest) && (is_guest || !may_stop(other, true));
@@ -171,7 +172,7 @@ impl<'v> Round<'v, '_> {
         );
         let action = if is_to_go && is_bad {
             Action::Part(job.id)
-        } else if own.min(theirs) < WORTH_MOVING && self.yields(job) {
+        } else if own.min(theirs) < WORTH_MOVING && victims::yields(self.view, job) {
             let shape = self.scratch.shape(job);
             let Some(free) = self.scratch.fit(shape) else {
                 return;

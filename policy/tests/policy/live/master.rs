@@ -7,7 +7,7 @@ use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
 use berth_api::{Request, Response};
 use berth_planner::View;
 use berth_planner::policy::Policy;
-use berth_planner::{PlanLimits, Planner};
+use berth_planner::{PlanLimits, Planner, Reviewer};
 use berth_replica::Bootstrap;
 use berth_replica::{Effect, Input, Replica, ReplicaConfig};
 use berth_types::{
@@ -30,6 +30,7 @@ pub(crate) struct Master {
     pub(crate) view: Option<Box<View>>,
     policy: Box<dyn Policy>,
     planner: Planner,
+    reviewer: Option<Reviewer>,
     inputs: VecDeque<Input>,
     replies: BTreeMap<u64, Response>,
     calls: u64,
@@ -74,6 +75,7 @@ impl Master {
             view: None,
             policy,
             planner: Planner::new(),
+            reviewer: None,
             inputs: VecDeque::new(),
             replies: BTreeMap::new(),
             calls: 0,
@@ -102,6 +104,15 @@ impl Master {
         master
     }
 
+    /// From now on it works as on a large cluster. Every other round is reviewed by this second instance of its policy.
+    pub(crate) fn with_reviews(self, policy: Box<dyn Policy>) -> Self {
+        Self {
+            planner: Planner::with_reviews(0).audited(true),
+            reviewer: Some(Reviewer::new(policy)),
+            ..self
+        }
+    }
+
     /// Lets virtual time pass.
     pub(crate) fn run(&mut self, ms: u64) {
         const TICK_MS: u64 = 20;
@@ -126,6 +137,14 @@ impl Master {
                 Effect::AskPolicy { round, view } => {
                     let limits = PlanLimits::default();
                     let plan = self.planner.decide(&mut *self.policy, &view, &limits);
+                    if round.is_multiple_of(2)
+                        && let Some((reviewer, request)) = self
+                            .reviewer
+                            .as_mut()
+                            .zip(self.planner.review_request(&view))
+                    {
+                        self.planner.heed(reviewer.review(request, &limits));
+                    }
                     self.view = Some(view);
                     let plan = Some(Box::new(plan));
                     self.inputs.push_back(Input::PolicyAnswer { round, plan });

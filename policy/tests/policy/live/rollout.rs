@@ -23,6 +23,12 @@ fn guarded(nodes: &[u16]) -> Master {
     Master::new(Box::new(Guard::timeless(configured)), nodes)
 }
 
+fn reviewed(nodes: &[u16]) -> Master {
+    guarded(nodes).with_reviews(Box::new(Guard::timeless(
+        by_name("fifo").expect("it is listed"),
+    )))
+}
+
 fn change(master: &mut Master, change: PolicyChange) -> Response {
     master.ask(Request::ChangePolicy {
         change,
@@ -134,8 +140,29 @@ fn every_change_has_an_event_and_a_way_back() {
 }
 
 #[test]
+fn rounds_start_elastic_jobs_at_once_and_reviews_resize_them() {
+    let mut master = reviewed(&[4]);
+    set(&mut master, PolicyMode::Live);
+    let first = elastic(&mut master, "bert", "default");
+    assert_eq!(master.workers(first), 4);
+    master.run(ROUND_MS);
+    let second = elastic(&mut master, "bert", "default");
+    master.run(8 * ROUND_MS);
+    assert_eq!([first, second].map(|job| master.workers(job)), [2, 2]);
+    let tally = view(&mut master).tally;
+    assert!(
+        tally.decisions > 0 && tally.fallbacks.is_empty(),
+        "{tally:?}"
+    );
+}
+
+#[test]
 fn weights_that_are_no_numbers_lose_their_say_by_themselves() {
-    let mut master = guarded(&[4]);
+    demotes_broken_weights(guarded(&[4]));
+    demotes_broken_weights(reviewed(&[4]));
+}
+
+fn demotes_broken_weights(mut master: Master) {
     let mut artifact = Artifact::untrained();
     artifact.card.version = "broken".into();
     artifact.card.usual = shipped().card.usual;

@@ -1,10 +1,8 @@
 //! Jobs that do not fit: rejected, promised a place, or left to wait, each with its one reason.
 
-use std::borrow::Cow;
-
 use berth_types::Epoch;
 
-use crate::backfill::promise::{self, Promise, Remainder};
+use crate::backfill::promise::{self, Promise};
 use crate::backfill::release::{self, Release, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
@@ -12,7 +10,7 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::place::place;
 use crate::policy::Backfill;
 use crate::round::Round;
-use crate::{HeadReservation, MAX_PROMISES, MAX_WAITING};
+use crate::{HeadReservation, MAX_PROMISES};
 use berth_state::Job;
 
 /// Most shapes whose reason to wait is looked into in one round: a look costs as much as a placement on the empty
@@ -31,7 +29,7 @@ impl<'a> Round<'a> {
             return;
         }
         match backfill {
-            Backfill::BehindReservation if !self.limits.explain => self.defer(job, shape),
+            Backfill::BehindReservation if !self.tells_reasons => self.defer(job, shape),
             Backfill::BehindReservation => {
                 if let Some(reason) = self.try_promise(job, shape) {
                     self.wait(job.id, reason);
@@ -41,7 +39,7 @@ impl<'a> Round<'a> {
             Backfill::Strict => self.stopped |= self.fits_when_empty(shape),
             Backfill::Greedy => {}
         }
-        if self.limits.explain && self.plan.waiting.len() < MAX_WAITING {
+        if self.tells_why() {
             let reason = self.why_blocked(shape);
             self.wait(job.id, reason);
         }
@@ -101,7 +99,7 @@ impl<'a> Round<'a> {
         }
         let asked = (&*job.spec, self.shapes.get(shape));
         crate::windows::in_the_way(
-            self.emptied.as_mut()?,
+            self.cache.emptied(),
             &self.view.state,
             asked,
             self.view.now_ms,
@@ -112,19 +110,17 @@ impl<'a> Round<'a> {
         if let Some(known) = self.memos[shape.0 as usize].fits_when_empty {
             return known;
         }
-        let emptied = match &mut self.emptied {
-            Some(emptied) => emptied,
-            None => (self.emptied).insert(self.cache.take_emptied(&self.capacity)),
-        };
         let request = self.shapes.get(shape);
-        let fits = place(
-            emptied,
-            request,
-            &request.least(),
-            Leeway::ALL,
-            &mut self.checks,
-        )
-        .is_some();
+        let fits = self.capacity.fits_when_empty(request, || {
+            place(
+                self.cache.emptied(),
+                request,
+                &request.least(),
+                Leeway::ALL,
+                &mut self.checks,
+            )
+            .is_some()
+        });
         self.memos[shape.0 as usize].fits_when_empty = Some(fits);
         fits
     }
@@ -148,30 +144,54 @@ impl<'a> Round<'a> {
         } else {
             Trust::Enforced
         };
-        let (told, remainder) = self.soonest(job, shape, trust)?;
         let number = u8::try_from(self.promises.len()).ok()?;
-        self.capacity
-            .keep(number, &remainder.classes, &remainder.later);
-        let text = self.promise_text(shape, &told);
-        self.promises.push(Promise { told, trust });
-        Some(WaitReason::new(WaitCode::Resources, text))
-    }
-
-    pub(crate) fn coming_releases(&mut self, trust: Trust) -> Cow<'_, [Release<'_>]> {
-        release::coming(&mut self.releases, self.view, &self.plan.bundles, trust)
-    }
-
-    /// Where and when a job can start soonest.
-    pub(crate) fn soonest(
-        &mut self,
-        job: &Job,
-        shape: ShapeId,
-        trust: Trust,
-    ) -> Option<(HeadReservation, Remainder)> {
         self.search_for(job);
-        let releases = release::coming(&mut self.releases, self.view, &self.plan.bundles, trust);
-        let request = self.shapes.get(shape);
-        promise::promise(&self.capacity, &releases, request, job.id, &mut self.checks)
+        let (request, capacity) = (self.shapes.get(shape), &mut self.capacity);
+        let releases = release::coming(state, self.index, &self.plan.bundles, trust);
+        let (told, before) =
+            promise::promise(capacity, releases, request, job.id, &mut self.checks)?;
+        let released = before
+            .iter()
+            .flat_map(|release| release.placements().map(|task| (release.groups(), task)));
+        let released =
+            Vec::from_iter(released.filter_map(|(groups, task)| capacity.claim(groups, task)));
+        let promised = Vec::from_iter(
+            told.placements
+                .iter()
+                .filter_map(|task| capacity.claim(request.groups, task)),
+        );
+        capacity.keep(
+            number,
+            &Vec::from_iter(request.classes()),
+            &released,
+            &promised,
+        );
+        let text = self.tells_reasons.then(|| self.promise_text(shape, &told));
+        self.promises.push(Promise { told, trust });
+        Some(WaitReason::new(WaitCode::Resources, text?))
+    }
+
+    pub(crate) fn coming_releases(&self, trust: Trust) -> impl Iterator<Item = Release<'_>> {
+        release::coming(&self.view.state, self.index, &self.plan.bundles, trust)
+    }
+
+    /// Where and when a job can start soonest by the time limits of what runs.
+    pub(crate) fn soonest(&mut self, job: &Job, shape: ShapeId) -> Option<HeadReservation> {
+        self.search_for(job);
+        let releases = release::coming(
+            &self.view.state,
+            self.index,
+            &self.plan.bundles,
+            Trust::Enforced,
+        );
+        let found = promise::promise(
+            &mut self.capacity,
+            releases,
+            self.shapes.get(shape),
+            job.id,
+            &mut self.checks,
+        );
+        found.map(|(told, _)| told)
     }
 
     fn promise_text(&self, shape: ShapeId, told: &HeadReservation) -> String {

@@ -28,11 +28,11 @@
 use std::sync::Arc;
 
 use berth_state::Job;
-use berth_types::{JobId, NodeId};
+use berth_types::{GroupSpec, JobId, NodeId};
 
 use crate::HeadReservation;
 use crate::backfill::release::{Release, Trust, When, duration};
-use crate::capacity::room::Amounts;
+use crate::capacity::seat::Access;
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
 use crate::place::{Placed, place};
@@ -49,7 +49,7 @@ pub(crate) struct Promise {
 
 impl Promise {
     /// True if it covers one of these classes, which are in ascending order.
-    pub(crate) fn concerns(&self, capacity: &Capacity<'_>, classes: &[u32]) -> bool {
+    pub(crate) fn concerns(&self, capacity: &Capacity, classes: &[u32]) -> bool {
         let first = self
             .told
             .nodes
@@ -62,58 +62,53 @@ impl Promise {
     }
 }
 
-/// What a promise leaves to others.
-pub(crate) struct Remainder {
-    /// Free when the promise falls due, without what it promises.
-    pub(crate) later: Amounts,
-    /// Classes of nodes that it covers: all that the job can use.
-    pub(crate) classes: Vec<u32>,
-}
-
-/// Finds the soonest place for a job with the fewest workers; `None` if it would not fit even after all releases.
-pub(crate) fn promise(
-    capacity: &Capacity<'_>,
-    releases: &[Release<'_>],
+/// Finds the soonest place for a job with the fewest workers, and the releases until then; `None` if it would not fit even after all
+/// of them. Leaves the capacity as it was.
+pub(crate) fn promise<'r>(
+    capacity: &mut Capacity,
+    mut releases: impl Iterator<Item = Release<'r>>,
     shape: &Shape<'_>,
     job: JobId,
     checks: &mut u64,
-) -> Option<(HeadReservation, Remainder)> {
-    let classes: Vec<u32> = shape.classes().collect();
-    let covered = |node: NodeId| {
-        let class = capacity
-            .seat_of(node)
-            .map(|seat| capacity.seats[seat as usize].class);
-        class.is_some_and(|class| classes.binary_search(&class).is_ok())
-    };
-    let covers_all = classes.len() == capacity.classes.len();
-    let relevant: Vec<&Release<'_>> = (releases.iter())
-        .filter(|release| covers_all || release.placements().any(|place| covered(place.node)))
-        .collect();
-    let mut search = Search {
-        cleared: capacity.later(),
-        gone: 0,
-        relevant: &relevant,
-        shape,
-        checks,
-    };
-    let (fits, placed) = search.fewest()?;
-    let mut later = search.cleared.now.amounts;
-    for task in &placed.tasks {
-        if let Some(claim) = capacity.claim(shape.groups, task) {
-            later.take(&capacity.seats, claim);
-        }
-    }
-    let told = tell(capacity, job, placed, &relevant[..fits], &later);
-    Some((told, Remainder { later, classes }))
+) -> Option<(HeadReservation, Vec<Release<'r>>)> {
+    capacity.undone(|cleared| {
+        cleared.access = Access::Later;
+        let mut search = Search {
+            cleared,
+            gone: 0,
+            relevant: Vec::new(),
+            further: &mut releases,
+            shape,
+            checks,
+        };
+        let found = search.fewest().map(|(fits, placed)| {
+            (
+                tell(
+                    search.cleared,
+                    job,
+                    shape.groups,
+                    placed,
+                    &search.relevant[..fits],
+                ),
+                fits,
+            )
+        });
+        search.go_to(0);
+        let (told, fits) = found?;
+        search.relevant.truncate(fits);
+        Some((told, search.relevant))
+    })
 }
 
-struct Search<'s, 'a> {
+struct Search<'s, 'r> {
     /// What is free once the first releases have happened.
-    cleared: Capacity<'a>,
+    cleared: &'s mut Capacity,
     /// How many of them.
     gone: usize,
-    relevant: &'s [&'s Release<'a>],
-    shape: &'s Shape<'a>,
+    /// The releases on nodes that suit the job, as far as they were needed.
+    relevant: Vec<Release<'r>>,
+    further: &'s mut dyn Iterator<Item = Release<'r>>,
+    shape: &'s Shape<'s>,
     checks: &'s mut u64,
 }
 
@@ -125,10 +120,18 @@ impl Search<'_, '_> {
         let mut found = loop {
             match self.after(fits) {
                 Some(placed) => break placed,
-                None if fits == self.relevant.len() => return None,
                 None => {
-                    least = fits + 1;
-                    fits = (2 * fits).clamp(least, self.relevant.len());
+                    let is_relevant = |release: &Release<'_>| {
+                        release
+                            .placements()
+                            .any(|task| self.cleared.suits(self.shape, task.node))
+                    };
+                    self.relevant
+                        .extend((&mut self.further).filter(is_relevant).take(fits.max(1)));
+                    if fits == self.relevant.len() {
+                        return None;
+                    }
+                    (least, fits) = (fits + 1, self.relevant.len());
                 }
             }
         };
@@ -147,7 +150,7 @@ impl Search<'_, '_> {
     fn after(&mut self, count: usize) -> Option<Placed> {
         self.go_to(count);
         let least = self.shape.least();
-        place(&self.cleared, self.shape, &least, Leeway::ALL, self.checks)
+        place(self.cleared, self.shape, &least, Leeway::ALL, self.checks)
     }
 
     fn go_to(&mut self, count: usize) {
@@ -165,12 +168,13 @@ impl Search<'_, '_> {
     }
 }
 
+/// `cleared` is what is free after the releases `before`.
 fn tell(
-    capacity: &Capacity<'_>,
+    cleared: &mut Capacity,
     job: JobId,
+    groups: &[GroupSpec],
     placed: Placed,
-    before: &[&Release<'_>],
-    later: &Amounts,
+    before: &[Release<'_>],
 ) -> HeadReservation {
     let mut nodes: Vec<NodeId> = placed.tasks.iter().map(|task| task.node).collect();
     nodes.sort_unstable();
@@ -180,7 +184,15 @@ fn tell(
         Some(When::Unknown(_) | When::Outlived(_)) => None,
         None => Some(0),
     };
-    let waits_for = needed(capacity, &nodes, before, later.clone());
+    placed
+        .tasks
+        .iter()
+        .for_each(|task| cleared.shift(groups, task, -1));
+    let waits_for = needed(cleared, &nodes, before);
+    placed
+        .tasks
+        .iter()
+        .for_each(|task| cleared.shift(groups, task, 1));
     HeadReservation {
         job,
         start_ms,
@@ -191,32 +203,33 @@ fn tell(
 }
 
 /// The releases that the promised place really needs: those that cannot be left out, the last ones left out first.
-fn needed(
-    capacity: &Capacity<'_>,
-    nodes: &[NodeId],
-    before: &[&Release<'_>],
-    mut left: Amounts,
-) -> Vec<JobId> {
-    let mut needed = Vec::new();
+fn needed(left: &mut Capacity, nodes: &[NodeId], before: &[Release<'_>]) -> Vec<JobId> {
+    let (mut needed, mut taken) = (Vec::new(), Vec::new());
     for release in before.iter().rev() {
-        let here = || {
-            release
-                .placements()
-                .filter(|p| nodes.binary_search(&p.node).is_ok())
-        };
-        let claims = || here().filter_map(|placement| capacity.claim(release.groups(), placement));
-        if claims().next().is_none() {
-            continue;
-        }
-        claims().for_each(|claim| left.take(&capacity.seats, claim));
-        let is_short = |claim| !left.is_sound(&capacity.seats, claim);
-        if claims().any(is_short) {
-            claims().for_each(|claim| left.give(&capacity.seats, claim));
+        let here = release
+            .placements()
+            .filter(|task| nodes.binary_search(&task.node).is_ok());
+        let first = taken.len();
+        taken.extend(here.filter_map(|task| left.claim(release.groups(), task)));
+        let (amounts, seats) = (&mut left.now.amounts, &left.seats);
+        taken[first..]
+            .iter()
+            .for_each(|claim| amounts.take(seats, *claim));
+        if taken[first..]
+            .iter()
+            .any(|claim| !amounts.is_sound(seats, *claim))
+        {
+            taken
+                .drain(first..)
+                .for_each(|claim| amounts.give(seats, claim));
             if !needed.contains(&release.job) {
                 needed.push(release.job);
             }
         }
     }
+    taken
+        .into_iter()
+        .for_each(|claim| left.now.amounts.give(&left.seats, claim));
     needed.reverse();
     needed
 }

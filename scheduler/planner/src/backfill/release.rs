@@ -1,14 +1,11 @@
 //! When running attempts will give back what they hold.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-
 use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, TaskPlacement};
 
 use berth_state::command::Bundle;
 use berth_state::{Job, State};
 
-use crate::policy::View;
+use crate::index::{JobIndex, NEVER};
 
 /// An attempt without a known duration that has run for longer than this may be one that never ends, such as a
 /// service; it is expected to end after all others.
@@ -83,38 +80,60 @@ impl<'a> Release<'a> {
     }
 }
 
-/// What attempts and reservations will release, in the order in which that is waited for.
-pub(crate) fn releases(state: &State, now_ms: u64, trust: Trust) -> Vec<Release<'_>> {
-    let active = state.active_jobs().filter_map(|job| {
-        let attempt = job.attempt.as_deref()?;
-        let (when, held) = (
-            expected_end(job, attempt, now_ms, trust),
-            Held::Attempt(attempt),
-        );
+/// What attempts, reservations and the starts of these bundles will release, in the order in which that is waited for.
+pub(crate) fn releases<'r>(
+    state: &'r State,
+    index: &'r JobIndex,
+    bundles: &'r [Bundle],
+    trust: Trust,
+) -> impl Iterator<Item = Release<'r>> {
+    let running = index.ends(state, trust).iter().filter_map(|&(when, id)| {
+        let job = state.job(id)?;
         Some(Release {
             when,
-            job: job.id,
+            job: id,
             spec: &job.spec,
-            held,
+            held: Held::Attempt(job.attempt.as_deref()?),
         })
     });
-    let reserved = state.reservations.iter().filter_map(|(id, reservation)| {
-        let spec = &state.jobs.get(id)?.spec;
-        let when = yet_to_start(spec, now_ms, reservation.since_ms, trust);
-        Some(Release {
-            when,
-            job: *id,
-            spec,
-            held: Held::Places(&reservation.placements),
-        })
-    });
-    let mut releases: Vec<Release<'_>> = active.chain(reserved).collect();
-    releases.sort_unstable_by_key(Release::turn);
-    releases
+    let mut others = Vec::from_iter(unstarted(state, bundles, index.now_ms, trust));
+    others.sort_by_key(Release::turn);
+    let (mut running, mut others) = (running.peekable(), others.into_iter().peekable());
+    std::iter::from_fn(move || {
+        let other = others.next_if(|other| {
+            running
+                .peek()
+                .is_none_or(|next| other.turn() <= next.turn())
+        });
+        other.or_else(|| running.next())
+    })
+}
+
+/// What reservations and the starts of these bundles will release, in any order.
+pub(crate) fn unstarted<'r>(
+    state: &'r State,
+    bundles: &'r [Bundle],
+    now_ms: u64,
+    trust: Trust,
+) -> impl Iterator<Item = Release<'r>> {
+    let reserved = state
+        .reservations
+        .iter()
+        .filter_map(move |(id, reservation)| {
+            let spec = &state.jobs.get(id)?.spec;
+            let when = yet_to_start(spec, now_ms, reservation.since_ms, trust);
+            Some(Release {
+                when,
+                job: *id,
+                spec,
+                held: Held::Places(&reservation.placements),
+            })
+        });
+    planned(state, bundles, now_ms, trust).chain(reserved)
 }
 
 /// What the starts of this round will release. A start of an evicted job is its reservation's, until then.
-pub(crate) fn planned<'r>(
+fn planned<'r>(
     state: &'r State,
     bundles: &'r [Bundle],
     now_ms: u64,
@@ -139,38 +158,19 @@ pub(crate) fn planned<'r>(
         })
 }
 
-/// What a waiting job can count on, in order: what runs, which `cache` remembers, and this round's starts.
-///
-/// A service may never end, so nodes are not kept idle for the end of a replica.
-pub(crate) fn coming<'r, 'a: 'r>(
-    cache: &'r mut BTreeMap<Trust, Vec<Release<'a>>>,
-    view: &'a View,
+/// The releases that a waiting job can count on. A service may never end, so nodes are not kept idle for the end of a replica.
+pub(crate) fn coming<'r>(
+    state: &'r State,
+    index: &'r JobIndex,
     bundles: &'r [Bundle],
     trust: Trust,
-) -> Cow<'r, [Release<'r>]> {
-    let (state, now_ms) = (&view.state, view.now_ms);
-    let ends = |release: &Release<'_>| {
+) -> impl Iterator<Item = Release<'r>> {
+    releases(state, index, bundles, trust).filter(|release| {
         release.when.at_ms().is_some()
             || state
                 .job(release.job)
                 .is_none_or(|job| job.replica.is_none())
-    };
-    let known: &'r [Release<'r>] = cache
-        .entry(trust)
-        .or_insert_with(|| {
-            releases(state, now_ms, trust)
-                .into_iter()
-                .filter(ends)
-                .collect()
-        })
-        .as_slice();
-    let mut all = Vec::from_iter(planned(state, bundles, now_ms, trust).filter(ends));
-    if all.is_empty() {
-        return Cow::Borrowed(known);
-    }
-    all.extend_from_slice(known);
-    all.sort_by_key(Release::turn);
-    Cow::Owned(all)
+    })
 }
 
 fn yet_to_start(spec: &JobSpec, now_ms: u64, since_ms: u64, trust: Trust) -> When {
@@ -194,23 +194,33 @@ fn enforced_duration(spec: &JobSpec) -> Option<u64> {
     (spec.time_limit_ms > 0).then(|| spec.time_limit_ms.saturating_add(spec.grace_ms))
 }
 
-/// When an attempt is expected to end.
-fn expected_end(job: &Job, attempt: &Attempt, now_ms: u64, trust: Trust) -> When {
-    let spec = &job.spec;
+/// When a running job is expected to end, and until when that holds.
+pub(crate) fn end(job: &Job, now_ms: u64, trust: Trust) -> (Option<(When, JobId)>, u64) {
+    let (Some(attempt), spec) = (&job.attempt, &job.spec) else {
+        return (None, NEVER);
+    };
     let started = attempt.started_ms.saturating_add(job.uncounted_ms);
-    if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
-        return When::At(now_ms.saturating_add(spec.grace_ms));
-    }
     let limit = enforced_duration(spec).map(|limit| started.saturating_add(limit));
-    if spec.expected_ms > 0 && trust == Trust::Expected {
-        let end = overrun(started, spec.expected_ms, now_ms);
-        return When::At(limit.map_or(end, |limit| limit.min(end)));
-    }
-    match limit {
-        Some(limit) => When::At(limit.max(now_ms)),
-        None if now_ms.saturating_sub(started) > OUTLIVED_MS => When::Outlived(started),
-        None => When::Unknown(started),
-    }
+    let (when, until_ms) = match limit {
+        _ if matches!(attempt.phase, AttemptPhase::Stopping(_)) => (
+            When::At(now_ms.saturating_add(spec.grace_ms)),
+            now_ms.saturating_add(1),
+        ),
+        _ if spec.expected_ms > 0 && trust == Trust::Expected => {
+            let end = overrun(started, spec.expected_ms, now_ms);
+            (When::At(limit.map_or(end, |limit| limit.min(end))), end)
+        }
+        Some(limit) => (
+            When::At(limit.max(now_ms)),
+            limit.max(now_ms).saturating_add(1),
+        ),
+        None if now_ms.saturating_sub(started) > OUTLIVED_MS => (When::Outlived(started), NEVER),
+        None => (
+            When::Unknown(started),
+            started.saturating_add(OUTLIVED_MS + 1),
+        ),
+    };
+    (Some((when, job.id)), until_ms)
 }
 
 /// The end of an attempt by its expected duration, doubled until it lies ahead: what took longer than it should is

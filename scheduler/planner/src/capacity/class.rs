@@ -12,14 +12,16 @@ pub(crate) type Links = Vec<Vec<u16>>;
 
 /// Equal nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct Class<'a> {
+pub(crate) struct Class {
     /// One of its nodes, which suits a group if all do: a node that a job names is a class by itself.
-    pub(crate) spec: &'a NodeSpec,
+    pub(crate) spec: Arc<NodeSpec>,
+    /// How many nodes it has.
+    pub(crate) nodes: u32,
     /// GPU indexes by NVLink group.
     pub(crate) links: Arc<Links>,
 }
 
-impl Class<'_> {
+impl Class {
     /// Such as `with 8 a100 GPUs`.
     pub(crate) fn name(&self) -> String {
         let mut counts: Vec<(&str, usize)> = Vec::new();

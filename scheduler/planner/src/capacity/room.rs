@@ -44,31 +44,20 @@ pub(crate) struct Claim<'p> {
 impl Amounts {
     /// Adds what a node has free, or would have.
     pub(crate) fn push_node(&mut self, node: &Node, look: Look) {
-        let spec = &node.spec;
-        let count = spec.gpus.len().min(usize::from(u16::MAX));
-        for gpu in 0..count {
-            let known = node.gpus.get(gpu);
-            let used = match look {
-                Look::Now => {
-                    known.map_or(0, |u| signed(u.milligpu).saturating_add(signed(u.reserved)))
-                }
-                Look::Emptied | Look::Mended => 0,
-            };
-            // As if something held it for ever; what does hold it is given back on top.
-            let is_out = look != Look::Mended && known.is_some_and(|u| u.blocked);
-            let out = if is_out { WHOLE } else { 0 };
-            self.gpus
-                .push(WHOLE.saturating_sub(used).saturating_sub(out));
-        }
-        let (cpu, mem) = match look {
-            Look::Now => (node.used_millicpu, node.used_mem_bytes),
-            Look::Emptied | Look::Mended => (0, 0),
-        };
-        self.cpu.push(i64::from(spec.millicpu) - i64::from(cpu));
-        self.mem.push(bytes(spec.mem_bytes) - bytes(mem));
+        self.gpus.extend(free_gpus(node, look));
+        let (cpu, mem) = free_host(node, look);
+        self.cpu.push(cpu);
+        self.mem.push(mem);
     }
 
-    pub(crate) fn give(&mut self, seats: &[Seat<'_>], claim: Claim<'_>) {
+    /// Sets a seat to what it has in `other`.
+    pub(crate) fn copy_seat(&mut self, index: u32, seat: &Seat, other: &Self) {
+        let at = index as usize;
+        self.gpus[seat.gpus()].copy_from_slice(&other.gpus[seat.gpus()]);
+        (self.cpu[at], self.mem[at]) = (other.cpu[at], other.mem[at]);
+    }
+
+    pub(crate) fn give(&mut self, seats: &[Seat], claim: Claim<'_>) {
         let seat = &seats[claim.seat as usize];
         for share in claim.gpus {
             if share.gpu < seat.gpu_count {
@@ -79,7 +68,7 @@ impl Amounts {
         self.mem[claim.seat as usize] += claim.mem;
     }
 
-    pub(crate) fn take(&mut self, seats: &[Seat<'_>], claim: Claim<'_>) {
+    pub(crate) fn take(&mut self, seats: &[Seat], claim: Claim<'_>) {
         let seat = &seats[claim.seat as usize];
         for share in claim.gpus {
             if share.gpu < seat.gpu_count {
@@ -93,13 +82,38 @@ impl Amounts {
 
 impl Amounts {
     /// True if nothing that a claim touches is less than nothing.
-    pub(crate) fn is_sound(&self, seats: &[Seat<'_>], claim: Claim<'_>) -> bool {
+    pub(crate) fn is_sound(&self, seats: &[Seat], claim: Claim<'_>) -> bool {
         let seat = &seats[claim.seat as usize];
         let mut gpus = claim.gpus.iter().filter(|share| share.gpu < seat.gpu_count);
         self.cpu[claim.seat as usize] >= 0
             && self.mem[claim.seat as usize] >= 0
             && gpus.all(|share| self.gpus[seat.gpu(share.gpu)] >= 0)
     }
+}
+
+fn free_gpus(node: &Node, look: Look) -> impl Iterator<Item = i32> {
+    (0..node.spec.gpus.len().min(usize::from(u16::MAX))).map(move |gpu| {
+        let known = node.gpus.get(gpu);
+        let used = known
+            .filter(|_| look == Look::Now)
+            .map_or(0, |u| signed(u.milligpu).saturating_add(signed(u.reserved)));
+        // As if something held it for ever; what does hold it is given back on top.
+        let is_out = look != Look::Mended && known.is_some_and(|u| u.blocked);
+        WHOLE
+            .saturating_sub(used)
+            .saturating_sub(if is_out { WHOLE } else { 0 })
+    })
+}
+
+fn free_host(node: &Node, look: Look) -> (i64, i64) {
+    let (cpu, mem) = match look {
+        Look::Now => (node.used_millicpu, node.used_mem_bytes),
+        Look::Emptied | Look::Mended => (0, 0),
+    };
+    (
+        i64::from(node.spec.millicpu) - i64::from(cpu),
+        bytes(node.spec.mem_bytes) - bytes(mem),
+    )
 }
 
 /// Free amounts with indexes by class.
@@ -110,6 +124,8 @@ pub(crate) struct Room {
     pub(crate) whole: Vec<u16>,
     /// By class: seats by their wholly free GPUs, fewest first.
     pub(crate) by_whole: Vec<BTreeSet<(u16, u32)>>,
+    /// By class: wholly free GPUs.
+    pub(crate) whole_in_class: Vec<u32>,
     /// By class: partly used GPUs as (free thousandths, seat, GPU), fullest first.
     pub(crate) partial: Vec<BTreeSet<(i32, u32, u16)>>,
     /// Seats whose amounts were changed since this was last emptied, in order of the changes.
@@ -117,9 +133,10 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    pub(crate) fn build(amounts: Amounts, seats: &[Seat<'_>], classes: usize) -> Self {
+    pub(crate) fn build(amounts: Amounts, seats: &[Seat], classes: usize) -> Self {
         let mut room = Self {
             whole: vec![0; seats.len()],
+            whole_in_class: vec![0; classes],
             by_whole: vec![BTreeSet::new(); classes],
             partial: vec![BTreeSet::new(); classes],
             touched: Vec::new(),
@@ -136,6 +153,7 @@ impl Room {
                 }
             }
             room.whole[index as usize] = whole;
+            room.whole_in_class[class] += u32::from(whole);
             room.by_whole[class].insert((whole, index));
         }
         room
@@ -162,16 +180,19 @@ impl Room {
         shared.into_iter().chain(rest)
     }
 
-    /// Sets a seat to what is free there, which is the only one in `free`. Does not count as a change.
-    pub(crate) fn set(&mut self, index: u32, seat: &Seat<'_>, free: &Amounts) {
-        for gpu in 0..seat.gpu_count {
-            self.set_gpu(index, seat, gpu, free.gpus[usize::from(gpu)]);
+    /// Sets a seat to what its record has free. Does not count as a change.
+    pub(crate) fn reset(&mut self, index: u32, seat: &Seat) {
+        let at = index as usize;
+        let before = self.whole[at];
+        for (gpu, free) in (0u16..).zip(free_gpus(&seat.node, Look::Now)) {
+            self.set_gpu(index, seat, gpu, free);
         }
-        self.amounts.cpu[index as usize] = free.cpu[0];
-        self.amounts.mem[index as usize] = free.mem[0];
+        self.refile(index, seat, before);
+        (self.amounts.cpu[at], self.amounts.mem[at]) = free_host(&seat.node, Look::Now);
     }
 
-    fn set_gpu(&mut self, index: u32, seat: &Seat<'_>, gpu: u16, free: i32) {
+    /// The caller must [`refile`](Self::refile) the seat.
+    fn set_gpu(&mut self, index: u32, seat: &Seat, gpu: u16, free: i32) {
         let at = seat.gpu(gpu);
         let before = std::mem::replace(&mut self.amounts.gpus[at], free);
         if before == free {
@@ -185,19 +206,27 @@ impl Room {
             partial.insert((free, index, gpu));
         }
         let whole = &mut self.whole[index as usize];
-        let counted = (*whole, index);
         *whole = *whole + u16::from(free >= WHOLE) - u16::from(before >= WHOLE);
-        if *whole != counted.0 {
-            let by_whole = &mut self.by_whole[seat.class as usize];
-            by_whole.remove(&counted);
-            by_whole.insert((*whole, index));
+    }
+
+    /// Moves a seat in the indexes that had it with `before` wholly free GPUs.
+    fn refile(&mut self, index: u32, seat: &Seat, before: u16) {
+        let (class, whole) = (seat.class as usize, self.whole[index as usize]);
+        if whole != before {
+            self.by_whole[class].remove(&(before, index));
+            self.by_whole[class].insert((whole, index));
+            self.whole_in_class[class] += u32::from(whole);
+            self.whole_in_class[class] -= u32::from(before);
         }
     }
 
     /// Adds `sign` times the claim to what is free.
-    pub(crate) fn change(&mut self, seats: &[Seat<'_>], claim: Claim<'_>, sign: i32) {
+    pub(crate) fn change(&mut self, seats: &[Seat], claim: Claim<'_>, sign: i32) {
         let seat = &seats[claim.seat as usize];
-        self.touched.push(claim.seat);
+        if self.touched.last() != Some(&claim.seat) {
+            self.touched.push(claim.seat);
+        }
+        let before = self.whole[claim.seat as usize];
         for share in claim.gpus {
             if share.gpu < seat.gpu_count {
                 let free = self.amounts.gpus[seat.gpu(share.gpu)];
@@ -205,15 +234,18 @@ impl Room {
                 self.set_gpu(claim.seat, seat, share.gpu, free);
             }
         }
+        self.refile(claim.seat, seat, before);
         self.amounts.cpu[claim.seat as usize] += i64::from(sign) * claim.cpu;
         self.amounts.mem[claim.seat as usize] += i64::from(sign) * claim.mem;
     }
 
     /// Sets a seat to the smaller of two amounts.
-    pub(crate) fn set_least(&mut self, index: u32, seat: &Seat<'_>, a: &Amounts, b: &Amounts) {
+    pub(crate) fn set_least(&mut self, index: u32, seat: &Seat, a: &Amounts, b: &Amounts) {
+        let before = self.whole[index as usize];
         for (gpu, at) in (0u16..).zip(seat.gpus()) {
             self.set_gpu(index, seat, gpu, a.gpus[at].min(b.gpus[at]));
         }
+        self.refile(index, seat, before);
         let at = index as usize;
         self.amounts.cpu[at] = a.cpu[at].min(b.cpu[at]);
         self.amounts.mem[at] = a.mem[at].min(b.mem[at]);

@@ -1,13 +1,19 @@
 //! A node in service as the planner sees it, with the ports that it leases.
 
+use std::sync::Arc;
+
+use berth_types::NodeId;
 use berth_types::job::MAX_WORKERS;
 
 use berth_state::Node;
 
+use super::room::Look;
+
 /// A node in service.
 #[derive(Clone, Debug)]
-pub(crate) struct Seat<'a> {
-    pub(crate) node: &'a Node,
+pub(crate) struct Seat {
+    pub(crate) id: NodeId,
+    pub(crate) node: Arc<Node>,
     pub(crate) class: u32,
     pub(crate) first_gpu: u32,
     pub(crate) gpu_count: u16,
@@ -21,10 +27,26 @@ pub(crate) struct Seat<'a> {
     pub(crate) barred: bool,
 }
 
-impl Seat<'_> {
-    /// True if it takes a job now, as far as ports and the number of tasks go.
-    pub(crate) fn is_open(&self, needs_port: bool) -> bool {
-        !self.closed && !self.barred && !self.full && (self.ports_left > 0 || !needs_port)
+impl Seat {
+    /// True if it takes a job, as far as ports and the number of tasks go.
+    pub(crate) fn is_open(&self, access: Access, needs_port: bool) -> bool {
+        let is_allowed = !self.closed && !self.barred;
+        let has_port = self.ports_left > 0 || !needs_port;
+        match access {
+            Access::Now => is_allowed && !self.full && has_port,
+            Access::Later => is_allowed && (has_port || self.node.spec.port_count > 0),
+            Access::Any => true,
+        }
+    }
+
+    /// Reads its ports and tasks from its record.
+    pub(crate) fn reset(&mut self, look: Look) {
+        let ports = PortRange::of(&self.node);
+        self.ports_left = match look {
+            Look::Now => ports.left(&self.node),
+            Look::Emptied | Look::Mended => ports.count,
+        };
+        self.full = look == Look::Now && self.node.tasks() >= MAX_WORKERS as usize;
     }
 
     pub(crate) fn gpu(&self, gpu: u16) -> usize {
@@ -40,9 +62,15 @@ impl Seat<'_> {
     }
 }
 
-/// See [`Seat::full`].
-pub(crate) fn is_full(node: &Node) -> bool {
-    node.tasks() >= MAX_WORKERS as usize
+/// Which nodes a search may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Those that take the job now.
+    Now,
+    /// Also those that have too many tasks or no free port just now.
+    Later,
+    /// All.
+    Any,
 }
 
 /// Ports that a node leases.

@@ -31,6 +31,8 @@ pub struct Shape<'a> {
     pub(crate) matches: Arc<Matches>,
     /// The only number of workers that will do, for a single group that keeps its size.
     pub(crate) size: Option<u32>,
+    /// Its number in the capacity, if that remembers it between rounds.
+    pub(crate) request: Option<usize>,
 }
 
 /// Which GPUs suit, by group, then by class.
@@ -57,11 +59,11 @@ impl GpuMatch {
     }
 
     /// Of these groups on these classes.
-    pub(crate) fn all(groups: &[GroupSpec], classes: &[Class<'_>]) -> Matches {
+    pub(crate) fn all(groups: &[GroupSpec], classes: &[Class]) -> Matches {
         let by_class = |group| {
             classes
                 .iter()
-                .map(|class| Self::of(group, class.spec))
+                .map(|class| Self::of(group, &class.spec))
                 .collect()
         };
         groups.iter().map(by_class).collect()
@@ -105,6 +107,7 @@ impl Shape<'_> {
         Shape {
             groups,
             matches: Arc::clone(&self.matches),
+            request: None,
             size: None,
         }
     }
@@ -130,6 +133,7 @@ impl Shape<'_> {
 #[derive(Debug, Default)]
 pub struct Shapes<'a> {
     by_request: BTreeMap<Request<'a>, ShapeId>,
+    by_number: Vec<Option<ShapeId>>,
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
     shapes: Vec<Shape<'a>>,
 }
@@ -141,30 +145,45 @@ impl<'a> Shapes<'a> {
     }
 
     /// The shape of a spec, against the classes of `capacity`.
-    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &crate::Capacity<'a>) -> ShapeId {
-        self.intern_with(spec, || {
-            Arc::new(GpuMatch::all(&spec.groups, &capacity.classes))
-        })
+    pub fn intern(&mut self, spec: &'a JobSpec, capacity: &crate::Capacity) -> ShapeId {
+        *self
+            .by_request
+            .entry(Request(&spec.groups))
+            .or_insert_with(|| {
+                let matches = Arc::new(GpuMatch::all(&spec.groups, &capacity.classes));
+                push(
+                    &mut self.shapes,
+                    Shape {
+                        groups: &spec.groups,
+                        matches,
+                        size: None,
+                        request: None,
+                    },
+                )
+            })
     }
 
-    /// The shape of a spec, which suits what `matches` says.
-    pub(crate) fn intern_with(
+    /// The same, with what `capacity` remembers of equal requests. The shape is good for this capacity only.
+    pub fn intern_cached(
         &mut self,
-        spec: &'a JobSpec,
-        matches: impl FnOnce() -> Arc<Matches>,
+        spec: &'a Arc<JobSpec>,
+        capacity: &mut crate::Capacity,
     ) -> ShapeId {
-        let request = Request(&spec.groups);
-        if let Some(id) = self.by_request.get(&request) {
-            return *id;
+        let (number, matches) = capacity.request(spec);
+        if self.by_number.len() <= number {
+            self.by_number.resize(number + 1, None);
         }
-        let id = ShapeId(u32::try_from(self.shapes.len()).unwrap_or(u32::MAX));
-        self.by_request.insert(request, id);
-        self.shapes.push(Shape {
-            groups: &spec.groups,
-            matches: matches(),
-            size: None,
-        });
-        id
+        *self.by_number[number].get_or_insert_with(|| {
+            push(
+                &mut self.shapes,
+                Shape {
+                    groups: &spec.groups,
+                    matches: Arc::clone(matches),
+                    size: None,
+                    request: Some(number),
+                },
+            )
+        })
     }
 
     /// A shape of one group with exactly so many workers.
@@ -172,6 +191,7 @@ impl<'a> Shapes<'a> {
         *self.by_size.entry((id, size)).or_insert_with(|| {
             self.shapes.push(Shape {
                 size: Some(size),
+                request: None,
                 ..self.shapes[id.index()].clone()
             });
             ShapeId(u32::try_from(self.shapes.len() - 1).unwrap_or(u32::MAX))
@@ -192,4 +212,9 @@ impl<'a> Shapes<'a> {
     pub fn is_empty(&self) -> bool {
         self.shapes.is_empty()
     }
+}
+
+fn push<'a>(shapes: &mut Vec<Shape<'a>>, shape: Shape<'a>) -> ShapeId {
+    shapes.push(shape);
+    ShapeId(u32::try_from(shapes.len() - 1).unwrap_or(u32::MAX))
 }

@@ -35,7 +35,9 @@ type Part<'a> = (&'a Job, Vec<TaskPlacement>);
 impl<'a> Round<'a> {
     /// True if others may have to make room for this job, as far as is known.
     pub(crate) fn may_reclaim(&self, job: &Job, shape: ShapeId) -> bool {
-        let has_loans = self.limits.lends && !self.view.state.resizable.is_empty();
+        let has_loans = self.limits.lends
+            && !self.view.state.resizable.is_empty()
+            && !self.index.loans(&self.view.state).is_empty();
         let memo = &self.memos[shape.0 as usize];
         ((has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable))
             && !memo
@@ -186,13 +188,8 @@ impl<'a> Round<'a> {
     /// Jobs that may be preempted for this one's priority: the lowest first, then the cheapest.
     fn outranked_by(&mut self, job: &'a Job) -> Vec<&'a Job> {
         let view = self.view;
-        let lower = view
-            .state
-            .active
-            .iter()
-            .filter_map(|id| view.state.job(*id))
-            .filter(|other| other.spec.priority < job.spec.priority);
-        let mut victims = Vec::from_iter(lower.filter_map(|other| self.evictable(other.id)));
+        let lower = self.index.below(&view.state, job.spec.priority);
+        let mut victims = Vec::from_iter(lower.filter_map(|id| self.evictable(id)));
         victims.retain(|victim| {
             let may_lose = self.by_priority == ByPriority::Always
                 || victim.kind().always_yields_to_priority()
@@ -325,6 +322,9 @@ impl<'a> Round<'a> {
 
     fn all_borrowers(&self) -> Vec<&'a Job> {
         let state = &self.view.state;
+        if !self.queues.has_borrowers() {
+            return Vec::new();
+        }
         let active = state.active.iter().filter_map(|id| state.jobs.get(id));
         let mut borrowers: Vec<&Job> = active
             .map(|job| &**job)
@@ -373,7 +373,7 @@ fn loan_reason(job: &Job) -> String {
 /// Which parts have to go for a shape to fit, and where it fits then: the first of them, and of those only what is in the
 /// way. Leaves the capacity as it was.
 fn make_room(
-    capacity: &mut Capacity<'_>,
+    capacity: &mut Capacity,
     shape: &Shape<'_>,
     parts: &[Part<'_>],
     leeway: Leeway,
@@ -382,7 +382,7 @@ fn make_room(
     let (jobs, places): (Vec<&Job>, Vec<&[TaskPlacement]>) =
         parts.iter().map(|(job, tasks)| (*job, &tasks[..])).unzip();
     let mut gone = 0;
-    let mut vacate = |capacity: &mut Capacity<'_>, wanted: usize| {
+    let mut vacate = |capacity: &mut Capacity, wanted: usize| {
         for at in gone.min(wanted)..gone.max(wanted) {
             let groups = &jobs[at].spec.groups;
             match wanted > gone {
@@ -392,7 +392,7 @@ fn make_room(
         }
         gone = wanted;
     };
-    let mut fit = |capacity: &Capacity<'_>| place(capacity, shape, &shape.least(), leeway, checks);
+    let mut fit = |capacity: &Capacity| place(capacity, shape, &shape.least(), leeway, checks);
     let (mut fails, mut fits, mut found) = (0, 0, None);
     while found.is_none() && fits < jobs.len() {
         fails = fits;

@@ -33,7 +33,7 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     let Some(group) = groups.iter().max_by_key(|group| group.resources.milligpu) else {
         return Vec::new();
     };
-    let capacity = Capacity::of_nodes(state.nodes.values().map(|node| &**node), Look::Now);
+    let capacity = Capacity::of_nodes(state.nodes.values(), Look::Now);
     let mut tallies: BTreeMap<(u32, u8), Tally> = BTreeMap::new();
     for (index, seat) in (0u32..).zip(&capacity.seats) {
         let state = match seat.node.state() {
@@ -49,7 +49,7 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
             group,
             &room,
             capacity.now.whole[index as usize],
-            seat.node,
+            &seat.node,
         );
     }
     let mut lines: Vec<String> = (tallies.iter())
@@ -66,15 +66,8 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
 }
 
 impl Tally {
-    fn add(
-        &mut self,
-        class: &Class<'_>,
-        group: &GroupSpec,
-        room: &NodeRoom,
-        whole: u16,
-        node: &Node,
-    ) {
-        let suits = GpuMatch::of(group, class.spec);
+    fn add(&mut self, class: &Class, group: &GroupSpec, room: &NodeRoom, whole: u16, node: &Node) {
+        let suits = GpuMatch::of(group, &class.spec);
         let r = &group.resources;
         self.nodes += 1;
         let out = node.gpus.iter().filter(|gpu| gpu.blocked).count();
@@ -94,7 +87,7 @@ impl Tally {
     }
 }
 
-fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> String {
+fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
     let mut head = format!(
         "{} {} {}",
         tally.nodes,
@@ -154,8 +147,8 @@ fn line(class: &Class<'_>, state: u8, group: &GroupSpec, tally: &Tally) -> Strin
 }
 
 /// Why a class does not suit a group at all.
-fn mismatch(class: &Class<'_>, group: &GroupSpec) -> Option<String> {
-    Some(match group.constraints().mismatch(class.spec)? {
+fn mismatch(class: &Class, group: &GroupSpec) -> Option<String> {
+    Some(match group.constraints().mismatch(&*class.spec)? {
         Mismatch::Name => {
             "outside its queue or reservation, or excluded by `nodes` or `exclude_nodes`".to_owned()
         }

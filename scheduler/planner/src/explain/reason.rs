@@ -150,7 +150,7 @@ pub(crate) fn requests(groups: &[GroupSpec]) -> String {
 }
 
 /// Why a shape does not fit now, such as `needs 4 a100 GPUs; best node n3 has 2 GPUs free`.
-pub(crate) fn does_not_fit(capacity: &Capacity<'_>, shape: &Shape<'_>) -> String {
+pub(crate) fn does_not_fit(capacity: &Capacity, shape: &Shape<'_>) -> String {
     let mut text = format!("needs {}", requests(shape.groups));
     if let [group] = shape.groups
         && group.min_workers > 1
@@ -202,17 +202,13 @@ pub(crate) fn does_not_fit(capacity: &Capacity<'_>, shape: &Shape<'_>) -> String
 }
 
 /// What more of would let all workers of the only group fit, if it is not GPUs.
-fn short_of(capacity: &Capacity<'_>, shape: &Shape<'_>) -> Option<&'static str> {
+fn short_of(capacity: &Capacity, shape: &Shape<'_>) -> Option<&'static str> {
     let fit_without = |cpus: bool, memory: bool| {
         let mut groups = shape.groups.to_vec();
         let needs = &mut groups[0].resources;
         needs.millicpu *= u32::from(!cpus);
         needs.mem_bytes *= u64::from(!memory);
-        let less = Shape {
-            size: None,
-            groups: &groups,
-            matches: Arc::clone(&shape.matches),
-        };
+        let less = shape.with(&groups);
         workers_that_fit(capacity, &less, 0, Leeway::ALL) >= groups[0].min_workers
     };
     if fit_without(true, false) {
@@ -225,7 +221,7 @@ fn short_of(capacity: &Capacity<'_>, shape: &Shape<'_>) -> Option<&'static str> 
 }
 
 /// What a node has left for a worker that its GPUs would suit, such as `only 2 CPUs`.
-fn left_of_host(capacity: &Capacity<'_>, seat: &Seat<'_>, shape: &Shape<'_>) -> String {
+fn left_of_host(capacity: &Capacity, seat: &Seat, shape: &Shape<'_>) -> String {
     let amounts = &capacity.now.amounts;
     let index = capacity.seat_of(seat.node.id).map_or(0, |i| i as usize);
     let left = |free: &[i64]| {
@@ -249,10 +245,7 @@ fn left_of_host(capacity: &Capacity<'_>, seat: &Seat<'_>, shape: &Shape<'_>) -> 
 }
 
 /// The node with most free GPUs among those that suit the largest workers, and how many.
-pub(crate) fn best_seat<'c, 'a>(
-    capacity: &'c Capacity<'a>,
-    shape: &Shape<'_>,
-) -> Option<(&'c Seat<'a>, u16)> {
+pub(crate) fn best_seat<'c>(capacity: &'c Capacity, shape: &Shape<'_>) -> Option<(&'c Seat, u16)> {
     let best = (shape.classes())
         .filter(|&class| shape.suits_class(class))
         .filter_map(|class| {
@@ -265,7 +258,7 @@ pub(crate) fn best_seat<'c, 'a>(
 }
 
 /// Why a job was put where it is, such as `best fit: 2 GPUs on n1, whole gang on one node`.
-pub(crate) fn because(capacity: &Capacity<'_>, groups: &[GroupSpec], placed: &Placed) -> String {
+pub(crate) fn because(capacity: &Capacity, groups: &[GroupSpec], placed: &Placed) -> String {
     let mut seats: Vec<u32> = (placed.tasks.iter())
         .filter_map(|t| capacity.seat_of(t.node))
         .collect();
@@ -295,7 +288,7 @@ pub(crate) fn because(capacity: &Capacity<'_>, groups: &[GroupSpec], placed: &Pl
         Spread::Below(layer) => {
             let first = seats
                 .first()
-                .map(|&seat| capacity.seats[seat as usize].node);
+                .map(|&seat| &capacity.seats[seat as usize].node);
             let domain = first.and_then(|node| node.spec.domain(layer));
             format!(
                 "best fit: {what} over {} nodes of {} {} ({names})",
@@ -320,7 +313,7 @@ pub(crate) fn because(capacity: &Capacity<'_>, groups: &[GroupSpec], placed: &Pl
 const MILLI_1: u64 = 1;
 const MILLI_MAX: u64 = MILLI as u64;
 
-fn one_node(capacity: &Capacity<'_>, placed: &Placed, what: &str, name: &str) -> String {
+fn one_node(capacity: &Capacity, placed: &Placed, what: &str, name: &str) -> String {
     let seat = placed
         .tasks
         .first()
@@ -386,7 +379,7 @@ pub(crate) fn jobs(jobs: &[JobId]) -> String {
 }
 
 /// Names of nodes, shortened.
-pub(crate) fn node_names(capacity: &Capacity<'_>, nodes: &[NodeId]) -> String {
+pub(crate) fn node_names(capacity: &Capacity, nodes: &[NodeId]) -> String {
     names((nodes.iter()).map(|&node| {
         let seat = capacity.seat_of(node);
         seat.map_or("?", |seat| capacity.seats[seat as usize].name())

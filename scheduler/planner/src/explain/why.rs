@@ -247,11 +247,14 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let WaitReason { code, text } =
             crate::windows::awaited(state, spec, self.now_ms).or_else(|| {
                 state.windows.get_min()?;
-                let capacity = Capacity::of(state);
+                let mut capacity = Capacity::of_nodes(
+                    state.nodes.values().filter(|node| node.is_schedulable()),
+                    Look::Emptied,
+                );
                 let mut shapes = Shapes::new();
                 let shape = shapes.intern(spec, &capacity);
                 crate::windows::in_the_way(
-                    &mut capacity.emptied(None),
+                    &mut capacity,
                     state,
                     (spec, shapes.get(shape)),
                     self.now_ms,
@@ -281,8 +284,8 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
 
     /// The reason, if it does not fit the nodes in service even if they were empty.
     fn unavailable(&self) -> Option<(WaitCode, String, String)> {
-        let nodes = || self.state.nodes.values().map(|node| &**node);
-        let fits = |nodes: &mut dyn Iterator<Item = &'a Node>, look: Look| {
+        let nodes = || self.state.nodes.values();
+        let fits = |nodes: &mut dyn Iterator<Item = &'a std::sync::Arc<Node>>, look: Look| {
             let capacity = Capacity::of_nodes(nodes, look);
             let mut shapes = Shapes::new();
             let shape = shapes.intern(&self.job.spec, &capacity);
@@ -348,7 +351,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     }
 
     fn unplaced(&self) -> (WaitCode, String, String) {
-        let capacity = Capacity::of(self.state);
+        let mut capacity = Capacity::of(self.state);
         let mut shapes = Shapes::new();
         let shape = shapes.intern(&self.job.spec, &capacity);
         let size = trained_size(self.state, self.job);
@@ -367,8 +370,9 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         if let Some(first) = queues.who_goes_first(self.state, &self.job.spec) {
             text = format!("{text}; {first}");
         }
-        let releases = release::releases(self.state, self.now_ms, Trust::Expected);
-        let soonest = promise::promise(&capacity, &releases, shape, self.job.id, &mut 0);
+        let index = crate::JobIndex::at(self.state, self.now_ms);
+        let releases = release::releases(self.state, &index, &[], Trust::Expected);
+        let soonest = promise::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
         let unblock = soonest.map_or_else(
             || "the end of other jobs".to_owned(),
             |(told, _)| self.unblock(&capacity, shape, &told),
@@ -394,12 +398,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     }
 
     /// Such as `the end of job 17, at the latest in about 5 min by time limits; or 2 more free GPUs on n3`.
-    fn unblock(
-        &self,
-        capacity: &Capacity<'_>,
-        shape: &Shape<'_>,
-        told: &HeadReservation,
-    ) -> String {
+    fn unblock(&self, capacity: &Capacity, shape: &Shape<'_>, told: &HeadReservation) -> String {
         let mut text = match told.waits_for.as_slice() {
             [] => "reaching the head of the queue".to_owned(),
             jobs => format!("the end of {}", reason::jobs(jobs)),

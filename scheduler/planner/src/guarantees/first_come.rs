@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::{Job, PendingKey, Turns};
-use berth_types::{JobId, TaskPlacement};
+use berth_types::JobId;
 
 use crate::round::Round;
 
@@ -18,10 +18,10 @@ const MAX_TURNS: usize = 2_048;
 /// Waiting jobs that compete: queue, priority, classes of nodes, and whether they want GPUs.
 type Rivals<'a> = (&'a str, i32, Vec<u32>, bool);
 
-/// A job that runs, or starts in this round.
+/// A job that runs, or starts in this round, and a class of its nodes.
 struct Placed<'a> {
     job: &'a Job,
-    classes: Vec<u32>,
+    class: u32,
 }
 
 /// Thousandths of GPUs, or of CPUs.
@@ -40,19 +40,57 @@ fn amount(job: &Job, by_gpus: bool) -> u64 {
 }
 
 impl<'a> Round<'a> {
-    /// Finds the turns that this round's starts have brought.
-    pub(crate) fn find_turns(&mut self) {
+    /// Finds the turns that this round's starts have brought. Counting the jobs that run already may be left to a review.
+    pub(crate) fn find_turns(&mut self, counts_running: bool) {
+        let mut placed = Vec::new();
+        for start in self.plan.bundles.iter().flat_map(|bundle| &bundle.starts) {
+            let job = self.view.state.job(start.job);
+            let classes = self.capacity.classes_of(&start.placements).into_iter();
+            placed.extend(classes.filter_map(|class| Some(Placed { job: job?, class })));
+        }
+        self.find_turns_behind(placed, counts_running);
+    }
+
+    /// Finds the turns that all running jobs have brought.
+    pub(crate) fn find_all_turns(&mut self) {
+        self.find_turns_behind(self.running_from(JobId(0)).collect(), false);
+    }
+
+    fn running_from(&self, first: JobId) -> impl Iterator<Item = Placed<'a>> {
         let state = &self.view.state;
-        let starts = self.plan.bundles.iter().flat_map(|bundle| &bundle.starts);
-        let mut placed =
-            Vec::from_iter(starts.filter_map(|start| self.placed(start.job, &start.placements)));
+        state
+            .active
+            .range(first..)
+            .filter(|id| !self.decided.contains(id))
+            .filter_map(|id| {
+                let job = state.job(*id)?;
+                Some(Placed {
+                    job,
+                    class: self
+                        .capacity
+                        .class_of(job.attempt.as_ref()?.tasks.first()?.placement.node)?,
+                })
+            })
+    }
+
+    fn find_turns_behind(&mut self, mut placed: Vec<Placed<'a>>, adds_running: bool) {
+        let state = &self.view.state;
+        let mut first = JobId(u64::MAX);
+        // The usual case on a cluster with room: nobody is left waiting.
+        if state
+            .pending
+            .iter()
+            .all(|key| self.decided.contains(&key.job))
+        {
+            return;
+        }
         let mut passers: BTreeMap<(&str, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
         for start in &placed {
             let (latest, classes) = passers
                 .entry((state.queue_name(&start.job.spec), start.job.spec.priority))
                 .or_default();
             *latest = start.job.id.max(*latest);
-            classes.extend(&start.classes);
+            classes.insert(start.class);
         }
         let mut passed: BTreeMap<Rivals<'a>, Vec<_>> = BTreeMap::new();
         for ((queue, priority), (latest, taken)) in passers {
@@ -82,6 +120,7 @@ impl<'a> Round<'a> {
                 };
                 if classes.iter().any(|class| taken.contains(class)) && self.fits_when_empty(shape)
                 {
+                    first = first.min(oldest.id);
                     passed
                         .entry((queue, priority, classes, oldest.spec.min_milligpu() > 0))
                         .or_default()
@@ -92,11 +131,9 @@ impl<'a> Round<'a> {
         if passed.is_empty() {
             return;
         }
-        let running = state.active.iter().filter(|id| !self.decided.contains(id));
-        placed.extend(running.filter_map(|id| {
-            let first = state.job(*id)?.attempt.as_ref()?.tasks.first()?;
-            self.placed(*id, std::slice::from_ref(&first.placement))
-        }));
+        if adds_running {
+            placed.extend(self.running_from(first));
+        }
         placed.sort_unstable_by_key(|placed| placed.job.id);
         for (rivals, lines) in passed {
             let from = PendingKey {
@@ -106,13 +143,6 @@ impl<'a> Round<'a> {
             self.find_turns_of(&rivals, Turns::of(lines.into_iter(), Some(from)), &placed);
         }
         self.plan.turns.truncate(MAX_TURNS);
-    }
-
-    fn placed(&self, job: JobId, tasks: &[TaskPlacement]) -> Option<Placed<'a>> {
-        Some(Placed {
-            job: self.view.state.job(job)?,
-            classes: self.capacity.classes_of(tasks),
-        })
     }
 
     fn find_turns_of(
@@ -125,14 +155,12 @@ impl<'a> Round<'a> {
         let is_fair = state.has_fair_share(queue);
         let user = |job: &'a Job| if is_fair { job.spec.user.as_str() } else { "" };
         let competes = |placed: &&Placed<'a>| {
-            placed
-                .classes
-                .iter()
-                .any(|class| classes.binary_search(class).is_ok())
+            classes.binary_search(&placed.class).is_ok()
                 && placed.job.spec.priority == *priority
                 && state.queue_name(&placed.job.spec) == *queue
         };
-        let rivals = Vec::from_iter(placed.iter().filter(competes).map(|placed| placed.job));
+        let mut rivals = Vec::from_iter(placed.iter().filter(competes).map(|placed| placed.job));
+        rivals.dedup_by_key(|job| job.id);
         // By user: what later jobs hold, less what earlier waiting ones would take of it.
         let mut room: BTreeMap<&str, i128> = BTreeMap::new();
         for job in &rivals {

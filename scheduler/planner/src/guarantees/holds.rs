@@ -5,10 +5,10 @@
 //!
 //! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::Bundle;
-use berth_state::{Job, Turns};
+use berth_state::{Asked, Job, Turns};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
 use crate::backfill::release::{self, Trust};
@@ -59,7 +59,7 @@ pub(crate) struct Holds<'a> {
 /// The waiting jobs of a queue that were not looked at yet.
 struct Unheld<'a> {
     by_priority: Turns<'a>,
-    overdue: VecDeque<&'a Job>,
+    overdue: Turns<'a>,
     seen: BTreeSet<JobId>,
     searches: usize,
     /// Sets of classes whose GPUs are held altogether.
@@ -81,30 +81,36 @@ fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
 }
 
 impl<'a> Unheld<'a> {
-    /// The next job that precedes `job`.
-    fn next(&mut self, view: &'a View, job: &Job) -> Option<&'a Job> {
+    /// The next job that precedes `job`. An overdue one comes with its line, which the caller may move up.
+    fn next(&mut self, view: &'a View, job: &Job) -> Option<(&'a Job, Option<usize>)> {
         loop {
             let higher = self
                 .by_priority
                 .peek()
                 .filter(|key| key.priority.0 > job.spec.priority);
-            let is_next = |overdue: &mut &Job| {
+            let is_next = |overdue: &&Job| {
                 precedes(view, overdue, job)
                     && higher.is_none_or(|key| key.priority.0 <= overdue.spec.priority)
             };
-            let next = match self.overdue.pop_front_if(is_next) {
-                Some(overdue) => overdue,
+            let overdue = self
+                .overdue
+                .peek()
+                .and_then(|key| view.state.job(key.job))
+                .map(AsRef::as_ref);
+            let (next, line) = match overdue.filter(is_next) {
+                Some(overdue) => (overdue, self.overdue.pop().map(|(_, line)| line)),
                 None => {
                     let (key, line) = higher.and_then(|_| self.by_priority.pop())?;
                     if self.closed.is_empty() || !self.by_priority.asked(line).is_plain() {
                         self.by_priority.move_up(line);
                     }
-                    view.state.job(key.job)?
+                    (&**view.state.job(key.job)?, None)
                 }
             };
             if self.seen.insert(next.id) {
-                return Some(next);
+                return Some((next, line));
             }
+            line.into_iter().for_each(|line| self.overdue.move_up(line));
         }
     }
 }
@@ -117,38 +123,48 @@ impl<'a> Round<'a> {
             .pending
             .get_min()
             .is_some_and(|key| key.priority.0 > job.spec.priority);
-        if !state.has_guarantees() || !is_outranked && self.overdue.is_empty() {
+        if !state.has_guarantees() || !is_outranked && self.index.overdue(state).next().is_none() {
             return;
         }
         let queue = state.queue_name(&job.spec);
+        let is_in_queue = |asked: &Asked| asked.queue().is_none_or(|name| name == queue);
         let mut unheld = self.holds.queues.remove(queue).unwrap_or_else(|| Unheld {
             by_priority: Turns::of(
-                state
-                    .lines
-                    .iter()
-                    .filter(|(asked, _)| asked.queue().is_none_or(|name| name == queue)),
+                state.lines.iter().filter(|(asked, _)| is_in_queue(asked)),
                 None,
             ),
-            overdue: self
-                .overdue
-                .iter()
-                .copied()
-                .filter(|job| state.queue_name(&job.spec) == queue)
-                .collect(),
+            overdue: Turns::of(
+                self.index
+                    .overdue(state)
+                    .filter(|(asked, _)| is_in_queue(asked)),
+                None,
+            ),
             seen: BTreeSet::new(),
             searches: 0,
             closed: BTreeSet::new(),
             saturated: BTreeSet::new(),
         });
-        while let Some(waiting) = unheld.next(view, job) {
-            let hold = self.hold_for(waiting, &mut unheld);
+        while let Some((waiting, line)) = unheld.next(view, job) {
+            let shape = self.contender(waiting);
+            let hold = shape.and_then(|shape| self.hold_for(waiting, shape, &mut unheld));
+            // Equal jobs behind one that needs no hold of its own need none either.
+            let needs_none = hold.is_none()
+                && shape.is_some_and(|shape| self.shapes.get(shape).size.is_none())
+                && !self.is_barred(waiting);
+            if let Some(line) = line.filter(|_| !needs_none) {
+                unheld.overdue.move_up(line);
+            }
             self.holds.all.extend(hold);
         }
         self.holds.queues.insert(queue, unheld);
     }
 
-    fn hold_for(&mut self, job: &'a Job, unheld: &mut Unheld<'a>) -> Option<Hold<'a>> {
-        let shape = self.contender(job)?;
+    fn hold_for(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        unheld: &mut Unheld<'a>,
+    ) -> Option<Hold<'a>> {
         let milligpu = self.shapes.get(shape).least_milligpu();
         let kind = (shape.index(), job.spec.user.as_str());
         if unheld.saturated.contains(&kind) || self.is_saturated(job, shape) {
@@ -194,7 +210,7 @@ impl<'a> Round<'a> {
                 .seats
                 .iter()
                 .filter(|seat| classes.binary_search(&seat.class).is_ok());
-            hold.nodes = seats.map(|seat| seat.node.id).collect();
+            hold.nodes = seats.map(|seat| seat.id).collect();
             hold.scope = if milligpu > 0 {
                 Scope::Gpus
             } else {
@@ -203,7 +219,7 @@ impl<'a> Round<'a> {
             // None of the jobs that it stands for starts before something ends.
             hold.start_ms = self
                 .coming_releases(Trust::Enforced)
-                .first()
+                .next()
                 .and_then(|first| first.when.at_ms());
         } else {
             hold.start_ms = self.relief(job, milligpu).at_ms;
@@ -221,13 +237,12 @@ impl<'a> Round<'a> {
         let equal = self.holds.all.iter().filter(is_equal).count() as u64;
         let request = self.shapes.get(shape);
         let most_milligpu = || {
-            let classes = Vec::from_iter(request.classes());
-            let seats = self
-                .capacity
-                .seats
-                .iter()
-                .filter(|seat| classes.binary_search(&seat.class).is_ok());
-            let gpus: usize = seats.map(|seat| seat.node.spec.gpus.len()).sum();
+            let classes = request
+                .classes()
+                .map(|class| &self.capacity.classes[class as usize]);
+            let gpus: usize = classes
+                .map(|class| class.nodes as usize * class.spec.gpus.len())
+                .sum();
             (gpus as u64 * u64::from(MILLI)).min(self.queues.ceiling(&job.spec))
         };
         equal > 0
@@ -245,11 +260,11 @@ impl<'a> Round<'a> {
             .iter()
             .filter(|other| self.queues.index_of(&other.job.spec) == queue);
         let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
-        self.checks += self.capacity.seats.len() as u64;
+        self.checks += taken.len() as u64;
         self.capacity.set_closed(&taken, true);
-        let beside = self.soonest(hold.job, shape, Trust::Enforced);
+        let beside = self.soonest(hold.job, shape);
         self.capacity.set_closed(&taken, false);
-        let (found, _) = beside.or_else(|| self.soonest(hold.job, shape, Trust::Enforced))?;
+        let found = beside.or_else(|| self.soonest(hold.job, shape))?;
         let is_kept = self.promises.iter().any(|promise| {
             promise.told == found
                 && (promise.trust == Trust::Enforced || !self.has_estimates_on(&found.nodes))
@@ -269,24 +284,21 @@ impl<'a> Round<'a> {
 
     /// True if a job on these nodes has an `expected`. A promise that trusts it may give away what that job will still hold.
     fn has_estimates_on(&self, nodes: &[NodeId]) -> bool {
-        let running = self
-            .releases
-            .get(&Trust::Enforced)
-            .into_iter()
-            .flatten()
-            .cloned();
-        let planned = release::planned(
-            &self.view.state,
-            &self.plan.bundles,
-            self.view.now_ms,
-            Trust::Enforced,
-        );
-        running.chain(planned).any(|release| {
-            release.spec.expected_ms > 0
-                && release
-                    .placements()
-                    .any(|task| nodes.binary_search(&task.node).is_ok())
-        })
+        let state = &self.view.state;
+        let mut running = nodes
+            .iter()
+            .filter_map(|node| state.nodes.get(node))
+            .flat_map(|node| node.jobs.keys())
+            .filter_map(|id| state.job(*id));
+        let mut unstarted =
+            release::unstarted(state, &self.plan.bundles, self.view.now_ms, Trust::Enforced);
+        running.any(|job| job.spec.expected_ms > 0)
+            || unstarted.any(|release| {
+                release.spec.expected_ms > 0
+                    && release
+                        .placements()
+                        .any(|task| nodes.binary_search(&task.node).is_ok())
+            })
     }
 
     /// The holds made so far that are in this job's way, by index.
@@ -370,11 +382,13 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// True if no time limit is short enough to pass these holds.
-    pub(crate) fn are_open_ended(&self, holds: &[usize]) -> bool {
-        holds
+    /// True if no job of this one's line has a time limit that is short enough to pass one of these holds.
+    pub(crate) fn bind_line(&self, holds: &[usize], job: &Job) -> bool {
+        let latest_ms = holds
             .iter()
-            .all(|at| self.holds.all[*at].start_ms.is_none())
+            .filter_map(|at| self.holds.all[*at].start_ms)
+            .max();
+        latest_ms.is_none_or(|start_ms| !self.line_can_end_by(job, Trust::Enforced, start_ms))
     }
 
     /// The nodes that these holds close.

@@ -14,7 +14,7 @@ pub(super) struct Relief {
 }
 
 impl Round<'_> {
-    pub(super) fn relief(&mut self, job: &Job, milligpu: u64) -> Relief {
+    pub(super) fn relief(&self, job: &Job, milligpu: u64) -> Relief {
         let (state, spec) = (&self.view.state, &job.spec);
         // GPUs of the queue, GPUs of the user, and jobs of the user.
         let mut lacks = [
@@ -29,9 +29,8 @@ impl Round<'_> {
             };
         }
         let releases = self.coming_releases(Trust::Enforced);
-        let mut in_queue = releases
-            .iter()
-            .filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
+        let mut in_queue =
+            releases.filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
         let last = in_queue.find(|release| {
             let (freed, own) = (
                 milligpu_of(release.placements()),
@@ -43,7 +42,7 @@ impl Round<'_> {
             lacks == [0; 3]
         });
         Relief {
-            at_ms: last.and_then(|last| last.when.at_ms()),
+            at_ms: last.as_ref().and_then(|last| last.when.at_ms()),
             frees_its_place: last
                 .is_some_and(|last| Request(last.groups()) == Request(&spec.groups)),
         }

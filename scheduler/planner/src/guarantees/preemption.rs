@@ -1,9 +1,12 @@
 //! Who may be stopped for whom. The planner refuses everything else; policies ask in order to choose victims that it will accept.
 
+use std::borrow::Cow;
+
 use berth_state::{Job, JobKind, State};
 use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
+use crate::JobIndex;
 use crate::evict::price::has_much_unsaved;
 use crate::policy::{ByPriority, View};
 use crate::queues::usage::{Usage, weight};
@@ -33,7 +36,18 @@ impl<'a> Preemptions<'a> {
     pub fn new(view: &'a View) -> Self {
         Self {
             view,
-            usage: Usage::new(&view.state, view.now_ms),
+            usage: Usage::new(
+                &view.state,
+                Cow::Owned(JobIndex::at(&view.state, view.now_ms)),
+            ),
+        }
+    }
+
+    /// The same with an index that has followed this view.
+    pub fn with(view: &'a View, index: &'a JobIndex) -> Self {
+        Self {
+            view,
+            usage: Usage::new(&view.state, Cow::Borrowed(index)),
         }
     }
 

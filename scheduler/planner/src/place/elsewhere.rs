@@ -25,7 +25,7 @@ const MOST_SHAPES: usize = 32;
 /// What is free, and what jobs that move take and leave of it.
 pub struct Elsewhere<'a> {
     state: &'a State,
-    capacity: Capacity<'a>,
+    capacity: Capacity,
     shapes: Shapes<'a>,
     queues: Queues<'a>,
     coming: Vec<NodeId>,
@@ -35,11 +35,12 @@ impl<'a> Elsewhere<'a> {
     /// Looks at the nodes in service, and at those that pools would bring, whose ids are above all others. `None` while so many jobs
     /// are on their way that nobody can say what they leave.
     pub fn of(state: &'a State, coming: &'a [Node]) -> Option<Self> {
-        let here = state.nodes.values().map(|node| &**node);
+        let records = Vec::from_iter(coming.iter().cloned().map(std::sync::Arc::new));
+        let here = state.nodes.values();
         let here = here.filter(|node| node.is_schedulable());
         let mut elsewhere = Self {
             state,
-            capacity: Capacity::of_nodes(here.chain(coming), Look::Now),
+            capacity: Capacity::of_nodes(here.chain(&records), Look::Now),
             shapes: Shapes::new(),
             queues: Queues::of(state, state.time_ms),
             coming: coming.iter().map(|node| node.id).collect(),

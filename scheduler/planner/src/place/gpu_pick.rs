@@ -18,7 +18,7 @@ pub(crate) struct NodeRoom {
 
 impl NodeRoom {
     /// What a job with this leeway sees of a node.
-    pub(crate) fn of(capacity: &Capacity<'_>, seat: u32, leeway: Leeway) -> Self {
+    pub(crate) fn of(capacity: &Capacity, seat: u32, leeway: Leeway) -> Self {
         let info = &capacity.seats[seat as usize];
         let amounts = &capacity.room(info.class, leeway).amounts;
         Self {
@@ -36,7 +36,7 @@ impl NodeRoom {
     /// Seats `count` workers and pushes their GPU shares, or leaves `out` as it was and says false.
     pub(crate) fn seat(
         &mut self,
-        class: &Class<'_>,
+        class: &Class,
         suits: &GpuMatch,
         resources: &Resources,
         count: u32,
@@ -63,12 +63,7 @@ impl NodeRoom {
     }
 
     /// The fullest GPU that has room, else one of the NVLink group that is broken up most.
-    fn take_fraction(
-        &mut self,
-        class: &Class<'_>,
-        suits: &GpuMatch,
-        milligpu: u32,
-    ) -> Vec<GpuShare> {
+    fn take_fraction(&mut self, class: &Class, suits: &GpuMatch, milligpu: u32) -> Vec<GpuShare> {
         let need = signed(milligpu);
         let used = (0u16..)
             .zip(&self.gpus)
@@ -92,7 +87,7 @@ impl NodeRoom {
     }
 
     /// Wholly free GPUs: the tightest NVLink group that holds them all, else as few groups as possible.
-    pub(crate) fn pick_whole(&self, class: &Class<'_>, suits: &GpuMatch, count: usize) -> Vec<u16> {
+    pub(crate) fn pick_whole(&self, class: &Class, suits: &GpuMatch, count: usize) -> Vec<u16> {
         let links = class.links.iter().map(|link| self.free_of(link, suits));
         let mut links: Vec<Vec<u16>> = links.collect();
         keep_one_model(class, &mut links, count);
@@ -114,7 +109,7 @@ impl NodeRoom {
 }
 
 /// If a model has `count` of these GPUs, keeps only such a one's: that with most memory, which is not a workstation's display card.
-fn keep_one_model(class: &Class<'_>, links: &mut [Vec<u16>], count: usize) {
+fn keep_one_model(class: &Class, links: &mut [Vec<u16>], count: usize) {
     let gpus = &class.spec.gpus;
     if gpus.iter().all(|gpu| gpu.model == gpus[0].model) {
         return;
@@ -205,7 +200,8 @@ mod tests {
         };
         let class = Class {
             links: links(&spec),
-            spec: &spec,
+            spec: spec.into(),
+            nodes: 1,
         };
         let room = NodeRoom {
             gpus: vec![WHOLE; 3],

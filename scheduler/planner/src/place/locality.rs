@@ -33,7 +33,7 @@ impl Round<'_> {
         }
         let open = self.capacity.seats.iter().filter(|seat| !seat.closed);
         let without: Vec<NodeId> = open
-            .map(|seat| seat.node.id)
+            .map(|seat| seat.id)
             .filter(|node| !has_all(*node))
             .collect();
         self.checks += without.len() as u64;

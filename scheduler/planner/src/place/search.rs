@@ -55,7 +55,7 @@ struct From {
 struct Search<'s, 'a> {
     shape: &'s Shape<'a>,
     sizes: &'s [u32],
-    classes: &'s [Class<'a>],
+    classes: &'s [Class],
     /// Groups in the order in which they are seated.
     order: Vec<usize>,
     spots: Vec<Spot>,
@@ -70,7 +70,7 @@ struct Search<'s, 'a> {
 
 /// Seats these numbers of workers by group, if that can be done and is found within the bound.
 pub(crate) fn search(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     sizes: &[u32],
     leeway: Leeway,
@@ -89,12 +89,7 @@ pub(crate) fn search(
 }
 
 impl<'s, 'a> Search<'s, 'a> {
-    fn new(
-        capacity: &'s Capacity<'a>,
-        shape: &'s Shape<'a>,
-        sizes: &'s [u32],
-        leeway: Leeway,
-    ) -> Self {
+    fn new(capacity: &'s Capacity, shape: &'s Shape<'a>, sizes: &'s [u32], leeway: Leeway) -> Self {
         let spots = spots(capacity, shape, sizes, leeway);
         let groups = 0..sizes.len();
         let suiting = |group: usize| spots.iter().filter(|spot| spot.slots[group] > 0).count();
@@ -309,13 +304,15 @@ impl<'s, 'a> Search<'s, 'a> {
 }
 
 /// Nodes with room for some worker, the least useful first; of nodes that are alike no more than there are workers.
-fn spots(capacity: &Capacity<'_>, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) -> Vec<Spot> {
+fn spots(capacity: &Capacity, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) -> Vec<Spot> {
     let workers = sizes.iter().fold(0u32, |sum, &n| sum.saturating_add(n));
     let mut kinds: BTreeMap<Alike, (u32, u32)> = BTreeMap::new();
     let mut spots: Vec<Spot> = Vec::new();
     for (seat, info) in (0u32..).zip(&capacity.seats) {
         let class = info.class as usize;
-        if !info.is_open(true) || shape.matches.iter().all(|m| m[class] == GpuMatch::No) {
+        if !info.is_open(capacity.access, true)
+            || shape.matches.iter().all(|m| m[class] == GpuMatch::No)
+        {
             continue;
         }
         let room = NodeRoom::of(capacity, seat, leeway);
@@ -349,7 +346,7 @@ fn spots(capacity: &Capacity<'_>, shape: &Shape<'_>, sizes: &[u32], leeway: Leew
 }
 
 /// By GPU of a class: which groups can use it, as a number; those that fewer groups can use have the smaller ones.
-fn gpu_kinds(shape: &Shape<'_>, class: usize, known: &Class<'_>) -> Vec<u16> {
+fn gpu_kinds(shape: &Shape<'_>, class: usize, known: &Class) -> Vec<u16> {
     let marks = |gpu: usize| -> (usize, Vec<bool>) {
         let uses = |suits: &Vec<GpuMatch>| suits[class].suits(gpu);
         let marks: Vec<bool> = shape.matches.iter().map(uses).collect();

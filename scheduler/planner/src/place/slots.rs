@@ -12,7 +12,7 @@ use crate::place::{Placed, Spread};
 
 /// The proposed places, if every hard rule holds for them.
 pub(crate) fn check(
-    capacity: &Capacity<'_>,
+    capacity: &Capacity,
     shape: &Shape<'_>,
     slots: &[TaskPlacement],
     leeway: Leeway,
@@ -20,7 +20,7 @@ pub(crate) fn check(
     let sizes = sizes(shape, slots).filter(|_| are_apart(shape.groups, slots))?;
     let mut rooms: BTreeMap<u32, NodeRoom> = BTreeMap::new();
     let within = shape.within();
-    let first = capacity.seats[capacity.seat_of(slots.first()?.node)? as usize].node;
+    let first = &capacity.seats[capacity.seat_of(slots.first()?.node)? as usize].node;
     for task in slots {
         let index = capacity.seat_of(task.node)?;
         let seat = &capacity.seats[index as usize];
@@ -28,7 +28,7 @@ pub(crate) fn check(
         let resources = &shape.groups[group].resources;
         let suits = &shape.matches[group][seat.class as usize];
         let is_near = within.is_none_or(|within| within.joins(&first.spec, &seat.node.spec));
-        if !seat.is_open(slots.len() > 1) || *suits == GpuMatch::No || !is_near {
+        if !seat.is_open(capacity.access, slots.len() > 1) || *suits == GpuMatch::No || !is_near {
             return None;
         }
         let room = rooms

@@ -15,7 +15,7 @@ const WAITS_MS: u64 = 2_000;
 /// What is free on nodes that no pending job could use.
 pub struct Spare<'a> {
     state: &'a State,
-    capacity: Capacity<'a>,
+    capacity: Capacity,
     /// Classes of nodes that somebody waits for.
     wanted: BTreeSet<u32>,
 }

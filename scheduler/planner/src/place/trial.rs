@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use berth_types::{GpuShare, GroupSpec, Layer, MILLI};
 
@@ -69,7 +68,7 @@ impl Demand {
 
 /// A job tried on a capacity that stays as it is.
 pub(crate) struct Trial<'t, 'a> {
-    capacity: &'t Capacity<'a>,
+    capacity: &'t Capacity,
     shape: &'t Shape<'a>,
     leeway: Leeway,
     checks: &'t mut u64,
@@ -81,7 +80,7 @@ pub(crate) struct Trial<'t, 'a> {
 
 impl<'t, 'a> Trial<'t, 'a> {
     pub(crate) fn new(
-        capacity: &'t Capacity<'a>,
+        capacity: &'t Capacity,
         shape: &'t Shape<'a>,
         leeway: Leeway,
         checks: &'t mut u64,
@@ -165,7 +164,7 @@ impl<'t, 'a> Trial<'t, 'a> {
     fn host_holds(&self, seat: u32, demand: &Demand) -> bool {
         let info = &self.capacity.seats[seat as usize];
         let amounts = &self.capacity.room(info.class, self.leeway).amounts;
-        info.is_open(self.needs_port)
+        info.is_open(self.capacity.access, self.needs_port)
             && amounts.cpu[seat as usize] >= demand.cpu
             && amounts.mem[seat as usize] >= demand.mem
             && u64::from(info.gpu_count) * u64::from(MILLI) >= demand.milligpu
@@ -199,7 +198,7 @@ impl<'t, 'a> Trial<'t, 'a> {
         sizes: &[u32],
         furthest: Option<Layer>,
     ) -> Option<(Vec<Workers>, Layer)> {
-        let domains = Arc::clone(&self.capacity.domains);
+        let domains = &*self.capacity.domains;
         let is_near = |layer: &Layer| furthest.is_none_or(|furthest| *layer <= furthest);
         let mut layers = domains.layers().filter(is_near).peekable();
         layers.peek()?;
@@ -358,7 +357,7 @@ impl<'t, 'a> Trial<'t, 'a> {
                 let is_near = within.is_none_or(|(layer, domain)| {
                     self.capacity.domains.number(layer, seat) == Some(domain)
                 });
-                if !info.is_open(self.needs_port) || !is_near {
+                if !info.is_open(self.capacity.access, self.needs_port) || !is_near {
                     continue;
                 }
                 let touched = self.touched.get(&seat);

@@ -35,7 +35,7 @@ type Rank = (Reverse<i32>, Option<i128>, JobId, usize);
 /// What a round has yet to look at of one queue.
 pub(crate) struct Lane<'a> {
     state: &'a State,
-    overdue: VecDeque<&'a Job>,
+    overdue: Turns<'a>,
     strands: Vec<Strand<'a>>,
     due: BinaryHeap<Reverse<Rank>>,
 }
@@ -90,7 +90,7 @@ impl<'a> Lane<'a> {
         state: &'a State,
         queues: &Queues<'a>,
         proposal: &'a Proposal,
-        overdue: &[&'a Job],
+        index: &'a crate::JobIndex,
         usage: &mut Usage<'a>,
     ) -> Vec<Self> {
         let queue = |spec: &JobSpec| queues.index_of(spec).unwrap_or_default().0;
@@ -116,16 +116,16 @@ impl<'a> Lane<'a> {
                 parts.entry(strand(line.0.spec())).or_default().1.push(line);
             }
         }
-        let lane = |_| Self {
+        let mut overdue = vec![Vec::new(); queues.len().max(1)];
+        for line in index.overdue(state) {
+            overdue[queue(line.0.spec())].push(line);
+        }
+        let mut lanes = Vec::from_iter(overdue.into_iter().map(|lines| Self {
             state,
-            overdue: VecDeque::new(),
+            overdue: Turns::of(lines.into_iter(), None),
             strands: Vec::new(),
             due: BinaryHeap::new(),
-        };
-        let mut lanes = Vec::from_iter((0..queues.len().max(1)).map(lane));
-        for job in overdue {
-            lanes[queue(&job.spec)].overdue.push_back(job);
-        }
+        }));
         for ((queue, user), (mut bundles, lines)) in parts {
             if state.has_guarantees() || user.is_some() {
                 bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
@@ -146,7 +146,7 @@ impl<'a> Lane<'a> {
 
     /// True if the lane may depart from the policy's order for the sake of fairness.
     pub(crate) fn reorders(&self) -> bool {
-        self.strands.len() > 1 || !self.overdue.is_empty()
+        self.strands.len() > 1 || self.overdue.peek().is_some()
     }
 
     fn rank(&self, strand: usize, usage: &mut Usage<'a>) -> Option<Rank> {
@@ -178,21 +178,25 @@ impl<'a> Lane<'a> {
             .peek()
             .and_then(|Reverse((.., strand))| self.strands[*strand].peek(self.state));
         let rank = |job: &Job| (job.spec.priority, job.replica.is_some());
-        let goes_first = |overdue: &&&Job| {
+        let goes_first = |overdue: &&Job| {
             next.and_then(Item::job)
                 .is_none_or(|job| rank(overdue) >= rank(job))
         };
         self.overdue
-            .front()
+            .peek()
+            .and_then(|key| self.state.job(key.job))
+            .map(AsRef::as_ref)
             .filter(goes_first)
-            .map(|job| Item::Overdue(job))
+            .map(Item::Overdue)
             .or(next)
     }
 
     /// Moves past the item that `peek` has given. With `skips_line`, also past the jobs that ask for the same.
     pub(crate) fn advance(&mut self, item: Item<'a>, skips_line: bool, usage: &mut Usage<'a>) {
         if let Item::Overdue(_) = item {
-            self.overdue.pop_front();
+            if let Some((_, line)) = self.overdue.pop().filter(|_| !skips_line) {
+                self.overdue.move_up(line);
+            }
         } else if let Some(Reverse((.., index))) = self.due.pop() {
             let strand = &mut self.strands[index];
             if let Item::Bundle(..) = item {

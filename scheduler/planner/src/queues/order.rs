@@ -1,5 +1,6 @@
 //! The order of waiting jobs as people are shown it: that in which rounds would start them if everything fitted.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -9,21 +10,8 @@ use berth_types::JobId;
 use super::lane::{Item, Lane, is_start};
 use super::usage::{Usage, weight};
 use super::{QueueIndex, Queues};
-use crate::MAX_WAITING;
 use crate::policy::{Action, Proposal, ProposedBundle, Rest, View};
-
-/// The overdue jobs, by priority and arrival.
-pub(crate) fn overdue(view: &View) -> Vec<&Job> {
-    let passed = view
-        .state
-        .passed
-        .iter()
-        .filter_map(|key| view.state.job(key.job));
-    passed
-        .filter(|job| view.state.is_overdue(job, view.now_ms))
-        .map(|job| &**job)
-        .collect()
-}
+use crate::{JobIndex, MAX_WAITING};
 
 /// The first [`MAX_WAITING`] waiting jobs in the planner's order, given a policy's. Jobs that it leaves out follow by arrival.
 pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
@@ -33,11 +21,12 @@ pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
         rest: Rest::InTurn,
         ..Proposal::default()
     };
+    let index = JobIndex::at(state, view.now_ms);
     let (mut queues, mut usage) = (
-        Queues::of(state, view.now_ms),
-        Usage::new(state, view.now_ms),
+        Queues::with(state, &index),
+        Usage::new(state, Cow::Borrowed(&index)),
     );
-    let mut lanes = Lane::all(state, &queues, &proposal, &overdue(view), &mut usage);
+    let mut lanes = Lane::all(state, &queues, &proposal, &index, &mut usage);
     let turn = |queues: &Queues<'_>, queue: usize, lane: &Lane<'_>| {
         let needs = lane.peek()?.job().map_or(0, |job| job.spec.min_milligpu());
         Some(Reverse((

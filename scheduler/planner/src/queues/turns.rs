@@ -14,6 +14,7 @@ use berth_state::{Asked, Job};
 
 use super::lane::{Item, Lane, is_start};
 use crate::MAX_WAITING;
+use crate::backfill::release::Trust;
 use crate::capacity::Leeway;
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 use crate::queues::{QueueIndex, Turn};
@@ -22,19 +23,13 @@ use crate::round::{Round, StartRequest};
 impl<'a> Round<'a> {
     /// True if the next job that does not start will be told why.
     pub(crate) fn tells_why(&self) -> bool {
-        self.limits.explain && self.plan.waiting.len() < MAX_WAITING
+        self.tells_reasons && self.plan.waiting.len() < MAX_WAITING
     }
 
     /// Goes through a proposal in turns: after each job the queue goes on that is due most.
     pub(crate) fn take_turns(&mut self, proposal: &'a Proposal) {
         let usage = &mut self.preemptions.usage;
-        let mut lanes = Lane::all(
-            &self.view.state,
-            &self.queues,
-            proposal,
-            &self.overdue,
-            usage,
-        );
+        let mut lanes = Lane::all(&self.view.state, &self.queues, proposal, self.index, usage);
         self.has_overruled = lanes.iter().any(Lane::reorders);
         self.starts_proposed = proposal
             .bundles
@@ -119,8 +114,7 @@ impl<'a> Round<'a> {
                 self.start_unproposed(job, proposal);
             }
         }
-        let skips_line =
-            matches!(item, Item::Rest(job) if !self.tells_why() && self.is_hopeless(job));
+        let skips_line = matches!(item, Item::Rest(job) | Item::Overdue(job) if !self.tells_why() && self.is_hopeless(job));
         lane.advance(item, skips_line, &mut self.preemptions.usage);
         let own_starts = usize::from(!matches!(item, Item::Overdue(_)));
         if self.plan.stats.evictions > before.evictions
@@ -155,7 +149,7 @@ impl<'a> Round<'a> {
         if !Asked::is_plain_of(job) {
             return false;
         }
-        if self.stopped {
+        if self.stopped || self.queues.at_user_limit(&job.spec).is_some() {
             return true;
         }
         let needs = self.view.state.next_spec(job).min_milligpu();
@@ -171,16 +165,54 @@ impl<'a> Round<'a> {
             return false;
         }
         let memo = &self.memos[shape.0 as usize];
-        let mut widest = Leeway::none_of(self.promises.len());
-        for (index, promise) in self.promises.iter().enumerate() {
-            if promise.told.start_ms.is_some() {
-                widest = widest.with(index);
-            }
+        if memo.failed.contains(&Leeway::ALL) {
+            return true;
         }
+        if !self.queues.is_empty() && needs > self.headroom(job) {
+            return self.bind_line(&self.holds_against(job), job);
+        }
+        if memo.failed.is_empty() && memo.held_back.is_empty() {
+            return false;
+        }
+        let widest = self.widest_leeway(job);
         memo.failed.iter().any(|failed| failed.covers(widest))
             || self
                 .held_back(job, shape, widest)
-                .is_some_and(|holds| self.are_open_ended(holds))
+                .is_some_and(|holds| self.bind_line(holds, job))
+    }
+
+    /// The promises that any job of this one's line may borrow from.
+    fn widest_leeway(&self, job: &Job) -> Leeway {
+        let state = &self.view.state;
+        let mut widest = Leeway::none_of(self.promises.len());
+        for (index, promise) in self.promises.iter().enumerate() {
+            let Some(start_ms) = promise.told.start_ms else {
+                continue;
+            };
+            let is_believed = promise.trust == Trust::Expected
+                && (!state.has_guarantees()
+                    || state
+                        .job(promise.told.job)
+                        .is_some_and(|head| head.spec.user == job.spec.user));
+            if self.line_can_end_by(
+                job,
+                if is_believed {
+                    Trust::Expected
+                } else {
+                    Trust::Enforced
+                },
+                start_ms,
+            ) {
+                widest = widest.with(index);
+            }
+        }
+        widest
+    }
+
+    /// True if some job of this one's line would end by then if it started now.
+    pub(crate) fn line_can_end_by(&self, job: &Job, trust: Trust, by_ms: u64) -> bool {
+        let shortest_ms = self.index.shortest_ms(&self.view.state, job, trust);
+        shortest_ms.is_some_and(|ms| self.view.now_ms.saturating_add(ms) <= by_ms)
     }
 }
 

@@ -1,22 +1,24 @@
 //! What each user has had of a queue, for fair share: the GPUs that they hold now, plus those that they have held on average.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use berth_state::{COUNTED_MS, State, milligpu_of};
-use berth_types::{JobSpec, JobState};
+use berth_types::JobSpec;
 
-use super::own_milligpu;
+use crate::JobIndex;
 
-/// By queue and user, in the unit of [`Queue::had`](berth_state::Queue::had).
+/// By user and queue, in the unit of [`Queue::had`](berth_state::Queue::had).
 type Sums<'a> = BTreeMap<(&'a str, &'a str), i128>;
 
 /// Counts only once two users are compared.
 #[derive(Debug)]
 pub(crate) struct Usage<'a> {
     state: &'a State,
-    now_ms: u64,
-    past: Sums<'a>,
-    present: Option<Sums<'a>>,
+    index: Cow<'a, JobIndex>,
+    /// Of the users who were asked for, with what is planned.
+    totals: Sums<'a>,
+    reserved: Option<Sums<'a>>,
     planned: Sums<'a>,
 }
 
@@ -26,51 +28,50 @@ pub(crate) fn weight(milligpu: u64) -> i128 {
 }
 
 impl<'a> Usage<'a> {
-    pub(crate) fn new(state: &'a State, now_ms: u64) -> Self {
+    pub(crate) fn new(state: &'a State, index: Cow<'a, JobIndex>) -> Self {
         Self {
             state,
-            now_ms,
-            past: Sums::new(),
-            present: None,
+            index,
+            totals: Sums::new(),
+            reserved: None,
             planned: Sums::new(),
         }
     }
 
     /// Of a job's user in its queue.
     pub(crate) fn of(&mut self, spec: &'a JobSpec) -> i128 {
-        let (state, now_ms) = (self.state, self.now_ms);
-        let key = key(state, spec);
-        let past = self
-            .past
-            .entry(key)
-            .or_insert_with(|| state.past_usage(key.0, key.1, now_ms).into());
-        let present = self.present.get_or_insert_with(|| present(state, now_ms));
-        *past + present.get(&key).unwrap_or(&0) + self.planned.get(&key).unwrap_or(&0)
+        let (state, now_ms) = (self.state, self.index.now_ms);
+        let key @ (user, queue) = key(state, spec);
+        *self.totals.entry(key).or_insert_with(|| {
+            let running = self
+                .index
+                .holdings(state)
+                .get(queue)
+                .and_then(|users| users.get(user));
+            let reserved = self.reserved.get_or_insert_with(|| reserved(state));
+            i128::from(state.past_usage(queue, user, now_ms))
+                + running.map_or(0, |holding| holding.usage(now_ms))
+                + reserved.get(&key).unwrap_or(&0)
+                + self.planned.get(&key).unwrap_or(&0)
+        })
     }
 
     /// A job of this user starts or stops.
     pub(crate) fn add(&mut self, spec: &'a JobSpec, weight: i128) {
-        *self.planned.entry(key(self.state, spec)).or_default() += weight;
+        let key = key(self.state, spec);
+        *self
+            .totals
+            .get_mut(&key)
+            .unwrap_or_else(|| self.planned.entry(key).or_default()) += weight;
     }
 }
 
 fn key<'a>(state: &'a State, spec: &'a JobSpec) -> (&'a str, &'a str) {
-    (state.queue_name(spec), &spec.user)
+    (&spec.user, state.queue_name(spec))
 }
 
-fn present(state: &State, now_ms: u64) -> Sums<'_> {
+fn reserved(state: &State) -> Sums<'_> {
     let mut sums = Sums::new();
-    for job in state.active.iter().filter_map(|id| state.job(*id)) {
-        let milligpu = own_milligpu(job);
-        let ran_ms = job
-            .attempt
-            .as_ref()
-            .map_or(0, |attempt| now_ms.saturating_sub(attempt.started_ms));
-        let leaves = job.state() == JobState::Stopping || job.is_asked_to_save();
-        let holds = if leaves { 0 } else { weight(milligpu) };
-        *sums.entry(key(state, &job.spec)).or_default() +=
-            holds + i128::from(milligpu) * i128::from(ran_ms.min(COUNTED_MS));
-    }
     for reservation in state
         .reservations
         .values()

@@ -24,12 +24,23 @@ struct User {
 }
 
 impl<'a> Users<'a> {
-    pub(super) fn of(state: &'a State, queue: &str) -> Option<Self> {
+    pub(super) fn of(state: &'a State, index: &crate::JobIndex, queue: &str) -> Option<Self> {
         let (_, terms) = state.terms_in(queue)?;
         let counts = terms.user_limit_jobs > 0 || terms.user_limit_milligpu > 0;
+        let holdings = index.holdings(state).get(queue).into_iter().flatten();
         counts.then(|| Self {
             terms,
-            all: BTreeMap::new(),
+            all: holdings
+                .map(|(name, holding)| {
+                    (
+                        name.clone(),
+                        User {
+                            held: holding.held,
+                            jobs: holding.jobs,
+                        },
+                    )
+                })
+                .collect(),
         })
     }
 
@@ -53,27 +64,17 @@ impl Queues<'_> {
         Some(users.all.entry(spec.user.clone()).or_default())
     }
 
-    pub(super) fn count_users(&mut self, state: &State) {
+    pub(super) fn count_reservations(&mut self, state: &State) {
         if self.0.iter().all(|queue| queue.users.is_none()) {
             return;
         }
-        let waiting = state
-            .reservations
-            .keys()
-            .filter(|id| !state.active.contains(*id));
-        for job in state
-            .active
-            .iter()
-            .chain(waiting)
-            .filter_map(|id| state.job(*id))
-        {
-            if let Some(user) = self.user_mut(&job.spec) {
-                let kept = state
-                    .reservations
-                    .get(&job.id)
-                    .map_or(0, |own| milligpu_of(&own.placements));
-                user.held += held_milligpu(job).max(kept);
-                user.jobs += 1;
+        for (id, reservation) in &state.reservations {
+            if let Some(job) = state.job(*id)
+                && let Some(user) = self.user_mut(&job.spec)
+            {
+                user.held +=
+                    milligpu_of(&reservation.placements).saturating_sub(held_milligpu(job));
+                user.jobs += u32::from(job.attempt.is_none());
             }
         }
     }

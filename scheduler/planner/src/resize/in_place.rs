@@ -160,8 +160,11 @@ impl Round<'_> {
 
     /// Finds places for the workers that attempts lack, after a loss or where kept places have fallen through.
     pub(crate) fn replace_workers(&mut self) {
-        for id in &self.view.state.resizable {
-            let Some(job) = self.evictable(*id).filter(|job| job.is_short()) else {
+        if self.view.state.resizable.is_empty() {
+            return;
+        }
+        for id in self.index.short(&self.view.state) {
+            let Some(job) = self.evictable(*id) else {
                 continue;
             };
             let why = "gets the workers that it lacks";

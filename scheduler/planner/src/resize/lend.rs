@@ -117,8 +117,12 @@ impl<'a> Round<'a> {
     /// What can be taken back of each job that has a loan, a task at a time and the last first. Jobs for which that is cheap come first.
     pub(crate) fn loans(&self) -> Vec<(&'a Job, Vec<TaskPlacement>)> {
         let state = &self.view.state;
-        let jobs = state.resizable.iter().filter_map(|id| self.evictable(*id));
-        let mut jobs: Vec<&Job> = jobs.filter(|job| job.lent_milligpu() > 0).collect();
+        let ids = self
+            .index
+            .loans(state)
+            .iter()
+            .filter(|id| state.resizable.contains(*id));
+        let mut jobs = Vec::from_iter(ids.filter_map(|id| self.evictable(*id)));
         jobs.retain(|job| !state.next_specs.contains_key(&job.id));
         jobs.sort_by_cached_key(|job| {
             (!self.can_change_now(job), resize_ms(job, self.view), job.id)

@@ -266,8 +266,8 @@ fn costs(nodes: u64) -> [u64; 3] {
 }
 
 #[test]
-fn ticks_and_entries_visit_as_many_records_on_10_000_nodes_as_on_100() {
-    let (small, large) = (costs(100), costs(10_000));
+fn ticks_and_entries_visit_as_many_records_on_1_000_nodes_as_on_100() {
+    let (small, large) = (costs(100), costs(1_000));
     println!("records visited: {small:?} and {large:?}");
     assert!(small.iter().all(|count| *count > 0), "{small:?}");
     assert_eq!(small, large);

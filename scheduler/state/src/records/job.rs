@@ -213,6 +213,9 @@ impl Tally {
     }
 }
 
+// With this, an `Arc<Job>` equals itself without a look at its fields, which makes comparing two states cheap.
+impl Eq for Job {}
+
 impl Job {
     /// A job that was just accepted.
     pub fn new(id: JobId, spec: Arc<JobSpec>, submitted_ms: u64) -> Self {

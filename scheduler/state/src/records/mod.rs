@@ -333,10 +333,7 @@ impl State {
 
     /// Jobs with a current attempt.
     pub fn active_jobs(&self) -> impl Iterator<Item = &Arc<Job>> {
-        // Both are in order, so one walk finds all of them.
-        let mut jobs = self.jobs.iter();
-        let ids = self.active.iter();
-        ids.filter_map(move |id| Some(jobs.find(|(job, _)| *job == id)?.1))
+        self.active.iter().filter_map(|id| self.jobs.get(id))
     }
 
     /// Tasks of a job's current attempt that hold resources on a node, by rank. Copies of others are not among them.

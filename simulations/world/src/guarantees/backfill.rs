@@ -126,7 +126,7 @@ fn soonest<'a>(
 }
 
 fn first_fit<'a>(
-    mut capacity: Capacity<'a>,
+    mut capacity: Capacity,
     all: &mut [Held<'a>],
     job: &'a Job,
     now_ms: u64,

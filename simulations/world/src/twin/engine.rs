@@ -278,7 +278,8 @@ impl<'a> Run<'a> {
             stores: stores::Stores::default(),
             lane: Lane::new(setting.guarantees),
             insights: Insights::new(),
-            planner: Planner::new(),
+            planner: Planner::new()
+                .audited(setting.checks || setting.guarantees == super::Guarantees::Checked),
             entries: entries.collect(),
             calendar: Calendar::default(),
             arrived: 0,

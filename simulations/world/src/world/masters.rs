@@ -1,6 +1,6 @@
 //! Masters: starts and crashes, steps of replicas, and what a shell owes them.
 
-use berth_planner::policy::{Policy, View};
+use berth_planner::policy::View;
 use berth_replica::{Effect, HistoryLookup, Input, Read, Replica};
 use berth_state::FinishedJob;
 use berth_state::codec::encode_state;
@@ -327,11 +327,16 @@ impl World<'_> {
         let plan = if !calm && dice.chance(rates.garbage_per_mille) {
             berth_planner::decide(&mut Garbage, view, &limits)
         } else {
-            let policy: &mut dyn Policy = self.hosts[host.host].policy.as_mut();
-            if view.round == 1 {
-                policy.recall(&view.state.notes);
+            let host = &mut self.hosts[host.host];
+            let plan = host
+                .planner
+                .decide(&mut Pairing(host.policy.as_mut()), view, &limits);
+            if round.is_multiple_of(3)
+                && let Some(request) = host.planner.review_request(view)
+            {
+                host.planner.heed(host.reviewer.review(request, &limits));
             }
-            berth_planner::decide(&mut Pairing(policy), view, &limits)
+            plan
         };
         let verdict = crate::guarantees::check(view, &plan);
         self.judge(

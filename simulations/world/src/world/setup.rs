@@ -139,6 +139,10 @@ impl<'p> World<'p> {
             wrong_ms: 0,
             started_wrong_ms: 0,
             policy: (self.policies)(choice),
+            // Low thresholds, so that leaders work with reviews, without, and change between the two.
+            planner: berth_planner::Planner::with_reviews([usize::MAX, 12, 0][number % 3])
+                .audited(true),
+            reviewer: berth_planner::Reviewer::new((self.policies)(choice)),
             bootstrap,
             peers: BTreeMap::new(),
             heard: BTreeMap::new(),

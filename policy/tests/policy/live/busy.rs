@@ -1,0 +1,362 @@
+//! A leader with default settings on a full cluster, for the test of its cost and for `benches/leader.rs`.
+//!
+//! Twenty users submit jobs of ten sizes. A tenth are elastic, half have a time limit, half save checkpoints, and one in a hundred has a
+//! higher priority. Agents and the disk answer at once.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use berth_agent_protocol::{AgentReport, Directive, MAX_TASKS, TaskEvent};
+use berth_api::Request;
+use berth_planner::policy::Policy;
+use berth_planner::{Plan, PlanLimits, Planner, View};
+use berth_policy::guard::{Guard, rules_for};
+use berth_replica::{Bootstrap, Effect, Input, Read, Replica, ReplicaConfig};
+use berth_types::{
+    CheckpointRecord, GpuInfo, GroupSpec, JobId, JobSpec, MasterId, MasterInfo, NodeSpec, Rank,
+    Resources, TaskExit, TaskInventory, TaskKey,
+};
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{Rng, SeedableRng};
+
+pub(crate) const USERS: u64 = 20;
+const HOUR_MS: u64 = 3_600_000;
+/// Percent of all jobs, least and most workers, and GPUs of each.
+const SIZES: [(u64, u32, u32, u32); 10] = [
+    (42, 1, 1, 1),
+    (12, 1, 1, 2),
+    (12, 1, 1, 4),
+    (12, 1, 1, 8),
+    (6, 4, 4, 1),
+    (3, 2, 2, 8),
+    (2, 4, 4, 8),
+    (1, 8, 8, 8),
+    (6, 1, 4, 1),
+    (4, 2, 8, 1),
+];
+
+pub(crate) fn default_policy() -> Box<dyn Policy> {
+    let rules = rules_for("learned").expect("it has rules");
+    Box::new(Guard::timeless(
+        berth_baselines::by_name(&rules).expect("it is listed"),
+    ))
+}
+
+pub(crate) struct Busy {
+    pub(crate) replica: Replica,
+    pub(crate) now_ms: u64,
+    pub(crate) planner: Planner,
+    pub(crate) limits: PlanLimits,
+    policy: Box<dyn Policy>,
+    inputs: VecDeque<Input>,
+    asked: Option<Box<View>>,
+    /// For the caller to answer.
+    pub(crate) reads: Vec<Read>,
+    /// The tasks of running jobs, with their agents.
+    tasks: BTreeMap<JobId, BTreeSet<(TaskKey, u64)>>,
+    /// The same jobs to draw from, and some that have stopped.
+    running: Vec<JobId>,
+    rng: ChaCha8Rng,
+    calls: u64,
+}
+
+impl Busy {
+    /// With so many idle nodes of eight GPUs.
+    pub(crate) fn new(nodes: u64, planner: Planner) -> Self {
+        let config = ReplicaConfig {
+            id: MasterId(1),
+            seed: 1,
+            proposer: 1,
+            bootstrap: Some(Bootstrap {
+                cluster_id: 42,
+                masters: vec![(MasterId(1), MasterInfo::default())],
+            }),
+            starts_live: true,
+            // These agents send no heartbeats.
+            node_timeout_ms: 1_000 * HOUR_MS,
+            ..ReplicaConfig::default()
+        };
+        let limits = config.plan_limits.clone();
+        let (replica, effects) = Replica::new(config, Default::default()).expect("a new disk");
+        let mut busy = Self {
+            replica,
+            now_ms: 1_700_000_000_000,
+            planner,
+            limits,
+            policy: default_policy(),
+            inputs: VecDeque::new(),
+            asked: None,
+            reads: Vec::new(),
+            tasks: BTreeMap::new(),
+            running: Vec::new(),
+            rng: ChaCha8Rng::seed_from_u64(1),
+            calls: 0,
+        };
+        busy.carry_out(effects);
+        (0..100).for_each(|_| busy.tick(20));
+        for session in 1..=nodes {
+            let inventory = AgentReport {
+                full_inventory: true,
+                events: Vec::new(),
+            };
+            busy.inputs.push_back(Input::AgentConnected {
+                session,
+                spec: node(session),
+                incarnation: 1,
+                cluster_id: 0,
+                inventory,
+                most_tasks: MAX_TASKS,
+            });
+        }
+        busy.tick(20);
+        busy
+    }
+
+    /// Submits jobs until the cluster is full, and so many wait. They then run, end and are replaced for an hour.
+    pub(crate) fn warm_up(
+        &mut self,
+        waiting: usize,
+        mut before_round: impl FnMut(&mut Planner, &View),
+    ) {
+        let nodes = self.replica.state().nodes.len();
+        for _ in 0..12 {
+            (0..nodes / 10).for_each(|_| self.end_one());
+            loop {
+                for number in self.replica.state().pending.len()..waiting {
+                    self.submit();
+                    if number.is_multiple_of(1_000) {
+                        self.tick(20);
+                    }
+                }
+                self.tick(500);
+                if self
+                    .round(&mut before_round, |plan| plan.stats.starts)
+                    .is_none_or(|starts| starts == 0)
+                {
+                    break;
+                }
+            }
+            self.now_ms += HOUR_MS / 12;
+        }
+        self.tick(0);
+        self.round(before_round, |_| ());
+    }
+
+    /// Lets time pass, and the leader work off its inputs.
+    pub(crate) fn tick(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.inputs.push_back(Input::Tick);
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        while !self.inputs.is_empty() {
+            let mut effects = Vec::new();
+            self.replica
+                .step_all(self.now_ms, self.inputs.drain(..), &mut effects);
+            self.carry_out(effects);
+        }
+    }
+
+    /// Plans the round that the leader has asked for, if any, shows the plan to `look`, and carries it out.
+    pub(crate) fn round<T>(
+        &mut self,
+        before: impl FnOnce(&mut Planner, &View),
+        look: impl FnOnce(&Plan) -> T,
+    ) -> Option<T> {
+        let view = self.asked.take()?;
+        before(&mut self.planner, &view);
+        let plan = self.planner.decide(&mut *self.policy, &view, &self.limits);
+        let seen = look(&plan);
+        self.inputs.push_back(Input::PolicyAnswer {
+            round: view.round,
+            plan: Some(Box::new(plan)),
+        });
+        drop(view);
+        self.settle();
+        Some(seen)
+    }
+
+    pub(crate) fn call(&mut self, request: Request) {
+        self.calls += 1;
+        self.inputs.push_back(Input::Request {
+            id: self.calls,
+            request,
+        });
+    }
+
+    pub(crate) fn submit(&mut self) {
+        let key = u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.calls);
+        let spec = Arc::new(job(&mut self.rng));
+        self.call(Request::Submit { key, spec });
+    }
+
+    /// The agents of a random running job report its end.
+    pub(crate) fn end_one(&mut self) {
+        while !self.running.is_empty() {
+            let job = self
+                .running
+                .swap_remove(self.rng.next_u64() as usize % self.running.len());
+            if let Some(tasks) = self.tasks.remove(&job).filter(|tasks| !tasks.is_empty()) {
+                return tasks
+                    .into_iter()
+                    .for_each(|(key, session)| self.tell(session, ended(key, 0, self.now_ms)));
+            }
+        }
+    }
+
+    fn tell(&mut self, session: u64, event: TaskEvent) {
+        let report = AgentReport {
+            full_inventory: false,
+            events: vec![event],
+        };
+        self.inputs
+            .push_back(Input::AgentReport { session, report });
+    }
+
+    fn carry_out(&mut self, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Persist(batch) => self.inputs.push_back(Input::Persisted(batch.number)),
+                Effect::AskPolicy { view, .. } => self.asked = Some(view),
+                Effect::SendAgent { session, directive } => self.obey(session, &directive),
+                // Nothing restarts from it, but the log is compacted.
+                Effect::TakeSnapshot { index, .. } => self.inputs.push_back(Input::SnapshotTaken {
+                    index,
+                    data: vec![0].into(),
+                }),
+                Effect::Read(read) => self.reads.push(*read),
+                Effect::Stopped(reason) => panic!("the replica stopped: {reason}"),
+                _ => {}
+            }
+        }
+    }
+
+    fn obey(&mut self, session: u64, directive: &Directive) {
+        for key in directive.launch.iter().map(|launch| launch.key) {
+            if !self
+                .tasks
+                .entry(key.job)
+                .or_default()
+                .insert((key, session))
+            {
+                continue;
+            }
+            self.tell(
+                session,
+                TaskEvent::State(
+                    key,
+                    TaskInventory::Running {
+                        since_ms: self.now_ms,
+                    },
+                ),
+            );
+            if key.rank == Rank(0) {
+                self.running.push(key.job);
+                if key.job.0.is_multiple_of(2) {
+                    self.tell(session, saved(key.job, key.epoch, self.now_ms));
+                }
+            }
+        }
+        for notice in &directive.notices {
+            self.tell(session, saved(notice.job, notice.epoch, self.now_ms + 1));
+        }
+        for stop in &directive.stop {
+            let Some(tasks) = self.tasks.get_mut(&stop.job) else {
+                continue;
+            };
+            for (key, _) in Vec::from_iter(tasks.extract_if(.., |(key, agent)| {
+                *agent == session && key.epoch <= stop.through
+            })) {
+                self.tell(session, ended(key, 143, self.now_ms));
+            }
+        }
+    }
+}
+
+fn ended(key: TaskKey, code: i32, at_ms: u64) -> TaskEvent {
+    TaskEvent::State(
+        key,
+        TaskInventory::Ended(TaskExit {
+            code,
+            at_ms,
+            reason: String::new(),
+            node_fault: false,
+            usage: None,
+        }),
+    )
+}
+
+fn saved(job: JobId, epoch: berth_types::Epoch, step: u64) -> TaskEvent {
+    let record = CheckpointRecord {
+        epoch,
+        step,
+        path: format!("/checkpoints/{step}"),
+        bytes: 1,
+        manifest_sha256: "ab".repeat(32),
+        save_ms: 1,
+    };
+    TaskEvent::CheckpointVerified {
+        job,
+        record,
+        trains_on: false,
+    }
+}
+
+fn node(number: u64) -> Arc<NodeSpec> {
+    let model = if number.is_multiple_of(4) {
+        "h100"
+    } else {
+        "a100"
+    };
+    let gpu = |gpu: u16| GpuInfo {
+        uuid: format!("{number}-{gpu}"),
+        model: model.into(),
+        mem_bytes: 80 << 30,
+        nvlink_group: 0,
+        numa: gpu / 4,
+    };
+    Arc::new(NodeSpec {
+        name: format!("n{number}"),
+        address: "127.0.0.1".into(),
+        rack: format!("r{}", number / 32),
+        millicpu: 128_000,
+        mem_bytes: 1 << 40,
+        gpus: (0..8).map(gpu).collect(),
+        port_first: 20_000,
+        port_count: 1_000,
+        ..NodeSpec::default()
+    })
+}
+
+fn job(rng: &mut ChaCha8Rng) -> JobSpec {
+    let mut draw = |below: u64| rng.next_u64() % below;
+    let mut sizes = SIZES
+        .iter()
+        .flat_map(|size| std::iter::repeat_n(*size, size.0 as usize));
+    let (_, min_workers, max_workers, gpus) =
+        sizes.nth(draw(100) as usize).expect("they add up to 100");
+    let group = GroupSpec {
+        name: "worker".into(),
+        command: vec!["train".into()],
+        min_workers,
+        max_workers,
+        gang: true,
+        resources: Resources {
+            milligpu: 1_000 * gpus,
+            millicpu: 8_000 * gpus,
+            mem_bytes: u64::from(gpus) << 35,
+            ..Resources::default()
+        },
+        ..GroupSpec::default()
+    };
+    JobSpec {
+        name: "train".into(),
+        user: format!("user{}", draw(USERS)),
+        priority: i32::from(draw(100) == 0),
+        time_limit_ms: [0, 0, 4 * HOUR_MS, 24 * HOUR_MS][draw(4) as usize],
+        borrow: (min_workers < max_workers).then_some(true),
+        groups: vec![group],
+        ..JobSpec::default()
+    }
+}
