@@ -151,15 +151,19 @@ impl<'a> Round<'a> {
     ) -> (Leeway, Result<Option<Placed>, Refused>) {
         let leeway = self.leeway(job);
         let failed = &self.memos[shape.0 as usize].failed;
-        if request.is_least(&job.spec)
-            && (failed.iter().any(|failed| failed.covers(leeway))
-                || self
-                    .capacity
-                    .is_asleep(self.shapes.get(shape), &mut self.checks))
-        {
+        let is_least = request.is_least(&job.spec);
+        if is_least && failed.iter().any(|failed| failed.covers(leeway)) {
             return (leeway, Ok(None));
         }
         self.search_for(job);
+        if is_least
+            && request.slots.is_none()
+            && self
+                .capacity
+                .is_asleep(self.shapes.get(shape), &mut self.checks)
+        {
+            return (leeway, Ok(None));
+        }
         (leeway, self.find(job, shape, request, leeway))
     }
 

@@ -146,9 +146,15 @@ fn rounds_start_elastic_jobs_at_once_and_reviews_resize_them() {
     let first = elastic(&mut master, "bert", "default");
     assert_eq!(master.workers(first), 4);
     master.run(ROUND_MS);
-    let second = elastic(&mut master, "bert", "default");
-    master.run(8 * ROUND_MS);
+    let second = master.submit(berth_types::JobSpec {
+        time_limit_ms: 4 * ROUND_MS,
+        ..gang("fixed", 2, 2)
+    });
+    master.run(2 * ROUND_MS);
     assert_eq!([first, second].map(|job| master.workers(job)), [2, 2]);
+    master.run(8 * ROUND_MS);
+    // The planner lends nothing to a job that reports its speed, so only a review lets it grow.
+    assert_eq!(master.workers(first), 4);
     let tally = view(&mut master).tally;
     assert!(
         tally.decisions > 0 && tally.fallbacks.is_empty(),

@@ -52,7 +52,7 @@ fn a_warm_planner_makes_the_plans_of_a_fresh_one() {
     for reviews_from in [0, usize::MAX] {
         let mut busy = Busy::new(20, Planner::with_reviews(reviews_from).audited(true));
         let mut reviewer = Reviewer::new(default_policy());
-        busy.warm_up(1_200, |_, _| {});
+        busy.warm_up(300, |_, _| {});
         let (mut evictions, mut promises) = (0, 0);
         for number in 0..60 {
             (0..3).for_each(|_| busy.end_one());

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_state::{Job, PendingKey, Turns};
+use berth_state::{Job, PendingKey, State, Turns};
 use berth_types::JobId;
 
 use crate::round::Round;
@@ -37,6 +37,22 @@ fn amount(job: &Job, by_gpus: bool) -> u64 {
         cpus.sum::<u64>()
     }
     .max(1)
+}
+
+/// By queue and priority: the latest of these jobs, and the classes of their nodes.
+fn passers<'a>(
+    state: &'a State,
+    placed: &[Placed<'_>],
+) -> BTreeMap<(&'a str, i32), (JobId, BTreeSet<u32>)> {
+    let mut passers: BTreeMap<(&str, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
+    for start in placed {
+        let (latest, classes) = passers
+            .entry((state.queue_name(&start.job.spec), start.job.spec.priority))
+            .or_default();
+        *latest = start.job.id.max(*latest);
+        classes.insert(start.class);
+    }
+    passers
 }
 
 impl<'a> Round<'a> {
@@ -84,16 +100,8 @@ impl<'a> Round<'a> {
         {
             return;
         }
-        let mut passers: BTreeMap<(&str, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
-        for start in &placed {
-            let (latest, classes) = passers
-                .entry((state.queue_name(&start.job.spec), start.job.spec.priority))
-                .or_default();
-            *latest = start.job.id.max(*latest);
-            classes.insert(start.class);
-        }
         let mut passed: BTreeMap<Rivals<'a>, Vec<_>> = BTreeMap::new();
-        for ((queue, priority), (latest, taken)) in passers {
+        for ((queue, priority), (latest, taken)) in passers(state, &placed) {
             let key = |job| PendingKey {
                 priority: Reverse(priority),
                 job,

@@ -169,7 +169,9 @@ impl Lab {
         let view = self.view();
         let fresh = plan(&view, proposal, &self.limits);
         let kept = &mut *self.kept.borrow_mut();
-        let explained = kept.explaining.plan(&view, proposal, &self.limits);
+        let mut explained = kept.explaining.plan(&view, proposal, &self.limits);
+        // Saving these is what it remembers for.
+        explained.stats.node_checks = fresh.stats.node_checks;
         assert_eq!(
             explained, fresh,
             "a planner remembers something that matters"

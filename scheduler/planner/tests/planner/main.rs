@@ -1,6 +1,7 @@
 //! Tests of the planner: scripts with golden output, laws over random clusters, and bounded waiting.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // tests read golden files and UPDATE_GOLDEN
 
+mod cost;
 mod idle;
 mod lab;
 mod laws;

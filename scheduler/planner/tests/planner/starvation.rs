@@ -198,3 +198,33 @@ fn without_a_promise_the_same_stream_starves_it() {
     let waited = wait_of_gang(&small, NODES, u32::from(GPUS), Backfill::Greedy);
     assert_eq!(waited, None);
 }
+
+#[test]
+fn a_promise_blocks_preemptions_only_on_its_own_nodes() {
+    use crate::lab::{in_order, job, node};
+    use berth_planner::policy::{Action, Proposal, ProposedBundle};
+    let mut lab = Lab::new();
+    let victims = ["n1", "n2"].map(|name| {
+        lab.add_node(node(name, 2, "a100"));
+        lab.submit(job(1, 2_000)).unwrap()
+    });
+    lab.carry_out(&lab.plan(&in_order(&lab.state, Backfill::Greedy)));
+    let [head, later] = [2_000, 1_000].map(|milligpu| {
+        lab.submit(berth_types::JobSpec {
+            priority: 1,
+            ..job(1, milligpu)
+        })
+        .unwrap()
+    });
+    let evictions = victims.map(|victim| {
+        let mut preempts = ProposedBundle::start(later);
+        preempts.actions.insert(0, Action::Stop(victim));
+        let plan = lab.plan(&Proposal {
+            bundles: vec![ProposedBundle::start(head), preempts],
+            ..Proposal::default()
+        });
+        assert_eq!(plan.reservation.unwrap().waits_for, [victims[0]]);
+        plan.stats.evictions
+    });
+    assert_eq!(evictions, [0, 1]);
+}
