@@ -328,17 +328,28 @@ impl State {
         if job.waits_for == waits_for {
             return;
         }
-        let before = job.waits_for.clone();
-        for dependency in &before {
-            let is_empty = self.followers.get_mut(&dependency.job).is_some_and(|jobs| {
+        // As a rule the new list is the old one without a few, and only those are looked up.
+        let mut added = waits_for.iter().peekable();
+        let dropped = job
+            .waits_for
+            .iter()
+            .filter(|old| added.next_if_eq(old).is_none());
+        let mut gone = Vec::from_iter(dropped.map(|old| old.job));
+        gone.sort_unstable();
+        for other in &gone {
+            let is_empty = self.followers.get_mut(other).is_some_and(|jobs| {
                 jobs.remove(&id);
                 jobs.is_empty()
             });
             if is_empty {
-                self.followers.remove(&dependency.job);
+                self.followers.remove(other);
             }
         }
-        for dependency in &waits_for {
+        // A job may be named twice, for its start and for its end.
+        let kept = waits_for
+            .iter()
+            .filter(|own| gone.binary_search(&own.job).is_ok());
+        for dependency in added.chain(kept) {
             let jobs = self.followers.entry(dependency.job).or_default();
             jobs.insert(id);
         }

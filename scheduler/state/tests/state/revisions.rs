@@ -238,3 +238,22 @@ fn held_elements_keep_no_others_back() {
     }
     assert!(ready(&state).contains(&(last - 1)));
 }
+
+#[test]
+fn the_end_of_one_dependency_does_not_look_up_the_others() {
+    let visits = |jobs: u64| {
+        let all = Vec::from_iter(1..=jobs);
+        // Job 2 is named twice.
+        let after = [on(&all, When::Any), on(&[2], When::Started)].concat();
+        let last = submit(jobs + 1, |spec| spec.starts.after.clone_from(&after));
+        let mut state = cluster(all.iter().map(|key| submit(*key, |_| ())).chain([last]));
+        let before = berth_state::visits();
+        berth_state::apply::apply(&mut state, 1, &make::entry(NOW, vec![cancel(1)]));
+        let visits = berth_state::visits() - before;
+        assert!(run(&mut state, start(2)));
+        (3..=jobs).for_each(|job| assert!(run(&mut state, cancel(job))));
+        assert_eq!(state.jobs[&JobId(jobs + 1)].waits_for, on(&[2], When::Any));
+        visits
+    };
+    assert_eq!(visits(40), visits(80));
+}

@@ -9,6 +9,9 @@ use crate::HoldCause;
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 
+/// Dependencies are all looked up unless there are more than this, and at most so many jobs have just started or ended.
+const FEW: usize = 32;
+
 /// Whether what a job waits for has happened.
 enum Standing {
     Met,
@@ -91,6 +94,11 @@ impl Transition<'_> {
 
     /// Looks at an unfinished job without an attempt: it may start, still waits, or never will.
     pub(in crate::apply) fn consider(&mut self, id: JobId) {
+        self.consider_after(id, None);
+    }
+
+    /// With a `cause`, only that job and those in `ended` have changed since the last look.
+    fn consider_after(&mut self, id: JobId, cause: Option<JobId>) {
         let Some(job) = self.state.jobs.get(&id) else {
             return;
         };
@@ -98,9 +106,16 @@ impl Transition<'_> {
         if job.attempt.is_some() || job.fencing.is_some() || is_given_up {
             return;
         }
+        let cause = cause.filter(|_| job.waits_for.len() > FEW);
         let (one_of, delay_ms) = (job.spec.starts.one_of, job.spec.starts.delay_ms);
         let (mut left, mut met, mut lost) = (Vec::new(), Vec::new(), None);
         for dependency in job.waits_for.clone() {
+            if cause.is_some_and(|cause| {
+                cause != dependency.job && !self.ended.contains(&dependency.job)
+            }) {
+                left.push(dependency);
+                continue;
+            }
             match self.standing(dependency) {
                 Standing::Met => met.push(dependency),
                 Standing::Waits => left.push(dependency),
@@ -166,7 +181,8 @@ impl Transition<'_> {
             if let Some(id) = self.ended.pop() {
                 let followers = self.state.followers.get(&id).cloned();
                 for follower in followers.into_iter().flatten() {
-                    self.consider(follower);
+                    let is_known = self.state.keeps_requests() && self.ended.len() <= FEW;
+                    self.consider_after(follower, is_known.then_some(id));
                 }
             } else if let Some(array) = self.arrays_due.pop_first() {
                 self.review_array(array);
