@@ -59,6 +59,8 @@ pub(super) struct Backlog {
     pub(super) sped_ms: u64,
     /// When running jobs may reach their next span.
     spans: Timers,
+    /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no line.
+    begins: Timers,
     /// As of the last count.
     insights: Insights,
     /// What sized jobs hold beyond their least size, and the sum.
@@ -113,6 +115,11 @@ impl Backlog {
             }
         });
         self.changes = changes;
+        while let Some(id) = self.begins.pop(view.now_ms) {
+            if let Some(job) = view.state.job(id) {
+                self.update(job, view);
+            }
+        }
         if view.now_ms.abs_diff(self.counted_ms) >= COUNT_EVERY_MS {
             self.counted_ms = view.now_ms;
             let before = std::mem::replace(&mut self.insights, view.insights.clone());
@@ -153,9 +160,14 @@ impl Backlog {
         if let Some(entry) = &before {
             self.leave(entry, job.id);
         }
+        let is_in_line = job.is_pending() && job.not_before_ms <= view.now_ms;
+        self.begins.set(
+            job.id,
+            (job.is_pending() && !is_in_line).then_some(job.not_before_ms),
+        );
         let line = match &before {
-            Some(entry) if !job.is_pending() => Arc::clone(&entry.line),
-            _ => self.line_up(job, kind, span),
+            Some(entry) if !is_in_line => Arc::clone(&entry.line),
+            _ => self.line_up(job, kind, span, is_in_line),
         };
         // What it has run before this leader has met it is not counted: those that ended meanwhile would be missing.
         let (counted, was_new, mut wait_ms) = before.as_ref().map_or((span, false, 0), |entry| {
@@ -187,7 +199,7 @@ impl Backlog {
             job.id,
             Entry {
                 line,
-                is_in_line: job.is_pending(),
+                is_in_line,
                 counted: counted.max(span),
                 is_new,
                 wait_ms,
@@ -208,8 +220,8 @@ impl Backlog {
         self.sort(job, view);
     }
 
-    /// A job's line, which it joins if it is pending.
-    fn line_up(&mut self, job: &Job, kind: Kind, span: u8) -> Arc<Line> {
+    /// A job's line, which it may also join.
+    fn line_up(&mut self, job: &Job, kind: Kind, span: u8, joins: bool) -> Arc<Line> {
         let line = Arc::new(Line {
             kind,
             span,
@@ -218,7 +230,7 @@ impl Backlog {
             serves: job.replica.is_some(),
             asked: Asked::by(job, Some(job.spec.queue.as_str().into())),
         });
-        if !job.is_pending() {
+        if !joins {
             return line;
         }
         self.waiting_milligpu += job.spec.min_milligpu();
@@ -269,6 +281,7 @@ impl Backlog {
         self.stopping.remove(&id);
         self.sharing.remove(&id);
         self.spans.set(id, None);
+        self.begins.set(id, None);
         self.set_surplus(id, 0);
         self.victims.on_change(id, false);
         let Some(entry) = self.entries.remove(&id) else {

@@ -143,11 +143,6 @@ pub(super) fn decide(
     };
     round.take_heads();
     sharing.into_iter().for_each(|job| round.review_pair(job));
-    round
-        .ranking
-        .wake_ms
-        .into_iter()
-        .for_each(|at_ms| round.wake_at(at_ms));
     let Round {
         scratch,
         victims,

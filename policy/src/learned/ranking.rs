@@ -92,8 +92,6 @@ pub(super) struct Ranking<'v, 'r> {
     gathering: BTreeSet<&'v str>,
     lines: Vec<btree_set::Iter<'r, JobId>>,
     heads: BinaryHeap<Head<'v>>,
-    /// When the first job may start that was passed over for its back-off.
-    pub(super) wake_ms: Option<u64>,
 }
 
 impl<'v, 'r> Ranking<'v, 'r> {
@@ -119,7 +117,6 @@ impl<'v, 'r> Ranking<'v, 'r> {
             gathering: BTreeSet::new(),
             lines: lines.map(BTreeSet::iter).collect(),
             heads: BinaryHeap::new(),
-            wake_ms: None,
         };
         let heads = Vec::from_iter((0..ranking.lines.len()).filter_map(|line| ranking.head(line)));
         ranking.heads = heads.into_iter().map(|head| ranking.behind(head)).collect();
@@ -159,9 +156,7 @@ impl<'v, 'r> Ranking<'v, 'r> {
     fn head(&mut self, line: usize) -> Option<Head<'v>> {
         let (state, now_ms) = (&self.view.state, self.view.now_ms);
         while let Some(job) = self.lines[line].find_map(|id| state.jobs.get(id)) {
-            if job.not_before_ms > now_ms {
-                self.wake_ms = self.wake_ms.into_iter().chain([job.not_before_ms]).min();
-            } else if (self.is_free)(job) && !state.reservations.contains_key(&job.id) {
+            if (self.is_free)(job) && !state.reservations.contains_key(&job.id) {
                 let (left, waited_s) = self.known.of(job, now_ms);
                 return Some(Head {
                     job,

@@ -8,6 +8,7 @@
 pub(crate) mod cache;
 pub(crate) mod class;
 pub(crate) mod domains;
+pub(crate) mod memory;
 mod requests;
 pub(crate) mod room;
 pub(crate) mod seat;
@@ -145,7 +146,7 @@ impl Capacity {
     }
 
     /// Undoes what a round has tried, and reads the touched seats from their records.
-    fn reset(&mut self) {
+    fn reset(&mut self, lines: usize) {
         self.set_barred(Vec::new());
         let mut touched = std::mem::take(&mut self.now.touched);
         touched.extend(
@@ -169,7 +170,7 @@ impl Capacity {
             kept.promise.fill(None);
             kept.seats.clear();
         }
-        self.requests.on_changed(&touched);
+        self.requests.on_changed(&touched, lines);
         touched.clear();
         self.now.touched = touched;
     }

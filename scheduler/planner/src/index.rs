@@ -17,6 +17,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::backfill::release::{self, Trust, When};
 use holdings::{Holdings, Share};
+pub(crate) use shortest::Length;
 use shortest::Shortest;
 
 /// The expiry of an entry that changes only with its job.
@@ -148,6 +149,8 @@ pub struct JobIndex {
     short: OnceCell<Index<JobId>>,
     holdings: OnceCell<Index<Share, Holdings>>,
     overdue: OnceCell<Index<(Asked, PendingKey), Lines>>,
+    /// Jobs outside the plain lines whose begin time or back-off is over.
+    eligible: OnceCell<Index<(Asked, PendingKey), Lines>>,
     shortest: RefCell<Shortest>,
 }
 
@@ -197,6 +200,7 @@ impl JobIndex {
         step.update(&mut self.short);
         step.update(&mut self.holdings);
         step.update(&mut self.overdue);
+        step.update(&mut self.eligible);
         self.shortest.get_mut().update(&step);
     }
 
@@ -284,12 +288,62 @@ impl JobIndex {
         index.into_iter().flat_map(|index| &index.store)
     }
 
-    /// The shortest duration in a pending job's line, if any is known.
-    pub(crate) fn shortest_ms(&self, state: &State, job: &Job, trust: Trust) -> Option<u64> {
+    fn eligible(&self, state: &State) -> Option<&Index<(Asked, PendingKey), Lines>> {
+        // Plain lines sort last.
+        state
+            .lines
+            .get_min()
+            .filter(|(asked, _)| !asked.is_plain())?;
+        let rule: Rule<_> = |state, job, now_ms| {
+            if !job.is_pending() || Asked::is_plain_of(job) {
+                (None, NEVER)
+            } else if job.not_before_ms > now_ms {
+                (None, job.not_before_ms)
+            } else {
+                (Some((line_of(state, job), job.pending_key())), NEVER)
+            }
+        };
+        self.is_used.get_or_init(|| ());
+        Some(self.eligible.get_or_init(|| {
+            let lines = state
+                .lines
+                .iter()
+                .take_while(|(asked, _)| !asked.is_plain());
+            let jobs = lines
+                .flat_map(|(_, line)| line)
+                .filter_map(|key| state.job(key.job));
+            Index::of(state, self.now_ms, jobs, rule)
+        }))
+    }
+
+    /// The state's lines, without the jobs whose begin time or back-off is not over.
+    pub(crate) fn lines<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = (&'a Asked, &'a OrdSet<PendingKey>)> {
+        let timed = self
+            .eligible(state)
+            .into_iter()
+            .flat_map(|index| &index.store);
+        timed.chain(
+            state
+                .lines
+                .iter()
+                .skip_while(|(asked, _)| !asked.is_plain()),
+        )
+    }
+
+    /// When the next begin time or back-off is over.
+    pub(crate) fn next_begin_ms(&self, state: &State) -> Option<u64> {
+        Some(self.eligible(state)?.expiries.first()?.0)
+    }
+
+    /// The least of a length in a pending job's line, if any job has one.
+    pub(crate) fn shortest_ms(&self, state: &State, job: &Job, length: Length) -> Option<u64> {
         self.is_used.get_or_init(|| ());
         self.shortest
             .borrow_mut()
-            .of(state, line_of(state, job), trust)
+            .of(state, line_of(state, job), length)
     }
 }
 

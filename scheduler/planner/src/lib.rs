@@ -92,9 +92,9 @@ pub struct PlanLimits {
     /// Most starts in one plan: keeps a plan at a few log entries and the time until it is applied short. The next
     /// round continues.
     pub max_starts: usize,
-    /// Most jobs looked at; the design point's queue.
+    /// Most jobs looked at after the first bundle is planned.
     pub max_looked_at: usize,
-    /// Most node checks, about 20 ns each: bounds a round's time whatever the queue holds.
+    /// Most node checks after that, about 20 ns each.
     pub max_node_checks: u64,
     /// True if the plan tells why jobs wait and sit where they sit, and what is promised. Without it the plan starts and
     /// stops the same jobs in the same places, and says less, which is most of a round's work when little fits.

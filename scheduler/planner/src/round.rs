@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use berth_state::command::{Bundle, Start};
 use berth_state::{Job, milligpu_of};
-use berth_types::{AttemptEnd, JobId, JobSpec, TaskPlacement};
+use berth_types::{JobId, JobSpec, TaskPlacement};
 
 use crate::backfill::promise::{self, Promise};
 use crate::capacity::cache::CapacityCache;
+use crate::capacity::memory::MostMemory;
 use crate::capacity::shape::{ShapeId, Shapes};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, WaitCode, WaitReason};
@@ -31,6 +32,8 @@ pub(crate) struct Memo {
     pub(crate) without_victims: Vec<Option<QueueIndex>>,
     /// Whether it fits the nodes in service at all, once asked.
     pub(crate) fits_when_empty: Option<bool>,
+    /// Whether it would fit the empty cluster only without the node reservations, once asked.
+    pub(crate) is_shut_out: Option<bool>,
     /// Why it waits, once told.
     pub(crate) reason: Option<WaitReason>,
     /// True once nobody who borrows could make room for it.
@@ -53,6 +56,7 @@ pub(crate) struct Round<'a> {
     pub(crate) cache: &'a mut CapacityCache,
     pub(crate) shapes: Shapes<'a>,
     pub(crate) memos: Vec<Memo>,
+    pub(crate) most_memory: MostMemory,
     last_shape: Option<(JobId, ShapeId)>,
     pub(crate) promises: Vec<Promise>,
     /// Jobs that do not fit and have not been promised anything yet, in order: whether they are matters only once
@@ -80,6 +84,8 @@ pub(crate) struct Round<'a> {
     /// True once a job waits for loans that can go back only at a later checkpoint.
     pub(crate) awaits_loans: bool,
     pub(crate) checks: u64,
+    /// Jobs looked at and node checks when the first bundle was planned.
+    spent_before: Option<(usize, u64)>,
     pub(crate) plan: Plan,
 }
 
@@ -101,6 +107,7 @@ impl<'a> Round<'a> {
             limits,
             shapes: Shapes::new(),
             memos: Vec::new(),
+            most_memory: MostMemory::default(),
             last_shape: None,
             promises: Vec::new(),
 
@@ -120,6 +127,7 @@ impl<'a> Round<'a> {
             has_overruled: false,
             awaits_loans: false,
             checks: 0,
+            spent_before: None,
             plan: Plan::default(),
         }
     }
@@ -142,6 +150,8 @@ impl<'a> Round<'a> {
         }
         self.set_targets(proposal);
         self.wake_for_windows();
+        let begin_ms = self.index.next_begin_ms(&self.view.state);
+        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(begin_ms).min();
         self.finish()
     }
 
@@ -155,12 +165,15 @@ impl<'a> Round<'a> {
         self.plan
     }
 
+    /// Work counts only once something is planned. Otherwise each round would give up at the same job, and those behind it would starve.
     pub(crate) fn is_spent(&self) -> bool {
         let stats = &self.plan.stats;
         stats.cut
             || stats.starts >= self.limits.max_starts
-            || stats.looked_at >= self.limits.max_looked_at
-            || self.checks >= self.limits.max_node_checks
+            || self.spent_before.is_some_and(|(looked_at, checks)| {
+                stats.looked_at - looked_at >= self.limits.max_looked_at
+                    || self.checks - checks >= self.limits.max_node_checks
+            })
     }
 
     pub(crate) fn consider(&mut self, bundle: &ProposedBundle, proposal: &Proposal) {
@@ -204,13 +217,15 @@ impl<'a> Round<'a> {
             self.plan.stats.refused += 1;
             return;
         }
+        let state = &self.view.state;
         let starts = actions.iter().filter(|action| is_start(action));
-        let mut jobs = Vec::from_iter(starts.filter_map(|action| self.startable(action.job())));
+        let mut jobs = Vec::from_iter(starts.filter_map(|action| state.job(action.job())));
         if jobs.iter().any(|job| job.spec.user != jobs[0].spec.user) {
             // Each gets its chance when it is its user's turn.
             self.starts_proposed += 1;
             return;
         }
+        jobs.retain(|job| self.startable(job.id).is_some());
         jobs.sort_by_key(|job| job.pending_key());
         for job in jobs {
             self.start_unproposed(job, proposal);
@@ -258,21 +273,8 @@ impl<'a> Round<'a> {
         if !record.is_pending()
             || state.reservations.contains_key(&job)
             || self.decided.contains(&job)
+            || record.not_before_ms > self.view.now_ms
         {
-            return None;
-        }
-        if record.not_before_ms > self.view.now_ms {
-            let wait_ms = record.not_before_ms - self.view.now_ms;
-            let wake_ms = self.plan.wake_ms.get_or_insert(u64::MAX);
-            *wake_ms = record.not_before_ms.min(*wake_ms);
-            if self.tells_why() {
-                let wait = reason::about(wait_ms);
-                let text = match record.epoch.0 {
-                    0 => format!("its begin time is in {wait}"),
-                    _ => format!("its back-off after {} ends in {wait}", last_end(record)),
-                };
-                self.wait(job, WaitReason::new(WaitCode::BeginTime, text));
-            }
             return None;
         }
         let spec = state.next_spec(record);
@@ -292,6 +294,7 @@ impl<'a> Round<'a> {
         }
         let spec = self.view.state.next_spec(job);
         let shape = self.shapes.intern_cached(spec, &mut self.capacity);
+        let shape = self.shapes.with_bars(shape, self.bars_of(job));
         let kept = kept_size(self.view, job).map(|size| self.shapes.with_size(shape, size));
         self.memos.resize_with(self.shapes.len(), Memo::default);
         // Rather than wait for ever, it takes another size of its range.
@@ -389,6 +392,8 @@ impl<'a> Round<'a> {
                 usage.add(&job.spec, weight(milligpu_of(&start.placements)));
             }
         }
+        self.spent_before
+            .get_or_insert((self.plan.stats.looked_at, self.checks));
         self.review_holds(&bundle);
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();
@@ -445,12 +450,3 @@ impl StartRequest<'_> {
 
 /// A request that breaks a hard rule.
 pub(crate) struct Refused;
-
-fn last_end(job: &Job) -> &'static str {
-    match job.past.last().map(|past| &past.end) {
-        Some(AttemptEnd::Failed { .. }) => "a failure",
-        Some(AttemptEnd::NodeLost { .. }) => "the loss of a node",
-        Some(AttemptEnd::NotStarted { .. }) => "a node that could not start it",
-        _ => "its last attempt",
-    }
-}

@@ -14,6 +14,9 @@ use crate::policy::Backfill;
 use crate::queues::most_workers;
 use crate::round::{Refused, Round, StartRequest};
 
+/// Beyond so many distinct requests in a round, a pass over all nodes is cheaper than a search for each.
+const MANY_SHAPES: usize = 256;
+
 impl<'a> Round<'a> {
     pub(crate) fn start_one(&mut self, request: &StartRequest<'_>, backfill: Backfill) {
         let Some(job) = self.startable(request.job) else {
@@ -45,6 +48,15 @@ impl<'a> Round<'a> {
         if is_over_limit || self.held_back(job, shape, self.leeway(job)).is_some() {
             return self.on_held_back(job, shape);
         }
+        let failed = &mut self.memos[shape.index()].failed;
+        if self.shapes.len() > MANY_SHAPES
+            && failed.is_empty()
+            && self
+                .most_memory
+                .rules_out(&self.capacity, self.shapes.get(shape), &mut self.checks)
+        {
+            failed.push(Leeway::ALL);
+        }
         let request = &request.within(&job.spec, headroom);
         let (mut leeway, mut found) = self.look(job, shape, request);
         if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
@@ -60,10 +72,9 @@ impl<'a> Round<'a> {
         match found {
             Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
             Ok(_) => {
-                // Another job of its shape may end before the reservation begins.
-                let is_general = request.is_least(&job.spec) && !self.is_barred(job);
                 let failed = &mut self.memos[shape.index()].failed;
-                if is_general && !failed.iter().any(|failed| failed.covers(leeway)) {
+                if request.is_least(&job.spec) && !failed.iter().any(|failed| failed.covers(leeway))
+                {
                     let lacks_room = self
                         .capacity
                         .lacks_room(self.shapes.get(shape), &mut self.checks);
@@ -117,7 +128,7 @@ impl<'a> Round<'a> {
                 self.capacity.give(&other.spec.groups, tasks);
             }
         }
-        if found.is_none() && request.is_least(&job.spec) && !self.is_barred(job) {
+        if found.is_none() && request.is_least(&job.spec) {
             self.memos[shape.index()].held_back.push((leeway, holds));
         }
         found

@@ -3,9 +3,10 @@
 use berth_state::{Job, State};
 use berth_types::JobSpec;
 
-use crate::capacity::shape::Shape;
+use crate::capacity::shape::{Shape, ShapeId};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::index::Length;
 use crate::place::place;
 use crate::round::Round;
 
@@ -18,15 +19,27 @@ fn barring(state: &State, spec: &JobSpec, now_ms: u64) -> u64 {
 
 /// The seats of these reservations.
 fn covered(capacity: &Capacity, state: &State, bits: u64) -> Vec<u32> {
-    if bits == 0 {
-        return Vec::new();
-    }
+    let mut seats = Vec::new();
     let all = state.windows.values().zip(0..u64::BITS);
-    let barring = Vec::from_iter(all.filter(|(_, bit)| bits >> bit & 1 == 1));
-    let seats = (0..)
-        .zip(&capacity.seats)
-        .filter(|(_, seat)| barring.iter().any(|(window, _)| window.covers(seat.name())));
-    seats.map(|(index, _)| index).collect()
+    for (window, _) in all.filter(|(_, bit)| bits >> bit & 1 == 1) {
+        if window.nodes.is_empty() {
+            return (0..).take(capacity.seats.len()).collect();
+        }
+        let nodes = window
+            .nodes
+            .iter()
+            .filter_map(|name| state.node_ids.get(name));
+        seats.extend(nodes.filter_map(|node| capacity.seat_of(*node)));
+    }
+    seats
+}
+
+/// True if a request fits the empty cluster beside these reservations.
+fn fits_beside(emptied: &mut Capacity, state: &State, shape: &Shape<'_>, bits: u64) -> bool {
+    emptied.set_barred(covered(emptied, state, bits));
+    let fits = place(emptied, shape, &shape.least(), Leeway::ALL, &mut 0).is_some();
+    emptied.set_barred(Vec::new());
+    fits
 }
 
 /// Why a job waits for the reservation that it names.
@@ -50,19 +63,19 @@ pub(crate) fn in_the_way(
     (spec, shape): (&JobSpec, &Shape<'_>),
     now_ms: u64,
 ) -> Option<WaitReason> {
+    why_shut_out(state, spec, now_ms).filter(|_| {
+        !fits_beside(emptied, state, shape, barring(state, spec, now_ms))
+            && fits_beside(emptied, state, shape, 0)
+    })
+}
+
+/// The same for a job that is known not to fit beside them.
+pub(crate) fn why_shut_out(state: &State, spec: &JobSpec, now_ms: u64) -> Option<WaitReason> {
     let barring_now = state
         .windows
         .values()
         .filter(|window| state.bars(window, spec, now_ms));
     let first = barring_now.min_by_key(|own| own.from_ms)?;
-    let fits =
-        |capacity: &Capacity| place(capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_some();
-    emptied.set_barred(covered(emptied, state, barring(state, spec, now_ms)));
-    let fits_beside = fits(emptied);
-    emptied.set_barred(Vec::new());
-    if fits_beside || !fits(emptied) {
-        return None;
-    }
     let kind = if first.maintenance {
         "maintenance"
     } else {
@@ -82,19 +95,15 @@ pub(crate) fn in_the_way(
     Some(WaitReason::new(WaitCode::ReqNodeNotAvail, text))
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
     /// Searches are for this job from now on.
     pub(crate) fn search_for(&mut self, job: &Job) {
-        let bits = barring(&self.view.state, &job.spec, self.view.now_ms);
-        self.bar(bits, Vec::new());
+        self.bar(self.bars_of(job), Vec::new());
     }
 
     /// Searches are for this job from now on, and keep it off the nodes that are held for jobs before it.
     pub(crate) fn search_behind_holds(&mut self, job: &Job) {
-        self.bar(
-            barring(&self.view.state, &job.spec, self.view.now_ms),
-            self.holds_against(job),
-        );
+        self.bar(self.bars_of(job), self.holds_against(job));
     }
 
     /// Bars the nodes of these reservations and holds, and no others.
@@ -112,9 +121,52 @@ impl Round<'_> {
         self.barring = (bits, holds);
     }
 
-    /// True if a reservation keeps a job off some nodes.
-    pub(crate) fn is_barred(&self, job: &Job) -> bool {
-        barring(&self.view.state, &job.spec, self.view.now_ms) != 0
+    /// A bit for each reservation that keeps a job off its nodes.
+    pub(crate) fn bars_of(&self, job: &Job) -> u64 {
+        barring(&self.view.state, &job.spec, self.view.now_ms)
+    }
+
+    /// True if no job of this one's line would end before a reservation that bars this one.
+    pub(crate) fn is_line_as_barred(&self, job: &Job) -> bool {
+        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let coming = state
+            .windows
+            .values()
+            .filter(|window| window.from_ms > now_ms && state.bars(window, &job.spec, now_ms));
+        coming
+            .map(|window| window.from_ms - now_ms)
+            .max()
+            .is_none_or(|left_ms| {
+                self.index
+                    .shortest_ms(state, job, Length::TimeLimit)
+                    .is_none_or(|ms| ms > left_ms)
+            })
+    }
+
+    /// True if a job would fit the empty cluster only without the reservations.
+    pub(crate) fn is_shut_out(&mut self, job: &Job, shape: ShapeId) -> bool {
+        let bits = self.bars_of(job);
+        bits != 0
+            && self.fits_when_empty(shape)
+            && *self.memos[shape.index()]
+                .is_shut_out
+                .get_or_insert_with(|| {
+                    !fits_beside(
+                        self.cache.emptied(),
+                        &self.view.state,
+                        self.shapes.get(shape),
+                        bits,
+                    )
+                })
+    }
+
+    /// True if all jobs of this one's line wait for a reservation to begin or end.
+    pub(crate) fn is_line_shut_out(&mut self, job: &'a Job) -> bool {
+        awaited(&self.view.state, &job.spec, self.view.now_ms).is_some()
+            || self.bars_of(job) != 0 && {
+                let shape = self.shape_of(job);
+                self.is_shut_out(job, shape) && self.speaks_for_line(job, shape)
+            }
     }
 
     /// A round is due whenever a reservation begins or ends.

@@ -36,7 +36,11 @@ fn regressions_and_a_hundred_seeds_keep_every_promise() {
 }
 
 /// Seeds that once broke a promise, and what it was about.
-const MENDED: [(u64, &str); 6] = [
+const MENDED: [(u64, &str); 7] = [
+    (
+        9_439,
+        "a refused bundle of two users let one of them start out of turn",
+    ),
     (
         4_901_131,
         "a borrower was restarted for a lower priority, and its new time limit delayed a higher one",

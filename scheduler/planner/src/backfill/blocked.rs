@@ -20,8 +20,14 @@ const MAX_TOLD: usize = 64;
 impl<'a> Round<'a> {
     /// A job that does not fit: rejected, promised a place, or left to wait.
     pub(crate) fn on_blocked(&mut self, job: &'a Job, shape: ShapeId, backfill: Backfill) {
-        if let Some(reason) = self.window_in_the_way(job, shape) {
-            return self.turn_away(job, reason);
+        if self.is_shut_out(job, shape) {
+            if (self.tells_why() || self.is_for_now_only(job))
+                && let Some(reason) =
+                    crate::windows::why_shut_out(&self.view.state, &job.spec, self.view.now_ms)
+            {
+                self.turn_away(job, reason);
+            }
+            return;
         }
         if self.is_for_now_only(job) {
             let reason = self.why_blocked(shape);
@@ -90,20 +96,7 @@ impl<'a> Round<'a> {
         let shape = self.shape_of(job);
         let can_fit = job.spec.min_milligpu() <= self.queues.ceiling(&job.spec)
             && self.fits_when_empty(shape);
-        (can_fit && self.window_in_the_way(job, shape).is_none()).then_some(shape)
-    }
-
-    fn window_in_the_way(&mut self, job: &Job, shape: ShapeId) -> Option<WaitReason> {
-        if !self.is_barred(job) || !self.fits_when_empty(shape) {
-            return None;
-        }
-        let asked = (&*job.spec, self.shapes.get(shape));
-        crate::windows::in_the_way(
-            self.cache.emptied(),
-            &self.view.state,
-            asked,
-            self.view.now_ms,
-        )
+        (can_fit && !self.is_shut_out(job, shape)).then_some(shape)
     }
 
     pub(crate) fn fits_when_empty(&mut self, shape: ShapeId) -> bool {

@@ -30,7 +30,7 @@ impl CapacityCache {
                 .diff(&state.nodes)
                 .all(|change| follow(&mut capacity, &change))
         {
-            capacity.reset();
+            capacity.reset(state.lines.len());
             return capacity;
         }
         self.emptied = None;

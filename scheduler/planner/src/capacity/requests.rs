@@ -12,8 +12,8 @@ use super::shape::{GpuMatch, Matches, Request, Shape};
 use super::{Capacity, Leeway};
 use crate::place::{gpu_pick, place};
 
-/// Beyond so many requests, all are forgotten after the round.
-const MAX_REQUESTS: usize = 4_096;
+/// All requests are forgotten once there are so many more than twice the lines of pending jobs.
+const MAX_STALE: usize = 4_096;
 /// Beyond so many changes of nodes, all requests wake.
 const MAX_CHANGES: usize = 1 << 18;
 
@@ -37,16 +37,16 @@ struct Sleep {
 pub(super) struct Requests {
     known: Vec<Known>,
     /// Indexes of `known`, sorted by request.
-    sorted: Vec<usize>,
+    sorted: Vec<u32>,
     /// Seats that changed between rounds, in order.
     changes: Vec<u32>,
 }
 
 impl Requests {
     /// Called between rounds, when no shape refers to a request.
-    pub(super) fn on_changed(&mut self, seats: &[u32]) {
+    pub(super) fn on_changed(&mut self, seats: &[u32], lines: usize) {
         self.changes.extend(seats);
-        if self.known.len() > MAX_REQUESTS {
+        if self.known.len() > 2 * lines + MAX_STALE {
             *self = Self::default();
         } else if self.changes.len() > MAX_CHANGES {
             self.changes.clear();
@@ -60,10 +60,10 @@ impl Capacity {
     pub(super) fn request(&mut self, spec: &Arc<JobSpec>) -> (usize, &Arc<Matches>) {
         let Requests { known, sorted, .. } = &mut self.requests;
         let found = sorted.binary_search_by(|number| {
-            Request(&known[*number].spec.groups).cmp(&Request(&spec.groups))
+            Request(&known[*number as usize].spec.groups).cmp(&Request(&spec.groups))
         });
         let at = found.unwrap_or_else(|at| {
-            sorted.insert(at, known.len());
+            sorted.insert(at, known.len() as u32);
             known.push(Known {
                 spec: Arc::clone(spec),
                 matches: Arc::new(GpuMatch::all(&spec.groups, &self.classes)),
@@ -72,7 +72,8 @@ impl Capacity {
             });
             at
         });
-        (sorted[at], &known[sorted[at]].matches)
+        let number = sorted[at] as usize;
+        (number, &known[number].matches)
     }
 
     /// What `find_out` says, or has said of an equal request.

@@ -135,6 +135,7 @@ pub struct Shapes<'a> {
     by_request: BTreeMap<Request<'a>, ShapeId>,
     by_number: Vec<Option<ShapeId>>,
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
+    by_bars: BTreeMap<(ShapeId, u64), ShapeId>,
     shapes: Vec<Shape<'a>>,
 }
 
@@ -195,6 +196,17 @@ impl<'a> Shapes<'a> {
                 ..self.shapes[id.index()].clone()
             });
             ShapeId(u32::try_from(self.shapes.len() - 1).unwrap_or(u32::MAX))
+        })
+    }
+
+    /// A copy for the jobs that these node reservations bar, since what holds for them does not hold for others.
+    pub(crate) fn with_bars(&mut self, id: ShapeId, bits: u64) -> ShapeId {
+        if bits == 0 {
+            return id;
+        }
+        *self.by_bars.entry((id, bits)).or_insert_with(|| {
+            let copy = self.shapes[id.index()].clone();
+            push(&mut self.shapes, copy)
         })
     }
 

@@ -87,9 +87,6 @@ impl<'a> Round<'a> {
                 started = self.start_instead_of(job, Some(&placed), &gone, &why);
             }
         }
-        if self.is_barred(job) {
-            return started;
-        }
         let is_held_back = !self.holds_against(job).is_empty();
         let memo = &mut self.memos[shape.0 as usize];
         if is_held_back {

@@ -92,12 +92,10 @@ impl<'a> Round<'a> {
     fn find_turns_behind(&mut self, mut placed: Vec<Placed<'a>>, adds_running: bool) {
         let state = &self.view.state;
         let mut first = JobId(u64::MAX);
-        // The usual case on a cluster with room: nobody is left waiting.
-        if state
-            .pending
-            .iter()
-            .all(|key| self.decided.contains(&key.job))
-        {
+        // The usual case: no job that is left waiting has its turn still to come.
+        let decided = self.decided.iter().filter_map(|id| state.job(*id));
+        let served = decided.filter(|job| job.is_pending() && job.delay.turn_ms.is_none());
+        if state.passed.len() + served.count() == state.pending.len() {
             return;
         }
         let mut passed: BTreeMap<Rivals<'a>, Vec<_>> = BTreeMap::new();
@@ -106,15 +104,18 @@ impl<'a> Round<'a> {
                 priority: Reverse(priority),
                 job,
             };
-            for line in state
-                .lines
-                .iter()
+            for line in self
+                .index
+                .lines(state)
                 .filter(|(asked, _)| asked.queue().is_none_or(|name| name == queue))
             {
+                let range = key(JobId(0))..key(latest);
+                let is_left = |key: &&PendingKey| !self.decided.contains(&key.job);
                 let oldest = line
                     .1
-                    .range(key(JobId(0))..key(latest))
-                    .find(|key| !self.decided.contains(&key.job));
+                    .get_min()
+                    .filter(|head| range.contains(head) && is_left(head))
+                    .or_else(|| line.1.range(range).find(is_left));
                 let Some(oldest) = oldest.and_then(|key| state.job(key.job)) else {
                     continue;
                 };
@@ -171,8 +172,9 @@ impl<'a> Round<'a> {
         rivals.dedup_by_key(|job| job.id);
         // By user: what later jobs hold, less what earlier waiting ones would take of it.
         let mut room: BTreeMap<&str, i128> = BTreeMap::new();
-        for job in &rivals {
-            *room.entry(user(job)).or_default() += i128::from(amount(job, *by_gpus));
+        for jobs in rivals.chunk_by(|a, b| user(a) == user(b)) {
+            let held: u64 = jobs.iter().map(|job| amount(job, *by_gpus)).sum();
+            *room.entry(user(jobs[0])).or_default() += i128::from(held);
         }
         let (mut later, mut is_oldest) = (rivals.into_iter().peekable(), true);
         while let Some((key, line)) = waiting.pop().filter(|(key, _)| key.priority.0 == *priority) {
@@ -186,7 +188,7 @@ impl<'a> Round<'a> {
 
             // One that waits for its user's limit does not stand in for other users' jobs.
             let is_limited = self.queues.at_user_limit(&job.spec).is_some();
-            if *room <= 0 && (!is_oldest || is_limited) {
+            if *room <= 0 && (!is_oldest || is_limited) || self.is_line_shut_out(job) {
                 continue;
             }
             waiting.move_up(line);

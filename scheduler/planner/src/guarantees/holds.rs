@@ -68,6 +68,13 @@ struct Unheld<'a> {
     saturated: BTreeSet<(usize, &'a str)>,
 }
 
+/// A line of [`Unheld`] whose first job was taken.
+#[derive(Clone, Copy)]
+enum Line {
+    ByPriority(usize),
+    Overdue(usize),
+}
+
 /// True if `job` must not delay `waiting`.
 fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
     let state = &view.state;
@@ -81,8 +88,16 @@ fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
 }
 
 impl<'a> Unheld<'a> {
-    /// The next job that precedes `job`. An overdue one comes with its line, which the caller may move up.
-    fn next(&mut self, view: &'a View, job: &Job) -> Option<(&'a Job, Option<usize>)> {
+    fn move_up(&mut self, line: Option<Line>) {
+        match line {
+            Some(Line::ByPriority(line)) => self.by_priority.move_up(line),
+            Some(Line::Overdue(line)) => self.overdue.move_up(line),
+            None => {}
+        }
+    }
+
+    /// The next job that precedes `job`, with its line if the caller may move that up.
+    fn next(&mut self, view: &'a View, job: &Job) -> Option<(&'a Job, Option<Line>)> {
         loop {
             let higher = self
                 .by_priority
@@ -98,19 +113,24 @@ impl<'a> Unheld<'a> {
                 .and_then(|key| view.state.job(key.job))
                 .map(AsRef::as_ref);
             let (next, line) = match overdue.filter(is_next) {
-                Some(overdue) => (overdue, self.overdue.pop().map(|(_, line)| line)),
+                Some(overdue) => (
+                    overdue,
+                    self.overdue.pop().map(|(_, line)| Line::Overdue(line)),
+                ),
                 None => {
                     let (key, line) = higher.and_then(|_| self.by_priority.pop())?;
-                    if self.closed.is_empty() || !self.by_priority.asked(line).is_plain() {
-                        self.by_priority.move_up(line);
-                    }
-                    (&**view.state.job(key.job)?, None)
+                    let goes_on =
+                        self.closed.is_empty() || !self.by_priority.asked(line).is_plain();
+                    (
+                        &**view.state.job(key.job)?,
+                        goes_on.then_some(Line::ByPriority(line)),
+                    )
                 }
             };
             if self.seen.insert(next.id) {
                 return Some((next, line));
             }
-            line.into_iter().for_each(|line| self.overdue.move_up(line));
+            self.move_up(line);
         }
     }
 }
@@ -130,7 +150,9 @@ impl<'a> Round<'a> {
         let is_in_queue = |asked: &Asked| asked.queue().is_none_or(|name| name == queue);
         let mut unheld = self.holds.queues.remove(queue).unwrap_or_else(|| Unheld {
             by_priority: Turns::of(
-                state.lines.iter().filter(|(asked, _)| is_in_queue(asked)),
+                self.index
+                    .lines(state)
+                    .filter(|(asked, _)| is_in_queue(asked)),
                 None,
             ),
             overdue: Turns::of(
@@ -148,12 +170,11 @@ impl<'a> Round<'a> {
             let shape = self.contender(waiting);
             let hold = shape.and_then(|shape| self.hold_for(waiting, shape, &mut unheld));
             // Equal jobs behind one that needs no hold of its own need none either.
-            let needs_none = hold.is_none()
-                && shape.is_some_and(|shape| self.shapes.get(shape).size.is_none())
-                && !self.is_barred(waiting);
-            if let Some(line) = line.filter(|_| !needs_none) {
-                unheld.overdue.move_up(line);
-            }
+            let needs_none = match shape {
+                Some(shape) => hold.is_none() && self.speaks_for_line(waiting, shape),
+                None => self.is_line_shut_out(waiting),
+            };
+            unheld.move_up(line.filter(|_| !needs_none));
             self.holds.all.extend(hold);
         }
         self.holds.queues.insert(queue, unheld);

@@ -9,30 +9,61 @@ use berth_types::JobId;
 use super::{NEVER, Step, line_of};
 use crate::backfill::release::{Trust, duration};
 
+/// A measure of how long a job runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Length {
+    /// As backfill counts it.
+    Duration(Trust),
+    /// Without the grace period, as node reservations count it.
+    TimeLimit,
+}
+
+impl Length {
+    const ALL: [Self; 3] = [
+        Self::Duration(Trust::Expected),
+        Self::Duration(Trust::Enforced),
+        Self::TimeLimit,
+    ];
+
+    fn index(self) -> usize {
+        match self {
+            Self::Duration(trust) => trust as usize,
+            Self::TimeLimit => 2,
+        }
+    }
+
+    fn of(self, job: &Job) -> Option<u64> {
+        match self {
+            Self::Duration(trust) => duration(&job.spec, trust),
+            Self::TimeLimit => Some(job.spec.time_limit_ms).filter(|ms| *ms > 0),
+        }
+    }
+}
+
 /// Of equally short jobs it has the latest, which is likely to stay longest.
 type Least = (u64, Reverse<JobId>);
 
-/// By line, then by [`Trust`]. A line is counted when it is asked for, and again after its shortest job has left.
+/// By line, then by [`Length`]. A line is counted when it is asked for, and again after its shortest job has left.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shortest(BTreeMap<Asked, [Least; 2]>);
+pub(super) struct Shortest(BTreeMap<Asked, [Least; 3]>);
 
-fn lower(least: &mut [Least; 2], job: &Job) {
-    for trust in [Trust::Expected, Trust::Enforced] {
-        let least = &mut least[trust as usize];
-        *least = (duration(&job.spec, trust).unwrap_or(NEVER), Reverse(job.id)).min(*least);
+fn lower(least: &mut [Least; 3], job: &Job) {
+    for length in Length::ALL {
+        let least = &mut least[length.index()];
+        *least = (length.of(job).unwrap_or(NEVER), Reverse(job.id)).min(*least);
     }
 }
 
 impl Shortest {
-    pub(super) fn of(&mut self, state: &State, line: Asked, trust: Trust) -> Option<u64> {
+    pub(super) fn of(&mut self, state: &State, line: Asked, length: Length) -> Option<u64> {
         let least = self.0.entry(line).or_insert_with_key(|line| {
-            let mut least = [(NEVER, Reverse(JobId(0))); 2];
+            let mut least = [(NEVER, Reverse(JobId(0))); 3];
             let keys = state.lines.get(line).into_iter().flatten();
             keys.filter_map(|key| state.job(key.job))
                 .for_each(|job| lower(&mut least, job));
             least
         });
-        Some(least[trust as usize].0).filter(|ms| *ms != NEVER)
+        Some(least[length.index()].0).filter(|ms| *ms != NEVER)
     }
 
     pub(super) fn update(&mut self, step: &Step<'_>) {

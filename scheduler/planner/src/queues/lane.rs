@@ -112,7 +112,7 @@ impl<'a> Lane<'a> {
                 .push((bundle, job));
         }
         if proposal.rest == Rest::InTurn || state.has_guarantees() && !proposal.bundles.is_empty() {
-            for line in &state.lines {
+            for line in index.lines(state) {
                 parts.entry(strand(line.0.spec())).or_default().1.push(line);
             }
         }

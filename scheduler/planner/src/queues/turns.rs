@@ -10,12 +10,14 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use berth_state::{Asked, Job};
+use berth_state::Job;
 
 use super::lane::{Item, Lane, is_start};
 use crate::MAX_WAITING;
 use crate::backfill::release::Trust;
 use crate::capacity::Leeway;
+use crate::capacity::shape::ShapeId;
+use crate::index::Length;
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 use crate::queues::{QueueIndex, Turn};
 use crate::round::{Round, StartRequest};
@@ -146,10 +148,14 @@ impl<'a> Round<'a> {
 
     /// True if no job that asks for the same as this one, in its queue, can start in this round any more.
     fn is_hopeless(&mut self, job: &'a Job) -> bool {
-        if !Asked::is_plain_of(job) {
+        // Each of these has to be rejected.
+        if job.spec.start_now {
             return false;
         }
-        if self.stopped || self.queues.at_user_limit(&job.spec).is_some() {
+        if self.stopped
+            || self.is_line_shut_out(job)
+            || self.queues.at_user_limit(&job.spec).is_some()
+        {
             return true;
         }
         let needs = self.view.state.next_spec(job).min_milligpu();
@@ -161,7 +167,7 @@ impl<'a> Round<'a> {
                     .saturating_add(self.queues.lent(&job.spec));
         }
         let shape = self.shape_of(job);
-        if self.may_reclaim(job, shape) {
+        if self.may_reclaim(job, shape) || !self.speaks_for_line(job, shape) {
             return false;
         }
         let memo = &self.memos[shape.0 as usize];
@@ -179,6 +185,11 @@ impl<'a> Round<'a> {
             || self
                 .held_back(job, shape, widest)
                 .is_some_and(|holds| self.bind_line(holds, job))
+    }
+
+    /// True if no job of this one's line could do with fewer workers, or use more nodes.
+    pub(crate) fn speaks_for_line(&self, job: &Job, shape: ShapeId) -> bool {
+        self.shapes.get(shape).size.is_none() && self.is_line_as_barred(job)
     }
 
     /// The promises that any job of this one's line may borrow from.
@@ -211,7 +222,9 @@ impl<'a> Round<'a> {
 
     /// True if some job of this one's line would end by then if it started now.
     pub(crate) fn line_can_end_by(&self, job: &Job, trust: Trust, by_ms: u64) -> bool {
-        let shortest_ms = self.index.shortest_ms(&self.view.state, job, trust);
+        let shortest_ms = self
+            .index
+            .shortest_ms(&self.view.state, job, Length::Duration(trust));
         shortest_ms.is_some_and(|ms| self.view.now_ms.saturating_add(ms) <= by_ms)
     }
 }

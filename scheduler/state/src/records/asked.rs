@@ -10,6 +10,9 @@ use imbl::{OrdMap, OrdSet};
 use super::State;
 use super::job::{Job, PendingKey};
 
+/// So many of a line's latest jobs are searched for an equal spec, since a user's sweeps interleave.
+const RECENT_SPECS: usize = 8;
+
 /// What a pending job asks for. Equal for jobs of one user that fit the same places and go by the same rules.
 #[derive(Clone, Debug)]
 pub struct Asked {
@@ -46,10 +49,26 @@ impl Asked {
         self.queue.as_deref()
     }
 
-    /// The spec of one of them.
+    /// True if their sizes follow from the nodes that there are.
+    pub(crate) fn has_layout(&self) -> bool {
+        has_layout(&self.spec)
+    }
+
+    /// The spec of any job that has been in the line, so masters may differ in which.
     pub fn spec(&self) -> &Arc<JobSpec> {
         &self.spec
     }
+}
+
+/// What decides which node reservations are in a job's way beside its time limit, whether it can wait, and whether it is resized when
+/// nodes join.
+fn rules(spec: &JobSpec) -> (&str, [bool; 3]) {
+    let flags = [spec.service.is_some(), spec.start_now, has_layout(spec)];
+    (spec.booked(|own| &own.reservation), flags)
+}
+
+fn has_layout(spec: &JobSpec) -> bool {
+    spec.requested.is_some() && spec.groups.iter().any(|group| group.layout.is_some())
 }
 
 /// For a job that names several queues: what decides which of them take it.
@@ -78,7 +97,8 @@ impl Ord for Asked {
             true => Ordering::Equal,
             false => (self.spec.user.cmp(&other.spec.user))
                 .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups)))
-                .then_with(|| choice(&self.spec).cmp(&choice(&other.spec))),
+                .then_with(|| choice(&self.spec).cmp(&choice(&other.spec)))
+                .then_with(|| rules(&self.spec).cmp(&rules(&other.spec))),
         };
         (self.is_plain.cmp(&other.is_plain))
             .then_with(|| self.queue.cmp(&other.queue))
@@ -170,31 +190,35 @@ impl State {
         }
     }
 
-    /// Looks at the newest job, and at the last one in this job's line.
+    /// Looks at the newest job, and at the latest ones in this job's line.
     fn equal_spec(&self, job: &Job) -> Option<Arc<JobSpec>> {
         let if_equal = |other: &Job| (other.spec == job.spec).then(|| Arc::clone(&other.spec));
         if_equal(&self.jobs.get_max()?.1).or_else(|| {
             let line = self
                 .lines
                 .get(&Asked::by(job, self.queue_of(&job.spec).cloned()))?;
-            if_equal(self.jobs.get(&line.get_max()?.job)?)
+            line.iter()
+                .rev()
+                .take(RECENT_SPECS)
+                .find_map(|key| if_equal(self.jobs.get(&key.job)?))
         })
     }
 
     /// Shares equal specs again after a snapshot, which has a copy for each job.
     pub(crate) fn share_specs(&mut self) {
-        let mut latest: BTreeMap<Asked, Arc<JobSpec>> = BTreeMap::new();
+        let mut latest: BTreeMap<Asked, Vec<Arc<JobSpec>>> = BTreeMap::new();
         for id in Vec::from_iter(self.jobs.keys().copied()) {
             let job = Arc::make_mut(&mut self.jobs[&id]);
-            let spec = latest
-                .entry(Asked::by(job, None))
-                .or_insert_with(|| Arc::clone(&job.spec));
-            if *spec == job.spec {
-                job.spec = Arc::clone(spec);
-            } else {
-                share_parts(&mut job.spec, spec);
-                *spec = Arc::clone(&job.spec);
+            let recent = latest.entry(Asked::by(job, None)).or_default();
+            if let Some(equal) = recent.iter().find(|spec| **spec == job.spec) {
+                job.spec = Arc::clone(equal);
+                continue;
             }
+            if let Some(newest) = recent.first() {
+                share_parts(&mut job.spec, newest);
+            }
+            recent.truncate(RECENT_SPECS - 1);
+            recent.insert(0, Arc::clone(&job.spec));
         }
     }
 }

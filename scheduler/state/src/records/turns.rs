@@ -16,8 +16,16 @@ use super::{Asked, PendingKey};
 
 /// Lines of pending jobs, one of whose heads is next.
 pub struct Turns<'s> {
-    lines: Vec<(&'s Asked, RangedIter<'s, PendingKey, DefaultSharedPtr>)>,
+    lines: Vec<Line<'s>>,
     heads: BinaryHeap<Reverse<(PendingKey, usize)>>,
+}
+
+struct Line<'s> {
+    asked: &'s Asked,
+    jobs: &'s OrdSet<PendingKey>,
+    first: PendingKey,
+    /// Made when first needed, since most lines never move.
+    rest: Option<Box<RangedIter<'s, PendingKey, DefaultSharedPtr>>>,
 }
 
 impl<'s> Turns<'s> {
@@ -26,11 +34,22 @@ impl<'s> Turns<'s> {
         lines: impl Iterator<Item = (&'s Asked, &'s OrdSet<PendingKey>)>,
         from: Option<PendingKey>,
     ) -> Self {
-        let from = from.map_or(Bound::Unbounded, Bound::Included);
-        let rest = |line: &'s OrdSet<PendingKey>| line.range((from, Bound::Unbounded));
-        let mut lines: Vec<_> = lines.map(|(asked, line)| (asked, rest(line))).collect();
-        let heads = (lines.iter_mut().enumerate())
-            .filter_map(|(index, (_, line))| Some(Reverse((*line.next()?, index))));
+        let lines = Vec::from_iter(lines.filter_map(|(asked, jobs)| {
+            let first = match (*jobs.get_min()?, from) {
+                (first, Some(from)) if first < from => *jobs.get_next(&from)?,
+                (first, _) => first,
+            };
+            Some(Line {
+                asked,
+                jobs,
+                first,
+                rest: None,
+            })
+        }));
+        let heads = lines
+            .iter()
+            .enumerate()
+            .map(|(index, line)| Reverse((line.first, index)));
         Self {
             heads: heads.collect(),
             lines,
@@ -49,12 +68,18 @@ impl<'s> Turns<'s> {
 
     /// What the jobs of a line ask for.
     pub fn asked(&self, line: usize) -> &'s Asked {
-        self.lines[line].0
+        self.lines[line].asked
     }
 
     /// The next job of a line may have its turn.
     pub fn move_up(&mut self, line: usize) {
-        if let Some(next) = self.lines[line].1.next() {
+        let Line {
+            jobs, first, rest, ..
+        } = &mut self.lines[line];
+        let rest = rest.get_or_insert_with(|| {
+            Box::new(jobs.range((Bound::Excluded(*first), Bound::Unbounded)))
+        });
+        if let Some(next) = rest.next() {
             self.heads.push(Reverse((*next, line)));
         }
     }

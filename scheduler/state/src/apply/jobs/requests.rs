@@ -79,17 +79,13 @@ impl Transition<'_> {
 
     /// A node has joined or changed, so a layout that no nodes could hold may have a size now.
     pub(in crate::apply) fn resize_layouts(&mut self) {
-        let is_stuck = |spec: &JobSpec| {
-            spec.requested.is_some()
-                && spec.groups.iter().any(|group| group.layout.is_some())
-                && can_ever_fit(self.state, spec).is_err()
-        };
-        let lines = self
-            .state
-            .lines
-            .iter()
-            .filter(|(asked, _)| is_stuck(asked.spec()));
-        for id in Vec::from_iter(lines.flat_map(|(_, line)| line).map(|key| key.job)) {
+        let lines = self.state.lines.iter().filter(|(asked, _)| {
+            asked.has_layout() && can_ever_fit(self.state, asked.spec()).is_err()
+        });
+        let mut ids = Vec::from_iter(lines.flat_map(|(_, line)| line).map(|key| key.job));
+        // The order of lines may differ between binaries.
+        ids.sort_unstable();
+        for id in ids {
             let array = self.state.job(id).and_then(|job| job.parent());
             array
                 .into_iter()
