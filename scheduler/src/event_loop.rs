@@ -35,6 +35,8 @@ use crate::snapshots;
 const MAX_BATCH: usize = 4_096;
 /// Callers who have given up are forgotten, and the masters' clocks looked at, this often.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// So many events within this time are a burst of writes, to which large reads give way.
+const BURST: (u64, Duration) = (100, Duration::from_millis(100));
 /// How long a stopping leader tries to hand over.
 const HAND_OVER: Duration = Duration::from_millis(1_500);
 
@@ -80,6 +82,8 @@ pub(crate) struct EventLoop {
     certificates: Certificates,
     stopping_since: Option<Instant>,
     disk_hangs: bool,
+    /// The number of the next event when they were last counted, and when that was.
+    counted: (u64, Instant),
     end: Option<End>,
     watchdog: Watchdog,
 }
@@ -107,6 +111,7 @@ impl EventLoop {
             certificates: Certificates::default(),
             stopping_since: None,
             disk_hangs: false,
+            counted: (0, Instant::now()),
             end: None,
             watchdog: Watchdog::of_service_manager(),
         }
@@ -228,12 +233,26 @@ impl EventLoop {
         self.watchdog.turned();
         self.out.planning.watch(now);
         self.watch_disk();
+        self.watch_writes(now);
         if let Some(since) = self.stopping_since
             && (!self.replica.is_serving()
                 || self.is_alone()
                 || now.duration_since(since) > HAND_OVER)
         {
             self.end = Some(End::Stopped);
+        }
+    }
+
+    fn watch_writes(&mut self, now: Instant) {
+        let (before, since) = self.counted;
+        if now.duration_since(since) >= BURST.1 {
+            let next = self.replica.state().next_event;
+            self.out
+                .shared
+                .readers
+                .is_bursting
+                .store(next >= before + BURST.0, Ordering::Relaxed);
+            self.counted = (next, now);
         }
     }
 

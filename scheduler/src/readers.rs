@@ -5,9 +5,10 @@
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_api::Response;
 use berth_replica::{Cost, HistoryLookup, PeerMessage, Read};
@@ -27,6 +28,10 @@ const MAX_THREADS: usize = 4;
 /// On a busy core, these leave a lane a quarter and a tenth of the time.
 const SMALL_NICENESS: i32 = 5;
 const LARGE_NICENESS: i32 = 10;
+/// During a burst of writes on a small machine, a large read is followed by a pause of so many times its duration, up to a limit.
+/// Niceness is not enough there: the lane gets a core of its own, and sending its answers takes from the others.
+const PAUSE_FACTOR: u32 = 3;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -34,15 +39,20 @@ type Work = Box<dyn FnOnce() + Send>;
 struct Lane(SyncSender<Work>);
 
 impl Lane {
-    fn start(name: &str, niceness: i32) -> std::io::Result<Self> {
+    fn start(
+        name: &str,
+        niceness: i32,
+        is_bursting: Option<Arc<AtomicBool>>,
+    ) -> std::io::Result<Self> {
         let (sender, queue) = sync_channel(QUEUE);
         let queue = Arc::new(Mutex::new(queue));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         for _ in 0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS) {
             let queue = Arc::clone(&queue);
+            let pauses = is_bursting.clone().filter(|_| cores < CORES_PER_THREAD);
             std::thread::Builder::new()
                 .name(name.into())
-                .spawn(move || serve(&queue, niceness))?;
+                .spawn(move || serve(&queue, niceness, pauses.as_deref()))?;
         }
         Ok(Self(sender))
     }
@@ -69,12 +79,16 @@ impl Lane {
     }
 }
 
-fn serve(queue: &Mutex<Receiver<Work>>, niceness: i32) {
+fn serve(queue: &Mutex<Receiver<Work>>, niceness: i32, pauses: Option<&AtomicBool>) {
     // On Linux this concerns the calling thread alone.
     let _ = rustix::process::nice(niceness);
     let next = || lock(queue).recv();
     while let Ok(work) = next() {
+        let began = Instant::now();
         let _ = catch_unwind(AssertUnwindSafe(work));
+        if pauses.is_some_and(|pauses| pauses.load(Ordering::Relaxed)) {
+            std::thread::sleep(MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR));
+        }
     }
 }
 
@@ -95,6 +109,8 @@ pub(crate) struct Readers {
     small: Lane,
     large: Lane,
     history: Lane,
+    /// Set by the event loop during a burst of writes.
+    pub(crate) is_bursting: Arc<AtomicBool>,
     timeout: Duration,
     runtime: Handle,
     /// Calls of other masters that are being answered. They repeat a call that takes long.
@@ -103,10 +119,12 @@ pub(crate) struct Readers {
 
 impl Readers {
     pub(crate) fn start(timeout: Duration) -> std::io::Result<Arc<Self>> {
+        let is_bursting = Arc::default();
         Ok(Arc::new(Self {
-            small: Lane::start("berth-read", SMALL_NICENESS)?,
-            large: Lane::start("berth-list", LARGE_NICENESS)?,
-            history: Lane::start("berth-search", LARGE_NICENESS)?,
+            small: Lane::start("berth-read", SMALL_NICENESS, None)?,
+            large: Lane::start("berth-list", LARGE_NICENESS, Some(Arc::clone(&is_bursting)))?,
+            history: Lane::start("berth-search", LARGE_NICENESS, None)?,
+            is_bursting,
             timeout,
             runtime: Handle::current(),
             forwarded: Mutex::default(),
