@@ -12,7 +12,7 @@ pub(super) use berth_slurm::show::squeue::Detail;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{self, accounts, json, rows::rows};
 use berth_slurm::{Refusal, refusals};
-use berth_types::{ErrorKind, JobFilter, JobId, JobView, MAX_PAGE};
+use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
 use super::host::Host;
 use super::{Done, Stop, print, read, refuse};
@@ -43,7 +43,14 @@ async fn listing(
         ..JobFilter::default()
     };
     if selection.named.is_empty() {
+        // Over a period, a job may have been running that is not any more.
+        let is_placed = since_ms.is_none() && selection.states == ["RUNNING"];
         let filter = JobFilter {
+            states: if is_placed {
+                JobState::PLACED.into()
+            } else {
+                Vec::new()
+            },
             user: selection.only("UserName"),
             queue: selection.only("Partition"),
             elements: true,
@@ -197,7 +204,8 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
     let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
     let detail = show::squeue::detail(options, &selection);
     let text = async || {
-        let has_ended = !selection.states.is_empty() || options.has("json");
+        let has_ended =
+            selection.states.iter().any(|state| *state != "RUNNING") || options.has("json");
         let Listing { jobs, briefs } = listing(
             host,
             &selection,
