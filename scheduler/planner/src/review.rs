@@ -8,7 +8,7 @@
 //!
 //! On a small cluster all this takes little, and the round does it.
 
-use berth_state::{Job, Table};
+use berth_state::{Job, Notes, Table};
 use berth_types::JobId;
 
 use crate::policy::{Approval, Duty, Policy, Proposal, ProposedBundle, View};
@@ -196,6 +196,12 @@ impl Reviewer {
             planner: Planner::new(),
             series: None,
         }
+    }
+
+    /// Lets go of the last view, whose jobs may have ended long ago. The next review begins anew.
+    pub fn forget(&mut self) {
+        (self.planner, self.series) = (Planner::new(), None);
+        self.policy.recall(&Notes::default());
     }
 
     /// Takes time in proportion to the cluster's size.

@@ -48,15 +48,7 @@ impl<'a> Round<'a> {
         if is_over_limit || self.held_back(job, shape, self.leeway(job)).is_some() {
             return self.on_held_back(job, shape);
         }
-        let failed = &mut self.memos[shape.index()].failed;
-        if self.shapes.len() > MANY_SHAPES
-            && failed.is_empty()
-            && self
-                .most_memory
-                .rules_out(&self.capacity, self.shapes.get(shape), &mut self.checks)
-        {
-            failed.push(Leeway::ALL);
-        }
+        self.rule_out_by_memory(shape);
         let request = &request.within(&job.spec, headroom);
         let (mut leeway, mut found) = self.look(job, shape, request);
         if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
@@ -88,6 +80,18 @@ impl<'a> Round<'a> {
                 self.on_blocked(job, shape, backfill);
             }
             Err(Refused) => self.plan.stats.refused += 1,
+        }
+    }
+
+    fn rule_out_by_memory(&mut self, shape: ShapeId) {
+        let failed = &mut self.memos[shape.index()].failed;
+        if self.shapes.len() > MANY_SHAPES
+            && failed.is_empty()
+            && self
+                .most_memory
+                .rules_out(&self.capacity, self.shapes.get(shape), &mut self.checks)
+        {
+            failed.push(Leeway::ALL);
         }
     }
 

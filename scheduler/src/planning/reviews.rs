@@ -11,6 +11,8 @@ use tracing::{debug, error};
 /// Pause after a review: at least so long, and so many times its CPU time.
 const LEAST_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_FACTOR: u32 = 3;
+/// After so long without a request, the cluster is small again or another master leads.
+const IDLE: Duration = Duration::from_secs(60);
 /// Rounds and Raft go first where cores are scarce.
 const NICENESS: i32 = 10;
 
@@ -30,7 +32,10 @@ impl Reviews {
             .spawn(move || {
                 // On Linux, this concerns the calling thread alone.
                 let _ = rustix::process::nice(NICENESS);
-                for request in incoming {
+                while let Ok(request) = incoming.recv_timeout(IDLE).or_else(|_| {
+                    reviewer.forget();
+                    incoming.recv()
+                }) {
                     let began = cpu_time();
                     match catch_unwind(AssertUnwindSafe(|| reviewer.review(request, &limits))) {
                         Ok(review) => _ = sender.send(review),
