@@ -150,7 +150,7 @@ test("filters are in the address, and keys reach a job", async () => {
   await page.reload();
   await until("both ranks are found", async () => (await page.getByRole("log").innerText()) === "a needle\na needle");
   await page.keyboard.press("1");
-  await page.locator("canvas").focus();
+  await page.getByLabel("Arrow keys select a GPU").focus();
   await page.keyboard.press("ArrowDown");
   await sees("gpu-01 GPU 0");
   const [task] = (await json("job", ids.gang)).current_attempt.tasks;
