@@ -20,7 +20,7 @@ export PYTHONDONTWRITEBYTECODE := 1
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
 .PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image kubernetes-tests
+.PHONY: train bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image kubernetes-tests
 .PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
 .PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
 .PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
@@ -48,6 +48,12 @@ demo: prerequisites ## train on real data while a leader and an agent are killed
 	@$(MAKE) $(STAMP) & $(CARGO) build --locked --profile quick $(DEMO); wait $$!
 	@PATH="$(CURDIR)/$(VENV)/bin:$$PATH" VIRTUAL_ENV="$(CURDIR)/$(VENV)" "$${CARGO_TARGET_DIR:-target}/quick/demo"
 	@echo "$$(($$(date +%s) - $(BEGAN))) s in all, building included"
+
+train: libtorch ## train the placement network by PPO on built-in workloads, and compare it with the baselines; SEED=N
+	@$(CARGO) build --locked --release -p berth-train --features torch
+	@train="$${CARGO_TARGET_DIR:-target}/release/berth-train"; out="$${CARGO_TARGET_DIR:-target}/train"; seed=$(or $(SEED),0); \
+	$$train ppo --placement --out "$$out" --seed $$seed --generations 30; \
+	$$train evaluate --suite built-in --artifact "$$out/weights-$$seed.safetensors"
 
 # Before `make test`, which has the fast tests too, `make check FAST=` leaves them out.
 FAST := fast-tests

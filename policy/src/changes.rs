@@ -29,6 +29,8 @@ pub(crate) enum Change<'a> {
     Reported(&'a Job),
     /// It is gone, after it has run for so long. That is not known of one that ended while another master led.
     Ended(&'a Job, Option<u64>),
+    /// Before `Ended`: it has completed after so long, in the very attempt that this record has.
+    Completed(&'a Job, u64),
 }
 
 /// What the events between two views say of a job.
@@ -36,6 +38,7 @@ pub(crate) enum Change<'a> {
 struct Seen {
     started_ms: Option<u64>,
     ended_ms: Option<u64>,
+    has_completed: bool,
 }
 
 impl Changes {
@@ -44,16 +47,23 @@ impl Changes {
         let jobs = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
         let seen = self.read_events(view);
         for item in jobs.diff(&view.state.jobs) {
-            tell(match item {
+            let change = match item {
                 DiffItem::Update { old, new } if has_only_reported(old.1, new.1) => {
                     Change::Reported(new.1)
                 }
                 DiffItem::Add(_, job) | DiffItem::Update { new: (_, job), .. } => Change::Is(job),
                 DiffItem::Remove(id, job) => {
-                    let ran_ms = seen.get(id).and_then(|seen| ran_ms(job, seen));
-                    Change::Ended(job, ran_ms.filter(|ran_ms| *ran_ms > 0))
+                    let seen = seen.get(id).copied().unwrap_or_default();
+                    let ran_ms = ran_ms(job, &seen).filter(|ran_ms| *ran_ms > 0);
+                    if let Some(ran_ms) =
+                        ran_ms.filter(|_| seen.has_completed && seen.started_ms.is_none())
+                    {
+                        tell(Change::Completed(job, ran_ms));
+                    }
+                    Change::Ended(job, ran_ms)
                 }
-            });
+            };
+            tell(change);
         }
     }
 
@@ -69,12 +79,14 @@ impl Changes {
                     started_ms.get_or_insert(event.at_ms);
                 }
                 Some(
-                    JobEvent::Completed
+                    end @ (JobEvent::Completed
                     | JobEvent::Failed
                     | JobEvent::Cancelled
-                    | JobEvent::TimedOut,
+                    | JobEvent::TimedOut),
                 ) => {
-                    seen.entry(job).or_default().ended_ms = Some(event.at_ms);
+                    let seen = seen.entry(job).or_default();
+                    (seen.ended_ms, seen.has_completed) =
+                        (Some(event.at_ms), end == JobEvent::Completed);
                 }
                 Some(JobEvent::Importing) | None => {}
             }

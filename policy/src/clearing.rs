@@ -3,7 +3,9 @@
 
 use berth_planner::Job;
 use berth_planner::policy::View;
-use berth_planner::{Capacity, Leeway, Placed, ShapeId, Shapes, largest, place};
+use berth_planner::{
+    Capacity, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Suspects, largest, place,
+};
 use berth_types::{NodeId, TaskPhase, TaskPlacement};
 
 /// Most running jobs considered for one start. A start that needs more of them gone waits.
@@ -83,6 +85,25 @@ impl<'v> Scratch<'v> {
             evicted: Vec::new(),
             placed,
         })
+    }
+
+    /// The alternatives to the tightest fit.
+    pub(crate) fn offers(
+        &mut self,
+        view: &View,
+        job: &Job,
+        shape: ShapeId,
+        tightest: Placed,
+        suspects: &Suspects,
+    ) -> Offers {
+        let search = OfferSearch {
+            capacity: &mut self.capacity,
+            state: &view.state,
+            job,
+            leeway: Leeway::ALL,
+            checks: &mut self.checks,
+        };
+        search.run(self.shapes.get(shape), tightest, suspects)
     }
 
     /// True if a request is known not to fit.

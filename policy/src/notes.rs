@@ -60,6 +60,27 @@ impl<V: Default + Serialize + DeserializeOwned, const MOST: usize> Memory<V, MOS
         self.all.get(&key).map(|(_, value)| value)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn has_news(&self) -> bool {
+        !self.unwritten.is_empty()
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
+        self.all.values().map(|(_, value)| value)
+    }
+
+    /// The entries that were changed last, the newest first.
+    pub(crate) fn newest(&self, most: usize) -> impl Iterator<Item = (u64, &V)> {
+        let mut all = Vec::from_iter(&self.all);
+        all.sort_unstable_by_key(|(_, (number, _))| std::cmp::Reverse(*number));
+        all.into_iter()
+            .take(most)
+            .map(|(key, (_, value))| (*key, value))
+    }
+
     pub(crate) fn change(&mut self, key: u64) -> &mut V {
         if self.all.len() >= MOST {
             let mut changed =

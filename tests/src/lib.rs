@@ -30,6 +30,7 @@ pub mod scenario;
 pub mod scratch;
 pub mod spec;
 pub mod streams;
+pub mod throttling;
 
 pub use berth_testkit::wait;
 pub use client::Client;

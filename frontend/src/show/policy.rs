@@ -1,7 +1,9 @@
 //! The learned policy: its mode, its artifacts, and what it makes of a job.
 
+use berth_types::units::counted;
 use berth_types::{
-    PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyTally, PolicyView,
+    PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyTally,
+    PolicyView,
 };
 use serde_json::{Value, json};
 
@@ -10,6 +12,8 @@ use super::time::rfc3339;
 
 /// Digits of a hash that people compare.
 const SHORT_HASH: usize = 12;
+/// Days of prediction errors in the table. The JSON has all.
+const SHOWN_DAYS: usize = 7;
 
 /// Which policy decides, and what came of the learned one.
 pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
@@ -48,6 +52,7 @@ pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
         ),
     ]);
     text.push_str(&tally_text(screen, p));
+    text.push_str(&placement_text(screen, &p.placement));
     View {
         text,
         value: json!({
@@ -74,9 +79,84 @@ pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
             "jobs": tally.jobs,
             "differing": tally.differing,
             "regret": tally.regret,
+            "speeds": p.placement.speeds,
+            "degraded": p.placement.degraded,
+            "runtime_errors": runtime_errors(&p.placement),
         }),
         names: vec![p.stage.mode.name().to_owned()],
     }
+}
+
+fn runtime_errors(report: &PlacementReport) -> Vec<Value> {
+    let days = report.runtime_errors.iter();
+    days.map(|day| json!({ "day": date(day.day_ms), "jobs": day.jobs, "factor": day.factor }))
+        .collect()
+}
+
+fn date(ms: u64) -> String {
+    rfc3339(ms).split('T').next().unwrap_or_default().to_owned()
+}
+
+/// What has been measured for placement, as up to three tables.
+fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
+    let mut text = String::new();
+    let mut table = |headings: &[&str], rows: Vec<Vec<String>>, numbers: &[&str]| {
+        if !rows.is_empty() {
+            text.push('\n');
+            text.push_str(&screen.table(headings, rows.into_iter(), numbers));
+        }
+    };
+    let speeds = report.speeds.iter().map(|row| {
+        let source = match row.runs {
+            0 => "estimate".to_owned(),
+            runs => counted(runs, "run"),
+        };
+        let (speed, error) = (
+            format!("{:.2}", row.speed),
+            format!("±{:.0}%", 100.0 * row.log_sd),
+        );
+        vec![
+            row.family.clone(),
+            row.gpu_model.clone(),
+            speed,
+            error,
+            source,
+        ]
+    });
+    table(
+        &["FAMILY", "GPU MODEL", "SPEED", "ERROR", "SOURCE"],
+        speeds.collect(),
+        &["SPEED", "ERROR"],
+    );
+    let degraded = report.degraded.iter().map(|row| {
+        let gpu = row
+            .gpu
+            .map_or_else(|| "all".to_owned(), |gpu| gpu.to_string());
+        let (speed, faults) = (
+            format!("{:.2}", row.speed),
+            format!("{:.2}", row.faults_per_month),
+        );
+        vec![row.node.clone(), gpu, speed, faults, row.evidence.clone()]
+    });
+    table(
+        &["AVOIDED NODE", "GPU", "SPEED", "FAULTS/MONTH", "EVIDENCE"],
+        degraded.collect(),
+        &["SPEED", "FAULTS/MONTH"],
+    );
+    let days = &report.runtime_errors[report.runtime_errors.len().saturating_sub(SHOWN_DAYS)..];
+    let days = days.iter().map(|day| {
+        vec![
+            date(day.day_ms),
+            day.jobs.to_string(),
+            format!("factor {:.1}", day.factor),
+        ]
+    });
+    table(
+        &["DAY", "JOBS", "RUNTIME PREDICTION ERROR"],
+        days.collect(),
+        &["JOBS"],
+    );
+    text
 }
 
 /// When the rollout was changed last, by whom and why; empty if it never was.

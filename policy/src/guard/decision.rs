@@ -124,7 +124,11 @@ pub(super) fn consider<'v>(
     );
     (is_due || learned.has_sized()).then_some(())?;
     let examined = learned.examine(asked.view, order, is_free)?;
-    let mut numbers = examined.scores.iter().chain(learned.order_weights());
+    let mut numbers = examined
+        .scores
+        .iter()
+        .chain(learned.order_weights())
+        .chain(learned.placement_weights());
     let fallback = match card {
         None => Some(Fallback::Artifact),
         _ if asked.since(began_ms) > asked.deadline_ms => Some(Fallback::Deadline),

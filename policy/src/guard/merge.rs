@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use std::sync::Arc;
+
 use berth_planner::policy::{Action, Proposal, ProposedBundle, Rest, View};
+use berth_planner::{Choice, Job, Offers, Placer, Suspects};
 use berth_types::{Canary, JobId};
 
 /// What the learned policy wants for the jobs that the canary covers, and the configured one for all others. Both keep their
@@ -17,6 +20,14 @@ pub(super) fn merged(
         let job = view.state.jobs.get(id);
         job.is_some_and(|job| canary.covers(*id, &job.spec.queue))
     };
+    let placer = learned.placer.clone().map(|learned| {
+        let (canary, configured) = (canary.clone(), configured.placer.clone());
+        Arc::new(SplitPlacer {
+            canary,
+            learned,
+            configured,
+        }) as Arc<dyn Placer>
+    });
     let mut resizes = configured.resizes;
     resizes.retain(|bundle| !jobs_of(bundle).any(|id| covers(&id)));
     resizes.extend(
@@ -40,7 +51,35 @@ pub(super) fn merged(
         rest: Rest::Nothing,
         sizes_jobs: true,
         resizes,
+        placer: placer.or(configured.placer),
         ..configured
+    }
+}
+
+/// Each policy places its own jobs.
+#[derive(Debug)]
+struct SplitPlacer {
+    canary: Canary,
+    learned: Arc<dyn Placer>,
+    configured: Option<Arc<dyn Placer>>,
+}
+
+impl Placer for SplitPlacer {
+    fn suspects(&self) -> &Suspects {
+        self.learned.suspects()
+    }
+
+    fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice {
+        match &self.configured {
+            _ if self.canary.covers(job.id, &job.spec.queue) => {
+                self.learned.choose(view, job, offers, explain)
+            }
+            Some(configured) => configured.choose(view, job, offers, explain),
+            None => Choice {
+                placement: offers.without_placer(),
+                ..Choice::default()
+            },
+        }
     }
 }
 

@@ -21,8 +21,9 @@ use super::usual::Usual;
 const MAX_BYTES: usize = 2 << 20;
 /// Name of the metadata's entry.
 const CARD: &str = "card";
-/// Before the names of the tensors for the order.
+/// Before the names of the tensors for the order, and for placement.
 const ORDER: &str = "order.";
+const PLACEMENT: &str = "placement.";
 
 /// What has to be known of a network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -50,6 +51,8 @@ pub struct Artifact {
     pub network: Network,
     /// For the order.
     pub order: Network,
+    /// For placement.
+    pub placement: Network,
     /// The weights of services that have their own, by `USER/NAME`. Leaders read them from the file.
     pub scalers: BTreeMap<String, Vec<f32>>,
 }
@@ -107,22 +110,26 @@ impl Artifact {
             },
             network: Network::zeros(COUNT),
             order: Network::zeros(super::urgency::COUNT),
+            placement: Network::zeros(super::placement::features::COUNT),
             scalers: BTreeMap::new(),
         }
     }
 
-    /// A network for the order that has nothing in it is left out, so that such a file is what it was before there was one.
+    /// A network for the order or for placement that has nothing in it is left out, so that such a file is what it was before there was one.
     fn tensors(&self) -> Vec<(String, Vec<usize>, &[f32])> {
-        let order = Some((ORDER, &self.order)).filter(|(_, order)| !order.is_zero());
-        let tensors =
-            [("", &self.network)]
-                .into_iter()
-                .chain(order)
-                .flat_map(|(prefix, network)| {
-                    network
-                        .tensors()
-                        .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
-                });
+        let optional = [(ORDER, &self.order), (PLACEMENT, &self.placement)];
+        let tensors = [("", &self.network)]
+            .into_iter()
+            .chain(
+                optional
+                    .into_iter()
+                    .filter(|(_, network)| !network.is_zero()),
+            )
+            .flat_map(|(prefix, network)| {
+                network
+                    .tensors()
+                    .map(|(name, shape, values)| (format!("{prefix}{name}"), shape, values))
+            });
         let scalers = (self.scalers.iter())
             .map(|(name, weights)| (format!("{SCALER}{name}"), vec![weights.len()], &weights[..]));
         tensors.chain(scalers).collect()
@@ -196,8 +203,13 @@ impl Artifact {
             ..Self::untrained()
         };
         fill(&mut artifact.network, "", &tensors).map_err(unreadable)?;
-        if tensors.names().iter().any(|name| name.starts_with(ORDER)) {
-            fill(&mut artifact.order, ORDER, &tensors).map_err(unreadable)?;
+        for (prefix, network) in [
+            (ORDER, &mut artifact.order),
+            (PLACEMENT, &mut artifact.placement),
+        ] {
+            if tensors.names().iter().any(|name| name.starts_with(prefix)) {
+                fill(network, prefix, &tensors).map_err(unreadable)?;
+            }
         }
         for (name, tensor) in tensors.iter() {
             let weights = tensor
@@ -259,6 +271,7 @@ mod tests {
             }
         }
         artifact.order.linear[3] = 0.5;
+        artifact.placement.linear[1] = -0.5;
         artifact.scalers.insert("ada/chat".into(), vec![0.25; 3]);
         artifact.card.recipe = "berth-train \"train\"".into();
         artifact

@@ -11,6 +11,7 @@ use imbl::ordmap::DiffItem;
 
 use super::durations::{Durations, Forecast, Kind, Left, span, start_of};
 use super::families::Families;
+use super::placement::Knowledge;
 use super::timers::Timers;
 use super::turn::Turn;
 use super::victims::Victims;
@@ -43,6 +44,8 @@ struct Entry {
     is_new: bool,
     /// Since when it does; afterwards, how long it has.
     wait_ms: u64,
+    /// Its median runtime, as predicted before any of it was counted; 0 until then.
+    predicted_s: f32,
 }
 
 /// Follows the views.
@@ -51,6 +54,7 @@ pub(super) struct Backlog {
     changes: Changes,
     pub(super) durations: Durations,
     pub(super) families: Families,
+    pub(super) placement: Knowledge,
     entries: BTreeMap<JobId, Entry>,
     lines: BTreeMap<Arc<Line>, BTreeSet<JobId>>,
     pub(super) duty: Duty,
@@ -95,6 +99,7 @@ fn is_sized(job: &Job, view: &View) -> bool {
 
 impl Backlog {
     pub(super) fn observe(&mut self, view: &View) {
+        self.placement.observe(view);
         let mut changes = std::mem::take(&mut self.changes);
         changes.observe(view, |change| match change {
             // Arrays and services have no places of their own.
@@ -102,16 +107,17 @@ impl Backlog {
                 if job.spec.array.is_some() || job.service.is_some() => {}
             // The most frequent change. Timers see to the rest.
             Change::Reported(job) => {
-                self.families.update(job, view);
+                self.measure(job, view);
                 self.victims.on_report(job.id);
             }
             Change::Is(job) => {
-                self.families.update(job, view);
+                self.measure(job, view);
                 self.update(job, view);
             }
+            Change::Completed(job, ran_ms) => self.placement.on_completed(job, view, ran_ms),
             Change::Ended(job, ran_ms) => {
                 self.families.ended(job, ran_ms, view);
-                self.remove(job, ran_ms.filter(|_| job.replica.is_none()));
+                self.remove(job, ran_ms.filter(|_| job.replica.is_none()), view.now_ms);
             }
         });
         self.changes = changes;
@@ -136,16 +142,19 @@ impl Backlog {
         }
     }
 
+    fn measure(&mut self, job: &Job, view: &View) {
+        if let Some(steps_per_s) = self.families.update(job, view) {
+            self.placement.on_step_rate(job, view, steps_per_s);
+        }
+    }
+
     /// Begins anew with the next view, and keeps what it has learned.
     pub(super) fn forget_jobs(&mut self) {
         self.families.forget_jobs();
-        let (durations, families) = (
-            std::mem::take(&mut self.durations),
-            std::mem::take(&mut self.families),
-        );
         *self = Self {
-            durations,
-            families,
+            durations: std::mem::take(&mut self.durations),
+            families: std::mem::take(&mut self.families),
+            placement: std::mem::take(&mut self.placement),
             duty: self.duty,
             ..Self::default()
         };
@@ -173,7 +182,11 @@ impl Backlog {
         let (counted, was_new, mut wait_ms) = before.as_ref().map_or((span, false, 0), |entry| {
             (entry.counted, entry.is_new, entry.wait_ms)
         });
+        let mut predicted_s = before.as_ref().map_or(0.0, |entry| entry.predicted_s);
         if job.replica.is_none() {
+            if counted == 0 && span > 0 {
+                predicted_s = self.predict(&kind);
+            }
             self.durations.passed(&kind, counted..span);
         }
         let is_new = job.is_pending() && job.first_started_ms.is_none();
@@ -203,8 +216,20 @@ impl Backlog {
                 counted: counted.max(span),
                 is_new,
                 wait_ms,
+                predicted_s,
             },
         );
+        self.await_span(job, worked_ms, view.now_ms);
+        self.victims.on_change(job.id, job.attempt.is_some());
+        self.sort(job, view);
+    }
+
+    fn predict(&mut self, kind: &Kind) -> f32 {
+        self.durations.forecast(kind).quantile_s(0, 0.5) as f32
+    }
+
+    fn await_span(&mut self, job: &Job, worked_ms: u64, now_ms: u64) {
+        let span = span(worked_ms);
         self.spans.set(
             job.id,
             job.attempt.as_ref().map(|_| {
@@ -213,11 +238,9 @@ impl Backlog {
                 // With more GPUs than it asks for, it gets there sooner.
                 let speed =
                     duration::held_milligpu(job).div_ceil(duration::asked_milligpu(job).max(1));
-                view.now_ms + left_ms / speed.max(1)
+                now_ms + left_ms / speed.max(1)
             }),
         );
-        self.victims.on_change(job.id, job.attempt.is_some());
-        self.sort(job, view);
     }
 
     /// A job's line, which it may also join.
@@ -275,7 +298,7 @@ impl Backlog {
         }
     }
 
-    fn remove(&mut self, job: &Job, ran_ms: Option<u64>) {
+    fn remove(&mut self, job: &Job, ran_ms: Option<u64>, now_ms: u64) {
         let id = job.id;
         self.sized.remove(&id);
         self.stopping.remove(&id);
@@ -293,7 +316,16 @@ impl Backlog {
         {
             turn.leaves(duration::asked_milligpu(job));
         }
-        if let Some(last) = ran_ms.map(span) {
+        if let Some(ran_ms) = ran_ms {
+            let predicted_s = if entry.counted == 0 {
+                self.predict(&entry.line.kind)
+            } else {
+                entry.predicted_s
+            };
+            if predicted_s > 0.0 {
+                self.durations.judge(predicted_s.into(), ran_ms, now_ms);
+            }
+            let last = span(ran_ms);
             self.durations.passed(&entry.line.kind, entry.counted..last);
             self.durations
                 .ended(&entry.line.kind, last.max(entry.counted));

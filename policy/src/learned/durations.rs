@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 
 use berth_planner::policy::{Note, View};
 use berth_planner::{Job, Notes};
+use berth_types::RuntimeError;
 use serde::{Deserialize, Serialize};
 
 use crate::notes::{Memory, hash};
@@ -18,6 +19,10 @@ use crate::{duration, history};
 /// The subject of its notes.
 const DURATIONS: &str = "durations";
 const ESTIMATES: &str = "estimates";
+const ERRORS: &str = "errors";
+/// Days for which the errors of predictions are kept, each in the place of the one so long before.
+const ERROR_DAYS: u64 = 28;
+const DAY_MS: u64 = 86_400_000;
 /// Most ended jobs by which a user's estimates are judged; older ones fade.
 const ESTIMATES_MEMORY: f32 = 20.0;
 /// The level of a [`Kind`] that is its user.
@@ -93,6 +98,8 @@ pub(super) struct Durations {
     forecasts: BTreeMap<Kind, Box<Forecast>>,
     /// By user, whatever their jobs are called: how many have ended with an `expected`, and by how many spans they have overrun it in all.
     overruns: Memory<(f32, f32), MAX_KINDS>,
+    /// The day's number, the jobs that ended on it, and the sum of the absolute logarithms of their prediction errors.
+    errors: Memory<(u64, u32, f64), 64>,
     ends: u64,
 }
 
@@ -181,6 +188,30 @@ impl Durations {
         }
     }
 
+    /// A job has ended whose median runtime was predicted before it started.
+    pub(super) fn judge(&mut self, predicted_s: f64, ran_ms: u64, now_ms: u64) {
+        let today = now_ms / DAY_MS;
+        let errors = self.errors.change(today % ERROR_DAYS);
+        if errors.0 != today {
+            *errors = (today, 0, 0.0);
+        }
+        errors.1 += 1;
+        errors.2 += (predicted_s.max(FIRST_S) / (ran_ms as f64 / 1000.0).max(FIRST_S))
+            .ln()
+            .abs();
+    }
+
+    /// How far predictions were off on the last days on which jobs ended.
+    pub(super) fn errors(&self) -> Vec<RuntimeError> {
+        let mut days = Vec::from_iter(self.errors.values().map(|&(day, jobs, sum)| RuntimeError {
+            day_ms: day * DAY_MS,
+            jobs,
+            factor: (sum / f64::from(jobs.max(1))).exp(),
+        }));
+        days.sort_by_key(|day| day.day_ms);
+        days
+    }
+
     /// By how many spans the jobs of this kind's user outlast their `expected`. Early ends earn nothing: many are crashes.
     fn overrun(&self, kind: &Kind) -> u8 {
         self.overruns
@@ -203,11 +234,13 @@ impl Durations {
     pub(super) fn note(&mut self, news: &mut Vec<Note>) {
         self.tables.note(DURATIONS, news);
         self.overruns.note(ESTIMATES, news);
+        self.errors.note(ERRORS, news);
     }
 
     pub(super) fn recall(&mut self, notes: &Notes) {
         self.tables.recall(DURATIONS, notes);
         self.overruns.recall(ESTIMATES, notes);
+        self.errors.recall(ERRORS, notes);
         self.forecasts.clear();
     }
 

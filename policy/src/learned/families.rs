@@ -60,6 +60,8 @@ struct Watch {
     steps_per_s: Option<f64>,
     /// Its use counts for its family already.
     is_counted: bool,
+    /// Its step rate in this setting has been passed on.
+    is_rated: bool,
     /// The share of its speed that it has beside its neighbour, once that is measured.
     speed: Option<f64>,
 }
@@ -123,14 +125,12 @@ impl Family {
 }
 
 impl Families {
-    pub(super) fn update(&mut self, job: &Job, view: &View) {
-        let Some(attempt) = job
+    /// Returns the job's steps per second, when those are first measured in an attempt that has its GPUs to itself.
+    pub(super) fn update(&mut self, job: &Job, view: &View) -> Option<f64> {
+        let attempt = job
             .attempt
             .as_ref()
-            .filter(|a| a.usage.is_some() || job.progress.is_some())
-        else {
-            return;
-        };
+            .filter(|a| a.usage.is_some() || job.progress.is_some())?;
         let mut watch = self.watches.remove(&job.id).unwrap_or_else(|| {
             let (family, key) = keys(job);
             Watch {
@@ -146,7 +146,7 @@ impl Families {
         let setting = (attempt.epoch, neighbour.map(|other| other.id));
         if std::mem::replace(&mut watch.setting, setting) != setting {
             (watch.first_steps, watch.first_usage, watch.speed) = (None, usage, None);
-            watch.newest = job.progress.as_deref().copied();
+            (watch.newest, watch.is_rated) = (job.progress.as_deref().copied(), false);
         }
         if !watch.is_counted && is_settled(&usage, job) {
             watch.is_counted = true;
@@ -177,7 +177,10 @@ impl Families {
                 }
             }
         }
+        let is_news =
+            neighbour.is_none() && rate.is_some() && !std::mem::replace(&mut watch.is_rated, true);
         self.watches.insert(job.id, watch);
+        rate.filter(|_| is_news)
     }
 
     /// Kernels take turns, so what the GPU has done less than both would have alone, they have lost.
@@ -262,6 +265,18 @@ impl Families {
             utilisation,
             mem_bytes,
         })
+    }
+
+    /// The most memory that a job or its family has used on one GPU.
+    pub(super) fn peak_bytes(&self, job: &Job) -> Option<f64> {
+        let usual = self.known.get(keys(job).1).and_then(|known| known.gpu);
+        let own = job
+            .past
+            .iter()
+            .filter_map(|past| Some(past.usage.as_ref()?.gpu_mem_peak_bytes as f64));
+        own.chain(usual.map(|(_, peak)| peak))
+            .reduce(f64::max)
+            .filter(|peak| *peak > 0.0)
     }
 
     /// The shares of their speeds that two jobs would keep on a GPU with so much memory; `None` if they do not both fit.

@@ -6,8 +6,10 @@
 //! The second gives elastic jobs, and those that report their speed, their sizes and GPU models: [`flow`](crate::flow) says what every
 //! configuration is worth.
 //!
-//! Each part has a [`network`] that was trained in the twin. One scores jobs ([`urgency`]), the other configurations ([`features`]); an
-//! urgency or a worth is multiplied by e to the power of the score. Their last layers begin at zero, so that the rules alone decide then.
+//! Where GPUs differ, [`placement`] chooses those of each start.
+//!
+//! Three [`network`]s were trained in the simulator. They score jobs ([`urgency`]), configurations ([`features`]) and placements; an
+//! urgency, a worth or a speed is multiplied by e to the power of the score. Their last layers begin at zero, so that the rules alone decide then.
 //! [`artifact`] is the file that they come in. They are trained by `berth-train`.
 
 pub mod artifact;
@@ -18,6 +20,7 @@ mod families;
 pub mod features;
 pub mod network;
 mod order;
+pub mod placement;
 mod ranking;
 mod starts;
 mod timers;
@@ -30,13 +33,14 @@ use berth_planner::policy::{
     Action, Backfill, ByPriority, Duty, Foreseen, Note, Policy, Proposal, ProposedBundle, Rest,
     View,
 };
-use berth_planner::{CapacityCache, Job, JobIndex, Notes};
+use berth_planner::{CapacityCache, Job, JobIndex, Notes, Placer};
 use berth_types::{JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
 pub use artifact::{Artifact, ArtifactError, Card};
 pub use network::Network;
 pub use order::Order;
+pub use placement::Placement;
 pub use usual::Usual;
 
 use crate::fleet::Fleet;
@@ -50,6 +54,7 @@ pub(crate) use order::Weighed;
 use ranking::Ranking;
 use starts::Starts;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use urgency::Scales;
 
 /// The artifact that comes with the program.
@@ -73,14 +78,19 @@ pub struct Learned {
     has_stale_sizes: bool,
     network: Network,
     order_network: Network,
+    placement_network: Network,
+    /// How whole GPUs are placed.
+    pub placement: Placement,
+    /// What the features of a placement count, and when that was found.
+    placement_weights: ([f32; placement::features::COUNT], Option<u64>),
     scales: Scales,
     /// When their weights were found.
     weighed_ms: Option<u64>,
     starts: Starts,
     /// Those that the newest round has started.
     started: BTreeSet<JobId>,
-    /// For sizes, and for the order.
-    pub probes: [Probe; 2],
+    /// For sizes, for the order, and for placement.
+    pub probes: [Probe; 3],
 }
 
 /// Where a trainer reaches into one of the networks.
@@ -134,6 +144,9 @@ impl Learned {
             had_sized: false,
             network,
             order_network: Network::zeros(urgency::COUNT),
+            placement_network: Network::zeros(placement::features::COUNT),
+            placement: Placement::default(),
+            placement_weights: Default::default(),
             scales: Scales::default(),
             weighed_ms: None,
             starts: Starts::default(),
@@ -149,7 +162,8 @@ impl Learned {
         learned
     }
 
-    /// With settings: `artifact` (a file; without it, the one that comes with the program), `weights` (`no` for the rules alone) and those of `flow`.
+    /// With settings: `artifact` (a file; without it, the one that comes with the program), `weights` (`no` for the rules alone),
+    /// `placement` (`learned`, `tightest` or `fastest`) and those of `flow`.
     ///
     /// # Errors
     /// If one does not hold.
@@ -159,10 +173,18 @@ impl Learned {
             true => artifact.unwrap_or_else(shipped),
             false => Artifact::untrained(),
         };
+        let modes = [
+            ("learned", Placement::Learned),
+            ("tightest", Placement::Tightest),
+            ("fastest", Placement::Fastest),
+        ];
+        let placement = options.choice("placement", &modes)?;
         let config = FlowConfig::with(options)?;
         Ok(Self {
             packer: Packer::new(LearnedPacking::new(Weights::shipped(), options.typical())),
             order_network: artifact.order,
+            placement_network: artifact.placement,
+            placement,
             ..Self::new(config, artifact.network, Priors::default())
         })
     }
@@ -176,7 +198,33 @@ impl Learned {
     pub fn set_weights(&mut self, artifact: &Artifact) {
         self.network = artifact.network.clone();
         self.order_network = artifact.order.clone();
-        self.weighed_ms = None;
+        self.placement_network = artifact.placement.clone();
+        (self.weighed_ms, self.placement_weights.1) = (None, None);
+    }
+
+    /// What each feature counts for placement now.
+    pub(crate) fn placement_weights(&self) -> &[f32] {
+        &self.placement_weights.0
+    }
+
+    /// The agent that places this round's starts.
+    fn agent(&mut self, view: &View) -> Option<placement::Agent> {
+        let (weights, at_ms) = &mut self.placement_weights;
+        let agent = |weights| {
+            self.backlog.placement.agent(
+                self.placement,
+                weights,
+                view,
+                self.backlog.waiting_milligpu,
+            )
+        };
+        if at_ms.is_some_and(|at_ms| view.now_ms.abs_diff(at_ms) < WEIGHTS_MS) {
+            return agent(*weights);
+        }
+        let (rows, counts) = self.backlog.placement.recent_rows();
+        weights.copy_from_slice(&self.probes[2].weights(&self.placement_network, &rows, &counts));
+        *at_ms = Some(view.now_ms);
+        agent(*weights)
     }
 
     /// What each feature counts for the order now.
@@ -249,13 +297,25 @@ impl Learned {
             self.flow.recall(&view.state.notes);
         }
         self.weigh(view);
+        let agent = self.agent(view);
         let mut order = order::decide(
             &mut self.backlog,
             (&mut self.cache, &self.index),
             view,
-            self.scales,
+            (self.scales, agent),
             &is_free,
         );
+        order
+            .scored
+            .drain(..)
+            .for_each(|rows| self.backlog.placement.on_decision(rows));
+        if order.agent.is_some()
+            && self.backlog.placement.compares_models()
+            && !order.taken.is_empty()
+        {
+            // A job that ends before the next round would leave no trace of where it ran.
+            order.wake_ms = Some(view.now_ms + 1);
+        }
         self.started.clone_from(&order.started);
         self.pack(view, &mut order, rng);
         order
@@ -358,6 +418,10 @@ impl Learned {
             by_priority: ByPriority::IfCheap,
             wake_ms: order.wake_ms,
             sizes_jobs: !sized.is_empty(),
+            placer: order
+                .agent
+                .clone()
+                .map(|agent| Arc::new(agent) as Arc<dyn Placer>),
             ..Proposal::default()
         }
     }
@@ -379,6 +443,7 @@ impl Policy for Learned {
         (self.cache, self.index) = Default::default();
         self.backlog.durations.recall(notes);
         self.backlog.families.recall(notes);
+        self.backlog.placement.recall(notes);
         self.starts.recall(notes);
         self.flow.recall(notes);
     }
@@ -392,6 +457,9 @@ impl Policy for Learned {
         if self.backlog.duty != Duty::Review {
             self.backlog.durations.note(news);
             self.backlog.families.note(news);
+            self.backlog
+                .placement
+                .note(self.backlog.durations.errors(), news);
         }
         self.starts.note(news);
         self.flow.note(news)

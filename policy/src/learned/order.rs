@@ -4,16 +4,18 @@
 //! a lower priority, or are far less urgent and have saved. If there are none and it has waited long, the planner promises it a place.
 
 mod pairs;
+mod placing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{
-    CapacityCache, Job, JobIndex, Preemptions, ShapeId, can_wait, may_preempt, would_lose,
+    CapacityCache, Declined, Job, JobIndex, Preemptions, ShapeId, can_wait, may_preempt, would_lose,
 };
 use berth_types::{JobId, NodeId};
 
 use super::backlog::Backlog;
+use super::placement::Agent;
 use super::ranking::{Head, PATIENCE_S, Ranking, Tier};
 use super::urgency::{Scales, Urgency};
 use super::victims::{self, Victims};
@@ -55,6 +57,10 @@ pub struct Order {
     /// Jobs that stop, move or get a neighbour.
     pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
+    /// Places this round's starts, unless all GPUs are equally good.
+    pub(super) agent: Option<Agent>,
+    /// The rows that the agent's network saw, for each of its decisions.
+    pub(super) scored: Vec<Vec<f32>>,
 }
 
 /// A job that was looked at.
@@ -99,6 +105,10 @@ struct Round<'v, 'r> {
     /// Requests that found no room.
     failed: BTreeSet<Claimant<'v>>,
     preemptions: Preemptions<'v>,
+    declined: Declined,
+    /// GPUs that will be freed in a second. By model for jobs that run, found when first needed; and with its model for each start.
+    running_rates: Vec<f64>,
+    started_rates: Vec<(usize, f64)>,
     order: Order,
 }
 
@@ -107,7 +117,7 @@ pub(super) fn decide(
     backlog: &mut Backlog,
     (cache, index): (&mut CapacityCache, &JobIndex),
     view: &View,
-    scales: Scales,
+    (scales, agent): (Scales, Option<Agent>),
     is_free: &dyn Fn(&Job) -> bool,
 ) -> Order {
     if view.state.pending.is_empty() && backlog.sharing.is_empty() || backlog.has_only_sized() {
@@ -139,7 +149,13 @@ pub(super) fn decide(
         used_milligpu: BTreeMap::new(),
         failed: BTreeSet::new(),
         preemptions: Preemptions::with(view, index),
-        order: Order::default(),
+        declined: Declined::default(),
+        running_rates: Vec::new(),
+        started_rates: Vec::new(),
+        order: Order {
+            agent,
+            ..Order::default()
+        },
     };
     round.take_heads();
     sharing.into_iter().for_each(|job| round.review_pair(job));
@@ -164,6 +180,7 @@ impl<'v> Round<'v, '_> {
                 urgency: head.urgency,
                 rank: (head.job.spec.priority, head.tier),
             });
+            self.foretell(&head);
             if self.start(&head) || self.start_beside(&head) {
                 self.ranking.follow(&head);
             } else {
@@ -195,7 +212,7 @@ impl<'v> Round<'v, '_> {
         })
     }
 
-    /// True if there is room for it, or is made.
+    /// True if there is room for it, or is made, even if it then waits for a better placement.
     fn start(&mut self, head: &Head<'v>) -> bool {
         let job = head.job;
         let (shape, queue) = (self.scratch.shape(job), self.queue(job));
@@ -212,6 +229,21 @@ impl<'v> Round<'v, '_> {
             self.scratch.put_to_sleep(shape);
             self.failed.insert(claimant(shape, job));
             return false;
+        };
+        let is_chosen_here = clearing.evicted.is_empty() && (!is_sized || self.only_starts);
+        let chosen = if is_chosen_here {
+            self.choose(job, shape, clearing)
+        } else {
+            Some(clearing)
+        };
+        let Some(clearing) = chosen else {
+            // It keeps its place in the order, where the planner makes it the same offers.
+            self.order.first.push(if is_sized {
+                least(job)
+            } else {
+                ProposedBundle::start(job.id)
+            });
+            return true;
         };
         self.scratch.carry_out(shape, &clearing);
         *self.used_milligpu.entry(queue).or_default() += duration::asked_milligpu(job);

@@ -2,13 +2,14 @@
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ApiError, Canary, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
-    PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView,
+    ApiError, Canary, DegradedHardware, FamilySpeed, JobId, PlacementReport, PolicyArtifact,
+    PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage, PolicyTally,
+    PolicyTrial, PolicyView, RuntimeError,
 };
 use bytes::Bytes;
 
 use super::response::unexpected;
-use super::{DecodeError, list, optional, required, wire};
+use super::{DecodeError, list, narrow, optional, required, wire};
 use crate::v1;
 use v1::change_policy_request::Change;
 use v1::policy_mode::canary::Jobs;
@@ -157,7 +158,71 @@ impl From<&PolicyView> for v1::PolicyRollout {
                 since_ms: trial.since_ms,
             }),
             learned: p.learned.clone(),
+            speeds: p.placement.speeds.iter().cloned().map(Into::into).collect(),
+            degraded: wire(&p.placement.degraded),
+            runtime_errors: p
+                .placement
+                .runtime_errors
+                .iter()
+                .copied()
+                .map(Into::into)
+                .collect(),
         }
+    }
+}
+
+alike!(FamilySpeed {
+    family,
+    user,
+    gpu_model,
+    speed,
+    log_sd,
+    runs
+});
+alike!(RuntimeError {
+    day_ms,
+    jobs,
+    factor
+});
+
+impl From<&DegradedHardware> for v1::DegradedHardware {
+    fn from(d: &DegradedHardware) -> Self {
+        let DegradedHardware {
+            node,
+            gpu,
+            speed,
+            faults_per_month,
+            evidence,
+        } = d.clone();
+        Self {
+            node,
+            gpu: gpu.map(u32::from),
+            speed,
+            faults_per_month,
+            evidence,
+        }
+    }
+}
+
+impl TryFrom<v1::DegradedHardware> for DegradedHardware {
+    type Error = DecodeError;
+
+    fn try_from(d: v1::DegradedHardware) -> Result<Self, DecodeError> {
+        let v1::DegradedHardware {
+            node,
+            gpu,
+            speed,
+            faults_per_month,
+            evidence,
+        } = d;
+        let gpu = gpu.map(|gpu| narrow(gpu, "gpu")).transpose()?;
+        Ok(Self {
+            node,
+            gpu,
+            speed,
+            faults_per_month,
+            evidence,
+        })
     }
 }
 
@@ -177,6 +242,11 @@ impl TryFrom<v1::PolicyRollout> for PolicyView {
             tally: p.tally.unwrap_or_default().into(),
             trial: optional(p.trial, "trial")?,
             learned: p.learned,
+            placement: PlacementReport {
+                speeds: p.speeds.into_iter().map(Into::into).collect(),
+                degraded: list(p.degraded, "degraded")?,
+                runtime_errors: p.runtime_errors.into_iter().map(Into::into).collect(),
+            },
         })
     }
 }

@@ -224,6 +224,9 @@ pub struct PolicyView {
     /// How many notes the cluster has of what its leaders have learned, by subject.
     #[serde(default)]
     pub learned: BTreeMap<String, u64>,
+    /// What has been measured for placement.
+    #[serde(default)]
+    pub placement: crate::PlacementReport,
 }
 
 /// What came of the decisions of the learned policy since the last change of it, or since the leader began.

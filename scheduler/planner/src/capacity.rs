@@ -9,6 +9,7 @@ pub(crate) mod cache;
 pub(crate) mod class;
 pub(crate) mod domains;
 pub(crate) mod memory;
+pub(crate) mod models;
 mod requests;
 pub(crate) mod room;
 pub(crate) mod seat;
@@ -22,6 +23,7 @@ use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
 use crate::capacity::class::{Class, ClassKey, links};
 use crate::capacity::domains::Domains;
+use crate::capacity::models::Models;
 use crate::capacity::requests::Requests;
 use crate::capacity::room::{Amounts, Claim, Look, Room, bytes};
 use crate::capacity::seat::{Access, PortRange, Seat};
@@ -78,6 +80,7 @@ pub struct Capacity {
     pub(crate) seats: Vec<Seat>,
     pub(crate) classes: Vec<Class>,
     pub(crate) domains: Arc<Domains>,
+    pub(crate) models: Arc<Models>,
     pub(crate) now: Room,
     kept: Option<Kept>,
     leased: BTreeMap<(u32, u16), JobId>,
@@ -134,6 +137,7 @@ impl Capacity {
             domains: Arc::new(Domains::of(&Vec::from_iter(
                 seats.iter().map(|seat| &*seat.node),
             ))),
+            models: Arc::new(Models::of(&classes)),
             now: Room::build(amounts, &seats, classes.len()),
             seats,
             classes,

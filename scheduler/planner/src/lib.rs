@@ -49,6 +49,7 @@ use berth_state::command::Bundle;
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
 pub use capacity::cache::CapacityCache;
+pub use capacity::models::GpuModel;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
 pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
@@ -60,6 +61,9 @@ pub use guarantees::preemption::{Ground, Preemptions, can_restart, can_wait, may
 pub use guarantees::size::{kept_size, may_resize};
 pub use index::JobIndex;
 pub use place::elsewhere::Elsewhere;
+pub use place::offers::{
+    Choice, Declined, Hardware, MAX_DECLINED, Offer, OfferSearch, Offers, Placer, Supply, Suspects,
+};
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
@@ -69,8 +73,8 @@ pub use share::place_beside;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
 pub use berth_state::{
-    Asked, FRESH_MS, Job, JobEvent, MAX_NOTE_BYTES, Node, Notes, Rollout, State, Table, Turns,
-    health,
+    Asked, FRESH_MS, Job, JobEvent, MAX_NOTE_BYTES, Node, NodeEvent, NodeShape, Notes, Rollout,
+    State, Table, Turns, health,
 };
 
 /// Most jobs whose reason to wait is told in full; those behind them wait for their turn.
@@ -153,6 +157,8 @@ pub struct Plan {
     pub order: Option<QueueOrder>,
     /// Waiting jobs whose first-come turn has come with this plan.
     pub turns: Vec<JobId>,
+    /// Jobs that fit, and wait for a better placement.
+    pub declined: BTreeSet<JobId>,
     /// What the round did.
     pub stats: PlanStats,
 }

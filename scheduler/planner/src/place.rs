@@ -12,6 +12,7 @@
 pub(crate) mod elsewhere;
 pub(crate) mod gpu_pick;
 pub(crate) mod locality;
+pub(crate) mod offers;
 pub(crate) mod relocate;
 pub(crate) mod search;
 pub(crate) mod slots;
@@ -45,6 +46,16 @@ pub(crate) enum Spread {
     Below(Layer),
     /// Anywhere.
     Wide,
+}
+
+impl Spread {
+    fn distance(self) -> u8 {
+        match self {
+            Spread::Node => 0,
+            Spread::Below(layer) => 1 + layer as u8,
+            Spread::Wide => 1 + Layer::ALL.len() as u8,
+        }
+    }
 }
 
 /// Finds places for a job with these numbers of workers by group. Adds the nodes looked at to `checks`.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
+use crate::Placer;
 use crate::insight::Insights;
 use berth_state::health::Telemetry;
 use berth_state::{Notes, State};
@@ -175,6 +176,8 @@ pub struct Proposal {
     pub resizes: Vec<ProposedBundle>,
     /// Set by the guard.
     pub approval: Option<Approval>,
+    /// Chooses the placement of each start with GPUs that has no slots, or whose slots do not hold. Without one, that is the tightest fit.
+    pub placer: Option<Arc<dyn Placer>>,
 }
 
 /// Whether a policy preempts jobs for a higher priority.

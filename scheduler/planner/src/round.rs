@@ -1,6 +1,6 @@
 //! One round: the walk through a proposal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::{Bundle, Start};
 use berth_state::{Job, milligpu_of};
@@ -19,7 +19,9 @@ use crate::queues::lane::is_start;
 use crate::queues::usage::weight;
 use crate::queues::{QueueIndex, Queues, own_milligpu};
 use crate::review::Omitted;
-use crate::{IDLE_PAUSE_MS, JobIndex, Plan, PlanLimits, Preemptions, kept_size};
+use crate::{
+    Choice, Declined, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions, kept_size,
+};
 
 /// What a round has found out about a shape.
 #[derive(Clone, Debug, Default)]
@@ -77,6 +79,10 @@ pub(crate) struct Round<'a> {
     pub(crate) holds: Holds<'a>,
     pub(crate) preemptions: Preemptions<'a>,
     pub(crate) by_priority: ByPriority,
+    pub(crate) placer: Option<&'a dyn Placer>,
+    /// The placer's latest choice for each job, with the tasks that it chose.
+    pub(crate) choices: BTreeMap<JobId, (Choice, Vec<TaskPlacement>)>,
+    pub(crate) declined: Declined,
     /// Bundles with starts that have yet to be looked at.
     pub(crate) starts_proposed: usize,
     /// True once a guarantee may have changed what the policy has counted on. A bundle that fails then is not its fault.
@@ -123,6 +129,9 @@ impl<'a> Round<'a> {
 
             preemptions: Preemptions::with(view, index),
             by_priority: ByPriority::Never,
+            placer: None,
+            choices: BTreeMap::new(),
+            declined: Declined::default(),
             starts_proposed: 0,
             has_overruled: false,
             awaits_loans: false,
@@ -135,6 +144,7 @@ impl<'a> Round<'a> {
     pub(crate) fn run(mut self, proposal: &'a Proposal, omitted: Omitted) -> Plan {
         self.tells_reasons = self.limits.explain && !omitted.reasons;
         self.by_priority = proposal.by_priority;
+        self.placer = proposal.placer.as_deref();
         if self.view.state.alarm.is_none() {
             self.start_reserved();
             self.evict_drained();
@@ -158,6 +168,7 @@ impl<'a> Round<'a> {
     pub(crate) fn finish(mut self) -> Plan {
         self.plan.stats.shapes = self.shapes.len();
         self.plan.stats.node_checks = self.checks;
+        self.plan.declined = self.declined.jobs;
         let mut told = self.promises.into_iter().map(|promise| promise.told);
         self.plan.reservation = told.next();
         self.plan.further = told.collect();
@@ -273,6 +284,7 @@ impl<'a> Round<'a> {
         if !record.is_pending()
             || state.reservations.contains_key(&job)
             || self.decided.contains(&job)
+            || self.declined.jobs.contains(&job)
             || record.not_before_ms > self.view.now_ms
         {
             return None;
@@ -348,9 +360,24 @@ impl<'a> Round<'a> {
         })
     }
 
+    /// The placer's choice, if this placement is its result.
+    pub(crate) fn choice_of(&self, job: &Job, placed: &Placed) -> Option<&Choice> {
+        let (choice, tasks) = self.choices.get(&job.id)?;
+        (*tasks == placed.tasks).then_some(choice)
+    }
+
     fn because(&self, job: &Job, placed: &Placed, why: &str) -> String {
         let groups = &self.view.state.next_spec(job).groups;
         let mut because = reason::because(&self.capacity, groups, placed);
+        if let Some(choice) = self
+            .choice_of(job, placed)
+            .filter(|choice| !choice.waits && !choice.reason.is_empty())
+        {
+            if choice.placement > 0 {
+                because = because.replacen("best fit: ", "", 1);
+            }
+            because = format!("{because}; {}", choice.reason);
+        }
         let classes = self.capacity.classes_of(&placed.tasks);
         let mut promises = self.promises.iter();
         if let Some(promise) = promises.find(|promise| promise.concerns(&self.capacity, &classes)) {

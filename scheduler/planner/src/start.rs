@@ -9,6 +9,8 @@ use berth_types::{AttemptEnd, NodeId};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
+use crate::place::locality::near_datasets;
+use crate::place::offers::{Choice, OfferSearch};
 use crate::place::{Placed, largest_of, place, slots};
 use crate::policy::Backfill;
 use crate::queues::most_workers;
@@ -16,6 +18,8 @@ use crate::round::{Refused, Round, StartRequest};
 
 /// Beyond so many distinct requests in a round, a pass over all nodes is cheaper than a search for each.
 const MANY_SHAPES: usize = 256;
+/// A job that waits for a better placement is asked again after so long, even if nothing ends.
+const RECONSIDER_MS: u64 = 120_000;
 
 impl<'a> Round<'a> {
     pub(crate) fn start_one(&mut self, request: &StartRequest<'_>, backfill: Backfill) {
@@ -62,6 +66,7 @@ impl<'a> Round<'a> {
             found = Ok(Some(placed));
         }
         match found {
+            Ok(Some(placed)) if self.declines(job, &placed) => {}
             Ok(Some(placed)) if self.emit(job, &placed, leeway, request.why) => {}
             Ok(_) => {
                 let failed = &mut self.memos[shape.index()].failed;
@@ -199,13 +204,13 @@ impl<'a> Round<'a> {
             suspects.sort_unstable();
             suspects.dedup();
             self.capacity.set_closed(&suspects, true);
-            let found = self.find_near_datasets(job, shape, request, leeway);
+            let found = self.find_best(job, shape, request, leeway);
             self.capacity.set_closed(&suspects, false);
             if !matches!(found, Ok(None)) {
                 return found;
             }
         }
-        self.find_near_datasets(job, shape, request, leeway)
+        self.find_best(job, shape, request, leeway)
     }
 
     /// For a replica: the nodes that have another of its service, then those that have the most.
@@ -237,18 +242,58 @@ impl<'a> Round<'a> {
             .collect()
     }
 
-    fn find_near_datasets(
+    /// The placer's choice. Without one, or for slots that hold, the nodes with the job's datasets if those are as good.
+    fn find_best(
         &mut self,
         job: &Job,
         shape: ShapeId,
         request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
-        let found = self.find_anywhere(job, shape, request, leeway)?;
-        Ok(found.map(|found| {
-            self.near_datasets(job, shape, &found, leeway)
-                .unwrap_or(found)
-        }))
+        let Some(found) = self.find_anywhere(job, shape, request, leeway)? else {
+            return Ok(None);
+        };
+        let (view, shape) = (self.view, self.shapes.get(shape));
+        let is_open = request.slots != Some(&found.tasks) && shape.least_milligpu() > 0;
+        let Some(placer) = self.placer.filter(|_| is_open) else {
+            let search = (&mut self.capacity, leeway, &mut self.checks);
+            let near = near_datasets(search, &view.state, job, shape, &found);
+            return Ok(Some(near.unwrap_or(found)));
+        };
+        let search = OfferSearch {
+            capacity: &mut self.capacity,
+            state: &view.state,
+            job,
+            leeway,
+            checks: &mut self.checks,
+        };
+        let mut offers = search.run(shape, found, placer.suspects());
+        offers.waiting_ahead = self.declined.ahead_of(view, job);
+        let mut choice = placer.choose(view, job, &offers, self.limits.explain);
+        choice.waits &= offers.waiting_ahead.is_some();
+        if choice.placement >= offers.placements.len() {
+            choice = Choice::default();
+        }
+        let placed = offers.placements.swap_remove(choice.placement).placed;
+        self.choices.insert(job.id, (choice, placed.tasks.clone()));
+        Ok(Some(placed))
+    }
+
+    /// True if the job waits for a better placement than this one.
+    fn declines(&mut self, job: &Job, placed: &Placed) -> bool {
+        let Some(choice) = self.choice_of(job, placed).filter(|choice| choice.waits) else {
+            return false;
+        };
+        self.wait(
+            job.id,
+            WaitReason::new(WaitCode::Policy, choice.reason.as_str()),
+        );
+        self.declined.add(job);
+        // The policy may have counted on another order.
+        self.has_overruled = true;
+        let again_ms = self.view.now_ms.saturating_add(RECONSIDER_MS);
+        self.plan.wake_ms = Some(self.plan.wake_ms.map_or(again_ms, |ms| ms.min(again_ms)));
+        true
     }
 
     /// Places for a request: its own slots if they hold, else the best ones.

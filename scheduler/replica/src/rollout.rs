@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use berth_api::Response;
 use berth_types::rules::RELEASE_0_3;
 use berth_types::{
-    ApiError, ErrorKind, JobId, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyMode,
-    PolicyTally, PolicyView,
+    ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
+    PolicyMode, PolicyTally, PolicyView,
 };
 
 use super::errors::{no_such_job, not_found};
@@ -126,6 +126,12 @@ impl Leader<'_> {
             tally: (self.current_findings()).map_or_else(PolicyTally::default, |f| f.tally.clone()),
             trial: rollout.trial.clone(),
             learned: self.state.notes.counts(),
+            placement: (self.state.notes.about(PlacementReport::SUBJECT))
+                .find(|(key, _)| *key == PlacementReport::KEY)
+                .and_then(|(_, bytes)| {
+                    berth_codec::from_slice(berth_codec::Layout::Growing, bytes).ok()
+                })
+                .unwrap_or_default(),
         }
     }
 

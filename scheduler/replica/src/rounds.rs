@@ -88,6 +88,13 @@ impl Rounds {
         }
     }
 
+    /// GPUs were read under load. The policy sees readings only in rounds, and they say nothing once the job has ended.
+    pub(super) fn want_to_read(&mut self, now_ms: u64) {
+        if self.learns && self.lesson_ms.is_none() {
+            self.lesson_ms = Some(now_ms + NOTES_EVERY_MS);
+        }
+    }
+
     /// A job arrived.
     pub(super) fn want_for_arrival(&mut self) {
         self.wanted = true;
@@ -214,6 +221,11 @@ impl Leader<'_> {
             rounds.waiting = Arc::new(waiting);
         }
         rounds.wake_ms = plan.wake_ms;
+        let at_once_ms = self.now_ms.max(self.state.time_ms) + 1;
+        if !plan.bundles.is_empty() && plan.wake_ms.is_some_and(|at_ms| at_ms <= at_once_ms) {
+            // The policy wants to see what it has started, which may be over before the next tick.
+            (rounds.wanted, rounds.wake_ms) = (true, Some(0));
+        }
         if let Some(foreseen) = plan.foreseen.take() {
             rounds.foreseen = Arc::new(foreseen);
         }

@@ -17,7 +17,7 @@ impl v1::policies_server::Policies for Policies {
         &self,
         request: Request<v1::GetPolicyRequest>,
     ) -> Result<Response<v1::PolicyRollout>, Status> {
-        let mut rollout: Response<v1::PolicyRollout> = self.0.serve(request.into_inner()).await?;
+        let mut rollout: Response<v1::PolicyRollout> = self.0.show(request).await?;
         let shipped = PolicyArtifact {
             version: SHIPPED.to_owned(),
             ..carded(learned::shipped(), Vec::new())

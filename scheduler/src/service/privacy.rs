@@ -121,6 +121,8 @@ impl Onlooker {
                 job.curves.figures.clear();
                 job.ranks.clear();
             }
+            // Labels are private, and may name a family.
+            Answer::Policy(policy) => policy.placement.speeds.retain(|row| row.user == self.name),
             Answer::Events { events, .. } => self.hide_in_events(shared, events).await,
             Answer::Why(why)
                 if may_quote(why.state, &why.reason)

@@ -61,6 +61,8 @@ pub fn run(options: &ReplayOptions) -> anyhow::Result<ExitCode> {
             load: options.load,
             profiles: None,
             steps: None,
+            speeds: None,
+            outages: None,
             share_gpus: None,
             interference: options.interference.clone(),
             arrivals: None,

@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::{RunReport, Workload, WorkloadOptions, bounds, measure, report};
+use crate::load::Format;
+use crate::load::berth::fidelity::Recorded;
 use crate::output::{self, Bar, INTERRUPTED, Interrupt};
 
 /// One run.
@@ -56,6 +58,10 @@ pub fn run(options: &RunOptions) -> anyhow::Result<ExitCode> {
         interrupt.control()
     })?;
     drop(bar);
+    if options.workload.format()? == Format::Berth && options.workload.load == 1.0 {
+        let recorded = Recorded::read(&options.workload.trace)?;
+        tell(&[recorded.beside(&measured.outcome, 0).to_string()])?;
+    }
     let report = RunReport::of(&measured, &workload, options.per_job.is_some());
     if let (Some(path), Some(rows)) = (&options.per_job, &report.per_job) {
         output::write(path, |out| report::write_csv(rows, out))?;

@@ -20,7 +20,9 @@ use super::steps::Steps;
 use crate::cluster;
 use crate::input::Source;
 use crate::load::openb::Arrivals;
+use crate::load::outages::OutageTrace;
 use crate::load::sia::Reading;
+use crate::load::speeds::SpeedTable;
 use crate::load::{self, Extras, Format, Limits, Loaded};
 use crate::reproduce::sia;
 
@@ -54,6 +56,13 @@ pub struct WorkloadOptions {
     /// pairs get the mean slowdown.
     #[arg(long, value_name = "FILE", num_args = 0..=1)]
     pub interference: Option<Option<PathBuf>>,
+    /// How fast job families are on each GPU model: a CSV file with the columns family, gpu_model and speed, Gavel's
+    /// simulation_throughputs.json, or the folder of Zeus' traces.
+    #[arg(long, value_name = "FILE")]
+    pub speeds: Option<PathBuf>,
+    /// When nodes fail and return: a CSV file with the columns node, start_s and end_s, or InfiniteHBD's fault_trace.json.
+    #[arg(long, value_name = "FILE")]
+    pub outages: Option<PathBuf>,
     /// Under `learned`, let jobs share GPUs with low utilisation: among the jobs of one `user`, or among `all`.
     #[arg(long, value_name = "WITH", value_parser = sharing)]
     pub share_gpus: Option<Sharing>,
@@ -227,8 +236,40 @@ impl Workload {
             workload.setting.rounds = Rounds::Every { ms };
         }
         workload.treat_jobs(options)?;
+        workload.apply_measurements(options, format)?;
         options.resizing.apply(&mut workload.setting, policy);
         Ok(workload)
+    }
+
+    /// What a backup or other files say of the cluster.
+    fn apply_measurements(
+        &mut self,
+        options: &WorkloadOptions,
+        format: Format,
+    ) -> anyhow::Result<()> {
+        let (setting, notes) = (&mut self.setting, &mut self.notes);
+        if format == Format::Berth {
+            notes.extend(load::berth::with_its_queues_and_speeds(
+                &options.trace,
+                setting,
+            )?);
+        }
+        if let Some(path) = &options.speeds {
+            notes.extend(SpeedTable::read(path)?.apply(setting)?);
+        }
+        if let Some(path) = &options.outages {
+            notes.extend(OutageTrace::read(path)?.apply(setting));
+        }
+        if let Some(with) = options.share_gpus {
+            let queues = setting
+                .cluster
+                .queues
+                .keys()
+                .cloned()
+                .chain([DEFAULT_QUEUE.to_owned()]);
+            setting.share_gpus = queues.map(|name| (name, with)).collect();
+        }
+        Ok(())
     }
 
     /// What recorded jobs pay for being stopped, and what policies are told of them.
@@ -240,16 +281,6 @@ impl Workload {
         // In a packing run nobody leaves, so nobody starts again.
         if !self.packing {
             self.setting.overheads = options.costs.overheads();
-        }
-        if let Some(with) = options.share_gpus {
-            let queues = self
-                .setting
-                .cluster
-                .queues
-                .keys()
-                .cloned()
-                .chain([DEFAULT_QUEUE.to_owned()]);
-            self.setting.share_gpus = queues.map(|name| (name, with)).collect();
         }
         let takes_more = |job: &TraceJob| {
             let mut groups = job.spec.groups.iter();

@@ -4,14 +4,20 @@
 //! took: its last attempt, and before it those whose checkpoints it went on from. Its end is final. Jobs that never ran
 //! have nothing to replay. The nodes of that cluster are in the file too ([`cluster`]).
 
+pub mod fidelity;
+
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_policy::learned::placement::measured_speeds;
 use berth_raft_store::read_backup;
 use berth_state::codec;
 use berth_state::{FinishedJob, State};
-use berth_types::{JobSpec, Outcome, PastAttempt, RestartSpec, StartRules};
-use berth_world::twin::{Cluster, End, GpuNeed, Overhead, Rigid, Setting, TraceJob, Truth, family};
+use berth_types::{JobSpec, Outcome, PastAttempt, QueueChange, RestartSpec, StartRules};
+use berth_world::twin::{
+    Cluster, End, GpuNeed, Guarantees, Overhead, Rigid, Setting, TraceJob, Truth, family,
+};
 
 use super::{Builder, Limits, Loaded, Origin};
 use crate::input::{InputError, Place};
@@ -61,31 +67,150 @@ pub fn cluster(path: &Path) -> Result<Cluster, InputError> {
     })
 }
 
-/// Makes a run of a backup's jobs more like that cluster: with its queues, and with jobs that save and use their GPUs as they were
-/// seen to. Answers with its state.
+/// A backup's state, and its finished jobs.
+fn history(path: &Path) -> Result<(State, Vec<FinishedJob>), InputError> {
+    let file: Arc<str> = path.display().to_string().into();
+    let (_, state, history) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
+    let finished = history
+        .iter()
+        .map(|(_, _, bytes)| codec::decode_finished(bytes));
+    let finished = finished
+        .collect::<Result<_, _>>()
+        .map_err(|error| no_backup(&file, &error))?;
+    let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
+    Ok((state, finished))
+}
+
+/// Gives a run of a backup's jobs that cluster's queues, unless it has its own, and the speeds that were measured there. Returns a note
+/// on jobs that are left out, because their queue's limits no longer allow them.
 ///
 /// # Errors
 /// If the file is damaged or no backup.
-pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError> {
-    let file: Arc<str> = path.display().to_string().into();
-    let (_, state, history) = read_backup(path).map_err(|error| no_backup(&file, &error))?;
-    let state = codec::decode_state(&state).map_err(|error| no_backup(&file, &error))?;
+pub fn with_its_queues_and_speeds(
+    path: &Path,
+    setting: &mut Setting,
+) -> Result<Option<String>, InputError> {
+    let (state, finished) = history(path)?;
+    with_speeds(&state, &finished, setting);
+    if !setting.cluster.queues.is_empty() {
+        return Ok(None);
+    }
     let queues = state
         .queues
         .iter()
         .map(|(name, queue)| (name.to_string(), queue.rules));
     Arc::make_mut(&mut setting.cluster).queues = queues.collect();
-    for (name, terms) in state.queues.keys().filter_map(|name| state.terms_in(name)) {
-        setting
-            .share_gpus
-            .entry(name.to_string())
-            .or_insert(terms.share_gpus);
+    for (name, terms) in state
+        .queues
+        .iter()
+        .filter_map(|(name, queue)| Some((name, queue.terms.as_deref()?)))
+    {
+        // What admission has checked or filled in is in the jobs already.
+        let change = QueueChange {
+            share_gpus: Some(terms.share_gpus),
+            user_limit_milligpu: Some(terms.user_limit_milligpu),
+            user_limit_jobs: Some(terms.user_limit_jobs),
+            fair_share: Some(state.has_fair_share(name)),
+            min_run_ms: Some(terms.min_run_ms).filter(|_| setting.guarantees != Guarantees::Off),
+            max_delay_ms: terms
+                .max_delay_ms
+                .filter(|_| setting.guarantees != Guarantees::Off),
+            ..QueueChange::default()
+        };
+        setting.queue_settings.insert(name.to_string(), change);
     }
+    let jobs = &mut Arc::make_mut(&mut setting.trace).jobs;
+    let before = jobs.len();
+    jobs.retain(|job| {
+        let queue = state.queues.get(state.queue_name(&job.spec));
+        let of_user = state
+            .terms_of(&job.spec)
+            .map(|(_, terms)| terms.user_limit_milligpu)
+            .filter(|limit| *limit > 0);
+        let mut limits = queue
+            .map(|queue| queue.rules.limit_milligpu)
+            .into_iter()
+            .chain(of_user);
+        limits.all(|limit| job.spec.min_milligpu() <= limit)
+    });
+    let left_out = before - jobs.len();
+    Ok((left_out > 0)
+        .then(|| format!("jobs left out: {left_out}, larger than their queue's current limits")))
+}
+
+/// Where the run has several of the backup's GPU models, a job's recorded duration holds for the model that it ran on.
+fn with_speeds(state: &State, finished: &[FinishedJob], setting: &mut Setting) {
+    let gpus = setting.cluster.all_nodes().flat_map(|node| &node.gpus);
+    let models = std::collections::BTreeSet::from_iter(gpus.map(|gpu| &gpu.model));
+    if models.len() < 2 || !setting.cluster.gpu_models.is_empty() {
+        return;
+    }
+    let (measured, by_family) = (measured_speeds(state), &mut setting.speeds.by_family);
+    let mut recorded_on = BTreeMap::new();
+    for job in finished.iter().map(|finished| &finished.job) {
+        let speeds = by_family
+            .entry(family(&job.spec).to_owned())
+            .or_insert_with(|| {
+                let measured = measured(job);
+                models
+                    .iter()
+                    .filter_map(|model| {
+                        Some(((*model).clone(), *measured.get(&model.to_lowercase())?))
+                    })
+                    .collect()
+            });
+        let held = job
+            .past
+            .last()
+            .into_iter()
+            .flat_map(|attempt| &attempt.gpus);
+        let held = held.filter_map(|(node, gpu)| {
+            speeds.get(
+                &state
+                    .nodes
+                    .get(node)?
+                    .spec
+                    .gpus
+                    .get(usize::from(*gpu))?
+                    .model,
+            )
+        });
+        recorded_on.extend(
+            held.copied()
+                .reduce(f64::min)
+                .map(|speed| (job.id.0.to_string(), speed)),
+        );
+    }
+    for job in &mut Arc::make_mut(&mut setting.trace).jobs {
+        if let Truth::Rigid(rigid) = &mut job.truth {
+            rigid.run_ms = (rigid.run_ms as f64 * recorded_on.get(&job.key).unwrap_or(&1.0)) as u64;
+            let speeds = by_family
+                .get(family(&job.spec))
+                .into_iter()
+                .flat_map(BTreeMap::values);
+            let longest_ms = rigid.run_ms as f64 / speeds.copied().fold(1.0, f64::min);
+            let spec = Arc::make_mut(&mut job.spec);
+            spec.time_limit_ms = lenient(spec.time_limit_ms, longest_ms as u64);
+        }
+    }
+}
+
+/// A time limit that guides backfill as it did, and cuts no replayed job short, which would count as an early completion.
+fn lenient(limit_ms: u64, run_ms: u64) -> u64 {
+    match limit_ms {
+        0 => 0,
+        _ => limit_ms.max(run_ms.saturating_add(run_ms / 4)),
+    }
+}
+
+/// Lets a backup's jobs save and use their GPUs as they were seen to. Answers with its state.
+///
+/// # Errors
+/// If the file is damaged or no backup.
+pub fn as_it_was(path: &Path, setting: &mut Setting) -> Result<State, InputError> {
+    let (state, finished) = history(path)?;
     let saves = std::mem::replace(&mut setting.overheads.usual, Overhead::NEVER_SAVES);
-    for (_, _, bytes) in &history {
-        let job = codec::decode_finished(bytes)
-            .map_err(|error| no_backup(&file, &error))?
-            .job;
+    for job in finished.iter().map(|finished| &finished.job) {
         if !job.checkpoints.is_empty() {
             setting
                 .overheads
@@ -162,13 +287,13 @@ fn job(finished: &FinishedJob) -> Result<TraceJob, &'static str> {
             .first_started_ms
             .filter(|_| has_waited)
             .unwrap_or(record.submitted_ms),
-        spec: Arc::new(as_it_ran(&record.spec, last.nodes.len())),
+        spec: Arc::new(as_it_ran(&record.spec, last.nodes.len(), run_ms)),
         truth: Truth::Rigid(Rigid { run_ms, end }),
     })
 }
 
 /// The spec with the workers that it ran with, and without what matters to real processes only.
-fn as_it_ran(spec: &JobSpec, workers: usize) -> JobSpec {
+fn as_it_ran(spec: &JobSpec, workers: usize, run_ms: u64) -> JobSpec {
     let mut spec = spec.clone();
     if let ([group], Ok(workers @ 1..)) = (spec.groups.as_mut_slice(), u32::try_from(workers)) {
         group.min_workers = workers;
@@ -182,7 +307,7 @@ fn as_it_ran(spec: &JobSpec, workers: usize) -> JobSpec {
         .for_each(|group| group.needs.pod_selector = 0);
     spec.starts = StartRules::default();
     spec.tasks.signal = None;
-    spec.time_limit_ms = 0;
+    spec.time_limit_ms = lenient(spec.time_limit_ms, run_ms);
     spec.restart = RestartSpec {
         max_restarts: 0,
         ..RestartSpec::default()

@@ -62,13 +62,7 @@ pub fn read(path: &Path, cluster: &Cluster) -> Result<Interference, InputError> 
 /// # Errors
 /// As [`read`].
 pub fn parse(source: Source, cluster: &Cluster) -> Result<Interference, InputError> {
-    let file = Arc::clone(source.name());
-    let text = source.text(MAX_BYTES)?;
-    let table: Table = serde_json::from_str(&text).map_err(|error| {
-        let place = Place::line(&file, error.line() as u64);
-        let hint = "GPU model, type of job, neighbour: as in Gavel's simulation_throughputs.json";
-        place.error(error.to_string(), hint)
-    })?;
+    let (file, table) = table(source)?;
     let mut models: BTreeMap<&str, Neighbours> = BTreeMap::new();
     for (model, types) in &table {
         if !model.ends_with(APART) {
@@ -96,6 +90,38 @@ pub fn parse(source: Source, cluster: &Cluster) -> Result<Interference, InputErr
         }
     }
     Ok(interference)
+}
+
+fn table(source: Source) -> Result<(Arc<str>, Table), InputError> {
+    let file = Arc::clone(source.name());
+    let text = source.text(MAX_BYTES)?;
+    let table = serde_json::from_str(&text).map_err(|error| {
+        let place = Place::line(&file, error.line() as u64);
+        let hint = "GPU model, type of job, neighbour: as in Gavel's simulation_throughputs.json";
+        place.error(error.to_string(), hint)
+    })?;
+    Ok((file, table))
+}
+
+/// Steps per second of one worker without a neighbour, by type of job and then by GPU model.
+pub(super) fn alone(source: Source) -> Result<BTreeMap<String, BTreeMap<String, f64>>, InputError> {
+    let (file, table) = table(source)?;
+    let mut rates: BTreeMap<String, BTreeMap<String, f64>> = BTreeMap::new();
+    for (model, types) in table.iter().filter(|(model, _)| !model.ends_with(APART)) {
+        for (key, neighbours) in types {
+            let rate = neighbours
+                .get(ALONE)
+                .and_then(Value::as_f64)
+                .filter(|rate| *rate > 0.0);
+            if let Some((name, rate)) = single(&Place::file(&file).key(key), key)?.zip(rate) {
+                rates
+                    .entry(name.to_owned())
+                    .or_default()
+                    .insert(model.to_lowercase(), rate);
+            }
+        }
+    }
+    Ok(rates)
 }
 
 /// What a driver would show of each type. The table has no readings, so they are derived from it: a type is the busier the less it and

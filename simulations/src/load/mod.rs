@@ -20,6 +20,7 @@ pub mod go_random;
 pub mod helios;
 pub mod interference;
 pub mod openb;
+pub mod outages;
 pub mod pai;
 pub mod philly;
 pub mod philly_gavel;
@@ -28,6 +29,7 @@ pub mod requests;
 pub mod sacct;
 pub mod sia;
 pub mod sia_profiles;
+pub mod speeds;
 pub mod swf;
 
 pub use builder::{BadRows, Builder, Loaded, Origin, Recorded};

@@ -13,6 +13,7 @@ mod interrupt;
 mod intervals;
 mod loaders;
 mod openb;
+mod placement;
 mod policy_server;
 mod predicted;
 mod preemption;

@@ -14,14 +14,25 @@ use crate::rollout::{Times, rollout};
 use crate::train::Measured;
 use berth_scaling::random::Random;
 
-/// For sizes, and for the order: the standard deviation of what is tried around what the network says.
-pub const DEVIATIONS: [f64; 2] = [0.1, 0.3];
+/// The networks: for sizes, for the order, and for placement.
+pub const PARTS: usize = 3;
+/// For each: the standard deviation of what is tried around what the network says.
+pub const DEVIATIONS: [f64; PARTS] = [0.1, 0.3, 0.5];
 /// How long an act lasts. Shorter ones are harder to tell from chance, and in longer ones the jobs at hand are others in the end.
-const LASTS_MS: [u64; 2] = [3 * 3_600_000, 72 * 3_600_000];
+const LASTS_MS: [u64; PARTS] = [3 * 3_600_000, 72 * 3_600_000, 168 * 3_600_000];
 
-/// That for sizes, and that for the order.
-pub fn networks(artifact: &Artifact) -> [&Network; 2] {
-    [&artifact.network, &artifact.order]
+/// By part.
+pub fn networks(artifact: &Artifact) -> [&Network; PARTS] {
+    [&artifact.network, &artifact.order, &artifact.placement]
+}
+
+/// The same, to be changed.
+pub fn networks_mut(artifact: &mut Artifact) -> [&mut Network; PARTS] {
+    [
+        &mut artifact.network,
+        &mut artifact.order,
+        &mut artifact.placement,
+    ]
 }
 
 /// What each feature counted for a while.
@@ -45,9 +56,9 @@ pub struct Act {
 struct Explorer<'n> {
     learned: Learned,
     artifact: &'n Artifact,
-    randoms: [Random; 2],
-    /// Until when the act of each part lasts, once it has met jobs.
-    until_ms: [Option<u64>; 2],
+    randoms: [Random; PARTS],
+    /// Until when the act of each part lasts, once it has met jobs. For ever, for a part that is not trained.
+    until_ms: [Option<u64>; PARTS],
     /// Of two runs one tries the opposite of the other.
     sign: f64,
     acts: Vec<Act>,
@@ -98,14 +109,14 @@ impl Policy for Explorer<'_> {
     }
 }
 
-/// Runs each lesson so many times, and says what came of every act.
+/// Runs each lesson so many times, and says what came of every act of the networks that `parts` marks.
 ///
 /// # Errors
 /// If a lesson breaks off.
 pub fn explore(
     lessons: &[&Measured],
     runs: usize,
-    artifact: &Artifact,
+    (artifact, parts): (&Artifact, [bool; PARTS]),
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<Vec<Act>> {
@@ -114,8 +125,8 @@ pub fn explore(
         let mut explorer = Explorer {
             learned: Learned::of(artifact, lesson.priors.clone()),
             artifact,
-            randoms: [0, 1].map(|part| Random::new(seed, (turn / 2 * 2 + part) as u64)),
-            until_ms: [Some(0); 2],
+            randoms: [0, 1, 1 << 20].map(|label| Random::new(seed, (turn / 2 * 2 + label) as u64)),
+            until_ms: parts.map(|is_trained| Some(if is_trained { 0 } else { u64::MAX })),
             sign: if turn % 2 == 0 { 1.0 } else { -1.0 },
             acts: Vec::new(),
         };

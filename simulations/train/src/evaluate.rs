@@ -78,6 +78,10 @@ pub enum Suite {
     /// Ablation: what the heuristics, the weights, telemetry and a cluster's own history each add. Alias: ablation.
     #[value(alias = "ablation")]
     Layers,
+    /// Placement on clusters with several GPU models, throttled GPUs and recorded faults.
+    Placement,
+    /// Placement on built-in workloads. Needs no BERTH_TRACES.
+    BuiltIn,
     /// Service autoscalers on recorded request traces.
     Services,
 }
@@ -175,7 +179,7 @@ struct Row {
 }
 
 /// A policy without telemetry.
-struct Blind(Box<dyn Policy>);
+pub(crate) struct Blind(pub(crate) Box<dyn Policy>);
 
 impl Policy for Blind {
     fn name(&self) -> &str {
@@ -428,6 +432,17 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Suite::Starts => Some(suites::starts::evaluate as _),
         Suite::Layers => Some(suites::layers::evaluate as _),
         Suite::Services => Some(crate::services::evaluate as _),
+        Suite::Placement | Suite::BuiltIn => {
+            let evaluate = match options.suite {
+                Suite::Placement => suites::placement::evaluate,
+                _ => suites::placement::on_built_in,
+            };
+            return evaluate(
+                &artifacts(options, Artifact::read, shipped)?,
+                options.jobs,
+                &mut std::io::stdout(),
+            );
+        }
         Suite::Choice | Suite::Unseen | Suite::Hot | Suite::Packing => None,
     };
     if let Some(evaluate) = of_whole {

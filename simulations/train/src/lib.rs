@@ -6,8 +6,8 @@
 //!
 //! [`packing`] trains the weights of `learned-packing`, which are another kind of thing.
 //!
-//! Start reading at [`site`], which trains on any workload, then [`search`] (the algorithm) and [`comparison`] (the test). [`train`] has
-//! the lessons of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; `scaler` does the same for services.
+//! Start reading at [`site`], which trains on any workload, then [`gradient`] (the algorithm) and [`comparison`] (the test). [`train`] and [`mixed`] have
+//! the episodes of the shipped weights; [`evaluate`] and [`suites`] print the tables. `ppo` trains the networks by their gradient, from [`acts`]; `scaler` does the same for services.
 //! Only these two need libtorch, and the feature `torch` switches them on. [`services`] goes on from there with a service's own history.
 
 pub mod acts;
@@ -15,8 +15,10 @@ pub mod comparison;
 pub mod evaluate;
 pub mod events;
 pub mod filling;
+pub mod gradient;
 pub mod lessons;
 pub mod mix;
+pub mod mixed;
 pub mod packing;
 pub mod parallel;
 #[cfg(feature = "torch")]

@@ -9,7 +9,7 @@ use berth_train::search::SearchOptions;
 use berth_train::{evaluate, packing, site, train};
 use clap::{Parser, Subcommand};
 
-/// Train the learned policies and compare them with baselines. All commands but `site` need BERTH_TRACES.
+/// Train the learned policies and compare them with baselines. Most commands need BERTH_TRACES; `site` and `ppo --placement` do not.
 #[derive(Debug, Parser)]
 #[command(name = "berth-train", version, about, max_term_width = 100)]
 struct Arguments {
@@ -24,10 +24,10 @@ enum Command {
     Site(Box<site::SiteOptions>),
     /// Train the job-sizing weights by gradient-free search on the built-in episodes, or resume training.
     Train(SearchOptions),
-    /// Train both networks with PPO, or resume training.
+    /// Train the networks with PPO, or resume training.
     #[cfg(feature = "torch")]
     Ppo(ppo::PpoOptions),
-    /// Train both networks with PPO; needs a build with libtorch.
+    /// Train the networks with PPO; needs a build with libtorch.
     #[cfg(not(feature = "torch"))]
     Ppo {
         /// Its options.

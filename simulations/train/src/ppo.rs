@@ -1,21 +1,24 @@
-//! `berth-train ppo`: both networks of `learned` by their gradient, on lessons of every kind.
+//! `berth-train ppo`: the networks of `learned` by their gradient, on lessons of every kind.
 //!
 //! Proximal policy optimisation (Schulman et al., 2017) without a critic: how good an act was, [`acts`](crate::acts) tells from other runs
 //! of the same lesson. libtorch finds the gradient; what is served is the network in Rust, and a test holds both equal.
 
+use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use berth_policy::learned::network::{HIDDEN, shares};
-use berth_policy::learned::{Artifact, Network};
+use berth_policy::learned::{Artifact, Network, shipped};
 use berth_sim::output::{self, Bar, Interrupt};
 use clap::Args;
 use tch::nn::{self, OptimizerConfig};
 use tch::{Device, Kind, Tensor};
 
-use crate::acts::{Act, DEVIATIONS, explore};
+use crate::acts::{Act, DEVIATIONS, PARTS, explore, networks_mut};
 use crate::evaluate::read_file;
 use crate::events::Events;
+use crate::lessons::Lesson;
+use crate::mixed;
 use crate::parallel::{average, in_parallel};
 use crate::train::{Measured, Queues};
 use berth_scaling::random::Random;
@@ -23,10 +26,15 @@ use berth_scaling::random::Random;
 /// Lessons of a generation, and runs of each.
 const LESSONS: usize = 16;
 const RUNS: usize = 8;
+/// The same for placement, whose runs differ less by chance than its episodes differ from each other.
+const PLACEMENT_RUNS: usize = 2;
+/// Episodes of placement to train on, and to validate on.
+const EPISODES: (u64, u64) = (256, 32);
+const FIRST_VALIDATION_EPISODE: u64 = 1_000_000;
 /// Steps along the gradient with the acts of a generation.
 const STEPS: usize = 4;
 /// Length of a step. Chance moves the weights, too, and more than the gradient does if steps are longer.
-const RATES: [f64; 2] = [0.25, 0.6];
+const RATES: [f64; PARTS] = [0.25, 0.6, 12.0];
 /// An act that is so much more or less probable than when it was tried has no more say.
 const CLIP: f64 = 0.2;
 /// The median size of advantages once they are scaled, and the most. Unbounded, one run that goes badly by chance undoes all training.
@@ -46,6 +54,10 @@ pub struct PpoOptions {
     /// Train only the job-sizing network, on elastic jobs whose resize cost ranges from under a second to a cold restart.
     #[arg(long)]
     pub prices: bool,
+    /// Train only the placement network, on built-in workloads. The other networks stay as shipped, or as in --from. Needs no
+    /// BERTH_TRACES.
+    #[arg(long, conflicts_with = "prices")]
+    pub placement: bool,
     /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
@@ -162,7 +174,123 @@ impl Batch {
     }
 }
 
-/// Trains.
+/// What is trained, and on what.
+enum Course {
+    /// Sizes, and unless only `prices` are learned, the order.
+    Queues(Queues),
+    /// Episodes to train on, and to validate on.
+    Placement([Vec<Measured>; 2]),
+}
+
+impl Course {
+    fn gather(options: &PpoOptions, start: &Artifact) -> anyhow::Result<Self> {
+        if !options.placement {
+            return Ok(Self::Queues(match Queues::gather(options.jobs)? {
+                elastic if options.prices => elastic.with_prices(options.jobs)?,
+                elastic => elastic.with_every_kind(options.jobs)?,
+            }));
+        }
+        let rule = Artifact {
+            placement: Artifact::untrained().placement,
+            ..start.clone()
+        };
+        let episodes = |first: u64, count: u64| {
+            in_parallel(options.jobs, count as usize, &|at| {
+                let setting = mixed::episode(first + at as u64)?;
+                Measured::under(
+                    &rule,
+                    Lesson {
+                        setting,
+                        priors: Default::default(),
+                    },
+                )
+            })
+        };
+        Ok(Self::Placement([
+            episodes(0, EPISODES.0)?,
+            episodes(FIRST_VALIDATION_EPISODE, EPISODES.1)?,
+        ]))
+    }
+
+    /// For training, and for validation.
+    fn episodes(&self) -> [&[Measured]; 2] {
+        match self {
+            Self::Queues(queues) => [&queues.lessons, &queues.choice],
+            Self::Placement([training, validation]) => [training, validation],
+        }
+    }
+
+    /// A generation's acts.
+    fn explore(
+        &self,
+        options: &PpoOptions,
+        networks: &Artifact,
+        generation: u64,
+    ) -> anyhow::Result<Vec<Act>> {
+        let [all, _] = self.episodes();
+        let first = (generation as usize - 1) * LESSONS;
+        let lessons = Vec::from_iter(all.iter().cycle().skip(first % all.len()).take(LESSONS));
+        let (runs, parts) = match self {
+            Self::Queues(_) => (RUNS, [true, !options.prices, false]),
+            Self::Placement(_) => (PLACEMENT_RUNS, [false, false, true]),
+        };
+        let drawn = options.seed.wrapping_mul(1 << 20).wrapping_add(generation);
+        explore(&lessons, runs, (networks, parts), drawn, options.jobs)
+    }
+
+    /// With a card that tells of these costs in validation.
+    fn carded(
+        &self,
+        mut artifact: Artifact,
+        start: &Artifact,
+        recipe: String,
+        costs: &[f64],
+    ) -> Artifact {
+        if let Self::Queues(queues) = self {
+            return queues.artifact_of(artifact, recipe, costs);
+        }
+        artifact.card.version = format!("placement-{}", &artifact.hash()[..8]);
+        let others = start
+            .card
+            .recipe
+            .split("; ")
+            .filter(|step| !step.is_empty() && !step.contains("--placement"));
+        artifact.card.recipe = Vec::from_iter(others.chain([recipe.as_str()])).join("; ");
+        let others = start
+            .card
+            .results
+            .split("\n\n")
+            .filter(|block| !block.starts_with("placement"));
+        let own = format!(
+            "placement: validation cost {:.4} of the rule's, on clusters with three GPU models",
+            average(costs)
+        );
+        artifact.card.results =
+            Vec::from_iter([own.as_str()].into_iter().chain(others)).join("\n\n");
+        artifact
+    }
+}
+
+/// The weights that a new run begins with.
+fn start(options: &PpoOptions) -> anyhow::Result<Artifact> {
+    let drawn = drawn_up(options.seed);
+    let mut start = match &options.from {
+        Some(from) => read_file(from, Artifact::read)?,
+        None if options.placement => shipped(),
+        None => {
+            return Ok(Artifact {
+                placement: Artifact::untrained().placement,
+                ..drawn
+            });
+        }
+    };
+    if options.placement && (options.from.is_none() || start.placement.is_zero()) {
+        start.placement = drawn.placement;
+    }
+    Ok(start)
+}
+
+/// Trains, and prints the learning curve.
 ///
 /// # Errors
 /// If there is no such device, files cannot be read or written, or a run breaks off.
@@ -174,55 +302,47 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     std::fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     let newest = out.join(format!("newest-{seed}.safetensors"));
     let chosen = out.join(format!("weights-{seed}.safetensors"));
-    let queues = match Queues::gather(options.jobs)? {
-        elastic if options.prices => elastic.with_prices(options.jobs)?,
-        elastic => elastic.with_every_kind(options.jobs)?,
-    };
-    let (mut networks, done) = match &options.from {
-        _ if newest.exists() => {
-            let artifact = read_file(&newest, Artifact::read)?;
-            let done = artifact.card.version.parse();
-            (artifact, done.context("no generation in its card")?)
-        }
-        Some(from) => (read_file(from, Artifact::read)?, 0),
-        None => (drawn_up(*seed), 0),
-    };
+    let start = start(options)?;
+    let course = Course::gather(options, &start)?;
+    let (mut networks, mut done) = (start.clone(), 0);
+    if newest.exists() {
+        networks = read_file(&newest, Artifact::read)?;
+        done = networks
+            .card
+            .version
+            .parse()
+            .context("no generation in its card")?;
+    }
+    let [_, validation] = course.episodes();
     let costs = |artifact: &Artifact| {
-        in_parallel(options.jobs, queues.choice.len(), &|turn| {
-            Queues::cost_of(&queues.choice[turn], artifact)
+        in_parallel(options.jobs, validation.len(), &|turn| {
+            Queues::cost_of(&validation[turn], artifact)
         })
     };
     let mut best = match chosen.exists() {
         true => average(&costs(&read_file(&chosen, Artifact::read)?)?),
         false => f64::INFINITY,
     };
-    let mut events = Events::create(out)?;
+    let (mut events, mut curve) = (Events::create(out)?, Vec::new());
     let mut bar = Bar::new(options.generations, "generations");
     let interrupt = Interrupt::listen();
-    for generation in done + 1..=options.generations {
-        if interrupt.pressed() {
-            break;
-        }
-        let first = (generation as usize - 1) * LESSONS;
-        let lessons = queues
-            .lessons
-            .iter()
-            .cycle()
-            .skip(first % queues.lessons.len());
-        let lessons: Vec<&Measured> = lessons.take(LESSONS).collect();
-        let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
-        let mut acts = explore(&lessons, RUNS, &networks, drawn, options.jobs)?;
-        acts.retain(|act| act.part == 0 || !options.prices);
+    for generation in (done + 1..=options.generations).take_while(|_| !interrupt.pressed()) {
+        let acts = course.explore(options, &networks, generation)?;
         learn(&mut networks, acts, device)?;
         if generation.is_multiple_of(EVERY) {
             let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
             bar.tell(format!("(cost {cost:.4} relative to the heuristics)"));
-            let recipe = recipe(options, generation);
+            curve.push((generation, cost));
             if cost < best {
                 best = cost;
-                let artifact = queues.artifact_of(networks.clone(), recipe, &costs);
+                let artifact = course.carded(
+                    networks.clone(),
+                    &start,
+                    recipe(options, generation),
+                    &costs,
+                );
                 output::write(&chosen, |file| file.write_all(&artifact.write()))?;
             }
         }
@@ -230,23 +350,59 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
         output::write(&newest, |file| file.write_all(&networks.write()))?;
         bar.at(generation);
     }
+    drop(bar);
+    print_curve(&curve)?;
+    Ok(writeln!(
+        std::io::stdout(),
+        "the best weights are in {}",
+        chosen.display()
+    )?)
+}
+
+fn print_curve(curve: &[(u64, f64)]) -> std::io::Result<()> {
+    const WIDTH: f64 = 40.0;
+    let mut out = std::io::stdout().lock();
+    let [least, most] =
+        [f64::min, f64::max].map(|pick| curve.iter().map(|(_, cost)| *cost).fold(1.0, pick));
+    writeln!(
+        out,
+        "generation  validation cost, relative to the heuristics"
+    )?;
+    for (generation, cost) in curve {
+        let length = 1.0 + WIDTH * (cost - least) / (most - least).max(1e-9);
+        writeln!(
+            out,
+            "{generation:>10}  {cost:.4}  {}",
+            "#".repeat(length as usize)
+        )?;
+    }
     Ok(())
 }
 
 fn recipe(options: &PpoOptions, generations: u64) -> String {
     let from = options.from.as_ref();
     let from = from.map_or(String::new(), |from| format!(" --from {}", from.display()));
-    let (prices, seed) = (if options.prices { " --prices" } else { "" }, options.seed);
-    format!("berth-train ppo{from}{prices} --seed {seed} --generations {generations}")
+    let flags = [
+        (options.prices, " --prices"),
+        (options.placement, " --placement"),
+    ];
+    let flags: String = flags
+        .into_iter()
+        .filter_map(|(is_set, flag)| is_set.then_some(flag))
+        .collect();
+    format!(
+        "berth-train ppo{from}{flags} --seed {} --generations {generations}",
+        options.seed
+    )
 }
 
-fn learn(artifact: &mut Artifact, acts: Vec<Act>, device: Device) -> anyhow::Result<()> {
-    let (sizes, order): (Vec<Act>, Vec<Act>) = acts.into_iter().partition(|act| act.part == 0);
-    for (network, mut acts) in [(&mut artifact.network, sizes), (&mut artifact.order, order)] {
-        scale(&mut acts);
-        if let Some(first) = acts.first() {
-            let mut student = Student::new(network, first.part, device);
-            student.learn(&Batch::of(&acts, device))?;
+fn learn(artifact: &mut Artifact, mut acts: Vec<Act>, device: Device) -> anyhow::Result<()> {
+    for (part, network) in networks_mut(artifact).into_iter().enumerate() {
+        let mut own = Vec::from_iter(acts.extract_if(.., |act| act.part == part));
+        scale(&mut own);
+        if !own.is_empty() {
+            let mut student = Student::new(network, part, device);
+            student.learn(&Batch::of(&own, device))?;
             *network = student.network()?;
         }
     }
@@ -283,7 +439,7 @@ fn device(name: &str) -> anyhow::Result<Device> {
 fn drawn_up(seed: u64) -> Artifact {
     let mut artifact = Artifact::untrained();
     let mut random = Random::new(seed, u64::MAX);
-    for network in [&mut artifact.network, &mut artifact.order] {
+    for network in networks_mut(&mut artifact) {
         // Small, so that what counts in any case is found first.
         let spread = 0.3 / (network.features as f64).sqrt();
         network

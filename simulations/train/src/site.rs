@@ -1,6 +1,6 @@
 //! `berth-train site`: weights for one cluster, from its own history. Needs no libtorch.
 //!
-//! The search begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
+//! Training begins at the present weights and sees the older three quarters of the jobs. The newest quarter is for the test alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -12,6 +12,7 @@ use berth_policy::learned::{Artifact, Learned, shipped};
 use berth_policy::{Priors, guard};
 use berth_scaling::twin::learn::Own;
 use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
+use berth_sim::load::berth::fidelity::Recorded;
 use berth_sim::load::{self, Format};
 use berth_sim::output;
 use berth_state::State;
@@ -21,11 +22,13 @@ use clap::Args;
 
 use crate::comparison::Comparison;
 use crate::evaluate::read_file;
+use crate::lessons::Lesson;
 use crate::parallel::{average, in_parallel};
-use crate::recorded::{faster, shaken, with_jobs};
+use crate::recorded::{DAY_MS, faster, shaken, with_jobs};
 use crate::rollout::{Times, rollout};
-use crate::search::{Search, SearchOptions, Task};
-use crate::services;
+use crate::search::SearchOptions;
+use crate::train::Measured;
+use crate::{gradient, services};
 
 /// Fewer jobs tell nothing, and of more only the newest count.
 pub const JOBS: (usize, usize) = (40, 24_000);
@@ -42,7 +45,7 @@ pub struct SiteOptions {
     /// The history.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// Directory for the candidate weights, the comparison and the trial log. Training resumes from its contents.
+    /// Directory for the candidate weights, the comparison and checkpoints. Training resumes from its contents.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// The configured policy, used as the baseline. If the backup shows that the learned policy is live, that is the baseline
@@ -55,7 +58,7 @@ pub struct SiteOptions {
     /// Random seed.
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
-    /// Generations of the search, from 5 to 1000. Each simulates the history 14 times.
+    /// Generations of training, from 5 to 1000. Each simulates the history 16 times.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(5..=1_000))]
     pub generations: u64,
     /// Number of threads; 0 means one per core. Does not affect the result.
@@ -74,76 +77,12 @@ pub struct Site {
     pub other: Option<String>,
 }
 
-/// A run, with what it costs the present weights.
-struct Lesson(Setting, f64);
-
-struct Course<'s> {
-    site: &'s Site,
-    lessons: Vec<Lesson>,
-    /// Weights for sizes are searched for, too.
-    has_sizes: bool,
-}
-
 /// Runs it under the learned policy.
 ///
 /// # Errors
 /// If the run breaks off.
 pub fn under(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Times> {
     rollout(setting, &mut Learned::of(artifact, Priors::default()))
-}
-
-impl Course<'_> {
-    fn candidate(&self, changes: &[f64]) -> Artifact {
-        let mut artifact = self.site.present.clone();
-        let (order, sizes) = changes.split_at(artifact.order.linear.len());
-        // Sizes answer to a third of the change that the order takes.
-        for (weights, changes, scale) in [
-            (&mut artifact.order.linear, order, 1.0),
-            (&mut artifact.network.linear, sizes, 0.3),
-        ] {
-            weights
-                .iter_mut()
-                .zip(changes)
-                .for_each(|(weight, change)| *weight += (scale * change) as f32);
-        }
-        artifact
-    }
-}
-
-impl Task for Course<'_> {
-    type Lesson = Lesson;
-    const HEURISTIC: &'static str = "the current policy";
-    const STEP: f64 = 0.2;
-    const TRUST: f64 = 0.7;
-    const PARTS: usize = LOADS.len();
-    const ENDING: &'static str = "safetensors";
-
-    fn first(&self) -> Vec<f64> {
-        let present = &self.site.present;
-        vec![
-            0.0;
-            present.order.linear.len() + usize::from(self.has_sizes) * present.network.linear.len()
-        ]
-    }
-
-    fn lessons(&self) -> &[Lesson] {
-        &self.lessons
-    }
-
-    fn choice(&self) -> &[Lesson] {
-        &self.lessons[..2]
-    }
-
-    fn cost(&self, Lesson(setting, present): &Lesson, changes: &[f64]) -> anyhow::Result<f64> {
-        Ok(under(&self.candidate(changes), setting)?.cost() / present)
-    }
-
-    fn artifact(&self, changes: &[f64], recipe: String, _costs: &[f64]) -> Vec<u8> {
-        let mut artifact = self.candidate(changes);
-        artifact.card.version = format!("site-{}", &artifact.hash()[..8]);
-        (artifact.card.recipe, artifact.card.results) = (recipe, String::new());
-        artifact.write()
-    }
 }
 
 /// Nodes may have gone since a job ran, or its queue's limit may be lower.
@@ -236,7 +175,9 @@ impl Site {
             .iter()
             .flat_map(|job| &job.spec.groups)
             .any(|group| group.max_workers > group.min_workers);
+        let has_models = !self.setting.speeds.is_empty();
         if !has_sizes
+            && !has_models
             && runs
                 .iter()
                 .all(|(times, _)| average(&times.wait_s) < LEAST_WAITING * times.mean_s())
@@ -247,31 +188,61 @@ impl Site {
             )?;
             return Ok(self.present.clone());
         }
-        let lessons = Vec::from_iter(
-            runs.into_iter()
-                .map(|(times, setting)| Lesson(setting, times.cost())),
-        );
-        // What was tried on another history or from other weights is of no use.
+        let episodes = Vec::from_iter(runs.into_iter().map(|(times, setting)| Measured {
+            lesson: Lesson {
+                setting,
+                priors: Priors::default(),
+            },
+            by_rules: times.cost(),
+        }));
+        // What was learned on another history or from other weights is of no use.
         let kind = format!(
             "site {} {} {:?}",
             self.present.hash(),
             older.len(),
-            lessons[0].1
+            episodes[0].by_rules
         );
-        Search::open(options, &kind)?.run(
-            &Course {
-                site: self,
-                lessons,
-                has_sizes,
-            },
-            "berth-train site",
-        )?;
-        read_file(
-            &options
-                .out
-                .join(format!("weights-{}.safetensors", options.seed)),
-            Artifact::read,
+        gradient::train(
+            &self.present,
+            &episodes,
+            [has_sizes, true, has_models],
+            &kind,
+            options,
         )
+    }
+
+    fn current_policy(&self) -> anyhow::Result<Box<dyn Policy>> {
+        Ok(match &self.other {
+            Some(name) => by_name(name)?,
+            None => Box::new(Learned::of(&self.present, Priors::default())),
+        })
+    }
+
+    /// Replays a backup's jobs under the current policy and under `fifo`. Returns both beside what was recorded, as text, and whether
+    /// the first is close to it.
+    fn check_replay(&self, recorded: &Recorded) -> anyhow::Result<(String, bool)> {
+        let replay = |mut policy: Box<dyn Policy>| {
+            twin::run(&self.setting, &mut *policy, &mut twin::unwatched)
+        };
+        let (current, fifo) = (replay(self.current_policy()?)?, replay(by_name("fifo")?)?);
+        let week_ms = self
+            .setting
+            .trace
+            .jobs
+            .last()
+            .map_or(0, |job| job.submit_ms.saturating_sub(7 * DAY_MS));
+        let (all, week) = (
+            recorded.beside(&current, 0),
+            recorded.beside(&current, week_ms),
+        );
+        let text = format!(
+            "replay of the history, {all}\n\nlast week, simulated under fifo: mean completion time {:.1} s, against {:.1} s recorded; \
+             the replay of that week under the current policy is off by {:+.0} %",
+            recorded.beside(&fifo, week_ms).simulated_s,
+            week.recorded_s,
+            100.0 * week.error()
+        );
+        Ok((text, all.is_close()))
     }
 
     /// The quarter before the newest runs, too, so that the cluster is as full as it was.
@@ -283,12 +254,8 @@ impl Site {
         let newer = with_jobs(&self.setting, jobs[jobs.len() / 2..].to_vec());
         let runs = in_parallel(threads, DRAWS, &|draw| {
             let setting = shaken(&newer, 100 + draw as u64);
-            let mut present: Box<dyn Policy> = match &self.other {
-                Some(name) => by_name(name)?,
-                None => Box::new(Learned::of(&self.present, Priors::default())),
-            };
             Ok([
-                rollout(&setting, &mut *present)?,
+                rollout(&setting, &mut *self.current_policy()?)?,
                 under(candidate, &setting)?,
             ])
         })?;
@@ -340,12 +307,22 @@ fn for_jobs(options: &SiteOptions, given: Option<Artifact>) -> anyhow::Result<Fo
         None if site.present == shipped() => "the shipped weights".to_owned(),
         None => format!("the weights {}", site.present.card.version),
     };
-    Ok(Found {
+    let mut found = Found {
         candidate,
         wins: comparison.objection().is_none(),
         summary: comparison.summary(&present),
         table: comparison.table(),
-    })
+    };
+    if options.workload.format()? == Format::Berth && options.workload.load == 1.0 {
+        let (text, is_close) = site.check_replay(&Recorded::read(&options.workload.trace)?)?;
+        found.table = format!("{}\n{text}\n", found.table);
+        if !is_close && std::mem::take(&mut found.wins) {
+            let error = text.lines().next().unwrap_or_default();
+            found.summary =
+                format!("it wins only in a simulation that is too far from what happened: {error}");
+        }
+    }
+    Ok(found)
 }
 
 /// Trains, tests, prints the comparison and writes the candidate.

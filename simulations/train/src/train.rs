@@ -30,13 +30,21 @@ const LOADS: [f64; 10] = [0.8, 0.9, 1.0, 1.1, 1.25, 1.5, 1.75, 2.0, 2.25, 2.5];
 pub struct Measured {
     /// The lesson.
     pub lesson: Lesson,
-    /// Its [`Times::cost`](crate::rollout::Times::cost).
+    /// Its [`Times::cost`](crate::rollout::Times::cost) under what training begins with.
     pub by_rules: f64,
 }
 
 impl Measured {
     fn new(lesson: Lesson) -> anyhow::Result<Self> {
-        let mut rules = Learned::of(&Artifact::untrained(), lesson.priors.clone());
+        Self::under(&Artifact::untrained(), lesson)
+    }
+
+    /// With what it costs these weights.
+    ///
+    /// # Errors
+    /// If the run breaks off.
+    pub fn under(artifact: &Artifact, lesson: Lesson) -> anyhow::Result<Self> {
+        let mut rules = Learned::of(artifact, lesson.priors.clone());
         let by_rules = rollout(&lesson.setting, &mut rules)?.cost();
         Ok(Self { lesson, by_rules })
     }

@@ -31,12 +31,14 @@ mod outage;
 mod pool;
 mod power_cut;
 mod quota;
+mod replay;
 mod restored_elsewhere;
 mod service;
 mod sharing;
 mod slow_cured;
 mod slow_rank;
 mod steps;
+mod throttled_gpu;
 mod torn;
 mod upgrade;
 mod vanished_gpu;
@@ -208,6 +210,10 @@ scenarios! {
         "the client, or the leader too, is killed while a workflow is submitted: the cluster has all of its jobs or none";
     "learning": learning,
         "a night's training on the history goes through shadow and canary to live; the next leader knows as much; a harmful candidate is dropped";
+    "throttled-gpu": throttled_gpu,
+        "a GPU throttles under a job: the next job avoids it, also after the leader's death";
+    "replay": replay,
+        "jobs run under user limits and fair share: the replay of a backup is within 10 % of their completion times";
     "sharing": sharing,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
     "service": service,

@@ -65,6 +65,8 @@ scenarios! {
     long_outage_of_the_masters: "long-outage",
     a_workflow_is_whole_whoever_is_killed: "workflow-killed",
     masters_learn: "learning",
+    a_throttled_gpu_is_avoided: "throttled-gpu",
+    a_replay_keeps_the_queues_limits: "replay",
     jobs_share_a_gpu_that_they_hardly_use: "sharing",
     a_service_cuts_no_stream: "service",
     a_clock_is_wrong: "wrong-clock",

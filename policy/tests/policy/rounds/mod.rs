@@ -26,6 +26,7 @@ use proptest::prelude::*;
 mod liveness;
 mod order;
 mod pairs;
+mod placement;
 mod sharing;
 mod suitability;
 
@@ -47,6 +48,7 @@ struct Cluster {
     now_ms: u64,
     submitted: u128,
     insights: Insights,
+    telemetry: berth_state::health::Telemetry,
 }
 
 impl Cluster {
@@ -59,6 +61,7 @@ impl Cluster {
             now_ms: START_MS,
             submitted: 0,
             insights: Insights::new(),
+            telemetry: Default::default(),
         };
         for (index, gpus) in nodes.iter().enumerate() {
             let spec = Arc::new(node(index, *gpus));
@@ -109,7 +112,7 @@ impl Cluster {
             state: self.state.clone(),
             insights: self.insights.clone(),
             pools: Arc::default(),
-            telemetry: Default::default(),
+            telemetry: self.telemetry.clone(),
         }
     }
 

@@ -10,7 +10,7 @@ const HOUR_S: u64 = 3_600;
 /// A cluster under one `learned` that lives on.
 pub(super) struct Site {
     pub(super) cluster: Cluster,
-    policy: Box<dyn Policy>,
+    pub(super) policy: Box<dyn Policy>,
 }
 
 impl Site {

@@ -76,6 +76,14 @@ impl Leader<'_> {
         }
         let newest: Vec<GpuDigest> = watch.newest().cloned().collect();
         self.agents.telemetry.insert(node, Arc::new(newest));
+        if self
+            .state
+            .nodes
+            .get(&node)
+            .is_some_and(|node| !node.jobs.is_empty())
+        {
+            self.rounds.want_to_read(self.now_ms);
+        }
         findings
     }
 

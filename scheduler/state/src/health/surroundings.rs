@@ -71,7 +71,7 @@ impl<'a> Surroundings<'a> {
     }
 
     /// True if both GPUs are of one model and belong to the same jobs, and to any at all.
-    pub(super) fn are_peers(&self, one: u16, other: u16) -> bool {
+    pub fn are_peers(&self, one: u16, other: u16) -> bool {
         let model = |gpu: u16| self.gpus.get(usize::from(gpu)).map(|info| &info.model);
         let jobs = self.jobs.get(&one);
         one != other

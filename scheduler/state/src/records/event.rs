@@ -49,3 +49,30 @@ impl JobEvent {
         }
     }
 }
+
+/// What an event says of its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeEvent {
+    /// It was lost, and is back.
+    Returned,
+    /// It came back without its tasks, before it counted as lost.
+    Restarted,
+    /// An operator has put it back into service.
+    Undrained,
+}
+
+impl NodeEvent {
+    /// `None` for any other kind.
+    pub fn of(event: &Event) -> Option<Self> {
+        let all = [Self::Returned, Self::Restarted, Self::Undrained];
+        all.into_iter().find(|kind| event.kind == kind.name())
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Returned => "node.returned",
+            Self::Restarted => "node.restarted",
+            Self::Undrained => "node.undrain",
+        }
+    }
+}

@@ -42,6 +42,14 @@ impl JobKind {
         }
     }
 
+    /// True if it may stay pending for faster GPUs while slower ones are free. For the others, a person, requests or a controller wait.
+    pub fn can_wait_for_better_gpus(self) -> bool {
+        match self {
+            Self::Command | Self::Script => true,
+            Self::Allocation | Self::Service | Self::Pods => false,
+        }
+    }
+
     /// True if a higher priority preempts it even where work is lost, as users of Kubernetes expect.
     pub fn always_yields_to_priority(self) -> bool {
         match self {

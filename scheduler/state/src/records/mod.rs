@@ -58,7 +58,7 @@ pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
 pub use copies::Copies;
 pub use delay::Delay;
-pub use event::JobEvent;
+pub use event::{JobEvent, NodeEvent};
 pub use indexes::{Changes, Indexes, NodeTotals};
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use kind::JobKind;

@@ -3,6 +3,7 @@
 pub mod guarantees;
 pub mod layers;
 pub mod mix;
+pub mod placement;
 pub mod rigid;
 pub mod sharing;
 pub mod sites;

@@ -40,6 +40,8 @@ pub(super) fn check(view: &View, plan: &Plan) -> Checked {
                     .any(|key| state.is_overdue(&state.jobs[&key.job], view.now_ms));
             if is_as_short
                 && !may_be_held
+                // It was offered the placement first.
+                && !plan.declined.contains(&other.id)
                 && are_alike(view, job, other)
                 && is_left_waiting(view, plan, other)
                 && usage(view, plan, other).1 < usage(view, plan, job).0

@@ -226,6 +226,8 @@ struct Run<'a> {
     reporting: BTreeSet<usize>,
     /// Those of them whose GPUs are read.
     gauges: BTreeMap<usize, usage::Gauge>,
+    /// Where families have speeds on all models, each job fits into the memory of all.
+    smallest_gpu_bytes: Option<u64>,
     /// True once the outset, if there is one, is behind.
     is_taken_up: bool,
     /// When the next round is due.
@@ -288,6 +290,10 @@ impl<'a> Run<'a> {
             telling: BTreeMap::new(),
             reporting: BTreeSet::new(),
             gauges: BTreeMap::new(),
+            smallest_gpu_bytes: (setting.cluster.all_nodes().flat_map(|node| &node.gpus))
+                .map(|gpu| gpu.mem_bytes)
+                .min()
+                .filter(|_| !setting.speeds.is_empty()),
             is_taken_up: false,
             round_ms: None,
             wake_ms: None,

@@ -20,6 +20,8 @@ pub struct Faults {
     pub interference: Interference,
     /// What GPUs show of their state.
     pub readings: Readings,
+    /// Recorded outages by node name, each from and until a time. They take the place of the node's drawn failures, and may overlap.
+    pub outages: BTreeMap<String, Vec<(u64, u64)>>,
 }
 
 /// What GPUs show of their state, as far as the scheduler reads it.
@@ -186,6 +188,8 @@ pub(super) struct NodeFate {
     life: Dice,
     speed: Dice,
     breakdowns: Dice,
+    /// Recorded outages that have not begun, the last one first.
+    recorded: Option<Vec<(u64, u64)>>,
 }
 
 impl NodeFate {
@@ -195,11 +199,27 @@ impl NodeFate {
             life: Dice::new(seed, label(Kind::Life, node)),
             speed: Dice::new(seed, label(Kind::Speed, node)),
             breakdowns: Dice::new(seed, label(Kind::Breakdown, node)),
+            recorded: None,
         }
     }
 
+    /// The same with these outages in the place of drawn failures.
+    pub(super) fn replaying(mut self, outages: Option<&Vec<(u64, u64)>>) -> Self {
+        self.recorded = outages.cloned();
+        self.recorded
+            .iter_mut()
+            .for_each(|outages| outages.sort_unstable_by(|a, b| b.cmp(a)));
+        self
+    }
+
     /// Time in service until it fails; `None` if it does not.
-    pub(super) fn fails_in_ms(&mut self) -> Option<u64> {
+    pub(super) fn fails_in_ms(&mut self, now_ms: u64) -> Option<u64> {
+        if let Some(outages) = &mut self.recorded {
+            while outages.pop_if(|(_, until_ms)| *until_ms < now_ms).is_some() {}
+            return outages
+                .last()
+                .map(|(from_ms, _)| from_ms.saturating_sub(now_ms).max(1));
+        }
         let mean_ms = self.faults.fails_every_ms;
         (mean_ms > 0).then(|| exponential(&mut self.life, mean_ms).max(1))
     }
@@ -216,7 +236,14 @@ impl NodeFate {
     }
 
     /// Time that a repair takes.
-    pub(super) fn repair_ms(&mut self) -> u64 {
+    pub(super) fn repair_ms(&mut self, now_ms: u64) -> u64 {
+        if let Some(outages) = &mut self.recorded {
+            let mut back_ms = now_ms + 1;
+            while let Some((_, until_ms)) = outages.pop_if(|(from_ms, _)| *from_ms <= back_ms) {
+                back_ms = back_ms.max(until_ms);
+            }
+            return back_ms - now_ms;
+        }
         exponential(&mut self.life, self.faults.repair_ms).max(1)
     }
 

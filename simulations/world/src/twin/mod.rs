@@ -39,6 +39,7 @@ pub mod scaling;
 mod series;
 mod service;
 mod setting;
+mod speeds;
 mod trace;
 mod warnings;
 mod work_progress;
@@ -59,5 +60,6 @@ pub use service::{Service, ServiceModel};
 pub use setting::{
     Datasets, Foresight, Guarantees, OWN_SCHEDULE, Outset, Overhead, Overheads, Rounds, Setting,
 };
+pub use speeds::Speeds;
 pub use trace::{End, Rigid, Trace, TraceJob, Truth};
 pub use warnings::{Score, Trouble, Warning, Warnings};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::PlanLimits;
-use berth_types::{JobSpec, PolicyChange, Sharing, TaskPlacement};
+use berth_types::{JobSpec, PolicyChange, QueueChange, Sharing, TaskPlacement};
 
-use super::{Cluster, Faults, GpuNeeds, Scaling, Trace};
+use super::{Cluster, Faults, GpuNeeds, Scaling, Speeds, Trace};
 
 /// A run: a workload on a cluster, and the rules of the game. The policy is handed in beside it.
 #[derive(Clone, Debug)]
@@ -49,6 +49,10 @@ pub struct Setting {
     pub gpu_needs: GpuNeeds,
     /// With whom the jobs of each queue share GPUs; `default` stands for all that have no rules.
     pub share_gpus: BTreeMap<String, Sharing>,
+    /// Further settings of queues, such as limits for each user and fair share.
+    pub queue_settings: BTreeMap<String, QueueChange>,
+    /// How fast each family is on each GPU model.
+    pub speeds: Speeds,
 }
 
 /// The scheduling guarantees in a run.
@@ -117,6 +121,8 @@ impl Setting {
             datasets: None,
             gpu_needs: GpuNeeds::default(),
             share_gpus: BTreeMap::new(),
+            queue_settings: BTreeMap::new(),
+            speeds: Speeds::default(),
         }
     }
 }

@@ -126,10 +126,13 @@ pub fn full_lane(
     if !is_free
         || !overheads.by_family.is_empty()
         || setting.faults != Faults::default()
+        || !setting.speeds.is_empty()
+        || !setting.queue_settings.is_empty()
         || setting.outset.is_some()
         || setting.scaling != Scaling::None
     {
-        let what = "it has costs, faults, an outset or jobs that scale".to_owned();
+        let what =
+            "it has costs, faults, speeds, queue settings, an outset or jobs that scale".to_owned();
         return Err(TwinError::FullLane(what));
     }
     let planned = (setting.trace.jobs.iter().enumerate())

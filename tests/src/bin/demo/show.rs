@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use berth_proto::v1::{JobState, NodeState};
-use berth_tests::{Client, Cluster, Plan, Settings, kills, lessons, procfs, spec, wait};
+use berth_tests::{
+    Client, Cluster, Plan, Settings, kills, lessons, procfs, spec, throttling, wait,
+};
 
 use crate::training::Outcome;
 use crate::{Args, Timeline, Training};
@@ -44,6 +46,13 @@ pub(crate) async fn show(args: &Args) -> anyhow::Result<()> {
         cluster.keep();
     }
     let outcome = play(&mut cluster, args, &mut timeline).await;
+    cluster.explain(outcome)?;
+    drop(cluster);
+    timeline.say(
+        "a second cluster: 3 masters, and a node whose 2 GPUs are read through a stand-in for NVML",
+    );
+    let mut cluster = Cluster::start(throttling::plan(args.dir.clone())).await?;
+    let outcome = throttling::play(&mut cluster, &|text| timeline.say(text)).await;
     cluster.explain(outcome)?;
     drop(cluster);
     timeline.time("total", timeline.elapsed());

@@ -24,6 +24,9 @@ interface Rollout extends Stage {
   notes: Record<string, number>;
   decisions: number;
   fallbacks: Record<string, number>;
+  speeds: { family: string; gpu_model: string; speed: number; log_sd: number; runs: number }[];
+  degraded: { node: string; gpu: number | null; speed: number; faults_per_month: number; evidence: string }[];
+  runtime_errors: { day: string; jobs: number; factor: number }[];
   artifacts: { version: string; decides: boolean; recipe: string; results: string }[];
 }
 
@@ -127,6 +130,74 @@ function Decision(): JSX.Element {
   );
 }
 
+/** What the policy has measured for placement. */
+function Measurements({
+  speeds,
+  degraded,
+  runtime_errors,
+}: Pick<Rollout, "speeds" | "degraded" | "runtime_errors">): JSX.Element {
+  return (
+    <>
+      <Card title="Speed by job family and GPU model">
+        {speeds.length === 0 ? (
+          <Empty>
+            Nothing is measured yet. Speeds are compared once jobs have run on a cluster with several GPU models.
+          </Empty>
+        ) : (
+          <Table
+            name="Speeds"
+            rows={speeds}
+            keyOf={(row) => `${row.family} ${row.gpu_model}`}
+            columns={[
+              { name: "Family", cell: (row) => row.family },
+              { name: "GPU model", cell: (row) => row.gpu_model },
+              { name: "Relative speed", kind: "number", cell: (row) => row.speed.toFixed(2) },
+              { name: "Error", kind: "number", cell: (row) => `±${Math.round(100 * row.log_sd)} %` },
+              { name: "Source", cell: (row) => (row.runs ? plural(row.runs, "run") : "estimate") },
+            ]}
+          />
+        )}
+      </Card>
+      <div class="pair">
+        <Card title="Slow and unreliable hardware">
+          {degraded.length === 0 ? (
+            <Empty>No GPU has been slower than its peers, and no node has failed lately.</Empty>
+          ) : (
+            <Table
+              name="Hardware that placement avoids"
+              rows={degraded}
+              keyOf={(row) => `${row.node} ${row.gpu}`}
+              columns={[
+                { name: "Node", cell: (row) => row.node },
+                { name: "GPU", cell: (row) => String(row.gpu ?? "all") },
+                { name: "Speed", kind: "number", cell: (row) => row.speed.toFixed(2) },
+                { name: "Faults per month", kind: "number", cell: (row) => row.faults_per_month.toFixed(2) },
+                { name: "Evidence", cell: (row) => row.evidence },
+              ]}
+            />
+          )}
+        </Card>
+        <Card title="Runtime prediction error">
+          {runtime_errors.length === 0 ? (
+            <Empty>No job has ended yet.</Empty>
+          ) : (
+            <Table
+              name="Prediction error by day"
+              rows={[...runtime_errors].reverse()}
+              keyOf={(row) => row.day}
+              columns={[
+                { name: "Day", cell: (row) => row.day },
+                { name: "Jobs", kind: "number", cell: (row) => count(row.jobs) },
+                { name: "Typical factor", kind: "number", cell: (row) => row.factor.toFixed(1) },
+              ]}
+            />
+          )}
+        </Card>
+      </div>
+    </>
+  );
+}
+
 export function Policy({ session }: { session: Session }): JSX.Element {
   const live = useLive<Rollout>("policy");
   if (!live.data) return <Pending live={live} />;
@@ -189,6 +260,7 @@ export function Policy({ session }: { session: Session }): JSX.Element {
           ]}
         />
       </Card>
+      <Measurements {...rollout} />
       <div class="pair">
         <Card title="Weights and evaluation results">
           {rollout.artifacts.map(({ version, decides, recipe, results }) => (

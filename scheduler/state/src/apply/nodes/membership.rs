@@ -90,10 +90,14 @@ impl Transition<'_> {
         if was_lost {
             self.note_return(id, lost_ms, was_fenced, !restarted);
             self.begin_service(id);
-            self.node_event("node.returned", id, "is back");
+            self.node_event(crate::NodeEvent::Returned.name(), id, "is back");
         } else if restarted {
             self.note_breakdown(id);
-            self.node_event("node.restarted", id, "was restarted: its tasks are gone");
+            self.node_event(
+                crate::NodeEvent::Restarted.name(),
+                id,
+                "was restarted: its tasks are gone",
+            );
         }
         for job in jobs {
             // Pods do not end with a keeper.
@@ -238,7 +242,7 @@ impl Transition<'_> {
                     }
                 }
             }
-            None => self.node_event("node.undrain", id, "takes work again"),
+            None => self.node_event(crate::NodeEvent::Undrained.name(), id, "takes work again"),
         }
         Ok(())
     }

@@ -68,7 +68,8 @@ impl Run<'_> {
         let setting = self.setting;
         self.trouble.disturbs = setting.faults.disturb();
         for (index, node) in setting.cluster.all_nodes().enumerate() {
-            let mut fate = NodeFate::new(setting.faults.of(&node.name), setting.seed, index);
+            let mut fate = NodeFate::new(setting.faults.of(&node.name), setting.seed, index)
+                .replaying(setting.faults.outages.get(&node.name));
             let is_cold = fate.faults.cold;
             let boots_ms = if is_cold { fate.boots_in_ms(0) } else { 0 };
             self.trouble.fates.push(fate);
@@ -120,7 +121,12 @@ impl Run<'_> {
                 },
             )
         });
-        let commands: Vec<Command> = (rules.chain(sharing))
+        let further = self
+            .setting
+            .queue_settings
+            .iter()
+            .map(|(name, change)| (name, change.clone()));
+        let commands: Vec<Command> = (rules.chain(further).chain(sharing))
             .map(|(name, change)| Command::SetQueue {
                 name: name.clone(),
                 change,
@@ -197,7 +203,7 @@ impl Run<'_> {
                 .register(cluster, index, incarnation, now_ms, &mut self.lane)?;
         self.meter.look(&self.lane.state, &touched);
         self.pools.set(index, Power::On);
-        if let Some(in_ms) = self.trouble.fates[index].fails_in_ms() {
+        if let Some(in_ms) = self.trouble.fates[index].fails_in_ms(now_ms) {
             let life = self.pools.life(index);
             let dies = Event::Mishap(Mishap::Dies { node: index, life });
             self.calendar.at(now_ms.saturating_add(in_ms), dies);
@@ -232,7 +238,7 @@ impl Run<'_> {
     /// loses the rest at the same instant; a job that is no gang does, too.
     fn die(&mut self, index: usize, now_ms: u64) -> Result<(), TwinError> {
         let fate = &mut self.trouble.fates[index];
-        let repair_ms = fate.repair_ms();
+        let repair_ms = fate.repair_ms(now_ms);
         let boots_ms = now_ms.saturating_add(fate.boots_in_ms(repair_ms));
         self.pools.set(index, Power::Broken);
         let life = self.pools.life(index);

@@ -275,6 +275,11 @@ impl Run<'_> {
     pub(super) fn enter(&mut self, job: JobId, held: &Held, now_ms: u64) -> Result<(), TwinError> {
         let index = lane::index_of(job);
         let spec = &self.setting.trace.jobs[index].spec;
+        let own = self
+            .setting
+            .speeds
+            .applied(held, spec, self.setting.seed, index);
+        let held = own.as_ref().unwrap_or(held);
         let fetch_ms = self.fetch_datasets(spec, held, now_ms)?;
         let entry = &mut self.entries[index];
         entry.version += 1;

@@ -1,5 +1,9 @@
-//! What agents would tell of the GPUs of jobs that may share them. No policy asks about the others, and a run is faster without.
+//! What agents would tell of the GPUs of jobs that may share them, or whose speed depends on the model. No policy asks about the others,
+//! and a run is faster without.
 
+use std::sync::Arc;
+
+use berth_state::Job;
 use berth_state::command::Command;
 use berth_types::{Sharing, Usage, UsageReport};
 
@@ -21,7 +25,10 @@ pub(super) struct Gauge {
 impl Run<'_> {
     pub(super) fn start_gauge(&mut self, index: usize, now_ms: u64) {
         let job = self.lane.state.job(job_id(index));
-        if let Some(job) = job.filter(|job| self.lane.state.sharing(job) != Sharing::Off) {
+        let is_read = |job: &&Arc<Job>| {
+            !self.setting.speeds.is_empty() || self.lane.state.sharing(job) != Sharing::Off
+        };
+        if let Some(job) = job.filter(is_read) {
             let need = self.setting.gpu_needs.of(&job.spec);
             self.gauges.insert(
                 index,
@@ -97,11 +104,12 @@ impl Run<'_> {
                 .gpus
                 .get(usize::from(first.gpus.first()?.gpu))?
                 .mem_bytes;
+            let needed_of = self.smallest_gpu_bytes.unwrap_or(mem_bytes);
             let gpus = attempt.tasks.len() * first.gpus.len();
             let read_ms = (now_ms - std::mem::replace(&mut gauge.told_ms, now_ms)) * gpus as u64;
             let usage = Usage {
                 busy_gpus: gpus as u32,
-                ..gauge.usage(read_ms, mem_bytes)
+                ..gauge.usage(read_ms, needed_of, mem_bytes)
             };
             Some((job.id, job.epoch, UsageReport { usage, idle_ms: 0 }))
         };
@@ -115,12 +123,13 @@ impl Run<'_> {
 }
 
 impl Gauge {
-    fn usage(&self, read_ms: u64, total_bytes: u64) -> Usage {
+    /// The job needs its share of `needed_of` bytes, and has GPUs of `total_bytes`.
+    fn usage(&self, read_ms: u64, needed_of: u64, total_bytes: u64) -> Usage {
         let busy =
             (self.need.utilisation + self.beside.map_or(0.0, |other| other.utilisation)).min(1.0);
         let (busy_ms, bytes) = (
             (read_ms as f64 * busy) as u64,
-            (total_bytes as f64 * self.need.memory) as u64,
+            (needed_of as f64 * self.need.memory) as u64,
         );
         let memory = Usage {
             gpu_mem_read_ms: read_ms,

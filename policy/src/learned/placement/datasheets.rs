@@ -1,0 +1,99 @@
+//! How fast GPU models are before anything has been measured, from their makers' data sheets.
+
+/// Training is bound by memory bandwidth more often than by arithmetic, so bandwidth has this share of the exponent.
+const BANDWIDTH_SHARE: f64 = 0.7;
+
+/// The words of a model's name, dense FP16 TFLOPS (FP32 where that is faster), and memory bandwidth in GB/s. The first match counts.
+const MODELS: [(&str, f64, f64); 43] = [
+    ("k80", 4.4, 240.0),
+    ("m40", 7.0, 288.0),
+    ("p4", 5.5, 192.0),
+    ("p40", 12.0, 346.0),
+    ("p100", 18.7, 732.0),
+    ("1080 ti", 11.3, 484.0),
+    ("v100", 125.0, 900.0),
+    ("v100s", 130.0, 1_134.0),
+    ("t4", 65.0, 320.0),
+    ("2080 ti", 54.0, 616.0),
+    ("titan rtx", 130.0, 672.0),
+    ("pro 6000", 500.0, 1_792.0),
+    ("6000 ada", 364.0, 960.0),
+    ("rtx 6000", 130.0, 672.0),
+    ("rtx 8000", 130.0, 672.0),
+    ("3080", 60.0, 760.0),
+    ("3090", 71.0, 936.0),
+    ("4090", 165.0, 1_008.0),
+    ("5090", 210.0, 1_792.0),
+    ("a4000", 77.0, 448.0),
+    ("a5000", 111.0, 768.0),
+    ("a6000", 155.0, 768.0),
+    ("a10", 125.0, 600.0),
+    ("a10g", 70.0, 600.0),
+    ("a30", 165.0, 933.0),
+    ("a40", 150.0, 696.0),
+    ("a100 80gb", 312.0, 2_039.0),
+    ("a100", 312.0, 1_555.0),
+    ("a800", 312.0, 2_039.0),
+    ("l4", 121.0, 300.0),
+    ("l20", 120.0, 864.0),
+    ("l40", 181.0, 864.0),
+    ("l40s", 362.0, 864.0),
+    ("h20", 148.0, 4_000.0),
+    ("h100 pcie", 756.0, 2_000.0),
+    ("h100", 989.0, 3_350.0),
+    ("h800", 989.0, 3_350.0),
+    ("h200", 989.0, 4_800.0),
+    ("gh200", 989.0, 4_000.0),
+    ("b200", 2_250.0, 8_000.0),
+    ("gb200", 2_500.0, 8_000.0),
+    ("mi250x", 192.0, 1_638.0),
+    ("mi300x", 1_307.0, 5_300.0),
+];
+
+/// The logarithm of a model's speed, in a unit that is the same for all. `None` for a model that is not listed, and for a MIG slice.
+pub(super) fn log_speed(model: &str) -> Option<f64> {
+    let model = model
+        .to_lowercase()
+        .replace("rtx", "rtx ")
+        .replace("0ti", "0 ti");
+    let words = Vec::from_iter(model.split(|c: char| !c.is_ascii_alphanumeric()));
+    let matches = |name: &str| name.split(' ').all(|word| words.contains(&word));
+    let (_, tflops, bandwidth) = MODELS
+        .iter()
+        .find(|(name, ..)| matches(name))
+        .filter(|_| !matches("mig"))?;
+    Some(BANDWIDTH_SHARE * bandwidth.ln() + (1.0 - BANDWIDTH_SHARE) * tflops.ln())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_found_as_drivers_and_operators_write_them() {
+        let slowest_first = [
+            ["Tesla K80", "k80"],
+            ["Tesla T4", "t4"],
+            ["NVIDIA GeForce RTX 2080 Ti", "rtx2080ti"],
+            ["NVIDIA RTX A6000", "rtx_a6000"],
+            ["Tesla V100-SXM2-16GB", "V100"],
+            ["NVIDIA RTX 6000 Ada Generation", "rtx6000-ada"],
+            ["NVIDIA A100-PCIE-40GB", "a100"],
+            ["NVIDIA A100-SXM4-80GB", "a100_80gb"],
+            ["NVIDIA H100 PCIe", "h100-pcie"],
+            ["NVIDIA H100 80GB HBM3", "h100"],
+        ];
+        let speeds = slowest_first.map(|names| names.map(log_speed));
+        assert!(
+            speeds
+                .iter()
+                .all(|[long, short]| long.is_some() && long == short),
+            "{speeds:?}"
+        );
+        assert!(speeds.is_sorted(), "{speeds:?}");
+        assert_eq!(
+            ["NVIDIA A100-SXM4-40GB MIG 1g.5gb", "a1000", ""].map(log_speed),
+            [None; 3]
+        );
+    }
+}

@@ -1,0 +1,155 @@
+//! A placement's alternatives, and the readings that decided, for `berth why`.
+
+use berth_planner::policy::View;
+use berth_types::units::{counted, duration};
+
+use super::conditions::Summary;
+use super::rule::{Candidate, Evaluation, Fit};
+
+/// An attempt keeps 512 bytes of its reason.
+const MAX_ALTERNATIVES: usize = 3;
+/// A smaller difference in cost is not worth a word about the network.
+const SAME_COST: f64 = 0.01;
+
+/// Why `chosen` is the choice, and `placement` the best that is free. Empty if there was nothing to choose from, and nothing amiss.
+pub(super) fn reason(
+    view: &View,
+    conditions: &Summary,
+    evaluation: &Evaluation<'_>,
+    chosen: usize,
+    placement: usize,
+) -> String {
+    let candidates = &evaluation.candidates;
+    let own = &candidates[chosen];
+    if own.waits() {
+        return waiting(evaluation, own, &candidates[placement]);
+    }
+    let is_mixed = evaluation
+        .offers
+        .supply
+        .iter()
+        .filter(|supply| supply.gpus > 0)
+        .count()
+        > 1;
+    let readings = |candidate: &Candidate| {
+        let mut parts = Vec::new();
+        if is_mixed {
+            parts.push(speed(evaluation, candidate));
+        }
+        parts.extend(memory(evaluation, candidate).filter(|_| !candidate.is_eligible));
+        if let Some(offer) = candidate
+            .offer
+            .map(|index| &evaluation.offers.placements[index])
+        {
+            let notable = conditions.of(&offer.nodes, &offer.gpus);
+            let worst =
+                notable.min_by(|a, b| (a.1.pace - a.1.hazard).total_cmp(&(b.1.pace - b.1.hazard)));
+            parts.extend(worst.map(|((node, gpu), condition)| {
+                let name = view
+                    .state
+                    .nodes
+                    .get(node)
+                    .map_or("", |node| &node.spec.name);
+                let gpu = gpu.map(|gpu| format!(" GPU {gpu}")).unwrap_or_default();
+                format!("{name}{gpu}: {}", condition.evidence)
+            }));
+            parts.extend(offer.fetches.then(|| "datasets not cached".to_owned()));
+        }
+        parts
+    };
+    let mut others = Vec::from_iter(candidates.iter().filter(|other| other.offer != own.offer));
+    others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    let mut text = Vec::from_iter(Some(readings(own).join(", ")).filter(|text| !text.is_empty()));
+    if others
+        .iter()
+        .any(|other| other.is_eligible && other.cost < own.cost - SAME_COST)
+    {
+        text.push("chosen by the policy network, for the sake of other jobs".to_owned());
+    }
+    for other in others.into_iter().take(MAX_ALTERNATIVES) {
+        let name = match other
+            .offer
+            .map(|index| &evaluation.offers.placements[index].nodes[..])
+        {
+            Some([first, rest @ ..]) => {
+                let name = view
+                    .state
+                    .nodes
+                    .get(first)
+                    .map_or("", |node| &node.spec.name);
+                if rest.is_empty() {
+                    name.to_owned()
+                } else {
+                    format!("{name} and {} more", rest.len())
+                }
+            }
+            Some([]) | None => "waiting".to_owned(),
+        };
+        let mut parts = readings(other);
+        let factor = other.expected_s / own.expected_s;
+        parts.extend(((factor - 1.0).abs() >= 0.05).then(|| format!("{factor:.1} times the time")));
+        text.push(format!(
+            "not {name} ({})",
+            if parts.is_empty() {
+                "no better".to_owned()
+            } else {
+                parts.join(", ")
+            }
+        ));
+    }
+    text.join("; ")
+}
+
+fn models(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {
+    let names = candidate
+        .models
+        .iter()
+        .map(|model| &*evaluation.offers.supply[*model].model.name);
+    Vec::from_iter(names).join(" and ")
+}
+
+fn speed(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {
+    let source = match candidate.speed.is_measured {
+        true => format!("from {}", counted(candidate.speed.runs as u64, "run")),
+        false => "estimated".to_owned(),
+    };
+    format!(
+        "{} at speed {:.2}, {source}",
+        models(evaluation, candidate),
+        candidate.log_speed.exp()
+    )
+}
+
+fn memory(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String> {
+    let size = |bytes: f64| format!("{:.0} GiB", bytes / f64::from(1 << 30));
+    let has = size(candidate.mem_bytes as f64);
+    match (candidate.fit, evaluation.outlook.peak_bytes) {
+        (Fit::Yes, _) => None,
+        (Fit::Unknown | Fit::No, Some(peak)) => Some(format!(
+            "{has} of memory, and the family's peak is {}",
+            size(peak)
+        )),
+        (Fit::Unknown | Fit::No, None) => Some(format!(
+            "only {has} of memory, and the job's need is not known"
+        )),
+    }
+}
+
+fn waiting(evaluation: &Evaluation<'_>, later: &Candidate, now: &Candidate) -> String {
+    let (wanted, free) = (models(evaluation, later), models(evaluation, now));
+    let why = match memory(evaluation, now).filter(|_| evaluation.must_wait) {
+        Some(memory) => format!("the free {free} GPUs have {memory}"),
+        None => {
+            let factor = (later.log_speed - now.log_speed).exp() / now.pace;
+            let throttled = if now.pace < 1.0 { "throttled " } else { "" };
+            format!(
+                "it is predicted to run {factor:.1} times as fast there as on the free {throttled}{free} GPUs"
+            )
+        }
+    };
+    let left_ms = (1000.0 * (evaluation.patience_s - evaluation.outlook.waited_s)) as u64;
+    format!(
+        "waits for {wanted} GPUs, for at most {} more: {why}; `gpu_types` chooses the model instead",
+        duration(left_ms)
+    )
+}

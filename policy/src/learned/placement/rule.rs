@@ -1,0 +1,348 @@
+//! The rule: the least expected time to completion, with the work that faults would cost.
+
+use berth_planner::policy::View;
+use berth_planner::{Job, Offer, Offers, Supply};
+use berth_types::MILLI;
+
+use super::Agent;
+use super::conditions::BASE_HAZARD;
+use super::speeds::{self, Speed};
+use crate::learned::victims::has_saved;
+use crate::{duration, priors};
+
+const DAY_S: f64 = 86_400.0;
+/// The runtime of a job of which nothing is known, and that of a replica.
+const USUAL_S: (f64, f64) = (3_600.0, 7.0 * DAY_S);
+/// What a fault costs beyond lost work, and the work that a job with checkpoints loses.
+const RESTART_S: f64 = 600.0;
+const SINCE_CHECKPOINT_S: f64 = 900.0;
+/// What fetching a job's datasets is taken to cost, since their size is not known beforehand.
+const FETCH_S: f64 = 300.0;
+/// By this share a gang slows down for each layer of the network that it spans, and for each doubling of its nodes.
+const SPREAD: f64 = 0.05;
+/// Costs that only break ties: of the free share of the nodes that a job takes, and of mixing models, which wastes the faster one.
+const SLACK: f64 = 0.000_3;
+const MIXING: f64 = 0.01;
+/// A model that a family has not run on counts as faster by this share of its uncertainty, so that it gets tried.
+const OPTIMISM: f64 = 0.15;
+/// A job waits only for GPUs that are at least so many times as fast, and save it so many seconds.
+const WORTH_WAITING: (f64, f64) = (1.25, 60.0);
+/// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
+pub(super) const MEMORY_WAIT_S: f64 = 21_600.0;
+/// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts as equal.
+const FILLED: f64 = 0.9;
+
+/// What the policy expects of a job.
+#[derive(Clone, Debug, Default)]
+pub(in crate::learned) struct Outlook {
+    /// Its remaining runtime on an average GPU: the figure that orders jobs, and the mean, which long tails make far larger.
+    pub(in crate::learned) left_s: f64,
+    pub(in crate::learned) mean_left_s: f64,
+    pub(in crate::learned) waited_s: f64,
+    /// The most memory that it or its family has used on a GPU.
+    pub(in crate::learned) peak_bytes: Option<f64>,
+    /// False if the runtime is only the built-in prior.
+    pub(in crate::learned) has_evidence: bool,
+    /// By the cluster's models: the GPUs that running jobs are expected to free in a second. Empty if it may not wait.
+    pub(in crate::learned) release_rates: Vec<f64>,
+}
+
+impl Outlook {
+    /// From the job's request alone.
+    pub(super) fn stated(job: &Job) -> Self {
+        let left_s = duration::said_ms(job).map_or(USUAL_S.0, |ms| ms as f64 / 1000.0);
+        Self {
+            left_s,
+            mean_left_s: left_s,
+            ..Self::default()
+        }
+    }
+}
+
+/// Whether a job fits into a model's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fit {
+    Yes,
+    Unknown,
+    No,
+}
+
+/// A placement, or waiting.
+#[derive(Clone, Debug)]
+pub(super) struct Candidate {
+    /// Index into the offers; `None` for waiting.
+    pub(super) offer: Option<usize>,
+    /// Indexes into the supply.
+    pub(super) models: Vec<usize>,
+    /// The family on the slowest of them.
+    pub(super) speed: Speed,
+    /// Logarithms of that speed and of the average family's, relative to the best model that suits the job.
+    pub(super) log_speed: f64,
+    pub(super) usual_log_speed: f64,
+    /// Of the slowest GPU.
+    pub(super) pace: f64,
+    /// Faults a day and node beyond those of healthy hardware.
+    pub(super) hazard: f64,
+    pub(super) slack: f64,
+    /// The share of the model's GPUs that stays free.
+    pub(super) free_share: f64,
+    pub(super) fit: Fit,
+    pub(super) mem_bytes: u64,
+    /// False if its memory rules it out.
+    pub(super) is_eligible: bool,
+    pub(super) risks_time_limit: bool,
+    /// The expected time to completion.
+    pub(super) expected_s: f64,
+    /// Its logarithm, with what breaks ties.
+    pub(super) cost: f64,
+}
+
+impl Candidate {
+    pub(super) fn waits(&self) -> bool {
+        self.offer.is_none()
+    }
+}
+
+/// What the rule makes of a job's offers.
+pub(super) struct Evaluation<'e> {
+    pub(super) job: &'e Job,
+    pub(super) outlook: &'e Outlook,
+    pub(super) offers: &'e Offers,
+    pub(super) gpus: f64,
+    /// One for each offer, and then waiting if that could pay.
+    pub(super) candidates: Vec<Candidate>,
+    /// True if no free GPU has enough memory, and others do.
+    pub(super) must_wait: bool,
+    /// The longest that it waits in all.
+    pub(super) patience_s: f64,
+    /// By index in the supply.
+    speeds: Vec<Speed>,
+}
+
+impl<'e> Evaluation<'e> {
+    pub(super) fn of(
+        agent: &Agent,
+        view: &View,
+        job: &'e Job,
+        outlook: &'e Outlook,
+        offers: &'e Offers,
+    ) -> Self {
+        let by_model = agent.speeds.of(speeds::key(&priors::family(job)));
+        let speed = |supply: &Supply| {
+            agent
+                .model_index(&supply.model.name)
+                .map(|at| by_model[at])
+                .unwrap_or_default()
+        };
+        let mut evaluation = Self {
+            job,
+            outlook,
+            offers,
+            gpus: duration::asked_milligpu(job) as f64 / f64::from(MILLI),
+            candidates: Vec::with_capacity(offers.placements.len() + 1),
+            must_wait: false,
+            patience_s: 0.0,
+            speeds: offers.supply.iter().map(speed).collect(),
+        };
+        let saves = has_saved(view, job) || job.replica.is_some();
+        for (index, offer) in offers.placements.iter().enumerate() {
+            let candidate = evaluation.placed(agent, index, offer, saves);
+            evaluation.candidates.push(candidate);
+        }
+        let most_bytes = evaluation
+            .candidates
+            .iter()
+            .map(|candidate| candidate.mem_bytes)
+            .max()
+            .unwrap_or(0);
+        let has_room = |candidate: &Candidate| {
+            candidate.fit == Fit::Yes || candidate.mem_bytes as f64 >= FILLED * most_bytes as f64
+        };
+        let any_fits = evaluation
+            .candidates
+            .iter()
+            .any(|candidate| has_room(candidate) && candidate.fit != Fit::No);
+        for candidate in &mut evaluation.candidates {
+            candidate.is_eligible = has_room(candidate) && (candidate.fit != Fit::No || !any_fits);
+        }
+        if let Some(ahead_milligpu) = offers.waiting_ahead {
+            evaluation.add_waiting(agent, ahead_milligpu as f64 / f64::from(MILLI), &has_room);
+        }
+        evaluation
+    }
+
+    /// The runtime on an average GPU.
+    pub(super) fn left_s(&self) -> f64 {
+        if self.job.replica.is_some() {
+            USUAL_S.1
+        } else {
+            self.outlook.left_s
+        }
+    }
+
+    /// On these models, with healthy GPUs and nothing to pay.
+    fn on(&self, models: &[usize]) -> Candidate {
+        let supply = &self.offers.supply;
+        let suitable = || {
+            self.speeds
+                .iter()
+                .zip(supply)
+                .filter(|(_, supply)| supply.gpus > 0)
+                .map(|(speed, _)| speed)
+        };
+        let speed = models
+            .iter()
+            .map(|model| self.speeds[*model])
+            .min_by(|a, b| a.log.total_cmp(&b.log))
+            .unwrap_or_default();
+        let smallest = models
+            .iter()
+            .copied()
+            .min_by_key(|model| supply[*model].model.mem_bytes);
+        let [free, all] =
+            [|own: &Supply| own.free, |own: &Supply| own.gpus].map(|count: fn(&Supply) -> u32| {
+                models
+                    .iter()
+                    .map(|model| f64::from(count(&supply[*model])))
+                    .sum::<f64>()
+            });
+        Candidate {
+            offer: None,
+            models: models.to_vec(),
+            speed,
+            log_speed: speed.log - suitable().map(|other| other.log).fold(speed.log, f64::max),
+            usual_log_speed: speed.usual_log
+                - suitable()
+                    .map(|other| other.usual_log)
+                    .fold(speed.usual_log, f64::max),
+            pace: 1.0,
+            hazard: 0.0,
+            slack: 0.0,
+            free_share: (free - self.gpus).max(0.0) / all.max(1.0),
+            fit: smallest.map_or(Fit::Yes, |model| self.fit(model)),
+            mem_bytes: smallest.map_or(0, |model| supply[model].model.mem_bytes),
+            is_eligible: true,
+            risks_time_limit: false,
+            expected_s: self.left_s() / speed.log.exp(),
+            cost: 0.0,
+        }
+    }
+
+    fn fit(&self, model: usize) -> Fit {
+        let mem_bytes = self.offers.supply[model].model.mem_bytes as f64;
+        let has_run = self.speeds[model].runs > 0.0;
+        // What the job states is a constraint already.
+        let mut groups = self.job.spec.groups.iter().map(|group| &group.resources);
+        let is_stated = groups.all(|asked| {
+            asked.milligpu == 0 || asked.gpu_mem_bytes > 0 || !asked.gpu_types.is_empty()
+        });
+        match self.outlook.peak_bytes {
+            _ if is_stated || mem_bytes == 0.0 => Fit::Yes,
+            Some(peak) if peak <= FILLED * mem_bytes => Fit::Yes,
+            // Some frameworks fill whatever GPU they get.
+            Some(peak) if peak > mem_bytes => {
+                if has_run {
+                    Fit::Unknown
+                } else {
+                    Fit::No
+                }
+            }
+            Some(_) | None => {
+                if has_run {
+                    Fit::Yes
+                } else {
+                    Fit::Unknown
+                }
+            }
+        }
+    }
+
+    fn placed(&self, agent: &Agent, index: usize, offer: &Offer, saves: bool) -> Candidate {
+        let mut candidate = self.on(&offer.models);
+        let (mut hazard, nodes) = (0.0, offer.nodes.len() as f64);
+        for (_, condition) in agent.conditions.of(&offer.nodes, &offer.gpus) {
+            candidate.pace = candidate.pace.min(condition.pace);
+            hazard += condition.hazard;
+        }
+        let spread = 1.0 + SPREAD * (f64::from(offer.distance()) + nodes.log2());
+        let stretch = spread / candidate.pace / candidate.speed.log.exp();
+        let mean_run_s = self.outlook.mean_left_s.max(self.left_s()) * stretch;
+        let lost_s = RESTART_S
+            + (mean_run_s / 2.0).min(if saves {
+                SINCE_CHECKPOINT_S
+            } else {
+                f64::INFINITY
+            });
+        let rework = (hazard + BASE_HAZARD * nodes) * lost_s / DAY_S;
+        let expected_s =
+            self.left_s() * stretch * (1.0 + rework) + if offer.fetches { FETCH_S } else { 0.0 };
+        let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs);
+        let limit_s = self.job.spec.time_limit_ms as f64 / 1000.0;
+        Candidate {
+            offer: Some(index),
+            hazard: hazard / nodes,
+            slack: offer.slack,
+            risks_time_limit: limit_s > 0.0 && 2.0 * mean_run_s > limit_s,
+            expected_s,
+            cost: expected_s.ln() - optimism
+                + SLACK * offer.slack
+                + MIXING * offer.models.len().saturating_sub(1) as f64,
+            ..candidate
+        }
+    }
+
+    /// Waiting for the model on which the job would end soonest.
+    fn add_waiting(
+        &mut self,
+        agent: &Agent,
+        ahead_gpus: f64,
+        has_room: &dyn Fn(&Candidate) -> bool,
+    ) {
+        let eligible = self
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.is_eligible);
+        let Some(now) = eligible.min_by(|a, b| a.cost.total_cmp(&b.cost)).cloned() else {
+            return;
+        };
+        let waited_s = self.outlook.waited_s;
+        let lacks_memory = now.fit == Fit::No && waited_s < MEMORY_WAIT_S;
+        let option = |(model, supply): (usize, &Supply)| {
+            let rate = *self
+                .outlook
+                .release_rates
+                .get(agent.model_index(&supply.model.name)?)?;
+            let later = self.on(&[model]);
+            let speedup = (later.speed.log - now.speed.log).exp() / now.pace;
+            let gain_s = later.expected_s * (speedup - 1.0);
+            let pays = self.outlook.has_evidence
+                && speedup >= WORTH_WAITING.0
+                && gain_s >= WORTH_WAITING.1
+                && waited_s < gain_s;
+            let is_possible = f64::from(supply.gpus) >= self.gpus
+                && rate > 0.0
+                && later.fit != Fit::No
+                && has_room(&later);
+            // A gang needs its GPUs at once, and a wait that was long will be.
+            let wait_s =
+                (ahead_gpus + self.gpus * (1.0 + self.gpus.max(1.0).ln())) / rate + waited_s;
+            // The same faults and the same spread await it there.
+            let expected_s = wait_s + now.expected_s / speedup;
+            let cost = now.cost + (expected_s / now.expected_s).ln();
+            (is_possible && (pays || lacks_memory)).then_some((
+                Candidate {
+                    expected_s,
+                    cost,
+                    ..later
+                },
+                gain_s,
+            ))
+        };
+        let options = self.offers.supply.iter().enumerate().filter_map(option);
+        if let Some((candidate, gain_s)) = options.min_by(|a, b| a.0.cost.total_cmp(&b.0.cost)) {
+            self.candidates.push(candidate);
+            self.must_wait = lacks_memory;
+            self.patience_s = if lacks_memory { MEMORY_WAIT_S } else { gain_s };
+        }
+    }
+}

@@ -1,0 +1,433 @@
+//! Each job family's speed on each GPU model, with its uncertainty.
+//!
+//! The logarithm of a speed is the sum of the model's [data sheet](super::datasheets), a correction that all families of the cluster
+//! share, and the family's own deviation, which has a normal prior. Runs are comparable only within a setup (the same size, measured
+//! in the same way), and each setup has an unknown level. So a family's deviations follow only from setups that have run on several
+//! models.
+
+use std::collections::BTreeMap;
+
+use berth_planner::Notes;
+use berth_planner::policy::Note;
+use berth_types::FamilySpeed;
+use serde::{Deserialize, Serialize};
+
+use super::datasheets;
+use crate::notes::{Memory, hash};
+
+/// The subjects of its notes.
+const SPEEDS: &str = "speeds";
+const MODELS: &str = "models";
+/// Most cells of a family; the one that was not used for longest is dropped.
+const MAX_CELLS: usize = 24;
+/// Most runs that count for a cell; older ones fade.
+const MAX_RUNS: f32 = 20.0;
+/// Longest name that is kept.
+const MAX_NAME_BYTES: usize = 80;
+/// Standard deviation of a family's deviation from the cluster's average.
+const FAMILY_SD: f64 = 0.35;
+/// For a model with a data sheet, and for one without: the standard deviation of its prior, and how many runs that counts as.
+const LISTED: (f64, f32) = (0.2, 4.0);
+const UNLISTED: (f64, f32) = (0.8, 1.0);
+/// The speed of a model without a data sheet is taken to grow with its memory to this power.
+const MEMORY_EXPONENT: f64 = 0.5;
+/// Only a cell's first runs correct a model, so that a busy family does not speak for all.
+const CORRECTING_RUNS: f32 = 3.0;
+/// Most runs that count for a correction.
+const MAX_CORRECTIONS: f32 = 50.0;
+/// Passes of Gauss-Seidel over levels and deviations.
+const SWEEPS: usize = 6;
+
+/// How a speed was measured.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Source {
+    /// Steps per second.
+    #[default]
+    Steps,
+    /// The inverse of a whole job's runtime.
+    Runtime,
+}
+
+impl Source {
+    /// The variance of a measurement, until a family has shown its own. It counts as one run.
+    fn prior_variance(self) -> f64 {
+        match self {
+            Source::Steps => 0.03,
+            Source::Runtime => 1.0,
+        }
+    }
+}
+
+/// One run on one model.
+pub(super) struct Measurement<'m> {
+    pub(super) family: &'m str,
+    pub(super) user: &'m str,
+    pub(super) model: &'m str,
+    /// Equal for runs that are comparable.
+    pub(super) setup: u64,
+    pub(super) source: Source,
+    pub(super) log_rate: f64,
+}
+
+/// The runs of one setup on one model.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Cell {
+    setup: u64,
+    source: Source,
+    model: String,
+    runs: f32,
+    /// Of the logarithm of the rate.
+    mean: f32,
+    variance: f32,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Family {
+    name: String,
+    user: String,
+    /// The least recently used first.
+    cells: Vec<Cell>,
+}
+
+/// A model of the cluster.
+#[derive(Clone, Debug)]
+pub(super) struct Model {
+    /// In lower case.
+    pub(super) name: String,
+    key: u64,
+    prior: f64,
+    is_listed: bool,
+}
+
+/// What is believed of a family on one model. Logarithms are centred on the cluster's models.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Speed {
+    pub(super) log: f64,
+    pub(super) log_sd: f64,
+    /// That of the average family.
+    pub(super) usual_log: f64,
+    /// The family's runs on this model, comparable or not.
+    pub(super) runs: f64,
+    /// True if `log` rests on runs of this family on this model and another.
+    pub(super) is_measured: bool,
+}
+
+/// See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Speeds {
+    families: Memory<Family, 4_096>,
+    /// By model: the correction, and the runs behind it.
+    corrections: Memory<(f32, f32), 256>,
+    models: Vec<Model>,
+}
+
+/// The key of a family's name.
+pub(super) fn key(family: &str) -> u64 {
+    hash(0, family.as_bytes())
+}
+
+impl Speeds {
+    /// The cluster's models.
+    pub(super) fn models(&self) -> &[Model] {
+        &self.models
+    }
+
+    pub(super) fn index_of(&self, name: &str) -> Option<usize> {
+        self.models
+            .iter()
+            .position(|model| model.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Each model's name, with its memory in bytes. One without a data sheet is compared with the others by that, so that a display card
+    /// or a MIG slice counts as slow.
+    pub(super) fn set_models(&mut self, models: &BTreeMap<&str, u64>) {
+        let listed = Vec::from_iter(models.keys().map(|name| datasheets::log_speed(name)));
+        let has_listed = listed.iter().any(Option::is_some);
+        let mean = |values: Vec<f64>| values.iter().sum::<f64>() / values.len().max(1) as f64;
+        let known = models
+            .values()
+            .zip(&listed)
+            .filter(|(bytes, listed)| **bytes > 0 && listed.is_some() == has_listed);
+        let usual_bytes = Some(mean(known.map(|(bytes, _)| (*bytes as f64).ln()).collect()))
+            .filter(|log| *log > 0.0);
+        let usual_speed = mean(listed.iter().flatten().copied().collect());
+        let model = |((name, bytes), listed): ((&&str, &u64), &Option<f64>)| {
+            let by_memory = usual_bytes.filter(|_| *bytes > 0).map_or(0.0, |usual| {
+                MEMORY_EXPONENT * ((*bytes as f64).ln() - usual)
+            });
+            Model {
+                name: (*name).to_owned(),
+                key: key(name),
+                prior: listed.map_or(by_memory, |log| log - usual_speed),
+                is_listed: listed.is_some(),
+            }
+        };
+        self.models = models.iter().zip(&listed).map(model).collect();
+    }
+
+    pub(super) fn learn(&mut self, run: &Measurement<'_>) {
+        let Some(index) = self
+            .index_of(run.model)
+            .filter(|_| run.log_rate.is_finite())
+        else {
+            return;
+        };
+        let (model, family) = (
+            &self.models[index].name,
+            self.families.change(key(run.family)),
+        );
+        run.family[..run.family.floor_char_boundary(MAX_NAME_BYTES)].clone_into(&mut family.name);
+        run.user.clone_into(&mut family.user);
+        let known = family.cells.iter().position(|cell| {
+            (cell.setup, cell.source, &cell.model) == (run.setup, run.source, model)
+        });
+        let mut cell = known.map_or_else(
+            || Cell {
+                setup: run.setup,
+                source: run.source,
+                model: model.clone(),
+                ..Cell::default()
+            },
+            |at| family.cells.remove(at),
+        );
+        cell.runs = (cell.runs + 1.0).min(MAX_RUNS);
+        let (value, off) = (run.log_rate as f32, run.log_rate as f32 - cell.mean);
+        cell.mean += off / cell.runs;
+        cell.variance += (off * (value - cell.mean) - cell.variance) / cell.runs;
+        let corrects = cell.runs <= CORRECTING_RUNS;
+        if family.cells.len() >= MAX_CELLS {
+            family.cells.remove(0);
+        }
+        family.cells.push(cell);
+        if corrects {
+            self.correct(key(run.family));
+        }
+    }
+
+    /// Moves the cluster's average towards what a family has shown.
+    fn correct(&mut self, family: u64) {
+        for (speed, model) in self
+            .of(family)
+            .into_iter()
+            .zip(&self.models)
+            .filter(|(speed, _)| speed.is_measured)
+        {
+            let (log, runs) = self.corrections.change(model.key);
+            *runs = (*runs + 1.0).min(MAX_CORRECTIONS);
+            let prior_runs = if model.is_listed {
+                LISTED.1
+            } else {
+                UNLISTED.1
+            };
+            *log += (speed.log - speed.usual_log) as f32 / (*runs + prior_runs);
+        }
+    }
+
+    /// By index in [`models`](Self::models).
+    pub(super) fn of(&self, family: u64) -> Vec<Speed> {
+        let mut speeds = Vec::from_iter(self.models.iter().map(|model| {
+            let (correction, runs) = self.corrections.get(model.key).copied().unwrap_or_default();
+            let (sd, _) = if model.is_listed { LISTED } else { UNLISTED };
+            let log = model.prior + f64::from(correction);
+            Speed {
+                log,
+                usual_log: log,
+                log_sd: (FAMILY_SD.powi(2) + sd.powi(2) / f64::from(1.0 + runs)).sqrt(),
+                ..Speed::default()
+            }
+        }));
+        if let Some(family) = self.families.get(family) {
+            let cells = family
+                .cells
+                .iter()
+                .filter_map(|cell| Some((self.index_of(&cell.model)?, cell)));
+            let mut cells = Vec::from_iter(cells);
+            cells
+                .iter()
+                .for_each(|(model, cell)| speeds[*model].runs += f64::from(cell.runs));
+            // Runtimes say little beside steps.
+            if cells.iter().any(|(_, cell)| cell.source == Source::Steps) {
+                cells.retain(|(_, cell)| cell.source == Source::Steps);
+            }
+            cells.sort_by_key(|(_, cell)| cell.setup);
+            fit(&cells, &mut speeds);
+        }
+        speeds
+    }
+
+    /// The families that ran last, on each model.
+    pub(super) fn report(&self, most: usize) -> Vec<FamilySpeed> {
+        let rows = self.families.newest(most).flat_map(|(key, family)| {
+            let speeds = self.of(key);
+            let fastest = speeds
+                .iter()
+                .map(|speed| speed.log)
+                .fold(f64::MIN, f64::max);
+            speeds
+                .into_iter()
+                .zip(&self.models)
+                .map(move |(speed, model)| FamilySpeed {
+                    family: family.name.clone(),
+                    user: family.user.clone(),
+                    gpu_model: model.name.clone(),
+                    speed: (speed.log - fastest).exp(),
+                    log_sd: speed.log_sd,
+                    runs: if speed.is_measured {
+                        speed.runs as u32
+                    } else {
+                        0
+                    },
+                })
+        });
+        rows.collect()
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        self.families.has_news() || self.corrections.has_news()
+    }
+
+    pub(super) fn note(&mut self, news: &mut Vec<Note>) {
+        self.families.note(SPEEDS, news);
+        self.corrections.note(MODELS, news);
+    }
+
+    pub(super) fn recall(&mut self, notes: &Notes) {
+        self.families.recall(SPEEDS, notes);
+        self.corrections.recall(MODELS, notes);
+    }
+}
+
+/// Adds a family's most probable deviations to the usual speeds. `cells` are sorted by setup, each with the index of its model.
+fn fit(cells: &[(usize, &Cell)], speeds: &mut [Speed]) {
+    let Some((_, first)) = cells.first() else {
+        return;
+    };
+    let squares: f64 = cells
+        .iter()
+        .map(|(_, cell)| f64::from(cell.variance * cell.runs))
+        .sum();
+    let freedom: f64 = cells
+        .iter()
+        .map(|(_, cell)| f64::from(cell.runs) - 1.0)
+        .sum();
+    let variance = (first.source.prior_variance() + squares) / (1.0 + freedom);
+    let precision = |cell: &Cell| f64::from(cell.runs) / variance;
+    let setups = || {
+        cells
+            .chunk_by(|a, b| a.1.setup == b.1.setup)
+            .filter(|setup| setup.len() > 1)
+    };
+    let priors = Vec::from_iter(speeds.iter().map(|speed| speed.log_sd.powi(-2)));
+    let mut weights = priors.clone();
+    for setup in setups() {
+        let total: f64 = setup.iter().map(|(_, cell)| precision(cell)).sum();
+        for (model, cell) in setup {
+            let speed = &mut speeds[*model];
+            weights[*model] += precision(cell);
+            // The setup's unknown level takes a part of what its runs say.
+            speed.log_sd = (speed.log_sd.powi(-2)
+                + precision(cell) * (1.0 - precision(cell) / total))
+                .powf(-0.5);
+            speed.is_measured = true;
+        }
+    }
+    let measured = Vec::from_iter((0..speeds.len()).filter(|model| speeds[*model].is_measured));
+    for _ in 0..SWEEPS * usize::from(!measured.is_empty()) {
+        let mut sums = vec![0.0; speeds.len()];
+        for setup in setups() {
+            let total: f64 = setup.iter().map(|(_, cell)| precision(cell)).sum();
+            let offsets = setup
+                .iter()
+                .map(|(model, cell)| precision(cell) * (f64::from(cell.mean) - speeds[*model].log));
+            let level = offsets.sum::<f64>() / total;
+            for (model, cell) in setup {
+                sums[*model] +=
+                    precision(cell) * (f64::from(cell.mean) - level - speeds[*model].usual_log);
+            }
+        }
+        // The levels would absorb a shift of all deviations only slowly, and the prior puts their weighted mean at zero.
+        let deviation = |model: usize| sums[model] / weights[model];
+        let shift = measured
+            .iter()
+            .map(|model| priors[*model] * deviation(*model))
+            .sum::<f64>()
+            / measured.iter().map(|model| priors[*model]).sum::<f64>();
+        for &model in &measured {
+            speeds[model].log = speeds[model].usual_log + deviation(model) - shift;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(models: &[&str]) -> Speeds {
+        let mut speeds = Speeds::default();
+        speeds.set_models(&models.iter().map(|name| (*name, 16 << 30)).collect());
+        speeds
+    }
+
+    fn run(
+        speeds: &mut Speeds,
+        family: &str,
+        (setup, source): (u64, Source),
+        model: &str,
+        rate: f64,
+    ) {
+        speeds.learn(&Measurement {
+            family,
+            user: "ada",
+            model,
+            setup,
+            source,
+            log_rate: rate.ln(),
+        });
+    }
+
+    fn ratio(speeds: &Speeds, family: &str) -> f64 {
+        let all = speeds.of(key(family));
+        (all[1].log - all[0].log).exp()
+    }
+
+    #[test]
+    fn steps_overrule_the_data_sheet_and_other_families_lean_towards_them() {
+        let mut speeds = cluster(&["a10", "h100"]);
+        let (listed, doubt) = (ratio(&speeds, "new"), speeds.of(key("loader"))[1].log_sd);
+        assert!(listed > 5.0, "{listed}");
+        for model in ["a10", "h100"].repeat(3) {
+            run(&mut speeds, "loader", (1, Source::Steps), model, 10.0);
+        }
+        assert!((0.95..1.1).contains(&ratio(&speeds, "loader")));
+        assert!((2.0..listed).contains(&ratio(&speeds, "new")));
+        assert!(speeds.of(key("loader"))[1].log_sd < doubt / 3.0);
+    }
+
+    #[test]
+    fn runs_of_different_setups_are_not_compared() {
+        let mut speeds = cluster(&["one", "other"]);
+        run(&mut speeds, "a", (1, Source::Steps), "one", 1.0);
+        run(&mut speeds, "a", (2, Source::Steps), "other", 50.0);
+        assert_eq!(ratio(&speeds, "a"), 1.0);
+        assert!(speeds.report(9).iter().all(|row| row.runs == 0));
+    }
+
+    #[test]
+    fn steady_runtimes_count_and_scattered_ones_hardly_do() {
+        let (mut steady, mut scattered) = (cluster(&["h100", "t4"]), cluster(&["h100", "t4"]));
+        for factor in [1.0, 60.0, 0.02] {
+            for (model, rate) in [("h100", 1.0), ("t4", 4.0)] {
+                run(&mut steady, "a", (1, Source::Runtime), model, rate);
+                run(
+                    &mut scattered,
+                    "a",
+                    (1, Source::Runtime),
+                    model,
+                    rate * factor,
+                );
+            }
+        }
+        assert!(ratio(&steady, "a") > 1.2, "{}", ratio(&steady, "a"));
+        assert!(ratio(&scattered, "a") < 0.5, "{}", ratio(&scattered, "a"));
+    }
+}

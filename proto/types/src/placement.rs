@@ -1,0 +1,64 @@
+//! What the learned policy has measured for placement, as operators see it.
+
+use serde::{Deserialize, Serialize};
+
+/// The leader's policy writes it into the learned state, under [`PlacementReport::SUBJECT`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PlacementReport {
+    /// Of the families that ran most recently.
+    pub speeds: Vec<FamilySpeed>,
+    /// The worst first.
+    pub degraded: Vec<DegradedHardware>,
+    /// By day, oldest first.
+    pub runtime_errors: Vec<RuntimeError>,
+}
+
+impl PlacementReport {
+    /// The subject of its entry in the learned state.
+    pub const SUBJECT: &str = "report";
+    /// The key of that entry.
+    pub const KEY: &str = "placement";
+}
+
+/// How fast a job family runs on a GPU model.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct FamilySpeed {
+    /// The label `family`, or else the user and the job name without digits.
+    pub family: String,
+    /// Who ran it last.
+    pub user: String,
+    /// In lower case.
+    pub gpu_model: String,
+    /// Relative to the family's fastest model.
+    pub speed: f64,
+    /// Standard deviation of the logarithm of `speed`.
+    pub log_sd: f64,
+    /// Measured runs on this model. With none, `speed` is an estimate from other families and the data sheet.
+    pub runs: u32,
+}
+
+/// A GPU or node that placement avoids, although it is in service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct DegradedHardware {
+    /// The node's name.
+    pub node: String,
+    /// The GPU's index; `None` for the node as a whole.
+    pub gpu: Option<u16>,
+    /// Clock under load, relative to its peers.
+    pub speed: f64,
+    /// Predicted faults in 30 days at the present risk, beyond those of healthy hardware.
+    pub faults_per_month: f64,
+    /// The readings behind both, for people.
+    pub evidence: String,
+}
+
+/// How far runtime predictions were off for the jobs that ended on one day.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RuntimeError {
+    /// Midnight, UTC.
+    pub day_ms: u64,
+    /// Jobs that ended.
+    pub jobs: u32,
+    /// Geometric mean of the factor between the predicted median and the runtime; 1 is exact.
+    pub factor: f64,
+}

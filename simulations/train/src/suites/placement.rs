@@ -1,0 +1,322 @@
+//! `berth-train evaluate --suite placement`: what each layer of learned placement adds, on weeks and speed tables that no weight has seen.
+
+use std::io::Write;
+
+use berth_planner::policy::Policy;
+use berth_policy::Priors;
+use berth_policy::learned::placement::features::{COUNT, NAMES};
+use berth_policy::learned::{Artifact, Learned, Network, Placement};
+use berth_sim::compare::statistics::Mean;
+use berth_sim::load::outages::OutageTrace;
+use berth_sim::load::speeds::SpeedTable;
+use berth_world::twin::{self, Cluster, Setting};
+
+use super::head;
+use crate::evaluate::Blind;
+use crate::mixed;
+use crate::parallel::{average, in_parallel, measured};
+use crate::recorded::{DAY_MS, PHILLY, VENUS};
+use crate::rollout::{Times, rollout};
+use crate::workloads::traces;
+
+/// Weeks of each trace: one for each order in which three models can register.
+const WEEKS: u64 = 6;
+/// Jobs drawn from a week.
+const JOBS: usize = 2_500;
+const LOADS: [f64; 2] = [0.4, 0.7];
+/// Built-in episodes that the rule is tuned on, and the first of those that `make train` compares on.
+const TUNING: u64 = 24;
+pub(crate) const FIRST_TEST_EPISODE: u64 = 2_000_000;
+/// InfiniteHBD's later half.
+const OUTAGE_DAYS: std::ops::Range<u64> = 174..348;
+/// Gangs that run at a time, and the nodes of each: half of 400.
+const GANGS: (usize, u32) = (4, 50);
+
+fn learned(artifact: &Artifact, placement: Placement) -> Learned {
+    let mut learned = Learned::of(artifact, Priors::default());
+    learned.placement = placement;
+    learned
+}
+
+/// The artifact with constant weights for these features of placement, and none for the others.
+fn with_weights(artifact: &Artifact, weights: &[(&str, f32)]) -> Artifact {
+    let mut placement = Network::zeros(COUNT);
+    for (weight, name) in placement.linear.iter_mut().zip(NAMES) {
+        *weight = weights
+            .iter()
+            .find(|(own, _)| *own == name)
+            .map_or(0.0, |(_, weight)| *weight);
+    }
+    Artifact {
+        placement,
+        ..artifact.clone()
+    }
+}
+
+/// The rule with the best of a grid for its patience and for how much it values a tight fit, on the episodes of training.
+fn tuned(artifact: &Artifact, threads: usize) -> anyhow::Result<Artifact> {
+    let grid = [-2.0, 0.0, 0.3]
+        .into_iter()
+        .flat_map(|wait| [0.0, -0.5].map(|slack| [("wait", wait), ("slack", slack)]));
+    let grid = Vec::from_iter(grid.map(|weights| with_weights(artifact, &weights)));
+    let costs = in_parallel(threads, TUNING as usize, &|episode| {
+        let setting = mixed::episode(episode as u64)?;
+        let cost = |rule| {
+            Ok(rollout(&setting, &mut learned(rule, Placement::Learned))?
+                .cost()
+                .ln())
+        };
+        grid.iter().map(cost).collect::<anyhow::Result<Vec<f64>>>()
+    })?;
+    let sum = |at: usize| costs.iter().map(|costs| costs[at]).sum::<f64>();
+    let best = (0..grid.len()).min_by(|a, b| sum(*a).total_cmp(&sum(*b)));
+    Ok(grid[best.unwrap_or(0)].clone())
+}
+
+/// The geometric mean of ratios, with its 95 % interval.
+fn ratio(values: impl Iterator<Item = f64>) -> String {
+    Mean::of(&Vec::from_iter(values.map(f64::ln))).map_or_else(String::new, |logs| {
+        let mean = logs.mean.exp();
+        Mean {
+            mean,
+            plus_minus: logs.plus_minus.map(|off| mean * off),
+        }
+        .text(3)
+    })
+}
+
+fn p99_s(times: &Times) -> f64 {
+    let mut all = times.jct_s.clone();
+    all.sort_by(f64::total_cmp);
+    all.get(all.len() * 99 / 100).copied().unwrap_or(0.0)
+}
+
+const HEADINGS: [&str; 7] = [
+    "fastest free model",
+    "rule",
+    "tuned rule",
+    "network",
+    "its 99th percentile",
+    "network / fastest",
+    "network / tuned rule",
+];
+
+/// The cells of [`HEADINGS`]. With several artifacts, a week counts with their geometric mean, and the last cell has their range.
+fn compare(
+    settings: &[Setting],
+    artifacts: &[Artifact],
+    tuned: &Artifact,
+    threads: usize,
+) -> anyhow::Result<String> {
+    let rule = with_weights(&artifacts[0], &[]);
+    let baselines = [
+        (&rule, Placement::Tightest),
+        (&rule, Placement::Fastest),
+        (&rule, Placement::Learned),
+        (tuned, Placement::Learned),
+    ];
+    let policies = Vec::from_iter(
+        baselines.into_iter().chain(
+            artifacts
+                .iter()
+                .map(|artifact| (artifact, Placement::Learned)),
+        ),
+    );
+    let runs = measured(threads, settings.len() * policies.len(), &|turn| {
+        let (artifact, placement) = policies[turn % policies.len()];
+        let times = rollout(
+            &settings[turn / policies.len()],
+            &mut learned(artifact, placement),
+        )?;
+        Ok([times.mean_s(), p99_s(&times)])
+    })?;
+    let weeks = || runs.chunks(policies.len());
+    let network = |week: &[[f64; 2]], figure: usize| {
+        average(&Vec::from_iter(
+            week[baselines.len()..].iter().map(|run| run[figure].ln()),
+        ))
+        .exp()
+    };
+    let mut cells = Vec::from_iter(
+        (1..baselines.len()).map(|at| ratio(weeks().map(|week| week[at][0] / week[0][0]))),
+    );
+    cells.extend(
+        [(0, 0), (0, 1), (1, 0), (3, 0)].map(|(of, figure)| {
+            ratio(weeks().map(|week| network(week, figure) / week[of][figure]))
+        }),
+    );
+    let mut text = cells.join(" | ");
+    if artifacts.len() > 1 {
+        let seeds = (baselines.len()..policies.len()).map(|at| {
+            average(&Vec::from_iter(
+                weeks().map(|week| (week[at][0] / week[3][0]).ln()),
+            ))
+            .exp()
+        });
+        text += &format!(
+            " (seeds: {})",
+            Vec::from_iter(seeds.map(|ratio| format!("{ratio:.3}"))).join(", ")
+        );
+    }
+    Ok(text)
+}
+
+/// The comparison with the baselines on built-in episodes that were neither trained nor validated on.
+///
+/// # Errors
+/// If a run breaks off.
+pub fn on_built_in(
+    artifacts: &[Artifact],
+    threads: usize,
+    out: &mut dyn Write,
+) -> anyhow::Result<()> {
+    let settings = in_parallel(threads, 2 * TUNING as usize, &|at| {
+        mixed::episode(FIRST_TEST_EPISODE + at as u64)
+    })?;
+    let cells = compare(
+        &settings,
+        artifacts,
+        &tuned(&artifacts[0], threads)?,
+        threads,
+    )?;
+    writeln!(
+        out,
+        "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
+    )?;
+    head(out, &[&["workload"], &HEADINGS[..]].concat())?;
+    Ok(writeln!(
+        out,
+        "| {} built-in episodes | {cells} |",
+        settings.len()
+    )?)
+}
+
+/// Prints each row as soon as it is measured. `artifacts` are the same training with different seeds.
+///
+/// # Errors
+/// If a file is not there or not sound, or a run breaks off.
+pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+    let mut weeks = Vec::new();
+    for origin in [VENUS, PHILLY] {
+        let (recorded, first) = (origin.read()?, origin.trained.end);
+        weeks.extend((0..WEEKS).map(|week| {
+            mixed::arrivals(&recorded.days(&(first + 7 * week..first + 7 * week + 7)))
+        }));
+    }
+    let settings = |models: [&str; 3],
+                    table: Option<&SpeedTable>,
+                    load: f64|
+     -> anyhow::Result<Vec<Setting>> {
+        let week = |(number, arrivals): (usize, &Vec<_>)| {
+            let cluster = mixed::cluster(&mixed::in_order(models, number));
+            let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
+            table.map(|table| table.apply(&mut setting)).transpose()?;
+            Ok(setting)
+        };
+        weeks.iter().enumerate().map(week).collect()
+    };
+    let gavel = (
+        "Gavel",
+        ["k80", "p100", "v100"],
+        SpeedTable::read(&traces()?.join("gavel-2020/simulation_throughputs.json.gz"))?,
+    );
+    let zeus = (
+        "Zeus",
+        ["p100", "v100", "a40"],
+        SpeedTable::read(&traces()?.join("zeus-2023"))?,
+    );
+    let tuned = tuned(&artifacts[0], threads)?;
+    writeln!(
+        out,
+        "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
+    )?;
+    head(out, &[&["speeds", "load"], &HEADINGS[..]].concat())?;
+    for (name, models, table) in [&gavel, &zeus] {
+        for load in LOADS {
+            writeln!(
+                out,
+                "| {name} | {load} | {} |",
+                compare(
+                    &settings(*models, Some(table), load)?,
+                    artifacts,
+                    &tuned,
+                    threads
+                )?
+            )?;
+        }
+    }
+    writeln!(out)?;
+    head(out, &["what", "ratio"])?;
+    let artifact = &artifacts[0];
+    let against = |settings: &[Setting],
+                   other: &(dyn Fn() -> Box<dyn Policy> + Sync)|
+     -> anyhow::Result<String> {
+        let ratios = measured(threads, settings.len(), &|week| {
+            let own = rollout(&settings[week], &mut learned(artifact, Placement::Learned))?;
+            Ok(own.mean_s() / rollout(&settings[week], &mut *other())?.mean_s())
+        })?;
+        Ok(ratio(ratios.into_iter()))
+    };
+    let uniform = against(&settings(["v100"; 3], None, LOADS[1])?, &|| {
+        Box::new(learned(artifact, Placement::Tightest))
+    })?;
+    writeln!(
+        out,
+        "| one model and no faults: network / tightest fit | {uniform} |"
+    )?;
+    for (name, models, table) in [
+        ("one model", ["v100"; 3], None),
+        ("Gavel's speeds", gavel.1, Some(&gavel.2)),
+    ] {
+        let ailing = Vec::from_iter(
+            settings(models, table, LOADS[0])?
+                .into_iter()
+                .map(mixed::with_ailing_gpus),
+        );
+        let nvml = against(&ailing, &|| {
+            Box::new(Blind(Box::new(learned(artifact, Placement::Learned))))
+        })?;
+        writeln!(
+            out,
+            "| throttled and failing GPUs, {name}: with NVML's readings / without | {nvml} |"
+        )?;
+    }
+    Ok(writeln!(
+        out,
+        "| interruptions of gangs under InfiniteHBD's faults: network / tightest fit | {} |",
+        interruptions(artifact, threads)?
+    )?)
+}
+
+/// Gangs of about a day keep half of the nodes busy. Each draw deals the trace's nodes out anew.
+fn interruptions(artifact: &Artifact, threads: usize) -> anyhow::Result<String> {
+    let outages = OutageTrace::read(&traces()?.join("infinitehbd-2025/fault_trace.json.gz"))?
+        .since(OUTAGE_DAYS.start * DAY_MS);
+    let ratios = measured(threads, WEEKS as usize, &|draw| {
+        let cluster = Cluster {
+            nodes: (0..400).map(|number| mixed::node(number, "h100")).collect(),
+            ..Cluster::default()
+        };
+        let count = GANGS.0 * (OUTAGE_DAYS.end - OUTAGE_DAYS.start) as usize;
+        let jobs = (0..count).map(|number| {
+            mixed::job(
+                number,
+                number as u64 * DAY_MS / GANGS.0 as u64,
+                8 * GANGS.1,
+                DAY_MS - DAY_MS / 24,
+            )
+        });
+        let mut setting = mixed::plain(cluster, jobs.collect(), draw as u64);
+        outages.apply(&mut setting);
+        let restarts = |placement| -> anyhow::Result<f64> {
+            let outcome = twin::run(
+                &setting,
+                &mut learned(artifact, placement),
+                &mut twin::unwatched,
+            )?;
+            Ok((outcome.starts - outcome.evictions) as f64 - count as f64)
+        };
+        Ok(restarts(Placement::Learned)? / restarts(Placement::Tightest)?)
+    })?;
+    Ok(ratio(ratios.into_iter()))
+}
