@@ -103,7 +103,7 @@ fn placement_text(screen: &Screen, report: &PlacementReport) -> String {
     let mut table = |headings: &[&str], rows: Vec<Vec<String>>, numbers: &[&str]| {
         if !rows.is_empty() {
             text.push('\n');
-            text.push_str(&screen.table(headings, rows.into_iter(), numbers));
+            text.push_str(&screen.table(headings, rows, numbers));
         }
     };
     let speeds = report.speeds.iter().map(|row| {

@@ -24,39 +24,7 @@ pub(super) fn reason(
     if own.waits() {
         return waiting(evaluation, own, &candidates[placement]);
     }
-    let is_mixed = evaluation
-        .offers
-        .supply
-        .iter()
-        .filter(|supply| supply.gpus > 0)
-        .count()
-        > 1;
-    let readings = |candidate: &Candidate| {
-        let mut parts = Vec::new();
-        if is_mixed {
-            parts.push(speed(evaluation, candidate));
-        }
-        parts.extend(memory(evaluation, candidate).filter(|_| !candidate.is_eligible));
-        if let Some(offer) = candidate
-            .offer
-            .map(|index| &evaluation.offers.placements[index])
-        {
-            let notable = conditions.of(&offer.nodes, &offer.gpus);
-            let worst =
-                notable.min_by(|a, b| (a.1.pace - a.1.hazard).total_cmp(&(b.1.pace - b.1.hazard)));
-            parts.extend(worst.map(|((node, gpu), condition)| {
-                let name = view
-                    .state
-                    .nodes
-                    .get(node)
-                    .map_or("", |node| &node.spec.name);
-                let gpu = gpu.map(|gpu| format!(" GPU {gpu}")).unwrap_or_default();
-                format!("{name}{gpu}: {}", condition.evidence)
-            }));
-            parts.extend(offer.fetches.then(|| "datasets not cached".to_owned()));
-        }
-        parts
-    };
+    let readings = |candidate: &Candidate| readings(view, conditions, evaluation, candidate);
     let mut others = Vec::from_iter(candidates.iter().filter(|other| other.offer != own.offer));
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     let mut text = Vec::from_iter(Some(readings(own).join(", ")).filter(|text| !text.is_empty()));
@@ -98,6 +66,46 @@ pub(super) fn reason(
         ));
     }
     text.join("; ")
+}
+
+/// What speaks for or against a candidate.
+fn readings(
+    view: &View,
+    conditions: &Summary,
+    evaluation: &Evaluation<'_>,
+    candidate: &Candidate,
+) -> Vec<String> {
+    let is_mixed = evaluation
+        .offers
+        .supply
+        .iter()
+        .filter(|supply| supply.gpus > 0)
+        .count()
+        > 1;
+    let mut parts = Vec::new();
+    if is_mixed {
+        parts.push(speed(evaluation, candidate));
+    }
+    parts.extend(memory(evaluation, candidate).filter(|_| !candidate.is_eligible));
+    if let Some(offer) = candidate
+        .offer
+        .map(|index| &evaluation.offers.placements[index])
+    {
+        let notable = conditions.of(&offer.nodes, &offer.gpus);
+        let worst =
+            notable.min_by(|a, b| (a.1.pace - a.1.hazard).total_cmp(&(b.1.pace - b.1.hazard)));
+        parts.extend(worst.map(|((node, gpu), condition)| {
+            let name = view
+                .state
+                .nodes
+                .get(node)
+                .map_or("", |node| &node.spec.name);
+            let gpu = gpu.map(|gpu| format!(" GPU {gpu}")).unwrap_or_default();
+            format!("{name}{gpu}: {}", condition.evidence)
+        }));
+        parts.extend(offer.fetches.then(|| "datasets not cached".to_owned()));
+    }
+    parts
 }
 
 fn models(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {

@@ -83,28 +83,7 @@ fn the_learned_policy_s_rollout() {
             },
             trial: Some(PolicyTrial { stage, since_ms: 4 }),
             learned: [("pairs".into(), 3)].into(),
-            placement: berth_types::PlacementReport {
-                speeds: vec![berth_types::FamilySpeed {
-                    family: "ada/train".into(),
-                    user: "ada".into(),
-                    gpu_model: "t4".into(),
-                    speed: 0.25,
-                    log_sd: 0.1,
-                    runs: 3,
-                }],
-                degraded: vec![berth_types::DegradedHardware {
-                    node: "n1".into(),
-                    gpu: Some(0),
-                    speed: 0.6,
-                    faults_per_month: 0.5,
-                    evidence: "hot".into(),
-                }],
-                runtime_errors: vec![berth_types::RuntimeError {
-                    day_ms: 86_400_000,
-                    jobs: 7,
-                    factor: 1.5,
-                }],
-            },
+            placement: placement_report(),
         });
         let (reason, user) = ("why".to_owned(), "ada".to_owned());
         let change = PolicyChange::Mode(mode);
@@ -133,4 +112,29 @@ fn the_learned_policy_s_rollout() {
     };
     let wire = v1::PolicyExplanation::from(&explanation);
     assert_eq!(PolicyExplanation::from(wire), explanation);
+}
+
+fn placement_report() -> berth_types::PlacementReport {
+    berth_types::PlacementReport {
+        speeds: vec![berth_types::FamilySpeed {
+            family: "ada/train".into(),
+            user: "ada".into(),
+            gpu_model: "t4".into(),
+            speed: 0.25,
+            log_sd: 0.1,
+            runs: 3,
+        }],
+        degraded: vec![berth_types::DegradedHardware {
+            node: "n1".into(),
+            gpu: Some(0),
+            speed: 0.6,
+            faults_per_month: 0.5,
+            evidence: "hot".into(),
+        }],
+        runtime_errors: vec![berth_types::RuntimeError {
+            day_ms: 86_400_000,
+            jobs: 7,
+            factor: 1.5,
+        }],
+    }
 }

@@ -32,6 +32,10 @@ const OUTAGE_DAYS: std::ops::Range<u64> = 174..348;
 /// Gangs that run at a time, and the nodes of each: half of 400.
 const GANGS: (usize, u32) = (4, 50);
 
+type PolicyMaker<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
+/// Each with its time, GPUs and runtime.
+type Arrivals = Vec<(u64, u32, u64)>;
+
 fn learned(artifact: &Artifact, placement: Placement) -> Learned {
     let mut learned = Learned::of(artifact, Priors::default());
     learned.placement = placement;
@@ -196,25 +200,8 @@ pub fn on_built_in(
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
-    let mut weeks = Vec::new();
-    for origin in [VENUS, PHILLY] {
-        let (recorded, first) = (origin.read()?, origin.trained.end);
-        weeks.extend((0..WEEKS).map(|week| {
-            mixed::arrivals(&recorded.days(&(first + 7 * week..first + 7 * week + 7)))
-        }));
-    }
-    let settings = |models: [&str; 3],
-                    table: Option<&SpeedTable>,
-                    load: f64|
-     -> anyhow::Result<Vec<Setting>> {
-        let week = |(number, arrivals): (usize, &Vec<_>)| {
-            let cluster = mixed::cluster(&mixed::in_order(models, number));
-            let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
-            table.map(|table| table.apply(&mut setting)).transpose()?;
-            Ok(setting)
-        };
-        weeks.iter().enumerate().map(week).collect()
-    };
+    let weeks = unseen_weeks()?;
+    let settings = |models, table, load| settings(&weeks, models, table, load);
     let gavel = (
         "Gavel",
         ["k80", "p100", "v100"],
@@ -248,15 +235,8 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
     writeln!(out)?;
     head(out, &["what", "ratio"])?;
     let artifact = &artifacts[0];
-    let against = |settings: &[Setting],
-                   other: &(dyn Fn() -> Box<dyn Policy> + Sync)|
-     -> anyhow::Result<String> {
-        let ratios = measured(threads, settings.len(), &|week| {
-            let own = rollout(&settings[week], &mut learned(artifact, Placement::Learned))?;
-            Ok(own.mean_s() / rollout(&settings[week], &mut *other())?.mean_s())
-        })?;
-        Ok(ratio(ratios.into_iter()))
-    };
+    let against =
+        |settings: &[Setting], other: &PolicyMaker<'_>| against(artifact, settings, other, threads);
     let uniform = against(&settings(["v100"; 3], None, LOADS[1])?, &|| {
         Box::new(learned(artifact, Placement::Tightest))
     })?;
@@ -286,6 +266,48 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
         "| interruptions of gangs under InfiniteHBD's faults: network / tightest fit | {} |",
         interruptions(artifact, threads)?
     )?)
+}
+
+/// Each week on these models, in another order of registration.
+fn settings(
+    weeks: &[Arrivals],
+    models: [&str; 3],
+    table: Option<&SpeedTable>,
+    load: f64,
+) -> anyhow::Result<Vec<Setting>> {
+    let week = |(number, arrivals): (usize, &Arrivals)| {
+        let cluster = mixed::cluster(&mixed::in_order(models, number));
+        let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
+        table.map(|table| table.apply(&mut setting)).transpose()?;
+        Ok(setting)
+    };
+    weeks.iter().enumerate().map(week).collect()
+}
+
+/// The arrivals of each week after those that any network was trained on.
+fn unseen_weeks() -> anyhow::Result<Vec<Arrivals>> {
+    let mut weeks = Vec::new();
+    for origin in [VENUS, PHILLY] {
+        let (recorded, first) = (origin.read()?, origin.trained.end);
+        weeks.extend((0..WEEKS).map(|week| {
+            mixed::arrivals(&recorded.days(&(first + 7 * week..first + 7 * week + 7)))
+        }));
+    }
+    Ok(weeks)
+}
+
+/// The mean completion time under the artifact, relative to another policy.
+fn against(
+    artifact: &Artifact,
+    settings: &[Setting],
+    other: &PolicyMaker<'_>,
+    threads: usize,
+) -> anyhow::Result<String> {
+    let ratios = measured(threads, settings.len(), &|week| {
+        let own = rollout(&settings[week], &mut learned(artifact, Placement::Learned))?;
+        Ok(own.mean_s() / rollout(&settings[week], &mut *other())?.mean_s())
+    })?;
+    Ok(ratio(ratios.into_iter()))
 }
 
 /// Gangs of about a day keep half of the nodes busy. Each draw deals the trace's nodes out anew.
