@@ -1,6 +1,6 @@
 //! Which GPUs a job gets, or whether it waits for better ones.
 //!
-//! The planner makes the [offers](berth_planner::Offers), and the [`Agent`] scores them: by the job's expected time to completion
+//! The planner makes the [offers](berth_planner::Offers), and the agent scores them: by the job's expected time to completion
 //! (`rule.rs`), corrected by a network ([`features`]). Both go by what was measured: `speeds.rs` has each job family's speed on each
 //! GPU model, and `conditions.rs` each GPU's clock and risk of failure.
 

@@ -26,7 +26,7 @@ const EVERY: u64 = 5;
 
 /// One step up the gradient, for each network that has acted.
 fn ascend(artifact: &mut Artifact, acts: &[Act]) {
-    for part in 0..PARTS {
+    for (part, deviation) in DEVIATIONS.into_iter().enumerate() {
         let (network, own) = (
             networks(artifact)[part],
             Vec::from_iter(
@@ -57,7 +57,7 @@ fn ascend(artifact: &mut Artifact, acts: &[Act]) {
         let size = (gradient.iter().map(|slope| slope * slope).sum::<f64>()
             / gradient.len() as f64)
             .sqrt();
-        let scale = STEP * DEVIATIONS[part] / size.max(f64::MIN_POSITIVE);
+        let scale = STEP * deviation / size.max(f64::MIN_POSITIVE);
         let weights = networks_mut(artifact)[part].linear.iter_mut();
         weights
             .zip(gradient)

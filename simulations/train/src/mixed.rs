@@ -33,7 +33,7 @@ const BUILT_IN: [[(&str, f64); 3]; 4] = [
     [("a40", 1.0), ("a100", 1.7), ("h100", 3.2)],
 ];
 
-/// Nodes with the same GPU memory, [`NODES`] for each of these models, which register in this order.
+/// Nodes with the same GPU memory, five for each of these models, which register in this order.
 pub fn cluster(models: &[&str]) -> Cluster {
     let models = models.iter().flat_map(|model| [model; NODES]);
     Cluster {
