@@ -16,6 +16,7 @@ const PATIENCE_MS: u64 = 1_000;
 /// A batch for the disk.
 struct Given {
     number: u64,
+    /// 0 until the next tick, for a batch that was given before the shell had told the time.
     at_ms: u64,
     /// Its last entry; 0 without any.
     last_index: u64,
@@ -46,7 +47,7 @@ impl Disk {
 
     /// For how long the disk has taken nothing; `None` while it does its work.
     fn hangs_for(&self, now_ms: u64) -> Option<u64> {
-        let oldest = self.waiting.front()?;
+        let oldest = self.waiting.front().filter(|given| given.at_ms > 0)?;
         Some(now_ms.saturating_sub(oldest.at_ms)).filter(|ms| *ms >= PATIENCE_MS)
     }
 }
@@ -61,6 +62,8 @@ impl Replica {
     /// does not take: if all are slow alike, there is nothing to be won.
     pub(super) fn watch_disk(&mut self) {
         let now_ms = self.clock.steady_ms;
+        let undated = self.disk.waiting.iter_mut();
+        (undated.take_while(|given| given.at_ms == 0)).for_each(|given| given.at_ms = now_ms);
         let tried_lately = now_ms < self.disk.handed_over_ms + PATIENCE_MS;
         if self.disk_hangs_for_ms().is_some() && !tried_lately {
             self.disk.handed_over_ms = now_ms;

@@ -48,6 +48,8 @@ pub(super) struct Rounds {
     plan: u64,
     /// When the policy wants to be asked again though nobody waits: to change what runs.
     wake_ms: Option<u64>,
+    /// The policy has changed since the last view was taken. Apart from `wake_ms`, which the answer to that view overwrites.
+    has_new_policy: bool,
     /// Why jobs wait, as of the last round.
     pub(super) waiting: Arc<BTreeMap<JobId, WaitReason>>,
     /// When they will have their turn, as of the last round that has looked ahead.
@@ -78,7 +80,7 @@ impl Rounds {
     /// Another policy may want to change what runs, though nobody waits.
     pub(super) fn want_for_policy(&mut self) {
         self.want();
-        self.wake_ms = Some(0);
+        self.has_new_policy = true;
     }
 
     /// Jobs have ended.
@@ -140,7 +142,7 @@ impl Leader<'_> {
         let overdue = rounds.last_round_ms + self.config.round_tick_ms <= now_ms;
         let wanted = rounds.room || (rounds.wanted && rounds.arrivals_ms <= now_ms);
         let due = rounds.is_idle() && (wanted || overdue) && rounds.next_ms <= now_ms;
-        let is_woken = rounds.wake_ms.is_some_and(|at| at <= now_ms);
+        let is_woken = rounds.has_new_policy || rounds.wake_ms.is_some_and(|at| at <= now_ms);
         // What has made room may have left a node idle, and its pool has to hear of that though nobody waits.
         let is_pool_due = (is_woken || rounds.room) && !self.config.pools.is_empty();
         let has_lesson = rounds.lesson_ms.is_some_and(|at| at <= now_ms);
@@ -169,6 +171,7 @@ impl Leader<'_> {
             return false;
         }
         rounds.lesson_ms.take_if(|_| has_lesson);
+        rounds.has_new_policy = false;
         rounds.count += 1;
         let round = rounds.count;
         rounds.asked = Some((round, now_ms));

@@ -58,6 +58,8 @@ pub(crate) struct Cluster {
     pub(crate) hung: Option<(MasterId, VecDeque<u64>)>,
     /// The policy does not answer.
     pub(crate) ponders: bool,
+    /// The rounds that were left without an answer for that.
+    pub(crate) pondered: Vec<u64>,
     /// Reads are collected here instead of being answered.
     pub(crate) reads: Option<Vec<berth_replica::Read>>,
     pub(crate) next_id: u64,
@@ -98,6 +100,7 @@ impl Cluster {
             old,
             hung: None,
             ponders: false,
+            pondered: Vec::new(),
             reads: None,
             next_id: 0,
             targets: BTreeMap::new(),
@@ -233,7 +236,7 @@ impl Cluster {
                 } => {
                     self.closed.insert(session, reason);
                 }
-                Effect::AskPolicy { .. } if self.ponders => {}
+                Effect::AskPolicy { round, .. } if self.ponders => self.pondered.push(round),
                 Effect::AskPolicy { round, view } => {
                     self.shown = Arc::clone(&view.pools);
                     let mut plan = berth_planner::decide(&mut Fifo, &view, &PlanLimits::default());

@@ -259,3 +259,30 @@ fn a_pool_counts_as_far_as_it_can_bring_what_a_job_needs() {
     assert_eq!(waits_with(&[pool("sim", 1)]), 1, "one may come");
     assert_eq!(waits_with(&[pool("sim", 8)]), 0);
 }
+
+#[test]
+fn a_policy_that_is_switched_on_during_a_round_gets_a_round_of_its_own() {
+    let mut cluster = Cluster::for_all_kinds();
+    let leader = cluster.leader();
+    cluster.submit(leader, gang(1));
+    cluster.obey(2);
+    cluster.ponders = true;
+    for mode in [
+        berth_types::PolicyMode::Shadow,
+        berth_types::PolicyMode::Live,
+    ] {
+        cluster.must(Request::ChangePolicy {
+            change: berth_types::PolicyChange::Mode(mode),
+            reason: String::new(),
+            user: "ada".into(),
+        });
+        cluster.run(100);
+    }
+    let [round] = cluster.pondered[..] else {
+        panic!("{:?}", cluster.pondered);
+    };
+    let plan = Some(Box::default());
+    (cluster.inputs).push_back((leader, Input::PolicyAnswer { round, plan }));
+    cluster.run(1_000);
+    assert_eq!(cluster.pondered, [round, round + 1]);
+}
