@@ -4,7 +4,8 @@
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_planner::{
-    Capacity, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Suspects, largest, place,
+    Capacity, GpuModel, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Suspects, largest,
+    place,
 };
 use berth_types::{NodeId, TaskPhase, TaskPlacement};
 
@@ -104,6 +105,29 @@ impl<'v> Scratch<'v> {
             checks: &mut self.checks,
         };
         search.run(self.shapes.get(shape), tightest, suspects)
+    }
+
+    /// A running job's present placement, and the alternatives.
+    pub(crate) fn offers_to_running(
+        &mut self,
+        view: &View,
+        job: &Job,
+        shape: ShapeId,
+        suspects: &Suspects,
+    ) -> Option<Offers> {
+        let search = OfferSearch {
+            capacity: &mut self.capacity,
+            state: &view.state,
+            job,
+            leeway: Leeway::ALL,
+            checks: &mut self.checks,
+        };
+        search.run_for_running(self.shapes.get(shape), suspects)
+    }
+
+    /// Each GPU model, with about how many of its GPUs are free.
+    pub(crate) fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
+        self.capacity.free_by_model()
     }
 
     /// True if a request is known not to fit.

@@ -54,13 +54,15 @@ impl Soft {
         let (mut lost_gpu_ms, mut worth_gpu_ms) = (0u64, 0u64);
         for action in &bundle.actions {
             match action {
-                Action::Stop(id) | Action::Resize { job: id, .. } => {
+                Action::Stop(id)
+                | Action::Resize { job: id, .. }
+                | Action::Move { job: id, .. } => {
                     let Some(victim) = job(id) else { continue };
                     if !self.is_rested(victim, view.now_ms) {
                         return false;
                     }
                     lost_gpu_ms = lost_gpu_ms.saturating_add(price::lost_gpu_ms(victim, view));
-                    if matches!(action, Action::Resize { .. }) {
+                    if !matches!(action, Action::Stop(_)) {
                         worth_gpu_ms = worth_gpu_ms.saturating_add(worth(victim, view));
                     }
                 }
@@ -106,8 +108,12 @@ impl Policy for Soft {
         let mut proposal = self.inner.propose(view, rng);
         let bundles = std::mem::take(&mut proposal.bundles);
         let evicts = |bundle: &ProposedBundle| {
-            let evicting =
-                |action: &Action| matches!(action, Action::Stop(_) | Action::Resize { .. });
+            let evicting = |action: &Action| {
+                matches!(
+                    action,
+                    Action::Stop(_) | Action::Resize { .. } | Action::Move { .. }
+                )
+            };
             bundle.actions.iter().any(evicting)
         };
         let mut soft = Vec::with_capacity(bundles.len());
@@ -120,6 +126,7 @@ impl Policy for Soft {
                 Action::Start { job, .. } => Some(ProposedBundle::start(*job)),
                 Action::Stop(_)
                 | Action::Resize { .. }
+                | Action::Move { .. }
                 | Action::Keep(_)
                 | Action::Wait(_)
                 | Action::Share { .. }

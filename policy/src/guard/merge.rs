@@ -69,6 +69,10 @@ impl Placer for SplitPlacer {
         self.learned.suspects()
     }
 
+    fn follows_starts(&self) -> bool {
+        self.learned.follows_starts()
+    }
+
     fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice {
         match &self.configured {
             _ if self.canary.covers(job.id, &job.spec.queue) => {

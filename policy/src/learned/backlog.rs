@@ -11,6 +11,7 @@ use imbl::ordmap::DiffItem;
 
 use super::durations::{Durations, Forecast, Kind, Left, span, start_of};
 use super::families::Families;
+use super::order::MOVES_EVERY_MS;
 use super::placement::Knowledge;
 use super::timers::Timers;
 use super::turn::Turn;
@@ -61,6 +62,8 @@ pub(super) struct Backlog {
     pub(super) victims: Victims,
     /// When a round last looked for preemptions that only gain speed.
     pub(super) sped_ms: u64,
+    /// When one last looked for jobs to move.
+    moved_ms: u64,
     /// When running jobs may reach their next span.
     spans: Timers,
     /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no line.
@@ -112,6 +115,7 @@ impl Backlog {
             }
             Change::Is(job) => {
                 self.measure(job, view);
+                self.placement.on_change(job);
                 self.update(job, view);
             }
             Change::Completed(job, ran_ms) => self.placement.on_completed(job, view, ran_ms),
@@ -358,6 +362,19 @@ impl Backlog {
     /// True if sizes are left to reviews, so that the first part of a round starts all kinds of jobs.
     pub(super) fn only_starts(&self) -> bool {
         matches!(self.duty, Duty::Starts(_))
+    }
+
+    /// Whether this round looks for jobs to move, and if it is too early, when to come back. Large clusters leave that to reviews.
+    /// Where nodes come and go with the demand, an idle one is meant to go.
+    pub(super) fn look_for_moves(&mut self, view: &View) -> (bool, Option<u64>) {
+        if self.only_starts() || !view.pools.is_empty() || view.state.active.is_empty() {
+            return (false, None);
+        }
+        if view.now_ms.abs_diff(self.moved_ms) < MOVES_EVERY_MS {
+            return (false, Some(self.moved_ms + MOVES_EVERY_MS));
+        }
+        self.moved_ms = view.now_ms;
+        (true, None)
     }
 
     pub(super) fn stopping(&self) -> &BTreeSet<JobId> {

@@ -270,10 +270,9 @@ impl Families {
     /// The most memory that a job or its family has used on one GPU.
     pub(super) fn peak_bytes(&self, job: &Job) -> Option<f64> {
         let usual = self.known.get(keys(job).1).and_then(|known| known.gpu);
-        let own = job
-            .past
-            .iter()
-            .filter_map(|past| Some(past.usage.as_ref()?.gpu_mem_peak_bytes as f64));
+        let past = job.past.iter().map(|past| &past.usage);
+        let own = (past.chain(job.attempt.iter().map(|attempt| &attempt.usage)))
+            .filter_map(|usage| Some(usage.as_ref()?.gpu_mem_peak_bytes as f64));
         own.chain(usual.map(|(_, peak)| peak))
             .reduce(f64::max)
             .filter(|peak| *peak > 0.0)

@@ -309,13 +309,6 @@ impl Learned {
             .scored
             .drain(..)
             .for_each(|rows| self.backlog.placement.on_decision(rows));
-        if order.agent.is_some()
-            && self.backlog.placement.compares_models()
-            && !order.taken.is_empty()
-        {
-            // A job that ends before the next round would leave no trace of where it ran.
-            order.wake_ms = Some(view.now_ms + 1);
-        }
         self.started.clone_from(&order.started);
         self.pack(view, &mut order, rng);
         order
@@ -406,9 +399,19 @@ impl Learned {
                     .iter()
                     .any(|action| matches!(action, Action::Stop(_) | Action::Resize { .. }))
         });
+        let reviewed = order
+            .moves
+            .iter()
+            .filter(|_| self.backlog.duty == Duty::Review);
         Proposal {
-            resizes: resizes.cloned().collect(),
-            bundles: [order.first.clone(), sizes, order.last.clone()].concat(),
+            resizes: resizes.chain(reviewed).cloned().collect(),
+            bundles: [
+                order.first.clone(),
+                sizes,
+                order.last.clone(),
+                order.moves.clone(),
+            ]
+            .concat(),
             rest: if !self.backlog.only_starts() && sized.iter().rev().any(waits) {
                 Rest::Nothing
             } else {

@@ -3,6 +3,7 @@
 //! Jobs are taken by priority and then by urgency. One that does not fit may take the place of running jobs that have
 //! a lower priority, or are far less urgent and have saved. If there are none and it has waited long, the planner promises it a place.
 
+mod moves;
 mod pairs;
 mod placing;
 
@@ -31,6 +32,8 @@ const MAX_VICTIMS: usize = 4_096;
 const MAX_SPEED_LOOKS: (usize, usize) = (512, 2_048);
 /// How often a large cluster looks for such preemptions.
 const SPEED_EVERY_MS: u64 = 1_000;
+/// Time between two looks for jobs to move, each of which walks all running jobs.
+pub(super) const MOVES_EVERY_MS: u64 = 300_000;
 /// While somebody waits, urgencies are compared again after so long.
 const LOOK_AGAIN_MS: u64 = 120_000;
 /// For so long a job waits for elastic ones to shrink, before it evicts others.
@@ -46,6 +49,8 @@ pub struct Order {
     pub(super) first: Vec<ProposedBundle>,
     /// Starts that were not found to fit, and must delay nobody.
     pub(super) last: Vec<ProposedBundle>,
+    /// Running jobs that go to better GPUs.
+    pub(super) moves: Vec<ProposedBundle>,
     /// GPUs that the starts take.
     pub(super) taken: Vec<(NodeId, u16)>,
     /// Jobs that start.
@@ -120,8 +125,16 @@ pub(super) fn decide(
     (scales, agent): (Scales, Option<Agent>),
     is_free: &dyn Fn(&Job) -> bool,
 ) -> Order {
-    if view.state.pending.is_empty() && backlog.sharing.is_empty() || backlog.has_only_sized() {
-        return Order::default();
+    let (looks_for_moves, wake_ms) = match agent.as_ref().is_some_and(Agent::moves_jobs) {
+        true => backlog.look_for_moves(view),
+        false => (false, None),
+    };
+    let is_quiet = view.state.pending.is_empty() && backlog.sharing.is_empty() && !looks_for_moves;
+    if is_quiet || backlog.has_only_sized() {
+        return Order {
+            wake_ms,
+            ..Order::default()
+        };
     }
     let job = |id: &JobId| view.state.jobs.get(id);
     let mut scratch = Scratch::with(cache.take(&view.state));
@@ -154,11 +167,15 @@ pub(super) fn decide(
         started_rates: Vec::new(),
         order: Order {
             agent,
+            wake_ms,
             ..Order::default()
         },
     };
     round.take_heads();
     sharing.into_iter().for_each(|job| round.review_pair(job));
+    if looks_for_moves {
+        round.move_jobs();
+    }
     let Round {
         scratch,
         victims,

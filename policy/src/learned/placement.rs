@@ -4,6 +4,7 @@
 //! (`rule.rs`), corrected by a network ([`features`]). Both go by what was measured: `speeds.rs` has each job family's speed on each
 //! GPU model, and `conditions.rs` each GPU's clock and risk of failure.
 
+mod attempts;
 mod clocks;
 mod conditions;
 mod datasheets;
@@ -17,16 +18,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::policy::View;
-use berth_planner::{Choice, Job, Offers, Placer, Suspects};
-use berth_types::JobId;
+use berth_planner::{Choice, GpuModel, Job, Offers, Placer, Suspects};
+use berth_types::{JobId, NodeId};
 
 use super::network::{MOST, dot};
+use crate::priors;
 use conditions::Summary;
 use features::{COUNT, Load};
 pub(super) use knowledge::Knowledge;
 pub use knowledge::measured_speeds;
-pub(super) use rule::Outlook;
 use rule::{Candidate, Evaluation};
+pub(super) use rule::{Outlook, WORTH_MOVING};
 use speeds::Speeds;
 
 /// The network may choose what the rule expects to take at most e to this power as long as the best.
@@ -91,6 +93,49 @@ impl Agent {
                 || supply.any(|(model, supply)| supply.gpus > 0 && !is_offered(model)))
     }
 
+    /// False for the baselines.
+    pub(super) fn moves_jobs(&self) -> bool {
+        self.mode == Placement::Learned
+    }
+
+    /// How many times as fast a running job could at best be: anywhere, and on the GPUs that are `free`.
+    pub(super) fn speedups(
+        &self,
+        view: &View,
+        job: &Job,
+        free: &[(GpuModel, u32)],
+    ) -> Option<(f64, f64)> {
+        let mut gpus = job.attempt.as_ref()?.gpus();
+        gpus.sort_unstable();
+        let mut nodes = Vec::from_iter(gpus.iter().map(|(node, _)| *node));
+        nodes.dedup();
+        let paces = (self.conditions.of(&nodes, &gpus)).map(|(_, condition)| condition.pace);
+        let pace = paces.fold(1.0, f64::min);
+        let speeds = self.speeds.of(speeds::key(&priors::family(job)));
+        let model = |(node, gpu): &(NodeId, u16)| {
+            let gpus = &view.state.nodes.get(node)?.spec.gpus;
+            self.model_index(&gpus.get(usize::from(*gpu))?.model)
+        };
+        let own = gpus
+            .iter()
+            .filter_map(model)
+            .min_by(|a, b| speeds[*a].log.total_cmp(&speeds[*b].log))?;
+        let (mut ever, mut now) = (1.0, 1.0);
+        for (model, count) in free {
+            let index = self
+                .model_index(&model.name)
+                .filter(|index| *index == own || speeds[*index].runs > 0.0);
+            let Some(index) = index else { continue };
+            let speedup = (speeds[index].log - speeds[own].log).exp() / pace;
+            ever = speedup.max(ever);
+            // On its own model it may keep its healthy GPUs.
+            if *count as usize >= if index == own { 1 } else { gpus.len() } {
+                now = speedup.max(now);
+            }
+        }
+        Some((ever, now))
+    }
+
     pub(super) fn score(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Scored {
         let fallback;
         let outlook = match self.outlooks.get(&job.id) {
@@ -118,7 +163,7 @@ impl Agent {
             Placement::Learned | Placement::Tightest => best(&evaluation, &corrections, waits),
         };
         let (placement, overall) = (best(false).unwrap_or(0), best(true).unwrap_or(0));
-        let reason = match explain {
+        let reason = match explain && (outlook.restart_s.is_none() || overall > 0) {
             true => explain::reason(view, &self.conditions, &evaluation, overall, placement),
             false => String::new(),
         };
@@ -172,6 +217,10 @@ fn least(candidates: &[Candidate], cost: impl Fn(usize) -> Option<f64>) -> Optio
 impl Placer for Agent {
     fn suspects(&self) -> &Suspects {
         &self.conditions.suspects
+    }
+
+    fn follows_starts(&self) -> bool {
+        self.model_count() > 1
     }
 
     fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice {

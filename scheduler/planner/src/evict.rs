@@ -168,6 +168,11 @@ impl<'a> Round<'a> {
                     evicted.push(record);
                     (record, Some(&workers[..]), slots.as_deref())
                 }
+                Action::Move { job, slots } => {
+                    let record = self.evictable(*job).ok_or(Refused)?;
+                    evicted.push(record);
+                    (record, None, Some(&slots[..]))
+                }
                 Action::Start {
                     job,
                     workers,
@@ -317,10 +322,11 @@ impl<'a> Round<'a> {
         };
         let groups = attempt.workers().map(|task| task.placement.group);
         let is_allowed = match groups.eq(placed.tasks.iter().map(|task| task.group)) {
-            // A resize to a size that the job does not take must not become a restart for nothing.
-            true => request
-                .workers
-                .is_none_or(|workers| workers == placed.sizes),
+            // A resize to a size that the job does not take, or a move to other slots, must not become a restart for nothing.
+            true => match request.workers {
+                Some(workers) => workers == placed.sizes,
+                None => request.slots.is_none_or(|slots| slots == placed.tasks),
+            },
             false => may_resize(self.view, job),
         };
         if !is_allowed || keeps.is_empty() && !can_restart(self.view, job) {

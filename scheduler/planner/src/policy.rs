@@ -241,6 +241,13 @@ pub enum Action {
     },
     /// Stop one of two jobs that share GPUs, for the sake of the other. Alone in its bundle.
     Part(JobId),
+    /// Restart a running job from a checkpoint in exactly these slots. If they are not to be had, it stays. Alone in its bundle.
+    Move {
+        /// The job.
+        job: JobId,
+        /// Where each task goes. What the job holds now counts as free.
+        slots: Vec<TaskPlacement>,
+    },
     /// Run a running job with another number of workers per group, or elsewhere: stop it and start it anew.
     Resize {
         /// The job.
@@ -269,9 +276,10 @@ impl Action {
     pub fn job(&self) -> JobId {
         match self {
             Action::Keep(job) | Action::Wait(job) | Action::Stop(job) | Action::Part(job) => *job,
-            Action::Start { job, .. } | Action::Resize { job, .. } | Action::Share { job, .. } => {
-                *job
-            }
+            Action::Start { job, .. }
+            | Action::Resize { job, .. }
+            | Action::Move { job, .. }
+            | Action::Share { job, .. } => *job,
         }
     }
 }

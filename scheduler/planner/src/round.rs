@@ -161,7 +161,13 @@ impl<'a> Round<'a> {
         self.set_targets(proposal);
         self.wake_for_windows();
         let begin_ms = self.index.next_begin_ms(&self.view.state);
-        self.plan.wake_ms = self.plan.wake_ms.into_iter().chain(begin_ms).min();
+        let is_followed =
+            self.plan.stats.starts > 0 && self.placer.is_some_and(Placer::follows_starts);
+        let followed_ms = is_followed.then_some(self.view.now_ms + 1);
+        self.plan.wake_ms = [self.plan.wake_ms, begin_ms, followed_ms]
+            .into_iter()
+            .flatten()
+            .min();
         self.finish()
     }
 
@@ -209,6 +215,8 @@ impl<'a> Round<'a> {
             }
             [Action::Share { job, beside }] => self.start_beside(*job, *beside, &bundle.reason),
             [Action::Part(job)] => self.part(*job, &bundle.reason),
+            // The policy cannot know what is promised to pending jobs, so a refusal does not count against it.
+            actions @ [Action::Move { .. }] => drop(self.carry_out(actions, &bundle.reason)),
             actions => {
                 for action in actions {
                     if let Action::Wait(job) = action {

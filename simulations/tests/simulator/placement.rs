@@ -117,7 +117,7 @@ fn speed_tables_are_scaled_to_a_mean_of_one_and_their_errors_say_where() {
 #[test]
 fn placement_by_speed_beats_the_tightest_fit_and_keeps_the_guarantees_from_idle_to_overload() {
     for (every_s, most) in [(1_800, 0.75), (500, 0.97), (200, 1.02)] {
-        let mut setting = setting(160, every_s);
+        let mut setting = setting(80, every_s);
         speeds(
             "family,gpu_model,speed\na,k80,1\na,v100,4\nb,k80,1.2\nb,v100,1\n",
             &mut setting,

@@ -84,10 +84,13 @@ fn action(job: JobId, rng: &mut ChaCha8Rng) -> Action {
                     .collect(),
             };
             let slots = (0..number(rng, 4)).map(|rank| slot(rank, rng)).collect();
-            Action::Start {
-                job,
-                workers: None,
-                slots: Some(slots),
+            match number(rng, 4) {
+                0 => Action::Move { job, slots },
+                _ => Action::Start {
+                    job,
+                    workers: None,
+                    slots: Some(slots),
+                },
             }
         }
     }

@@ -16,18 +16,22 @@ const MAX_SAMPLED: usize = 256;
 impl<'v> Round<'v, '_> {
     /// Tells the agent what is expected of a job, which the planner may start although it does not fit here.
     pub(super) fn foretell(&mut self, head: &Head<'v>) {
-        if let Some(agent) = &mut self.order.agent {
-            let known = &mut self.ranking.known;
-            let (left, _) = known.of(head.job, self.view.now_ms);
-            let outlook = Outlook {
-                left_s: urgency::time(left).exp(),
-                mean_left_s: head.left_s,
-                waited_s: head.waited_s,
-                peak_bytes: known.families.peak_bytes(head.job),
-                has_evidence: head.job.spec.expected_ms > 0 || known.has_evidence(0),
-                release_rates: Vec::new(),
-            };
-            agent.outlooks.insert(head.job.id, outlook);
+        if let Some(mut agent) = self.order.agent.take() {
+            agent.outlooks.insert(head.job.id, self.outlook(head.job));
+            self.order.agent = Some(agent);
+        }
+    }
+
+    pub(super) fn outlook(&mut self, job: &Job) -> Outlook {
+        let known = &mut self.ranking.known;
+        let (left, waited_s) = known.of(job, self.view.now_ms);
+        Outlook {
+            left_s: urgency::time(left).exp(),
+            mean_left_s: left.mean.exp(),
+            waited_s,
+            peak_bytes: known.families.peak_bytes(job),
+            has_evidence: job.spec.expected_ms > 0 || known.has_evidence(0),
+            ..Outlook::default()
         }
     }
 
@@ -69,7 +73,7 @@ impl<'v> Round<'v, '_> {
             let left_s = agent
                 .outlooks
                 .get(&job.id)
-                .map_or(f64::INFINITY, |outlook| outlook.left_s);
+                .map_or(f64::INFINITY, |outlook| outlook.mean_left_s);
             self.started_rates
                 .push((model, offer.gpus.len() as f64 / left_s));
         }
@@ -106,7 +110,7 @@ impl<'v> Round<'v, '_> {
             if let Some(model) = model.filter(|_| job.replica.is_none()) {
                 let (left, _) = self.ranking.known.of(job, self.view.now_ms);
                 let gpus = duration::held_milligpu(job) as f64 / f64::from(MILLI);
-                rates[model] += step as f64 * gpus / urgency::time(left).exp();
+                rates[model] += step as f64 * gpus / left.mean.exp();
             }
         }
         rates

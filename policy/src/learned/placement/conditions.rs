@@ -209,7 +209,8 @@ impl Conditions {
         }
     }
 
-    /// An outage counts when it ends, since the risk is highest right after. A drained node may be rebooted at will.
+    /// An outage counts when it ends, since the risk is highest right after. A drained node may be rebooted at will, and
+    /// one that is back before it counts as lost has only had its agent restarted.
     fn count_outages(&mut self, state: &State) {
         let mut undrained = BTreeSet::new();
         let mut outages = Vec::new();
@@ -224,7 +225,7 @@ impl Conditions {
             };
             match NodeEvent::of(event) {
                 Some(NodeEvent::Undrained) => drop(undrained.insert(node.id)),
-                Some(NodeEvent::Returned | NodeEvent::Restarted)
+                Some(NodeEvent::Returned)
                     if node.drain.is_none() && !undrained.contains(&node.id) =>
                 {
                     outages.push((node, event.seq, event.at_ms));

@@ -3,6 +3,7 @@
 use berth_planner::policy::View;
 use berth_types::units::{counted, duration};
 
+use super::attempts::Lesson;
 use super::conditions::Summary;
 use super::rule::{Candidate, Evaluation, Fit};
 
@@ -25,6 +26,15 @@ pub(super) fn reason(
         return waiting(evaluation, own, &candidates[placement]);
     }
     let readings = |candidate: &Candidate| readings(view, conditions, evaluation, candidate);
+    if evaluation.outlook.restart_s.is_some() {
+        let present = &candidates[0];
+        let factor = (own.log_speed - present.log_speed).exp() * own.pace / present.pace;
+        return format!(
+            "moving to {} GPUs, predicted to be {factor:.1} times as fast as its previous ones ({})",
+            models(evaluation, own),
+            readings(present).join(", ")
+        );
+    }
     let mut others = Vec::from_iter(candidates.iter().filter(|other| other.offer != own.offer));
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     let mut text = Vec::from_iter(Some(readings(own).join(", ")).filter(|text| !text.is_empty()));
@@ -55,7 +65,9 @@ pub(super) fn reason(
         };
         let mut parts = readings(other);
         let factor = other.expected_s / own.expected_s;
-        parts.extend(((factor - 1.0).abs() >= 0.05).then(|| format!("{factor:.1} times the time")));
+        parts.extend(
+            ((factor - 1.0).abs() >= 0.05).then(|| format!("takes {factor:.1} times as long")),
+        );
         text.push(format!(
             "not {name} ({})",
             if parts.is_empty() {
@@ -86,7 +98,7 @@ fn readings(
     if is_mixed {
         parts.push(speed(evaluation, candidate));
     }
-    parts.extend(memory(evaluation, candidate).filter(|_| !candidate.is_eligible));
+    parts.extend(obstacle(evaluation, candidate).filter(|_| !candidate.is_eligible));
     if let Some(offer) = candidate
         .offer
         .map(|index| &evaluation.offers.placements[index])
@@ -128,9 +140,26 @@ fn speed(evaluation: &Evaluation<'_>, candidate: &Candidate) -> String {
     )
 }
 
-fn memory(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String> {
+/// What rules a candidate out.
+fn obstacle(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String> {
     let size = |bytes: f64| format!("{:.0} GiB", bytes / f64::from(1 << 30));
     let has = size(candidate.mem_bytes as f64);
+    let name = |model: usize| &evaluation.offers.supply[model].model.name;
+    match evaluation.lesson {
+        Some(Lesson::WorksOn(model)) if candidate.fit == Fit::No => {
+            return Some(format!(
+                "the job worked on {}, and has failed on another model",
+                name(model)
+            ));
+        }
+        Some(Lesson::FailsOn(model)) if candidate.models.contains(&model) => {
+            return Some(format!(
+                "the job has failed at once on {}, twice",
+                name(model)
+            ));
+        }
+        _ => {}
+    }
     match (candidate.fit, evaluation.outlook.peak_bytes) {
         (Fit::Yes, _) => None,
         (Fit::Unknown | Fit::No, Some(peak)) => Some(format!(
@@ -145,7 +174,8 @@ fn memory(evaluation: &Evaluation<'_>, candidate: &Candidate) -> Option<String> 
 
 fn waiting(evaluation: &Evaluation<'_>, later: &Candidate, now: &Candidate) -> String {
     let (wanted, free) = (models(evaluation, later), models(evaluation, now));
-    let why = match memory(evaluation, now).filter(|_| evaluation.must_wait) {
+    let why = match obstacle(evaluation, now).filter(|_| evaluation.must_wait) {
+        Some(lesson) if matches!(evaluation.lesson, Some(Lesson::WorksOn(_))) => lesson,
         Some(memory) => format!("the free {free} GPUs have {memory}"),
         None => {
             let factor = (later.log_speed - now.log_speed).exp() / now.pace;

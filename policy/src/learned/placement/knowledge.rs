@@ -52,13 +52,24 @@ impl Knowledge {
     }
 
     /// True if the cluster has GPU models to compare.
-    pub(in crate::learned) fn compares_models(&self) -> bool {
+    fn compares_models(&self) -> bool {
         self.speeds.models().len() > 1
     }
 
     /// A job was measured to make so many steps a second, with its GPUs to itself.
     pub(in crate::learned) fn on_step_rate(&mut self, job: &Job, view: &View, steps_per_s: f64) {
         self.measure(job, view, Source::Steps, steps_per_s);
+    }
+
+    /// A job's record has changed, perhaps by its first checkpoint.
+    pub(in crate::learned) fn on_change(&mut self, job: &Job) {
+        if !self.compares_models() || job.checkpoints.is_empty() || job.saves_on_own_schedule() {
+            return;
+        }
+        let family = speeds::key(&priors::family(job));
+        if self.speeds.may_learn_saves(family) {
+            Arc::make_mut(&mut self.speeds).learn_saves(family);
+        }
     }
 
     /// A job has completed after so long, in the attempt that this record has.

@@ -5,6 +5,7 @@ use berth_planner::{Job, Offer, Offers, Supply};
 use berth_types::MILLI;
 
 use super::Agent;
+use super::attempts::{self, Lesson};
 use super::conditions::BASE_HAZARD;
 use super::speeds::{self, Speed};
 use crate::learned::victims::has_saved;
@@ -27,6 +28,14 @@ const MIXING: f64 = 0.01;
 const OPTIMISM: f64 = 0.15;
 /// A job waits only for GPUs that are at least so many times as fast, and save it so many seconds.
 const WORTH_WAITING: (f64, f64) = (1.25, 60.0);
+/// It counts on a speedup that is lower than the estimate by so many standard deviations.
+const WAIT_DOUBT: f64 = 1.0;
+/// A job that joins the queue for a model delays later ones, by about this multiple of its own wait.
+const WAIT_OF_OTHERS: f64 = 1.0;
+/// A job moves only if it then runs at least so many times as fast, and saves so many times what the move costs.
+pub(in crate::learned) const WORTH_MOVING: (f64, f64) = (1.15, 5.0);
+/// What a move costs beyond the job's start: saving, and reading the checkpoint.
+const MOVE_S: f64 = 60.0;
 /// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
 pub(super) const MEMORY_WAIT_S: f64 = 21_600.0;
 /// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts as equal.
@@ -45,6 +54,8 @@ pub(in crate::learned) struct Outlook {
     pub(in crate::learned) has_evidence: bool,
     /// By the cluster's models: the GPUs that running jobs are expected to free in a second. Empty if it may not wait.
     pub(in crate::learned) release_rates: Vec<f64>,
+    /// For a running job, whose first offer is to stay: what its start has taken.
+    pub(in crate::learned) restart_s: Option<f64>,
 }
 
 impl Outlook {
@@ -59,7 +70,7 @@ impl Outlook {
     }
 }
 
-/// Whether a job fits into a model's memory.
+/// Whether a job can run on a model: by its memory, or by the job's own [`Lesson`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
     Yes,
@@ -88,7 +99,7 @@ pub(super) struct Candidate {
     pub(super) free_share: f64,
     pub(super) fit: Fit,
     pub(super) mem_bytes: u64,
-    /// False if its memory rules it out.
+    /// False if its memory, or the job's past, rules it out.
     pub(super) is_eligible: bool,
     pub(super) risks_time_limit: bool,
     /// The expected time to completion.
@@ -117,6 +128,8 @@ pub(super) struct Evaluation<'e> {
     pub(super) patience_s: f64,
     /// By index in the supply.
     speeds: Vec<Speed>,
+    family_saves: bool,
+    pub(super) lesson: Option<Lesson>,
 }
 
 impl<'e> Evaluation<'e> {
@@ -127,7 +140,8 @@ impl<'e> Evaluation<'e> {
         outlook: &'e Outlook,
         offers: &'e Offers,
     ) -> Self {
-        let by_model = agent.speeds.of(speeds::key(&priors::family(job)));
+        let family = speeds::key(&priors::family(job));
+        let by_model = agent.speeds.of(family);
         let speed = |supply: &Supply| {
             agent
                 .model_index(&supply.model.name)
@@ -142,6 +156,8 @@ impl<'e> Evaluation<'e> {
             candidates: Vec::with_capacity(offers.placements.len() + 1),
             must_wait: false,
             patience_s: 0.0,
+            lesson: Lesson::of(&view.state, job, &offers.supply),
+            family_saves: agent.speeds.saves(family),
             speeds: offers.supply.iter().map(speed).collect(),
         };
         let saves = has_saved(view, job) || job.replica.is_some();
@@ -149,23 +165,36 @@ impl<'e> Evaluation<'e> {
             let candidate = evaluation.placed(agent, index, offer, saves);
             evaluation.candidates.push(candidate);
         }
-        let most_bytes = evaluation
+        let is_avoided = |candidate: &Candidate| match evaluation.lesson {
+            Some(Lesson::FailsOn(model)) => candidate.models.contains(&model),
+            Some(Lesson::WorksOn(_)) | None => false,
+        };
+        let others = evaluation
             .candidates
             .iter()
-            .map(|candidate| candidate.mem_bytes)
-            .max()
-            .unwrap_or(0);
+            .filter(|candidate| !is_avoided(candidate));
+        let most_bytes = others.map(|candidate| candidate.mem_bytes).max();
+        let avoided = Vec::from_iter(
+            evaluation
+                .candidates
+                .iter()
+                .map(|candidate| most_bytes.is_some() && is_avoided(candidate)),
+        );
+        let most_bytes = most_bytes.unwrap_or(0);
         let has_room = |candidate: &Candidate| {
             candidate.fit == Fit::Yes || candidate.mem_bytes as f64 >= FILLED * most_bytes as f64
         };
-        let any_fits = evaluation
-            .candidates
-            .iter()
-            .any(|candidate| has_room(candidate) && candidate.fit != Fit::No);
-        for candidate in &mut evaluation.candidates {
-            candidate.is_eligible = has_room(candidate) && (candidate.fit != Fit::No || !any_fits);
+        let any_fits =
+            (evaluation.candidates.iter().zip(&avoided)).any(|(candidate, is_avoided)| {
+                !is_avoided && has_room(candidate) && candidate.fit != Fit::No
+            });
+        for (candidate, is_avoided) in evaluation.candidates.iter_mut().zip(avoided) {
+            candidate.is_eligible =
+                !is_avoided && has_room(candidate) && (candidate.fit != Fit::No || !any_fits);
         }
-        if let Some(ahead_milligpu) = offers.waiting_ahead {
+        if let Some(restart_s) = outlook.restart_s {
+            evaluation.price_moves(restart_s + MOVE_S);
+        } else if let Some(ahead_milligpu) = offers.waiting_ahead {
             evaluation.add_waiting(agent, ahead_milligpu as f64 / f64::from(MILLI), &has_room);
         }
         evaluation
@@ -219,7 +248,13 @@ impl<'e> Evaluation<'e> {
             hazard: 0.0,
             slack: 0.0,
             free_share: (free - self.gpus).max(0.0) / all.max(1.0),
-            fit: smallest.map_or(Fit::Yes, |model| self.fit(model)),
+            fit: match self.lesson {
+                Some(Lesson::WorksOn(model)) if models == [model] => Fit::Yes,
+                Some(Lesson::WorksOn(_)) => Fit::No,
+                Some(Lesson::FailsOn(_)) | None => {
+                    smallest.map_or(Fit::Yes, |model| self.fit(model))
+                }
+            },
             mem_bytes: smallest.map_or(0, |model| supply[model].model.mem_bytes),
             is_eligible: true,
             risks_time_limit: false,
@@ -291,6 +326,38 @@ impl<'e> Evaluation<'e> {
         }
     }
 
+    /// A running job goes only to GPUs that are clearly faster, and of a model that it is known to work on.
+    fn price_moves(&mut self, move_s: f64) {
+        let (speeds, candidates) = (&self.speeds, &mut self.candidates);
+        let Some((present, others)) = candidates.split_first_mut() else {
+            return;
+        };
+        present.is_eligible = true;
+        let (offers, can_leave) = (
+            &self.offers.placements,
+            attempts::can_change_nodes(self.job),
+        );
+        for other in others {
+            let is_proven =
+                |model: &usize| present.models.contains(model) || speeds[*model].runs > 0.0;
+            let has_room = other.mem_bytes >= present.mem_bytes
+                || other.fit == Fit::Yes && self.outlook.peak_bytes.is_some();
+            let speedup = (other.speed.log - present.speed.log).exp() * other.pace / present.pace;
+            let gain_s = (present.expected_s - other.expected_s)
+                * (self.outlook.mean_left_s / self.outlook.left_s).max(1.0);
+            other.is_eligible = other.models.iter().all(is_proven)
+                && has_room
+                && (can_leave
+                    || other
+                        .offer
+                        .is_some_and(|at| offers[at].nodes == offers[0].nodes))
+                && speedup >= WORTH_MOVING.0
+                && gain_s >= WORTH_MOVING.1 * move_s;
+            other.cost += (move_s / other.expected_s).ln_1p();
+            other.expected_s += move_s;
+        }
+    }
+
     /// Waiting for the model on which the job would end soonest.
     fn add_waiting(
         &mut self,
@@ -313,9 +380,19 @@ impl<'e> Evaluation<'e> {
                 .release_rates
                 .get(agent.model_index(&supply.model.name)?)?;
             let later = self.on(&[model]);
-            let speedup = (later.speed.log - now.speed.log).exp() / now.pace;
-            let gain_s = later.expected_s * (speedup - 1.0);
+            let is_other = !now.models.contains(&model);
+            let doubt = if is_other {
+                WAIT_DOUBT * later.speed.log_sd.hypot(now.speed.log_sd)
+            } else {
+                0.0
+            };
+            let speedup = (later.speed.log - now.speed.log - doubt).exp() / now.pace;
+            let gain_s = self.left_s() / (now.speed.log.exp() * now.pace) * (1.0 - 1.0 / speedup);
+            // It gets there as well by starting now.
+            let could_move =
+                self.family_saves && later.speed.runs > 0.0 && self.job.tolerates_restarts();
             let pays = self.outlook.has_evidence
+                && !could_move
                 && speedup >= WORTH_WAITING.0
                 && gain_s >= WORTH_WAITING.1
                 && waited_s < gain_s;
@@ -328,7 +405,7 @@ impl<'e> Evaluation<'e> {
                 (ahead_gpus + self.gpus * (1.0 + self.gpus.max(1.0).ln())) / rate + waited_s;
             // The same faults and the same spread await it there.
             let expected_s = wait_s + now.expected_s / speedup;
-            let cost = now.cost + (expected_s / now.expected_s).ln();
+            let cost = now.cost + ((expected_s + WAIT_OF_OTHERS * wait_s) / now.expected_s).ln();
             (is_possible && (pays || lacks_memory)).then_some((
                 Candidate {
                     expected_s,

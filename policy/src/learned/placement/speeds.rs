@@ -87,6 +87,9 @@ struct Family {
     user: String,
     /// The least recently used first.
     cells: Vec<Cell>,
+    /// True once one of its jobs has saved on request.
+    #[serde(default)]
+    saves: bool,
 }
 
 /// A model of the cluster.
@@ -202,6 +205,21 @@ impl Speeds {
         if corrects {
             self.correct(key(run.family));
         }
+    }
+
+    pub(super) fn saves(&self, family: u64) -> bool {
+        self.families.get(family).is_some_and(|family| family.saves)
+    }
+
+    /// True for a family that was measured, and is not known to save yet.
+    pub(super) fn may_learn_saves(&self, family: u64) -> bool {
+        self.families
+            .get(family)
+            .is_some_and(|family| !family.saves)
+    }
+
+    pub(super) fn learn_saves(&mut self, family: u64) {
+        self.families.change(family).saves = true;
     }
 
     /// Moves the cluster's average towards what a family has shown.

@@ -24,6 +24,7 @@ use berth_types::{
 use proptest::prelude::*;
 
 mod liveness;
+mod moves;
 mod order;
 mod pairs;
 mod placement;

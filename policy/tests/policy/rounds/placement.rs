@@ -1,18 +1,26 @@
 //! Which GPUs jobs get under `learned`.
 
-use berth_types::{Drain, GpuCondition, GpuDigest, NodeId, Progress, Usage, UsageReport};
+use berth_types::pods::{Kubelet, PodRef, PodReport, Pods};
+use berth_types::{
+    Batch, Drain, GpuCondition, GpuDigest, HeldFor, NodeId, Progress, SecretValue, ServiceSpec,
+    Usage, UsageReport,
+};
 
 use super::order::{Site, of};
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
-const THERMAL: u64 = 0x20;
+pub(super) const THERMAL: u64 = 0x20;
 
 /// Nodes by model, GiB of memory and GPUs, from `n0` on.
-fn site(nodes: &[(&str, u64, u16)]) -> Site {
+pub(super) fn site(nodes: &[(&str, u64, u16)]) -> Site {
     let mut site = Site::new(&[]);
     for (index, (model, gib, gpus)) in nodes.iter().enumerate() {
         let mut spec = node(index, *gpus);
+        (
+            spec.admission.abilities.scripts,
+            spec.admission.abilities.services,
+        ) = (true, true);
         for gpu in &mut spec.gpus {
             (gpu.model, gpu.mem_bytes) = ((*model).to_owned(), gib << 30);
         }
@@ -24,12 +32,12 @@ fn site(nodes: &[(&str, u64, u16)]) -> Site {
     site
 }
 
-fn on(model: &str, mut spec: JobSpec) -> JobSpec {
+pub(super) fn on(model: &str, mut spec: JobSpec) -> JobSpec {
     spec.groups[0].resources.gpu_types = vec![model.to_owned()];
     spec
 }
 
-fn lasting(hours: u64, name: &str) -> JobSpec {
+pub(super) fn lasting(hours: u64, name: &str) -> JobSpec {
     JobSpec {
         expected_ms: hours * HOUR_MS,
         ..of("ann", name)
@@ -37,7 +45,7 @@ fn lasting(hours: u64, name: &str) -> JobSpec {
 }
 
 /// Starts a job. Its node's index, its first GPU, and why it is there.
-fn start(site: &mut Site, spec: JobSpec) -> (JobId, Option<(u32, u16, String)>) {
+pub(super) fn start(site: &mut Site, spec: JobSpec) -> (JobId, Option<(u32, u16, String)>) {
     let job = site.submit(spec);
     site.after(0);
     let attempt = site.cluster.state.jobs[&job].attempt.as_ref();
@@ -63,14 +71,14 @@ fn probe(site: &mut Site, spec: JobSpec) -> (u32, u16, String) {
     placed.expect("it starts")
 }
 
-fn run(site: &mut Site, spec: JobSpec, minutes: u64) {
+pub(super) fn run(site: &mut Site, spec: JobSpec, minutes: u64) {
     let (job, _) = start(site, spec);
     site.after(minutes);
     site.cluster.end(job);
 }
 
 /// Each GPU of a node with its utilisation, its clock in percent, and NVML's reasons.
-fn read(site: &mut Site, node: u32, gpus: &[(u64, u64, u64)]) {
+pub(super) fn read(site: &mut Site, node: u32, gpus: &[(u64, u64, u64)]) {
     site.cluster.now_ms += 10_000;
     let digests = gpus
         .iter()
@@ -353,4 +361,155 @@ fn a_display_card_without_a_data_sheet_is_not_tried_beside_a_free_accelerator() 
     let mut site = site(&[("quadro p400", 2, 1), ("a100", 40, 2)]);
     run(&mut site, on("quadro p400", of("ann", "small")), 1);
     assert_eq!(probe(&mut site, of("ann", "small")).0, 1);
+}
+
+fn of_kind(kind: &str) -> JobSpec {
+    let mut spec = lasting(48, "train");
+    match kind {
+        "array" => {
+            spec.array = Some(Box::new(ArraySpec {
+                indices: Indices::of_numbers(0..2),
+                ..ArraySpec::default()
+            }))
+        }
+        "script" => {
+            spec.batch = Some(Arc::new(Batch {
+                parcel: SecretValue(vec![7]),
+                ..Batch::default()
+            }))
+        }
+        "allocation" => {
+            spec.batch = Some(Arc::new(Batch {
+                held_for: HeldFor::Caller,
+                ..Batch::default()
+            }))
+        }
+        "service" => {
+            spec.service = Some(Arc::new(ServiceSpec {
+                min_replicas: 1,
+                max_replicas: 1,
+                ..ServiceSpec::default()
+            }))
+        }
+        _ => {
+            let members = vec![PodRef {
+                name: "p".into(),
+                uid: "u".into(),
+                selector: 7,
+            }];
+            let pods = Pods {
+                cluster: "c".into(),
+                namespace: "vision".into(),
+                members,
+                ..Pods::default()
+            };
+            spec = JobSpec {
+                name: spec.name,
+                groups: spec.groups,
+                ..pods.into_job()
+            };
+        }
+    }
+    spec.tasks.allocation = spec.batch.is_some();
+    spec
+}
+
+#[test]
+fn every_kind_of_work_gets_the_fast_model_and_only_batch_work_waits_for_it() {
+    for (kind, waits) in [
+        ("array", true),
+        ("script", true),
+        ("allocation", false),
+        ("service", false),
+        ("pods", false),
+    ] {
+        for is_taken in [false, true] {
+            let mut site = site(&[("t4", 80, 2), ("h100", 80, 4)]);
+            let kubelet = Kubelet {
+                cluster: "c".into(),
+                millicpu: 8_000,
+                mem_bytes: u64::MAX,
+                selectors: vec![7],
+                ..Kubelet::default()
+            };
+            let kubelets = ["n0", "n1"].map(|name| (name.into(), Some(kubelet.clone())));
+            let report = PodReport {
+                kubelets: kubelets.into(),
+                ..PodReport::default()
+            };
+            site.cluster.commit(Command::RecordPods(report.into()));
+            let holders = if is_taken { 4 } else { 0 };
+            (0..holders).for_each(|_| drop(start(&mut site, on("h100", lasting(1, "holder")))));
+            site.submit(of_kind(kind));
+            let plan = site.cluster.ask(&mut *site.policy);
+            let starts = plan.bundles.iter().flat_map(|bundle| &bundle.starts);
+            let nodes = std::collections::BTreeSet::from_iter(
+                starts.map(|start| start.placements[0].node.0 - 1),
+            );
+            let expected = Some(u32::from(!is_taken)).filter(|_| !(is_taken && waits));
+            assert_eq!(
+                Vec::from_iter(nodes),
+                Vec::from_iter(expected),
+                "{kind}, {is_taken}: {:?}",
+                plan.waiting
+            );
+        }
+    }
+}
+
+#[test]
+fn a_round_follows_a_start_at_once_but_not_a_start_that_the_planner_refuses() {
+    let mut site = site(&[("t4", 80, 2), ("h100", 80, 2)]);
+    start(&mut site, lasting(2, "holder"));
+    site.after(60);
+    let pause_ms = |site: &mut Site| {
+        let plan = site.cluster.ask(&mut *site.policy);
+        (
+            plan.stats.starts,
+            plan.wake_ms.map(|ms| ms - site.cluster.now_ms),
+        )
+    };
+    site.submit(lasting(48, "small"));
+    assert_eq!(pause_ms(&mut site), (1, Some(1)));
+    site.submit(JobSpec {
+        priority: 1,
+        ..job(4, 1_000)
+    });
+    let (starts, pause_ms) = pause_ms(&mut site);
+    assert!(
+        starts == 0 && pause_ms >= Some(60_000),
+        "{starts} {pause_ms:?}"
+    );
+}
+
+#[test]
+fn a_job_that_fails_at_once_twice_tries_another_model() {
+    let mut site = site(&[("t4", 16, 1), ("h100", 80, 1)]);
+    let (job, _) = start(&mut site, lasting(48, "train"));
+    let nodes = [(); 2].map(|()| {
+        site.cluster.fail(job);
+        site.after(5);
+        let attempt = site.cluster.state.jobs[&job].attempt.as_ref();
+        attempt.expect("it has restarted").tasks[0].placement.node
+    });
+    assert_eq!(nodes, [NodeId(2), NodeId(1)]);
+}
+
+#[test]
+fn a_gang_that_must_mix_models_leaves_out_the_slowest() {
+    let mut site = site(&[
+        ("t4", 16, 2),
+        ("h100", 16, 2),
+        ("v100", 16, 2),
+        ("h100", 16, 2),
+    ]);
+    let why = probe(&mut site, job(3, 2_000)).2;
+    assert!(why.contains("; h100 and v100 at speed"), "{why}");
+}
+
+#[test]
+fn no_job_waits_for_a_gpu_that_is_taken_for_longer_than_the_wait_could_pay() {
+    let mut site = site(&[("h100", 80, 1), ("t4", 80, 1)]);
+    start(&mut site, lasting(30 * 24, "holder"));
+    assert!(start(&mut site, lasting(3 * 24, "train")).1.is_some());
 }

@@ -1,8 +1,9 @@
 //! The GPU models of the nodes in service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::capacity::Capacity;
 use crate::capacity::class::Class;
 
 /// GPUs of one name and about the same memory.
@@ -50,5 +51,18 @@ impl Models {
             models.by_class.push(gpus);
         }
         models
+    }
+}
+
+impl Capacity {
+    /// Each model, with its free whole GPUs. Those of a node with several models count for each.
+    pub fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
+        let mut free = Vec::from_iter(self.models.all.iter().map(|model| (model.clone(), 0)));
+        for (class, gpus) in self.models.by_class.iter().enumerate() {
+            for model in BTreeSet::from_iter(gpus) {
+                free[*model].1 += self.now.whole_in_class[class];
+            }
+        }
+        free
     }
 }

@@ -14,7 +14,7 @@ use crate::capacity::models::GpuModel;
 use crate::capacity::shape::{GpuMatch, Shape};
 use crate::capacity::{Capacity, Leeway};
 use crate::place::locality::{has_datasets, near_datasets};
-use crate::place::{Placed, place};
+use crate::place::{Placed, place, slots};
 use crate::policy::View;
 
 /// Most jobs in a round that wait although they fit. With more of them, no GPU should stay idle.
@@ -26,6 +26,9 @@ pub const MAX_DECLINED: usize = 64;
 pub trait Placer: Debug + Send + Sync {
     /// The hardware that offers should avoid.
     fn suspects(&self) -> &Suspects;
+
+    /// True if a round is to follow each start at once. A job that ends before the next round leaves no trace of where it ran.
+    fn follows_starts(&self) -> bool;
 
     /// The choice for a job. `offers` has at least one placement.
     fn choose(&self, view: &View, job: &Job, offers: &Offers, explain: bool) -> Choice;
@@ -108,7 +111,7 @@ pub struct Supply {
 /// What a job may choose from.
 #[derive(Clone, Debug)]
 pub struct Offers {
-    /// The tightest fit first.
+    /// The tightest fit first, or a running job's present placement.
     pub placements: Vec<Offer>,
     /// For each model of the cluster.
     pub supply: Vec<Supply>,
@@ -192,7 +195,7 @@ impl OfferSearch<'_> {
         let own_model = first.models.first().copied().filter(|_| !is_mixed);
         let mut placements = vec![first.clone()];
         for model in (0..supply.len()).filter(|model| supply[*model].gpus > 0) {
-            let narrowed = self.narrowed(shape, model);
+            let narrowed = self.narrowed(shape, &|own| own == model);
             let base = match own_model == Some(model) {
                 true => Some(first.clone()),
                 false => place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
@@ -203,6 +206,16 @@ impl OfferSearch<'_> {
             }
         }
         if is_mixed {
+            // A gang is as slow as its slowest GPU, and only the placer knows which that is.
+            for left_out in first.models.iter().filter(|_| supply.len() > 2) {
+                let narrowed = self.narrowed(shape, &|own| own != *left_out);
+                if let Some(placed) =
+                    place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
+                {
+                    let base = self.offer(placed);
+                    self.add_variants(&narrowed, base, suspects, &mut placements);
+                }
+            }
             self.add_variants(shape, first, suspects, &mut placements);
         }
         Offers {
@@ -210,6 +223,19 @@ impl OfferSearch<'_> {
             supply,
             waiting_ahead: None,
         }
+    }
+
+    /// For a running job: its present placement first, then the alternatives. `None` if it could not start where it is.
+    pub fn run_for_running(self, shape: &Shape<'_>, suspects: &Suspects) -> Option<Offers> {
+        let (groups, tasks) = (&self.job.spec.groups, crate::held(self.job));
+        self.capacity.undone(|capacity| {
+            capacity.give(groups, &tasks);
+            let present = slots::check(capacity, shape, &tasks, self.leeway);
+            let search = OfferSearch { capacity, ..self };
+            let offers = present.map(|present| search.run(shape, present, suspects));
+            capacity.take(groups, &tasks, Leeway::ALL);
+            offers
+        })
     }
 
     /// Adds a placement, its healthier variants, and the one that has the datasets.
@@ -326,14 +352,14 @@ impl OfferSearch<'_> {
                 .is_none_or(|node| !node.spec.admission.only_pods)
     }
 
-    /// The shape with each group that can use this model confined to it.
-    fn narrowed<'a>(&self, shape: &Shape<'a>, model: usize) -> Shape<'a> {
+    /// The shape with each group that can use one of these models confined to them.
+    fn narrowed<'a>(&self, shape: &Shape<'a>, is_kept: &dyn Fn(usize) -> bool) -> Shape<'a> {
         let by_class = &self.capacity.models.by_class;
         let narrow = |(suits, gpus): (&GpuMatch, &Vec<usize>)| {
             let marks = gpus
                 .iter()
                 .enumerate()
-                .map(|(gpu, own)| *own == model && suits.suits(gpu));
+                .map(|(gpu, own)| is_kept(*own) && suits.suits(gpu));
             match marks.clone().filter(|mark| *mark).count() {
                 0 => GpuMatch::No,
                 count if count == gpus.len() => GpuMatch::All,
