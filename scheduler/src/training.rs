@@ -123,11 +123,23 @@ async fn train(shared: &Shared, folder: &Path, policy: &str) -> Result<(), Strin
             .find_map(|line| line.strip_prefix("error: "));
         return Err(last.map_or_else(|| format!("{TRAINER}: {}", ended.status), str::to_owned));
     }
+    hand_in(shared, folder).await
+}
+
+/// Tells the cluster what the trainer has left in its folder.
+async fn hand_in(shared: &Shared, folder: &Path) -> Result<(), String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", folder.display());
     let read = |name: &str| std::fs::read(folder.join(name)).map_err(failed);
     let training: Training = serde_json::from_slice(&read(Training::FILE)?)
         .map_err(|error| format!("cannot parse the output of {TRAINER}: {error}"))?;
     for one in training.changes(read(Training::CANDIDATE)?) {
         change(shared, one, &training.summary).await?;
+    }
+    if let Some(replay) = training.replay
+        && let Ok(Response::Error(error)) | Err(error) =
+            shared.call(Request::RecordReplay(replay)).await
+    {
+        warn!(error.message, "the replay of the last week is not kept");
     }
     Ok(())
 }

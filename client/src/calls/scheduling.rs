@@ -77,6 +77,12 @@ impl Client {
         Ok(self.unary(rpc::POLICIES_CHANGE, request).await?.text)
     }
 
+    /// Hands in what the trainer's replays of the last week gave.
+    pub async fn record_replay(&self, replay: berth_types::WeekReplay) -> Result<(), Error> {
+        let request = v1::ChangePolicyRequest::from(replay);
+        self.unary(rpc::POLICIES_CHANGE, request).await.map(drop)
+    }
+
     /// Why the learned policy wants what it wants for a job.
     pub async fn explain_policy(&self, id: JobId) -> Result<PolicyExplanation, Error> {
         let request = v1::ExplainPolicyRequest { job: id.0 };

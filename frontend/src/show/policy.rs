@@ -3,7 +3,7 @@
 use berth_types::units::counted;
 use berth_types::{
     PlacementReport, PolicyArtifact, PolicyExplanation, PolicyMode, PolicyStage, PolicyTally,
-    PolicyView,
+    PolicyView, WeekReplay,
 };
 use serde_json::{Value, json};
 
@@ -41,18 +41,11 @@ pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
                 })
                 .unwrap_or_default(),
         ),
-        (
-            "state",
-            Vec::from_iter(
-                p.learned
-                    .iter()
-                    .map(|(subject, count)| format!("{count} entries for {subject}")),
-            )
-            .join(", "),
-        ),
+        ("state", learned_state(p)),
     ]);
     text.push_str(&tally_text(screen, p));
     text.push_str(&placement_text(screen, &p.placement));
+    text.push_str(&replay_text(screen, p.replay));
     View {
         text,
         value: json!({
@@ -82,9 +75,64 @@ pub fn rollout(screen: &Screen, p: &PolicyView) -> View {
             "speeds": p.placement.speeds,
             "degraded": p.placement.degraded,
             "runtime_errors": runtime_errors(&p.placement),
+            "replay": p.replay.map(replay_json),
         }),
         names: vec![p.stage.mode.name().to_owned()],
     }
+}
+
+fn learned_state(p: &PolicyView) -> String {
+    let subjects = p.learned.iter().map(|(subject, count)| {
+        let entries = if *count == 1 { "entry" } else { "entries" };
+        format!("{count} {entries} for {subject}")
+    });
+    Vec::from_iter(subjects).join(", ")
+}
+
+fn replay_json(replay: WeekReplay) -> Value {
+    let seconds = |ms: u64| ms as f64 / 1000.0;
+    json!({
+        "at": rfc3339(replay.at_ms),
+        "jobs": replay.jobs,
+        "recorded_s": seconds(replay.recorded_ms),
+        "simulated_s": seconds(replay.replayed_ms),
+        "simulated_fifo_s": seconds(replay.fifo_ms),
+        "error": replay.error(),
+    })
+}
+
+/// The last week beside its simulations.
+fn replay_text(screen: &Screen, replay: Option<WeekReplay>) -> String {
+    let Some(replay) = replay else {
+        return "\n`berth policy train` compares the last week with a simulation under fifo\n"
+            .to_owned();
+    };
+    let source = format!(
+        "{} up to {}",
+        counted(replay.jobs, "job"),
+        date(replay.at_ms)
+    );
+    let error = format!(
+        "the simulation's error is {:+}%",
+        (100.0 * replay.error()).round() as i64
+    );
+    let rows = [
+        ("what happened", replay.recorded_ms, source),
+        ("simulated, this policy", replay.replayed_ms, error),
+        ("simulated, fifo", replay.fifo_ms, String::new()),
+    ];
+    let rows = rows.map(|(what, ms, note)| {
+        vec![
+            what.to_owned(),
+            format!("{:.1} s", ms as f64 / 1000.0),
+            note,
+        ]
+    });
+    let headings = ["LAST WEEK", "MEAN COMPLETION TIME", "NOTE"];
+    format!(
+        "\n{}",
+        screen.table(&headings, rows.into_iter(), &headings[1..2])
+    )
 }
 
 fn runtime_errors(report: &PlacementReport) -> Vec<Value> {

@@ -265,6 +265,8 @@ pub enum Request {
     },
     /// From a master itself: the same script under another key.
     ResealScript(berth_types::secret::SealedScript),
+    /// What the trainer's replays of the last week gave.
+    RecordReplay(berth_types::WeekReplay),
 }
 
 /// An answer.

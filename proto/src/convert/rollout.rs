@@ -4,7 +4,7 @@ use berth_api::{Request, Response};
 use berth_types::{
     ApiError, Canary, DegradedHardware, FamilySpeed, JobId, PlacementReport, PolicyArtifact,
     PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode, PolicyStage, PolicyTally,
-    PolicyTrial, PolicyView, RuntimeError,
+    PolicyTrial, PolicyView, RuntimeError, WeekReplay,
 };
 use bytes::Bytes;
 
@@ -158,6 +158,7 @@ impl From<&PolicyView> for v1::PolicyRollout {
                 since_ms: trial.since_ms,
             }),
             learned: p.learned.clone(),
+            replay: p.replay.map(Into::into),
             speeds: p.placement.speeds.iter().cloned().map(Into::into).collect(),
             degraded: wire(&p.placement.degraded),
             runtime_errors: p
@@ -178,6 +179,13 @@ alike!(FamilySpeed {
     speed,
     log_sd,
     runs
+});
+alike!(WeekReplay {
+    at_ms,
+    jobs,
+    recorded_ms,
+    replayed_ms,
+    fifo_ms
 });
 alike!(RuntimeError {
     day_ms,
@@ -242,6 +250,7 @@ impl TryFrom<v1::PolicyRollout> for PolicyView {
             tally: p.tally.unwrap_or_default().into(),
             trial: optional(p.trial, "trial")?,
             learned: p.learned,
+            replay: p.replay.map(Into::into),
             placement: PlacementReport {
                 speeds: p.speeds.into_iter().map(Into::into).collect(),
                 degraded: list(p.degraded, "degraded")?,
@@ -270,6 +279,15 @@ impl v1::ChangePolicyRequest {
     }
 }
 
+impl From<WeekReplay> for v1::ChangePolicyRequest {
+    fn from(replay: WeekReplay) -> Self {
+        Self {
+            change: Some(Change::Replay(replay.into())),
+            ..Self::default()
+        }
+    }
+}
+
 /// Of an artifact, only the file is there: whoever knows the format reads its card.
 impl TryFrom<v1::ChangePolicyRequest> for Request {
     type Error = DecodeError;
@@ -286,6 +304,7 @@ impl TryFrom<v1::ChangePolicyRequest> for Request {
             Change::Trial(version) => PolicyChange::Try(version),
             Change::Drop(version) => PolicyChange::Drop(version),
             Change::RollBack(_) => PolicyChange::RollBack,
+            Change::Replay(replay) => return Ok(Request::RecordReplay(replay.into())),
         };
         Ok(Request::ChangePolicy {
             change,

@@ -101,7 +101,7 @@ pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
 pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeSpec, NodeState, NodeView};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
-pub use placement::{DegradedHardware, FamilySpeed, PlacementReport, RuntimeError};
+pub use placement::{DegradedHardware, FamilySpeed, PlacementReport, RuntimeError, WeekReplay};
 pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
 pub use requested::{Requested, RequestedGroup};
 pub use resources::{GpuShare, MILLI, Resources};

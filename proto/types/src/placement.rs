@@ -62,3 +62,28 @@ pub struct RuntimeError {
     /// Geometric mean of the factor between the predicted median and the runtime; 1 is exact.
     pub factor: f64,
 }
+
+/// Mean completion times of the jobs of a cluster's last week: what happened, and what the trainer's replays gave.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WeekReplay {
+    /// When the leader was told.
+    pub at_ms: u64,
+    /// Finished jobs that were submitted within a week of the newest one.
+    pub jobs: u64,
+    /// What happened.
+    pub recorded_ms: u64,
+    /// Simulated under the policy that decided at `at_ms`. Its distance from `recorded_ms` is the simulation's error.
+    pub replayed_ms: u64,
+    /// Simulated under `fifo`.
+    pub fifo_ms: u64,
+}
+
+impl WeekReplay {
+    /// The key of its entry in the learned state, under [`PlacementReport::SUBJECT`].
+    pub const KEY: &str = "replay";
+
+    /// The share by which the simulation is slower than what happened; negative if it is faster.
+    pub fn error(&self) -> f64 {
+        self.replayed_ms as f64 / self.recorded_ms.max(1) as f64 - 1.0
+    }
+}

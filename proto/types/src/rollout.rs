@@ -164,6 +164,9 @@ pub struct Training {
     pub wins: bool,
     /// How they compare, in a sentence.
     pub summary: String,
+    /// Only of a backup.
+    #[serde(default)]
+    pub replay: Option<crate::WeekReplay>,
 }
 
 impl Training {
@@ -227,6 +230,9 @@ pub struct PolicyView {
     /// What has been measured for placement.
     #[serde(default)]
     pub placement: crate::PlacementReport,
+    /// From the last training.
+    #[serde(default)]
+    pub replay: Option<crate::WeekReplay>,
 }
 
 /// What came of the decisions of the learned policy since the last change of it, or since the leader began.

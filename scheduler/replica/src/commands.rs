@@ -215,6 +215,7 @@ impl Leader<'_> {
                 reason: reason.clone(),
                 user: user.clone(),
             })),
+            Request::RecordReplay(replay) => Ok(self.replay_note(*replay)),
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
             Request::ResealScript(script) => Ok(Command::ResealScript(script.clone())),
             Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),

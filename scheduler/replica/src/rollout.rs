@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use berth_api::Response;
+use berth_codec::Layout;
 use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
-    PolicyMode, PolicyTally, PolicyView,
+    PolicyMode, PolicyTally, PolicyView, WeekReplay,
 };
 
 use super::errors::{no_such_job, not_found};
@@ -126,13 +127,26 @@ impl Leader<'_> {
             tally: (self.current_findings()).map_or_else(PolicyTally::default, |f| f.tally.clone()),
             trial: rollout.trial.clone(),
             learned: self.state.notes.counts(),
-            placement: (self.state.notes.about(PlacementReport::SUBJECT))
-                .find(|(key, _)| *key == PlacementReport::KEY)
-                .and_then(|(_, bytes)| {
-                    berth_codec::from_slice(berth_codec::Layout::Growing, bytes).ok()
-                })
+            placement: (self.report(PlacementReport::KEY))
+                .and_then(|bytes| berth_codec::from_slice(Layout::Growing, bytes).ok())
                 .unwrap_or_default(),
+            replay: (self.report(WeekReplay::KEY))
+                .and_then(|bytes| berth_codec::from_slice(Layout::Growing, bytes).ok()),
         }
+    }
+
+    /// An entry of the learned state that is there for people.
+    fn report(&self, key: &str) -> Option<&[u8]> {
+        let mut reports = self.state.notes.about(PlacementReport::SUBJECT);
+        reports.find_map(|(own, bytes)| (own == key).then_some(bytes))
+    }
+
+    /// The command that keeps a replay's result.
+    pub(super) fn replay_note(&self, replay: WeekReplay) -> Command {
+        let key = format!("{}/{}", PlacementReport::SUBJECT, WeekReplay::KEY);
+        let at_ms = self.now_ms;
+        let bytes = berth_codec::to_vec(Layout::Growing, &WeekReplay { at_ms, ..replay });
+        Command::RecordNotes(vec![(key, bytes)])
     }
 
     /// What is known of the rollout as it is now.

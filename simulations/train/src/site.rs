@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use berth_planner::policy::Policy;
@@ -12,11 +12,11 @@ use berth_policy::learned::{Artifact, Learned, shipped};
 use berth_policy::{Priors, guard};
 use berth_scaling::twin::learn::Own;
 use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
-use berth_sim::load::berth::fidelity::Recorded;
+use berth_sim::load::berth::fidelity::{Fidelity, Recorded};
 use berth_sim::load::{self, Format};
 use berth_sim::output;
 use berth_state::State;
-use berth_types::{DEFAULT_QUEUE, PolicyMode, Training};
+use berth_types::{DEFAULT_QUEUE, PolicyMode, Training, WeekReplay};
 use berth_world::twin::{self, Setting, TraceJob};
 use clap::Args;
 
@@ -218,9 +218,9 @@ impl Site {
         })
     }
 
-    /// Replays a backup's jobs under the current policy and under `fifo`. Returns both beside what was recorded, as text, and whether
-    /// the first is close to it.
-    fn check_replay(&self, recorded: &Recorded) -> anyhow::Result<(String, bool)> {
+    /// Replays a backup's jobs under the current policy and under `fifo`. Returns how close the first is to what was recorded, and the
+    /// last week of both.
+    fn check_replay(&self, recorded: &Recorded) -> anyhow::Result<(Fidelity, WeekReplay)> {
         let replay = |mut policy: Box<dyn Policy>| {
             twin::run(&self.setting, &mut *policy, &mut twin::unwatched)
         };
@@ -235,14 +235,15 @@ impl Site {
             recorded.beside(&current, 0),
             recorded.beside(&current, week_ms),
         );
-        let text = format!(
-            "replay of the history, {all}\n\nlast week, simulated under fifo: mean completion time {:.1} s, against {:.1} s recorded; \
-             the replay of that week under the current policy is off by {:+.0} %",
-            recorded.beside(&fifo, week_ms).simulated_s,
-            week.recorded_s,
-            100.0 * week.error()
-        );
-        Ok((text, all.is_close()))
+        let ms = |seconds: f64| (1000.0 * seconds).round() as u64;
+        let replay = WeekReplay {
+            at_ms: 0,
+            jobs: week.jobs as u64,
+            recorded_ms: ms(week.recorded_s),
+            replayed_ms: ms(week.simulated_s),
+            fifo_ms: ms(recorded.beside(&fifo, week_ms).simulated_s),
+        };
+        Ok((all, replay))
     }
 
     /// The quarter before the newest runs, too, so that the cluster is as full as it was.
@@ -269,6 +270,7 @@ struct Found {
     wins: bool,
     summary: String,
     table: String,
+    replay: Option<WeekReplay>,
 }
 
 fn present_of(state: &State) -> Artifact {
@@ -312,14 +314,21 @@ fn for_jobs(options: &SiteOptions, given: Option<Artifact>) -> anyhow::Result<Fo
         wins: comparison.objection().is_none(),
         summary: comparison.summary(&present),
         table: comparison.table(),
+        replay: None,
     };
     if options.workload.format()? == Format::Berth && options.workload.load == 1.0 {
-        let (text, is_close) = site.check_replay(&Recorded::read(&options.workload.trace)?)?;
-        found.table = format!("{}\n{text}\n", found.table);
-        if !is_close && std::mem::take(&mut found.wins) {
-            let error = text.lines().next().unwrap_or_default();
-            found.summary =
-                format!("it wins only in a simulation that is too far from what happened: {error}");
+        let (all, week) = site.check_replay(&Recorded::read(&options.workload.trace)?)?;
+        let [fifo_s, recorded_s] = [week.fifo_ms, week.recorded_ms].map(|ms| ms as f64 / 1000.0);
+        found.table += &format!(
+            "\nreplay of the history, {all}\n\nlast week, simulated under fifo: mean completion time {fifo_s:.1} s, against \
+             {recorded_s:.1} s recorded; the replay of that week under the current policy is off by {:+.0} %\n",
+            100.0 * week.error()
+        );
+        found.replay = Some(week);
+        if !all.is_close() && std::mem::take(&mut found.wins) {
+            found.summary = format!(
+                "it wins only in a simulation that is too far from what happened: replay of the history, {all}"
+            );
         }
     }
     Ok(found)
@@ -360,9 +369,12 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
             wins: has_won,
             summary: format!(
                 "the weights for jobs are unchanged ({})",
-                other.map_or_else(|error| error.to_string(), |found| found.summary)
+                other
+                    .as_ref()
+                    .map_or_else(ToString::to_string, |found| found.summary.clone())
             ),
             table: String::new(),
+            replay: other.as_ref().ok().and_then(|found| found.replay),
         },
     };
     let told = services::adopt(&mut found.candidate, &trained);
@@ -371,6 +383,7 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         wins,
         summary,
         table,
+        replay,
     } = found;
     let summary = [told, vec![summary]].concat().join("; ");
     if given.is_none() {
@@ -385,8 +398,13 @@ pub fn run(options: &SiteOptions) -> anyhow::Result<()> {
         version: candidate.card.version.clone(),
         wins,
         summary,
+        replay,
     };
-    let json = serde_json::to_vec_pretty(&training)?;
+    write(out, &candidate, &training, &table)
+}
+
+fn write(out: &Path, candidate: &Artifact, training: &Training, table: &str) -> anyhow::Result<()> {
+    let json = serde_json::to_vec_pretty(training)?;
     output::write(&out.join(Training::CANDIDATE), |file| {
         file.write_all(&candidate.write())
     })?;

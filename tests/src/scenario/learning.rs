@@ -67,7 +67,12 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
         "{told:?}"
     );
     measured.time("from shadow to live", began.elapsed());
-    let live = policy(cluster).await?["artifact"].clone();
+    let shown = policy(cluster).await?;
+    let (live, replay) = (shown["artifact"].clone(), &shown["replay"]);
+    ensure!(
+        replay["jobs"].as_u64() >= Some(40) && replay["simulated_fifo_s"].as_f64() > Some(0.0),
+        "the night's replay of the last week is not shown: {replay}"
+    );
 
     lessons::noted().await;
     cluster.kill_master(client.leader().await?);
@@ -84,6 +89,10 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     ensure!(
         now["artifact"] == live && now["mode"] == "live" && now["candidate"].is_null(),
         "{now}"
+    );
+    ensure!(
+        now["replay"]["jobs"].as_u64() > replay["jobs"].as_u64(),
+        "`berth policy train` has left the replay as it was: {now}"
     );
     ensure!(told.last().is_some_and(|last| last.contains("harmful is dropped") && last.contains("it is worse")), "{told:?}");
     Ok(measured)

@@ -62,7 +62,12 @@ pub(super) async fn run(context: &Context, candidate: Option<&Path>, dry_run: bo
             .change_policy(change, &training.summary, &context.user())
             .await?;
     }
-    let value = json!({ "text": text, "candidate": training.version, "wins": training.wins, "summary": training.summary });
+    if let Some(replay) = training.replay.filter(|_| !dry_run)
+        && let Err(error) = client.record_replay(replay).await
+    {
+        text += &format!("\nthe replay of the last week is not kept: {error}");
+    }
+    let value = json!({ "text": text, "replay": training.replay, "candidate": training.version, "wins": training.wins, "summary": training.summary });
     context.screen.say(&text, value, &training.version)?;
     Ok(0)
 }

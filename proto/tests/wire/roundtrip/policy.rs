@@ -83,6 +83,13 @@ fn the_learned_policy_s_rollout() {
             },
             trial: Some(PolicyTrial { stage, since_ms: 4 }),
             learned: [("pairs".into(), 3)].into(),
+            replay: Some(berth_types::WeekReplay {
+                at_ms: 1,
+                jobs: 2,
+                recorded_ms: 3,
+                replayed_ms: 4,
+                fifo_ms: 5,
+            }),
             placement: placement_report(),
         });
         let (reason, user) = ("why".to_owned(), "ada".to_owned());
@@ -95,6 +102,10 @@ fn the_learned_policy_s_rollout() {
         };
         assert_eq!(Request::try_from(wire), Ok(request));
     }
+}
+
+#[test]
+fn an_explanation_of_the_learned_policy() {
     let explanation = PolicyExplanation {
         job: JobId(7),
         at_ms: 5,

@@ -7,7 +7,16 @@ import { Card, Empty, Facts, JobLink, Pending, Said, State, Table } from "../par
 import { Filter } from "../parts/filters";
 import { param } from "../route";
 import type { Session, Summary } from "../types";
-import { ago, count, figure, own, plural } from "../words";
+import { ago, count, duration, figure, own, plural } from "../words";
+
+interface Replay {
+  at: string;
+  jobs: number;
+  recorded_s: number;
+  simulated_s: number;
+  simulated_fifo_s: number;
+  error: number;
+}
 
 interface Stage {
   mode: string;
@@ -27,6 +36,7 @@ interface Rollout extends Stage {
   speeds: { family: string; gpu_model: string; speed: number; log_sd: number; runs: number }[];
   degraded: { node: string; gpu: number | null; speed: number; faults_per_month: number; evidence: string }[];
   runtime_errors: { day: string; jobs: number; factor: number }[];
+  replay: Replay | null;
   artifacts: { version: string; decides: boolean; recipe: string; results: string }[];
 }
 
@@ -198,6 +208,29 @@ function Measurements({
   );
 }
 
+/** The last week beside its simulations. */
+function LastWeek({ replay }: { replay: Replay | null }): JSX.Element {
+  const error = replay && `${replay.error < 0 ? "−" : "+"}${Math.round(100 * Math.abs(replay.error))} %`;
+  return (
+    <Card title="Last week's mean completion time">
+      {replay ? (
+        <Facts
+          of={[
+            ["What happened", `${duration(replay.recorded_s)}, over ${plural(replay.jobs, "job")}`],
+            ["Simulated under fifo", duration(replay.simulated_fifo_s)],
+            ["Simulated under this policy", `${duration(replay.simulated_s)}, so the simulation's error is ${error}`],
+            ["Replayed", ago(replay.at)],
+          ]}
+        />
+      ) : (
+        <Empty>
+          <Said text="`berth policy train` compares the last week with a simulation under fifo." />
+        </Empty>
+      )}
+    </Card>
+  );
+}
+
 export function Policy({ session }: { session: Session }): JSX.Element {
   const live = useLive<Rollout>("policy");
   if (!live.data) return <Pending live={live} />;
@@ -260,6 +293,7 @@ export function Policy({ session }: { session: Session }): JSX.Element {
           ]}
         />
       </Card>
+      <LastWeek replay={rollout.replay} />
       <Measurements {...rollout} />
       <div class="pair">
         <Card title="Weights and evaluation results">
