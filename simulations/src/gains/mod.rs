@@ -5,6 +5,7 @@
 
 mod limit;
 mod report;
+mod search;
 mod trials;
 
 use std::collections::BTreeMap;
@@ -63,7 +64,7 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     output::check_writable(&options.report)?;
     let bench = Bench::open(options)?;
     let interrupt = Interrupt::listen();
-    let run = |trial| bench.run(trial, &interrupt);
+    let run = |trial| bench.run(trial, f64::INFINITY, &interrupt);
     let Some(runs) = each(&Trial::first(), options.jobs, &interrupt, run)? else {
         return Ok(ExitCode::from(INTERRUPTED));
     };
@@ -75,7 +76,9 @@ pub fn run(options: &GainsOptions) -> anyhow::Result<ExitCode> {
     let searches =
         [Side::Berth, Side::Plain].map(|side| [(side, Pressure::Load), (side, Pressure::Nodes)]);
     let search = |(side, pressure): (Side, Pressure)| {
-        pressure.limit(side, most, |trial| Ok(run(trial)?.completion))
+        pressure.limit(side, most, |trial| {
+            Ok(bench.run(trial, most, &interrupt)?.completion)
+        })
     };
     let Some(limits) = each(searches.as_flattened(), options.jobs, &interrupt, search)? else {
         return Ok(ExitCode::from(INTERRUPTED));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 
 use super::limit::{Limit, Pressure, TOLERANCE};
+use super::search::{EPOCHS, REDUCTION, RUNGS, TRIALS, WORKERS};
 use super::trials::{Bench, Found, GANG_DAYS, GANGS, SEARCHES, Side, Trial};
 use crate::compare::plots::{Curve, lines};
 use crate::output;
@@ -49,7 +50,7 @@ impl Gain {
 fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
     let sides =
         |trial: fn(Side) -> Trial| [Side::Plain, Side::Berth].map(|side| results[&trial(side)]);
-    let ([plain, berth], searches) = (sides(Trial::Recorded), sides(Trial::Search));
+    let [plain, berth] = sides(Trial::Recorded);
     let less = |plain: Option<f64>, berth: Option<f64>| Some(100.0 * (1.0 - berth? / plain?));
     let limit = |side, pressure| limits[&(side, pressure)].percent.map(f64::from);
     let less_at = |pressure| less(limit(Side::Plain, pressure), limit(Side::Berth, pressure));
@@ -88,15 +89,32 @@ fn of_the_workload(results: &Results, limits: &Limits) -> Vec<Gain> {
             more_held,
             "Share of all GPUs allocated to jobs, including borrowed GPUs, from the first arrival to the last.",
         ),
+    ]
+}
+
+/// With early stopping on Berth's side alone, and on both.
+fn of_searches(results: &Results) -> [Gain; 2] {
+    let less = |plain_stops_early| {
+        let hours = |side, stops_early| results[&Trial::Search(side, stops_early)].search;
+        Some(100.0 * (1.0 - hours(Side::Berth, true)? / hours(Side::Plain, plain_stops_early)?))
+    };
+    let definition = format!(
+        "Mean duration of {SEARCHES} hyperparameter searches among the other jobs, each with {TRIALS} one-hour trials on {WORKERS} \
+         GPUs. The baseline runs every trial to its end. Under Berth, one trial in {REDUCTION} goes on after each of the epochs \
+         {RUNGS:?} of {EPOCHS}, as in examples/sweep. Scores are drawn at random, and the quality of the result is not simulated."
+    );
+    [
         Gain::percent(
             "80 % less time for a search",
             80.0,
-            less(searches[0].search, searches[1].search),
-            &format!(
-                "Mean duration of {} hyperparameter searches among the other jobs, each with {} one-hour trials on one GPU. No \
-                 trial is stopped early.",
-                SEARCHES.0, SEARCHES.1
-            ),
+            less(false),
+            &definition,
+        ),
+        Gain::percent(
+            "the same if the baseline stops trials early, too",
+            80.0,
+            less(true),
+            "The scheduler's own part of that gain. Early stopping is the search library's work, under any scheduler.",
         ),
     ]
 }
@@ -247,6 +265,7 @@ pub(super) fn write(
     limits: &Limits,
 ) -> anyhow::Result<String> {
     let mut gains = of_the_workload(results, limits);
+    gains.extend(of_searches(results));
     gains.extend(of_one_job(results));
     let rows: String = gains.iter().map(Gain::row).collect();
     let table = format!(

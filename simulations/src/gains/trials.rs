@@ -1,13 +1,13 @@
 //! The runs that the figures come from. Both sides meet the same jobs, requests and faults.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use anyhow::ensure;
 use berth_types::{GroupSpec, JobSpec, MILLI, Outcome as Ending, Resources, TimeClass};
-use berth_world::twin::{End, Mechanism, NodeFaults, Outcome, Rigid, TraceJob, Truth};
+use berth_world::twin::{End, Mechanism, NodeFaults, Outcome, Progress, Rigid, TraceJob, Truth};
 
-use super::GainsOptions;
+use super::{GainsOptions, search};
 use crate::compare::mixed::{Services, is_replica};
 use crate::experiment::lending::LEND;
 use crate::experiment::{Workload, measure};
@@ -18,8 +18,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// Nodes of the job that runs alone, and for how many days if nothing goes wrong.
 pub(super) const GANGS: [u32; 3] = [1, 4, 8];
 pub(super) const GANG_DAYS: u64 = 90;
-/// Searches, and the runs of one GPU and one hour in each.
-pub(super) const SEARCHES: (u64, u64) = (5, 64);
+/// Hyperparameter searches among the other jobs.
+pub(super) const SEARCHES: u64 = 5;
 const SEARCHER: &str = "berth-search";
 
 /// Who schedules.
@@ -37,16 +37,17 @@ pub(super) enum Trial {
     Load(Side, u32),
     /// The cluster has so many percent of its nodes.
     Nodes(Side, u32),
-    Search(Side),
+    /// With searches, which stop poor trials early or do not.
+    Search(Side, bool),
     Gang(Side, u32),
 }
 
 impl Trial {
     /// Those that depend on no other.
     pub(super) fn first() -> Vec<Self> {
-        let mut all = Vec::new();
+        let mut all = vec![Self::Search(Side::Plain, false)];
         for side in [Side::Berth, Side::Plain] {
-            all.extend([Self::Recorded(side), Self::Search(side)]);
+            all.extend([Self::Recorded(side), Self::Search(side, true)]);
             all.extend(GANGS.map(|nodes| Self::Gang(side, nodes)));
         }
         all
@@ -54,7 +55,7 @@ impl Trial {
 
     fn side(self) -> Side {
         let (Self::Recorded(side)
-        | Self::Search(side)
+        | Self::Search(side, _)
         | Self::Gang(side, _)
         | Self::Load(side, _)
         | Self::Nodes(side, _)) = self;
@@ -128,7 +129,13 @@ impl<'o> Bench<'o> {
         })
     }
 
-    pub(super) fn run(&self, trial: Trial, interrupt: &Interrupt) -> anyhow::Result<Found> {
+    /// A run is given up once its jobs have been pending for more than `most` hours each, since overload is slow to simulate.
+    pub(super) fn run(
+        &self,
+        trial: Trial,
+        most: f64,
+        interrupt: &Interrupt,
+    ) -> anyhow::Result<Found> {
         let mut workload = self.workload.clone();
         let setting = &mut workload.setting;
         let mut jobs = self.jobs(trial);
@@ -168,7 +175,21 @@ impl<'o> Bench<'o> {
         }
         setting.timeline = matches!(trial, Trial::Recorded(_));
         let mut policy = workload.policy(policy)?;
-        let watch = &mut |_| interrupt.control();
+        let (mut left_ms, mut last_ms) = (
+            most * (self.workload.setting.trace.jobs.len() as u64 * HOUR_MS) as f64,
+            0,
+        );
+        let mut before = 0;
+        let watch = &mut |progress: Progress| {
+            let pending = std::mem::replace(&mut before, progress.waiting).min(progress.waiting);
+            left_ms -= pending as f64
+                * (progress.now_ms - std::mem::replace(&mut last_ms, progress.now_ms)) as f64;
+            if left_ms < 0.0 {
+                ControlFlow::Break(())
+            } else {
+                interrupt.control()
+            }
+        };
         let outcome = measure(&workload, policy.as_mut(), self.options.seed, watch)?.outcome;
         Ok(self.found(&workload, &outcome))
     }
@@ -207,10 +228,11 @@ impl<'o> Bench<'o> {
                     job.submit_ms = start + (job.submit_ms - start) * 100 / u64::from(percent);
                 }
             }
-            Trial::Search(_) => {
-                for search in 1..=SEARCHES.0 {
-                    let at_ms = start + (end - start) * search / (SEARCHES.0 + 1);
-                    jobs.extend((0..SEARCHES.1).map(|_| made(search, at_ms, (1, 1), HOUR_MS)));
+            Trial::Search(_, stops_early) => {
+                for search in 1..=SEARCHES {
+                    let at_ms = start + (end - start) * search / (SEARCHES + 1);
+                    let workers = search::workers_ms(stops_early, self.options.seed ^ search << 32);
+                    jobs.extend(workers.map(|run_ms| made(search, at_ms, (1, 1), run_ms)));
                 }
                 jobs.sort_by_key(|job| job.submit_ms);
             }
@@ -245,7 +267,7 @@ impl<'o> Bench<'o> {
             let mut runs = own().filter(|(_, job)| job.spec.user == SEARCHER && job.key == key);
             runs.try_fold(0.0, |longest: f64, (job, _)| Some(longest.max(took(job)?)))
         };
-        let searches: Option<f64> = (1..=SEARCHES.0).map(search).sum();
+        let searches: Option<f64> = (1..=SEARCHES).map(search).sum();
         let Range { start, end } = self.span_ms;
         let spans = outcome
             .timeline
@@ -261,7 +283,7 @@ impl<'o> Bench<'o> {
         };
         Found {
             completion: all.map(|all| all / own().count() as f64),
-            search: searches.map(|all| all / SEARCHES.0 as f64),
+            search: searches.map(|all| all / SEARCHES as f64),
             utilisation: held.sum::<f64>()
                 / hours(end - start)
                 / workload.setting.cluster.milligpu() as f64,

@@ -37,6 +37,13 @@ fn loans_are_the_gain_on_an_empty_cluster_and_without_them_there_is_none() {
     );
     assert!(lent.contains("r-load.svg") && folder.path().join("r-load.svg").exists());
     let fixed = report("0");
+    let percent = |claim: &str| {
+        let row = fixed.lines().find(|line| line.contains(claim)).unwrap();
+        let cell = row.split('|').nth(2).unwrap();
+        cell.trim_end_matches("% ").trim().parse::<i32>().unwrap()
+    };
+    assert!(percent("less time for a search") > 70, "{fixed}");
+    assert!(percent("stops trials early").abs() < 15, "{fixed}");
     assert!(
         fixed.contains("| 27 % less latency | 0 % | falls short |"),
         "{fixed}"

@@ -9,9 +9,9 @@ use berth_planner::policy::{Policy, Proposal, View};
 use berth_policy::learned::{Artifact, Learned, Network, Probe};
 use rand_chacha::ChaCha8Rng;
 
-use crate::parallel::in_parallel;
+use crate::lessons::Lesson;
+use crate::parallel::{average, in_parallel};
 use crate::rollout::{Times, rollout};
-use crate::train::Measured;
 use berth_scaling::random::Random;
 
 /// The networks: for sizes, for the order, and for placement.
@@ -48,7 +48,7 @@ pub struct Act {
     pub jobs: Vec<usize>,
     /// What each feature counted.
     pub weights: Vec<f32>,
-    /// What jobs cost less from then on than in the other runs, of what the lesson costs the heuristic.
+    /// What jobs cost less from then on than in the other runs, as a share of the lesson's cost.
     pub advantage: f64,
 }
 
@@ -109,19 +109,20 @@ impl Policy for Explorer<'_> {
     }
 }
 
-/// Runs each lesson so many times, and says what came of every act of the networks that `parts` marks.
+/// Runs each lesson so many times, and says what came of every act of the networks that `parts` marks. Advantages are shares of the
+/// cost that comes with a lesson, or else of the mean cost of its runs.
 ///
 /// # Errors
 /// If a lesson breaks off.
 pub fn explore(
-    lessons: &[&Measured],
+    lessons: &[(&Lesson, Option<f64>)],
     runs: usize,
     (artifact, parts): (&Artifact, [bool; PARTS]),
     seed: u64,
     threads: usize,
 ) -> anyhow::Result<Vec<Act>> {
     let explored = in_parallel(threads, lessons.len() * runs, &|turn| {
-        let Measured { lesson, .. } = lessons[turn / runs];
+        let (lesson, _) = lessons[turn / runs];
         let mut explorer = Explorer {
             learned: Learned::of(artifact, lesson.priors.clone()),
             artifact,
@@ -134,7 +135,12 @@ pub fn explore(
         Ok((explorer.acts, times))
     })?;
     let mut acts = Vec::new();
-    for (lesson, explored) in lessons.iter().zip(explored.chunks_exact(runs)) {
+    for ((_, cost), explored) in lessons.iter().zip(explored.chunks_exact(runs)) {
+        let cost = cost.unwrap_or_else(|| {
+            average(&Vec::from_iter(
+                explored.iter().map(|(_, times)| times.cost()),
+            ))
+        });
         for (run, (known, times)) in explored.iter().enumerate() {
             let others = explored.iter().enumerate();
             let others: Vec<&Times> = others
@@ -142,7 +148,7 @@ pub fn explore(
                 .map(|(_, (_, times))| times)
                 .collect();
             acts.extend(known.iter().map(|act| Act {
-                advantage: advantage(times, &others, act.at_ms) / lesson.by_rules,
+                advantage: advantage(times, &others, act.at_ms) / cost,
                 ..act.clone()
             }));
         }

@@ -75,7 +75,7 @@ pub enum Suite {
     Sites,
     /// Accuracy of predicted start times.
     Starts,
-    /// Ablation: what the heuristics, the weights, telemetry and a cluster's own history each add. Alias: ablation.
+    /// Ablation: what the heuristics, NVML's readings, the weights and a cluster's own history each add. Alias: ablation.
     #[value(alias = "ablation")]
     Layers,
     /// Placement on clusters with several GPU models, throttled GPUs and recorded faults.
@@ -430,11 +430,11 @@ pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
         Suite::Sharing => Some(suites::sharing::evaluate as _),
         Suite::Sites => Some(suites::sites::evaluate as _),
         Suite::Starts => Some(suites::starts::evaluate as _),
-        Suite::Layers => Some(suites::layers::evaluate as _),
         Suite::Services => Some(crate::services::evaluate as _),
-        Suite::Placement | Suite::BuiltIn => {
+        Suite::Placement | Suite::BuiltIn | Suite::Layers => {
             let evaluate = match options.suite {
                 Suite::Placement => suites::placement::evaluate,
+                Suite::Layers => suites::layers::evaluate,
                 _ => suites::placement::on_built_in,
             };
             return evaluate(

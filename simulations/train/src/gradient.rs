@@ -111,15 +111,10 @@ pub fn train(
         Bar::new(*generations, "generations"),
         Interrupt::listen(),
     );
+    let lessons = Vec::from_iter(episodes.iter().map(|own| (&own.lesson, Some(own.by_rules))));
     for generation in (done + 1..=*generations).take_while(|_| !interrupt.pressed()) {
         let drawn = seed.wrapping_mul(1 << 20).wrapping_add(generation);
-        let acts = explore(
-            &Vec::from_iter(episodes),
-            RUNS,
-            (&newest, parts),
-            drawn,
-            *jobs,
-        )?;
+        let acts = explore(&lessons, RUNS, (&newest, parts), drawn, *jobs)?;
         ascend(&mut newest, &acts);
         newest.card.version = generation.to_string();
         newest.card.recipe = format!("berth-train site --seed {seed} --generations {generation}");

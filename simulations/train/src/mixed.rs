@@ -25,6 +25,11 @@ const MAX_RUN_MS: u64 = 2 * DAY_MS;
 const ESTIMATE_SD: f64 = 1.5;
 /// Jobs of a built-in episode.
 const EPISODE_JOBS: u64 = 600;
+/// Shorter jobs are left out of it: they would be most of the simulation's work, and hardly any of the cost.
+const MIN_RUN_MS: u64 = 900_000;
+/// Clocks of a throttled GPU: one at which the health model leaves it in service, and one at which it is soon quarantined.
+pub const THROTTLED_PERCENT: u32 = 85;
+pub(crate) const QUARANTINED_PERCENT: u32 = 70;
 /// Models of the built-in episodes, with how fast the average family is on each.
 const BUILT_IN: [[(&str, f64); 3]; 4] = [
     [("k80", 1.0), ("p100", 3.0), ("v100", 4.5)],
@@ -168,13 +173,13 @@ pub fn arrivals(jobs: &[TraceJob]) -> Vec<(u64, u32, u64)> {
     jobs.iter().filter_map(arrival).collect()
 }
 
-/// Each GPU runs at 70 % of its clock for about two days in twenty, and breaks about once a year. All are read every half hour.
-pub fn with_ailing_gpus(mut setting: Setting) -> Setting {
+/// Each GPU runs at this percentage of its clock for about two days in twenty, and breaks about once a year. All are read every half hour.
+pub fn with_ailing_gpus(mut setting: Setting, clock_percent: u32) -> Setting {
     setting.faults.readings = Readings::Heeded;
     setting.faults.usual = NodeFaults {
         degrades_every_ms: 18 * DAY_MS,
         degraded_ms: 2 * DAY_MS,
-        degraded_per_mille: 700,
+        degraded_per_mille: 10 * clock_percent,
         gpu_fails_every_ms: 365 * DAY_MS,
         gpu_repair_ms: 12 * HOUR_MS,
         ..NodeFaults::default()
@@ -200,7 +205,7 @@ fn drawn_speeds(models: &[(&str, f64); 3], random: &mut Random) -> SpeedTable {
     }
 }
 
-/// An episode that needs no file: generated jobs, drawn speeds, and a load from 0.35 to 0.85. In one of eight, GPUs throttle and fail.
+/// An episode that needs no file: generated jobs, drawn speeds, and a load from 0.35 to 0.85. In one of sixteen, GPUs throttle and fail.
 ///
 /// # Errors
 /// Never, unless the drawn speeds lack a model.
@@ -218,6 +223,7 @@ pub fn episode(number: u64) -> anyhow::Result<Setting> {
     };
     let arrivals = generate(&recipe)
         .into_iter()
+        .filter(|job| job.run_ms >= MIN_RUN_MS)
         .map(|job| (job.submit_ms, job.milligpu.div_ceil(MILLI), job.run_ms));
     let load = 0.35 + 0.5 * random.share();
     let mut setting = setting(
@@ -228,8 +234,8 @@ pub fn episode(number: u64) -> anyhow::Result<Setting> {
         number,
     );
     drawn_speeds(&models, &mut random).apply(&mut setting)?;
-    Ok(if random.index(8) == 0 {
-        with_ailing_gpus(setting)
+    Ok(if random.index(16) == 0 {
+        with_ailing_gpus(setting, QUARANTINED_PERCENT)
     } else {
         setting
     })

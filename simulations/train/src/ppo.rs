@@ -28,19 +28,22 @@ const LESSONS: usize = 16;
 const RUNS: usize = 8;
 /// The same for placement, whose runs differ less by chance than its episodes differ from each other.
 const PLACEMENT_RUNS: usize = 2;
-/// Episodes of placement to train on, and to validate on.
-const EPISODES: (u64, u64) = (256, 32);
+/// Episodes of placement to validate on, and the number of the first. Those to train on are new in every generation.
+const VALIDATION_EPISODES: u64 = 48;
 const FIRST_VALIDATION_EPISODE: u64 = 1_000_000;
 /// Steps along the gradient with the acts of a generation.
 const STEPS: usize = 4;
 /// Length of a step. Chance moves the weights, too, and more than the gradient does if steps are longer.
-const RATES: [f64; PARTS] = [0.25, 0.6, 12.0];
+const RATES: [f64; PARTS] = [0.25, 0.6, 4.0];
+/// After so many generations, placement's steps are half as long as at first, so that its weights settle.
+const HALF_RATE_GENERATION: f64 = 12.0;
 /// An act that is so much more or less probable than when it was tried has no more say.
 const CLIP: f64 = 0.2;
 /// The median size of advantages once they are scaled, and the most. Unbounded, one run that goes badly by chance undoes all training.
 const ADVANTAGES: (f64, f64) = (0.02, 0.06);
-/// Generations between two looks at the lessons for choosing.
+/// Generations between two looks at the lessons for choosing, and the same for placement.
 const EVERY: u64 = 5;
+const PLACEMENT_EVERY: u64 = 10;
 
 /// How to train.
 #[derive(Clone, Debug, Args)]
@@ -138,8 +141,8 @@ impl Student {
         off.square().sum_dim_intlist(1, false, Kind::Float) * -0.5
     }
 
-    fn learn(&mut self, batch: &Batch) -> anyhow::Result<()> {
-        let mut optimizer = nn::Sgd::default().build(&self.store, RATES[self.part])?;
+    fn learn(&mut self, batch: &Batch, rate: f64) -> anyhow::Result<()> {
+        let mut optimizer = nn::Sgd::default().build(&self.store, rate)?;
         let before = self.log_probabilities(batch).detach();
         for _ in 0..STEPS {
             let ratio = (self.log_probabilities(batch) - &before).exp();
@@ -178,8 +181,8 @@ impl Batch {
 enum Course {
     /// Sizes, and unless only `prices` are learned, the order.
     Queues(Queues),
-    /// Episodes to train on, and to validate on.
-    Placement([Vec<Measured>; 2]),
+    /// With the episodes to validate on.
+    Placement(Vec<Measured>),
 }
 
 impl Course {
@@ -194,29 +197,17 @@ impl Course {
             placement: Artifact::untrained().placement,
             ..start.clone()
         };
-        let episodes = |first: u64, count: u64| {
-            in_parallel(options.jobs, count as usize, &|at| {
-                let setting = mixed::episode(first + at as u64)?;
-                Measured::under(
-                    &rule,
-                    Lesson {
-                        setting,
-                        priors: Default::default(),
-                    },
-                )
-            })
-        };
-        Ok(Self::Placement([
-            episodes(0, EPISODES.0)?,
-            episodes(FIRST_VALIDATION_EPISODE, EPISODES.1)?,
-        ]))
+        let validation = in_parallel(options.jobs, VALIDATION_EPISODES as usize, &|at| {
+            Measured::under(&rule, episode(FIRST_VALIDATION_EPISODE + at as u64)?)
+        });
+        Ok(Self::Placement(validation?))
     }
 
-    /// For training, and for validation.
-    fn episodes(&self) -> [&[Measured]; 2] {
+    /// The episodes to validate on, and the generations between two validations.
+    fn validation(&self) -> (&[Measured], u64) {
         match self {
-            Self::Queues(queues) => [&queues.lessons, &queues.choice],
-            Self::Placement([training, validation]) => [training, validation],
+            Self::Queues(queues) => (&queues.choice, EVERY),
+            Self::Placement(episodes) => (episodes, PLACEMENT_EVERY),
         }
     }
 
@@ -227,15 +218,29 @@ impl Course {
         networks: &Artifact,
         generation: u64,
     ) -> anyhow::Result<Vec<Act>> {
-        let [all, _] = self.episodes();
         let first = (generation as usize - 1) * LESSONS;
-        let lessons = Vec::from_iter(all.iter().cycle().skip(first % all.len()).take(LESSONS));
-        let (runs, parts) = match self {
-            Self::Queues(_) => (RUNS, [true, !options.prices, false]),
-            Self::Placement(_) => (PLACEMENT_RUNS, [false, false, true]),
-        };
         let drawn = options.seed.wrapping_mul(1 << 20).wrapping_add(generation);
-        explore(&lessons, runs, (networks, parts), drawn, options.jobs)
+        let Self::Queues(Queues { lessons: all, .. }) = self else {
+            let number = |at: usize| (first + at) as u64 % FIRST_VALIDATION_EPISODE;
+            let episodes = in_parallel(options.jobs, LESSONS, &|at| episode(number(at)))?;
+            let lessons = Vec::from_iter(episodes.iter().map(|episode| (episode, None)));
+            return explore(
+                &lessons,
+                PLACEMENT_RUNS,
+                (networks, [false, false, true]),
+                drawn,
+                options.jobs,
+            );
+        };
+        let lessons = all.iter().cycle().skip(first % all.len()).take(LESSONS);
+        let lessons = Vec::from_iter(lessons.map(|own| (&own.lesson, Some(own.by_rules))));
+        explore(
+            &lessons,
+            RUNS,
+            (networks, [true, !options.prices, false]),
+            drawn,
+            options.jobs,
+        )
     }
 
     /// With a card that tells of these costs in validation.
@@ -269,6 +274,13 @@ impl Course {
             Vec::from_iter([own.as_str()].into_iter().chain(others)).join("\n\n");
         artifact
     }
+}
+
+fn episode(number: u64) -> anyhow::Result<Lesson> {
+    Ok(Lesson {
+        setting: mixed::episode(number)?,
+        priors: Default::default(),
+    })
 }
 
 /// The weights that a new run begins with.
@@ -313,7 +325,7 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
             .parse()
             .context("no generation in its card")?;
     }
-    let [_, validation] = course.episodes();
+    let (validation, every) = course.validation();
     let costs = |artifact: &Artifact| {
         in_parallel(options.jobs, validation.len(), &|turn| {
             Queues::cost_of(&validation[turn], artifact)
@@ -328,8 +340,9 @@ pub fn run(options: &PpoOptions) -> anyhow::Result<()> {
     let interrupt = Interrupt::listen();
     for generation in (done + 1..=options.generations).take_while(|_| !interrupt.pressed()) {
         let acts = course.explore(options, &networks, generation)?;
-        learn(&mut networks, acts, device)?;
-        if generation.is_multiple_of(EVERY) {
+        learn(&mut networks, acts, generation, device)?;
+        if generation.is_multiple_of(every) || !chosen.exists() && generation == options.generations
+        {
             let costs = costs(&networks)?;
             let cost = average(&costs);
             events.scalar(generation, "choice/cost", cost)?;
@@ -396,13 +409,19 @@ fn recipe(options: &PpoOptions, generations: u64) -> String {
     )
 }
 
-fn learn(artifact: &mut Artifact, mut acts: Vec<Act>, device: Device) -> anyhow::Result<()> {
+fn learn(
+    artifact: &mut Artifact,
+    mut acts: Vec<Act>,
+    generation: u64,
+    device: Device,
+) -> anyhow::Result<()> {
+    let decay = [1.0, 1.0, 1.0 + generation as f64 / HALF_RATE_GENERATION];
     for (part, network) in networks_mut(artifact).into_iter().enumerate() {
         let mut own = Vec::from_iter(acts.extract_if(.., |act| act.part == part));
         scale(&mut own);
         if !own.is_empty() {
             let mut student = Student::new(network, part, device);
-            student.learn(&Batch::of(&own, device))?;
+            student.learn(&Batch::of(&own, device), RATES[part] / decay[part])?;
             *network = student.network()?;
         }
     }
@@ -519,7 +538,7 @@ mod tests {
             }
             let mut student = Student::new(&network, 0, Device::Cpu);
             student
-                .learn(&Batch::of(&acts, Device::Cpu))
+                .learn(&Batch::of(&acts, Device::Cpu), RATES[0])
                 .expect("it can");
             network = student.network().expect("tensors of its shapes");
         }

@@ -1,4 +1,4 @@
-//! `berth-train evaluate --suite layers`: what each layer of the learned policy adds to those before it, over five seeds.
+//! `berth-train evaluate --suite layers`: what each layer of the learned policy adds to those before it, on weeks that no weight has seen.
 
 use std::io::Write;
 
@@ -6,24 +6,31 @@ use berth_planner::Notes;
 use berth_planner::policy::Policy;
 use berth_policy::Priors;
 use berth_policy::learned::{Artifact, Learned};
-use berth_sim::load::sia::Reading;
+use berth_sim::experiment::workload::by_name;
 use berth_world::twin::Setting;
 
-use super::{cell, head, mix::WORKLOADS, sharing};
-use crate::mix;
-use crate::parallel::measured;
-use crate::recorded::{PHILLY, VENUS};
+use super::weeks::{self, Hardware};
+use super::{head, ratio};
+use crate::evaluate::Blind;
+use crate::mixed;
+use crate::parallel::{average, measured};
 use crate::rollout::rollout;
-use crate::workloads::{Case, Library, TRAINING};
 
-const SEEDS: usize = 5;
+const LOAD: f64 = 0.7;
+const LAYERS: [&str; 4] = [
+    "rule / fifo",
+    "+ NVML's readings",
+    "+ trained weights",
+    "+ own history",
+];
 
-/// A workload without sharing and with, and an earlier one of the same cluster.
-type Draw = [Setting; 3];
+fn learned(artifact: &Artifact) -> Learned {
+    Learned::of(artifact, Priors::default())
+}
 
-/// What a cluster has in its notes after a run.
+/// What a cluster has learned of its jobs after a run. The condition of GPUs is left out, since the next run draws its faults anew.
 fn notes_after(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Notes> {
-    let (mut learned, mut notes) = (Learned::of(artifact, Priors::default()), Notes::default());
+    let (mut learned, mut notes) = (learned(artifact), Notes::default());
     rollout(setting, &mut learned)?;
     loop {
         let mut news = Vec::new();
@@ -31,91 +38,68 @@ fn notes_after(artifact: &Artifact, setting: &Setting) -> anyhow::Result<Notes> 
         if news.is_empty() {
             return Ok(notes);
         }
+        news.retain(|(key, _)| !key.starts_with("conditions/"));
         news.iter().for_each(|(key, bytes)| notes.write(key, bytes));
     }
 }
 
-/// The mean time to completion with each layer, over that without it.
-fn gains(artifact: &Artifact, [plain, sharing, earlier]: &Draw) -> anyhow::Result<[f64; 4]> {
-    let mean_s = |artifact: &Artifact, setting: &Setting, notes: &Notes| {
-        let mut learned = Learned::of(artifact, Priors::default());
-        learned.recall(notes);
-        rollout(setting, &mut learned).map(|times| times.mean_s())
-    };
-    let none = Notes::default();
-    let (rules, trained) = (
-        mean_s(&Artifact::untrained(), plain, &none)?,
-        mean_s(artifact, plain, &none)?,
-    );
-    let (read, taught) = (
-        mean_s(artifact, sharing, &none)?,
-        mean_s(artifact, sharing, &notes_after(artifact, earlier)?)?,
-    );
-    Ok([rules, trained / rules, read / trained, taught / read])
+/// Of one week: the mean completion time with each of the [`LAYERS`] over that without it, then that of the weights for each artifact.
+fn gains(artifacts: &[Artifact], week: &Setting, before: &Setting) -> anyhow::Result<Vec<f64>> {
+    let mean_s = |policy: &mut dyn Policy| rollout(week, policy).map(|times| times.mean_s());
+    let rule = Artifact::untrained();
+    let fifo = mean_s(&mut *by_name("fifo")?)?;
+    let blind = mean_s(&mut Blind(Box::new(learned(&rule))))?;
+    let read = mean_s(&mut learned(&rule))?;
+    let trained = (artifacts.iter()).map(|artifact| Ok(mean_s(&mut learned(artifact))? / read));
+    let trained = trained.collect::<anyhow::Result<Vec<f64>>>()?;
+    let mut taught = learned(&artifacts[0]);
+    taught.recall(&notes_after(&artifacts[0], before)?);
+    let layers = [
+        blind / fifo,
+        read / blind,
+        geometric_mean(trained.iter().copied()),
+        mean_s(&mut taught)? / (trained[0] * read),
+    ];
+    Ok([&layers[..], &trained].concat())
 }
 
-/// Prints a row for each kind of workload.
+fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
+    average(&Vec::from_iter(values.map(f64::ln))).exp()
+}
+
+/// Prints a row for each kind of cluster. `artifacts` are the same training with different seeds.
 ///
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
-pub fn evaluate(artifact: &Artifact, threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
-    let (library, venus, philly) = (Library::open()?, VENUS.read()?, PHILLY.read()?);
-    let (unseen, trained) = (philly.days(&PHILLY.unseen), philly.days(&PHILLY.trained));
-    let draw = |kind: usize, seed: usize| -> anyhow::Result<Draw> {
-        let (workload, before) = (WORKLOADS[seed], TRAINING[seed % TRAINING.len()]);
-        let (reading, seed) = (Reading::default(), seed as u64);
-        let elastic = |workload| {
-            library.setting(
-                &Case {
-                    workload,
-                    load: 1.0,
-                    copies: 1,
-                    hot: false,
-                    on_event: false,
-                },
-                &reading,
-            )
-        };
-        let mixed = |workload, jobs| mix::setting(&library, workload, &reading, jobs, seed);
-        Ok(match kind {
-            0 | 1 => {
-                let (recorded, origin) = [(&venus, VENUS), (&philly, PHILLY)][kind].clone();
-                let [plain, sharing] =
-                    sharing::settings(recorded, origin.unseen.start, 1.0, 10 + seed)?;
-                let [_, earlier] =
-                    sharing::settings(recorded, origin.trained.end - 28, 1.0, 20 + seed)?;
-                [plain, sharing, earlier]
-            }
-            2 => [elastic(workload)?, elastic(workload)?, elastic(before)?],
-            _ => [
-                mixed(workload, &unseen)?,
-                mixed(workload, &unseen)?,
-                mixed(before, &trained)?,
-            ],
-        })
-    };
+pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
+    let (unseen, before) = (weeks::unseen()?, weeks::before_unseen()?);
     head(
         out,
-        &[
-            "workload",
-            "heuristics alone, s",
-            "trained weights",
-            "telemetry",
-            "own history",
-        ],
+        &[&["cluster"], &LAYERS[..], &["weights, by seed"]].concat(),
     )?;
-    for (kind, name) in [VENUS.name, PHILLY.name, "elastic", "mix"]
-        .into_iter()
-        .enumerate()
-    {
-        let runs = measured(threads, SEEDS, &|seed| gains(artifact, &draw(kind, seed)?))?;
-        let layer = |layer: usize| runs.iter().map(move |gains| gains[layer]);
-        let cells = [1, 2, 3].map(|at| cell(layer(at)));
+    for hardware in [Hardware::uniform(), Hardware::gavel()?] {
+        let ailing = |weeks| {
+            anyhow::Ok(Vec::from_iter(
+                hardware
+                    .settings(weeks, LOAD)?
+                    .into_iter()
+                    .map(|week| mixed::with_ailing_gpus(week, mixed::THROTTLED_PERCENT)),
+            ))
+        };
+        let (unseen, before) = (ailing(&unseen)?, ailing(&before)?);
+        let runs = measured(threads, unseen.len(), &|week| {
+            gains(artifacts, &unseen[week], &before[week])
+        })?;
+        let column = |at: usize| runs.iter().map(move |gains| gains[at]);
+        let layers = Vec::from_iter((0..LAYERS.len()).map(|at| ratio(column(at))));
+        let seeds = (0..artifacts.len())
+            .map(|seed| format!("{:.3}", geometric_mean(column(LAYERS.len() + seed))));
         writeln!(
             out,
-            "| {name} | {:.0} | {} |",
-            layer(0).sum::<f64>() / SEEDS as f64,
-            cells.join(" | ")
+            "| {} | {} | {} |",
+            hardware.name,
+            layers.join(" | "),
+            Vec::from_iter(seeds).join(", ")
         )?;
     }
     Ok(())

@@ -8,6 +8,7 @@ pub mod rigid;
 pub mod sharing;
 pub mod sites;
 pub mod starts;
+mod weeks;
 
 use std::io::Write;
 
@@ -25,4 +26,16 @@ fn head(out: &mut dyn Write, headings: &[&str]) -> std::io::Result<()> {
 /// The mean with its 95 % interval.
 fn cell(values: impl IntoIterator<Item = f64>) -> String {
     Mean::of(&Vec::from_iter(values)).map_or_else(String::new, |mean| mean.text(3))
+}
+
+/// The geometric mean of ratios, with its 95 % interval.
+fn ratio(values: impl Iterator<Item = f64>) -> String {
+    Mean::of(&Vec::from_iter(values.map(f64::ln))).map_or_else(String::new, |logs| {
+        let mean = logs.mean.exp();
+        Mean {
+            mean,
+            plus_minus: logs.plus_minus.map(|off| mean * off),
+        }
+        .text(3)
+    })
 }

@@ -6,23 +6,18 @@ use berth_planner::policy::Policy;
 use berth_policy::Priors;
 use berth_policy::learned::placement::features::{COUNT, NAMES};
 use berth_policy::learned::{Artifact, Learned, Network, Placement};
-use berth_sim::compare::statistics::Mean;
 use berth_sim::load::outages::OutageTrace;
-use berth_sim::load::speeds::SpeedTable;
 use berth_world::twin::{self, Cluster, Setting};
 
-use super::head;
+use super::weeks::{self, Hardware, WEEKS};
+use super::{head, ratio};
 use crate::evaluate::Blind;
 use crate::mixed;
 use crate::parallel::{average, in_parallel, measured};
-use crate::recorded::{DAY_MS, PHILLY, VENUS};
+use crate::recorded::DAY_MS;
 use crate::rollout::{Times, rollout};
 use crate::workloads::traces;
 
-/// Weeks of each trace: one for each order in which three models can register.
-const WEEKS: u64 = 6;
-/// Jobs drawn from a week.
-const JOBS: usize = 2_500;
 const LOADS: [f64; 2] = [0.4, 0.7];
 /// Built-in episodes that the rule is tuned on, and the first of those that `make train` compares on.
 const TUNING: u64 = 24;
@@ -33,8 +28,6 @@ const OUTAGE_DAYS: std::ops::Range<u64> = 174..348;
 const GANGS: (usize, u32) = (4, 50);
 
 type PolicyMaker<'m> = dyn Fn() -> Box<dyn Policy> + Sync + 'm;
-/// Each with its time, GPUs and runtime.
-type Arrivals = Vec<(u64, u32, u64)>;
 
 fn learned(artifact: &Artifact, placement: Placement) -> Learned {
     let mut learned = Learned::of(artifact, Priors::default());
@@ -75,18 +68,6 @@ fn tuned(artifact: &Artifact, threads: usize) -> anyhow::Result<Artifact> {
     let sum = |at: usize| costs.iter().map(|costs| costs[at]).sum::<f64>();
     let best = (0..grid.len()).min_by(|a, b| sum(*a).total_cmp(&sum(*b)));
     Ok(grid[best.unwrap_or(0)].clone())
-}
-
-/// The geometric mean of ratios, with its 95 % interval.
-fn ratio(values: impl Iterator<Item = f64>) -> String {
-    Mean::of(&Vec::from_iter(values.map(f64::ln))).map_or_else(String::new, |logs| {
-        let mean = logs.mean.exp();
-        Mean {
-            mean,
-            plus_minus: logs.plus_minus.map(|off| mean * off),
-        }
-        .text(3)
-    })
 }
 
 fn p99_s(times: &Times) -> f64 {
@@ -200,36 +181,22 @@ pub fn on_built_in(
 /// # Errors
 /// If a file is not there or not sound, or a run breaks off.
 pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> anyhow::Result<()> {
-    let weeks = unseen_weeks()?;
-    let settings = |models, table, load| settings(&weeks, models, table, load);
-    let gavel = (
-        "Gavel",
-        ["k80", "p100", "v100"],
-        SpeedTable::read(&traces()?.join("gavel-2020/simulation_throughputs.json.gz"))?,
-    );
-    let zeus = (
-        "Zeus",
-        ["p100", "v100", "a40"],
-        SpeedTable::read(&traces()?.join("zeus-2023"))?,
-    );
+    let (weeks, gavel) = (weeks::unseen()?, Hardware::gavel()?);
     let tuned = tuned(&artifacts[0], threads)?;
     writeln!(
         out,
         "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
     )?;
     head(out, &[&["speeds", "load"], &HEADINGS[..]].concat())?;
-    for (name, models, table) in [&gavel, &zeus] {
+    for hardware in [&gavel, &Hardware::zeus()?] {
         for load in LOADS {
-            writeln!(
-                out,
-                "| {name} | {load} | {} |",
-                compare(
-                    &settings(*models, Some(table), load)?,
-                    artifacts,
-                    &tuned,
-                    threads
-                )?
+            let cells = compare(
+                &hardware.settings(&weeks, load)?,
+                artifacts,
+                &tuned,
+                threads,
             )?;
+            writeln!(out, "| {} | {load} | {cells} |", hardware.name)?;
         }
     }
     writeln!(out)?;
@@ -237,63 +204,35 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
     let artifact = &artifacts[0];
     let against =
         |settings: &[Setting], other: &PolicyMaker<'_>| against(artifact, settings, other, threads);
-    let uniform = against(&settings(["v100"; 3], None, LOADS[1])?, &|| {
+    let uniform = against(&Hardware::uniform().settings(&weeks, LOADS[1])?, &|| {
         Box::new(learned(artifact, Placement::Tightest))
     })?;
     writeln!(
         out,
         "| one model and no faults: network / tightest fit | {uniform} |"
     )?;
-    for (name, models, table) in [
-        ("one model", ["v100"; 3], None),
-        ("Gavel's speeds", gavel.1, Some(&gavel.2)),
-    ] {
-        let ailing = Vec::from_iter(
-            settings(models, table, LOADS[0])?
-                .into_iter()
-                .map(mixed::with_ailing_gpus),
-        );
-        let nvml = against(&ailing, &|| {
-            Box::new(Blind(Box::new(learned(artifact, Placement::Learned))))
-        })?;
-        writeln!(
-            out,
-            "| throttled and failing GPUs, {name}: with NVML's readings / without | {nvml} |"
-        )?;
+    for percent in [mixed::THROTTLED_PERCENT, mixed::QUARANTINED_PERCENT] {
+        for hardware in [&Hardware::uniform(), &gavel] {
+            let (name, healthy) = (hardware.name, hardware.settings(&weeks, LOADS[0])?);
+            let ailing = Vec::from_iter(
+                healthy
+                    .into_iter()
+                    .map(|week| mixed::with_ailing_gpus(week, percent)),
+            );
+            let nvml = against(&ailing, &|| {
+                Box::new(Blind(Box::new(learned(artifact, Placement::Learned))))
+            })?;
+            writeln!(
+                out,
+                "| GPUs throttle to {percent} % and fail, {name}: with NVML's readings / without | {nvml} |"
+            )?;
+        }
     }
     Ok(writeln!(
         out,
         "| interruptions of gangs under InfiniteHBD's faults: network / tightest fit | {} |",
         interruptions(artifact, threads)?
     )?)
-}
-
-/// Each week on these models, in another order of registration.
-fn settings(
-    weeks: &[Arrivals],
-    models: [&str; 3],
-    table: Option<&SpeedTable>,
-    load: f64,
-) -> anyhow::Result<Vec<Setting>> {
-    let week = |(number, arrivals): (usize, &Arrivals)| {
-        let cluster = mixed::cluster(&mixed::in_order(models, number));
-        let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
-        table.map(|table| table.apply(&mut setting)).transpose()?;
-        Ok(setting)
-    };
-    weeks.iter().enumerate().map(week).collect()
-}
-
-/// The arrivals of each week after those that any network was trained on.
-fn unseen_weeks() -> anyhow::Result<Vec<Arrivals>> {
-    let mut weeks = Vec::new();
-    for origin in [VENUS, PHILLY] {
-        let (recorded, first) = (origin.read()?, origin.trained.end);
-        weeks.extend((0..WEEKS).map(|week| {
-            mixed::arrivals(&recorded.days(&(first + 7 * week..first + 7 * week + 7)))
-        }));
-    }
-    Ok(weeks)
 }
 
 /// The mean completion time under the artifact, relative to another policy.

@@ -1,0 +1,87 @@
+//! Recorded weeks on clusters of fifteen nodes, which placement is measured on.
+
+use berth_sim::load::speeds::SpeedTable;
+use berth_world::twin::Setting;
+
+use crate::mixed;
+use crate::recorded::{PHILLY, VENUS};
+use crate::workloads::traces;
+
+/// Weeks of each trace: one for each order in which three models can register.
+pub(super) const WEEKS: u64 = 6;
+/// Jobs drawn from a week.
+const JOBS: usize = 2_500;
+
+/// Each with its time, GPUs and runtime.
+pub(super) type Arrivals = Vec<(u64, u32, u64)>;
+
+/// Three GPU models, and how fast job families are on them.
+pub(super) struct Hardware {
+    pub(super) name: &'static str,
+    models: [&'static str; 3],
+    speeds: Option<SpeedTable>,
+}
+
+impl Hardware {
+    pub(super) fn uniform() -> Self {
+        Self {
+            name: "one model",
+            models: ["v100"; 3],
+            speeds: None,
+        }
+    }
+
+    pub(super) fn gavel() -> anyhow::Result<Self> {
+        Self::measured(
+            "Gavel's speeds",
+            ["k80", "p100", "v100"],
+            "gavel-2020/simulation_throughputs.json.gz",
+        )
+    }
+
+    pub(super) fn zeus() -> anyhow::Result<Self> {
+        Self::measured("Zeus' speeds", ["p100", "v100", "a40"], "zeus-2023")
+    }
+
+    fn measured(name: &'static str, models: [&'static str; 3], file: &str) -> anyhow::Result<Self> {
+        let speeds = Some(SpeedTable::read(&traces()?.join(file))?);
+        Ok(Self {
+            name,
+            models,
+            speeds,
+        })
+    }
+
+    /// Each week in another order of registration.
+    pub(super) fn settings(&self, weeks: &[Arrivals], load: f64) -> anyhow::Result<Vec<Setting>> {
+        let week = |(number, arrivals): (usize, &Arrivals)| {
+            let cluster = mixed::cluster(&mixed::in_order(self.models, number));
+            let mut setting = mixed::setting(cluster, arrivals.clone(), JOBS, load, number as u64);
+            if let Some(speeds) = &self.speeds {
+                speeds.apply(&mut setting)?;
+            }
+            Ok(setting)
+        };
+        weeks.iter().enumerate().map(week).collect()
+    }
+}
+
+/// The weeks after those that any network was trained on.
+pub(super) fn unseen() -> anyhow::Result<Vec<Arrivals>> {
+    earlier_by(0)
+}
+
+/// The week before each of those.
+pub(super) fn before_unseen() -> anyhow::Result<Vec<Arrivals>> {
+    earlier_by(7)
+}
+
+fn earlier_by(days: u64) -> anyhow::Result<Vec<Arrivals>> {
+    let mut weeks = Vec::new();
+    for origin in [VENUS, PHILLY] {
+        let (recorded, first) = (origin.read()?, origin.trained.end - days);
+        let week = |week: u64| recorded.days(&(first + 7 * week..first + 7 * week + 7));
+        weeks.extend((0..WEEKS).map(|number| mixed::arrivals(&week(number))));
+    }
+    Ok(weeks)
+}
