@@ -58,9 +58,11 @@ pub(super) fn can_change_nodes(job: &Job) -> bool {
         .attempt
         .as_ref()
         .and_then(|attempt| Some((attempt.tasks.first()?.placement.node, attempt.resumed_step)));
+    // One that ended at once may not have read the checkpoint that it was given.
     let past = job
         .past
         .iter()
+        .filter(|past| past.ended_ms >= past.started_ms + AT_ONCE_MS)
         .filter_map(|past| Some((*past.nodes.first()?, past.resumed_step)));
     let attempts = Vec::from_iter(past.chain(first));
     checkpoint.dir.is_empty()
