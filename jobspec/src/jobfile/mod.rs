@@ -417,6 +417,7 @@ fn read_restart(table: &Table<'_>, faults: &mut Vec<Fault>) -> RestartSpec {
         cure_slow: table.flag(mitigate, faults),
         after_time_limit: table.flag("after_time_limit", faults),
         requeue: table.flag("requeue", faults),
+        change_gpu_type: table.flag("change_gpu_type", faults).unwrap_or(false),
     }
 }
 

@@ -95,6 +95,7 @@ fn restart_value(restart: &berth_types::RestartSpec) -> Value {
         "cure_slow": restart.cure_slow,
         "after_time_limit": restart.after_time_limit,
         "requeue": restart.requeue,
+        "change_gpu_type": restart.change_gpu_type,
     })
 }
 

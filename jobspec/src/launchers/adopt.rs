@@ -116,7 +116,7 @@ fn lay_beneath(spec: &mut JobSpec, only: Option<usize>, set: &JobSpec, unset: &J
         share_gpus, service, notify, borrow, preemptible, gradient_compression, restart.standby, restart.requeue, booking,
         checkpoint.dir, checkpoint.keep, checkpoint.every_ms, checkpoint.grace_ms, checkpoint.copies, checkpoint.watch, checkpoint.resume,
         restart.max_restarts, restart.backoff_ms, restart.on_lost_node, restart.hang_timeout_ms, restart.cure_slow,
-        restart.after_time_limit, starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
+        restart.after_time_limit, restart.change_gpu_type, starts.unmet, starts.one_at_a_time, starts.held, starts.one_of, starts.delay_ms,
         tasks.gpu_binding, tasks.without_slurm, tasks.signal, tasks.allocation,
     );
     for (name, value) in &set.env {

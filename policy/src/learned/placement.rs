@@ -124,7 +124,9 @@ impl Agent {
         for (model, count) in free {
             let index = self
                 .model_index(&model.name)
-                .filter(|index| *index == own || speeds[*index].runs > 0.0);
+                .filter(|index| {
+                    *index == own || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
+                });
             let Some(index) = index else { continue };
             let speedup = (speeds[index].log - speeds[own].log).exp() / pace;
             ever = speedup.max(ever);

@@ -154,6 +154,7 @@ impl From<&RestartSpec> for v1::RestartSpec {
             after_time_limit: r.after_time_limit,
             standby: r.standby,
             requeue: r.requeue,
+            change_gpu_type: r.change_gpu_type,
         }
     }
 }
@@ -172,6 +173,7 @@ impl TryFrom<v1::RestartSpec> for RestartSpec {
             after_time_limit: r.after_time_limit,
             standby: r.standby,
             requeue: r.requeue,
+            change_gpu_type: r.change_gpu_type,
         })
     }
 }

@@ -134,6 +134,9 @@ pub struct RestartSpec {
     /// False ends the job instead of queueing it again after an eviction or the loss of a node.
     #[serde(default)]
     pub requeue: Option<bool>,
+    /// Lets Berth move the running job to a faster GPU model, on which floating-point results can differ.
+    #[serde(default)]
+    pub change_gpu_type: bool,
 }
 
 impl Default for RestartSpec {
@@ -147,6 +150,7 @@ impl Default for RestartSpec {
             after_time_limit: None,
             standby: None,
             requeue: None,
+            change_gpu_type: false,
         }
     }
 }

@@ -71,7 +71,7 @@ impl JobSpec {
 
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
-        if self.has_roles() {
+        if self.has_roles() || self.restart.change_gpu_type {
             return REQUESTS_SINCE;
         }
         if self.needs_guarantees() {

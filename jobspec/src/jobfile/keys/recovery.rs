@@ -114,6 +114,12 @@ pub static RESTART: &[Key] = &[
         "Restart after the time limit, if the attempt saved a checkpoint",
     ),
     key(
+        "change_gpu_type",
+        Kind::Flag,
+        "false",
+        "Let Berth [move the running job](../design/placement.md#moving-running-jobs) to a faster GPU model, on which floating-point results can differ",
+    ),
+    key(
         "requeue",
         Kind::Flag,
         "true",

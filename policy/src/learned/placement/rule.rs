@@ -326,7 +326,7 @@ impl<'e> Evaluation<'e> {
         }
     }
 
-    /// A running job goes only to GPUs that are clearly faster, and of a model that it is known to work on.
+    /// A running job goes only to GPUs that are clearly faster, and only if it opts in to another model, which it is known to work on.
     fn price_moves(&mut self, move_s: f64) {
         let (speeds, candidates) = (&self.speeds, &mut self.candidates);
         let Some((present, others)) = candidates.split_first_mut() else {
@@ -337,15 +337,18 @@ impl<'e> Evaluation<'e> {
             &self.offers.placements,
             attempts::can_change_nodes(self.job),
         );
+        let may_change = self.job.spec.restart.change_gpu_type;
         for other in others {
-            let is_proven =
-                |model: &usize| present.models.contains(model) || speeds[*model].runs > 0.0;
+            let is_allowed = |model: &usize| {
+                present.models.contains(model) || may_change && speeds[*model].runs > 0.0
+            };
             let has_room = other.mem_bytes >= present.mem_bytes
                 || other.fit == Fit::Yes && self.outlook.peak_bytes.is_some();
             let speedup = (other.speed.log - present.speed.log).exp() * other.pace / present.pace;
             let gain_s = (present.expected_s - other.expected_s)
                 * (self.outlook.mean_left_s / self.outlook.left_s).max(1.0);
-            other.is_eligible = other.models.iter().all(is_proven)
+            other.is_eligible = other.models.iter().all(is_allowed)
+                && (may_change || other.models.len() == present.models.len())
                 && has_room
                 && (can_leave
                     || other
@@ -389,8 +392,10 @@ impl<'e> Evaluation<'e> {
             let speedup = (later.speed.log - now.speed.log - doubt).exp() / now.pace;
             let gain_s = self.left_s() / (now.speed.log.exp() * now.pace) * (1.0 - 1.0 / speedup);
             // It gets there as well by starting now.
-            let could_move =
-                self.family_saves && later.speed.runs > 0.0 && self.job.tolerates_restarts();
+            let could_move = self.family_saves
+                && later.speed.runs > 0.0
+                && self.job.tolerates_restarts()
+                && (!is_other || self.job.spec.restart.change_gpu_type);
             let pays = self.outlook.has_evidence
                 && !could_move
                 && speedup >= WORTH_WAITING.0

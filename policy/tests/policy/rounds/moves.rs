@@ -13,6 +13,12 @@ fn place_of(site: &Site, job: JobId) -> (u32, u16) {
     (first.node.0 - 1, first.gpus[0].gpu)
 }
 
+fn movable() -> JobSpec {
+    let mut spec = lasting(48, "train");
+    spec.restart.change_gpu_type = true;
+    spec
+}
+
 /// A long job that has started on the T4, and the H100 free again. Its family has run on that, if `is_proven`.
 fn on_the_slow_gpu(spec: JobSpec, fast_gib: u64, is_proven: bool) -> (Site, JobId) {
     let mut site = site(&[("t4", 16, 1), ("h100", fast_gib, 1)]);
@@ -28,7 +34,7 @@ fn on_the_slow_gpu(spec: JobSpec, fast_gib: u64, is_proven: bool) -> (Site, JobI
 
 #[test]
 fn a_job_moves_to_a_faster_model_once_it_has_saved_also_under_the_next_leader() {
-    let (mut site, job) = on_the_slow_gpu(lasting(48, "train"), 80, true);
+    let (mut site, job) = on_the_slow_gpu(movable(), 80, true);
     site.after(60);
     assert_eq!(place_of(&site, job), (0, 0), "it would lose its work");
     site.change_leader();
@@ -48,12 +54,11 @@ fn a_job_moves_to_a_faster_model_once_it_has_saved_also_under_the_next_leader() 
 
 #[test]
 fn a_job_stays_if_a_move_could_harm_it_or_is_not_wanted() {
-    let train = || lasting(48, "train");
     let pinned = JobSpec {
         preemptible: Some(false),
-        ..train()
+        ..movable()
     };
-    let mut elsewhere = train();
+    let mut elsewhere = movable();
     elsewhere.checkpoint.dir = "/scratch/run".to_owned();
     for (why, spec, fast_gib, is_proven) in [
         (
@@ -62,9 +67,10 @@ fn a_job_stays_if_a_move_could_harm_it_or_is_not_wanted() {
             80,
             true,
         ),
-        ("its program may not run on that model", train(), 80, false),
-        ("its memory need is not known", train(), 8, true),
+        ("its program may not run on that model", movable(), 80, false),
+        ("its memory need is not known", movable(), 8, true),
         ("it is not preemptible", pinned, 80, true),
+        ("it has not opted in", lasting(48, "train"), 80, true),
     ] {
         let (mut site, job) = on_the_slow_gpu(spec, fast_gib, is_proven);
         site.cluster.save(job);
@@ -75,7 +81,7 @@ fn a_job_stays_if_a_move_could_harm_it_or_is_not_wanted() {
 
 #[test]
 fn a_pending_job_gets_the_fast_gpu_before_a_running_one() {
-    let (mut site, job) = on_the_slow_gpu(lasting(48, "train"), 80, true);
+    let (mut site, job) = on_the_slow_gpu(movable(), 80, true);
     site.cluster.save(job);
     let pending = site.submit(lasting(100, "other"));
     site.after(60);
@@ -135,7 +141,7 @@ fn a_move_to_slots_that_are_taken_restarts_nothing() {
 
 #[test]
 fn a_job_of_a_family_that_saves_does_not_wait_for_gpus_that_it_can_move_to() {
-    for saves in [false, true] {
+    for (saves, opts_in) in [(false, true), (true, false), (true, true)] {
         let mut site = site(&[("t4", 80, 1), ("h100", 80, 1)]);
         run(&mut site, lasting(48, "train"), 48 * 60);
         let (second, _) = start(&mut site, lasting(48, "train"));
@@ -146,14 +152,16 @@ fn a_job_of_a_family_that_saves_does_not_wait_for_gpus_that_it_can_move_to() {
         site.cluster.end(second);
         site.change_leader();
         start(&mut site, lasting(1, "holder"));
-        assert_eq!(start(&mut site, lasting(48, "train")).1.is_some(), saves);
+        let mut spec = movable();
+        spec.restart.change_gpu_type = opts_in;
+        assert_eq!(start(&mut site, spec).1.is_some(), saves && opts_in);
     }
 }
 
 #[test]
 fn a_job_that_fails_after_a_move_goes_back_to_the_model_that_it_worked_on() {
     for is_taken in [false, true] {
-        let (mut site, job) = on_the_slow_gpu(lasting(48, "train"), 80, true);
+        let (mut site, job) = on_the_slow_gpu(movable(), 80, true);
         site.cluster.save(job);
         site.after(10);
         assert_eq!(place_of(&site, job).0, 1);

@@ -124,6 +124,7 @@ fn restart() -> RestartSpec {
         after_time_limit: Some(true),
         standby: Some(false),
         requeue: Some(false),
+        change_gpu_type: true,
     }
 }
 

@@ -1,6 +1,7 @@
 //! `berth-train evaluate --suite placement`: what each layer of learned placement adds, on weeks and speed tables that no weight has seen.
 
 use std::io::Write;
+use std::sync::Arc;
 
 use berth_planner::policy::Policy;
 use berth_policy::Priors;
@@ -187,16 +188,17 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
         out,
         "Mean job completion time, relative to the tightest fit unless a column says otherwise:\n"
     )?;
-    head(out, &[&["speeds", "load"], &HEADINGS[..]].concat())?;
+    let columns = ["speeds", "load", "`change_gpu_type`"];
+    head(out, &[&columns, &HEADINGS[..]].concat())?;
     for hardware in [&gavel, &Hardware::zeus()?] {
-        for load in LOADS {
-            let cells = compare(
-                &hardware.settings(&weeks, load)?,
-                artifacts,
-                &tuned,
-                threads,
-            )?;
-            writeln!(out, "| {} | {load} | {cells} |", hardware.name)?;
+        for (load, moves) in LOADS.iter().flat_map(|load| [(load, false), (load, true)]) {
+            let mut settings = hardware.settings(&weeks, *load)?;
+            let weeks = settings.iter_mut().map(|week| Arc::make_mut(&mut week.trace));
+            for job in weeks.flat_map(|week| &mut week.jobs) {
+                Arc::make_mut(&mut job.spec).restart.change_gpu_type = moves;
+            }
+            let cells = compare(&settings, artifacts, &tuned, threads)?;
+            writeln!(out, "| {} | {load} | {moves} | {cells} |", hardware.name)?;
         }
     }
     writeln!(out)?;
