@@ -294,6 +294,9 @@ pub(crate) enum Command {
     Backup {
         /// The file to write
         file: PathBuf,
+        /// Read the data directory of a stopped master instead of asking the leader; needs no quorum
+        #[arg(long, value_name = "DIR")]
+        data_dir: Option<PathBuf>,
     },
     /// Create a master's data directory for a new cluster from a backup
     Restore(Restore),
@@ -536,6 +539,29 @@ pub(crate) enum NodeAction {
         /// Only these GPUs, as comma-separated indices or UUIDs
         #[arg(short, long, value_name = "GPU", value_delimiter = ',')]
         gpu: Vec<String>,
+    },
+    /// Reboot nodes as they fall idle, a few at a time
+    ///
+    /// A node returns to service after its health check. One that does not return keeps counting against --at-once.
+    Reboot {
+        /// Node names, or ranges such as `n[1-3]`
+        #[arg(required = true)]
+        nodes: Vec<String>,
+        /// Most nodes that reboot at the same time, and most that are drained for it
+        #[arg(long, value_name = "NODES", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        at_once: u32,
+        /// Move running jobs to other nodes instead of letting them finish
+        #[arg(long)]
+        evict: bool,
+        /// Cancel the requested reboots
+        #[arg(long, conflicts_with_all = ["at_once", "evict"])]
+        cancel: bool,
+    },
+    /// Remove (decommission) nodes whose agents have been stopped
+    Remove {
+        /// Node names, or ranges such as `n[1-3]`
+        #[arg(required = true)]
+        nodes: Vec<String>,
     },
 }
 

@@ -45,9 +45,11 @@ fn kind(command: &str, argument: &str) -> Option<Kind> {
         ("job" | "logs" | "fetch" | "why" | "workflow", "id") | ("events" | "explain", "job") => {
             Kind::Job
         }
-        ("drain" | "undrain" | "fence" | "quarantine" | "return", "nodes") | ("node", "name") => {
-            Kind::Node
-        }
+        (
+            "drain" | "undrain" | "fence" | "quarantine" | "return" | "reboot" | "remove",
+            "nodes",
+        )
+        | ("node", "name") => Kind::Node,
         ("jobs" | "canary", "queue") | ("set" | "delete", "name") => Kind::Queue,
         _ => return None,
     })
@@ -211,7 +213,7 @@ mod tests {
         offered(&Cli::command(), &mut found);
         let count = |kind| found.iter().filter(|(_, k)| *k == kind).count();
         let counts = [Kind::LiveJob, Kind::Job, Kind::Node, Kind::Queue].map(count);
-        assert_eq!(counts, [9, 7, 6, 4], "{found:?}");
+        assert_eq!(counts, [9, 7, 8, 4], "{found:?}");
     }
 
     #[test]

@@ -300,6 +300,19 @@ impl Client {
         }
     }
 
+    /// The error to give if this client's certificate has expired, which no master would let in.
+    fn own_expiry(&self) -> Option<berth_types::ApiError> {
+        let leaf = self.dialler.leaf()?;
+        (leaf.until_ms <= berth_tls::now_ms()).then(|| {
+            berth_types::ApiError::new(
+                ErrorKind::Unauthenticated,
+                "CERTIFICATE_EXPIRED",
+                format!("the certificate of {} has expired", leaf.identity),
+                "`berth join` with a new token from an admin; if no admin is left, see docs/operate/repairs.md",
+            )
+        })
+    }
+
     async fn call_in_time(&self, make: &mut Attempt<'_>) -> Result<Answer, Error> {
         self.check_addresses()?;
         let start = Instant::now();
@@ -343,6 +356,9 @@ impl Client {
                     }
                 }
                 self.leave(master);
+            }
+            if !alive && let Some(expired) = self.own_expiry() {
+                return Err(expired.into());
             }
             self.dial_leader().await;
             let limit = if alive {

@@ -179,7 +179,7 @@ impl Failure {
             Failure::Api(error) => error.hint.clone(),
             Failure::Unreachable { alive: true, .. } => {
                 "the cluster has no leader: a majority of the masters (a quorum) must be running and reach each other; \
-                 after a start, the election takes a few seconds"
+                 after a start, the election takes a few seconds; docs/operate/repairs.md covers a lost quorum"
                     .into()
             }
             Failure::Unreachable { .. } => {

@@ -18,6 +18,8 @@ use std::time::Duration;
 use berth_accounts::Rules;
 use berth_config::{Document, Section};
 use berth_proto::channel;
+use berth_types::Counts;
+use berth_types::counted::{BANDWIDTH, SCRATCH};
 use berth_types::{Admission, Fault, GpuInfo, MILLI, NodeSpec};
 
 use crate::layout::Layout;
@@ -67,6 +69,8 @@ pub struct Config {
     pub metrics: Option<SocketAddr>,
     /// How GPUs are read from a driver, if they are.
     pub telemetry: Option<Telemetry>,
+    /// Where sysfs is mounted.
+    pub sysfs: PathBuf,
     /// How tasks are isolated.
     pub isolation: IsolationKeys,
     /// Programs of the operator.
@@ -187,6 +191,7 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
         private: root.flag("private").unwrap_or(false),
         account_rules: Rules::read(root),
         store: store::read(root, &data_dir),
+        isolation: host::read_isolation(root, &data_dir, host.mem_bytes),
         copies: copies::read(root, &data_dir, tls_dir.is_some()),
         data_dir,
         tls_dir,
@@ -206,7 +211,10 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
             .unwrap_or(Duration::from_secs(12 * 3600)),
         metrics,
         telemetry: telemetry::read(root, from_driver),
-        isolation: host::read_isolation(root),
+        sysfs: root
+            .absolute("sysfs")
+            .unwrap_or_else(|| "/sys".into())
+            .into(),
         hooks: host::read_hooks(root),
         health: health::read(root),
         disk: disk::read(root),
@@ -285,7 +293,27 @@ fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
         agent_version: env!("CARGO_PKG_VERSION").into(),
         metrics: String::new(),
         admission: Admission::default(),
+        counted: read_counted(root),
     }
+}
+
+/// `scratch`, `bandwidth` and `[custom_resources]`.
+fn read_counted(root: &mut Section<'_>) -> Counts {
+    let mut amounts = root.named_counts("custom_resources");
+    for name in [SCRATCH, BANDWIDTH] {
+        if amounts.contains_key(name) {
+            let key = format!("custom_resources.{name}");
+            root.fault(
+                &key,
+                "is no custom resource",
+                format!("use the key `{name}`"),
+            );
+        }
+    }
+    let gigabits = root.number(BANDWIDTH, 0.0..=1e6).unwrap_or(0.0);
+    amounts.insert(BANDWIDTH.into(), (gigabits * 1e3).round() as u64);
+    amounts.insert(SCRATCH.into(), root.bytes(SCRATCH).unwrap_or(0));
+    Counts::from_iter(amounts)
 }
 
 fn read_ports(root: &mut Section<'_>) -> (u16, u16) {

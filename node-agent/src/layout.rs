@@ -50,6 +50,16 @@ impl Layout {
         self.root.join("agent.lock")
     }
 
+    /// Asks the agent to empty the node.
+    pub(crate) fn shutdown(&self) -> PathBuf {
+        self.root.join("shutdown")
+    }
+
+    /// The agent's answer to that.
+    pub(crate) fn vacated(&self) -> PathBuf {
+        self.root.join("vacated")
+    }
+
     /// The newest directive seen.
     pub fn fence(&self) -> PathBuf {
         self.root.join("fence")

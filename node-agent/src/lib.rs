@@ -35,5 +35,6 @@ mod launch;
 pub mod layout;
 mod link;
 pub mod metrics;
+pub mod shutdown;
 pub mod step;
 mod task;

@@ -1,6 +1,6 @@
 //! `berth-agent`: the node's daemon, its keeper, and the way to end a keeper.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use berth_agent::entry;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::Groups;
 use berth_agent::keeper::{guard, server, stop};
-use berth_agent::step;
+use berth_agent::{shutdown, step};
 use clap::{Parser, Subcommand, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
@@ -63,11 +63,26 @@ enum Command {
         #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
         grace: Duration,
     },
+    /// Have the node's jobs save and leave; run by berth-agent-shutdown.service.
+    Shutdown {
+        /// The agent's configuration file.
+        #[arg(long, default_value = "/etc/berth/agent.toml")]
+        config: PathBuf,
+        /// Longest wait. Tasks that are left then get SIGTERM, and SIGKILL 30 s later.
+        #[arg(long, default_value = "12m", value_parser = humantime::parse_duration)]
+        timeout: Duration,
+        /// Let the node take jobs again.
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Check whether this machine can be a node, and print lines of JSON; started by `berth doctor`.
     Doctor {
         /// Only tell which GPUs this process finds.
         #[arg(long)]
         gpus: bool,
+        /// Only print a report of the GPUs, without private data.
+        #[arg(long)]
+        report: bool,
         /// How many GPUs the masters know of this node.
         #[arg(long)]
         offered: Option<usize>,
@@ -92,7 +107,7 @@ enum Command {
     },
     /// Hold a program beside a task, or a task at a terminal; started by the keeper.
     Step(step::Options),
-    /// Read the GPUs through NVIDIA's library and print lines of JSON; started by the agent.
+    /// Read the GPUs through NVIDIA's library or AMD's files, and print lines of JSON; started by the agent.
     NvmlProbe {
         /// Time between two readings.
         #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
@@ -100,6 +115,9 @@ enum Command {
         /// The library, instead of the driver's own.
         #[arg(long)]
         library: Option<PathBuf>,
+        /// Where sysfs is mounted.
+        #[arg(long, default_value = "/sys")]
+        sysfs: PathBuf,
         /// Where tasks have their directories: processes of theirs are told with it.
         #[arg(long)]
         tasks_dir: Option<PathBuf>,
@@ -150,19 +168,27 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::StartCost { account }) => {
             serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
         }
-        Some(Command::Doctor { gpus, offered }) => berth_agent::doctor::run(gpus, offered)?,
+        Some(Command::Shutdown {
+            config,
+            timeout,
+            cancel,
+        }) => shut_down(&config, timeout, cancel)?,
+        Some(Command::Doctor { report: true, .. }) => berth_agent::doctor::report()?,
+        Some(Command::Doctor { gpus, offered, .. }) => berth_agent::doctor::run(gpus, offered)?,
         Some(Command::Input { listen: true }) => step::input::listen()?,
         Some(Command::Input { listen: false }) => step::input::serve()?,
         Some(Command::Step(options)) => return Ok(step::run(&options)?),
         Some(Command::NvmlProbe {
             interval,
             library,
+            sysfs,
             tasks_dir,
             without,
             only,
         }) => probe::run(probe::Options {
             interval,
             library: library.map(PathBuf::into_os_string),
+            sysfs,
             tasks_dir: tasks_dir.map(PathBuf::into_os_string),
             without,
             only,
@@ -170,6 +196,24 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         None => return serve(&arguments),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn shut_down(config: &Path, timeout: Duration, cancel: bool) -> Result<()> {
+    // Tasks must be asked to save even if somebody has broken the file since the agent started.
+    let loaded = Config::load(config, &Host::detect());
+    let dir = match loaded {
+        Ok(config) => config.data_dir,
+        Err(_) if config == Path::new("/etc/berth/agent.toml") => "/var/lib/berth-agent".into(),
+        Err(_) => anyhow::bail!(
+            "{} is invalid; `berth-agent --check` says why",
+            config.display()
+        ),
+    };
+    match cancel {
+        true => shutdown::cancel(&dir),
+        false => shutdown::run(&dir, timeout)?,
+    }
+    Ok(())
 }
 
 fn serve(arguments: &Arguments) -> Result<ExitCode> {

@@ -96,6 +96,7 @@ impl Master {
                     events: Vec::new(),
                 },
                 most_tasks: MAX_TASKS,
+                machine: 0,
             });
         }
         for _ in 0..10 {

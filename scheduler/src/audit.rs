@@ -98,6 +98,7 @@ pub(crate) fn note_request(request: &Request) {
             }
             Request::SetDrain { name, .. }
             | Request::FenceNode { name }
+            | Request::ChangeNode { name, .. }
             | Request::SetHealth { name, .. } => format!("node {name}"),
             Request::SetWindow(window) => format!("reservation {}", window.name),
             Request::DeleteWindow(name) => format!("reservation {name}"),

@@ -2,6 +2,7 @@
 //!
 //! `deploy/debian/scheduler.toml` shows every key with its default.
 
+mod health;
 mod messages;
 mod people;
 mod pools;
@@ -18,7 +19,8 @@ use berth_replica::{Bootstrap, ReplicaConfig};
 use berth_types::{Fault, MasterId, MasterInfo};
 use thiserror::Error;
 
-pub use messages::Messages;
+pub use crate::history::Retention;
+pub use messages::{Mail, Messages};
 pub use people::People;
 pub use pools::PoolSettings;
 
@@ -121,6 +123,10 @@ pub struct Config {
     pub people: People,
     /// Where messages may go.
     pub messages: Messages,
+    /// Which soft signs take hardware out of service, and which are ignored.
+    pub health: berth_state::health::Rules,
+    /// How long finished jobs are kept.
+    pub history: Retention,
 }
 
 /// Why there is no configuration.
@@ -220,6 +226,7 @@ impl Config {
             policy: self.policy.clone(),
             starts_live: berth_policy::guard::rules_for(&self.policy).is_some(),
             pools: self.pools.iter().map(|pool| pool.config.clone()).collect(),
+            health: self.health.clone(),
             ..ReplicaConfig::default()
         }
     }
@@ -266,6 +273,8 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
         pools: pools::read(top.tables("pools")),
         people: people::read(top),
         messages: messages::read(top.table("messages")),
+        health: health::read(top.table("health")),
+        history: Retention::read(top.table("history")),
         train_at: top
             .filled("train_at")
             .and_then(|text| top.checked("train_at", time_of_day(&text))),

@@ -202,6 +202,7 @@ impl EventLoop {
                     cluster_id: hello.cluster_id,
                     inventory: hello.inventory,
                     most_tasks: hello.most_tasks,
+                    machine: hello.machine,
                 });
             }
             Message::Answered { to, answer } => self.out.peers.send(to, Outgoing::Encoded(answer)),

@@ -2,20 +2,22 @@
 
 mod archive;
 mod index;
+mod retention;
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_raft_store::{HistoryRecord, HistoryStore};
 use berth_state::FinishedJob;
 use berth_state::codec::{self, Layout};
 use tokio::sync::{Notify, oneshot};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use self::archive::Archive;
 pub(crate) use self::index::Index;
+pub use self::retention::Retention;
 use crate::storage::chain;
 
 /// Records read from the store at once while looking for gaps.
@@ -25,6 +27,9 @@ const SCAN_PAGE: u64 = 512;
 const VERIFY_EVERY: Duration = Duration::from_millis(20);
 /// Records looked at then.
 const VERIFY_AT_ONCE: usize = 512;
+
+/// Pause between two looks for records to delete, unless the last one found some.
+const PURGE_EVERY: Duration = Duration::from_secs(600);
 
 /// What the thread is asked for, in order.
 pub(crate) enum Task {
@@ -54,6 +59,7 @@ pub(crate) fn start(
     store: Arc<dyn HistoryStore>,
     index: Index,
     has_gap: Arc<Notify>,
+    retention: Retention,
 ) -> std::io::Result<(Tasks, JoinHandle<()>)> {
     // Unbounded, because the event loop must never block on what blocks on it; fed by committed entries only.
     let (sender, tasks) = channel();
@@ -61,6 +67,8 @@ pub(crate) fn start(
         check: Some(Check::of(&*store)),
         archive: Archive::new(store, index),
         has_gap,
+        purge_at: Instant::now(),
+        retention,
     };
     let thread = std::thread::Builder::new()
         .name("berth-history".into())
@@ -74,6 +82,8 @@ struct Worker {
     check: Option<Check>,
     /// Told when something is missing that was there.
     has_gap: Arc<Notify>,
+    retention: Retention,
+    purge_at: Instant,
 }
 
 /// How far the look at old records is.
@@ -170,7 +180,34 @@ impl Worker {
                 Err(RecvTimeoutError::Timeout) => self.verify(),
             }
         }
+        while self.retention.keep.is_some() {
+            if Instant::now() >= self.purge_at {
+                self.purge();
+            }
+            match tasks.recv_timeout(self.purge_at.saturating_duration_since(Instant::now())) {
+                Ok(task) => return Some(task),
+                Err(RecvTimeoutError::Disconnected) => return None,
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+        }
         tasks.recv().ok()
+    }
+
+    fn purge(&mut self) {
+        let jobs = self
+            .retention
+            .purge(&self.archive)
+            .unwrap_or_else(|failure| {
+                error!(
+                    error = format!("{failure:#}"),
+                    "old finished jobs are not deleted"
+                );
+                0
+            });
+        if jobs > 0 {
+            info!(jobs, "deleted old finished jobs");
+        }
+        self.purge_at = Instant::now() + if jobs > 0 { VERIFY_EVERY } else { PURGE_EVERY };
     }
 
     fn append(&self, records: &mut Vec<HistoryRecord>) {
@@ -216,10 +253,11 @@ impl Worker {
     /// The first run of missing sequence numbers behind `after`, up to `through`.
     fn gap(&self, after: u64, through: u64) -> Option<(u64, u64)> {
         let last = self.archive.store.last_seq().unwrap_or(0);
-        if self.archive.store.count() == last {
+        let purged = self.archive.store.purged_through();
+        if self.archive.store.count() + purged == last {
             return (last < through).then_some((last + 1, through));
         }
-        let mut next = after + 1;
+        let mut next = after.max(purged) + 1;
         while next <= through {
             let page = self.archive.scan(next, SCAN_PAGE as usize, false);
             if page.is_empty() {
@@ -236,7 +274,7 @@ impl Worker {
     }
 }
 
-fn record(job: &FinishedJob, layout: Layout) -> HistoryRecord {
+pub(crate) fn record(job: &FinishedJob, layout: Layout) -> HistoryRecord {
     (job.seq, job.job.id.0, codec::encode_finished(job, layout))
 }
 
@@ -306,6 +344,14 @@ mod tests {
             self.store.last_seq()
         }
 
+        fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError> {
+            self.store.purge(oldest)
+        }
+
+        fn purged_through(&self) -> u64 {
+            self.store.purged_through()
+        }
+
         fn clear(&self) -> Result<(), StoreError> {
             self.store.clear()
         }
@@ -356,6 +402,8 @@ mod tests {
             archive: Archive::new(store.clone(), Index::open(dir)),
             check: None,
             has_gap: Arc::default(),
+            retention: Retention::default(),
+            purge_at: Instant::now(),
         };
         for first in (1..=jobs).step_by(1_000) {
             let jobs: Vec<FinishedJob> = (first..=jobs.min(first + 999)).map(finished).collect();
@@ -364,6 +412,42 @@ mod tests {
             worker.append(&mut records.collect());
         }
         (worker, store)
+    }
+
+    #[test]
+    fn old_jobs_are_deleted_only_on_request_and_after_their_export() {
+        let dir = tempfile::tempdir().unwrap();
+        let (worker, store) = worker(dir.path(), 2_000);
+        let purge = |retention: &Retention| retention.purge(&worker.archive);
+        assert_eq!(purge(&Retention::default()).unwrap(), 0);
+        let export = dir.path().join("export");
+        let retention = Retention {
+            keep: Some(Duration::from_millis(999 * 400)),
+            export: Some(export.clone()),
+        };
+        std::fs::write(&export, "in the way").unwrap();
+        assert!(purge(&retention).is_err());
+        assert_eq!(store.count(), 2_000);
+
+        std::fs::remove_file(&export).unwrap();
+        while purge(&retention).unwrap() > 0 {}
+        let lines = std::fs::read_to_string(export.join("jobs-1970-01.jsonl")).unwrap();
+        let id = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["id"].clone();
+        assert!(
+            lines
+                .lines()
+                .map(id)
+                .eq((101..=1_100).map(|id| id.to_string()))
+        );
+        assert_eq!(worker.archive.job(JobId(1_100)), None);
+        assert!(worker.archive.job(JobId(1_101)).is_some());
+        let listed = worker.archive.list(&filters()[0], u64::MAX, 5_000);
+        assert_eq!(listed.last().map(|job| job.seq), Some(1_001));
+
+        // Neither another master nor the log brings them back.
+        assert_eq!(worker.gap(0, 2_000), None);
+        worker.append(&mut vec![record(&finished(7), Layout::Growing)]);
+        assert_eq!(store.count(), 1_000);
     }
 
     fn filters() -> Vec<JobFilter> {

@@ -56,6 +56,7 @@ pub(crate) struct Hello {
     pub(crate) cluster_id: u64,
     pub(crate) inventory: AgentReport,
     pub(crate) most_tasks: u32,
+    pub(crate) machine: u64,
 }
 
 /// The sending end. Cheap to clone.

@@ -1,6 +1,6 @@
 //! `berth-scheduler`: one master.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 
@@ -49,6 +49,14 @@ struct Args {
 enum Command {
     /// Restore a backup into the data directory of a new cluster's master.
     Restore(RestoreArgs),
+    /// Write a backup from the data directory of a stopped master. Needs no quorum.
+    Backup {
+        /// The master's `data_dir`.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// The file to write.
+        file: PathBuf,
+    },
 }
 
 #[derive(clap::Args)]
@@ -86,8 +94,10 @@ const BAD_CONFIG: u8 = 2;
 #[allow(clippy::print_stdout, clippy::print_stderr)] // what the user who starts it by hand reads
 fn main() -> ExitCode {
     let args = Args::parse();
-    if let Some(Command::Restore(args)) = args.command {
-        return restore(args);
+    match args.command {
+        Some(Command::Restore(args)) => return restore(args),
+        Some(Command::Backup { data_dir, file }) => return backup(&data_dir, &file),
+        None => {}
     }
     // clap has seen to it that there is one.
     let path = args.config.unwrap_or_default();
@@ -135,6 +145,21 @@ fn restore(args: RestoreArgs) -> ExitCode {
             println!(
                 "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("error: {:#}", anyhow::Error::from(error));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+#[allow(clippy::print_stdout, clippy::print_stderr)] // an operator's command
+fn backup(data_dir: &Path, file: &Path) -> ExitCode {
+    match berth_scheduler::salvage::salvage(data_dir, file) {
+        Ok(made) => {
+            let (bytes, file, index) = (made.bytes, file.display(), made.meta.index);
+            println!("saved {bytes} bytes to {file}: the state at log index {index}");
             ExitCode::SUCCESS
         }
         Err(error) => {

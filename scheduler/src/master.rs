@@ -394,7 +394,7 @@ fn start_history(
 ) -> Result<(history::Tasks, JoinHandle<()>, tokio::task::JoinHandle<()>), StartError> {
     let index = history::Index::open(&config.data_dir);
     let has_gap = Arc::new(Notify::new());
-    let (tasks, thread) = history::start(store, index, has_gap.clone())?;
+    let (tasks, thread) = history::start(store, index, has_gap.clone(), config.history.clone())?;
     let dialler = shared.dialler.clone();
     let fill = history_gap::fill(config.id, dialler, through, masters, tasks.clone(), has_gap);
     Ok((tasks, thread, tokio::spawn(fill)))
@@ -427,6 +427,7 @@ fn share(
         cluster_version: Arc::default(),
         clocks: Arc::default(),
         disk_waits_ms: Arc::new(AtomicU64::new(0)),
+        outage: Arc::new(crate::outage::Outage::watch(config)?),
         call_timeout: config.timeouts.call,
         masters,
         dialler,

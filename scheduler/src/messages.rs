@@ -4,6 +4,7 @@
 
 mod cause;
 mod mail;
+mod smtp;
 mod webhook;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -144,7 +145,7 @@ async fn try_once(shared: &Shared, letter: &Letter<'_>) -> Result<(), Failed> {
         return Err(Failed::ForGood(why));
     }
     match allowed.mail.as_ref().filter(|_| origin_of(to).is_none()) {
-        Some(program) => mail::send(program, letter).await,
+        Some(way) => mail::send(way, allowed.mail_from.as_deref(), letter).await,
         None => {
             let keys = shared.sealing_keys().map_err(for_now)?;
             let key = keys.signing_key(&letter.message.user);

@@ -2,6 +2,9 @@
 //! on by itself once there is room.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tracing::{error, info};
 
@@ -27,15 +30,38 @@ impl Room {
         }
     }
 
+    /// Bytes that are free, and that must be.
+    fn space(&self) -> Option<(u64, u64)> {
+        let found = rustix::fs::statvfs(&self.dir).ok()?;
+        let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
+        let part = found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_PART;
+        Some((
+            free_bytes,
+            self.reserve_bytes.unwrap_or(RESERVE_BYTES.min(part)),
+        ))
+    }
+
+    /// Whether the disk is full, as of the last second. It is looked at for as long as somebody holds the answer.
+    pub(crate) fn watch(self) -> std::io::Result<Arc<AtomicBool>> {
+        let is_full = Arc::new(AtomicBool::new(false));
+        let shared = Arc::downgrade(&is_full);
+        let thread = std::thread::Builder::new().name("berth-room".into());
+        thread.spawn(move || {
+            while let Some(is_full) = shared.upgrade() {
+                let now = self.space().is_some_and(|(free, reserve)| free < reserve);
+                is_full.store(now, Ordering::Relaxed);
+                std::thread::sleep(Duration::from_secs(1));
+            }
+        })?;
+        Ok(is_full)
+    }
+
     /// Whether something may be written. Says so in the log when that changes.
     pub(crate) fn is_enough(&mut self) -> bool {
         // A file system that cannot say it has to show it: a write that fails is an error of its own.
-        let Ok(found) = rustix::fs::statvfs(&self.dir) else {
+        let Some((free_bytes, reserve_bytes)) = self.space() else {
             return true;
         };
-        let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
-        let part = found.f_blocks.saturating_mul(found.f_frsize) / RESERVE_PART;
-        let reserve_bytes = self.reserve_bytes.unwrap_or(RESERVE_BYTES.min(part));
         let is_short = free_bytes < reserve_bytes;
         if is_short != self.is_short {
             let dir = self.dir.display();

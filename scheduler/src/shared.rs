@@ -51,6 +51,7 @@ pub(crate) struct Shared {
     pub(crate) clocks: Arc<Mutex<ClockReport>>,
     /// For how long this master's disk has taken nothing; 0 while it does its work.
     pub(crate) disk_waits_ms: Arc<AtomicU64>,
+    pub(crate) outage: Arc<crate::outage::Outage>,
     pub(crate) call_timeout: Duration,
     /// Where masters listen, as the log has it.
     pub(crate) masters: watch::Receiver<Vec<(MasterId, MasterInfo)>>,
@@ -90,9 +91,10 @@ impl Shared {
     /// Asks the replica, and leaves it to the caller to have a read computed.
     pub(crate) async fn ask(&self, request: Request) -> Result<Reply, ApiError> {
         crate::audit::note_request(&request);
+        self.refuse_in_outage(&request)?;
         let answer = self.inbox.call(request)?;
         match tokio::time::timeout(self.call_timeout + CALL_SLACK, answer).await {
-            Ok(Ok(response)) => Ok(response),
+            Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(ApiError::new(
                 ErrorKind::Unavailable,
                 "STOPPING",

@@ -103,7 +103,7 @@ fn source(weights: &Weights) -> String {
 
 fn score(options: ScoreOptions) -> anyhow::Result<String> {
     let mut bar = Bar::new(2 * options.days, "days");
-    let heeded = play(options, Readings::Heeded, &mut |day| bar.at(day))?;
+    let heeded = play(options, Readings::Enforced, &mut |day| bar.at(day))?;
     let unheeded = play(options, Readings::Unheeded, &mut |day| {
         bar.at(options.days + day)
     })?;

@@ -86,6 +86,9 @@ pub(crate) struct Doctor {
     /// Check only this machine, without a cluster or test jobs
     #[arg(long, conflicts_with_all = ["nodes", "image", "queue"])]
     pub(crate) local: bool,
+    /// Write this machine's GPUs and their readings to a file for a bug report, without serial numbers, UUIDs or processes
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "image", "queue"])]
+    pub(crate) report: Option<std::path::PathBuf>,
     /// Container image with PyTorch for the all-reduce test [default: the nodes' python3, or that of the active environment]
     #[arg(long)]
     pub(crate) image: Option<String>,

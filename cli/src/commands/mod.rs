@@ -83,7 +83,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Status => status::status(context).await,
         Command::Report { since } => status::report(context, since).await,
         Command::Masters(args) => masters::run(context, args).await,
-        Command::Backup { file } => backup::backup(context, &file).await,
+        Command::Backup { file, data_dir } => backup::backup(context, &file, data_dir).await,
         Command::Restore(args) => backup::restore(&args),
         Command::WhatIf(args) => whatif::ask(context, &args).await,
         Command::Init(args) => certificates::init(context, &args),

@@ -3,7 +3,8 @@
 use berth_api::MasterView;
 use berth_api::diagnosis::Diagnosis;
 use berth_api::diagnosis::Verdict::{Fault, Untested, Warning};
-use berth_types::{HealthStage, IsolationKind, NodeState, NodeView};
+use berth_types::node::CERTIFICATE_EXPIRED;
+use berth_types::{HealthStage, HealthView, IsolationKind, NodeState, NodeView};
 
 use crate::local::gpus::are_declared;
 
@@ -22,6 +23,11 @@ pub(super) fn of_masters(masters: &[MasterView], alarm: &str) -> Vec<Diagnosis> 
                 format!("master {id} at {address} does not answer"),
                 cure,
             ));
+        }
+        if master.is_disk_full {
+            let finding = format!("the disk of master {id} is full, so it writes nothing");
+            let cure = "free space there, but delete nothing in its data directory";
+            all.push(Diagnosis::new("masters", Fault, finding, cure));
         }
         if let Some(ms) = master
             .clock_ahead_ms
@@ -70,6 +76,10 @@ fn of_device_plugin(node: &NodeView) -> Option<Diagnosis> {
 
 pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
     let (name, reason) = (&node.spec.name, &node.reason);
+    if reason.starts_with(CERTIFICATE_EXPIRED) {
+        let cure = "`berth join` there with a new token; see docs/operate/repairs.md";
+        return vec![Diagnosis::new("agent", Fault, CERTIFICATE_EXPIRED, cure)];
+    }
     if !node.connected || node.state == NodeState::Lost {
         let cure =
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
@@ -87,26 +97,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         );
         all.push(Diagnosis::new("agent", Fault, finding, cure));
     }
-    for health in node
-        .health
-        .iter()
-        .filter(|health| !matches!(health.stage, HealthStage::Healthy | HealthStage::Suspect))
-    {
-        let seen = health
-            .evidence
-            .last()
-            .or(health.history.last())
-            .map_or("", |note| &note.text);
-        all.extend(health.gpu.map(|gpu| {
-            let cure = cure_of_gpu(seen, name, gpu);
-            Diagnosis::new(
-                "driver",
-                Fault,
-                format!("GPU {gpu} is out of service: {seen}"),
-                cure,
-            )
-        }));
-    }
+    all.extend((node.health.iter()).filter_map(|health| of_health(health, name)));
     if node.isolation.kind != IsolationKind::Cgroup {
         let cure = "run the agent by its systemd unit, or set `isolation.cgroup`";
         all.push(Diagnosis::new(
@@ -117,7 +108,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
         ));
     }
     if are_declared(node) {
-        let cure = "set gpus = \"auto\" on nodes with an NVIDIA driver";
+        let cure = "set gpus = \"auto\" on nodes with NVIDIA's or AMD's driver";
         all.push(Diagnosis::new(
             "driver",
             Warning,
@@ -135,10 +126,33 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
     all
 }
 
+fn of_health(health: &HealthView, name: &str) -> Option<Diagnosis> {
+    let newest = health.evidence.first().or(health.history.first());
+    let seen = newest.map_or("", |note| &note.text);
+    match (health.stage, health.gpu) {
+        (HealthStage::Suspect, gpu) => {
+            let what = gpu.map_or_else(|| "the node".to_owned(), |gpu| format!("GPU {gpu}"));
+            let finding = format!("{what} is in service, but suspect: {seen}");
+            let cure = format!("`berth node {name}` lists the evidence");
+            Some(Diagnosis::new("health", Warning, finding, cure))
+        }
+        (HealthStage::Healthy, _) | (_, None) => None,
+        (_, Some(gpu)) => {
+            let finding = format!("GPU {gpu} is out of service: {seen}");
+            let cure = cure_of_gpu(seen, name, gpu);
+            Some(Diagnosis::new("driver", Fault, finding, cure))
+        }
+    }
+}
+
 /// For a GPU of which this was seen.
 fn cure_of_gpu(seen: &str, name: &str, gpu: u16) -> String {
     match seen {
-        _ if seen.contains("MIG") => "turn partitioning off: `nvidia-smi -i N -mig 0`".to_owned(),
+        _ if seen.contains("MIG") => "create instances with `nvidia-smi mig -cgi PROFILE -C`, or turn MIG off: `nvidia-smi -i N -mig 0`".to_owned(),
+        _ if seen.contains("version mismatch") => {
+            format!("load the upgraded kernel module: `berth node reboot {name}`")
+        }
+        _ if seen.contains("compute mode") => "`nvidia-smi -i N -c DEFAULT`".to_owned(),
         _ if seen.contains("its memory") || seen.contains("occupied") => {
             "stop the process that holds its memory; the GPU returns by itself".to_owned()
         }

@@ -46,8 +46,16 @@ fn parse(output: &[u8]) -> Vec<Diagnosis> {
 
 /// Exits with 1 if something is a fault.
 pub(crate) async fn run(context: &Context, args: &Doctor) -> Outcome {
+    if let Some(path) = &args.report {
+        let report = ask_agent(&["--report"])?;
+        std::fs::write(path, report).map_err(|e| Failure::file(path, e))?;
+        let file = path.display().to_string();
+        let sentence = format!("wrote the hardware report to {file}");
+        (context.screen).say(&sentence, json!({ "file": file }), &file)?;
+        return Ok(0);
+    }
     let findings = match args.local {
-        true => of_this_machine()?,
+        true => at("this machine", parse(&ask_agent(&[])?)),
         false => of_cluster(context, args).await?,
     };
     context.screen.print(&view(&findings))?;
@@ -57,12 +65,13 @@ pub(crate) async fn run(context: &Context, args: &Doctor) -> Outcome {
     Ok(if is_unfit { exit::FAILED } else { 0 })
 }
 
-fn of_this_machine() -> Result<Findings, Failure> {
+/// What `berth-agent doctor` prints on this machine.
+fn ask_agent(options: &[&str]) -> Result<Vec<u8>, Failure> {
     let program = find_program(AGENT)?;
-    let said = Command::new(&program).arg("doctor").output();
+    let said = Command::new(&program).arg("doctor").args(options).output();
     let said = said.map_err(|e| Failure::file(&program, e))?;
     match said.status.success() {
-        true => Ok(at("this machine", parse(&said.stdout))),
+        true => Ok(said.stdout),
         false => Err(Failure::local(
             format!(
                 "{} doctor: {}",

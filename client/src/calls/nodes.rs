@@ -45,6 +45,19 @@ impl Client {
         Ok(self.unary(rpc::NODES_FENCE, request).await?.text)
     }
 
+    /// Requests or cancels the reboot of a node.
+    pub async fn reboot(&self, request: v1::RebootRequest) -> Result<String, Error> {
+        Ok(self.unary(rpc::NODES_REBOOT, request).await?.text)
+    }
+
+    /// Forgets a lost node.
+    pub async fn remove_node(&self, name: &str) -> Result<String, Error> {
+        let request = v1::RemoveNodeRequest {
+            name: name.to_owned(),
+        };
+        Ok(self.unary(rpc::NODES_REMOVE, request).await?.text)
+    }
+
     /// Takes a node, or one of its GPUs, out of service.
     pub async fn quarantine(
         &self,

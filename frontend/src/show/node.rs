@@ -183,8 +183,10 @@ pub fn detail(screen: &Screen, node: &NodeView) -> View {
                 bytes(spec.mem_bytes)
             ),
         ),
+        ("resources", counted(node)),
         ("ports", format!("{}-{ports}", spec.port_first)),
         ("agent", spec.agent_version.clone()),
+        ("reboot", node.reboot.clone()),
         ("isolation", node.isolation.to_string()),
         ("accepts", only_for(node)),
         ("supports", abilities(node).join(", ")),
@@ -275,16 +277,34 @@ fn value(node: &NodeView) -> Value {
         "cpus_used": f64::from(node.used_millicpu) / 1000.0,
         "memory_bytes": spec.mem_bytes,
         "memory_used_bytes": node.used_mem_bytes,
+        "counted": spec.counted,
+        "counted_used": node.used_counted,
         "tasks": node.tasks,
         "jobs": node.jobs.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "agent_version": spec.agent_version,
         "users": spec.admission.users,
         "only_pods": spec.admission.only_pods,
         "serves": abilities(node),
+        "reboot": Some(&node.reboot).filter(|stage| !stage.is_empty()),
         "isolation": {
             "kind": node.isolation.word(),
             "enforced": node.isolation.enforced,
             "note": node.isolation.note,
         },
     })
+}
+
+/// Such as `2 fpga (1 free)`.
+fn counted(node: &NodeView) -> String {
+    let line = |(name, all): (&String, &u64)| {
+        let free = all.saturating_sub(node.used_counted.get(name));
+        let [all, free] = [*all, free].map(|amount| berth_types::counted::text(name, amount));
+        format!(
+            "{all} ({} free)",
+            free.trim_end_matches(name.as_str())
+                .trim_end()
+                .trim_end_matches(" of")
+        )
+    };
+    Vec::from_iter(node.spec.counted.as_map().iter().map(line)).join(", ")
 }

@@ -26,6 +26,7 @@ pub fn status(screen: &Screen, s: &StatusView, policy: &PolicyView) -> View {
             format!("{:016x} (format {})", s.cluster_id, s.cluster_version),
         ),
         ("alarm", s.alarm.clone()),
+        ("disk", full_disks(&s.masters)),
         ("term", format!("{}, applied {}", s.term, s.applied)),
         ("policy", planning(s)),
         ("learned", learned(policy)),
@@ -82,6 +83,14 @@ pub fn status(screen: &Screen, s: &StatusView, policy: &PolicyView) -> View {
     }
 }
 
+fn full_disks(masters: &[MasterView]) -> String {
+    let full = masters.iter().find(|master| master.is_disk_full);
+    full.map_or_else(String::new, |master| {
+        let id = master.id;
+        format!("full on master {id}, which writes nothing until space is freed")
+    })
+}
+
 /// How much say the learned policy has; nothing if it is off.
 fn learned(policy: &PolicyView) -> String {
     match policy.stage.mode {
@@ -126,6 +135,7 @@ pub fn masters(screen: &Screen, masters: &[MasterView]) -> View {
                 "reachable": m.reachable,
                 "matched": m.matched,
                 "clock_ahead_ms": m.clock_ahead_ms,
+                "disk_full": m.is_disk_full,
             })
         })
         .collect();

@@ -318,6 +318,7 @@ fn node() -> NodeView {
         used_milligpu: vec![500, 1_000],
         used_millicpu: 100,
         used_mem_bytes: 1 << 30,
+        used_counted: berth_types::Counts::default(),
         tasks: 2,
         jobs: vec![JobId(7)],
         connected: true,
@@ -328,6 +329,7 @@ fn node() -> NodeView {
         },
         health: Vec::new(),
         telemetry: Vec::new(),
+        reboot: String::new(),
     }
 }
 
@@ -437,6 +439,7 @@ ahead:       none (first in the queue)
         matched: 12,
         reachable: true,
         clock_ahead_ms: Some(-12),
+        is_disk_full: false,
     };
     let slow = MasterView {
         id: MasterId(2),

@@ -181,6 +181,24 @@ const CPUS: Key = key(
     "CPUs per worker, with up to three decimals, or as `\"500m\"`",
 );
 const MEMORY: Key = key("memory", Kind::Memory, "no limit", "Host memory per worker");
+const SCRATCH: Key = key(
+    "scratch",
+    Kind::Memory,
+    "none",
+    "[Local scratch space](../operate/nodes.md#scratch-space) per worker; counted, not enforced",
+);
+const BANDWIDTH: Key = key(
+    "bandwidth",
+    Kind::Amount { max: 1_000_000 },
+    "none",
+    "Network bandwidth per worker, in Gbit/s; counted, not enforced",
+);
+const CUSTOM_RESOURCES: Key = key(
+    "custom_resources",
+    Kind::Map,
+    "none",
+    "A table of counts per worker, of [resources that nodes declare](../operate/nodes.md#counted-resources)",
+);
 const COMMAND: Key = key(
     "command",
     Kind::Command,
@@ -256,7 +274,17 @@ const WITHIN_KEY: Key = key(
 );
 
 /// Keys of `[groups.resources]`.
-pub static RESOURCES: &[Key] = &[GPUS, GPU_TYPES, GPU_MEMORY, CPUS, MEMORY, PORTS];
+pub static RESOURCES: &[Key] = &[
+    GPUS,
+    GPU_TYPES,
+    GPU_MEMORY,
+    CPUS,
+    MEMORY,
+    SCRATCH,
+    BANDWIDTH,
+    CUSTOM_RESOURCES,
+    PORTS,
+];
 
 /// Keys of `[[groups]]`.
 pub static GROUP: &[Key] = &[
@@ -312,6 +340,9 @@ pub static SHORT: &[Key] = &[
     GPU_MEMORY,
     CPUS,
     MEMORY,
+    SCRATCH,
+    BANDWIDTH,
+    CUSTOM_RESOURCES,
     PORTS,
     NODE_LABELS,
     NODES,
@@ -375,6 +406,9 @@ pub static JOB: &[Key] = &[
     GPU_MEMORY,
     CPUS,
     MEMORY,
+    SCRATCH,
+    BANDWIDTH,
+    CUSTOM_RESOURCES,
     PORTS,
     NODE_LABELS,
     NODES,

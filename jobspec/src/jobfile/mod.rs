@@ -4,6 +4,7 @@
 //! once, in [`keys`]; [`schema`] publishes them.
 
 mod begin;
+mod counted;
 mod document;
 mod foreign;
 #[cfg(test)]
@@ -346,6 +347,7 @@ fn read_resources(table: &Table<'_>, faults: &mut Vec<Fault>) -> Resources {
         gpu_types: table.texts("gpu_types", faults).unwrap_or_default(),
         gpu_mem_bytes: table.memory_bytes("gpu_memory", faults).unwrap_or(0),
         ports: table.integer("ports", faults).unwrap_or(0),
+        counted: counted::read(table, faults),
     }
 }
 

@@ -409,6 +409,7 @@ fn sample(key: &Key) -> Value {
         Kind::Jobs => json!({ "only": {} }),
         Kind::Sizes => json!([1, 2]),
         Kind::Texts => json!(["text"]),
+        Kind::Map if key.name == "custom_resources" => json!({ "fpga": "2" }),
         Kind::Map => json!({ "A": "/b" }),
         Kind::Table(keys) => sample_table(keys),
         // The keys of roles come last, and need several groups.

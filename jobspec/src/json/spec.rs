@@ -178,6 +178,7 @@ fn group_value(g: &GroupSpec) -> Value {
             "gpu_types": r.gpu_types,
             "gpu_memory_bytes": r.gpu_mem_bytes,
             "ports": r.ports,
+            "counted": r.counted,
         },
         "node_labels": g.node_labels,
         "nodes": g.nodes,

@@ -134,7 +134,7 @@ fn lay_beneath(spec: &mut JobSpec, only: Option<usize>, set: &JobSpec, unset: &J
         beneath!(group, set, unset, default;
             min_workers, max_workers, sizes, gang, node_labels, nodes, exclude_nodes, within,
             resources.milligpu, resources.millicpu, resources.mem_bytes, resources.gpu_types, resources.gpu_mem_bytes, resources.ports,
-            resources.per_node, layout,
+            resources.per_node, resources.counted, layout,
         );
     }
 }

@@ -47,6 +47,10 @@ pub struct AgentConfig {
     pub hooks: Hooks,
     /// Most memory of all standbys together.
     pub standby_bytes: u64,
+    /// The operator has set up a health check.
+    pub has_health_check: bool,
+    /// The shell can carry out [`Effect::Reboot`].
+    pub can_reboot: bool,
 }
 
 impl Default for AgentConfig {
@@ -60,6 +64,8 @@ impl Default for AgentConfig {
             max_tasks: MAX_TASKS,
             hooks: Hooks::default(),
             standby_bytes: 1 << 30,
+            has_health_check: false,
+            can_reboot: false,
         }
     }
 }
@@ -99,6 +105,10 @@ pub struct AgentCore {
     pub(crate) inventory_due: bool,
     /// As last told, see [`Input::WallClock`].
     pub(crate) wall_ahead_ms: i64,
+    /// Since when the machine shuts down.
+    pub(crate) shutdown_ms: Option<u64>,
+    /// A leader has ordered a reboot.
+    pub(crate) is_rebooting: bool,
     /// Time of the last step.
     awake_ms: u64,
     reported_ms: u64,
@@ -135,6 +145,8 @@ impl AgentCore {
             events: Vec::new(),
             inventory_due: false,
             wall_ahead_ms: 0,
+            shutdown_ms: None,
+            is_rebooting: false,
             awake_ms: now_ms,
             reported_ms: now_ms,
             inventory_at_ms: now_ms,
@@ -190,6 +202,10 @@ impl AgentCore {
             Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),
             Input::Room(result) => self.on_fitness(Judge::Room, result),
             Input::Fabric(result) => self.on_fitness(Judge::Fabric, result),
+            Input::PortsDown(ports) => self.change_host(|host| host.ports_down = ports),
+            Input::Shutdown(shuts_down) => self.on_shutdown(now_ms, shuts_down),
+            Input::RebootFailed(why) => self.on_reboot_failed(&why),
+            Input::Driver { check, fault } => self.on_driver(check, fault, effects),
             Input::Gpus { count } => self.on_gpus(count),
             Input::Gpu { gpu, fact } => self.on_gpu(gpu, fact, effects),
             Input::Xid { gpu, xid, at_ms } => self.on_xid(gpu, xid, at_ms),
@@ -276,6 +292,17 @@ impl AgentCore {
         })
     }
 
+    /// The other tasks of a task's attempt, each with whether it still waits to be prepared.
+    pub fn siblings(&self, key: TaskKey) -> impl Iterator<Item = (TaskKey, bool)> {
+        let rank = move |rank| TaskKey {
+            rank: Rank(rank),
+            ..key
+        };
+        let others = self.tasks.range(rank(0)..=rank(u32::MAX));
+        let others = others.filter(move |(other, _)| **other != key);
+        others.map(|(other, task)| (*other, matches!(task.phase, Phase::Waiting(_))))
+    }
+
     fn on_tick(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         let wall_ms = now_ms.saturating_add_signed(self.wall_ahead_ms);
         for (key, task) in &mut self.tasks {
@@ -302,6 +329,7 @@ impl AgentCore {
         }
         self.retry_for_gpus(effects);
         self.tick_health(now_ms, effects);
+        self.tick_shutdown(now_ms, effects);
         self.tick_readiness(now_ms, effects);
         if now_ms >= self.progress_at_ms + self.config.progress_ms {
             self.progress_at_ms = now_ms;

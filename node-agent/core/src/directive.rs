@@ -79,6 +79,7 @@ impl AgentCore {
             self.on_show_stacks(key, effects);
         }
         self.describe(&directive.describe);
+        self.on_reboot_order(directive.reboot, effects);
         // Last, so that it covers tasks that this directive starts.
         if self.tasks.values().any(|t| t.memo.fence && t.may_live()) {
             effects.push(Effect::RenewLease {

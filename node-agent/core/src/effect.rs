@@ -193,6 +193,13 @@ pub enum Effect {
         /// Only grows.
         look: u64,
     },
+    /// Have a new process open the GPUs' driver; answer with [`Input::Driver`](crate::Input::Driver).
+    CheckDriver {
+        /// Only grows.
+        check: u64,
+    },
+    /// Reboot the machine.
+    Reboot,
     /// End a process that holds memory of a GPU although its task is over.
     EndProcess {
         /// The task.

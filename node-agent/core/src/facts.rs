@@ -269,7 +269,7 @@ impl AgentCore {
         effects: &mut Vec<Effect>,
     ) {
         let left = self.leave(key, departure.since_ms, effects);
-        if !(left || departure.by_itself && self.withhold(key)) {
+        if !(left || departure.by_itself && self.withhold(key, departure.since_ms, effects)) {
             self.tell_end(key);
         }
     }

@@ -34,8 +34,8 @@ pub struct GpuFact {
     pub look: u64,
     /// Whether it answers.
     pub condition: GpuCondition,
-    /// MIG has made several of it.
-    pub partitioned: bool,
+    /// Why no new process could use it although it answers.
+    pub refusal: Option<String>,
     /// Memory in use, if the driver says.
     pub used_bytes: Option<u64>,
     /// Processes on it, if the driver lists them.
@@ -94,8 +94,8 @@ pub fn judge(fact: &GpuFact, needed: u64, tenants: &Tenants) -> Availability {
         }
         GpuCondition::Answering => {}
     }
-    if fact.partitioned {
-        return Availability::Broken("is partitioned by MIG".into());
+    if let Some(why) = &fact.refusal {
+        return Availability::Broken(why.clone());
     }
     if fact.look < needed {
         return Availability::NotYet("was not looked at since its last task ended".into());
@@ -198,11 +198,17 @@ pub(crate) struct GpuBook {
     asked_at_ms: u64,
     /// Of the step under way.
     pub(crate) now_ms: u64,
+    /// The newest check of the driver that was asked for, and the newest that was answered.
+    pub(crate) driver_checks: (u64, u64),
+    /// What the driver says to a new process, if it refuses one.
+    pub(crate) driver_fault: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Known {
     fact: GpuFact,
+    /// Its own refusal. That in `fact` may be the driver's.
+    refusal: Option<String>,
     needed: u64,
     /// It answers and no task is there, and yet it is not free, since then.
     occupied_since_ms: Option<u64>,
@@ -250,6 +256,47 @@ impl AgentCore {
         self.gpus
             .known
             .resize_with(usize::from(count), Known::default);
+        self.health.forget_from(count);
+    }
+
+    /// How many places of the offer must keep their index, because tasks have the last of them.
+    pub fn gpus_pinned(&self) -> usize {
+        let held = self.tasks.values().flat_map(|task| &task.memo.gpus);
+        held.max().map_or(0, |gpu| usize::from(*gpu) + 1)
+    }
+
+    /// A new process has tried the driver. Those that run are not affected by an upgrade of its libraries, the agent's probe among them.
+    pub(crate) fn on_driver(
+        &mut self,
+        check: u64,
+        fault: Option<String>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.gpus.driver_checks.1 = self.gpus.driver_checks.1.max(check);
+        let fault = fault.map(|words| format!("cannot be opened by new processes: {words}"));
+        if self.gpus.driver_fault != fault {
+            self.gpus.driver_fault = fault;
+            for gpu in (0u16..).take(self.gpus.known.len()) {
+                self.review_gpu(gpu);
+            }
+            self.retry_for_gpus(effects);
+        }
+        self.tell_withheld();
+    }
+
+    /// Works out whether a GPU can be used, for the leader.
+    fn review_gpu(&mut self, gpu: u16) {
+        let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) else {
+            return;
+        };
+        known.fact.refusal = self.gpus.driver_fault.clone().or(known.refusal.clone());
+        let digest = known.fact.digest.as_deref().cloned();
+        let occupied = self.occupied(gpu);
+        let digest = digest.map(|mut digest| GpuDigest {
+            occupied: occupied.or(digest.occupied.take()),
+            ..digest
+        });
+        self.note_digest(gpu, digest);
     }
 
     /// Something was seen of one.
@@ -258,10 +305,9 @@ impl AgentCore {
         let Some(known) = self.gpus.known.get_mut(usize::from(gpu)) else {
             return;
         };
-        let digest = fact.digest.as_deref().cloned();
+        known.refusal.clone_from(&fact.refusal);
         known.fact = fact;
-        let occupied = self.occupied(gpu);
-        self.note_digest(gpu, digest.map(|digest| GpuDigest { occupied, ..digest }));
+        self.review_gpu(gpu);
         self.tell_withheld();
         self.end_leftovers(gpu, effects);
         self.retry_for_gpus(effects);

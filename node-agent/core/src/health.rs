@@ -4,9 +4,10 @@
 //! the shell runs the operator's command, if there is one.
 //!
 //! The end of a task that failed on a GPU is told only after a look at that GPU, half a second later at most: what its
-//! driver has to say of it comes first, because it decides whether the failure is the job's.
+//! driver has to say of it comes first, because it decides whether the failure is the job's. One that failed soon after its start also
+//! waits until a new process has tried the driver.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use berth_agent_protocol::TaskEvent;
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskKey};
@@ -14,11 +15,16 @@ use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthCheck, TaskKey};
 use crate::core::AgentCore;
 use crate::effect::Effect;
 use crate::gpus::{Availability, GpuFact, PATIENCE_MS, Tenants, judge};
+use crate::task::Phase;
 
 /// Newest XIDs that each inventory repeats.
 const XIDS: usize = 64;
 /// Longest that the end of a task waits for a look.
 const WITHHELD_MS: u64 = 500;
+/// The same for a check of the driver.
+const DRIVER_MS: u64 = 6_000;
+/// A task that fails within so long may have failed to open its GPUs: imports and downloads come first.
+const START_MS: u64 = 600_000;
 
 /// What the leader was told, and what it wants to know.
 #[derive(Clone, Debug, Default)]
@@ -31,8 +37,17 @@ pub(crate) struct HealthBook {
     heard: BTreeMap<u16, u64>,
     /// Tests under way: the look that must have been taken, and since when.
     checks: BTreeMap<HealthCheck, Waiting>,
-    /// Tasks whose end is not told yet, since when.
-    withheld: BTreeMap<TaskKey, u64>,
+    /// Tasks whose end is not told yet: since when, and the check of the driver that it waits for, or 0.
+    withheld: BTreeMap<TaskKey, (u64, u64)>,
+}
+
+impl HealthBook {
+    /// Forgets the GPUs from this index on.
+    pub(crate) fn forget_from(&mut self, first: u16) {
+        self.digests.retain(|gpu, _| *gpu < first);
+        self.heard.retain(|gpu, _| *gpu < first);
+        self.xids.retain(|(gpu, _, _)| *gpu < first);
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -190,38 +205,50 @@ impl AgentCore {
     }
 
     /// True if the end of a task waits for a look at its GPUs; the look has been asked for.
-    pub(crate) fn withhold(&mut self, key: TaskKey) -> bool {
-        let uses = self
-            .tasks
-            .get(&key)
-            .is_some_and(|t| !t.memo.gpus.is_empty());
-        if !uses || !self.reads_gpus() {
+    pub(crate) fn withhold(
+        &mut self,
+        key: TaskKey,
+        since_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let task = self.tasks.get(&key).filter(|t| !t.memo.gpus.is_empty());
+        let Some(task) = task.filter(|_| self.reads_gpus()) else {
             return false;
+        };
+        let mut check = 0;
+        if matches!(&task.phase, Phase::Ended(exit) if exit.code > 0 && exit.at_ms < since_ms + START_MS)
+        {
+            self.gpus.driver_checks.0 += 1;
+            check = self.gpus.driver_checks.0;
+            effects.push(Effect::CheckDriver { check });
         }
-        self.health.withheld.insert(key, self.gpus.now_ms);
+        self.health.withheld.insert(key, (self.gpus.now_ms, check));
         true
     }
 
     /// Tells the ends whose GPUs were looked at.
     pub(crate) fn tell_withheld(&mut self) {
         let now_ms = self.gpus.now_ms;
-        let seen: BTreeSet<TaskKey> =
-            self.health
-                .withheld
-                .iter()
-                .filter(|(key, since_ms)| {
-                    let late = now_ms >= **since_ms + WITHHELD_MS;
-                    late || self.tasks.get(key).is_none_or(|task| {
-                        task.memo.gpus.iter().all(|gpu| self.was_looked_at(*gpu))
-                    })
-                })
-                .map(|(key, _)| *key)
-                .collect();
-        for key in seen {
+        let is_due = |key: &TaskKey, since_ms: u64, check: u64| {
+            let gpus = self.tasks.get(key).map_or(&[][..], |task| &task.memo.gpus);
+            let was_looked_at = gpus.iter().all(|gpu| self.was_looked_at(*gpu));
+            (was_looked_at || now_ms >= since_ms + WITHHELD_MS)
+                && (check <= self.gpus.driver_checks.1 || now_ms >= since_ms + DRIVER_MS)
+        };
+        let due = self.health.withheld.iter();
+        let due = due.filter(|(key, (since_ms, check))| is_due(key, *since_ms, *check));
+        for (key, check) in Vec::from_iter(due.map(|(key, (_, check))| (*key, *check))) {
             self.health.withheld.remove(&key);
-            if let Some(task) = self.tasks.get(&key) {
-                self.events.push(TaskEvent::State(key, task.inventory()));
+            let Some(task) = self.tasks.get_mut(&key) else {
+                continue;
+            };
+            if let (Phase::Ended(exit), Some(why), 1..) =
+                (&mut task.phase, &self.gpus.driver_fault, check)
+            {
+                exit.node_fault = true;
+                exit.reason = format!("its GPU {why}");
             }
+            self.events.push(TaskEvent::State(key, task.inventory()));
         }
     }
 

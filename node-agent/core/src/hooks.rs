@@ -55,6 +55,10 @@ pub(crate) enum Judge {
     HealthCheck,
     /// The driver, of the switches between the GPUs.
     Fabric,
+    /// The program that was to reboot the machine.
+    Reboot,
+    /// The service manager.
+    Shutdown,
 }
 
 /// Where an attempt is.
@@ -317,9 +321,7 @@ impl AgentCore {
     }
 
     pub(crate) fn on_isolation(&mut self, isolation: Isolation) {
-        let before = self.host.clone();
-        let unfit = before.as_ref().and_then(|host| host.unfit.clone());
-        self.say_of_host(HostReport { isolation, unfit });
+        self.change_host(|host| host.isolation = isolation);
     }
 
     pub(crate) fn on_fitness(&mut self, judge: Judge, result: Result<(), String>) {
@@ -327,17 +329,30 @@ impl AgentCore {
             Ok(()) => drop(self.unfit.remove(&judge)),
             Err(why) => drop(self.unfit.insert(judge, why)),
         }
-        let whys: Vec<&str> = self.unfit.values().map(String::as_str).collect();
+        // Masters know a shutdown by its words alone.
+        let whys: Vec<&str> = match self.unfit.get(&Judge::Shutdown) {
+            Some(why) => vec![why],
+            None => self.unfit.values().map(String::as_str).collect(),
+        };
         let unfit = (!whys.is_empty()).then(|| {
             let mut why = whys.join("; ");
             berth_types::host::shorten(&mut why, MAX_HOST_TEXT_BYTES);
             why
         });
-        let before = self.host.clone().unwrap_or_default();
-        self.say_of_host(HostReport { unfit, ..before });
+        let is_shutting_down = self.unfit.contains_key(&Judge::Shutdown);
+        self.change_host(|host| {
+            (host.unfit, host.is_shutting_down) = (unfit, is_shutting_down);
+            host.is_checking &= judge != Judge::HealthCheck;
+        });
     }
 
-    fn say_of_host(&mut self, report: HostReport) {
+    pub(crate) fn change_host(&mut self, change: impl FnOnce(&mut HostReport)) {
+        let mut report = self.host.clone().unwrap_or_else(|| HostReport {
+            is_checking: self.config.has_health_check,
+            can_reboot: self.config.can_reboot,
+            ..HostReport::default()
+        });
+        change(&mut report);
         if self.host.as_ref() != Some(&report) {
             self.host = Some(report.clone());
             self.events.push(TaskEvent::Host(report));

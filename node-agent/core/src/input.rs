@@ -124,6 +124,19 @@ pub enum Input {
     Room(Result<(), String>),
     /// Whether the NVLink fabric between the node's GPUs is up, if they have one.
     Fabric(Result<(), String>),
+    /// InfiniBand ports that were active and are down, for people; empty if none.
+    PortsDown(String),
+    /// Whether the machine is shutting down.
+    Shutdown(bool),
+    /// The program of [`Effect::Reboot`](crate::Effect::Reboot) has failed, for this reason.
+    RebootFailed(String),
+    /// A new process has tried the GPUs' driver.
+    Driver {
+        /// It began after this [`Effect::CheckDriver`](crate::Effect::CheckDriver); 0 if it is not known to.
+        check: u64,
+        /// The driver's words, if it refused.
+        fault: Option<String>,
+    },
     /// The node's GPUs are read from a driver: so many. Until then, and on nodes without, GPUs are as the offer says.
     Gpus {
         /// Length of the node's offer.

@@ -36,6 +36,7 @@ pub mod prepare;
 mod readiness;
 mod regroup;
 pub mod roster;
+mod shutdown;
 mod standby;
 pub mod task;
 pub mod telemetry;

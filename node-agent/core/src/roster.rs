@@ -1,7 +1,7 @@
 //! From what a driver lists to what a node offers.
 //!
 //! Places of tasks are indices in the offer, so an index once given to a GPU stays its own: one that is no longer listed
-//! keeps its place (and is lost), a new one gets a place at the end.
+//! keeps its place (and is lost), a new one gets a place at the end. Only a new partitioning takes places away.
 
 use crate::telemetry::{GpuIdentity, GpuPath};
 use berth_types::{GpuInfo, gpu_model};
@@ -12,8 +12,8 @@ const UNKNOWN: &str = "unknown";
 /// The offer, from the one before and what was found now. `silent` are the driver's numbers of GPUs that it lists and that do
 /// not tell their names. `paths` are absent while they are not known.
 ///
-/// Every listed GPU gets a place, so that people see what is out of service: one that does not tell its name, and one that is
-/// partitioned by MIG. Neither takes tasks ([`judge`](crate::gpus::judge)).
+/// Every listed GPU gets a place, so that people see what is out of service: one that does not tell its name, and one in
+/// MIG mode without instances. Neither takes tasks ([`judge`](crate::gpus::judge)).
 pub fn offer(
     before: &[GpuInfo],
     found: &[GpuIdentity],
@@ -48,7 +48,11 @@ pub fn offer(
         let place = &mut offer[place];
         *place = GpuInfo {
             uuid: gpu.uuid.clone(),
-            model: gpu_model::short(&gpu.name),
+            model: match &gpu.profile {
+                Some(profile) => gpu_model::of_instance(&gpu.name, profile),
+                None if gpu.rocm_index.is_some() => gpu.name.clone(),
+                None => gpu_model::short(&gpu.name),
+            },
             mem_bytes: gpu.mem_bytes.unwrap_or(place.mem_bytes),
             nvlink_group: place.nvlink_group,
             numa: gpu.numa.unwrap_or(0),
@@ -58,6 +62,17 @@ pub fn offer(
         group(&mut offer, found, paths);
     }
     offer
+}
+
+/// True of a device that the operator has done away with by partitioning: an instance that is gone, or a GPU that has instances now.
+pub fn is_repartitioned<'a>(
+    known: &GpuInfo,
+    mut found: impl Iterator<Item = &'a GpuIdentity>,
+) -> bool {
+    match known.uuid.starts_with("MIG-") {
+        true => !found.any(|gpu| gpu.instances.iter().any(|own| own.uuid == known.uuid)),
+        false => found.any(|gpu| gpu.uuid == known.uuid && !gpu.instances.is_empty()),
+    }
 }
 
 fn a_silent_one(place: usize) -> GpuInfo {
@@ -73,7 +88,9 @@ fn a_silent_one(place: usize) -> GpuInfo {
 /// GPUs that NVLink joins get the index of the first of them, directly or over others.
 fn group(offer: &mut [GpuInfo], found: &[GpuIdentity], paths: &[GpuPath]) {
     let place = |index: u16| {
-        let uuid = &found.iter().find(|gpu| gpu.index == index)?.uuid;
+        // MIG instances have no NVLink.
+        let mut whole = found.iter().filter(|gpu| gpu.profile.is_none());
+        let uuid = &whole.find(|gpu| gpu.index == index)?.uuid;
         offer.iter().position(|known| known.uuid == *uuid)
     };
     let pairs: Vec<(usize, usize)> = paths

@@ -49,6 +49,46 @@ pub struct GpuIdentity {
     /// Whether it was partitioned by MIG when it was found.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mig: Option<bool>,
+    /// Its MIG instances, without their readings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub instances: Vec<MigDevice>,
+    /// For a MIG instance: its profile, such as `1g.10gb`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
+    /// Device files that a task needs for it, beside that of `minor`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
+    /// Its memory is the host's, or the host keeps pages there: memory in use does not show that the GPU is.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shares_memory: bool,
+    /// For a GPU of AMD: its number in ROCm, which counts integrated GPUs too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rocm_index: Option<u16>,
+}
+
+impl GpuIdentity {
+    /// What tasks can get of it: its MIG instances, or else the whole GPU.
+    pub fn devices(&self) -> Vec<GpuIdentity> {
+        let instance = |instance: &MigDevice| GpuIdentity {
+            uuid: instance.uuid.clone(),
+            mem_bytes: instance.mem_bytes,
+            profile: Some(instance.profile.clone()),
+            files: instance.files.clone(),
+            instances: Vec::new(),
+            ..self.clone()
+        };
+        match self.instances.as_slice() {
+            [] => vec![self.clone()],
+            instances => instances.iter().map(instance).collect(),
+        }
+    }
+
+    /// All device files that a task needs for it; `None` if the driver has not told them.
+    pub fn device_files(&self) -> Option<Vec<String>> {
+        let own = self.minor.map(|minor| format!("/dev/nvidia{minor}"));
+        let is_known = own.is_some() || self.rocm_index.is_some();
+        is_known.then(|| own.into_iter().chain(self.files.clone()).collect())
+    }
 }
 
 /// How two GPUs of a node reach each other.
@@ -164,6 +204,28 @@ pub struct GpuReading {
     /// Whether the NVLink fabric is set up, if the GPU hangs on one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fabric_up: Option<bool>,
+    /// Its compute mode lets no process use it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_prohibited: bool,
+}
+
+impl GpuReading {
+    /// The reading of one of its MIG instances; `None` if the GPU answers and this reading lacks the instance.
+    pub fn of_instance(&self, uuid: &str) -> Option<GpuReading> {
+        if self.condition != GpuCondition::Answering {
+            return Some(self.clone());
+        }
+        let mut instances = self.mig.as_ref()?.devices.iter();
+        let instance = instances.find(|instance| instance.uuid == uuid)?;
+        Some(GpuReading {
+            memory: instance.memory,
+            processes: instance.processes.clone(),
+            // These are the whole GPU's, and sums would count them for each instance.
+            power_mw: None,
+            energy_mj: None,
+            ..self.clone()
+        })
+    }
 }
 
 /// Device memory.
@@ -315,6 +377,18 @@ pub struct MigDevice {
     /// Slices of compute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compute_slices: Option<u32>,
+    /// Such as `1g.10gb`.
+    #[serde(default)]
+    pub profile: String,
+    /// The capability files of its GPU instance and its compute instance.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
+    /// Its memory, by what it is used for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<GpuMemory>,
+    /// Its processes; absent if the driver does not list them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processes: Option<Vec<GpuProcess>>,
 }
 
 /// An error that the driver announced.

@@ -215,6 +215,10 @@ impl Tree {
             values.push(("memory.max", limits.mem_bytes.to_string()));
             // Half a task is of no use to anybody: all of it or none.
             values.push(("memory.oom.group", "1".into()));
+            // Missing where the kernel does not account for swap.
+            if dir.join("memory.swap.max").exists() {
+                values.push(("memory.swap.max", "0".into()));
+            }
         }
         if enforced("pids") && limits.pids > 0 {
             values.push(("pids.max", limits.pids.to_string()));
@@ -243,6 +247,12 @@ impl Tree {
             value.and_then(|n| n.parse().ok()).unwrap_or(0)
         };
         of("oom_kill")
+    }
+
+    /// True if the kernel says that the task never reached its own limit of memory.
+    pub fn kept_its_limit(&self, key: TaskKey) -> bool {
+        let events = std::fs::read_to_string(self.dir(key).join("memory.events"));
+        events.is_ok_and(|events| events.lines().any(|line| line == "oom 0"))
     }
 
     /// Removes a task's group. False while something in it is still on its way out.

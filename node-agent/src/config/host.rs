@@ -1,6 +1,6 @@
 //! Keys of isolation and hooks.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_config::Section;
@@ -13,6 +13,9 @@ const PIDS: u64 = 32_768;
 /// What the kernel can number at most.
 const MOST_PIDS: u64 = 4_194_304;
 
+/// The host keeps a twentieth of its memory by default, and no more than this.
+const MOST_RESERVE_BYTES: u64 = 4 << 30;
+
 /// How tasks are isolated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsolationKeys {
@@ -22,6 +25,16 @@ pub struct IsolationKeys {
     pub pids: u64,
     /// Hide the device files of other GPUs.
     pub devices: bool,
+    /// Bind tasks to the cores near their GPUs.
+    pub bind_cores: bool,
+    /// Where jobs get their scratch directories.
+    pub scratch: PathBuf,
+    /// Give each job a `/dev/shm` of its own.
+    pub private_shm: bool,
+    /// The same for `/tmp`.
+    pub private_tmp: bool,
+    /// Most memory of all tasks together, so that the host keeps a reserve; `None` for no limit.
+    pub tasks_mem_bytes: Option<u64>,
 }
 
 /// Where control groups may be made.
@@ -78,6 +91,8 @@ pub struct Hooks {
     pub timeout: Duration,
     /// Every so often.
     pub health_check: Option<PathBuf>,
+    /// Reboots the machine.
+    pub reboot: Option<PathBuf>,
     /// Pause between two checks.
     pub health_check_interval: Duration,
     /// Longest time of one.
@@ -85,7 +100,11 @@ pub struct Hooks {
 }
 
 /// `[isolation]`.
-pub(super) fn read_isolation(root: &mut Section<'_>) -> IsolationKeys {
+pub(super) fn read_isolation(
+    root: &mut Section<'_>,
+    data_dir: &Path,
+    mem_bytes: u64,
+) -> IsolationKeys {
     let mut table = root.table("isolation");
     let cgroup = match table.text("cgroup").as_deref() {
         None | Some("auto") => Cgroup::Auto,
@@ -100,10 +119,31 @@ pub(super) fn read_isolation(root: &mut Section<'_>) -> IsolationKeys {
     };
     let pids = table.count("pids", 0..=MOST_PIDS).unwrap_or(PIDS);
     let devices = table.flag("devices").unwrap_or(true);
+    let private_tmp = table.flag("private_tmp").unwrap_or(false);
+    if private_tmp && data_dir.starts_with("/tmp") {
+        let what = "would hide `data_dir` from tasks";
+        table.fault("private_tmp", what, "move `data_dir` out of /tmp");
+    }
+    let reserve = table.bytes_or_count("memory_reserve");
+    let reserve = reserve.unwrap_or((mem_bytes / 20).min(MOST_RESERVE_BYTES));
+    if reserve > mem_bytes / 2 {
+        let what = "more than half of the host's memory";
+        table.fault(
+            "memory_reserve",
+            what,
+            "to offer less to jobs, set `memory`",
+        );
+    }
     IsolationKeys {
         cgroup,
         pids,
         devices,
+        bind_cores: table.flag("bind_cores").unwrap_or(true),
+        scratch: (table.absolute("scratch"))
+            .map_or_else(|| data_dir.join("scratch"), PathBuf::from),
+        private_shm: table.flag("private_shm").unwrap_or(true),
+        private_tmp,
+        tasks_mem_bytes: (reserve > 0).then(|| mem_bytes.saturating_sub(reserve)),
     }
 }
 
@@ -112,7 +152,7 @@ pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
     let mut table = root.table("hooks");
     let mut program = |key| table.absolute(key).map(PathBuf::from);
     let (prolog, epilog) = (program("prolog"), program("epilog"));
-    let health_check = program("health_check");
+    let (health_check, reboot) = (program("health_check"), program("reboot"));
     let mut duration = |key: &'static str, default: u64| {
         let duration = table.duration(key).unwrap_or(Duration::from_secs(default));
         if duration.is_zero() {
@@ -125,6 +165,7 @@ pub(super) fn read_hooks(root: &mut Section<'_>) -> Hooks {
         epilog,
         timeout: duration("timeout", 300),
         health_check,
+        reboot,
         health_check_interval: duration("health_check_interval", 60),
         health_check_timeout: duration("health_check_timeout", 30),
         run_as: RunAs::read(&mut table, "run_as"),

@@ -7,8 +7,8 @@ use std::time::Duration;
 use berth_config::Section;
 use berth_proto::channel;
 
-/// Where metrics are served if a file says nothing: the port of NVIDIA's own exporter.
-const PORT: u16 = 9400;
+/// Where metrics are served if a file says nothing. 9400 is dcgm-exporter's.
+const PORT: u16 = 7602;
 /// More often than this costs more than it tells.
 const LEAST_INTERVAL: Duration = Duration::from_millis(10);
 /// A probe shows that it lives once a second at least, and more often where it reads more often.
@@ -76,7 +76,7 @@ pub(super) fn read_metrics(root: &mut Section<'_>, address: &str, tls: bool) -> 
         }
         Err(_) => {
             let what = format!("`{text}` is no address with a port");
-            Err((what, "such as \"127.0.0.1:9400\", or \"off\"".to_owned()))
+            Err((what, "such as \"127.0.0.1:7602\", or \"off\"".to_owned()))
         }
     };
     root.checked("metrics", parsed)

@@ -73,7 +73,7 @@ fn gpus_of_a_driver_are_read() {
     let file = |more: &str| format!("masters = [\"127.0.0.1:7401\"]\ndata_dir = \"/d\"\n{more}");
     let plain = Config::parse(&file(""), &host()).unwrap();
     assert_eq!(plain.telemetry, None);
-    assert_eq!(plain.metrics, Some("127.0.0.1:9400".parse().unwrap()));
+    assert_eq!(plain.metrics, Some("127.0.0.1:7602".parse().unwrap()));
     let text = file(
         "gpus = \"auto\"\nmetrics = \"off\"\n[telemetry]\ninterval = \"100ms\"\ndeadline = \"1s\"",
     );
@@ -85,12 +85,12 @@ fn gpus_of_a_driver_are_read() {
     for (more, fault) in [
         ("gpus = \"some\"", "gpus: `some` is not possible"),
         (
-            "metrics = \"0.0.0.0:9400\"",
-            "metrics: `0.0.0.0:9400` is not a loopback address",
+            "metrics = \"0.0.0.0:7602\"",
+            "metrics: `0.0.0.0:7602` is not a loopback address",
         ),
         (
-            "metrics = \"9400\"",
-            "metrics: `9400` is no address with a port",
+            "metrics = \"7602\"",
+            "metrics: `7602` is no address with a port",
         ),
         (
             "[telemetry]\ninterval = \"1ms\"",
@@ -274,12 +274,12 @@ fn room_for_tasks_is_wanted_on_the_disks_that_are_named() {
 #[test]
 fn with_certificates_metrics_are_for_other_hosts_too() {
     for (more, served, told) in [
-        ("address = '10.0.0.2'", "0.0.0.0:9400", "10.0.0.2:9400"),
-        ("address = 'fd00::2'", "[::]:9400", "[fd00::2]:9400"),
-        ("", "127.0.0.1:9400", "127.0.0.1:9400"),
+        ("address = '10.0.0.2'", "0.0.0.0:7602", "10.0.0.2:7602"),
+        ("address = 'fd00::2'", "[::]:7602", "[fd00::2]:7602"),
+        ("", "127.0.0.1:7602", "127.0.0.1:7602"),
         (
-            "address = '10.0.0.2'\nmetrics = '127.0.0.1:9400'",
-            "127.0.0.1:9400",
+            "address = '10.0.0.2'\nmetrics = '127.0.0.1:7602'",
+            "127.0.0.1:7602",
             "",
         ),
         (

@@ -21,17 +21,16 @@ use tokio::time::Instant;
 use crate::attach::legacy_input::InputAddress;
 use crate::attach::pipes::Pipes;
 use crate::attach::steps;
-use crate::config::{Config, Health, RunAs, Telemetry};
+use crate::config::{Config, Health, RunAs};
 use crate::daemon::batches::Batches;
 use crate::daemon::event::{Event, EventSender};
 use crate::daemon::event_loop::Clock;
 use crate::daemon::session::Session;
 use crate::entry::Entry;
-use crate::gpu::inventory::Gpus;
-use crate::gpu::watch::{self as probes, News};
-use crate::health::disk_space;
+use crate::gpu::inventory::{Gpu, Gpus};
 use crate::health::hooks;
 use crate::keeper::protocol::Request;
+use crate::launch::cores::Cores;
 use crate::launch::devices;
 use crate::launch::legacy;
 use crate::launch::plan::NodeFacts;
@@ -99,8 +98,12 @@ pub(crate) struct Agent {
     pub(super) standbys: super::standby::Standbys,
     /// Most processes of one task.
     pub(crate) task_pids: u64,
-    hooks: crate::config::Hooks,
-    disk: crate::config::Disk,
+    pub(super) hooks: crate::config::Hooks,
+    pub(super) disk: crate::config::Disk,
+    pub(super) machine: super::host::Machine,
+    cores: Arc<Cores>,
+    /// Most memory of all tasks together.
+    tasks_mem_bytes: Option<u64>,
     pub(crate) base_env: BTreeMap<String, String>,
     pub(crate) node: NodeSpec,
     pub(crate) health: Health,
@@ -140,6 +143,12 @@ impl Agent {
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
+            machine: super::host::Machine::new(&layout),
+            cores: Arc::new(match config.isolation.bind_cores {
+                true => Cores::read(&config.sysfs),
+                false => Cores::default(),
+            }),
+            tasks_mem_bytes: config.isolation.tasks_mem_bytes,
             logs: Logs::new(layout.clone(), writers.clone(), input_address),
             layout,
             clock,
@@ -248,6 +257,9 @@ impl Agent {
                 .task_mounts()
                 .iter()
                 .for_each(|task_mounts| task_mounts.keep_only(&live));
+            if let Some(scratch) = &self.preparer.scratch {
+                scratch.keep_only(&live);
+            }
             let held = |key| tasks.iter().any(|task| task.key == key);
             self.retention = Some(Retention::open(
                 &self.layout,
@@ -278,6 +290,8 @@ impl Agent {
         self.starts_steps = starts_steps;
         let layout = self.layout.clone();
         crate::blocking::spawn(move || steps::sweep(&layout));
+        let (scope, mem_bytes) = (group.clone(), self.tasks_mem_bytes);
+        crate::blocking::spawn(move || crate::keeper::confinement::limit_scope(&scope, mem_bytes));
         tracing::info!(%isolation, "task isolation");
         self.sampler.set_group(&group);
         self.standbys.group.clone_from(&group);
@@ -361,15 +375,6 @@ impl Agent {
         });
     }
 
-    /// Has the node checked from now on, if there is a check.
-    pub(crate) fn check_health(&self) {
-        let mut env = self.base_env.clone();
-        env.insert("BERTH_HOOK".into(), "health_check".into());
-        env.insert("BERTH_NODE_NAME".into(), self.node.name.clone());
-        hooks::check_health(&self.hooks, env, self.out.clone());
-        disk_space::watch(&self.disk, self.layout.root(), self.out.clone());
-    }
-
     pub(crate) fn gpu_uuids(&self) -> Vec<String> {
         match &self.gpus {
             Some(gpus) => gpus.offer.iter().map(|gpu| gpu.uuid.clone()).collect(),
@@ -379,12 +384,9 @@ impl Agent {
 
     pub(super) fn node_facts(&self, job: JobId) -> NodeFacts {
         let gpus = self.gpus.as_ref();
-        let minors = |gpus: &Gpus| {
-            (0..)
-                .zip(&gpus.offer)
-                .map(|(gpu, _)| gpus.minor(gpu))
-                .collect()
-        };
+        let all = || gpus.into_iter().flat_map(|gpus| &gpus.gpus);
+        let files = |gpu: &Gpu| gpu.identity.as_ref()?.device_files();
+        let render_node = |gpu| files(gpu).unwrap_or_default().concat();
         NodeFacts {
             layout: self.layout.clone(),
             program: self.program.clone(),
@@ -392,7 +394,11 @@ impl Agent {
             masters: self.core.masters().addresses.clone(),
             gpu_uuids: self.gpu_uuids(),
             cuda_numbers: gpus.and_then(Gpus::cuda_numbers).unwrap_or_default(),
-            gpu_minors: self.hiding.and(gpus).map(minors),
+            gpu_files: self.hiding.and(gpus).map(|_| all().map(files).collect()),
+            render_nodes: (gpus.filter(|gpus| gpus.is_amd()))
+                .map(|_| all().map(render_node).collect()),
+            gpu_numa: all().map(|gpu| gpu.identity.as_ref()?.numa).collect(),
+            cores: Arc::clone(&self.cores),
             gives_own_dev: self.hiding == Some(devices::Hiding::OwnDev),
             terminal_idle: self.idle,
             standby: self.core.standby(job),
@@ -411,7 +417,20 @@ impl Agent {
             }
             prepared
         });
+        if !self.writers.contains(key) {
+            self.end_scratch(key);
+        }
         self.feed(Input::Prepared { key, result });
+    }
+
+    /// A task is over. Tasks that end together are still live to the core, and no writers any more.
+    fn end_scratch(&self, key: TaskKey) {
+        if let Some(scratch) = &self.preparer.scratch
+            && !(self.core.siblings(key))
+                .any(|(other, waits)| waits || self.writers.contains(other))
+        {
+            scratch.end(key);
+        }
     }
 
     pub(crate) fn on_exited(&mut self, key: TaskKey, mut exit: TaskExit) {
@@ -422,6 +441,7 @@ impl Agent {
         self.starts.remove(&key);
         self.stacks.remove(&key);
         self.umasks.remove(&key.job);
+        self.end_scratch(key);
         // A look costs less than waking a thread.
         if TaskManifest::exists(&self.layout, key) {
             let layout = self.layout.clone();
@@ -474,50 +494,6 @@ impl Agent {
         if let Some(outboxes) = self.tasks.get_mut(&key) {
             // A task that does not read misses it; the signal reaches it anyhow.
             outboxes.retain(|outbox| outbox.try_send(line.clone()).is_ok());
-        }
-    }
-
-    /// Has the GPUs read from now on.
-    pub(crate) fn watch_gpus(&mut self, telemetry: Telemetry, program: PathBuf) {
-        let Some(gpus) = &mut self.gpus else {
-            return;
-        };
-        let settings = probes::Settings {
-            program,
-            library: telemetry.library,
-            tasks_dir: self.layout.tasks(),
-            interval: telemetry.interval,
-            deadline: telemetry.deadline,
-        };
-        let out = self.out.clone();
-        gpus.watched(probes::start(settings, move |news| {
-            out.send(Event::Gpus(news))
-        }));
-        let count = gpus.count();
-        self.feed(count);
-    }
-
-    pub(crate) fn look_at_gpus(&self, look: u64) {
-        if let Some(gpus) = &self.gpus {
-            gpus.look(look);
-        }
-    }
-
-    pub(crate) fn on_gpu_news(&mut self, news: News) {
-        let Some(gpus) = &mut self.gpus else {
-            return;
-        };
-        let outcome = gpus.on_news(news);
-        self.inputs.extend(outcome.inputs);
-        if outcome.offer_changed {
-            self.node.gpus.clone_from(&gpus.offer);
-            tracing::info!(gpus = self.node.gpus.len(), "GPU inventory");
-            // Leaders learn of it from a registration only.
-            if let Some(session) = &self.session {
-                let session = session.id;
-                self.drop_session();
-                self.feed(Input::Disconnected { session });
-            }
         }
     }
 
@@ -598,6 +574,8 @@ fn core_config(config: &Config) -> AgentConfig {
             prolog: config.hooks.prolog.is_some(),
             epilog: config.hooks.epilog.is_some(),
         },
+        has_health_check: config.hooks.health_check.is_some(),
+        can_reboot: hooks::rebooter(&config.hooks).is_some(),
         ..AgentConfig::default()
     }
 }
@@ -610,7 +588,13 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
         services: true,
         scripts: preparer.berth.is_some(),
     };
+    let mut counted = config.node.counted.as_map().clone();
+    if let Some(scratch) = &preparer.scratch {
+        let offered = counted.entry(berth_types::counted::SCRATCH.into());
+        offered.or_insert_with(|| scratch.bytes());
+    }
     NodeSpec {
+        counted: counted.into_iter().collect(),
         gpus: gpus.map_or(&config.node.gpus, |gpus| &gpus.offer).clone(),
         admission: Admission {
             users: preparer.accounts.users().to_vec(),

@@ -54,6 +54,8 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
         Effect::ShowStacks { key, pid } => agent.show_stacks(key, pid),
         Effect::RunHook(run) => agent.run_hook(run),
         Effect::LookAtGpus { look } => agent.look_at_gpus(look),
+        Effect::CheckDriver { check } => agent.check_driver(check),
+        Effect::Reboot => agent.reboot(),
         Effect::EndProcess {
             key,
             pid,

@@ -8,6 +8,7 @@ mod batches;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;
+mod host;
 mod session;
 pub(crate) mod standby;
 mod startup;

@@ -137,6 +137,7 @@ impl Agent {
             reads_launch_groups: true,
             opens_pipes: true,
             reads_origin: true,
+            machine: self.machine.id,
         }));
         if let Some(session) = &mut self.session {
             session.is_registered = true;

@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::EventSender;
 use crate::daemon::event_loop::{Clock, EventLoop};
-use crate::health::host_load;
+use crate::health::{host_load, infiniband};
 use crate::keeper::client::{ClientError, KeeperClient};
 use crate::keeper::confinement::is_service;
 use crate::launch::accounts::Accounts;
@@ -28,6 +28,7 @@ use crate::link::configured;
 use crate::link::dialler::Dialler;
 use crate::metrics;
 use crate::task::mounts::TaskMounts;
+use crate::task::scratch::Scratch;
 use crate::task::{directories, socket};
 
 /// Why the agent cannot run.
@@ -85,7 +86,8 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     let configured = configured::follow(config.file.clone(), config.masters.clone());
     let silence = config.silence;
     let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
-    let tls_dir = config.tls_dir.clone();
+    let (tls_dir, sysfs) = (config.tls_dir.clone(), config.sysfs.clone());
+    infiniband::watch(sysfs.clone(), out.clone()).map_err(io("start a thread"))?;
     let preparer = preparer(&config, layout, accounts, tls.clone(), &program, &out)?;
     let acceptor = preparer.copies.acceptor().clone();
     let mut agent = Agent::new(
@@ -104,7 +106,7 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     let learned = agent.masters();
     let dialler = Dialler::new(configured, learned, tls, silence, keeper.incarnation);
     if let Some(telemetry) = telemetry {
-        agent.watch_gpus(telemetry, program.clone());
+        agent.watch_gpus(telemetry, sysfs);
     }
     let mut event_loop = EventLoop {
         agent,
@@ -170,6 +172,11 @@ fn preparer(
     Ok(Preparer {
         step_images: items.task_mounts.of_steps(),
         fetching: Default::default(),
+        scratch: (accounts
+            .are_separate()
+            .then(|| Scratch::open(config))
+            .transpose())
+        .map_err(io("make the directory `isolation.scratch`"))?,
         cache: NodeCache::new(config, items, Arc::clone(&copies), accounts.are_separate())
             .map_err(of_store())?,
         secrets: TaskMounts::below(

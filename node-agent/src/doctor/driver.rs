@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use berth_agent_core::telemetry::GpuReading;
+use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
 use berth_api::diagnosis::{Diagnosis, GpusSeen, Verdict};
 use berth_types::GpuCondition;
 use berth_types::units::counted;
@@ -25,6 +25,7 @@ pub(super) struct Survey {
     failure: Option<String>,
     /// The first of each GPU.
     readings: Vec<GpuReading>,
+    identities: Vec<GpuIdentity>,
 }
 
 /// Listens to a probe until it has read each GPU once.
@@ -62,6 +63,7 @@ impl Survey {
     fn hear(&mut self, line: Option<Line>) {
         match line {
             Some(Line::Driver(driver)) => self.driver = Some(driver),
+            Some(Line::Gpu(identity)) => self.identities.push(identity),
             Some(Line::Failed { why }) => self.failure = Some(why),
             Some(Line::Reading { reading, .. })
                 if self.readings.iter().all(|r| r.index != reading.index) =>
@@ -70,6 +72,37 @@ impl Survey {
             }
             _ => {}
         }
+    }
+
+    /// What the driver says of each GPU, without anything that names the machine, its users or their programs.
+    pub(super) fn report(mut self) -> serde_json::Value {
+        self.readings.sort_by_key(|reading| reading.index);
+        let gpus = self.readings.into_iter().map(|mut reading| {
+            let identity = self
+                .identities
+                .iter()
+                .find(|own| own.index == reading.index);
+            let identity = identity.cloned().map(|identity| GpuIdentity {
+                uuid: String::new(),
+                instances: Vec::new(),
+                ..identity
+            });
+            reading.at_ms = 0;
+            let instances = reading.mig.iter_mut().flat_map(|mig| &mut mig.devices);
+            for instance in instances {
+                instance.uuid.clear();
+                instance.processes.iter_mut().for_each(Vec::clear);
+            }
+            reading.processes.iter_mut().for_each(Vec::clear);
+            serde_json::json!({ "identity": identity, "reading": reading })
+        });
+        serde_json::json!({
+            "berth_hardware_report": 1,
+            "agent_version": env!("CARGO_PKG_VERSION"),
+            "driver": self.driver,
+            "failure": self.failure,
+            "gpus": Vec::from_iter(gpus),
+        })
     }
 
     fn listed(&self) -> usize {
@@ -121,10 +154,17 @@ impl Survey {
                 "install the Fabric Manager in the driver's version, and `systemctl enable --now nvidia-fabricmanager`",
             ),
         }));
-        let is_divided =
-            |reading: &&GpuReading| reading.mig.as_ref().is_some_and(|mig| mig.enabled);
+        let is_divided = |reading: &&GpuReading| {
+            reading
+                .mig
+                .as_ref()
+                .is_some_and(|mig| mig.enabled && mig.devices.is_empty())
+        };
         all.extend(self.readings.iter().filter(is_divided).map(|reading| {
-            let finding = format!("MIG divides GPU {}, so it takes no tasks", reading.index);
+            let finding = format!(
+                "GPU {} is in MIG mode without instances, so it takes no tasks",
+                reading.index
+            );
             Diagnosis::new(
                 "driver",
                 Verdict::Warning,

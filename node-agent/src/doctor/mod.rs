@@ -40,6 +40,14 @@ pub fn run(only_gpus: bool, offered: Option<usize>) -> io::Result<()> {
         .try_for_each(|one| writeln!(out, "{}", serde_json::to_string(one)?))
 }
 
+/// Prints what the driver says of this machine's GPUs as JSON, which the tests' stand-in for NVML replays.
+///
+/// # Errors
+/// As [`run`].
+pub fn report() -> io::Result<()> {
+    writeln!(io::stdout().lock(), "{:#}", driver::survey()?.report())
+}
+
 /// A finding if it cannot even tell its version.
 fn broken(runtime: &Runtime) -> Option<Diagnosis> {
     let word = if runtime.kind == Kind::Enroot {

@@ -23,6 +23,7 @@ use self::own_dev::OwnDev;
 
 /// What a start fails with at each stage; no exec fails with these.
 const NOT_HIDDEN: Errno = Errno::BADSLT;
+const NOT_MOUNTED: Errno = Errno::BADRQC;
 const NOT_DROPPED: Errno = Errno::NOTUNIQ;
 const NO_WORK_DIR: Errno = Errno::BADR;
 const NO_OUTPUT: Errno = Errno::BADFD;
@@ -44,6 +45,12 @@ pub struct Entry {
     pub work_dir: String,
     /// Files for standard output and standard error, instead of those that it inherits.
     pub output: Option<[String; 2]>,
+    /// Directories that it finds in place of others: source and target.
+    #[serde(default)]
+    pub binds: Vec<[String; 2]>,
+    /// The CPUs that it starts on; any if empty.
+    #[serde(default)]
+    pub cpus: Vec<u16>,
 }
 
 impl Entry {
@@ -90,11 +97,24 @@ impl Entry {
         let own_dev = needs_own_dev
             .then(|| OwnDev::without(&self.hidden))
             .transpose()?;
+        let binds = self.binds.iter().flatten().map(path);
+        let binds: Vec<CString> = binds.collect::<std::result::Result<_, _>>()?;
+        let cpus = cpu_set(&self.cpus);
         let enter = move || {
+            if own_dev.is_some() || !binds.is_empty() {
+                own_dev::unshare_mounts().map_err(|_| NOT_MOUNTED)?;
+            }
             own_dev
                 .iter()
                 .try_for_each(OwnDev::enter)
                 .map_err(|_| NOT_HIDDEN)?;
+            for [source, target] in binds.as_chunks().0 {
+                rustix::mount::mount_bind(&**source, &**target).map_err(|_| NOT_MOUNTED)?;
+            }
+            if let Some(cpus) = &cpus {
+                // A cpuset of the operator's may have none of them, and the task runs all the same.
+                let _ = thread::sched_setaffinity(None, cpus);
+            }
             if let Some(ids) = &ids {
                 bound_time_to_exec();
                 drop_privileges(ids).map_err(|_| NOT_DROPPED)?;
@@ -120,6 +140,7 @@ impl Entry {
                 "the node cannot hide the other GPUs from it".to_owned(),
                 true,
             ),
+            NOT_MOUNTED => ("the node cannot give it its own mounts".to_owned(), true),
             NOT_DROPPED => (
                 "the node cannot start it under its account".to_owned(),
                 true,
@@ -135,6 +156,15 @@ impl Entry {
             _ => return None,
         })
     }
+}
+
+fn cpu_set(cpus: &[u16]) -> Option<thread::CpuSet> {
+    let mut set = thread::CpuSet::new();
+    let known = cpus.iter().map(|cpu| usize::from(*cpu));
+    known
+        .filter(|cpu| *cpu < thread::CpuSet::MAX_CPU)
+        .for_each(|cpu| set.set(cpu));
+    (!cpus.is_empty()).then_some(set)
 }
 
 /// An account as the kernel takes it.

@@ -21,8 +21,19 @@ enum Kind {
     Link(CString),
 }
 
-/// What the node's `/dev` has, but for the hidden files: names and paths, made before the fork.
-pub(super) struct OwnDev(Vec<(CString, CString, Kind)>);
+/// What the node's `/dev` has, but for the hidden files: names and paths, made before the fork. Then the hidden files in its directories.
+pub(super) struct OwnDev(Vec<(CString, CString, Kind)>, Vec<CString>);
+
+/// Gives the process a mount namespace. What the host mounts later, such as a home, still arrives.
+#[allow(unsafe_code)]
+pub(super) fn unshare_mounts() -> Result<()> {
+    // SAFETY: only unsharing the table of open files is unsafe.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+    mount_change(
+        c"/",
+        MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
+    )
+}
 
 impl OwnDev {
     pub(super) fn without(hidden: &[String]) -> io::Result<Self> {
@@ -41,19 +52,13 @@ impl OwnDev {
             };
             kept.push((text(entry.file_name().into())?, text(path)?, kind));
         }
-        Ok(Self(kept))
+        let nested = hidden.iter().filter(|file| file.matches('/').count() > 2);
+        let nested = nested.map(|file| text(file.into()));
+        Ok(Self(kept, nested.collect::<std::result::Result<_, _>>()?))
     }
 
-    /// Runs between fork and exec.
-    #[allow(unsafe_code)]
+    /// Runs between fork and exec, in a mount namespace of its own.
     pub(super) fn enter(&self) -> Result<()> {
-        // SAFETY: only unsharing the table of open files is unsafe.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
-        // What the host mounts later, such as a home, still arrives.
-        mount_change(
-            c"/",
-            MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
-        )?;
         // Bare names go on meaning the node's files.
         chdir(c"/dev")?;
         mount(c"none", c"/dev", c"tmpfs", MountFlags::NOSUID, c"mode=755")?;
@@ -62,6 +67,9 @@ impl OwnDev {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(error) => return Err(error),
             }
+        }
+        for file in &self.1 {
+            mount_bind_recursive(c"/dev/null", &**file)?;
         }
         // Else NVIDIA's libraries have `nvidia-modprobe` make the missing files anew.
         mount_remount(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading};
+use berth_agent_core::telemetry::{GpuIdentity, GpuPath, GpuProcess, GpuReading, GpuXid};
 use berth_agent_core::{GpuFact, GpuProcessFact, Input, roster};
 use berth_types::{Epoch, GpuCondition, GpuDigest, GpuInfo, JobId, Rank, TaskKey};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -81,6 +81,8 @@ pub(crate) struct Gpus {
     group: String,
     looks: Option<Looks>,
     fabric_is_down: bool,
+    /// So many places must keep their index.
+    pinned: usize,
 }
 
 /// What follows from news.
@@ -117,6 +119,7 @@ impl Gpus {
             group: String::new(),
             looks: None,
             fabric_is_down: false,
+            pinned: 0,
         }
     }
 
@@ -164,6 +167,8 @@ impl Gpus {
                 self.let_go(&without, &mut outcome);
             }
             News::Driver(driver) => {
+                let (check, fault) = (0, None);
+                outcome.inputs.push(Input::Driver { check, fault });
                 self.driver = Some(driver);
                 self.make_offer(&mut outcome);
             }
@@ -173,31 +178,14 @@ impl Gpus {
                 self.make_offer(&mut outcome);
             }
             News::Reading { look, reading } => self.on_reading(look, *reading, &mut outcome),
-            News::Xid(xid) => {
-                let place = self.place(xid.index);
-                if let Some(gpu) = place.and_then(|at| self.gpus.get_mut(at)) {
-                    tracing::warn!(gpu = place, xid = xid.xid, "the driver announced an error");
-                    gpu.last_xid = Some(xid.xid);
-                    if gpu.xids.len() < MAX_XIDS || gpu.xids.contains_key(&xid.xid) {
-                        *gpu.xids.entry(xid.xid).or_default() += 1;
-                    }
-                }
-                if let Some(gpu) = place.and_then(|at| u16::try_from(at).ok()) {
-                    let number = u32::try_from(xid.xid).unwrap_or(u32::MAX);
-                    outcome.inputs.push(Input::Xid {
-                        gpu,
-                        xid: number,
-                        at_ms: xid.at_ms,
-                    });
-                }
-            }
+            News::Xid(xid) => self.on_xid(&xid, &mut outcome),
             News::Hanging(calls) => {
                 for call in calls {
                     // Calls that name no GPU keep those from being found that are not yet.
                     let Some(index) = call.index else { continue };
-                    match self.place(index) {
-                        Some(at) => self.unresponsive(at, &call.call, &mut outcome),
-                        None => self.on_silent(index, GpuCondition::Unresponsive),
+                    self.on_silent(index, GpuCondition::Unresponsive);
+                    for at in self.places(index) {
+                        self.unresponsive(at, &call.call, None, &mut outcome);
                     }
                 }
                 self.make_offer(&mut outcome);
@@ -205,11 +193,48 @@ impl Gpus {
             News::Silent { why } => {
                 self.probe_pid = None;
                 for at in 0..self.gpus.len() {
-                    self.unresponsive(at, &why, &mut outcome);
+                    let words = format!("does not answer: {why}");
+                    self.unresponsive(at, &why, Some(words), &mut outcome);
                 }
             }
         }
         outcome
+    }
+
+    /// The driver does not say which MIG instance an error is about, so it counts for all of the GPU.
+    fn on_xid(&mut self, xid: &GpuXid, outcome: &mut Outcome) {
+        for at in self.places(xid.index) {
+            let gpu = &mut self.gpus[at];
+            tracing::warn!(gpu = at, xid = xid.xid, "the driver announced an error");
+            gpu.last_xid = Some(xid.xid);
+            if gpu.xids.len() < MAX_XIDS || gpu.xids.contains_key(&xid.xid) {
+                *gpu.xids.entry(xid.xid).or_default() += 1;
+            }
+            outcome.inputs.push(Input::Xid {
+                gpu: u16::try_from(at).unwrap_or(u16::MAX),
+                xid: u32::try_from(xid.xid).unwrap_or(u32::MAX),
+                at_ms: xid.at_ms,
+            });
+        }
+    }
+
+    /// Tasks hold GPUs up to this index, so places below it stay. Others that a new partitioning has emptied can go now.
+    pub(crate) fn pin(&mut self, pinned: usize) -> Outcome {
+        let mut outcome = Outcome::default();
+        if std::mem::replace(&mut self.pinned, pinned) > pinned
+            && self.repartitioned().next().is_some()
+        {
+            self.make_offer(&mut outcome);
+        }
+        outcome
+    }
+
+    /// Places that can go, because the operator has partitioned their GPUs anew.
+    fn repartitioned(&self) -> impl DoubleEndedIterator<Item = usize> {
+        let is_certain = self.all_heard() && self.silent.is_empty();
+        (self.pinned..self.offer.len()).filter(move |at| {
+            is_certain && roster::is_repartitioned(&self.offer[*at], self.found.values())
+        })
     }
 
     /// A new probe finds everything anew, but for GPUs that are to be reset: it does not touch them, and what is known of them
@@ -221,9 +246,9 @@ impl Gpus {
         self.let_go = self.heard.clone();
         self.paths = None;
         for index in without {
-            if let Some(at) = self.place(*index) {
+            for at in self.places(*index) {
                 let why = "the probe has let go of it, so that it can be reset";
-                self.set(at, GpuCondition::ResetRequired, why, outcome);
+                self.set(at, GpuCondition::ResetRequired, why, None, outcome);
             }
         }
     }
@@ -252,6 +277,15 @@ impl Gpus {
     /// CUDA's numbers of the GPUs in the order of the PCI bus, by place. `None` unless all of them answer: CUDA does not count one
     /// that is broken, and counts the parts of one that MIG divides.
     pub(crate) fn cuda_numbers(&self) -> Option<Vec<String>> {
+        if self.is_amd() {
+            let number = |gpu: &Gpu| Some(gpu.identity.as_ref()?.rocm_index?.to_string());
+            return Some(
+                self.gpus
+                    .iter()
+                    .map(|gpu| number(gpu).unwrap_or_default())
+                    .collect(),
+            );
+        }
         let certain = self.all_heard()
             && self.silent.is_empty()
             && self.let_go.is_empty()
@@ -266,23 +300,28 @@ impl Gpus {
         certain.then(|| numbers.collect()).flatten()
     }
 
-    /// The number of a GPU's device file, once its driver has told it.
-    pub(crate) fn minor(&self, gpu: u16) -> Option<u32> {
-        let uuid = &self.offer.get(usize::from(gpu))?.uuid;
-        self.found.values().find(|found| found.uuid == *uuid)?.minor
+    pub(crate) fn is_amd(&self) -> bool {
+        let mut identities = self.gpus.iter().filter_map(|gpu| gpu.identity.as_ref());
+        identities.any(|identity| identity.rocm_index.is_some())
     }
 
-    fn place(&self, index: u16) -> Option<usize> {
-        let uuid = &self.found.get(&index)?.uuid;
-        self.offer.iter().position(|known| known.uuid == *uuid)
+    /// Where the GPU with this number of the driver is in the offer: once, or once for each MIG instance.
+    fn places(&self, index: u16) -> Vec<usize> {
+        let Some(found) = self.found.get(&index) else {
+            return Vec::new();
+        };
+        let place = |uuid: &String| self.offer.iter().position(|known| known.uuid == *uuid);
+        match found.instances.as_slice() {
+            [] => Vec::from_iter(place(&found.uuid)),
+            instances => instances
+                .iter()
+                .filter_map(|own| place(&own.uuid))
+                .collect(),
+        }
     }
 
     fn on_found(&mut self, identity: GpuIdentity, outcome: &mut Outcome) {
         let index = identity.index;
-        if identity.mig == Some(true) {
-            let uuid = identity.uuid.as_str();
-            tracing::warn!(uuid, "the GPU is partitioned by MIG and takes no tasks");
-        }
         self.found.insert(index, identity);
         self.heard.insert(index);
         self.silent.remove(&index);
@@ -299,8 +338,8 @@ impl Gpus {
 
     /// GPUs that are offered and were not found, once all that are listed are heard of. If each of those was found, the others
     /// are gone. If not, the missing ones are those that do not tell their names; which is which shows only if they are as many.
-    fn miss(&mut self, outcome: &mut Outcome) {
-        let is_found = |info: &GpuInfo| self.found.values().any(|found| found.uuid == info.uuid);
+    fn miss(&mut self, found: &[GpuIdentity], outcome: &mut Outcome) {
+        let is_found = |info: &GpuInfo| found.iter().any(|found| found.uuid == info.uuid);
         let missing = self.offer.iter().enumerate();
         let missing: Vec<usize> = missing
             .filter(|(_, info)| !is_found(info))
@@ -319,13 +358,13 @@ impl Gpus {
                 ),
             };
             if condition == GpuCondition::Unresponsive {
-                self.unresponsive(*at, why, outcome);
+                self.unresponsive(*at, why, None, outcome);
             } else if self
                 .gpus
                 .get(*at)
                 .is_some_and(|gpu| gpu.condition != condition)
             {
-                self.set(*at, condition, why, outcome);
+                self.set(*at, condition, why, None, outcome);
             }
         }
     }
@@ -335,25 +374,32 @@ impl Gpus {
         if !self.all_heard() {
             return;
         }
-        let found: Vec<GpuIdentity> = self.found.values().cloned().collect();
+        let gone = Vec::from_iter(self.repartitioned().rev());
+        for at in &gone {
+            self.offer.remove(*at);
+            self.gpus.remove(*at);
+        }
+        // The core forgets what it knows of the places that have moved.
+        let count = gone.last().and_then(|first| u16::try_from(*first).ok());
+        outcome
+            .inputs
+            .extend(count.map(|count| Input::Gpus { count }));
+        let found = Vec::from_iter(self.found.values().flat_map(GpuIdentity::devices));
         let silent: Vec<u16> = self.silent.keys().copied().collect();
         let offer = roster::offer(&self.offer, &found, &silent, self.paths.as_deref());
-        let changed = offer != self.offer;
-        let longer = offer.len() > self.offer.len();
+        let changed = offer != self.offer || !gone.is_empty();
+        let longer = offer.len() > self.offer.len() || !gone.is_empty();
         self.gpus.resize_with(offer.len(), Gpu::default);
         self.offer = offer;
-        for identity in found {
-            if let Some(gpu) = self
-                .place(identity.index)
-                .and_then(|at| self.gpus.get_mut(at))
-            {
-                gpu.identity = Some(identity);
+        for (gpu, known) in self.gpus.iter_mut().zip(&self.offer) {
+            if let Some(identity) = found.iter().find(|found| found.uuid == known.uuid) {
+                gpu.identity = Some(identity.clone());
             }
         }
         if longer {
             outcome.inputs.push(self.count());
         }
-        self.miss(outcome);
+        self.miss(&found, outcome);
         if !changed {
             return;
         }
@@ -369,8 +415,9 @@ impl Gpus {
         Input::Gpus { count }
     }
 
-    fn on_reading(&mut self, look: u64, mut reading: GpuReading, outcome: &mut Outcome) {
-        let Some(at) = self.place(reading.index) else {
+    fn on_reading(&mut self, look: u64, reading: GpuReading, outcome: &mut Outcome) {
+        let places = self.places(reading.index);
+        let Some(first) = places.first() else {
             let before = self.silent.get(&reading.index).copied();
             if before != Some(reading.condition) {
                 self.on_silent(reading.index, reading.condition);
@@ -378,6 +425,23 @@ impl Gpus {
             }
             return;
         };
+        if self.found[&reading.index].instances.is_empty() {
+            return self.take_reading(*first, look, reading, outcome);
+        }
+        for at in places {
+            if let Some(own) = reading.of_instance(&self.offer[at].uuid) {
+                self.take_reading(at, look, own, outcome);
+            }
+        }
+    }
+
+    fn take_reading(
+        &mut self,
+        at: usize,
+        look: u64,
+        mut reading: GpuReading,
+        outcome: &mut Outcome,
+    ) {
         for process in reading.processes.iter_mut().flatten() {
             // A process can change its environment's words, but not leave the group.
             let confined = process.cgroup.as_deref().filter(|_| !self.group.is_empty());
@@ -386,13 +450,16 @@ impl Gpus {
                 .or_else(|| self.task_of(process.task_dir.as_deref()?));
         }
         let links = self.links_expected(at, &reading);
+        let found = self.found.get(&reading.index);
+        let shares_memory = found.is_some_and(|found| found.shares_memory);
         let fact = GpuFact {
             look,
             condition: reading.condition,
-            partitioned: reading.mig.as_ref().is_some_and(|mig| mig.enabled),
-            used_bytes: reading.memory.map(|memory| memory.used_bytes),
+            refusal: refusal(&reading).map(str::to_owned),
+            used_bytes: (reading.memory.filter(|_| !shares_memory)).map(|memory| memory.used_bytes),
             processes: (reading.processes.as_ref())
-                .map(|processes| processes.iter().map(process_fact).collect()),
+                .map(|processes| processes.iter().map(process_fact).collect())
+                .or_else(|| shares_memory.then(Vec::new)),
             digest: Some(Box::new(GpuDigest {
                 nvlinks: links.map(u64::from),
                 nvlinks_up: links.and(reading.nvlink).map(|links| links.up.into()),
@@ -447,21 +514,28 @@ impl Gpus {
         theirs.chain([most]).max()
     }
 
-    fn unresponsive(&mut self, at: usize, why: &str, outcome: &mut Outcome) {
+    fn unresponsive(&mut self, at: usize, why: &str, words: Option<String>, outcome: &mut Outcome) {
         let fresh = self
             .gpus
             .get(at)
             .is_some_and(|gpu| gpu.condition != GpuCondition::Unresponsive);
         if fresh {
-            self.set(at, GpuCondition::Unresponsive, why, outcome);
+            self.set(at, GpuCondition::Unresponsive, why, words, outcome);
             if let Some(gpu) = self.gpus.get_mut(at) {
                 gpu.hangs += 1;
             }
         }
     }
 
-    /// Without a reading: what was read before says nothing any more, but for why the GPU waits for its reset.
-    fn set(&mut self, at: usize, condition: GpuCondition, why: &str, outcome: &mut Outcome) {
+    /// Without a reading: what was read before says nothing any more, but for why the GPU waits for its reset. `words` go to the leader.
+    fn set(
+        &mut self,
+        at: usize,
+        condition: GpuCondition,
+        why: &str,
+        words: Option<String>,
+        outcome: &mut Outcome,
+    ) {
         self.tell_change(at, condition, why);
         let Some(gpu) = self.gpus.get_mut(at) else {
             return;
@@ -475,6 +549,7 @@ impl Gpus {
             digest: Some(Box::new(GpuDigest {
                 condition,
                 recovery_action: gpu.recovery_action.filter(|_| waits),
+                occupied: words,
                 ..GpuDigest::default()
             })),
             ..GpuFact::default()
@@ -508,6 +583,17 @@ impl Gpus {
             epoch: Epoch(parts.next()??.parse().ok()?),
             rank: Rank(parts.next()??.parse().ok()?),
         })
+    }
+}
+
+/// Why no process could use a GPU, by its settings.
+fn refusal(reading: &GpuReading) -> Option<&'static str> {
+    match &reading.mig {
+        _ if reading.is_prohibited => Some("has the compute mode PROHIBITED"),
+        Some(mig) if mig.enabled && mig.devices.is_empty() => {
+            Some("is in MIG mode without instances")
+        }
+        Some(_) | None => None,
     }
 }
 

@@ -135,7 +135,12 @@ fn a_remembered_gpu_that_hangs_from_the_start_is_unresponsive() {
     }
     let mut after = gpus(&dir);
     for news in [started(), driver(2), found(0, "a")] {
-        assert!(after.on_news(news).inputs.is_empty());
+        let inputs = after.on_news(news).inputs;
+        assert!(
+            !inputs
+                .iter()
+                .any(|input| matches!(input, Input::Gpu { .. }))
+        );
     }
     let outcome = after.on_news(hanging(1));
     let Some(Input::Gpu { gpu: 1, fact }) = outcome.inputs.first() else {

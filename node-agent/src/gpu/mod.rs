@@ -1,4 +1,4 @@
-//! The node's GPUs: a child process reads them through NVIDIA's library, and the agent watches the child.
+//! The node's GPUs: a child process reads them through NVIDIA's library or AMD's files, and the agent watches the child.
 //!
 //! Calls into a driver can hang for ever, so nothing of the agent itself makes any. The child ([`probe`]) has a thread
 //! per GPU and says what it finds in lines of JSON ([`mod@line`]); the agent ([`watch`]) reads them, kills a child that is
@@ -6,6 +6,7 @@
 //!
 //! Start reading at [`mod@line`], then [`probe::run`] and [`watch::start`].
 
+pub(crate) mod fresh;
 pub(crate) mod inventory;
 pub mod line;
 pub mod probe;

@@ -49,6 +49,8 @@ pub struct Settings {
     pub program: PathBuf,
     /// The library; the driver's own if absent.
     pub library: Option<PathBuf>,
+    /// Where sysfs is mounted.
+    pub sysfs: PathBuf,
     /// Where tasks have their directories.
     pub tasks_dir: PathBuf,
     /// Time between two readings.
@@ -109,14 +111,16 @@ impl Looks {
 }
 
 impl Settings {
-    fn command(&self) -> Command {
+    pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
             .arg("nvml-probe")
             .arg("--interval")
             .arg(format!("{}us", self.interval.as_micros()))
             .arg("--tasks-dir")
-            .arg(&self.tasks_dir);
+            .arg(&self.tasks_dir)
+            .arg("--sysfs")
+            .arg(&self.sysfs);
         if let Some(library) = &self.library {
             command.arg("--library").arg(library);
         }
@@ -169,7 +173,7 @@ struct Look {
 }
 
 /// Kills a child and waits a little for it; returns it if it does not go away.
-async fn retired(mut child: Child) -> Option<Child> {
+pub(super) async fn retired(mut child: Child) -> Option<Child> {
     // It may have ended by itself.
     let _ = child.start_kill();
     if timeout(REAP, child.wait()).await.is_ok() {
@@ -386,7 +390,7 @@ async fn ask(stdin: &mut ChildStdin, number: u64) -> std::io::Result<()> {
 }
 
 /// Reads lines until the end, or until one cannot be understood.
-async fn read(stdout: ChildStdout, lines: mpsc::Sender<Result<Line, String>>) {
+pub(super) async fn read(stdout: ChildStdout, lines: mpsc::Sender<Result<Line, String>>) {
     let mut stdout = BufReader::new(stdout);
     let mut text = String::new();
     loop {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::config::Hooks;
 use crate::daemon::event::{Event, EventSender};
 use crate::entry::Entry;
+use crate::keeper::confinement;
 use crate::launch::accounts::login_env;
 
 /// Kept of what a hook prints: its last words.
@@ -41,7 +42,7 @@ pub(crate) fn start(
         let result = match (program, crate::blocking::spawn(entry).await) {
             (Some(program), Ok(Ok(entry))) => {
                 env.extend(login_env(entry.account.as_ref()));
-                run_program(&program, &env, &entry, time_limit).await
+                run_program(&program, &[], &env, &entry, time_limit).await
             }
             (Some(_), Ok(Err(fault))) if fault.node_fault() && run.hook == Hook::Prolog => {
                 let why = fault.to_string();
@@ -73,7 +74,7 @@ pub(crate) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
     tokio::spawn(async move {
         let mut fit = true;
         loop {
-            let result = run_program(&program, &env, &Entry::default(), time_limit).await;
+            let result = run_program(&program, &[], &env, &Entry::default(), time_limit).await;
             match &result {
                 Ok(()) if !fit => tracing::info!("the health check passes again"),
                 Err(why) if fit => {
@@ -88,12 +89,40 @@ pub(crate) fn check_health(settings: &Hooks, env: BTreeMap<String, String>, out:
     });
 }
 
+/// The program that reboots this machine, with its arguments. An agent that somebody runs by hand reboots nothing by default.
+pub(crate) fn rebooter(settings: &Hooks) -> Option<(PathBuf, &'static [&'static str])> {
+    let is_system = confinement::is_service() && rustix::process::geteuid().is_root();
+    match &settings.reboot {
+        Some(program) => Some((program.clone(), &[])),
+        None => is_system.then(|| (confinement::SYSTEMCTL.into(), &["reboot"][..])),
+    }
+}
+
+/// Reboots the machine; only a failure comes back.
+pub(crate) fn reboot(settings: &Hooks, env: BTreeMap<String, String>, out: EventSender) {
+    let (rebooter, time_limit) = (rebooter(settings), settings.timeout);
+    tokio::spawn(async move {
+        tracing::info!("rebooting at the leader's request");
+        let result = match rebooter {
+            Some((program, args)) => {
+                run_program(&program, args, &env, &Entry::default(), time_limit).await
+            }
+            None => Err("`hooks.reboot` is not set".to_owned()),
+        };
+        if let Err(why) = result {
+            tracing::error!(why, "cannot reboot");
+            out.send(Event::Fact(Input::RebootFailed(why)));
+        }
+    });
+}
+
 /// Runs one program to its end.
 ///
 /// # Errors
 /// Why it counts as failed, with its last words.
 async fn run_program(
     program: &Path,
+    args: &[&str],
     env: &BTreeMap<String, String>,
     entry: &Entry,
     time_limit: Duration,
@@ -108,6 +137,7 @@ async fn run_program(
     let words = Receiver::from_owned_fd(reader.into()).map_err(cannot)?;
     let mut command = Command::new(program);
     command
+        .args(args)
         .env_clear()
         .envs(env)
         .stdin(Stdio::null())
@@ -229,7 +259,7 @@ mod tests {
             ("PATH".to_owned(), "/usr/bin:/bin".to_owned()),
             ("BERTH_JOB_ID".to_owned(), "7".to_owned()),
         ]);
-        let result = run_program(&path, &env, &Entry::default(), time_limit).await;
+        let result = run_program(&path, &[], &env, &Entry::default(), time_limit).await;
         result.map_err(|why| why.replace(&path.display().to_string(), "HOOK"))
     }
 
@@ -269,8 +299,14 @@ mod tests {
             ("/does/not/exist", "is not there"),
             ("/etc/passwd", "is not executable"),
         ] {
-            let result =
-                run_program(Path::new(path), &BTreeMap::new(), &Entry::default(), LONG).await;
+            let result = run_program(
+                Path::new(path),
+                &[],
+                &BTreeMap::new(),
+                &Entry::default(),
+                LONG,
+            )
+            .await;
             assert_eq!(result, Err(format!("{path} {why}")));
         }
     }

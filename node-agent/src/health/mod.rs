@@ -4,3 +4,4 @@ pub(crate) mod check;
 pub(crate) mod disk_space;
 pub(crate) mod hooks;
 pub(crate) mod host_load;
+pub(crate) mod infiniband;

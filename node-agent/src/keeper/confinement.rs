@@ -26,6 +26,7 @@ const CLEAR_AGAIN: Duration = Duration::from_millis(200);
 const PAUSE_PER_ATTEMPT: u32 = 20;
 /// Asks systemd for a scope.
 const SYSTEMD_RUN: &str = "/usr/bin/systemd-run";
+pub(crate) const SYSTEMCTL: &str = "/usr/bin/systemctl";
 
 /// Where a keeper may make control groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +86,11 @@ pub(crate) fn in_scope(program: &Path) -> Command {
         .args(["--scope", "--quiet", "--collect", "--property=Delegate=yes"])
         // The manager's default is meant for a single service, not for all tasks of a machine.
         .arg("--property=TasksMax=infinity")
+        // At shutdown, tasks outlast the unit that has them save, and their mounts and the network outlast them.
+        .arg("--property=Before=berth-agent-shutdown.service")
+        .arg(
+            "--property=After=network.target network-online.target remote-fs.target autofs.service",
+        )
         .arg("--description=Tasks of Berth")
         // The scope of an earlier keeper may still be there.
         .arg(format!(
@@ -95,6 +101,32 @@ pub(crate) fn in_scope(program: &Path) -> Command {
         .arg("--")
         .arg(program);
     command
+}
+
+/// Limits the memory of the keeper's scope, which has all tasks, unless it uses more now. Blocks.
+pub(crate) fn limit_scope(group: &str, mem_bytes: Option<u64>) {
+    let scope = group.rsplit('/').next();
+    let Some(scope) = scope.filter(|name| name.starts_with("berth-keeper-")) else {
+        return;
+    };
+    let place = place::Mount::of_host().and_then(|mount| mount.named(group));
+    let used =
+        place.and_then(|place| std::fs::read_to_string(place.dir.join("memory.current")).ok());
+    let Some(used) = used.and_then(|text| text.trim().parse::<u64>().ok()) else {
+        return;
+    };
+    let most = match mem_bytes {
+        Some(most) if used >= most => return,
+        Some(most) => most.to_string(),
+        None => "infinity".to_owned(),
+    };
+    let mut command = Command::new(SYSTEMCTL);
+    command.args(["set-property", "--runtime", scope]);
+    command.env_remove("NOTIFY_SOCKET");
+    let status = command.arg(format!("MemoryMax={most}")).status();
+    if !status.as_ref().is_ok_and(|status| status.success()) {
+        tracing::warn!(?status, "cannot keep a reserve of memory for the host");
+    }
 }
 
 /// Process groups, and why.
@@ -226,9 +258,12 @@ impl Confinement {
             return;
         }
         let most = limits.mem_bytes.div_ceil(1 << 20);
-        let told = format!(
-            "out of memory: it used up its {most} MiB, and the kernel killed {killed} of its processes"
-        );
+        let cause = match most == 0 || tree.kept_its_limit(key) {
+            true => "the node had none left".to_owned(),
+            false => format!("it used up its {most} MiB"),
+        };
+        let told =
+            format!("out of memory: {cause}, and the kernel killed {killed} of its processes");
         exit.reason = match exit.reason.as_str() {
             "" => told,
             how => format!("{told}; {how}"),

@@ -93,7 +93,7 @@ pub(crate) struct Container {
     /// The node has such devices. Manifests of older agents do not say.
     #[serde(default = "has_infiniband")]
     pub(crate) has_infiniband: bool,
-    /// UUIDs of the job's GPUs on the node. Where manifests of older agents do not say, the task's variable has its own.
+    /// The job's GPUs on the node: UUIDs, or AMD's render nodes. Where manifests of older agents do not say, the task's variable has its own.
     #[serde(default)]
     pub(crate) gpus: Vec<String>,
     /// The job's, if it is not the usual one.
@@ -148,7 +148,11 @@ impl Container {
 
     /// True if the host's `/dev` is inside, and not only the job's GPUs.
     pub(crate) fn has_all_devices(&self) -> bool {
-        self.runtime.kind == Kind::Apptainer
+        self.runtime.kind == Kind::Apptainer || self.runtime.kind == Kind::Enroot && self.is_amd()
+    }
+
+    fn is_amd(&self) -> bool {
+        self.gpus.iter().any(|gpu| gpu.starts_with("/dev/dri/"))
     }
 
     /// The host's `/dev` is inside, with InfiniBand.
@@ -168,7 +172,8 @@ impl Container {
             ]
             .map(String::from),
         );
-        args.extend(self.has_gpus.then(|| "--nv".into()));
+        let vendor = if self.is_amd() { "--rocm" } else { "--nv" };
+        args.extend(self.has_gpus.then(|| vendor.into()));
         args.extend((!self.has_fuse && !self.is_directory).then(|| "--unsquash".into()));
         // As root it would ask for all capabilities, of which the agent's unit takes some away.
         args.extend((self.ids.0 == 0).then(|| "--userns".into()));
@@ -204,8 +209,12 @@ impl Container {
             self.gpus(&env)
                 .iter()
                 .flat_map(|gpus| gpus.split(','))
-                .map(|gpu| format!("--device=nvidia.com/gpu={gpu}")),
+                .map(|gpu| match self.is_amd() {
+                    true => format!("--device={gpu}"),
+                    false => format!("--device=nvidia.com/gpu={gpu}"),
+                }),
         );
+        args.extend(self.is_amd().then(|| "--device=/dev/kfd".into()));
         args.extend(
             self.has_infiniband
                 .then(|| format!("--volume={INFINIBAND}:{INFINIBAND}:dev")),
@@ -222,7 +231,8 @@ impl Container {
     }
 
     fn enroot(&self, args: &mut Vec<String>, mut env: Env) -> Env {
-        let gpus = self.gpus(&env).unwrap_or_else(|| "void".to_owned());
+        let gpus = self.gpus(&env).filter(|_| !self.is_amd());
+        let gpus = gpus.unwrap_or_else(|| "void".to_owned());
         env.insert("NVIDIA_VISIBLE_DEVICES".into(), gpus);
         // Without it, an image that is not NVIDIA's gets `nvidia-smi` and no CUDA.
         if self.has_gpus {

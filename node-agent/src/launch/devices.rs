@@ -82,3 +82,16 @@ pub(crate) fn minors() -> Vec<u32> {
     let minor = |file: PathBuf| file.to_str()?.strip_prefix("/dev/nvidia")?.parse().ok();
     entries(Path::new("/dev")).filter_map(minor).collect()
 }
+
+/// The device files of GPUs and MIG instances that exist now. `known` are those that the driver has named.
+pub(crate) fn present(known: &[Option<Vec<String>>], is_amd: bool) -> Vec<String> {
+    let mut files = Vec::from_iter(minors().iter().map(|minor| format!("/dev/nvidia{minor}")));
+    // Integrated GPUs too, which ROCm would count.
+    let render = entries(Path::new("/dev/dri")).map(|file| file.display().to_string());
+    files.extend(render.filter(|file| is_amd && file.contains("/renderD")));
+    let named = known.iter().flatten().flatten();
+    files.extend(named.filter(|file| Path::new(file).exists()).cloned());
+    files.sort_unstable();
+    files.dedup();
+    files
+}

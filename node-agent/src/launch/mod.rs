@@ -10,6 +10,7 @@
 pub(crate) mod accounts;
 mod bash;
 pub(crate) mod container;
+pub(crate) mod cores;
 pub(crate) mod devices;
 mod job_certificate;
 pub(crate) mod legacy;

@@ -2,11 +2,12 @@
 //!
 //! Pure: it reads no file, no clock and no variable. What had to be looked up or made is in its arguments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use berth_agent_core::env::{LocalEnv, open_gpus, task_env};
+use berth_agent_core::env::{LocalEnv, open_gpus, seen_gpus, task_env};
 use berth_agent_core::{PrepareFault, Prepared};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::{run, step};
@@ -15,6 +16,7 @@ use berth_types::{Origin, Rank, Recipients, TaskKey, Terminal};
 use super::accounts::login_env;
 use super::bash::{self, Bash};
 use super::container::{Container, IMAGE_PATH};
+use super::cores::Cores;
 use super::program::{NOT_FOUND, NotRunnable};
 use super::setup::{BERTH_INSIDE, secret_variables};
 use super::{legacy, python, slurm};
@@ -42,8 +44,14 @@ pub(crate) struct NodeFacts {
     pub(crate) gpu_uuids: Vec<String>,
     /// CUDA's numbers by the same index; empty where they are not certain.
     pub(crate) cuda_numbers: Vec<String>,
-    /// If the node hides the GPUs of other tasks: the `N` of `/dev/nvidiaN` by the same index, as far as the driver has told it.
-    pub(crate) gpu_minors: Option<Vec<Option<u32>>>,
+    /// If the node hides the GPUs of other tasks: their device files by the same index, as far as the driver has told them.
+    pub(crate) gpu_files: Option<Vec<Option<Vec<String>>>>,
+    /// If its GPUs are AMD's: their render nodes by the same index.
+    pub(crate) render_nodes: Option<Vec<String>>,
+    /// The NUMA node of each GPU, as far as it is known.
+    pub(crate) gpu_numa: Vec<Option<u16>>,
+    /// Empty if tasks are not bound.
+    pub(crate) cores: Arc<Cores>,
     /// It hides them by a `/dev` without them, for lack of a filter.
     pub(crate) gives_own_dev: bool,
     /// A terminal is closed after so long without use.
@@ -59,8 +67,8 @@ pub(super) struct Found {
     /// With account, output files, task mounts and image.
     pub(super) manifest: TaskManifest,
     pub(super) bash: Bash,
-    /// The `N` of each `/dev/nvidiaN`.
-    pub(super) device_minors: Vec<u32>,
+    /// The device files of GPUs that exist.
+    pub(super) device_files: Vec<String>,
     /// The node's clock, in seconds since 1970.
     pub(super) now_s: u64,
     /// See [`LocalEnv::ids`].
@@ -104,13 +112,17 @@ impl Plan {
         mut found: Found,
     ) -> Result<Self, PrepareFault> {
         let (origin, mut manifest) = (legacy::origin(launch), std::mem::take(&mut found.manifest));
-        if let Some(minors) = &node.gpu_minors {
-            manifest.entry.hidden = hidden_devices(launch, minors, &found.device_minors)?;
+        manifest.entry.cpus =
+            (node.cores).near(&seen_gpus(launch), launch.millicpu, &node.gpu_numa);
+        if let Some(files) = &node.gpu_files {
+            manifest.entry.hidden = hidden_devices(launch, files, &found.device_files)?;
             if node.gives_own_dev {
                 manifest.entry.cover = node.layout.cover().display().to_string();
             }
         }
-        let uuid = |gpu: u16| node.gpu_uuids.get(usize::from(gpu)).cloned();
+        // Container runtimes know NVIDIA's GPUs by UUID, and AMD's by device file.
+        let names = node.render_nodes.as_ref().unwrap_or(&node.gpu_uuids);
+        let uuid = |gpu: u16| names.get(usize::from(gpu)).cloned();
         if launch.batch.is_some() {
             manifest.gpus = launch.gpus.iter().filter_map(|own| uuid(own.gpu)).collect();
         }
@@ -145,7 +157,8 @@ impl Plan {
             stdin,
             needs_manifest: manifest.account().is_some()
                 || manifest.input.is_some()
-                || node.gpu_minors.is_some()
+                || node.gpu_files.is_some()
+                || !manifest.entry.cpus.is_empty()
                 || launch.batch.is_some()
                 || launch.setup.is_some(),
             manifest,
@@ -206,23 +219,28 @@ fn stdin(key: TaskKey, origin: &Origin) -> Result<Stdin, PrepareFault> {
 /// The device files of all GPUs that are not its job's.
 fn hidden_devices(
     launch: &LaunchTask,
-    minors: &[Option<u32>],
-    present: &[u32],
+    files: &[Option<Vec<String>>],
+    present: &[String],
 ) -> Result<Vec<String>, PrepareFault> {
-    let minor = |gpu: u16| *minors.get(usize::from(gpu))?;
-    let own: Option<Vec<u32>> = open_gpus(launch).into_iter().map(minor).collect();
+    let of_gpu = |gpu: u16| files.get(usize::from(gpu))?.as_ref();
+    let own: Option<Vec<&Vec<String>>> = open_gpus(launch).into_iter().map(of_gpu).collect();
     let unknown = "the node cannot start it: the driver has not told the device files of its GPUs";
     let own = own.ok_or_else(|| PrepareFault::of_node(unknown))?;
-    let others = present.iter().filter(|minor| !own.contains(minor));
-    Ok(others.map(|minor| format!("/dev/nvidia{minor}")).collect())
+    let is_other = |file: &&String| !own.iter().any(|files| files.contains(file));
+    Ok(present.iter().filter(is_other).cloned().collect())
 }
 
 /// CUDA's numbers of the node's GPUs for this task. It counts those that it can open, in the order of the PCI bus.
 fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) -> Vec<String> {
     let container = manifest.container.as_ref();
-    if manifest.entry.hidden.is_empty() && container.is_none_or(Container::has_all_devices) {
-        return node.cuda_numbers.clone();
+    match manifest.entry.hidden.is_empty() && container.is_none_or(Container::has_all_devices) {
+        true => node.cuda_numbers.clone(),
+        false => numbers_among_open(launch, node),
     }
+}
+
+/// The numbers of the node's GPUs for a process that finds only those of its job.
+fn numbers_among_open(launch: &LaunchTask, node: &NodeFacts) -> Vec<String> {
     let on_bus = |gpu: u16| node.cuda_numbers.get(usize::from(gpu))?.parse::<u32>().ok();
     let open: Vec<Option<u32>> = open_gpus(launch).into_iter().map(on_bus).collect();
     let number = |gpu| {
@@ -232,6 +250,14 @@ fn cuda_numbers(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) 
             .to_string()
     };
     (0u16..).take(node.cuda_numbers.len()).map(number).collect()
+}
+
+/// The job's GPUs on the node in ROCm's numbers, ascending. Like CUDA, it counts those that it can open.
+fn rocr_devices(launch: &LaunchTask, node: &NodeFacts, manifest: &TaskManifest) -> String {
+    let numbers = cuda_numbers(launch, node, manifest);
+    let number = |gpu: u16| numbers.get(usize::from(gpu))?.parse::<u32>().ok();
+    let own = BTreeSet::from_iter(open_gpus(launch).into_iter().filter_map(number));
+    Vec::from_iter(own.iter().map(u32::to_string)).join(",")
 }
 
 /// The command, behind the supervisor of watched checkpoints if it has one; and then what to say where Python is missing.
@@ -294,7 +320,11 @@ fn environment(
         resume_step: prepared.resume.as_ref().map(|record| record.step),
         task_dir: node.layout.task_dir(launch.key).display().to_string(),
         gpu_uuids: node.gpu_uuids.clone(),
-        gpu_numbers: cuda_numbers(launch, node, manifest),
+        // HIP applies `CUDA_VISIBLE_DEVICES` to the GPUs that `ROCR_VISIBLE_DEVICES` leaves.
+        gpu_numbers: match node.render_nodes {
+            Some(_) => numbers_among_open(launch, node),
+            None => cuda_numbers(launch, node, manifest),
+        },
         work_dir: manifest.entry.work_dir.clone(),
         now_s: found.now_s,
         ids: found.ids,
@@ -303,7 +333,13 @@ fn environment(
     let mut env = task_env(launch, &local);
     env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);
     run::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
-    if node.standby == Some(Ok(())) {
+    if node.render_nodes.is_some() {
+        env.insert(
+            "ROCR_VISIBLE_DEVICES".into(),
+            rocr_devices(launch, node, manifest),
+        );
+    }
+    if node.standby == Some(Ok(())) && manifest.entry.binds.is_empty() {
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
         env.insert(python::STANDBY.into(), socket.display().to_string());
     }

@@ -39,7 +39,10 @@ fn case(changes: &[Change]) -> Case {
             masters: vec!["m1:7600".into()],
             gpu_uuids: vec!["GPU-a".into(), "GPU-b".into()],
             cuda_numbers: vec!["1".into(), "0".into()],
-            gpu_minors: None,
+            gpu_files: None,
+            render_nodes: None,
+            gpu_numa: Vec::new(),
+            cores: Arc::default(),
             gives_own_dev: false,
             terminal_idle: Duration::from_secs(60),
             standby: None,
@@ -99,8 +102,8 @@ fn second_gpu(case: &mut Case) {
 }
 
 fn hiding(case: &mut Case) {
-    case.node.gpu_minors = Some(vec![Some(4), Some(5)]);
-    case.found.device_minors = vec![4, 5, 6];
+    case.node.gpu_files = Some(vec![Some(files(&[4])), Some(files(&[5]))]);
+    case.found.device_files = files(&[4, 5, 6]);
 }
 
 fn submitted(case: &mut Case) {
@@ -267,7 +270,7 @@ fn a_missing_python_is_named_only_where_it_is_looked_for() {
 
 #[test]
 fn what_cannot_be_planned_is_blamed_on_job_or_node() {
-    let no_minor: Change = |case| case.node.gpu_minors = Some(vec![Some(4), None]);
+    let no_minor: Change = |case| case.node.gpu_files = Some(vec![Some(files(&[4])), None]);
     let a_path: Change = |case| origin(case).input = Some("../../etc".into());
     let rows: &[(&[Change], &str, bool)] = &[
         (&[second_gpu, no_minor], "device files of its GPUs", true),
@@ -352,4 +355,8 @@ fn cpus_that_come_with_gpus_are_divided_among_them() {
     };
     let env = plan(&[whole]).unwrap().env;
     assert_eq!([&env["BERTH_CPUS"], &env["OMP_NUM_THREADS"]], ["24", "12"]);
+}
+
+fn files(minors: &[u32]) -> Vec<String> {
+    Vec::from_iter(minors.iter().map(|minor| format!("/dev/nvidia{minor}")))
 }

@@ -30,6 +30,8 @@ use crate::layout::{INPUT_SOCKET, Layout};
 use crate::task::directories;
 use crate::task::manifest::{self, TaskManifest};
 use crate::task::mounts::TaskMounts;
+use crate::task::scratch::Scratch;
+use berth_agent_core::is_standby;
 
 /// Variables that name a virtual environment of Python.
 const ENVIRONMENTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
@@ -52,6 +54,8 @@ pub(crate) struct Preparer {
     pub(crate) berth: Option<PathBuf>,
     /// Where the images of steps are kept for their tasks.
     pub(crate) step_images: TaskMounts,
+    /// If tasks run under their own accounts.
+    pub(crate) scratch: Option<Scratch>,
     pub(crate) fetching: super::step_image::Fetching,
 }
 
@@ -86,9 +90,9 @@ impl Preparer {
         launch: &LaunchTask,
         node: &NodeFacts,
     ) -> Result<(Prepared, Start), PrepareFault> {
-        let mut found = self.make_files(launch)?;
-        if node.gpu_minors.is_some() {
-            found.device_minors = devices::minors();
+        let mut found = self.make_files(launch, node.standby == Some(Ok(())))?;
+        if let Some(known) = &node.gpu_files {
+            found.device_files = devices::present(known, node.render_nodes.is_some());
         }
         if let Some(Err(why)) = &node.standby {
             manifest::tell(
@@ -135,7 +139,7 @@ impl Preparer {
         }
     }
 
-    fn make_files(&self, launch: &LaunchTask) -> Result<Found, PrepareFault> {
+    fn make_files(&self, launch: &LaunchTask, has_standby: bool) -> Result<Found, PrepareFault> {
         let is_first = launch.rank() == 0 && !launch.group.independent;
         if is_first && launch.master_port != 0 {
             test_bind(&launch.master_addr, launch.master_port)?;
@@ -147,6 +151,13 @@ impl Preparer {
         let (account, key) = (account.as_ref(), launch.key);
         let own = self.layout.task_dir(key);
         let mut manifest = self.make_own(launch, account).map_err(of_directory(&own))?;
+        if let Some(scratch) = self.scratch.as_ref().filter(|_| !is_standby(key)) {
+            let failed =
+                |e| PrepareFault::of_node(format!("cannot make its scratch directory: {e}"));
+            scratch
+                .make(launch, has_standby, &mut manifest)
+                .map_err(failed)?;
+        }
         let mut remarks = Vec::new();
         let checkpoint_dir = self
             .layout
@@ -250,7 +261,7 @@ fn found(launch: &LaunchTask, prepared: Prepared, manifest: TaskManifest) -> Fou
             .account()
             .map_or_else(own, |account| (account.uid, account.gid)),
         manifest,
-        device_minors: Vec::new(),
+        device_files: Vec::new(),
         now_s: berth_tls::now_ms() / 1_000,
         etc_hosts: etc_hosts.unwrap_or_default(),
     }

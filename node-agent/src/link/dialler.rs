@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_agent_core::{KnownMasters, Route};
+use berth_agent_protocol::NAME_TAKEN;
 use berth_proto::v1;
 use berth_proto::v1::agents_client::AgentsClient;
 use berth_proto::v1::master_message::Kind;
@@ -17,6 +18,8 @@ use crate::link::complaint::Complaint;
 const OUTBOX: usize = 1_024;
 /// How long dialling may take; another master may answer meanwhile.
 const DIAL: Duration = Duration::from_millis(500);
+/// After a refusal, which after a fast reboot ends by itself.
+const REFUSED_PAUSE: Duration = Duration::from_secs(2);
 /// Shortest and longest pause after a try that led nowhere.
 const PAUSE_MS: (u64, u64) = (50, 200);
 /// Looks for the leader, and talks to it.
@@ -33,6 +36,8 @@ pub(crate) struct Dialler {
 }
 
 enum End {
+    /// Another machine has this node's name.
+    Refused(String),
     /// The master sent us on.
     Redirected(String),
     /// The stream stood and ended.
@@ -81,6 +86,11 @@ impl Dialler {
                     self.complaint.failed(Instant::now(), &address, &why);
                     self.route.failed(&address);
                     false
+                }
+                End::Refused(why) => {
+                    self.complaint.failed(Instant::now(), &address, &why);
+                    sleep(REFUSED_PAUSE).await;
+                    true
                 }
                 End::Lost => {
                     self.route.failed(&address);
@@ -163,6 +173,9 @@ async fn listen(
     loop {
         match timeout(silence, stream.message()).await {
             Ok(Ok(Some(message))) => match message.kind {
+                Some(Kind::Redirect(redirect)) if redirect.reason.starts_with(NAME_TAKEN) => {
+                    return End::Refused(redirect.reason);
+                }
                 Some(Kind::Redirect(redirect)) => {
                     tracing::debug!(reason = redirect.reason, "the master does not lead");
                     return End::Redirected(redirect.leader_address);

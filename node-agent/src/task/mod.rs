@@ -7,6 +7,7 @@ pub(crate) mod mounts;
 pub(crate) mod output;
 pub(crate) mod results;
 pub(crate) mod retention;
+pub(crate) mod scratch;
 pub(crate) mod signals;
 pub(crate) mod socket;
 pub(crate) mod stacks;

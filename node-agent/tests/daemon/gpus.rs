@@ -169,6 +169,7 @@ async fn each_declared_metric_is_served() {
         gpu_instance: 3,
         compute_instance: 3,
         memory_mib: 40_192,
+        profile: None,
     }];
     master
         .launch([on_gpu(key(7, 2, 0), 1, "echo $$; exec sleep 600")])
@@ -185,6 +186,7 @@ async fn each_declared_metric_is_served() {
         memory,
         from: 0.0,
         until: None,
+        ..Process::default()
     }];
     machine.play(&scenario);
     let task = ["gpu=\"1\"", "job=\"7\"", "attempt=\"2\"", "rank=\"0\""];
@@ -302,6 +304,7 @@ async fn a_process_that_outlives_its_task_is_ended_before_its_gpu_is_used_again(
         memory,
         from: 0.0,
         until: None,
+        ..Process::default()
     }];
     scenario.gpu[0].values.insert(
         "mem_used".into(),

@@ -122,11 +122,9 @@ impl Agent {
             .min_by(|a, b| speeds[*a].log.total_cmp(&speeds[*b].log))?;
         let (mut ever, mut now) = (1.0, 1.0);
         for (model, count) in free {
-            let index = self
-                .model_index(&model.name)
-                .filter(|index| {
-                    *index == own || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
-                });
+            let index = self.model_index(&model.name).filter(|index| {
+                *index == own || job.spec.restart.change_gpu_type && speeds[*index].runs > 0.0
+            });
             let Some(index) = index else { continue };
             let speedup = (speeds[index].log - speeds[own].log).exp() / pace;
             ever = speedup.max(ever);

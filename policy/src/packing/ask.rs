@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::Counts;
 use berth_types::{Constraints, GroupSpec, MILLI, Needs};
 
 /// What kind of worker it is: 0 for a part of a GPU, else the number of its GPUs.
@@ -16,6 +17,8 @@ pub struct Ask {
     pub millicpu: u32,
     /// Host memory.
     pub mem_bytes: u64,
+    /// Counted resources.
+    pub counted: Counts,
     /// GPU devices that it touches.
     pub gpus: u32,
     /// What it takes of each of them, in thousandths.
@@ -46,6 +49,7 @@ impl Ask {
             workers: 1,
             millicpu: resources.millicpu,
             mem_bytes: resources.mem_bytes,
+            counted: resources.counted.clone(),
             gpus: resources.devices(),
             share: resources.milligpu.min(MILLI),
             gpu_types: resources.gpu_types.clone(),
@@ -61,7 +65,10 @@ impl Ask {
 
     /// What so many workers like this one ask for together; only for workers with whole GPUs.
     pub fn times(&self, workers: u32) -> Self {
+        let mut counted = Counts::default();
+        counted.add(&self.counted, workers);
         Self {
+            counted,
             workers: self.workers.saturating_mul(workers),
             millicpu: self.millicpu.saturating_mul(workers),
             mem_bytes: self.mem_bytes.saturating_mul(u64::from(workers)),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::{Node, State};
+use berth_types::Counts;
 use berth_types::{MILLI, NodeId};
 
 use super::ask::{Ask, Kind};
@@ -37,6 +38,7 @@ pub struct Seat {
     /// record.
     pub(super) record: Arc<Node>,
     is_open: bool,
+    used_counted: Counts,
 }
 
 impl Seat {
@@ -56,6 +58,7 @@ impl Seat {
             kinds: kinds(node, state),
             record: Arc::clone(node),
             is_open: node.is_schedulable(),
+            used_counted: node.used_counted.clone(),
         }
     }
 
@@ -95,6 +98,10 @@ impl Seat {
         self.is_open
             && self.millicpu >= ask.millicpu
             && self.mem_bytes >= ask.mem_bytes
+            && ask
+                .counted
+                .times_in(&self.record.spec.counted, &self.used_counted)
+                > 0
             && ask.constraints().allow_host(&*self.record.spec)
             && (ask.gpus == 0 || self.gpus_for(ask).count() >= ask.gpus as usize)
     }
@@ -169,6 +176,7 @@ impl Seat {
     pub(super) fn take(&mut self, ask: &Ask, gpus: &[u16]) {
         self.millicpu = self.millicpu.saturating_sub(ask.millicpu);
         self.mem_bytes = self.mem_bytes.saturating_sub(ask.mem_bytes);
+        self.used_counted.add(&ask.counted, 1);
         for &gpu in gpus {
             let free = &mut self.gpus[usize::from(gpu)];
             *free = free.saturating_sub(ask.share);

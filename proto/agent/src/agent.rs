@@ -309,6 +309,9 @@ pub struct Directive {
     /// Why the scripts among `stop` are stopped.
     #[serde(default)]
     pub stop_notes: Vec<berth_types::StopNote>,
+    /// The machine is to reboot if its keeper still has this incarnation. In every directive while that holds; 0 otherwise.
+    #[serde(default)]
+    pub reboot: u64,
 }
 
 /// A fact that an agent reports.
@@ -395,3 +398,6 @@ pub struct AgentReport {
     /// Facts, in order.
     pub events: Vec<TaskEvent>,
 }
+
+/// Begins the reason with which a leader refuses an agent while another machine has its node's name.
+pub const NAME_TAKEN: &str = "the name is taken";

@@ -10,6 +10,6 @@ pub mod step;
 
 pub use agent::{
     AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, MAX_TASKS,
-    MAX_TASKS_BEFORE, Notice, PeersOfGroup, Seats, SignalTime, TaskEvent, Tombstone,
+    MAX_TASKS_BEFORE, NAME_TAKEN, Notice, PeersOfGroup, Seats, SignalTime, TaskEvent, Tombstone,
 };
 pub use standby::{Imports, StandbyOrder};

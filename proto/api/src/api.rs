@@ -267,6 +267,13 @@ pub enum Request {
     ResealScript(berth_types::secret::SealedScript),
     /// What the trainer's replays of the last week gave.
     RecordReplay(berth_types::WeekReplay),
+    /// Reboot or remove a node.
+    ChangeNode {
+        /// Its name.
+        name: String,
+        /// What to do.
+        change: berth_types::NodeChange,
+    },
 }
 
 /// An answer.

@@ -200,6 +200,14 @@ impl<'t> Section<'t> {
         self.table(key).named(read).collect()
     }
 
+    /// A table of whole numbers with names of the writer's choice; empty if there is none.
+    pub fn named_counts(&mut self, key: &'static str) -> BTreeMap<String, u64> {
+        let read = |_: &Self, _: &str, _, value: DeValue<'t>| {
+            whole(&value).ok_or_else(|| (impossible(&value), "a whole number".to_owned()))
+        };
+        self.table(key).named(read).collect()
+    }
+
     /// Tables with names of the writer's choice, below one of this name.
     pub fn named_tables(&mut self, key: &'static str) -> BTreeMap<String, Section<'t>> {
         let read = |all: &Self, name: &str, line, value| match value {

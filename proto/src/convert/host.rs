@@ -50,6 +50,10 @@ impl From<&HostReport> for v1::HostReport {
         Self {
             isolation: Some((&r.isolation).into()),
             unfit: r.unfit.clone(),
+            is_checking: r.is_checking,
+            is_shutting_down: r.is_shutting_down,
+            can_reboot: r.can_reboot,
+            ports_down: r.ports_down.clone(),
         }
     }
 }
@@ -62,6 +66,10 @@ impl TryFrom<v1::HostReport> for HostReport {
         Ok(Self {
             isolation: isolation.unwrap_or_default(),
             unfit: r.unfit.map(|why| short(why, "host.unfit")).transpose()?,
+            is_checking: r.is_checking,
+            is_shutting_down: r.is_shutting_down,
+            can_reboot: r.can_reboot,
+            ports_down: short(r.ports_down, "host.ports_down")?,
         })
     }
 }

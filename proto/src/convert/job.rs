@@ -41,6 +41,7 @@ impl From<&Resources> for v1::Resources {
             ports: r.ports,
             cpus_by_gpus: r.cpus_by_gpus,
             per_node: r.per_node,
+            counted: r.counted.as_map().clone(),
         }
     }
 }
@@ -56,6 +57,7 @@ impl From<v1::Resources> for Resources {
             ports: r.ports,
             cpus_by_gpus: r.cpus_by_gpus,
             per_node: r.per_node,
+            counted: r.counted.into_iter().collect(),
         }
     }
 }

@@ -269,6 +269,32 @@ impl TryFrom<v1::FenceRequest> for Request {
     }
 }
 
+impl TryFrom<v1::RebootRequest> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::RebootRequest) -> Result<Self, DecodeError> {
+        let (at_once, evict) = (r.at_once.max(1), r.evict);
+        Ok(Request::ChangeNode {
+            name: name_from(r.name)?,
+            change: match r.cancel {
+                true => berth_types::NodeChange::CancelReboot,
+                false => berth_types::NodeChange::Reboot { at_once, evict },
+            },
+        })
+    }
+}
+
+impl TryFrom<v1::RemoveNodeRequest> for Request {
+    type Error = DecodeError;
+
+    fn try_from(r: v1::RemoveNodeRequest) -> Result<Self, DecodeError> {
+        Ok(Request::ChangeNode {
+            name: name_from(r.name)?,
+            change: berth_types::NodeChange::Remove,
+        })
+    }
+}
+
 impl TryFrom<v1::StatusRequest> for Request {
     type Error = DecodeError;
 

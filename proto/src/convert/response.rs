@@ -126,6 +126,7 @@ impl From<&MasterView> for v1::Master {
             matched: m.matched,
             reachable: m.reachable,
             clock_ahead_ms: m.clock_ahead_ms,
+            is_disk_full: m.is_disk_full,
         }
     }
 }
@@ -142,6 +143,7 @@ impl TryFrom<v1::Master> for MasterView {
             matched: m.matched,
             reachable: m.reachable,
             clock_ahead_ms: m.clock_ahead_ms,
+            is_disk_full: m.is_disk_full,
         })
     }
 }

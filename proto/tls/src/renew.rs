@@ -121,6 +121,12 @@ pub async fn keep_fresh(dialler: Dialler, masters: impl Fn() -> Vec<String>) {
                 let until_ms = dialler.leaf().map(|leaf| leaf.until_ms);
                 tracing::info!(?until_ms, "there is a new certificate");
             }
+            Err(_) if leaf.until_ms <= now => {
+                tracing::error!(
+                    "the certificate has expired: run `berth join` with a new token, and restart"
+                );
+                sleep(Duration::from_millis(PAUSE_MS)).await;
+            }
             Err(error) => {
                 let left_ms = leaf.until_ms.saturating_sub(now);
                 tracing::warn!(left_ms, %error, "the certificate could not be renewed");

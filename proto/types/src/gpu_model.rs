@@ -29,6 +29,32 @@ pub fn short(name: &str) -> String {
     }
 }
 
+/// Joins a model and a MIG profile.
+const MIG: &str = "-mig-";
+
+/// The model of a MIG instance: `h100-mig-1g.10gb`.
+pub fn of_instance(parent: &str, profile: &str) -> String {
+    format!("{}{MIG}{profile}", short(parent))
+}
+
+/// The GPU and the profile of a MIG instance's model.
+pub fn as_instance(model: &str) -> Option<(&str, &str)> {
+    // Planning asks this of every GPU, and most names are too short for a search.
+    (model.len() > 10).then(|| model.split_once(MIG)).flatten()
+}
+
+/// True if a name means this model of a MIG instance: `1g.10gb`, Kubernetes' `mig-1g.10gb`, or Slurm's `nvidia_h100_80gb_hbm3_1g.10gb`.
+pub fn names_instance(name: &str, model: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    as_instance(model).is_some_and(|(gpu, profile)| {
+        let separators = [' ', '-', '_'];
+        let before = name.strip_suffix(profile);
+        let before = before.filter(|rest| rest.is_empty() || rest.ends_with(separators));
+        let named = before.map(|rest| rest.trim_end_matches(separators).trim_end_matches("mig"));
+        named.is_some_and(|named| named.is_empty() || is_same(named, gpu))
+    })
+}
+
 /// True if both are names of one model: `nvidia_a100-sxm4-40gb` and `a100`, `RTX A6000` and `a6000`.
 pub fn is_same(a: &str, b: &str) -> bool {
     let core = |name: &str| {
@@ -118,6 +144,20 @@ mod tests {
         ] {
             assert!(!is_same(name, other), "{name}");
         }
+    }
+
+    #[test]
+    fn a_mig_instance_is_named_by_its_profile() {
+        let model = of_instance("NVIDIA H100 80GB HBM3", "1g.10gb");
+        assert_eq!(model, "h100-mig-1g.10gb");
+        let slurm = "nvidia_h100_80gb_hbm3_1g.10gb";
+        for name in ["1g.10gb", "MIG-1g.10gb", "h100_1g.10gb", slurm, &model] {
+            assert!(names_instance(name, &model), "{name}");
+        }
+        for name in ["h100", "2g.20gb", "a100_1g.10gb", "11g.10gb", "1c.1g.10gb"] {
+            assert!(!names_instance(name, &model), "{name}");
+        }
+        assert!(!is_same("h100", &model));
     }
 
     #[test]

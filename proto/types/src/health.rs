@@ -132,7 +132,7 @@ pub enum Sign {
     RowsPending,
     /// No rows are left to replace a bad one.
     RowsFailed,
-    /// Fewer PCIe lanes than there are.
+    /// Fewer PCIe lanes than it had.
     PcieWidth,
     /// Many PCIe packets sent again.
     PcieReplays,
@@ -198,6 +198,16 @@ pub enum Evidence {
         /// What, for people.
         text: String,
     },
+    /// A soft sign or a forecast: it makes suspect, and never takes out of service. Since cluster version 17.
+    Warning {
+        /// What was seen, for people.
+        text: String,
+    },
+    /// [`Outage::Unresponsive`], with what the driver said. Since cluster version 17.
+    DriverError {
+        /// The driver's words.
+        text: String,
+    },
 }
 
 impl Evidence {
@@ -210,7 +220,9 @@ impl Evidence {
             | Evidence::Out(_)
             | Evidence::Back
             | Evidence::Checked { .. }
-            | Evidence::Occupied { .. } => false,
+            | Evidence::Occupied { .. }
+            | Evidence::Warning { .. }
+            | Evidence::DriverError { .. } => false,
         }
     }
 }

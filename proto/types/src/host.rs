@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// Longest text that a node says of itself, in bytes.
 pub const MAX_HOST_TEXT_BYTES: usize = 400;
+/// Why a node is unfit while its machine shuts down.
+pub const SHUTTING_DOWN: &str = "the node is shutting down";
 /// Most limits that a node names.
 pub const MAX_ENFORCED: usize = 8;
 
@@ -39,6 +41,18 @@ pub struct HostReport {
     pub isolation: Isolation,
     /// Why it should get no new work, in the words of its health check; absent while that passes.
     pub unfit: Option<String>,
+    /// It has a health check, which has not ended since the agent started.
+    #[serde(default)]
+    pub is_checking: bool,
+    /// The machine shuts down, and its jobs must leave now.
+    #[serde(default)]
+    pub is_shutting_down: bool,
+    /// The agent has a way to reboot the machine.
+    #[serde(default)]
+    pub can_reboot: bool,
+    /// InfiniBand ports that were active and are down, such as `mlx5_0:1, mlx5_3:1`; empty if none.
+    #[serde(default)]
+    pub ports_down: String,
 }
 
 /// A program of the operator that a node runs beside tasks.

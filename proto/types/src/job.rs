@@ -684,6 +684,10 @@ impl GroupSpec {
             let hint = format!("at most {MAX_PORTS}");
             faults.push(Fault::new(format!("{at}.resources.ports"), what, hint));
         }
+        if !self.resources.counted.is_empty() {
+            let field = format!("{at}.resources.custom_resources");
+            self.resources.counted.faults(&field, faults);
+        }
         self.size_faults(at, faults);
         if let Some(layout) = &self.layout {
             layout.faults(&at.to_string(), faults);

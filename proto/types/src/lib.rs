@@ -15,6 +15,7 @@ pub mod attempt;
 pub mod batch;
 pub mod checkpoint;
 pub mod compression;
+pub mod counted;
 pub mod curves;
 pub mod error;
 pub mod event;
@@ -80,6 +81,7 @@ pub use checkpoint::{
     CopyStore,
 };
 pub use compression::Compression;
+pub use counted::Counts;
 pub use error::{ApiError, ErrorKind};
 pub use event::Event;
 pub use fault::Fault;
@@ -98,7 +100,7 @@ pub use job_view::{ArrayView, ExpectedStart, JobBrief, JobFilter, JobView, MAX_P
 pub use launcher::Launcher;
 pub use layout::{Layout, NodeShare};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
-pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeSpec, NodeState, NodeView};
+pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeChange, NodeSpec, NodeState, NodeView};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
 pub use placement::{DegradedHardware, FamilySpeed, PlacementReport, RuntimeError, WeekReplay};

@@ -18,6 +18,9 @@ pub const MAX_MEM_BYTES: u64 = 1 << 60;
 /// Most bytes of names, labels and addresses of one node together.
 pub const MAX_NODE_TEXT_BYTES: usize = 32 * 1024;
 
+/// Begins the reason of a lost node that cannot connect without a new certificate.
+pub const CERTIFICATE_EXPIRED: &str = "its certificate has expired";
+
 /// One GPU of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuInfo {
@@ -64,6 +67,9 @@ pub struct NodeSpec {
     /// Which jobs it takes.
     #[serde(default)]
     pub admission: Admission,
+    /// Scratch space, bandwidth and custom resources.
+    #[serde(default)]
+    pub counted: crate::Counts,
 }
 
 /// A layer of the network. Nodes below one switch of a layer are a domain: what goes between domains shares their
@@ -160,6 +166,7 @@ impl NodeSpec {
             self.text_bytes() as u64,
             MAX_NODE_TEXT_BYTES as u64,
         );
+        self.counted.faults("resources", &mut faults);
         for user in &self.admission.users {
             name_faults("users", user, &mut faults);
         }
@@ -202,6 +209,22 @@ pub struct Drain {
     pub evict: bool,
 }
 
+/// What an operator wants of a node. Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeChange {
+    /// Reboot it once it is idle.
+    Reboot {
+        /// It reboots only while fewer nodes than this do; at least 1.
+        at_once: u32,
+        /// Move its jobs away instead of letting them finish.
+        evict: bool,
+    },
+    /// Forget a requested reboot.
+    CancelReboot,
+    /// Forget a node whose agent is gone.
+    Remove,
+}
+
 /// Where a master listens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterInfo {
@@ -240,4 +263,10 @@ pub struct NodeView {
     pub health: Vec<HealthView>,
     /// Newest readings of its GPUs, as far as the leader has heard any.
     pub telemetry: Vec<GpuDigest>,
+    /// `requested`, `draining` or `rebooting`; empty if no reboot is requested.
+    #[serde(default)]
+    pub reboot: String,
+    /// Counted resources in use.
+    #[serde(default)]
+    pub used_counted: crate::Counts,
 }

@@ -27,6 +27,9 @@ pub struct Resources {
     /// Most workers of the group on one node; any number if 0.
     #[serde(default)]
     pub per_node: u32,
+    /// Scratch space, bandwidth and custom resources per worker.
+    #[serde(default)]
+    pub counted: crate::Counts,
 }
 
 /// Most ports that one worker may ask for.

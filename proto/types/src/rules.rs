@@ -18,7 +18,7 @@ pub const RELEASE_0_3: u32 = 15;
 /// The cluster version that brought the scheduling guarantees, changes that wait for a checkpoint, and one record for all steps.
 pub const GUARANTEES_SINCE: u32 = 16;
 /// The cluster version from which on masters keep a job's request as it was submitted, and resolve its queues when they plan. It also
-/// brought atomic updates, and roles with their own launcher and world.
+/// brought atomic updates, roles with their own launcher and world, warnings about hardware, and the reboot and removal of nodes.
 pub const REQUESTS_SINCE: u32 = 17;
 
 impl JobSpec {
@@ -72,6 +72,9 @@ impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
         if self.has_roles() || self.restart.change_gpu_type {
+            return REQUESTS_SINCE;
+        }
+        if (self.groups.iter()).any(|group| !group.resources.counted.is_empty()) {
             return REQUESTS_SINCE;
         }
         if self.needs_guarantees() {

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use crate::{Admission, GroupSpec, JobSpec, Layer, MILLI, Needs, NodeSpec, Within};
+use crate::counted::NO_COUNTS;
+use crate::{Admission, Counts, GroupSpec, JobSpec, Layer, MILLI, Needs, NodeSpec, Within};
 
 /// What a worker demands of its node, apart from free room.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +45,10 @@ pub trait Offer {
     fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)>;
     /// Thousandths of CPUs of one node.
     fn millicpu(&self) -> Option<u32> {
+        None
+    }
+    /// The counted resources of one node.
+    fn counted(&self) -> Option<&Counts> {
         None
     }
 }
@@ -122,9 +127,12 @@ impl<'a> Constraints<'a> {
     }
 }
 
-/// True if a list of acceptable models names this one, or names none.
+/// True if a list of acceptable models names this one. An empty list takes every whole GPU, and no MIG instance.
 pub fn accepts_model(gpu_types: &[String], model: &str) -> bool {
-    gpu_types.is_empty() || gpu_types.iter().any(|t| t.eq_ignore_ascii_case(model))
+    match gpu_types {
+        [] => crate::gpu_model::as_instance(model).is_none(),
+        named => named.iter().any(|t| t.eq_ignore_ascii_case(model)),
+    }
 }
 
 impl GroupSpec {
@@ -152,7 +160,11 @@ impl GroupSpec {
         let is_bound = self.within.is_some() || self.resources.per_node > 0;
         let by_layout =
             (self.layout.as_ref()).is_some_and(|own| own.whole_nodes || !own.features.is_empty());
-        names || by_layout || !self.node_labels.is_empty() || (is_bound && self.max_workers > 1)
+        names
+            || by_layout
+            || !self.resources.counted.is_empty()
+            || !self.node_labels.is_empty()
+            || (is_bound && self.max_workers > 1)
     }
 
     /// How many of its workers fit on an empty node with so many thousandths of CPUs and bytes of memory; `u64::MAX` if they
@@ -174,6 +186,10 @@ impl GroupSpec {
         by_gpus
             .min(by(millicpu.into(), each.millicpu.into()))
             .min(by(mem_bytes, each.mem_bytes))
+            .min(
+                node.counted()
+                    .map_or(u64::MAX, |own| each.counted.times_in(own, &NO_COUNTS)),
+            )
             .min(NonZeroU32::new(each.per_node).map_or(u64::MAX, |most| most.get().into()))
     }
 }
@@ -229,6 +245,10 @@ impl Offer for NodeSpec {
 
     fn millicpu(&self) -> Option<u32> {
         Some(self.millicpu)
+    }
+
+    fn counted(&self) -> Option<&Counts> {
+        Some(&self.counted)
     }
 }
 

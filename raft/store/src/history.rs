@@ -64,6 +64,13 @@ pub trait HistoryStore: Send + Sync {
     fn note_missing(&self, records: u64) -> Result<(), StoreError>;
     /// The highest number.
     fn last_seq(&self) -> Option<u64>;
+    /// Deletes these records, which must be the oldest and not the newest. Their numbers and all below are never taken again.
+    ///
+    /// # Errors
+    /// [`StoreError::Engine`] when the engine refuses.
+    fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError>;
+    /// The highest number that was purged; 0 if none was.
+    fn purged_through(&self) -> u64;
     /// Removes everything, before the history of a backup is taken over.
     ///
     /// # Errors
@@ -84,6 +91,8 @@ struct Head {
     count: u64,
     #[prost(uint64, optional, tag = "2")]
     last_seq: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    purged_through: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -193,6 +202,7 @@ impl HistoryStore for EngineHistory {
         let mut next = *head;
         let mut changes: Vec<Change> = Vec::with_capacity(2 * records.len() + 1);
         let mut records: Vec<&HistoryRecord> = records.iter().collect();
+        records.retain(|(seq, _, _)| head.purged_through == 0 || *seq > head.purged_through);
         records.sort_by_key(|(seq, _, _)| *seq);
         records.dedup_by_key(|(seq, _, _)| *seq);
         for (seq, job, data) in records {
@@ -318,6 +328,27 @@ impl HistoryStore for EngineHistory {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .last_seq
+    }
+
+    fn purge(&self, oldest: &[HistoryRecord]) -> Result<(), StoreError> {
+        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut next, mut changes) = (*head, Vec::new());
+        for (seq, job, _) in oldest {
+            changes.push((key(SEQ_TAG, *seq), None));
+            if self.seq_of(*job)? == Some(*seq) {
+                changes.push((key(JOB_TAG, *job), None));
+            }
+            next.count = next.count.saturating_sub(1);
+            next.purged_through = next.purged_through.max(*seq);
+        }
+        self.change(changes, next)?;
+        *head = next;
+        Ok(())
+    }
+
+    fn purged_through(&self) -> u64 {
+        let head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        head.purged_through
     }
 
     fn clear(&self) -> Result<(), StoreError> {

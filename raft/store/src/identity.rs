@@ -24,10 +24,22 @@ fn version_of(backend: Backend) -> u32 {
 /// # Errors
 /// What the system says.
 pub fn backend_in(dir: &Path) -> Result<Option<Backend>, StoreError> {
+    field_in(dir, "backend ")
+}
+
+/// Whose store it is; `None` as for [`backend_in`].
+///
+/// # Errors
+/// What the system says.
+pub fn member_in(dir: &Path) -> Result<Option<PeerId>, StoreError> {
+    field_in(dir, "member ")
+}
+
+fn field_in<T: std::str::FromStr>(dir: &Path, prefix: &str) -> Result<Option<T>, StoreError> {
     let marker = file::read_if_exists(&dir.join(FILE))?.unwrap_or_default();
     let text = String::from_utf8_lossy(&marker);
-    let named = text.lines().find_map(|l| l.strip_prefix("backend "));
-    Ok(named.and_then(|name| name.parse().ok()))
+    let value = text.lines().find_map(|l| l.strip_prefix(prefix));
+    Ok(value.and_then(|value| value.parse().ok()))
 }
 
 /// What the marker says.

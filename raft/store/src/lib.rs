@@ -47,7 +47,7 @@ mod store;
 pub use backup::{BackupInfo, backup, read_backup, read_backup_info, restore};
 pub use error::StoreError;
 pub use history::{HistoryRecord, HistoryStore, Verified};
-pub use identity::backend_in;
+pub use identity::{backend_in, member_in};
 pub use open::open;
 pub use options::{Backend, StoreOptions};
 pub use store::LogStore;

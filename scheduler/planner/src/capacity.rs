@@ -19,6 +19,7 @@ pub(crate) mod what_if;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::counted::NO_COUNTS;
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
 use crate::capacity::class::{Class, ClassKey, links};
@@ -270,7 +271,7 @@ impl Capacity {
     /// What a placement claims; `None` on a node that is not in service.
     pub(crate) fn claim<'p>(
         &self,
-        groups: &[GroupSpec],
+        groups: &'p [GroupSpec],
         task: &'p TaskPlacement,
     ) -> Option<Claim<'p>> {
         let seat = self.seat_of(task.node)?;
@@ -282,6 +283,7 @@ impl Capacity {
             gpus: &task.gpus,
             cpu: resources.map_or(0, |r| i64::from(r.millicpu)),
             mem: resources.map_or(0, |r| bytes(r.mem_bytes)),
+            counted: resources.map_or(&NO_COUNTS, |r| &r.counted),
         })
     }
 

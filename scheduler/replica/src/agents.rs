@@ -13,7 +13,8 @@
 //! Each side of a conversation is one file: `session` (who is connected, and registrations), `reports` (what agents say),
 //! `directives` (what they are told), `notices` (evictions that wait for a checkpoint), `intervals` (how often to save),
 //! `copies` (who keeps a copy of that),
-//! `health` (what they say of their GPUs), `silence` (nodes that say nothing), `host` (what nodes say of themselves), `pace`
+//! `health` (what they say of their GPUs), `silence` (nodes that say nothing), `host` (what nodes say of themselves, and
+//! their reboots), `namesakes` (two machines with one name), `pace`
 //! (how their tasks get on), `usage` (what they use), `readiness` (whether replicas serve), `generations` (attempts that regroup),
 //! `standbys` (what nodes make ready), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
 
@@ -24,6 +25,7 @@ mod generations;
 mod health;
 mod host;
 mod intervals;
+mod namesakes;
 mod notices;
 mod orphans;
 mod pace;
@@ -103,6 +105,11 @@ pub(super) struct Agents {
     census: orphans::Census,
     generations: generations::Generations,
     standbys: standbys::Standbys,
+    namesakes: namesakes::Namesakes,
+    /// When each kind of warning about a node was last proposed.
+    warned_ms: BTreeMap<(NodeId, &'static str), u64>,
+    /// When reboots were last looked at.
+    reboots_ms: u64,
 }
 
 impl Agents {
@@ -205,6 +212,10 @@ impl Agents {
     /// Wakes what depends on the records that an entry has changed, and forgets attempts and jobs that are over.
     pub(super) fn on_changes(&mut self, changes: &Changes) {
         for change in &changes.nodes {
+            if change.after.is_none() {
+                self.watches.remove(&change.id);
+                self.telemetry.remove(&change.id);
+            }
             if change.before.as_ref().map(|node| node.state)
                 != change.after.as_ref().map(|node| node.state)
             {

@@ -268,7 +268,7 @@ fn since(request: &Request) -> u32 {
         Request::ChangeJob { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::SetQueue { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::ChangePolicy { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::RecordReplay(_) => berth_types::rules::REQUESTS_SINCE,
+        Request::RecordReplay(_) | Request::ChangeNode { .. } => berth_types::rules::REQUESTS_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)

@@ -106,6 +106,7 @@ fn done_text(request: &Request) -> String {
         Request::FenceNode { name } => {
             format!("node {name} is fenced; its jobs may start elsewhere")
         }
+        Request::ChangeNode { name, change } => super::orders::changed_text(name, *change),
         Request::SetHealth { name, gpu, order } => {
             super::orders::done_text(name, gpu.as_deref(), order)
         }
@@ -198,6 +199,7 @@ impl Leader<'_> {
                 node,
                 by_operator: true,
             }),
+            Request::ChangeNode { name, change } => self.node_order(name, *change),
             Request::SetHealth { name, gpu, order } => {
                 self.health_order(name, gpu.as_deref(), order)
             }

@@ -60,6 +60,8 @@ pub struct ReplicaConfig {
     pub plan_limits: PlanLimits,
     /// Nodes that can come and go.
     pub pools: Vec<PoolConfig>,
+    /// Which soft signs take hardware out of service, and which are ignored.
+    pub health: berth_state::health::Rules,
 }
 
 /// How a new cluster begins.
@@ -103,6 +105,7 @@ impl Default for ReplicaConfig {
                 ..PlanLimits::default()
             },
             pools: Vec::new(),
+            health: Default::default(),
         }
     }
 }

@@ -69,6 +69,8 @@ pub enum Input {
         inventory: AgentReport,
         /// Most tasks that it holds at a time.
         most_tasks: u32,
+        /// Tells this boot of this machine from all others; 0 if unknown.
+        machine: u64,
     },
     /// A connected agent reported.
     AgentReport {

@@ -160,6 +160,7 @@ impl Leader<'_> {
         self.watch_nodes();
         self.end_waits();
         self.watch_health();
+        self.watch_reboots();
         self.watch_pace();
         self.watch_notices();
         self.watch_generations();

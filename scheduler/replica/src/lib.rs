@@ -250,6 +250,7 @@ impl Replica {
                 cluster_id,
                 inventory,
                 most_tasks,
+                machine,
             } => {
                 self.on_agent_connected(
                     session,
@@ -259,6 +260,7 @@ impl Replica {
                         cluster_id,
                         inventory,
                         most_tasks,
+                        machine,
                     },
                     out,
                 );

@@ -1,9 +1,9 @@
-//! Operators' orders about the health of nodes and GPUs.
+//! Operators' orders about nodes and GPUs: health, reboots and removal.
 
-use berth_types::{ApiError, ErrorKind, HealthOrder};
+use berth_types::{ApiError, ErrorKind, HealthOrder, NodeChange};
 
 use super::leader::Leader;
-use berth_state::command::Command;
+use berth_state::command::{Command, NodeOrder};
 
 impl Leader<'_> {
     /// The command for an order; `gpu` is an index, a UUID, or the start of one.
@@ -24,6 +24,27 @@ impl Leader<'_> {
         };
         let order = order.clone();
         Ok(Command::OrderHealth { node, gpu, order })
+    }
+
+    pub(super) fn node_order(&self, name: &str, change: NodeChange) -> Result<Command, ApiError> {
+        let node = self.check_is_staying(name).and(self.node_id(name))?;
+        let host = self.agents.host_of(node);
+        if matches!(change, NodeChange::Reboot { .. }) && !host.is_some_and(|host| host.can_reboot)
+        {
+            let (what, hint) = match host {
+                Some(_) => (
+                    format!("the agent of node {name} has no way to reboot it"),
+                    "run the agent as a systemd service of root, or set `hooks.reboot` in agent.toml",
+                ),
+                None => (
+                    format!("node {name} is not in contact"),
+                    "reboot it by other means, such as its BMC",
+                ),
+            };
+            let kind = ErrorKind::FailedPrecondition;
+            return Err(ApiError::new(kind, "CANNOT_REBOOT", what, hint));
+        }
+        Ok(Command::OrderNode(node, NodeOrder::Change(change)))
     }
 
     fn gpu_index(&self, name: &str, gpu: &str) -> Result<u16, ApiError> {
@@ -67,5 +88,13 @@ pub(super) fn done_text(name: &str, gpu: Option<&str>, order: &HealthOrder) -> S
             format!("{what} takes no new work; what runs there moves away at its next checkpoint")
         }
         HealthOrder::Return => format!("{what} returns to service once it has passed its test"),
+    }
+}
+
+pub(super) fn changed_text(name: &str, change: NodeChange) -> String {
+    match change {
+        NodeChange::Reboot { .. } => format!("node {name} reboots once it is idle"),
+        NodeChange::CancelReboot => format!("node {name} is not to reboot"),
+        NodeChange::Remove => format!("node {name} is removed"),
     }
 }

@@ -224,7 +224,7 @@ impl Pools {
         state: &State,
         now_ms: u64,
     ) -> Vec<Node> {
-        let newest = state.nodes.get_max().map_or(0, |(id, _)| id.0);
+        let newest = state.newest_node();
         let more = pools.iter().flat_map(|pool| {
             let spec = Arc::new(self.node_of(pool).clone());
             let count = self.could_grow(pool, state, now_ms) as usize;

@@ -11,12 +11,56 @@ use berth_types::messages::{Notify, origin_of};
 pub struct Messages {
     /// Each as scheme, host and port, in lower case. A host may begin with `*.`.
     pub hosts: Vec<String>,
-    /// A program that is called as sendmail is.
-    pub mail: Option<PathBuf>,
+    /// The way out for mail.
+    pub mail: Option<Mail>,
+    /// The sender's address.
+    pub mail_from: Option<String>,
     /// Authorities that are trusted beside the system's.
     pub authorities: Option<PathBuf>,
     /// The address of the team's page, for links.
     pub page: Option<String>,
+}
+
+/// The way out for mail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mail {
+    /// A program that is called as sendmail is.
+    Program(PathBuf),
+    /// `host:port` of an SMTP relay.
+    Relay(String),
+}
+
+fn mail(text: &str) -> Result<Mail, (String, String)> {
+    if text.starts_with('/') {
+        return Ok(Mail::Program(text.into()));
+    }
+    let relay = text
+        .strip_prefix("smtp://")
+        .filter(|rest| !rest.contains('@'));
+    let relay = relay.and_then(|rest| {
+        let rest = rest.trim_end_matches('/');
+        let mut addresses = [rest.to_owned(), format!("{rest}:25")].into_iter();
+        addresses.find(|address| berth_proto::channel::is_address(address))
+    });
+    relay.map(Mail::Relay).ok_or_else(|| {
+        let hint =
+            "such as \"smtp://localhost:25\"; for TLS or a login, let a local mail server relay";
+        let what = "is neither an SMTP relay nor an absolute path";
+        (what.to_owned(), hint.to_owned())
+    })
+}
+
+fn sender(text: String) -> Result<String, (String, String)> {
+    let is_plain = text
+        .chars()
+        .all(|c| c.is_ascii_graphic() && !"<>,".contains(c));
+    match is_plain && text.contains('@') {
+        true => Ok(text),
+        false => Err((
+            format!("`{text}` is not a mail address"),
+            "such as \"berth@example.org\"".to_owned(),
+        )),
+    }
 }
 
 fn normal(origin: &str) -> String {
@@ -41,7 +85,9 @@ pub(super) fn read(mut section: Section<'_>) -> Messages {
     });
     Messages {
         hosts: hosts.collect(),
-        mail: section.absolute("mail").map(PathBuf::from),
+        mail: (section.filled("mail")).and_then(|text| section.checked("mail", mail(&text))),
+        mail_from: (section.filled("mail_from"))
+            .and_then(|text| section.checked("mail_from", sender(text))),
         authorities: section.absolute("authorities").map(PathBuf::from),
         page: section.filled("page"),
     }

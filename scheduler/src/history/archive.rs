@@ -36,7 +36,8 @@ impl Archive {
         if !self.index.load(oldest, newest) {
             self.index.put(&self.read(oldest, newest));
         }
-        self.index.set_behind(oldest - 1);
+        let is_done = oldest - 1 <= self.store.purged_through();
+        self.index.set_behind(if is_done { 0 } else { oldest - 1 });
     }
 
     pub(crate) fn look_up(&self, lookup: &HistoryLookup) -> Vec<FinishedJob> {
@@ -83,7 +84,10 @@ impl Archive {
         let mut next = before
             .saturating_sub(1)
             .min(self.store.last_seq().unwrap_or(0));
-        while let candidates @ [.., last] = &self.index.candidates(&wanted, next)[..] {
+        let purged = self.store.purged_through();
+        while next > purged
+            && let candidates @ [.., last] = &self.index.candidates(&wanted, next)[..]
+        {
             for near in candidates.chunk_by(|newer, older| newer - older <= NEAR) {
                 let first = near[near.len() - 1];
                 let rows = self.index.rows(first, near[0]);

@@ -15,6 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use berth_state::FinishedJob;
 use berth_state::query;
 use berth_types::{JobFilter, JobId, JobState};
+use rustix::fs::{FallocateFlags, fallocate};
 use tracing::warn;
 
 /// Bytes of a row.
@@ -186,6 +187,19 @@ impl Index {
                 warn!(%error, "the index of finished jobs cannot be written: filtered listings are slow");
                 return;
             }
+        }
+    }
+
+    /// Forgets the records up to this number, which are deleted.
+    pub(super) fn forget_through(&self, seq: u64) {
+        let mut postings = self.postings();
+        postings.lists.retain(|(_, high), _| *high >= seq >> 16);
+        postings.ended_s.retain(|block, _| *block >= seq / BLOCK);
+        drop(postings);
+        if let (Some(file), Some(end)) = (&self.file, place(seq + 1)) {
+            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            // Where that is not supported, the rows only take space.
+            let _ = fallocate(file, hole, 0, end);
         }
     }
 

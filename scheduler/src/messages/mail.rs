@@ -1,4 +1,4 @@
-//! A message through a program that is called as sendmail is.
+//! A message as mail: to an SMTP relay, or through a program that is called as sendmail is.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -6,7 +6,8 @@ use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::{Failed, Letter, for_now};
+use super::{Failed, Letter, for_now, smtp};
+use crate::config::Mail;
 
 /// `EX_DATAERR`, `EX_NOUSER` and `EX_NOHOST` of sysexits.h.
 const FOR_GOOD: [i32; 3] = [65, 67, 68];
@@ -44,17 +45,46 @@ fn text(letter: &Letter<'_>) -> String {
     )
 }
 
-pub(super) async fn send(program: &Path, letter: &Letter<'_>) -> Result<(), Failed> {
+pub(super) async fn send(
+    way: &Mail,
+    from: Option<&str>,
+    letter: &Letter<'_>,
+) -> Result<(), Failed> {
+    match way {
+        Mail::Program(program) => {
+            let from = from.map_or_else(String::new, |from| format!("From: {from}\n"));
+            through(program, &letter.message.to, &(from + &text(letter))).await
+        }
+        // Unlike sendmail, a relay need not add the headers that are missing.
+        Mail::Relay(address) => {
+            let host = host_name();
+            let from = from.map_or_else(|| format!("berth@{host}"), str::to_owned);
+            let date = jiff::Timestamp::now().strftime("%a, %d %b %Y %T +0000");
+            let text = format!("From: {from}\nDate: {date}\n{}", text(letter));
+            smtp::send(address, &host, (&from, &letter.message.to), &text).await
+        }
+    }
+}
+
+/// The unit hides `/proc/sys`.
+fn host_name() -> String {
+    let name = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
+    let name = name
+        .lines()
+        .map(str::trim)
+        .find(|line| line.starts_with(char::is_alphanumeric));
+    name.unwrap_or("localhost").to_owned()
+}
+
+async fn through(program: &Path, to: &str, text: &str) -> Result<(), Failed> {
     let failed = |error| for_now(format!("{}: {error}", program.display()));
     let mut command = Command::new(program);
-    command
-        .args(["-i", "--", &letter.message.to])
-        .kill_on_drop(true);
+    command.args(["-i", "--", to]).kill_on_drop(true);
     (command.stdin(Stdio::piped()).stdout(Stdio::null())).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut input) = child.stdin.take() {
         // If it does not read, its exit code tells why.
-        let _ = input.write_all(text(letter).as_bytes()).await;
+        let _ = input.write_all(text.as_bytes()).await;
     }
     let ended = child.wait_with_output().await.map_err(failed)?;
     let why = format!(
@@ -65,7 +95,9 @@ pub(super) async fn send(program: &Path, letter: &Letter<'_>) -> Result<(), Fail
     match ended.status.code() {
         Some(0) => Ok(()),
         Some(code) if FOR_GOOD.contains(&code) => Err(Failed::ForGood(why)),
-        _ => Err(for_now(why)),
+        _ => Err(for_now(format!(
+            "{why}; under the packaged unit, set `messages.mail` to \"smtp://localhost\""
+        ))),
     }
 }
 

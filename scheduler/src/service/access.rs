@@ -79,6 +79,8 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Nodes/Fence", ADMIN),
     ("/berth.v1.Nodes/Quarantine", ADMIN),
     ("/berth.v1.Nodes/Return", ADMIN),
+    ("/berth.v1.Nodes/Reboot", ADMIN),
+    ("/berth.v1.Nodes/Remove", ADMIN),
     ("/berth.v1.Queues/List", VIEWER),
     ("/berth.v1.Queues/Set", ADMIN),
     ("/berth.v1.Queues/Delete", ADMIN),

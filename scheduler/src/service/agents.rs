@@ -59,16 +59,14 @@ impl v1::agents_server::Agents for Agents {
         speaks_for(caller.as_deref(), &node).map_err(|e| to_status(&e))?;
         let session = self.0.sessions.next_id();
         let (sender, outgoing) = outbox();
-        self.0
-            .sessions
-            .add(&node, session, sender.downgrade(), opens_pipes);
+        // Logs and terminals go to an agent only once the leader has taken it, which its first directive shows.
+        let mut unlisted = Some((node.clone(), sender.downgrade()));
         let connected = Message::AgentConnected {
             session,
             outbox: sender,
             hello: Box::new(hello),
         };
         if !self.0.inbox.send(connected).await {
-            self.0.sessions.remove(&node, session);
             return Err(Status::unavailable("this master is stopping"));
         }
         info!(node, session, "an agent connected");
@@ -83,6 +81,9 @@ impl v1::agents_server::Agents for Agents {
         let shared = self.0.clone();
         let outgoing = ReceiverStream::new(outgoing).flat_map(move |mut message| {
             if let ToAgent::Directive(directive) = &mut message {
+                if let Some((node, outbox)) = unlisted.take() {
+                    shared.sessions.add(&node, session, outbox, opens_pipes);
+                }
                 super::secrets::open_for_tasks(&shared, directive);
                 super::job_certificates::give(&shared, directive);
                 if !reads_origin {
@@ -115,6 +116,7 @@ fn hello(register: v1::Register) -> Result<Hello, DecodeError> {
         spec: Arc::new(spec),
         incarnation: register.incarnation,
         cluster_id: register.cluster_id,
+        machine: register.machine,
         most_tasks: match register.most_tasks {
             0 => MAX_TASKS_BEFORE,
             most => most,

@@ -136,13 +136,30 @@ fn send(mut file: File, index: u64, sender: &mpsc::Sender<Result<v1::SnapshotChu
 }
 
 /// The history as it was when the state was copied: a restored cluster gives the following numbers anew.
-struct UpTo {
+pub(crate) struct UpTo {
     inner: Arc<dyn HistoryStore>,
     last: u64,
     count: u64,
+    /// Records after the last one of `inner`, ascending.
+    unwritten: Vec<HistoryRecord>,
 }
 
 impl UpTo {
+    /// All of a store that nobody writes to, and those of these records that come after it.
+    pub(crate) fn followed_by(
+        inner: Arc<dyn HistoryStore>,
+        mut unwritten: Vec<HistoryRecord>,
+    ) -> Self {
+        let stored = inner.last_seq().unwrap_or(0);
+        unwritten.retain(|(seq, _, _)| *seq > stored);
+        Self {
+            last: unwritten.last().map_or(stored, |(seq, _, _)| *seq),
+            count: inner.count() + unwritten.len() as u64,
+            inner,
+            unwritten,
+        }
+    }
+
     fn new(inner: Arc<dyn HistoryStore>, last: u64) -> Result<Self, StoreError> {
         wait_for(&*inner, last);
         let (mut later, mut from) = (0, last + 1);
@@ -160,7 +177,13 @@ impl UpTo {
             }
             if later == known {
                 let count = count.saturating_sub(later);
-                return Ok(Self { inner, last, count });
+                let unwritten = Vec::new();
+                return Ok(Self {
+                    inner,
+                    last,
+                    count,
+                    unwritten,
+                });
             }
         }
     }
@@ -200,6 +223,14 @@ impl HistoryStore for UpTo {
         };
         let mut records = self.inner.scan(from, limit, newest_first)?;
         records.retain(|(seq, _, _)| *seq <= self.last);
+        // A backup reads oldest first.
+        let first = self.unwritten.partition_point(|(seq, _, _)| *seq < from);
+        let more = if newest_first {
+            0
+        } else {
+            limit - records.len()
+        };
+        records.extend(self.unwritten[first..].iter().take(more).cloned());
         Ok(records)
     }
 
@@ -216,10 +247,19 @@ impl HistoryStore for UpTo {
     }
 
     fn last_seq(&self) -> Option<u64> {
-        self.inner
-            .last_seq()
+        let unwritten = self.unwritten.last().map(|(seq, _, _)| *seq);
+        unwritten
+            .or_else(|| self.inner.last_seq())
             .map(|seq| seq.min(self.last))
             .filter(|seq| *seq > 0)
+    }
+
+    fn purge(&self, _: &[HistoryRecord]) -> Result<(), StoreError> {
+        Err(Self::read_only())
+    }
+
+    fn purged_through(&self) -> u64 {
+        self.inner.purged_through()
     }
 
     fn clear(&self) -> Result<(), StoreError> {

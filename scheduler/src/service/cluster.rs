@@ -11,11 +11,12 @@ use crate::shared::Shared;
 
 pub(super) struct Cluster(pub(super) Shared);
 
-/// Every master compares the clocks by itself, so the one that takes the call tells of them.
-fn add_clocks(shared: &Shared, masters: &mut [v1::Master]) {
+/// Every master compares the clocks by itself, so the one that takes the call tells of them, and of its own disk.
+fn add_own_view(shared: &Shared, masters: &mut [v1::Master]) {
     let known = shared.clocks().ahead_ms;
     for master in masters {
         master.clock_ahead_ms = known.get(&MasterId(master.id)).copied();
+        master.is_disk_full = master.id == shared.id.0 && shared.outage.is_disk_full();
     }
 }
 
@@ -26,7 +27,7 @@ impl v1::cluster_server::Cluster for Cluster {
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         let mut answer: Response<v1::StatusResponse> = self.0.serve(request.into_inner()).await?;
-        add_clocks(&self.0, &mut answer.get_mut().masters);
+        add_own_view(&self.0, &mut answer.get_mut().masters);
         Ok(answer)
     }
 
@@ -35,7 +36,7 @@ impl v1::cluster_server::Cluster for Cluster {
         request: Request<v1::MembersRequest>,
     ) -> Result<Response<v1::MembersResponse>, Status> {
         let mut answer: Response<v1::MembersResponse> = self.0.serve(request.into_inner()).await?;
-        add_clocks(&self.0, &mut answer.get_mut().masters);
+        add_own_view(&self.0, &mut answer.get_mut().masters);
         Ok(answer)
     }
 

@@ -47,6 +47,20 @@ impl v1::nodes_server::Nodes for Nodes {
         self.0.serve(request.into_inner()).await
     }
 
+    async fn reboot(
+        &self,
+        request: Request<v1::RebootRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
     async fn quarantine(
         &self,
         request: Request<v1::QuarantineRequest>,

@@ -136,6 +136,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
             let result = transition.carry_out(command);
             if let Command::SetDrain { .. }
             | Command::MarkNodeLost { .. }
+            | Command::OrderNode(..)
             | Command::RegisterNode { .. } = command
             {
                 transition.look_at_services();
@@ -207,6 +208,7 @@ impl Transition<'_> {
             Command::SetWindow(window) => self.set_window(window).into(),
             Command::DeleteWindow(name) => self.delete_window(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
+            Command::OrderNode(node, order) => self.order_node(*node, *order).into(),
             Command::MoveJobs(moves) => self.move_jobs(moves),
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),

@@ -325,6 +325,23 @@ pub enum Command {
     RecordOrphans(NodeId, Vec<berth_types::orphan::TaskDescription>),
     /// Each of these pending jobs goes to another of the queues that it names.
     MoveJobs(Vec<(JobId, String)>),
+    /// A step in a node's life.
+    OrderNode(NodeId, NodeOrder),
+}
+
+/// About a node. Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeOrder {
+    /// What an operator wants.
+    Change(berth_types::NodeChange),
+    /// It takes no new work, so that it can reboot.
+    DrainForReboot,
+    /// It is idle, and its agent is told to reboot.
+    BeginReboot,
+    /// It has rebooted, and passed its health check.
+    EndReboot,
+    /// It shuts down: its jobs are evicted, whether or not they fit elsewhere.
+    Vacate,
 }
 
 /// A leader's order about an attempt that regroups.
@@ -491,7 +508,10 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::MoveJobs(_) => REQUESTS_SINCE,
+            Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
+            Command::RecordHealth { findings, .. } if findings.iter().any(is_of_17) => {
+                REQUESTS_SINCE
+            }
             Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::Serve(ServiceOrder::Replace(_)) => GUARANTEES_SINCE,
@@ -551,6 +571,13 @@ impl Command {
             Command::SetTime { .. } => 5,
         }
     }
+}
+
+fn is_of_17(finding: &Finding) -> bool {
+    matches!(
+        finding.evidence,
+        Evidence::Warning { .. } | Evidence::DriverError { .. }
+    )
 }
 
 /// Evidence that came later than the rest.

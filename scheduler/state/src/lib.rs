@@ -16,6 +16,7 @@ pub mod health;
 pub mod ledger;
 pub mod parcel;
 pub mod query;
+pub mod reboot;
 mod records;
 pub mod resolve;
 

@@ -18,6 +18,8 @@ use berth_types::{
     ArrayView, Element, Isolation, JobBrief, JobId, JobState, JobView, NodeView, Outcome,
 };
 
+use berth_types::node::CERTIFICATE_EXPIRED;
+
 use crate::health;
 use crate::health::Telemetry;
 use crate::records::order::element_spec;
@@ -51,7 +53,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         .chain(past)
         .chain(holders)
         .chain(copies);
-    let named = nodes.filter_map(|id| Some((id, state.nodes.get(&id)?.spec.name.clone())));
+    let named = nodes.filter_map(|id| Some((id, state.name_of_node(id)?.to_owned())));
     JobView {
         id: job.id,
         spec: Arc::clone(&job.spec),
@@ -233,6 +235,12 @@ pub fn final_state(outcome: Outcome) -> JobState {
 pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
     let machine = || Some(state.health.get(&node.id)?.machine.why_now(state.time_ms));
     match (node.lost, &node.drain) {
+        (true, _) if state.certificates.has_expired(node.name(), state.time_ms) => {
+            format!("{CERTIFICATE_EXPIRED}; {}", node.reason)
+        }
+        (true, Some(drain)) if !drain.reason.is_empty() => {
+            format!("{}; drained: {}", node.reason, drain.reason)
+        }
         (true, _) => node.reason.clone(),
         (false, Some(drain)) => drain.reason.clone(),
         (false, None) if node.resting => machine().unwrap_or_default(),
@@ -271,10 +279,13 @@ pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Teleme
         used_milligpu,
         used_millicpu: node.used_millicpu,
         used_mem_bytes: node.used_mem_bytes,
+        used_counted: node.used_counted.clone(),
         tasks: u32::try_from(node.tasks() + node.orphans.len()).unwrap_or(u32::MAX),
         jobs: BTreeSet::from_iter(jobs).into_iter().collect(),
         connected,
         isolation: Isolation::default(),
+        reboot: (state.reboots.get(&node.id))
+            .map_or_else(String::new, |own| own.stage.name().into()),
         health: health::views(state, node.id, state.time_ms),
         telemetry: telemetry.get(&node.id).map_or(Vec::new(), |t| t.to_vec()),
     }

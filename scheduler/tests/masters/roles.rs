@@ -55,6 +55,8 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Nodes/Drain", "a"),
     ("/berth.v1.Nodes/Undrain", "a"),
     ("/berth.v1.Nodes/Fence", "a"),
+    ("/berth.v1.Nodes/Reboot", "a"),
+    ("/berth.v1.Nodes/Remove", "a"),
     ("/berth.v1.Nodes/Quarantine", "a"),
     ("/berth.v1.Nodes/Return", "a"),
     ("/berth.v1.Queues/List", "asvp"),

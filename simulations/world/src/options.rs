@@ -26,7 +26,7 @@ pub enum FaultKind {
     KeeperLoss,
     /// An agent is started anew with fewer GPUs, and later with all of them.
     GpuLoss,
-    /// A machine loses power: agent, keeper and tasks are gone; its disk may be, too.
+    /// A machine loses power, at once or after a shutdown: agent, keeper and tasks are gone; its disk may be, too.
     MachineLoss,
     /// One master is cut off from everybody, both ways.
     MasterIsolated,

@@ -198,6 +198,7 @@ fn machine(number: usize, gpus: usize, model: &str, ports: u16) -> NodeSpec {
         port_first: 20_000,
         port_count: ports,
         agent_version: "simulated".into(),
+        counted: [("fpga".to_owned(), 16)].into_iter().collect(),
         ..NodeSpec::default()
     }
 }
@@ -335,6 +336,12 @@ fn vary(number: usize, spec: &mut JobSpec) {
         [group] if group.max_workers <= 2 && number % 4 == 2 => group.resources.ports = 1,
         [group] if group.min_workers == 1 && group.max_workers > 2 => group.resources.per_node = 1,
         _ => {}
+    }
+    if let [group] = spec.groups.as_mut_slice()
+        && group.max_workers == 1
+        && number % 5 == 3
+    {
+        group.resources.counted = [("fpga".to_owned(), 9)].into_iter().collect();
     }
     for group in spec.groups.iter_mut().filter(|_| number % 2 == 1) {
         group.resources.cpus_by_gpus = group.resources.milligpu > 0;

@@ -6,10 +6,12 @@
 //!
 //! The scenario is the file named by `FAKE_NVML_SCENARIO`. Its time 0 is the file's modification time, so a library
 //! that is loaded anew goes on where the last one was, and writing the file anew starts it anew. A function that is not
-//! exported, and a reading that the scenario does not name, is what an old driver would say: not supported.
+//! exported, and a reading that the scenario does not name, is what an old driver would say: not supported. The file may also be
+//! a real machine's capture ([`captures`]).
 //!
 //! Start reading at [`scenario::Scenario`].
 
+pub mod captures;
 pub mod exports;
 pub mod scenario;
 pub mod scene;

@@ -81,6 +81,8 @@ pub const VALUES: &[&str] = &[
     "nvlink_recovery",
     "mig_mode",
     "fabric_state",
+    "compute_mode",
+    "numa_node_id",
 ];
 
 /// What a GPU at work shows, one value for each of [`VALUES`].
@@ -128,6 +130,8 @@ const HEALTHY: &[(&str, f64)] = &[
     ("nvlink_recovery", 1.0),
     ("mig_mode", 0.0),
     ("fabric_state", 3.0),
+    ("compute_mode", 0.0),
+    ("numa_node_id", -1.0),
 ];
 
 const MIB: f64 = 1_048_576.0;
@@ -142,6 +146,9 @@ pub struct Scenario {
     /// False if the kernel's part of the driver is not loaded.
     #[serde(default = "yes")]
     pub driver_loaded: bool,
+    /// True after an upgrade of the driver's files: a process that starts now cannot use it, and older ones go on.
+    #[serde(default)]
+    pub version_mismatch: bool,
     /// GPUs in the driver's order.
     #[serde(default)]
     pub gpu: Vec<Gpu>,
@@ -232,8 +239,8 @@ pub struct Nvlink {
     pub peers: Vec<u32>,
 }
 
-/// A compute process.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// A process that uses a GPU.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Process {
     /// Its id. Listed only while a process of this number exists.
@@ -247,18 +254,27 @@ pub struct Process {
     /// Last second.
     #[serde(default)]
     pub until: Option<f64>,
+    /// It is a graphics process and no compute process.
+    #[serde(default)]
+    pub only_draws: bool,
+    /// It ran on another machine, so it is listed although it does not exist here.
+    #[serde(default)]
+    pub is_recorded: bool,
 }
 
 /// A MIG device.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mig {
-    /// GPU instance.
+    /// Slices of the GPU instance.
     pub gpu_instance: u32,
-    /// Compute instance.
+    /// Slices of the compute instance.
     pub compute_instance: u32,
     /// MiB of memory.
     pub memory_mib: u64,
+    /// Such as `1g.10gb`; its name has none if absent, as with older drivers.
+    #[serde(default)]
+    pub profile: Option<String>,
 }
 
 /// An XID.
@@ -310,14 +326,31 @@ fn memory() -> u64 {
     80 << 30
 }
 
+impl Default for Gpu {
+    fn default() -> Self {
+        Self {
+            count: 1,
+            name: name(),
+            uuid: None,
+            memory: memory(),
+            numa: None,
+            values: BTreeMap::new(),
+            nvlink: None,
+            unsupported: Vec::new(),
+            lost_from: None,
+            reset_from: None,
+            process: Vec::new(),
+            mig: Vec::new(),
+            mig_changes: false,
+        }
+    }
+}
+
 impl Scenario {
     /// GPUs that are well and support everything of [`VALUES`], joined by a switch.
     pub fn healthy(gpus: u32) -> Self {
         let gpu = Gpu {
             count: gpus,
-            name: name(),
-            uuid: None,
-            memory: memory(),
             numa: Some(0),
             values: HEALTHY
                 .iter()
@@ -328,16 +361,12 @@ impl Scenario {
                 switch: true,
                 ..Nvlink::default()
             }),
-            unsupported: Vec::new(),
-            lost_from: None,
-            reset_from: None,
-            process: Vec::new(),
-            mig: Vec::new(),
-            mig_changes: false,
+            ..Gpu::default()
         };
         let scenario = Self {
             driver_version: driver_version(),
             driver_loaded: true,
+            version_mismatch: false,
             gpu: vec![gpu],
             event: Vec::new(),
             hang: Vec::new(),
@@ -394,12 +423,13 @@ impl Scenario {
         self
     }
 
-    /// Reads a text and writes out each [`Gpu::count`].
+    /// Reads a scenario or a capture, and writes out each [`Gpu::count`].
     ///
     /// # Errors
     /// What is wrong with it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let scenario: Self = toml::from_str(text).map_err(|e| e.to_string())?;
+        let written = || toml::from_str(text).map_err(|e| e.to_string());
+        let scenario = crate::captures::read(text).unwrap_or_else(written)?;
         let mut names = scenario.gpu.iter().flat_map(|gpu| gpu.values.keys());
         if let Some(unknown) = names.find(|name| !VALUES.contains(&name.as_str())) {
             return Err(format!("no reading is called `{unknown}`"));

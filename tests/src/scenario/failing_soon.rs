@@ -1,4 +1,4 @@
-//! A GPU shows that it will fail: its job is left alone until it has saved, goes on elsewhere from there, and does not notice
+//! A GPU shows that it will fail, and the operator lets forecasts count: its job is left alone until it has saved, goes on elsewhere from there, and does not notice
 //! when the GPU dies.
 
 use std::collections::BTreeMap;
@@ -38,13 +38,14 @@ for step in range(start, steps):
 "#;
 
 pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
-    let plan = Plan {
+    let mut plan = Plan {
         masters: 1,
         agents: 1,
         driver_gpus: Some(GPUS),
         dir: ground.dir.clone(),
         ..Plan::default()
     };
+    plan.settings.tables = "[health]\nquarantine_on = [\"forecast\"]\n".into();
     let mut cluster = Cluster::start(plan).await?;
     let result = play(&mut cluster).await;
     cluster.explain(result)

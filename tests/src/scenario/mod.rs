@@ -14,6 +14,7 @@ mod cut_leader;
 mod disk_full;
 mod disk_hangs;
 mod disk_lost;
+mod driver_upgraded;
 mod elastic;
 mod ends_alone;
 mod failing_soon;
@@ -30,7 +31,9 @@ mod members;
 mod outage;
 mod pool;
 mod power_cut;
+mod quorum_lost;
 mod quota;
+mod reboots;
 mod replay;
 mod restored_elsewhere;
 mod service;
@@ -170,6 +173,12 @@ scenarios! {
         "all masters are destroyed: a restored one knows every job and kills no task";
     "restored-elsewhere": restored_elsewhere,
         "all masters are restored on other addresses: agents find them without a restart, and what runs goes on";
+    "quorum-lost": quorum_lost,
+        "one master's directory is left: a cluster on new addresses is made from it, and no job is lost or runs twice";
+    "reboots": reboots,
+        "a node shuts down and reboots under a training: it saves on the way out each time, and no step is done twice";
+    "driver-upgraded": driver_upgraded,
+        "the driver is upgraded under the only agent: its job is not charged, and runs once the driver is whole";
     "followers": followers,
         "reads and writes through every master: nobody misses its own write";
     "members": members,

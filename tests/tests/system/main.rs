@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod cli;
+mod hardware;
 mod hooks;
 mod input;
 mod launchers;
@@ -13,6 +14,7 @@ mod policy;
 mod python;
 mod release;
 mod released;
+mod repairs;
 mod scenarios;
 mod service;
 mod serving;

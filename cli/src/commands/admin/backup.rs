@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_frontend::backup::{Saved, save};
@@ -17,7 +17,17 @@ use crate::process::{asked_to_end, find_program};
 use crate::show::progress;
 
 /// `berth backup FILE`. The file is there whole and durable, or not at all.
-pub(crate) async fn backup(context: &Context, path: &Path) -> Outcome {
+pub(crate) async fn backup(context: &Context, path: &Path, data_dir: Option<PathBuf>) -> Outcome {
+    if let Some(dir) = data_dir {
+        let program = find_program(SCHEDULER)?;
+        let mut command = Command::new(&program);
+        command
+            .args(["backup", "--data-dir"])
+            .arg(dir)
+            .arg("--")
+            .arg(path);
+        return Err(Failure::file(&program, command.exec()));
+    }
     let client = context.client()?;
     let Saved {
         index,
@@ -43,6 +53,11 @@ pub(crate) async fn backup(context: &Context, path: &Path) -> Outcome {
 
 /// `berth restore FILE`: the master's own program does it, since only it knows its files.
 pub(crate) fn restore(args: &Restore) -> Outcome {
+    if args.file.is_dir() {
+        let what = format!("{} is a directory, not a backup", args.file.display());
+        let hint = "`berth backup FILE --data-dir DIR` makes one from a master's data directory";
+        return Err(Failure::usage(what, hint));
+    }
     if !args.file.is_file() {
         let missing = std::io::Error::from(std::io::ErrorKind::NotFound);
         return Err(Failure::file(&args.file, missing));

@@ -330,7 +330,12 @@ fn list(screen: &Screen, certificates: &[CertificateView]) -> View {
             known(c.serial.to_string()),
             known(rfc3339(c.issued_ms)),
             known(span(c.expires_ms.saturating_sub(now))),
-            if c.revoked { "revoked" } else { "good" }.to_owned(),
+            match (c.revoked, c.expires_ms <= now) {
+                (true, _) => "revoked",
+                (false, true) => "expired",
+                (false, false) => "good",
+            }
+            .to_owned(),
         ]
     });
     let values: Vec<Value> = certificates

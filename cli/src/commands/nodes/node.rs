@@ -1,9 +1,10 @@
-//! Nodes: list, show, take out of service, put back, fence.
+//! Nodes: list, show, take out of service, put back, fence, reboot, remove.
 
 use std::io::Write;
 
 use berth_client::Client;
 use berth_frontend::values::names_in;
+use berth_proto::v1;
 use berth_types::NodeView;
 use berth_types::hostlist;
 use serde_json::{Value, json};
@@ -39,6 +40,26 @@ pub(crate) async fn one(context: &Context, args: Node) -> Outcome {
             let calls = Change::Return { gpus: &gpu };
             change(context, &client, &nodes, &calls).await
         }
+        (
+            Some(NodeAction::Reboot {
+                nodes,
+                at_once,
+                evict,
+                cancel,
+            }),
+            _,
+        ) => {
+            let calls = Change::Reboot(v1::RebootRequest {
+                name: String::new(),
+                at_once,
+                evict,
+                cancel,
+            });
+            change(context, &client, &nodes, &calls).await
+        }
+        (Some(NodeAction::Remove { nodes }), _) => {
+            change(context, &client, &nodes, &Change::Remove).await
+        }
         (None, Some(name)) => {
             let node = choose(&name, client.nodes().await?)?;
             context
@@ -72,6 +93,8 @@ enum Change<'a> {
     Drain { reason: &'a str, evict: bool },
     Undrain,
     Fence,
+    Reboot(v1::RebootRequest),
+    Remove,
     Quarantine { gpus: &'a [String], reason: &'a str },
     Return { gpus: &'a [String] },
 }
@@ -91,6 +114,11 @@ async fn change(
             Change::Drain { reason, evict } => client.drain(&name, reason, *evict).await,
             Change::Undrain => client.undrain(&name).await,
             Change::Fence => client.fence(&name).await,
+            Change::Reboot(request) => {
+                let name = name.clone();
+                client.reboot(v1::RebootRequest { name, ..*request }).await
+            }
+            Change::Remove => client.remove_node(&name).await,
             Change::Quarantine { gpus, reason } => {
                 for gpu in each(gpus) {
                     let result = client.quarantine(&name, gpu, reason).await;

@@ -24,7 +24,7 @@ pub(crate) fn seen(look: u64, used_bytes: Option<u64>, processes: &[GpuProcessFa
     GpuFact {
         look,
         condition: GpuCondition::Answering,
-        partitioned: false,
+        refusal: None,
         used_bytes,
         processes: Some(processes.to_vec()),
         digest: None,
@@ -339,7 +339,7 @@ fn masters_hear_who_has_a_gpu_before_a_task_gives_it_up() {
 fn a_gpu_that_is_partitioned_takes_no_task_and_masters_hear_it_at_once() {
     let mut bench = two_free();
     let parts = GpuFact {
-        partitioned: true,
+        refusal: Some("is partitioned by MIG".into()),
         ..seen(99, Some(0), &[])
     };
     bench.direct(|_| ());

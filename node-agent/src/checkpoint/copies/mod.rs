@@ -11,7 +11,7 @@
 mod fetch;
 mod pace;
 mod part;
-mod serve;
+pub(crate) mod serve;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_proto::v1;
 use berth_proto::v1::checkpoint_piece::Kind;
@@ -29,6 +30,14 @@ use crate::task::manifest::TaskManifest;
 const AHEAD: usize = 4;
 
 type Piece = Result<v1::CheckpointPiece, Status>;
+
+/// Checkpoints that other nodes are reading now.
+static READERS: AtomicUsize = AtomicUsize::new(0);
+
+/// True while another node reads a checkpoint from this one.
+pub(crate) fn is_serving() -> bool {
+    READERS.load(Ordering::Relaxed) > 0
+}
 
 /// The service.
 pub(super) struct Reader {
@@ -54,6 +63,7 @@ impl v1::copies_server::Copies for Reader {
         let (pieces, stream) = mpsc::channel(AHEAD);
         let (copy, layout) = (self.store.path(record.key(job)), self.layout.clone());
         crate::blocking::spawn(move || {
+            READERS.fetch_add(1, Ordering::Relaxed);
             let from = |place: &Path| {
                 find(place, &record, layout.cover().exists())
                     .map(|found| send(&found, offset, &pieces))
@@ -68,6 +78,7 @@ impl v1::copies_server::Copies for Reader {
             let sent = from(&copy).or_else(original).unwrap_or_else(|| {
                 Err(Status::not_found("this node does not have the checkpoint"))
             });
+            READERS.fetch_sub(1, Ordering::Relaxed);
             if let Err(status) = sent {
                 // Who asked may be gone.
                 let _ = pieces.blocking_send(Err(status));

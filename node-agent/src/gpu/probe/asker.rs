@@ -68,6 +68,11 @@ impl Asker {
         }
     }
 
+    /// One for the same thread that has yet to learn what is not supported.
+    pub(super) fn fresh(&self) -> Self {
+        Self::new(Arc::clone(&self.slot))
+    }
+
     /// The answer, or nothing if there is none. `name` stands for function and arguments.
     ///
     /// # Errors

@@ -7,7 +7,10 @@ use nvml_wrapper::{Device, Nvml};
 
 use super::asker::{Asker, Gone};
 use super::memory;
+use crate::config::Host;
 
+/// Anything else is no temperature limit: from Ada on, drivers give limits as margins.
+const LIMITS_C: std::ops::RangeInclusive<u32> = 40..=150;
 /// Words of 64 NUMA nodes that are asked for.
 const AFFINITY_WORDS: usize = 16;
 /// NVML's scope of one NUMA node.
@@ -32,14 +35,19 @@ pub(super) fn find(
     let uuid = uuid.filter(|uuid| !uuid.is_empty()).ok_or(Gone::Failing)?;
     let pci = asker.ask("nvmlDeviceGetPciInfo", || device.pci_info())?;
     let pci_bus_id = pci.map(|pci| short_bus_id(&pci.bus_id));
+    let own_bytes = memory::read(asker, &device)?.map(|memory| memory.total_bytes);
+    let is_unified = own_bytes.is_none() && memory::is_the_hosts(asker, &device);
+    // Where a GPU is a NUMA node, the kernel keeps pages there after their process has ended (nvml.h).
+    let is_numa_node = asker.ask("nvmlDeviceGetNumaNodeId", || device.numa_node_id())?;
     let identity = GpuIdentity {
+        shares_memory: is_unified || is_numa_node.is_some_and(|node| node.cast_signed() >= 0),
         index,
         uuid,
         name: asker
             .ask("nvmlDeviceGetName", || device.name())?
             .unwrap_or_default(),
         minor: asker.ask("nvmlDeviceGetMinorNumber", || device.minor_number())?,
-        mem_bytes: memory::read(asker, &device)?.map(|memory| memory.total_bytes),
+        mem_bytes: own_bytes.or_else(|| is_unified.then(|| Host::detect().mem_bytes)),
         numa: numa(asker, &device, pci_bus_id.as_deref())?,
         pci_bus_id,
         pcie_max_gen: asker.ask("nvmlDeviceGetMaxPcieLinkGeneration", || {
@@ -51,15 +59,20 @@ pub(super) fn find(
         max_sm_mhz: asker.ask("nvmlDeviceGetMaxClockInfo", || {
             device.max_clock_info(Clock::SM)
         })?,
-        slowdown_temp_c: asker.ask("nvmlDeviceGetTemperatureThreshold/slowdown", || {
-            device.temperature_threshold(TemperatureThreshold::Slowdown)
-        })?,
-        shutdown_temp_c: asker.ask("nvmlDeviceGetTemperatureThreshold/shutdown", || {
-            device.temperature_threshold(TemperatureThreshold::Shutdown)
-        })?,
+        slowdown_temp_c: asker
+            .ask("nvmlDeviceGetTemperatureThreshold/slowdown", || {
+                device.temperature_threshold(TemperatureThreshold::Slowdown)
+            })?
+            .filter(|limit| LIMITS_C.contains(limit)),
+        shutdown_temp_c: asker
+            .ask("nvmlDeviceGetTemperatureThreshold/shutdown", || {
+                device.temperature_threshold(TemperatureThreshold::Shutdown)
+            })?
+            .filter(|limit| LIMITS_C.contains(limit)),
         mig: asker
             .ask("nvmlDeviceGetMigMode", || device.mig_mode())?
             .map(|mode| mode.current != 0),
+        ..GpuIdentity::default()
     };
     Ok((device, identity))
 }

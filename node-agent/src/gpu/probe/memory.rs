@@ -22,6 +22,12 @@ pub(super) fn read(asker: &mut Asker, device: &Device) -> Result<Option<GpuMemor
     asker.ask("nvmlDeviceGetMemoryInfo", || first_version(device))
 }
 
+/// True if the GPU has no memory of its own, as on a DGX Spark. Other errors, such as a lack of permission, do not say so.
+pub(super) fn is_the_hosts(asker: &mut Asker, device: &Device) -> bool {
+    let answer = asker.try_ask("nvmlDeviceGetMemoryInfo", || first_version(device));
+    matches!(answer, Err(NvmlError::NotSupported))
+}
+
 /// The call of drivers before 510, which do not tell what they reserve for themselves. The wrapper lacks it.
 #[allow(unsafe_code)]
 fn first_version(device: &Device) -> Result<GpuMemory, NvmlError> {

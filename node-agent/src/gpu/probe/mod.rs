@@ -8,26 +8,29 @@
 //! events    waits for XIDs
 //! stdin     `look N` asks for readings now; its end is the agent's
 //! ```
-//! A call that hangs keeps one thread, and the beat says which. Threads are never waited for: the process ends by
+//! Without NVIDIA's driver it reads AMD's GPUs from sysfs. A call that hangs keeps one thread, and the beat says which. Threads are never waited for: the process ends by
 //! killing itself, because leaving it in order would call into the library.
 
+mod amd;
 mod asker;
 mod events;
 mod fabric;
 mod identity;
 mod memory;
+mod mig;
 mod paths;
 mod process;
 mod reader;
 
 use std::ffi::OsString;
 use std::io::{BufRead, Write};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use berth_agent_core::telemetry::GpuReading;
+use berth_agent_core::telemetry::{GpuIdentity, GpuReading, MigDevice};
 use berth_types::GpuCondition;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
@@ -50,6 +53,8 @@ pub struct Options {
     pub interval: Duration,
     /// The library; the driver's own if absent.
     pub library: Option<OsString>,
+    /// Where sysfs is mounted.
+    pub sysfs: PathBuf,
     /// Task directories lie below this one; processes that name one are told with it.
     pub tasks_dir: Option<OsString>,
     /// GPUs, by the driver's number, that are not to be touched: a process that has one open keeps it from being reset.
@@ -160,6 +165,12 @@ fn find_gpus(shared: &Arc<Shared>) {
     let slot = shared.slot(None);
     let (nvml, driver) = match open(shared, &slot) {
         Ok(found) => found,
+        Err(NvmlError::LibloadingError(_) | NvmlError::DriverNotLoaded)
+            if let gpus = amd::discover(&shared.options.sysfs)
+                && !gpus.is_empty() =>
+        {
+            return watch_amd(shared, gpus);
+        }
         Err(error) => {
             let why = error.to_string();
             say(&Line::Failed { why });
@@ -211,28 +222,84 @@ fn open(shared: &Shared, slot: &Slot) -> Result<(&'static Nvml, Driver), NvmlErr
     Ok((nvml, driver))
 }
 
-/// The life of a GPU's thread.
+/// Reads AMD's GPUs, a thread for each: sysfs asks the driver, and can hang with it.
+fn watch_amd(shared: &Arc<Shared>, gpus: Vec<amd::Gpu>) {
+    let count = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
+    say(&Line::Driver(Driver {
+        gpus: count,
+        ..Driver::default()
+    }));
+    gpus.iter()
+        .for_each(|gpu| say(&Line::Gpu(gpu.identity.clone())));
+    say(&Line::Paths {
+        paths: amd::paths(&gpus),
+    });
+    for gpu in gpus
+        .into_iter()
+        .filter(|gpu| shared.options.is_wanted(gpu.identity.index))
+    {
+        let shared = Arc::clone(shared);
+        start("gpu", move || {
+            let slot = shared.slot(Some(gpu.identity.index));
+            each_tick(&shared, gpu.identity.index, |processes| {
+                slot.during("sysfs", || gpu.read(processes))
+            });
+        });
+    }
+}
+
+/// The life of the thread of one of NVIDIA's GPUs.
 fn watch_gpu(shared: &Arc<Shared>, nvml: &'static Nvml, index: u16, known: &Sender<u16>) {
-    let slot = shared.slot(Some(index));
+    let mut asker = Asker::new(shared.slot(Some(index)));
+    let (mut found, mut is_told) = (None, false);
+    each_tick(shared, index, |processes| {
+        let (device, identity) = match &mut found {
+            Some(found) => found,
+            None => found.insert(identity::find(&mut asker, nvml, index)?),
+        };
+        let mut tell = |identity: &GpuIdentity, is_new: bool| {
+            let is_first = !std::mem::replace(&mut is_told, true);
+            if is_first || is_new {
+                say(&Line::Gpu(identity.clone()));
+            }
+            if is_first {
+                let _ = known.send(index);
+            }
+        };
+        // What a GPU in MIG mode offers shows only in a reading.
+        if identity.mig != Some(true) {
+            tell(identity, false);
+        }
+        let reading = reader::read(&mut asker, device, processes)?;
+        if let Some(now) = &reading.mig {
+            let uuids = |all: &[MigDevice]| Vec::from_iter(all.iter().map(|own| own.uuid.clone()));
+            let is_new = uuids(&now.devices) != uuids(&identity.instances)
+                || identity.mig != Some(now.enabled);
+            if is_new {
+                identity.instances =
+                    mig::identities(&mut asker, device, identity.minor, &now.devices);
+                identity.mig = Some(now.enabled);
+            }
+            tell(identity, is_new);
+        }
+        Ok(reading)
+    });
+}
+
+/// Says a reading of a GPU whenever one is due.
+fn each_tick(
+    shared: &Shared,
+    index: u16,
+    mut read: impl FnMut(&mut process::Known) -> Result<GpuReading, Gone>,
+) {
     let (ticks, ticked) = sync_channel(1);
     shared.wake(Wake::Gpu(ticks));
-    let mut asker = Asker::new(slot);
-    let mut device = None;
     let mut processes = process::Known::new(shared.options.tasks_dir.clone());
     while ticked.recv().is_ok() {
         let look = shared.look.load(Ordering::SeqCst);
         let at_ms = wall_ms();
         let began = Instant::now();
-        let found = match &device {
-            Some(device) => Ok(device),
-            None => identity::find(&mut asker, nvml, index).map(|(found, identity)| {
-                say(&Line::Gpu(identity));
-                let _ = known.send(index);
-                &*device.insert(found)
-            }),
-        };
-        let read = found.and_then(|device| reader::read(&mut asker, device, &mut processes));
-        let mut reading = read.unwrap_or_else(|gone| GpuReading {
+        let mut reading = read(&mut processes).unwrap_or_else(|gone| GpuReading {
             condition: match gone {
                 Gone::Lost => GpuCondition::Lost,
                 Gone::ResetRequired => GpuCondition::ResetRequired,

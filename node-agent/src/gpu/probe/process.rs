@@ -64,9 +64,9 @@ impl Known {
     }
 
     /// Forgets all but these.
-    pub(super) fn keep(&mut self, there: &[GpuProcess]) {
-        self.seen
-            .retain(|(pid, _), _| there.iter().any(|process| process.pid == *pid));
+    pub(super) fn keep<'a>(&mut self, there: impl Iterator<Item = &'a GpuProcess>) {
+        let pids = Vec::from_iter(there.map(|process| process.pid));
+        self.seen.retain(|(pid, _), _| pids.contains(pid));
     }
 
     /// The mark that a task's processes inherit, if it is one of this node's.

@@ -1,12 +1,13 @@
 //! One look at one GPU.
 
 use berth_agent_core::telemetry::{
-    GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRows, MigDevice,
+    GpuEcc, GpuMig, GpuNvlink, GpuPcie, GpuProcess, GpuReading, GpuRows,
 };
 use berth_types::{GpuAdvice, GpuCondition};
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{
-    Clock, EccCounter, MemoryError, PcieUtilCounter, PerformancePolicy, TemperatureSensor,
+    Clock, ComputeMode, EccCounter, MemoryError, PcieUtilCounter, PerformancePolicy,
+    TemperatureSensor,
 };
 use nvml_wrapper::enum_wrappers::nv_link::ErrorCounter;
 use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
@@ -15,12 +16,10 @@ use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id;
 
 use super::asker::{Asker, Gone};
-use super::{memory, process};
+use super::{memory, mig, process};
 
 /// Most links of one GPU that are asked for.
 const MAX_LINKS: u32 = 64;
-/// Most parts of one GPU.
-const MAX_MIG_DEVICES: u32 = 16;
 
 /// Readings that come by number, in one call.
 const FIELDS: [u32; 10] = [
@@ -70,7 +69,12 @@ pub(super) fn read(
         failed: failed.map(|n| n != 0),
     };
     reading.nvlink = nvlink(asker, device, totals)?;
-    reading.mig = mig(asker, device)?;
+    reading.mig = mig::read(asker, device, known)?;
+    let instances = reading.mig.iter().flat_map(|mig| &mig.devices);
+    let lists = instances.map(|instance| &instance.processes);
+    known.keep(lists.chain([&reading.processes]).flatten().flatten());
+    let mode = asker.ask("nvmlDeviceGetComputeMode", || device.compute_mode())?;
+    reading.is_prohibited = mode == Some(ComputeMode::Prohibited);
     reading.fabric_up = super::fabric::is_up(asker, device)?;
     reading.recovery_action = recovery_action;
     if wants_reset(&reading) {
@@ -280,43 +284,8 @@ fn nvlink(
     Ok(Some(nvlink))
 }
 
-fn mig(asker: &mut Asker, device: &Device) -> Result<Option<GpuMig>, Gone> {
-    let Some(mode) = asker.ask("nvmlDeviceGetMigMode", || device.mig_mode())? else {
-        return Ok(None);
-    };
-    let mut mig = GpuMig {
-        enabled: mode.current != 0,
-        pending: mode.pending != 0,
-        devices: Vec::new(),
-    };
-    if !mig.enabled {
-        return Ok(Some(mig));
-    }
-    let count = asker.ask("nvmlDeviceGetMaxMigDeviceCount", || {
-        device.mig_device_count()
-    })?;
-    for number in 0..count.unwrap_or(0).min(MAX_MIG_DEVICES) {
-        // Not every number is taken.
-        let part = asker.ask("nvmlDeviceGetMigDeviceHandleByIndex", || {
-            device.mig_device_by_index(number)
-        })?;
-        let Some(part) = part else { continue };
-        let Some(uuid) = asker.ask("nvmlDeviceGetUUID/mig", || part.uuid())? else {
-            continue;
-        };
-        let slices = asker.ask("nvmlDeviceGetAttributes", || part.attributes())?;
-        mig.devices.push(MigDevice {
-            uuid,
-            mem_bytes: slices.as_ref().map(|s| s.memory_size_mb << 20),
-            gpu_slices: slices.as_ref().map(|s| s.gpu_instance_slice_count),
-            compute_slices: slices.as_ref().map(|s| s.compute_instance_slice_count),
-        });
-    }
-    Ok(Some(mig))
-}
-
 /// Compute processes, those under MPS, and those that draw.
-fn processes(
+pub(super) fn processes(
     asker: &mut Asker,
     device: &Device,
     known: &mut process::Known,
@@ -346,7 +315,11 @@ fn processes(
         };
         match found.iter_mut().find(|p| p.pid == info.pid) {
             // In more than one list, it is the same memory.
-            Some(twin) => twin.mem_bytes = twin.mem_bytes.max(mem_bytes),
+            Some(twin) => {
+                twin.mem_bytes = twin.mem_bytes.max(mem_bytes);
+                // Compositors and browsers hold a compute context too.
+                twin.only_draws |= only_draws && twin.task_dir.is_none();
+            }
             None => found.push(GpuProcess {
                 mem_bytes,
                 only_draws,
@@ -354,6 +327,5 @@ fn processes(
             }),
         }
     }
-    known.keep(&found);
     Ok(Some(found))
 }

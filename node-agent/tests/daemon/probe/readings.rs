@@ -27,6 +27,7 @@ fn everything_that_is_supported_is_read() {
         slowdown_temp_c: Some(87),
         shutdown_temp_c: Some(92),
         mig: Some(false),
+        ..GpuIdentity::default()
     };
     assert_eq!(identity, expected);
     let reading = probe.reading(1, "a reading", |_| true);
@@ -93,6 +94,7 @@ fn healthy(reading: &GpuReading) -> GpuReading {
         }),
         processes: Some(Vec::new()),
         mig: reading.mig.clone(),
+        is_prohibited: false,
     }
 }
 
@@ -100,7 +102,7 @@ fn healthy(reading: &GpuReading) -> GpuReading {
 fn what_is_not_supported_is_absent_and_never_zero() {
     let mut probe = Probe::fake(&Scenario::bare(1));
     let identity = probe.identity(0);
-    assert_eq!((identity.numa, identity.mem_bytes), (None, None));
+    assert_eq!((identity.numa, identity.shares_memory), (None, true));
     let reading = probe.reading(0, "a reading", |_| true);
     let bare = GpuReading {
         at_ms: reading.at_ms,
@@ -195,11 +197,13 @@ fn parts_of_a_gpu_are_told() {
             gpu_instance: 3,
             compute_instance: 3,
             memory_mib: 40_192,
+            profile: None,
         },
         Mig {
             gpu_instance: 2,
             compute_instance: 1,
             memory_mib: 20_096,
+            profile: None,
         },
     ];
     let reading = Probe::fake(&scenario).reading(0, "a reading", |_| true);
@@ -225,6 +229,7 @@ fn processes_are_told_with_their_memory_and_whose_they_are() {
         memory,
         from: 0.0,
         until: None,
+        ..Process::default()
     };
     scenario.gpu[0].process = vec![
         process(pid, Some(3 << 30)),
@@ -300,6 +305,7 @@ fn what_the_driver_advises_is_read_and_decides_whether_a_gpu_is_of_use() {
         memory: Some(1),
         from: 0.0,
         until: None,
+        ..Process::default()
     };
     for (action, idle, used) in [
         (0u8, Answering, Answering),

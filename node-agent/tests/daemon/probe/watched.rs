@@ -37,6 +37,7 @@ impl Watched {
             // A GPU that was let go of is looked at every 30 intervals: more than once within the deadline.
             interval: Duration::from_millis(20),
             deadline: Duration::from_millis(1_500),
+            sysfs: "/nowhere".into(),
         };
         let (sender, news) = unbounded_channel();
         let looks = start(settings, move |n| drop(sender.send(n)));

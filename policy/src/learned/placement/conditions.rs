@@ -25,7 +25,7 @@ pub(super) const BASE_HAZARD: f64 = 0.002;
 const AFTERMATH: [(f64, f64); 2] = [(0.06, 1.0), (0.012, 14.0)];
 /// Faults that follow each other faster are one.
 const SAME_FAULT_MS: u64 = 600_000;
-/// What a warning sign counts as, in faults: a remapped memory row, or a day of work close to the slowdown temperature.
+/// What a warning sign counts as, in faults: a remapped memory row, a warning of the health model, or a day of work close to the slowdown temperature.
 const WARNING: f32 = 0.3;
 const HOT_MARGIN_C: i16 = 3;
 /// Half-lives of the distance between a GPU's record and its readings: while it is slower, while it is faster, and while it is idle.
@@ -177,7 +177,7 @@ pub(super) struct Conditions {
 impl Conditions {
     pub(super) fn observe(&mut self, view: &View) {
         self.count_outages(&view.state);
-        self.count_xids(&view.state);
+        self.count_evidence(&view.state);
         let before = std::mem::replace(&mut self.telemetry, view.telemetry.clone());
         let mut read = Vec::new();
         for change in before.diff(&view.telemetry) {
@@ -246,8 +246,8 @@ impl Conditions {
         }
     }
 
-    /// The health model has sorted out the Xids that are a program's fault.
-    fn count_xids(&mut self, state: &State) {
+    /// Counts warnings and Xids. The health model has sorted out the Xids that are a program's fault.
+    fn count_evidence(&mut self, state: &State) {
         let before = std::mem::replace(&mut self.health, state.health.clone());
         for change in before.diff(&state.health) {
             let (DiffItem::Add(id, health)
@@ -260,6 +260,12 @@ impl Conditions {
             let Some(node) = state.nodes.get(id) else {
                 continue;
             };
+            let gpus = health.gpus.iter().map(|(gpu, own)| (Some(*gpu), own));
+            for (gpu, own) in gpus.chain([(None, &health.machine)]) {
+                if own.warned_ms > self.get(node, gpu).map_or(0, |record| record.faulted_ms) {
+                    self.change(node, gpu).add(Fault::Warning, own.warned_ms);
+                }
+            }
             for (gpu, health) in health
                 .gpus
                 .iter()

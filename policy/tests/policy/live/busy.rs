@@ -106,6 +106,7 @@ impl Busy {
                 cluster_id: 0,
                 inventory,
                 most_tasks: MAX_TASKS,
+                machine: 0,
             });
         }
         busy.tick(20);

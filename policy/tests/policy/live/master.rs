@@ -98,6 +98,7 @@ impl Master {
                     events: Vec::new(),
                 },
                 most_tasks: MAX_TASKS,
+                machine: 0,
             });
         }
         master.run(1_000);

@@ -67,7 +67,12 @@ fn a_job_stays_if_a_move_could_harm_it_or_is_not_wanted() {
             80,
             true,
         ),
-        ("its program may not run on that model", movable(), 80, false),
+        (
+            "its program may not run on that model",
+            movable(),
+            80,
+            false,
+        ),
         ("its memory need is not known", movable(), 8, true),
         ("it is not preemptible", pinned, 80, true),
         ("it has not opted in", lasting(48, "train"), 80, true),

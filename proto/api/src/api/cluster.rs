@@ -23,6 +23,9 @@ pub struct MasterView {
     /// How far its clock is ahead of the middle one of all masters, if that is known. Added by the master that takes the call.
     #[serde(default)]
     pub clock_ahead_ms: Option<i64>,
+    /// Its disk is too full for writes. Only the master that takes the call says this, of itself.
+    #[serde(default)]
+    pub is_disk_full: bool,
 }
 
 /// How many nodes are in which state.

@@ -116,6 +116,7 @@ fn directives() {
         describe: vec![key],
         deliveries: super::batch::deliveries(),
         stop_notes: super::batch::stop_notes(),
+        reboot: 9,
     });
 }
 

@@ -91,6 +91,7 @@ fn group() -> GroupSpec {
             ports: 2,
             cpus_by_gpus: false,
             per_node: 0,
+            counted: [("fpga".to_owned(), 2)].into_iter().collect(),
         },
         node_labels: map(&[("zone", "a")]),
         nodes: vec!["n1".into()],
@@ -437,6 +438,7 @@ fn node_spec() -> NodeSpec {
         port_count: 536,
         agent_version: "0.1.0".into(),
         metrics: "10.9.0.1:9400".into(),
+        counted: [("fpga".to_owned(), 2)].into_iter().collect(),
     }
 }
 
@@ -453,6 +455,7 @@ fn nodes_in_every_state() {
             used_milligpu: vec![500, 0],
             used_millicpu: 1,
             used_mem_bytes: 2,
+            used_counted: [("fpga".to_owned(), 1)].into_iter().collect(),
             tasks: 3,
             jobs: vec![JobId(1), JobId(2)],
             connected: true,
@@ -476,6 +479,7 @@ fn nodes_in_every_state() {
                 util_pct: Some(0),
                 ..GpuDigest::default()
             }],
+            reboot: "draining".into(),
         });
     }
 }
@@ -500,6 +504,7 @@ fn status_and_members() {
         matched: 9,
         reachable: false,
         clock_ahead_ms: Some(-86_400_000),
+        is_disk_full: true,
     };
     survives::<v1::StatusResponse, _>(&StatusView {
         cluster_id: u64::MAX,
@@ -722,6 +727,10 @@ fn reports_with_every_event() {
         TaskEvent::Host(HostReport {
             isolation: isolation(),
             unfit: Some("no InfiniBand".into()),
+            can_reboot: true,
+            is_checking: true,
+            is_shutting_down: true,
+            ports_down: "mlx5_0:1".into(),
         }),
         TaskEvent::Host(HostReport::default()),
         TaskEvent::HookFailed {

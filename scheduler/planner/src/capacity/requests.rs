@@ -108,6 +108,7 @@ impl Capacity {
             let seat = &self.seats[at];
             let suits = &shape.matches[0][seat.class as usize];
             *suits != GpuMatch::No
+                && amounts.times(*index, seat, &shape.groups[0].resources.counted) > 0
                 && gpu_pick::slots(
                     &amounts.gpus[seat.gpus()],
                     amounts.cpu[at],

@@ -1,7 +1,9 @@
 //! Free amounts, and the indexes over them that keep searches short.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use berth_types::Counts;
+use berth_types::counted::NO_COUNTS;
 use berth_types::{GpuShare, MILLI};
 
 use crate::capacity::seat::Seat;
@@ -19,6 +21,8 @@ pub(crate) struct Amounts {
     pub(crate) cpu: Vec<i64>,
     /// Bytes.
     pub(crate) mem: Vec<i64>,
+    /// Counted resources that are taken, not those that are free: most seats then need no entry.
+    counted: BTreeMap<u32, Counts>,
 }
 
 /// How nodes are looked at.
@@ -39,13 +43,49 @@ pub(crate) struct Claim<'p> {
     pub(crate) gpus: &'p [GpuShare],
     pub(crate) cpu: i64,
     pub(crate) mem: i64,
+    pub(crate) counted: &'p Counts,
 }
 
 impl Amounts {
+    /// The counted resources that are taken on a seat.
+    pub(crate) fn counted(&self, seat: u32) -> &Counts {
+        self.counted.get(&seat).unwrap_or(&NO_COUNTS)
+    }
+
+    /// How many times a request for counted resources fits on a seat.
+    pub(crate) fn times(&self, index: u32, seat: &Seat, wanted: &Counts) -> u32 {
+        if wanted.is_empty() {
+            return u32::MAX;
+        }
+        let times = wanted.times_in(&seat.node.spec.counted, self.counted(index));
+        u32::try_from(times).unwrap_or(u32::MAX)
+    }
+
+    fn set_counted(&mut self, seat: u32, taken: &Counts) {
+        match taken.is_empty() {
+            true => self.counted.remove(&seat),
+            false => self.counted.insert(seat, taken.clone()),
+        };
+    }
+
+    /// Gives a claim's counted resources back, or takes them if `sign` is negative.
+    fn change_counted(&mut self, claim: Claim<'_>, sign: i32) {
+        if !claim.counted.is_empty() {
+            let taken = self.counted.entry(claim.seat).or_default();
+            match sign < 0 {
+                true => taken.add(claim.counted, 1),
+                false => taken.remove(claim.counted),
+            }
+        }
+    }
+
     /// Adds what a node has free, or would have.
     pub(crate) fn push_node(&mut self, node: &Node, look: Look) {
         self.gpus.extend(free_gpus(node, look));
         let (cpu, mem) = free_host(node, look);
+        if look == Look::Now {
+            self.set_counted(self.cpu.len() as u32, &node.used_counted);
+        }
         self.cpu.push(cpu);
         self.mem.push(mem);
     }
@@ -55,6 +95,7 @@ impl Amounts {
         let at = index as usize;
         self.gpus[seat.gpus()].copy_from_slice(&other.gpus[seat.gpus()]);
         (self.cpu[at], self.mem[at]) = (other.cpu[at], other.mem[at]);
+        self.set_counted(index, other.counted(index));
     }
 
     pub(crate) fn give(&mut self, seats: &[Seat], claim: Claim<'_>) {
@@ -66,6 +107,7 @@ impl Amounts {
         }
         self.cpu[claim.seat as usize] += claim.cpu;
         self.mem[claim.seat as usize] += claim.mem;
+        self.change_counted(claim, 1);
     }
 
     pub(crate) fn take(&mut self, seats: &[Seat], claim: Claim<'_>) {
@@ -77,6 +119,7 @@ impl Amounts {
         }
         self.cpu[claim.seat as usize] -= claim.cpu;
         self.mem[claim.seat as usize] -= claim.mem;
+        self.change_counted(claim, -1);
     }
 }
 
@@ -87,6 +130,8 @@ impl Amounts {
         let mut gpus = claim.gpus.iter().filter(|share| share.gpu < seat.gpu_count);
         self.cpu[claim.seat as usize] >= 0
             && self.mem[claim.seat as usize] >= 0
+            && (claim.counted.as_map().keys())
+                .all(|name| self.counted(claim.seat).get(name) <= seat.node.spec.counted.get(name))
             && gpus.all(|share| self.gpus[seat.gpu(share.gpu)] >= 0)
     }
 }
@@ -189,6 +234,7 @@ impl Room {
         }
         self.refile(index, seat, before);
         (self.amounts.cpu[at], self.amounts.mem[at]) = free_host(&seat.node, Look::Now);
+        self.amounts.set_counted(index, &seat.node.used_counted);
     }
 
     /// The caller must [`refile`](Self::refile) the seat.
@@ -237,6 +283,7 @@ impl Room {
         self.refile(claim.seat, seat, before);
         self.amounts.cpu[claim.seat as usize] += i64::from(sign) * claim.cpu;
         self.amounts.mem[claim.seat as usize] += i64::from(sign) * claim.mem;
+        self.amounts.change_counted(claim, sign);
     }
 
     /// Sets a seat to the smaller of two amounts.
@@ -249,6 +296,8 @@ impl Room {
         let at = index as usize;
         self.amounts.cpu[at] = a.cpu[at].min(b.cpu[at]);
         self.amounts.mem[at] = a.mem[at].min(b.mem[at]);
+        self.amounts
+            .set_counted(index, &a.counted(index).most(b.counted(index)));
     }
 }
 

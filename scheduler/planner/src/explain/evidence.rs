@@ -43,7 +43,7 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
             NodeState::Lost => 2,
         };
         let class = &capacity.classes[seat.class as usize];
-        let room = NodeRoom::of(&capacity, index, Leeway::ALL);
+        let room = NodeRoom::of(&capacity, groups, index, Leeway::ALL);
         tallies.entry((seat.class, state)).or_default().add(
             class,
             group,
@@ -134,8 +134,11 @@ fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
     }
     if tally.short_of_host > 0 {
         let nodes = tally.short_of_host;
+        let mut names = Vec::from_iter(group.resources.counted.as_map().keys().map(String::as_str));
+        names.push("CPUs or memory");
+        let lacking = names.join(", ");
         text = format!(
-            "{text}; {nodes} {} short of CPUs or memory",
+            "{text}; {nodes} {} short of {lacking}",
             plural("node", nodes)
         );
     }
@@ -294,5 +297,12 @@ fn unmet_host(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
         let change = format!("at most {mem} per worker");
         return Some((format!("no node has more than {mem} of memory"), change));
     }
-    None
+    let (name, most) = r
+        .counted
+        .beyond(nodes.iter().map(|node| &node.spec.counted))?;
+    let most = berth_types::counted::text(name, most);
+    Some((
+        format!("no node has more than {most}"),
+        format!("at most {most} per worker"),
+    ))
 }

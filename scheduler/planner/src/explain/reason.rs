@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
+use berth_types::Counts;
 use berth_types::units::duration;
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
@@ -102,6 +103,7 @@ pub(crate) fn request(group: &GroupSpec) -> String {
     if r.mem_bytes > 0 {
         parts.push(format!("{} memory", size(r.mem_bytes)));
     }
+    parts.extend(r.counted.texts());
     let mut text = if parts.is_empty() {
         "a slot".to_owned()
     } else {
@@ -206,12 +208,24 @@ fn short_of(capacity: &Capacity, shape: &Shape<'_>) -> Option<&'static str> {
     let fit_without = |cpus: bool, memory: bool| {
         let mut groups = shape.groups.to_vec();
         let needs = &mut groups[0].resources;
+        if !cpus && !memory {
+            needs.counted = Counts::default();
+        }
         needs.millicpu *= u32::from(!cpus);
         needs.mem_bytes *= u64::from(!memory);
         let less = shape.with(&groups);
         workers_that_fit(capacity, &less, 0, Leeway::ALL) >= groups[0].min_workers
     };
-    if fit_without(true, false) {
+    let counted = shape.groups[0].resources.counted.as_map();
+    if !counted.is_empty() && fit_without(false, false) {
+        Some(
+            match Vec::from_iter(counted.keys().map(String::as_str))[..] {
+                [berth_types::counted::SCRATCH] => "scratch space",
+                [berth_types::counted::BANDWIDTH] => "bandwidth",
+                _ => "counted resources",
+            },
+        )
+    } else if fit_without(true, false) {
         Some("CPUs")
     } else if fit_without(false, true) {
         Some("memory")
@@ -237,6 +251,10 @@ fn left_of_host(capacity: &Capacity, seat: &Seat, shape: &Shape<'_>) -> String {
     if needs().any(|r| r.mem_bytes > mem) {
         short.push(format!("{} of memory", size(mem)));
     }
+    let mut free = seat.node.spec.counted.clone();
+    free.remove(amounts.counted(index as u32));
+    let lacking = needs().find_map(|r| r.counted.beyond(std::iter::once(&free)));
+    short.extend(lacking.map(|(name, free)| berth_types::counted::text(name, free)));
     match short.is_empty() {
         true if shape.groups.len() > 1 => "there is no room for all workers at once".to_owned(),
         true => "not the CPUs or memory".to_owned(),

@@ -1,7 +1,9 @@
 //! Which GPUs of one node a group's workers get: inside one NVLink group where they fit, fractions on GPUs that are
 //! in use already.
 
-use berth_types::{GpuInfo, GpuShare, MILLI, Resources};
+use berth_types::Counts;
+use berth_types::counted::NO_COUNTS;
+use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, Resources};
 
 use crate::capacity::class::Class;
 use crate::capacity::room::{WHOLE, bytes, signed};
@@ -14,14 +16,25 @@ pub(crate) struct NodeRoom {
     pub(crate) gpus: Vec<i32>,
     pub(crate) cpu: i64,
     pub(crate) mem: i64,
+    /// The counted resources that are free.
+    pub(crate) counted: Counts,
 }
 
 impl NodeRoom {
-    /// What a job with this leeway sees of a node.
-    pub(crate) fn of(capacity: &Capacity, seat: u32, leeway: Leeway) -> Self {
+    /// What a job with these groups and this leeway sees of a node.
+    pub(crate) fn of(capacity: &Capacity, groups: &[GroupSpec], seat: u32, leeway: Leeway) -> Self {
         let info = &capacity.seats[seat as usize];
         let amounts = &capacity.room(info.class, leeway).amounts;
+        let mut counted = Counts::default();
+        if groups
+            .iter()
+            .any(|group| !group.resources.counted.is_empty())
+        {
+            counted = info.node.spec.counted.clone();
+            counted.remove(amounts.counted(seat));
+        }
         Self {
+            counted,
             gpus: amounts.gpus[info.gpus()].to_vec(),
             cpu: amounts.cpu[seat as usize],
             mem: amounts.mem[seat as usize],
@@ -30,6 +43,8 @@ impl NodeRoom {
 
     /// Workers that fit here, at most `most`.
     pub(crate) fn slots(&self, resources: &Resources, suits: &GpuMatch, most: u32) -> u32 {
+        let times = resources.counted.times_in(&self.counted, &NO_COUNTS);
+        let most = most.min(u32::try_from(times).unwrap_or(most));
         slots(&self.gpus, self.cpu, self.mem, resources, suits, most)
     }
 
@@ -47,6 +62,7 @@ impl NodeRoom {
         }
         self.cpu -= i64::from(resources.millicpu) * i64::from(count);
         self.mem -= bytes(resources.mem_bytes).saturating_mul(i64::from(count));
+        (0..count).for_each(|_| self.counted.remove(&resources.counted));
         let devices = resources.devices() as usize;
         if devices == 0 {
             out.extend((0..count).map(|_| Vec::new()));
@@ -207,6 +223,7 @@ mod tests {
             gpus: vec![WHOLE; 3],
             cpu: 0,
             mem: 0,
+            counted: Counts::default(),
         };
         let picked = [1, 2, 3].map(|count| room.pick_whole(&class, &GpuMatch::All, count));
         assert_eq!(picked, [vec![0], vec![0, 2], vec![0, 1, 2]]);

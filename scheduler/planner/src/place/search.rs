@@ -42,8 +42,8 @@ struct Spot {
     seated: u32,
 }
 
-/// Class, CPUs, memory and GPUs: what makes nodes alike.
-type Alike = (u32, i64, i64, Vec<i32>);
+/// Class, CPUs, memory, GPUs and counted resources: what makes nodes alike.
+type Alike = (u32, i64, i64, Vec<i32>, berth_types::Counts);
 
 /// Where the next worker of the same group may go: no place before this one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -241,6 +241,7 @@ impl<'s, 'a> Search<'s, 'a> {
         let spot = &mut self.spots[index];
         spot.room.cpu -= i64::from(resources.millicpu);
         spot.room.mem -= bytes(resources.mem_bytes);
+        spot.room.counted.remove(&resources.counted);
         for &gpu in gpus {
             spot.room.gpus[usize::from(gpu)] -= signed(milligpu);
         }
@@ -315,7 +316,7 @@ fn spots(capacity: &Capacity, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) 
         {
             continue;
         }
-        let room = NodeRoom::of(capacity, seat, leeway);
+        let room = NodeRoom::of(capacity, shape.groups, seat, leeway);
         let slots: Vec<u32> = (shape.groups.iter().zip(shape.matches.iter()).zip(sizes))
             .map(|((group, suits), &size)| room.slots(&group.resources, &suits[class], size))
             .collect();
@@ -323,7 +324,13 @@ fn spots(capacity: &Capacity, shape: &Shape<'_>, sizes: &[u32], leeway: Leeway) 
             continue;
         }
         let next = u32::try_from(kinds.len()).unwrap_or(u32::MAX);
-        let alike = (info.class, room.cpu, room.mem, room.gpus.clone());
+        let alike = (
+            info.class,
+            room.cpu,
+            room.mem,
+            room.gpus.clone(),
+            room.counted.clone(),
+        );
         let (kind, count) = kinds.entry(alike).or_insert((next, 0));
         *count += 1;
         if *count <= workers {

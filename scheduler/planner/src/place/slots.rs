@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::counted::NO_COUNTS;
 use berth_types::{GroupSpec, MILLI, Resources, TaskPlacement};
 
 use crate::capacity::room::{WHOLE, bytes, signed};
@@ -33,7 +34,7 @@ pub(crate) fn check(
         }
         let room = rooms
             .entry(index)
-            .or_insert_with(|| NodeRoom::of(capacity, index, leeway));
+            .or_insert_with(|| NodeRoom::of(capacity, shape.groups, index, leeway));
         if !seat_one(room, resources, suits, task) {
             return None;
         }
@@ -87,6 +88,8 @@ fn seat_one(
 ) -> bool {
     room.cpu -= i64::from(resources.millicpu);
     room.mem -= bytes(resources.mem_bytes);
+    let counts_hold = resources.counted.times_in(&room.counted, &NO_COUNTS) > 0;
+    room.counted.remove(&resources.counted);
     let share = resources.milligpu.min(MILLI);
     let shares_hold = task.gpus.len() == resources.devices() as usize
         && task.gpus.is_sorted_by(|a, b| a.gpu < b.gpu)
@@ -101,5 +104,5 @@ fn seat_one(
         *free -= signed(s.milligpu).min(WHOLE);
         *free >= 0
     });
-    shares_hold && gpus_hold && room.cpu >= 0 && room.mem >= 0
+    shares_hold && gpus_hold && counts_hold && room.cpu >= 0 && room.mem >= 0
 }

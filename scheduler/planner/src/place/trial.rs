@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use berth_types::Counts;
 use berth_types::{GpuShare, GroupSpec, Layer, MILLI};
 
 use crate::capacity::room::{bytes, signed};
@@ -37,6 +38,7 @@ struct Demand {
     milligpu: u64,
     cpu: i64,
     mem: i64,
+    counted: Counts,
 }
 
 impl Demand {
@@ -47,6 +49,7 @@ impl Demand {
             milligpu: 0,
             cpu: 0,
             mem: 0,
+            counted: Counts::default(),
         };
         for (group, &size) in groups.iter().zip(sizes) {
             let r = &group.resources;
@@ -61,6 +64,7 @@ impl Demand {
             demand.cpu += i64::from(r.millicpu) * i64::from(size);
             let mem = bytes(r.mem_bytes).saturating_mul(i64::from(size));
             demand.mem = demand.mem.saturating_add(mem);
+            demand.counted.add(&r.counted, size);
         }
         demand
     }
@@ -167,6 +171,7 @@ impl<'t, 'a> Trial<'t, 'a> {
         info.is_open(self.capacity.access, self.needs_port)
             && amounts.cpu[seat as usize] >= demand.cpu
             && amounts.mem[seat as usize] >= demand.mem
+            && amounts.times(seat, info, &demand.counted) > 0
             && u64::from(info.gpu_count) * u64::from(MILLI) >= demand.milligpu
     }
 
@@ -178,7 +183,7 @@ impl<'t, 'a> Trial<'t, 'a> {
     fn seat_groups(&self, seat: u32, sizes: &[u32], order: &[usize]) -> Option<Vec<Workers>> {
         let class_id = self.capacity.seats[seat as usize].class as usize;
         let class = &self.capacity.classes[class_id];
-        let mut room = NodeRoom::of(self.capacity, seat, self.leeway);
+        let mut room = NodeRoom::of(self.capacity, self.shape.groups, seat, self.leeway);
         let mut seated: Vec<Workers> = vec![Vec::new(); sizes.len()];
         for &index in order {
             let resources = &self.shape.groups[index].resources;
@@ -321,7 +326,7 @@ impl<'t, 'a> Trial<'t, 'a> {
         let mut room = self
             .touched
             .remove(&seat)
-            .unwrap_or_else(|| NodeRoom::of(self.capacity, seat, self.leeway));
+            .unwrap_or_else(|| NodeRoom::of(self.capacity, self.shape.groups, seat, self.leeway));
         let mut shares = Vec::with_capacity(count as usize);
         let resources = &self.shape.groups[index].resources;
         let suits = &self.shape.matches[index][class_id];
@@ -369,6 +374,7 @@ impl<'t, 'a> Trial<'t, 'a> {
                             room.amounts.cpu[seat as usize],
                             room.amounts.mem[seat as usize],
                         );
+                        let most = most.min(room.amounts.times(seat, info, &resources.counted));
                         gpu_pick::slots(gpus, cpu, mem, resources, suits, most)
                     }
                 };

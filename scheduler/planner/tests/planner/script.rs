@@ -1,8 +1,8 @@
 //! The language of the planner's scripts.
 //!
 //! ```text
-//! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V] [ports=100]
-//! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0]
+//! node NAME [count=N: NAME1 to NAMEN] [gpus=8] [model=a100] [rack=R] [links=4] [cpus=64] [mem=512] [label.K=V] [ports=100] [fpga=0]
+//! job NAME [workers=1|MIN..MAX] [gpus=1] [cpus=0] [mem=0] [types=a,b] [gpumem=0] [label.K=V] [prio=0] [fpga=0]
 //!          [limit=S] [expected=S] [now] [borrow] [queue=default] [+ workers=… for another group]
 //! policy NAME                 whom later rounds ask, where there are policies; otherwise it is the queue's own order
 //! pool NAME [gpus=8] [max=9] [coming=0]    nodes that there could be, with the label `pool`
@@ -138,6 +138,9 @@ impl Script {
         spec.rack = options.text("rack", "").to_owned();
         spec.millicpu = u32::try_from(1_000 * options.number("cpus", 64)).expect("few CPUs");
         spec.mem_bytes = options.number("mem", 512) * GIB;
+        spec.counted = [("fpga".to_owned(), options.number("fpga", 0))]
+            .into_iter()
+            .collect();
         spec.port_count = u16::try_from(options.number("ports", 100)).expect("few ports");
         spec.labels = options.labels();
         match options.number("count", 0) {
@@ -485,6 +488,9 @@ fn group(words: &[&str]) -> GroupSpec {
     let resources = &mut group.resources;
     resources.millicpu = u32::try_from(1_000 * options.number("cpus", 0)).expect("few CPUs");
     resources.mem_bytes = options.number("mem", 0) * GIB;
+    resources.counted = [("fpga".to_owned(), options.number("fpga", 0))]
+        .into_iter()
+        .collect();
     resources.gpu_mem_bytes = options.number("gpumem", 0) * GIB;
     let types = options.text("types", "").split(',');
     resources.gpu_types = types.filter(|t| !t.is_empty()).map(str::to_owned).collect();

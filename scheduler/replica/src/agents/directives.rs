@@ -20,6 +20,7 @@ use crate::Effect;
 use crate::launch;
 use crate::launch::Launcher;
 use crate::leader::Leader;
+use berth_state::reboot::Stage;
 use berth_state::{Job, Node, State};
 
 impl Leader<'_> {
@@ -91,6 +92,10 @@ impl Leader<'_> {
                 applied,
                 lease_ms,
                 wants_usage: true,
+                reboot: match session.node.and_then(|node| self.state.reboots.get(&node)) {
+                    Some(own) if let Stage::Rebooting(incarnation) = own.stage => incarnation,
+                    Some(_) | None => 0,
+                },
                 knows_resizing: self.state.cluster_version >= RELEASE_0_3,
                 masters,
                 revoked,

@@ -12,12 +12,14 @@ use super::Agents;
 use super::session::Session;
 use crate::leader::Leader;
 use berth_state::State;
-use berth_state::command::Command;
+use berth_state::command::{Command, REQUESTS_SINCE};
 use berth_state::health;
 use berth_state::health::Surroundings;
 
 /// What drivers advise has words of its own in the log since this cluster version.
 const ADVISED_SINCE: u32 = 5;
+/// A warning that still holds is repeated so often, which keeps the node suspect.
+const WARN_AGAIN_MS: u64 = 600_000;
 
 impl Leader<'_> {
     pub(super) fn on_gpu_event(&mut self, session: u64, event: GpuEvent) {
@@ -50,8 +52,33 @@ impl Leader<'_> {
                 }]
             }
         };
+        self.propose_findings(node, findings);
+    }
+
+    /// Proposes a warning about a node as a whole, unless one of this kind was proposed lately.
+    pub(super) fn warn_of_node(&mut self, node: NodeId, kind: &'static str, text: String) {
+        let last_ms = self.agents.warned_ms.get(&(node, kind));
+        if last_ms.is_none_or(|last_ms| self.now_ms >= last_ms + WARN_AGAIN_MS) {
+            self.agents.warned_ms.insert((node, kind), self.now_ms);
+            let (gpu, evidence) = (None, Evidence::Warning { text });
+            self.propose_findings(node, vec![Finding { gpu, evidence }]);
+        }
+    }
+
+    /// Proposes what is new of them, as the operator's rules weigh it and as all masters can read it.
+    pub(super) fn propose_findings(&mut self, node: NodeId, findings: Vec<Finding>) {
+        let is_old = self.state.cluster_version < REQUESTS_SINCE;
+        let weighed = |Finding { gpu, evidence }| {
+            let evidence = match self.config.health.weigh(evidence)? {
+                Evidence::Warning { .. } if is_old => return None,
+                Evidence::DriverError { .. } if is_old => Evidence::Out(Outage::Unresponsive),
+                evidence => evidence,
+            };
+            Some(Finding { gpu, evidence })
+        };
         let news: Vec<Finding> = findings
             .into_iter()
+            .filter_map(weighed)
             .filter(|finding| is_news(self.state, node, finding))
             .collect();
         if !news.is_empty() {
@@ -135,7 +162,9 @@ fn is_known_to_older_masters(finding: &mut Finding) -> bool {
         | Evidence::Back
         | Evidence::Forecast { .. }
         | Evidence::Checked { .. }
-        | Evidence::Occupied { .. } => true,
+        | Evidence::Occupied { .. }
+        | Evidence::Warning { .. }
+        | Evidence::DriverError { .. } => true,
     }
 }
 

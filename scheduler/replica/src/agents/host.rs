@@ -4,11 +4,16 @@
 //! own and ends it when the check passes again. What an operator said, and what a failed hook said, stays until an
 //! operator says otherwise.
 
+use berth_types::host::SHUTTING_DOWN;
 use berth_types::{Drain, Hook, HostReport, NodeId, TaskKey};
 
 use super::Agents;
 use crate::leader::Leader;
-use berth_state::command::Command;
+use berth_state::command::{Command, NodeOrder, REQUESTS_SINCE};
+use berth_state::health::INFINIBAND;
+use berth_state::reboot;
+
+const REBOOTS_EVERY_MS: u64 = 1_000;
 
 /// Begins the reason of a drain that a node's health check asked for, and of no other.
 pub(crate) const CHECK: &str = "health check: ";
@@ -22,6 +27,7 @@ pub(crate) fn is_by_check(drain: &Drain) -> bool {
 pub(crate) fn by_operator(drain: &Drain) -> Drain {
     let reason = match drain.reason.strip_prefix(CHECK) {
         Some(rest) => format!("operator: {rest}"),
+        None if reboot::is_its_drain(drain) => format!("operator: {}", drain.reason),
         None => drain.reason.clone(),
     };
     Drain {
@@ -36,14 +42,25 @@ fn wanted(drain: Option<&Drain>, unfit: Option<&str>) -> Option<Option<Drain>> {
         reason: format!("{CHECK}{why}"),
         evict: false,
     };
+    // These reasons are out of date once the node says something else.
+    let gives_way = |drain: &Drain, why: &str| {
+        let is_passing = reboot::is_its_drain(drain) || *drain == own(SHUTTING_DOWN);
+        is_passing && !drain.evict && why != SHUTTING_DOWN
+    };
     match (drain, unfit) {
         (None, Some(why)) => Some(Some(own(why))),
+        (Some(drain), Some(why)) if gives_way(drain, why) => Some(Some(own(why))),
         (Some(drain), None) if is_by_check(drain) => Some(None),
         (None, None) | (Some(_), _) => None,
     }
 }
 
 impl Agents {
+    /// What a connected node says of itself.
+    pub(crate) fn host_of(&self, node: NodeId) -> Option<&HostReport> {
+        self.sessions.get(self.by_node.get(&node)?)?.host.as_ref()
+    }
+
     /// Records how a connected node isolates tasks, as far as it has said so.
     pub(super) fn note_isolation(&mut self, node: NodeId) {
         if let Some(id) = self.by_node.get(&node) {
@@ -78,8 +95,41 @@ impl Leader<'_> {
         let Some(known) = self.state.nodes.get(&node) else {
             return;
         };
-        if let Some(drain) = wanted(known.drain.as_ref(), host.unfit.as_deref()) {
+        let rules = &self.config.health;
+        let ports = (!host.ports_down.is_empty() && !rules.ignore.contains(INFINIBAND))
+            .then(|| format!("InfiniBand ports have gone down: {}", host.ports_down));
+        let drains = rules.quarantine_on.contains(INFINIBAND);
+        let unfit = (host.unfit.as_deref()).or(ports.as_deref().filter(|_| drains));
+        if let Some(drain) = wanted(known.drain.as_ref(), unfit)
+            && (drain.is_some() || !host.is_checking)
+        {
             self.proposals.push(Command::SetDrain { node, drain }, None);
+        }
+        if host.is_shutting_down
+            && self.state.cluster_version >= REQUESTS_SINCE
+            && self.state.jobs_to_vacate(known).next().is_some()
+        {
+            self.proposals
+                .push(Command::OrderNode(node, NodeOrder::Vacate), None);
+        }
+        if let Some(text) = ports.filter(|_| !drains) {
+            self.warn_of_node(node, INFINIBAND, text);
+        }
+    }
+
+    /// Proposes the next steps of requested reboots.
+    pub(crate) fn watch_reboots(&mut self) {
+        if self.state.reboots.is_empty() || self.now_ms < self.agents.reboots_ms + REBOOTS_EVERY_MS
+        {
+            return;
+        }
+        self.agents.reboots_ms = self.now_ms;
+        let is_fit = |node| {
+            let host = self.agents.host_of(node);
+            host.is_some_and(|host| host.unfit.is_none() && !host.is_checking)
+        };
+        for (node, order) in reboot::due(self.state, is_fit) {
+            self.proposals.push(Command::OrderNode(node, order), None);
         }
     }
 

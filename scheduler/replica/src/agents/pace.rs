@@ -228,8 +228,7 @@ impl Leader<'_> {
                 gpu: None,
                 evidence,
             }];
-            self.proposals
-                .push(Command::RecordHealth { node, findings }, None);
+            self.propose_findings(node, findings);
         }
         self.agents.paces = paces;
     }

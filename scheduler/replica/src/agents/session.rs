@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, Tombstone};
+use berth_types::Counts;
 use berth_types::rules::RELEASE_0_3;
 use berth_types::{
     Admission, CopyStore, Epoch, HealthCheck, HostReport, JobId, MasterInfo, NodeId, NodeSpec,
@@ -16,12 +17,14 @@ use crate::leader::Leader;
 use crate::{Effect, Replica};
 use berth_state::Node;
 use berth_state::codec::{self, Layout};
-use berth_state::command::{Command, SETUP_SINCE};
+use berth_state::command::{Command, REQUESTS_SINCE, SETUP_SINCE};
 
 /// One connection.
 pub(super) struct Session {
     pub(super) spec: Arc<NodeSpec>,
     pub(super) incarnation: u64,
+    /// See [`Input::AgentConnected`](crate::Input::AgentConnected).
+    machine: u64,
     /// Known once the node is registered.
     pub(super) node: Option<NodeId>,
     /// Most tasks that the agent holds.
@@ -70,6 +73,42 @@ pub(super) struct Session {
     pub(super) copy_store: Option<CopyStore>,
 }
 
+impl Session {
+    fn new(hello: &Hello, node: Option<NodeId>) -> Self {
+        Session {
+            spec: Arc::clone(&hello.spec),
+            machine: hello.machine,
+            incarnation: hello.incarnation,
+            node,
+            most_tasks: hello.most_tasks,
+            known: BTreeSet::new(),
+            ended: BTreeSet::new(),
+            surplus: Vec::new(),
+            stale: BTreeSet::new(),
+            launched: BTreeSet::new(),
+            told_to_stop: BTreeSet::new(),
+            told_to_stop_alone: BTreeSet::new(),
+            on_notice: BTreeSet::new(),
+            intervals: BTreeMap::new(),
+            signals: BTreeMap::new(),
+            delivered: BTreeMap::new(),
+            told_checks: BTreeSet::new(),
+            peers_due: true,
+            out: Directive::default(),
+            answer_due: true,
+            sent_ms: 0,
+            registering: false,
+            has_unrecorded: false,
+            host: None,
+            copy_store: None,
+            checking: BTreeMap::new(),
+            generations: BTreeMap::new(),
+            standbys: BTreeMap::new(),
+            ready_for: None,
+        }
+    }
+}
+
 /// An agent's first words.
 pub(crate) struct Hello {
     pub(crate) spec: Arc<NodeSpec>,
@@ -77,6 +116,7 @@ pub(crate) struct Hello {
     pub(crate) cluster_id: u64,
     pub(crate) inventory: AgentReport,
     pub(crate) most_tasks: u32,
+    pub(crate) machine: u64,
 }
 
 /// An offer without what masters of 0.1.0 do not know. While there are some, the log has no more of it.
@@ -145,36 +185,15 @@ impl Leader<'_> {
             return;
         }
         let node = self.state.node_ids.get(&hello.spec.name).copied();
-        let session = Session {
-            spec: hello.spec,
-            incarnation: hello.incarnation,
-            node,
-            most_tasks: hello.most_tasks,
-            known: BTreeSet::new(),
-            ended: BTreeSet::new(),
-            surplus: Vec::new(),
-            stale: BTreeSet::new(),
-            launched: BTreeSet::new(),
-            told_to_stop: BTreeSet::new(),
-            told_to_stop_alone: BTreeSet::new(),
-            on_notice: BTreeSet::new(),
-            intervals: BTreeMap::new(),
-            signals: BTreeMap::new(),
-            delivered: BTreeMap::new(),
-            told_checks: BTreeSet::new(),
-            peers_due: true,
-            out: Directive::default(),
-            answer_due: true,
-            sent_ms: 0,
-            registering: false,
-            has_unrecorded: false,
-            host: None,
-            copy_store: None,
-            checking: BTreeMap::new(),
-            generations: BTreeMap::new(),
-            standbys: BTreeMap::new(),
-            ready_for: None,
-        };
+        if let Some(reason) = node.and_then(|node| self.refuse_namesake(node, &hello)) {
+            let (session, leader) = (id, None);
+            return out.push(Effect::CloseAgent {
+                session,
+                reason,
+                leader,
+            });
+        }
+        let session = Session::new(&hello, node);
         self.agents.add_session(id, session);
         self.agents.dirty.insert(id);
         if let Some(node) = node {
@@ -187,6 +206,9 @@ impl Leader<'_> {
     /// This session now speaks for the node; an older one is closed.
     fn adopt_session(&mut self, node: NodeId, id: u64, out: &mut Vec<Effect>) {
         self.hear_node(node);
+        if let Some(session) = self.agents.sessions.get(&id) {
+            self.agents.namesakes.on_taken(node, session.machine);
+        }
         if let Some(old) = self
             .agents
             .by_node
@@ -222,6 +244,9 @@ impl Leader<'_> {
         if self.state.cluster_version < RELEASE_0_3 {
             let abilities = &mut Arc::make_mut(&mut spec).admission.abilities;
             (abilities.services, abilities.scripts) = (false, false);
+        }
+        if self.state.cluster_version < REQUESTS_SINCE && !spec.counted.is_empty() {
+            Arc::make_mut(&mut spec).counted = Counts::default();
         }
         let same = |node: &Arc<Node>| {
             let is_kept =

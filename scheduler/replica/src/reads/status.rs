@@ -63,6 +63,7 @@ impl Leader<'_> {
             },
             reachable: own || peer.is_some_and(|p| p.recent_active),
             clock_ahead_ms: None,
+            is_disk_full: false,
         }
     }
 }

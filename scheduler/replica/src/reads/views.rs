@@ -47,8 +47,12 @@ impl Changes {
     }
 
     pub(crate) fn note(&mut self, touched: &BTreeSet<NodeId>, events: &[Arc<Event>]) {
-        if let Some((_, newest)) = &mut self.versions.span {
+        if let Some((first, newest)) = &mut self.versions.span {
             *newest += 1;
+            // Only a whole overview shows that a node is gone.
+            if events.iter().any(|event| &*event.kind == "node.removed") {
+                *first = *newest;
+            }
             let named = events.iter().filter_map(|event| event.node);
             let nodes = touched.iter().copied().chain(named);
             self.versions

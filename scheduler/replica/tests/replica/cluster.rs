@@ -351,6 +351,7 @@ impl Cluster {
                 events,
             },
             most_tasks: self.most_tasks,
+            machine: 0,
         };
         self.inputs.push_back((master, input));
         self.run(200);

@@ -71,6 +71,7 @@ fn connect(session: u64) -> Input {
             events: Vec::new(),
         },
         most_tasks: MAX_TASKS,
+        machine: 0,
     }
 }
 

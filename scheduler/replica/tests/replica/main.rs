@@ -14,6 +14,7 @@ mod gangs;
 mod gpus;
 mod kinds;
 mod lease;
+mod nodes;
 mod pace;
 mod patience;
 mod pools;

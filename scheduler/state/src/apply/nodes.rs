@@ -2,5 +2,6 @@
 
 pub(super) mod health;
 mod kubelets;
+mod maintenance;
 pub(super) mod membership;
 pub(super) mod service;

@@ -82,6 +82,12 @@ pub enum Rejection {
     /// The node is not lost.
     #[error("node {0} is in contact")]
     NodeNotLost(NodeId),
+    /// A node that is not lost cannot be removed.
+    #[error("node {0} is in contact")]
+    NodeInContact(String),
+    /// Tasks may still run on a lost node.
+    #[error("jobs still wait for node {0}")]
+    NodeHoldsTasks(String),
     /// What the node offers is wrong by itself.
     #[error("the node has {}", errors(.0))]
     BadNode(Vec<Fault>),
@@ -397,8 +403,23 @@ impl Rejection {
             ),
             Rejection::NothingBefore => (FailedPrecondition, "NOTHING_BEFORE", ""),
             Rejection::StaleDemotion => (FailedPrecondition, "STALE_DEMOTION", ""),
-            _ => self.about_certificates(),
+            _ => self.about_removal(),
         }
+    }
+
+    fn about_removal(&self) -> (ErrorKind, &'static str, &'static str) {
+        let (reason, hint) = match self {
+            Rejection::NodeInContact(_) => (
+                "NODE_IN_CONTACT",
+                "drain it, and stop its agent for good: `systemctl disable --now berth-agent`",
+            ),
+            Rejection::NodeHoldsTasks(_) => (
+                "NODE_HOLDS_TASKS",
+                "if nothing runs there any more, confirm that with `berth node fence`",
+            ),
+            _ => return self.about_certificates(),
+        };
+        (ErrorKind::FailedPrecondition, reason, hint)
     }
 
     /// Kind, reason and hint of what is about certificates.

@@ -56,8 +56,8 @@ impl<'a> Transition<'a> {
 
     /// A node's name, for people.
     pub(super) fn node_name(&self, node: NodeId) -> String {
-        match self.state.nodes.get(&node) {
-            Some(node) => node.name().to_owned(),
+        match self.state.name_of_node(node) {
+            Some(name) => name.to_owned(),
             None => format!("#{node}"),
         }
     }

@@ -1,14 +1,25 @@
-//! Node names and ids are one to one, and only a lost node is fenced.
+//! Node names and ids are one to one, only a lost node is fenced, and a node that reboots is drained.
 
 use super::Report;
 use crate::State;
+use crate::reboot::Stage;
 
 pub(super) fn check(state: &State, report: &mut Report) {
     let (names, nodes) = (state.node_ids.len(), state.nodes.len());
     report.expect(names == nodes, "NODE_NAME_TWICE", || {
         format!("{nodes} nodes have {names} names")
     });
+    for (id, reboot) in &state.reboots {
+        let is_drained = state.nodes.get(id).map(|node| node.drain.is_some());
+        let holds = is_drained.is_some_and(|drained| drained || reboot.stage == Stage::Requested);
+        report.expect(holds, "REBOOT_IN_SERVICE", || {
+            format!("node {id} is unknown or takes work, and is {reboot:?}")
+        });
+    }
     for (id, node) in &state.nodes {
+        report.expect(!state.removed_nodes.contains_key(id), "NODE_ID", || {
+            format!("the id of removed node {id} was given again")
+        });
         report.expect(*id == node.id && id.0 > 0, "NODE_ID", || {
             format!("node {} is kept as {id}", node.id)
         });

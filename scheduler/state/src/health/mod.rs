@@ -1,7 +1,7 @@
 //! The health of GPUs and nodes: one model for masters and the simulator.
 //!
 //! ```text
-//!              evidence              too much of it, a forecast         its tasks are gone,
+//!              evidence              too much hard evidence             its tasks are gone,
 //!   healthy -----------> suspect ------------------------------> leaving ---cooled down-----.
 //!      ^  ^----decays------'                                                                v
 //!      |            fatal XID, lost, an operator                                         testing
@@ -17,6 +17,7 @@
 //!
 //! - `xid`: what NVIDIA's error numbers mean for the GPU, the machine and the job;
 //! - `record`: the replicated record and its rules, in integers;
+//! - `rules`: which evidence only warns;
 //! - `failures`: when failing tasks are their node's fault;
 //! - `signs`: what readings give away, at the leader;
 //! - [`forecast`]: what their trend gives away;
@@ -28,6 +29,7 @@
 pub(crate) mod failures;
 pub mod forecast;
 mod record;
+mod rules;
 mod signs;
 mod surroundings;
 pub mod xid;
@@ -40,6 +42,7 @@ use imbl::OrdMap;
 pub use failures::Failure;
 pub use record::{COOLED, Cooling, Health, NodeHealth, SUSPECT_POINTS, TOO_MUCH_POINTS};
 pub(crate) use record::{Consequence, cooling};
+pub use rules::{INFINIBAND, Rules};
 pub use signs::{Watch, pace};
 pub use surroundings::Surroundings;
 

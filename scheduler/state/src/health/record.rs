@@ -111,6 +111,9 @@ pub struct Health {
     pub evidence: Vec<HealthNote>,
     /// Changes of stage, oldest first.
     pub changes: Vec<HealthNote>,
+    /// When the newest warning came, in state time; 0 for never.
+    #[serde(default)]
+    pub warned_ms: u64,
 }
 
 /// What evidence asks for beyond the record.
@@ -154,6 +157,7 @@ impl NodeHealth {
                 &mut health.strike_ms,
                 &mut health.until_ms,
                 &mut health.blamed_ms,
+                &mut health.warned_ms,
             ];
             moments.into_iter().for_each(|ms| shift.apply(ms));
             let notes = health.evidence.iter_mut().chain(&mut health.changes);
@@ -206,6 +210,8 @@ impl Health {
         let consequence = match evidence {
             Evidence::Xid { xid, at_ms } => self.on_xid(*xid, *at_ms, cooling, now_ms),
             Evidence::Out(outage) => self.on_out(*outage, cooling, now_ms, version),
+            Evidence::DriverError { text } => self.on_driver_error(text, cooling, now_ms),
+            Evidence::Warning { text } => self.on_warning(text, now_ms),
             Evidence::Back => self.on_back(now_ms),
             Evidence::Occupied { text } => self.on_occupied(text, now_ms),
             Evidence::Sign { points, text, .. } => {
@@ -213,11 +219,7 @@ impl Health {
                 self.weigh(*points, text, cooling, now_ms)
             }
             Evidence::Forecast { per_mille, text } => {
-                let text = format!(
-                    "will probably fail soon ({}.{} % a day): {text}",
-                    per_mille / 10,
-                    per_mille % 10
-                );
+                let text = forecast_text(*per_mille, text);
                 self.note(&text, now_ms);
                 self.leave(&text, cooling, now_ms)
             }
@@ -309,6 +311,29 @@ impl Health {
             self.blamed_ms = now_ms;
             return Consequence::Fatal(text.to_owned());
         }
+        Consequence::Changed(text.to_owned())
+    }
+
+    fn on_driver_error(&mut self, text: &str, cooling: Cooling, now_ms: u64) -> Consequence {
+        if self.out == Some(Outage::Unresponsive) {
+            return Consequence::None;
+        }
+        self.note(text, now_ms);
+        self.quarantine(text, cooling, now_ms);
+        self.out = Some(Outage::Unresponsive);
+        Consequence::Changed(text.to_owned())
+    }
+
+    /// However many warnings come, and however often, they weigh as one.
+    fn on_warning(&mut self, text: &str, now_ms: u64) -> Consequence {
+        self.evidence.retain(|note| note.text != text);
+        self.note(text, now_ms);
+        self.score = self.score(now_ms).max(SUSPECT_POINTS);
+        (self.score_ms, self.warned_ms) = (now_ms, now_ms);
+        if self.stage != HealthStage::Healthy {
+            return Consequence::None;
+        }
+        self.change(HealthStage::Suspect, text, now_ms);
         Consequence::Changed(text.to_owned())
     }
 
@@ -573,6 +598,11 @@ impl Health {
         }
         None
     }
+}
+
+pub(super) fn forecast_text(per_mille: u32, text: &str) -> String {
+    let (percent, tenth) = (per_mille / 10, per_mille % 10);
+    format!("will probably fail soon ({percent}.{tenth} % a day): {text}")
 }
 
 /// Which cooling a record has.

@@ -55,6 +55,8 @@ struct Seen {
     told: BTreeMap<Sign, u64>,
     /// It was occupied and nobody has been there since then, by the node's clock.
     free_since_ms: Option<u64>,
+    /// Most PCIe lanes that it has used. Many healthy slots have fewer than the card.
+    most_lanes: u64,
 }
 
 impl Watch {
@@ -77,6 +79,10 @@ impl Watch {
             let out = outage(digest);
             let known = around.outage(digest.gpu);
             match (out, &digest.occupied) {
+                (Some(Outage::Unresponsive), Some(why)) if known != out => {
+                    let text = why.clone();
+                    findings.push(finding(digest.gpu, Evidence::DriverError { text }));
+                }
                 (Some(outage), _) if known != Some(outage) => {
                     findings.push(finding(digest.gpu, Evidence::Out(outage)));
                 }
@@ -197,10 +203,12 @@ impl Seen {
             let text = "its driver advises to give it nothing new, and then to reset it";
             found.push((Sign::DrainAdvised, TOO_MUCH_POINTS, text.to_owned()));
         }
-        if let (Some(width), Some(most)) = (now.pcie_width, now.pcie_max_width)
-            && width < most
+        self.most_lanes = self.most_lanes.max(now.pcie_width.unwrap_or(0));
+        // An idle card may give up lanes to save power.
+        if let Some(width) = now.pcie_width.filter(|_| now.util_pct != Some(0))
+            && width < self.most_lanes
         {
-            let text = format!("{width} of {most} PCIe lanes in use");
+            let text = format!("{width} of {} PCIe lanes in use", self.most_lanes);
             found.push((Sign::PcieWidth, 300, text));
         }
         if let (Some(up), Some(links)) = (now.nvlinks_up, now.nvlinks)

@@ -33,6 +33,14 @@ fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
     };
     let mut memory = Some(u64::MAX);
     for wanted in &wants.gpu_types {
+        let instances = known.iter().map(|(model, _)| *model);
+        let instances = Vec::from_iter(instances.filter(|m| gpu_model::names_instance(wanted, m)));
+        if !instances.is_empty() {
+            instances.into_iter().for_each(&mut add);
+            // The memory in such a name is the whole GPU's.
+            memory = None;
+            continue;
+        }
         let is_known = known.iter().any(|(m, _)| m.eq_ignore_ascii_case(wanted));
         let alike = known.iter().filter(|(m, _)| gpu_model::is_same(wanted, m));
         let alike: Vec<_> = alike.collect();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use berth_types::counted;
 use berth_types::suitability::accepts_model;
 use berth_types::{Fault, GroupSpec, MILLI};
 
@@ -213,7 +214,10 @@ fn no_gpus(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
     let is_named = |model: &str| accepts_model(&needs.gpu_types, model);
     let memory = gpus().filter(|(model, _)| is_named(model)).map(|gpu| gpu.1);
     let Some(memory) = memory.max() else {
-        let what = format!("no node has a GPU of type {types}");
+        let what = match types.is_empty() {
+            true => "the nodes have only MIG instances, which a job requests by profile".to_owned(),
+            false => format!("no node has a GPU of type {types}"),
+        };
         let models: BTreeSet<&str> = gpus().map(|(model, _)| model.as_str()).collect();
         let shown: Vec<&str> = models.iter().copied().take(MAX_NAMED).collect();
         let hint = format!("this cluster has {}", shown.join(", "));
@@ -255,6 +259,9 @@ fn no_host(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
         );
         return Some(("resources.cpus", what, "ask for fewer".to_owned()));
     }
+    if let Some((name, most)) = needs.counted.beyond(shapes.iter().map(|s| &s.counted)) {
+        return Some(no_counted(name, needs.counted.get(name), most));
+    }
     let memory = shapes.iter().map(|s| s.mem_bytes).max().unwrap_or(0);
     (needs.mem_bytes > memory).then(|| {
         let what = format!(
@@ -266,6 +273,29 @@ fn no_host(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
     })
 }
 
+fn no_counted(name: &str, wanted: u64, most: u64) -> Found {
+    let field = match name {
+        counted::SCRATCH => "resources.scratch",
+        counted::BANDWIDTH => "resources.bandwidth",
+        _ => "resources.custom_resources",
+    };
+    let (has, hint) = match most {
+        0 => (
+            "any".to_owned(),
+            "`berth node NAME` lists the resources that a node declares",
+        ),
+        _ => (
+            format!("more than {}", counted::text(name, most)),
+            "ask for less",
+        ),
+    };
+    let what = format!(
+        "{} for one worker, but no node has {has}",
+        counted::text(name, wanted)
+    );
+    (field, what, hint.to_owned())
+}
+
 /// Each wish is met by some node, and no node meets all.
 fn no_node(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
     let helps = |part: &Part| {
@@ -275,6 +305,7 @@ fn no_node(shapes: &[&NodeShape], group: &GroupSpec) -> Found {
     let wishes: Vec<String> = (Part::ALL.into_iter())
         .filter(|part| part.with(group, 0) != *group)
         .map(|part| part.of(group))
+        .chain(group.resources.counted.texts())
         .collect();
     let what = format!("no single node has {} for one worker", wishes.join(" and "));
     let less: Vec<&str> = Part::ALL.into_iter().filter(helps).map(Part::key).collect();

@@ -144,6 +144,7 @@ impl Request<'_> {
         numbers(a)
             .cmp(&numbers(b))
             .then_with(|| a.resources.gpu_types.cmp(&b.resources.gpu_types))
+            .then_with(|| a.resources.counted.cmp(&b.resources.counted))
             .then_with(|| a.node_labels.cmp(&b.node_labels))
             .then_with(|| a.needs.cmp(&b.needs))
             .then_with(|| a.sizes.cmp(&b.sizes))

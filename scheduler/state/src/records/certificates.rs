@@ -71,6 +71,13 @@ impl Certificates {
         revoked.is_some_and(|r| serial <= r.through)
     }
 
+    /// True if the newest certificate of a node has expired.
+    pub fn has_expired(&self, node: &str, now_ms: u64) -> bool {
+        let (role, name) = (Role::Node, node.to_owned());
+        let newest = self.newest.get(&Identity { role, name });
+        newest.is_some_and(|newest| newest.expires_ms <= now_ms)
+    }
+
     /// Nodes whose certificates are void, up to these numbers.
     pub fn revoked_nodes(&self) -> impl Iterator<Item = (String, u64)> + '_ {
         let revoked = self.revoked.iter();
@@ -106,9 +113,10 @@ impl Certificates {
         roles.into_iter().filter_map(view).collect()
     }
 
-    /// Certificates that have not expired, and revocations of identities that have none on record.
+    /// Certificates of nodes, others that have not expired, and revocations of identities that have none on record.
     pub fn views(&self, now_ms: u64) -> Vec<CertificateView> {
-        let newest = self.newest.iter().filter(|(_, c)| c.expires_ms > now_ms);
+        let newest = self.newest.iter();
+        let newest = newest.filter(|(who, c)| c.expires_ms > now_ms || who.role == Role::Node);
         let mut views: Vec<CertificateView> = newest
             .map(|(identity, c)| CertificateView {
                 identity: Identity::clone(identity),

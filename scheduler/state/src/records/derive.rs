@@ -63,6 +63,7 @@ impl State {
             node.used_mem_bytes = 0;
             node.reserved_millicpu = 0;
             node.reserved_mem_bytes = 0;
+            (node.used_counted, node.reserved_counted) = Default::default();
             node.jobs.clear();
             node.orphans.clear();
             node.ports.clear();

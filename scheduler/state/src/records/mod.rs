@@ -134,7 +134,7 @@ pub struct State {
     /// Jobs with a current attempt. Derived from `jobs`.
     #[serde(skip)]
     pub active: OrdSet<JobId>,
-    /// All nodes ever seen.
+    /// All nodes ever seen and not removed.
     pub nodes: Table<NodeId, Node>,
     /// Node names. Derived from `nodes`.
     #[serde(skip)]
@@ -270,6 +270,12 @@ pub struct State {
     /// The scripts and environments of batch jobs.
     #[serde(default)]
     pub pieces: crate::parcel::Pieces,
+    /// Nodes that are to reboot, or do.
+    #[serde(default, with = "persistent::map")]
+    pub reboots: OrdMap<NodeId, crate::reboot::Reboot>,
+    /// Names of removed nodes, which earlier attempts refer to. Their ids are not given again.
+    #[serde(default, with = "persistent::map")]
+    pub removed_nodes: OrdMap<NodeId, Arc<str>>,
     /// Deadlines, users and counts. Derived.
     #[serde(skip)]
     pub index: Indexes,
@@ -389,6 +395,19 @@ impl State {
     /// True once every master keeps a ledger.
     pub(crate) fn keeps_ledger(&self) -> bool {
         self.cluster_version >= LEDGER_VERSION
+    }
+
+    /// The name of a node, also of a removed one.
+    pub fn name_of_node(&self, node: NodeId) -> Option<&str> {
+        let known = self.nodes.get(&node).map(|known| known.name());
+        known.or_else(|| self.removed_nodes.get(&node).map(AsRef::as_ref))
+    }
+
+    /// The greatest id that a node was given; 0 before the first.
+    pub fn newest_node(&self) -> u32 {
+        let present = self.nodes.get_max().map(|(id, _)| id.0);
+        let removed = self.removed_nodes.get_max().map(|(id, _)| id.0);
+        present.max(removed).unwrap_or(0)
     }
 
     /// A node by name.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::Counts;
 use berth_types::pods::Kubelet;
 use berth_types::{Drain, JobId, NodeId, NodeSpec, NodeState, Rank, TaskKey};
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,12 @@ pub struct Node {
     /// What of `used_mem_bytes` only reservations keep. Derived.
     #[serde(skip)]
     pub reserved_mem_bytes: u64,
+    /// Counted resources in use (reservations included). Derived.
+    #[serde(skip)]
+    pub used_counted: Counts,
+    /// What of `used_counted` only reservations keep. Derived.
+    #[serde(skip)]
+    pub reserved_counted: Counts,
     /// Tasks that hold resources here, per job: their ranks, ascending. Derived.
     #[serde(skip)]
     pub jobs: BTreeMap<JobId, Vec<Rank>>,
@@ -133,6 +140,8 @@ impl Node {
             used_mem_bytes: 0,
             reserved_millicpu: 0,
             reserved_mem_bytes: 0,
+            used_counted: Counts::default(),
+            reserved_counted: Counts::default(),
             jobs: BTreeMap::new(),
             ports: BTreeMap::new(),
             resting: false,

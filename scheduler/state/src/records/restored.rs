@@ -85,6 +85,7 @@ impl OrphanTask {
             gpus: &placement.gpus,
             millicpu: self.millicpu,
             mem_bytes: self.mem_bytes,
+            counted: &berth_types::counted::NO_COUNTS,
         }
     }
 }

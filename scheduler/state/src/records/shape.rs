@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_types::Counts;
 use berth_types::{Admission, NodeSpec, Offer};
 
 /// What a node offers, without its identity. Nodes of one shape can run the same tasks when they are empty.
@@ -15,6 +16,8 @@ pub struct NodeShape {
     pub gpus: BTreeMap<(String, u64), u32>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
+    /// Counted resources.
+    pub counted: Counts,
 }
 
 impl NodeShape {
@@ -31,6 +34,7 @@ impl NodeShape {
             mem_bytes: spec.mem_bytes,
             gpus,
             labels: spec.labels.clone(),
+            counted: spec.counted.clone(),
         }
     }
 
@@ -56,6 +60,10 @@ impl Offer for NodeShape {
 
     fn millicpu(&self) -> Option<u32> {
         Some(self.millicpu)
+    }
+
+    fn counted(&self) -> Option<&Counts> {
+        Some(&self.counted)
     }
 
     fn gpus(&self) -> impl Iterator<Item = (&str, u64, u32)> {

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use berth_types::Counts;
+use berth_types::counted::NO_COUNTS;
 use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, Resources, TaskPlacement};
 
 use super::{GpuUse, Job, Node, NodeShape, State};
@@ -20,11 +22,13 @@ pub(crate) struct Claim<'a> {
     pub(crate) millicpu: u32,
     /// Memory.
     pub(crate) mem_bytes: u64,
+    /// Counted resources.
+    pub(crate) counted: &'a Counts,
 }
 
 impl<'a> Claim<'a> {
     /// What `placement` of a job with this spec takes. A group that does not exist takes no CPU and no memory.
-    pub(crate) fn of(job: &Job, placement: &'a TaskPlacement) -> Self {
+    pub(crate) fn of(job: &'a Job, placement: &'a TaskPlacement) -> Self {
         let group = job.spec.groups.get(usize::from(placement.group));
         let (millicpu, mem_bytes) = group.map_or((0, 0), |g| {
             let Resources {
@@ -40,6 +44,7 @@ impl<'a> Claim<'a> {
             gpus: &placement.gpus,
             millicpu,
             mem_bytes,
+            counted: group.map_or(&NO_COUNTS, |group| &group.resources.counted),
         }
     }
 }
@@ -80,6 +85,7 @@ impl Node {
         self.take_host(claim);
         self.reserved_millicpu = self.reserved_millicpu.saturating_add(claim.millicpu);
         self.reserved_mem_bytes = self.reserved_mem_bytes.saturating_add(claim.mem_bytes);
+        self.reserved_counted.add(claim.counted, 1);
         for share in claim.gpus {
             let gpu = self.gpu_mut(share.gpu);
             gpu.reserved = gpu.reserved.saturating_add(share.milligpu);
@@ -91,6 +97,7 @@ impl Node {
         self.free_host(claim);
         self.reserved_millicpu = self.reserved_millicpu.saturating_sub(claim.millicpu);
         self.reserved_mem_bytes = self.reserved_mem_bytes.saturating_sub(claim.mem_bytes);
+        self.reserved_counted.remove(claim.counted);
         for share in claim.gpus {
             let gpu = self.gpu_mut(share.gpu);
             gpu.reserved = gpu.reserved.saturating_sub(share.milligpu);
@@ -101,11 +108,13 @@ impl Node {
     fn take_host(&mut self, claim: Claim<'_>) {
         self.used_millicpu = self.used_millicpu.saturating_add(claim.millicpu);
         self.used_mem_bytes = self.used_mem_bytes.saturating_add(claim.mem_bytes);
+        self.used_counted.add(claim.counted, 1);
     }
 
     fn free_host(&mut self, claim: Claim<'_>) {
         self.used_millicpu = self.used_millicpu.saturating_sub(claim.millicpu);
         self.used_mem_bytes = self.used_mem_bytes.saturating_sub(claim.mem_bytes);
+        self.used_counted.remove(claim.counted);
     }
 
     fn gpu_mut(&mut self, index: u16) -> &mut GpuUse {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_state::command::NodeOrder;
 use berth_state::{
     Bundle, Command, CopyNote, Eviction, PolicyOrder, SpeculationChange, SpeculationOrder, Start,
     Straggling,
@@ -9,9 +10,9 @@ use berth_state::{
 use berth_state::{Job, Node, State};
 use berth_types::{
     Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
-    HealthOrder, Identity, JobId, JobSpec, JoinToken, LostNodeRule, NodeId, Outage, PolicyArtifact,
-    PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sharing, Sign, TaskExit,
-    TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
+    HealthOrder, Identity, JobId, JobSpec, JoinToken, LostNodeRule, NodeChange, NodeId, Outage,
+    PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sharing, Sign,
+    TaskExit, TaskInventory, TaskKey, TaskPhase, TaskPlacement, TaskRecord,
 };
 
 use crate::make::{self, GIB};
@@ -26,7 +27,7 @@ pub(crate) struct Dice {
 }
 
 /// Kinds that [`command`] knows.
-pub(crate) const KINDS: u8 = 47;
+pub(crate) const KINDS: u8 = 49;
 
 pub(crate) fn command(state: &State, now_ms: u64, dice: Dice) -> Command {
     match dice.kind {
@@ -42,6 +43,7 @@ pub(crate) fn command(state: &State, now_ms: u64, dice: Dice) -> Command {
         32 | 33 => certificate_command(state, now_ms, dice),
         34 | 35 => health_command(state, now_ms, dice),
         36 => queue_command(dice),
+        47 | 48 => Command::OrderNode(pick_node(state, dice.a), node_order(dice)),
         37 => Command::ScaleJob {
             job: pick_job(state, dice.a),
             group: dice.b % 5 / 4,
@@ -563,6 +565,19 @@ fn certificate_command(state: &State, now_ms: u64, dice: Dice) -> Command {
         identity,
         lifetime_ms: u64::from(dice.a) * 1_000,
         grant,
+    }
+}
+
+fn node_order(dice: Dice) -> NodeOrder {
+    let (at_once, evict) = (u32::from(dice.c % 3), dice.c.is_multiple_of(2));
+    match dice.b % 8 {
+        0 => NodeOrder::Change(NodeChange::Reboot { at_once, evict }),
+        1 => NodeOrder::Change(NodeChange::CancelReboot),
+        2 => NodeOrder::DrainForReboot,
+        3 => NodeOrder::BeginReboot,
+        4 => NodeOrder::EndReboot,
+        5 => NodeOrder::Vacate,
+        _ => NodeOrder::Change(NodeChange::Remove),
     }
 }
 

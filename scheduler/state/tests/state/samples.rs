@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use berth_state::command::JobOrder;
+use berth_state::command::NodeOrder;
 use berth_state::{
     Bundle, Command, CopyNote, Eviction, PaceNote, PolicyOrder, SpeculationChange,
     SpeculationOrder, Start, Straggling,
 };
 use berth_types::{
     Canary, CheckpointKey, CheckpointRecord, Drain, Epoch, Evidence, Finding, GpuShare, Grant,
-    HealthOrder, Identity, JobChange, JobId, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeId,
-    Outage, PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role, Sign,
-    TaskExit, TaskInventory, TaskKey, TaskPlacement,
+    HealthOrder, Identity, JobChange, JobId, JoinToken, MasterId, MasterInfo, NO_LIMIT, NodeChange,
+    NodeId, Outage, PolicyArtifact, PolicyChange, PolicyMode, Progress, QueueChange, Rank, Role,
+    Sign, TaskExit, TaskInventory, TaskKey, TaskPlacement,
 };
 
 use crate::make;
@@ -47,7 +48,35 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("RecordTurns", Command::RecordTurns(vec![job])));
     all.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
     all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
+    all.extend(maintenance_commands());
     all
+}
+
+fn maintenance_commands() -> Vec<(&'static str, Command)> {
+    let node = NodeId(7);
+    let order = |order| Command::OrderNode(node, order);
+    let change = |change| order(NodeOrder::Change(change));
+    let (at_once, evict) = (2, true);
+    let (text, gpu) = (String::from("seen"), Some(1));
+    let warning = Evidence::Warning { text: text.clone() };
+    let findings = [warning, Evidence::DriverError { text }];
+    let findings = findings.map(|evidence| Finding { gpu, evidence }).into();
+    vec![
+        (
+            "OrderNode reboot",
+            change(NodeChange::Reboot { at_once, evict }),
+        ),
+        ("OrderNode cancel", change(NodeChange::CancelReboot)),
+        ("OrderNode remove", change(NodeChange::Remove)),
+        ("OrderNode vacate", order(NodeOrder::Vacate)),
+        ("OrderNode drain", order(NodeOrder::DrainForReboot)),
+        ("OrderNode begin", order(NodeOrder::BeginReboot)),
+        ("OrderNode end", order(NodeOrder::EndReboot)),
+        (
+            "RecordHealth warning",
+            Command::RecordHealth { node, findings },
+        ),
+    ]
 }
 
 fn policy_commands() -> Vec<(&'static str, Command)> {

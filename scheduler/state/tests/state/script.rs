@@ -12,6 +12,8 @@
 //! exit JOB[@EPOCH] CODE [RANK …] [why=TEXT]     node_fault=yes for a start that the node could not do; node=NAME;
 //!                                               ago=MS if it ended so long before
 //! lost NODE | fence NODE [operator=yes] | drain NODE [evict=yes] | undrain NODE
+//! reboot NODE at_once=1 evict=yes cancel=yes | vacate NODE | remove NODE | warn NODE GPU why=TEXT
+//! reboots unfit=NODE                            the steps that a leader would propose
 //! xid NODE GPU NUMBER | out NODE GPU lost | back NODE GPU | sign NODE GPU POINTS | forecast NODE GPU PER_MILLE
 //! occupied NODE GPU why=TEXT                    by something that is no task, until `back`
 //! quarantine NODE [GPU] why=TEXT | return NODE [GPU] | review NODE [GPU] | tested NODE [GPU] pass=yes
@@ -36,16 +38,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_state::apply::{CommandResult, apply};
-use berth_state::command::{CLUSTER_VERSION, JobOrder};
+use berth_state::command::{CLUSTER_VERSION, JobOrder, NodeOrder};
 use berth_state::{
     Bundle, Command, CopyNote, Eviction, PaceNote, SpeculationChange, SpeculationOrder, Start,
     State,
 };
 use berth_types::{
     ArraySpec, CheckpointKey, CheckpointRecord, Dependency, Drain, Epoch, Evidence, Finding,
-    GpuShare, HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule, NodeId,
-    Outage, Progress, QueueChange, Rank, Sharing, Sign, TaskExit, TaskInventory, TaskKey,
-    TaskPhase, TaskPlacement, Unmet, Watch, When, Within,
+    GpuShare, HealthOrder, JobChange, JobId, JobSpec, Ledger, LimitSignal, LostNodeRule,
+    NodeChange, NodeId, Outage, Progress, QueueChange, Rank, Sharing, Sign, TaskExit,
+    TaskInventory, TaskKey, TaskPhase, TaskPlacement, Unmet, Watch, When, Within,
 };
 
 use crate::make::{self, GIB};
@@ -135,8 +137,22 @@ impl Script {
             self.now_ms += ms.parse::<u64>().expect("milliseconds");
             return String::new();
         }
-        let command = self.command(line, &words);
-        let entry = make::entry(self.now_ms, vec![command]);
+        let commands = match first {
+            "reboots" => self.reboots(&words),
+            _ => vec![self.command(line, &words)],
+        };
+        self.apply(line, commands)
+    }
+
+    fn reboots(&self, words: &Words<'_>) -> Vec<Command> {
+        let unfit = words.options.get("unfit").map(|name| self.node_id(name));
+        let steps = berth_state::reboot::due(&self.state, |node| Some(node) != unfit);
+        let command = |(node, order)| Command::OrderNode(node, order);
+        steps.into_iter().map(command).collect()
+    }
+
+    fn apply(&mut self, line: &str, commands: Vec<Command>) -> String {
+        let entry = make::entry(self.now_ms, commands);
         let applied = apply(&mut self.state, 1, &entry);
         let mut out = String::new();
         for result in &applied.results {
@@ -207,9 +223,11 @@ impl Script {
             "running" | "exit" => self.tasks(words),
             "copy" | "store" => self.copies(words),
             "speculate" => self.speculate(words),
-            "lost" | "fence" | "drain" | "undrain" => self.node_command(words),
+            "lost" | "fence" | "drain" | "undrain" | "reboot" | "vacate" | "remove" => {
+                self.node_command(words)
+            }
             "xid" | "out" | "back" | "sign" | "forecast" | "quarantine" | "return" | "review"
-            | "tested" | "occupied" => self.health(words),
+            | "tested" | "occupied" | "warn" => self.health(words),
             _ => self.job_command(words),
         }
     }
@@ -281,6 +299,7 @@ impl Script {
                 _ => Outage::ResetRequired,
             }),
             "back" => Evidence::Back,
+            "warn" => Evidence::Warning { text: why },
             "occupied" => Evidence::Occupied { text: why },
             "sign" => Evidence::Sign {
                 sign: Sign::PcieReplays,
@@ -480,7 +499,15 @@ impl Script {
 
     fn node_command(&self, words: &Words<'_>) -> Command {
         let node = self.node_id(words.words[1]);
+        let change = |change| Command::OrderNode(node, NodeOrder::Change(change));
         match words.words[0] {
+            "reboot" if words.yes("cancel") => change(NodeChange::CancelReboot),
+            "reboot" => change(NodeChange::Reboot {
+                at_once: words.number("at_once", 1),
+                evict: words.yes("evict"),
+            }),
+            "remove" => change(NodeChange::Remove),
+            "vacate" => Command::OrderNode(node, NodeOrder::Vacate),
             "lost" => Command::MarkNodeLost {
                 node,
                 reason: "no contact for 4 s".into(),

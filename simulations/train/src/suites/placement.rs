@@ -193,7 +193,9 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
     for hardware in [&gavel, &Hardware::zeus()?] {
         for (load, moves) in LOADS.iter().flat_map(|load| [(load, false), (load, true)]) {
             let mut settings = hardware.settings(&weeks, *load)?;
-            let weeks = settings.iter_mut().map(|week| Arc::make_mut(&mut week.trace));
+            let weeks = settings
+                .iter_mut()
+                .map(|week| Arc::make_mut(&mut week.trace));
             for job in weeks.flat_map(|week| &mut week.jobs) {
                 Arc::make_mut(&mut job.spec).restart.change_gpu_type = moves;
             }

@@ -25,6 +25,7 @@ pub(crate) struct Machine {
     pub(crate) full_spec: Arc<NodeSpec>,
     /// False while it has no power.
     pub(crate) power: bool,
+    pub(crate) is_shutting_down: bool,
     /// Counts machine starts.
     pub(crate) boot: u64,
     /// The agent, while it runs.
@@ -82,6 +83,7 @@ impl Machine {
             full_spec: Arc::new(spec.clone()),
             spec: Arc::new(spec),
             power: true,
+            is_shutting_down: false,
             boot: 1,
             agent: None,
             agent_boot: 0,

@@ -34,6 +34,8 @@ pub enum Readings {
     Unheeded,
     /// The same, and trends make forecasts as they do on masters.
     Heeded,
+    /// The same, and every forecast and soft sign counts like hard evidence, as with `health.quarantine_on`.
+    Enforced,
 }
 
 /// What goes wrong with one node. Times between events are exponential with these means; 0 switches an event off.

@@ -74,6 +74,7 @@ impl RunDigest {
             | Command::RecordPods(_)
             | Command::RecordTurns(_)
             | Command::MoveJobs(_)
+            | Command::OrderNode(..)
             | Command::ResealScript(_)
             | Command::RecordOrphans(..)
             | Command::WithdrawEviction { .. }

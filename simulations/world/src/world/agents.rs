@@ -58,6 +58,28 @@ impl World<'_> {
         self.calendar.after(100, Event::KeeperLease(keeper));
     }
 
+    /// The machine goes off once its agent has emptied it.
+    pub(crate) fn shut_down(&mut self, number: usize) -> bool {
+        let machine = &mut self.machines[number];
+        machine.is_shutting_down = machine.power;
+        machine.power
+    }
+
+    /// A shutdown that is still under way when the cluster heals is called off.
+    fn watch_shutdown(&mut self, number: usize) {
+        if !self.machines[number].is_shutting_down {
+            return;
+        }
+        let goes_on = self.healing.is_none();
+        self.machines[number].is_shutting_down = goes_on;
+        self.step_agent(number, Input::Shutdown(goes_on));
+        if (self.machines[number].agent.as_ref()).is_some_and(AgentCore::is_vacated) {
+            self.lose_machine(number);
+            let pause = self.fates.fault.between(1_000, 30_000);
+            self.calendar.after(pause, Event::MachineStarts(number));
+        }
+    }
+
     /// Power is gone: agent, keeper and processes with it.
     pub(crate) fn lose_machine(&mut self, number: usize) {
         let machine = &mut self.machines[number];
@@ -65,6 +87,7 @@ impl World<'_> {
             return;
         }
         machine.power = false;
+        machine.is_shutting_down = false;
         machine.agent = None;
         let session = machine.session.take();
         self.note(Actor::Machine(number), "loses power", [0; 4]);
@@ -129,6 +152,7 @@ impl World<'_> {
         if self.agent_runs(at) {
             self.calendar.after(AGENT_TICK_MS, Event::AgentTick(at));
             self.step_agent(at.machine, Input::Tick);
+            self.watch_shutdown(at.machine);
         }
     }
 
@@ -230,6 +254,7 @@ impl World<'_> {
             Effect::CopyCheckpoint(order) => self.copy_checkpoint(at, order),
             Effect::DropCopies(keys) => self.drop_copies(at, &keys),
             Effect::LookAtGpus { .. } | Effect::EndProcess { .. } | Effect::RunHook(_) => {} // No GPUs of a driver, no hooks.
+            Effect::CheckDriver { .. } | Effect::Reboot => {} // Its agents do not say that they can reboot.
             Effect::ShowStacks { .. } | Effect::Warn { .. } | Effect::Revoke(_) => {}
             Effect::StartStandby { key, .. } => self.start_standby(at, key),
             Effect::EndStandby { .. } | Effect::Deliver { .. } | Effect::TellStop { .. } => {}

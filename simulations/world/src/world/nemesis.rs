@@ -84,6 +84,7 @@ impl World<'_> {
                 self.calendar.after(pause, Event::AgentStarts(machine));
                 true
             }
+            (FaultKind::MachineLoss, _) if long.is_multiple_of(3) => self.shut_down(machine),
             (FaultKind::MachineLoss, _) => {
                 self.lose_machine(machine);
                 let pause = self.fates.fault.between(1_000, 30_000);

@@ -165,6 +165,7 @@ impl World<'_> {
                     cluster_id,
                     inventory,
                     most_tasks: MAX_TASKS,
+                    machine: 0,
                 }
             }
             Frame::Report(report) => Input::AgentReport { session, report },

@@ -10,6 +10,7 @@
 pub mod events;
 pub mod fields;
 pub mod links;
+pub mod mig;
 pub mod processes;
 pub mod readings;
 pub mod system;
@@ -27,9 +28,6 @@ const OK: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_SUCCESS;
 const NOT_SUPPORTED: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_SUPPORTED;
 const INVALID: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_INVALID_ARGUMENT;
 const NOT_FOUND: c::nvmlReturn_t = c::nvmlReturn_enum_NVML_ERROR_NOT_FOUND;
-
-/// First handle of MIG devices; those of GPUs are small numbers.
-const MIG_HANDLES: usize = 0x1_0000;
 
 /// Writes a value through C's pointer.
 unsafe fn put<T>(out: *mut T, answer: Answer<T>) -> c::nvmlReturn_t {

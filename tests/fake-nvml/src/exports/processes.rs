@@ -4,26 +4,27 @@ use std::ffi::c_uint;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, OK, ask};
+use super::{INVALID, OK, ask, mig};
 use crate::scenario::within;
 
 /// What NVML says where the memory of a process is not known.
 const NOT_AVAILABLE: u64 = u64::MAX;
 
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn nvmlDeviceGetComputeRunningProcesses_v3(
+/// A MIG instance has none.
+fn listed(
+    call: &str,
     device: c::nvmlDevice_t,
-    count: *mut c_uint,
-    infos: *mut c::nvmlProcessInfo_t,
-) -> c::nvmlReturn_t {
-    let call = "nvmlDeviceGetComputeRunningProcesses_v3";
-    let answer = ask(call, device, |scene, _, gpu| {
+    only_draws: bool,
+) -> Result<Vec<c::nvmlProcessInfo_t>, c::nvmlReturn_t> {
+    let (device, instance) = mig::parent(device);
+    ask(call, device, |scene, _, gpu| {
         let seconds = scene.seconds();
+        let exists = |pid: u32| std::path::Path::new("/proc").join(pid.to_string()).exists();
         let there = gpu.process.iter().filter(|p| {
-            within(seconds, p.from, p.until)
-                && std::path::Path::new("/proc")
-                    .join(p.pid.to_string())
-                    .exists()
+            instance.is_none()
+                && p.only_draws == only_draws
+                && within(seconds, p.from, p.until)
+                && (p.is_recorded || exists(p.pid))
         });
         let infos = there.map(|p| c::nvmlProcessInfo_t {
             pid: p.pid,
@@ -31,8 +32,28 @@ pub unsafe extern "C" fn nvmlDeviceGetComputeRunningProcesses_v3(
             gpuInstanceId: c_uint::MAX,
             computeInstanceId: c_uint::MAX,
         });
-        Ok(infos.collect::<Vec<_>>())
-    });
+        Ok(infos.collect())
+    })
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetComputeRunningProcesses_v3(
+    device: c::nvmlDevice_t,
+    count: *mut c_uint,
+    infos: *mut c::nvmlProcessInfo_t,
+) -> c::nvmlReturn_t {
+    let answer = listed("nvmlDeviceGetComputeRunningProcesses_v3", device, false);
+    // SAFETY: passes on the caller's pointers.
+    unsafe { put_list(count, infos, answer) }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetGraphicsRunningProcesses_v3(
+    device: c::nvmlDevice_t,
+    count: *mut c_uint,
+    infos: *mut c::nvmlProcessInfo_t,
+) -> c::nvmlReturn_t {
+    let answer = listed("nvmlDeviceGetGraphicsRunningProcesses_v3", device, true);
     // SAFETY: passes on the caller's pointers.
     unsafe { put_list(count, infos, answer) }
 }
@@ -45,6 +66,7 @@ pub unsafe extern "C" fn nvmlDeviceGetMPSComputeRunningProcesses_v3(
     infos: *mut c::nvmlProcessInfo_t,
 ) -> c::nvmlReturn_t {
     let call = "nvmlDeviceGetMPSComputeRunningProcesses_v3";
+    let (device, _) = mig::parent(device);
     // SAFETY: passes on the caller's pointers.
     unsafe { put_list(count, infos, ask(call, device, |_, _, _| Ok(Vec::new()))) }
 }

@@ -4,7 +4,7 @@ use std::ffi::c_uint;
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, NOT_SUPPORTED, OK, ask, put, reading, value};
+use super::{INVALID, NOT_SUPPORTED, OK, ask, mig, put, reading, value};
 
 /// Functions that hand out one number under one name.
 macro_rules! numbers {
@@ -33,6 +33,7 @@ numbers! {
     nvmlDeviceGetMaxPcieLinkGeneration: c_uint = "pcie_max_gen";
     nvmlDeviceGetMaxPcieLinkWidth: c_uint = "pcie_max_width";
     nvmlDeviceGetPcieReplayCounter: c_uint = "pcie_replays";
+    nvmlDeviceGetComputeMode: c::nvmlComputeMode_t = "compute_mode";
 }
 
 #[unsafe(no_mangle)]
@@ -99,7 +100,18 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryInfo_v2(
     if out.is_null() || unsafe { (*out).version } != version {
         return INVALID;
     }
+    let (device, instance) = mig::parent(device);
     let answer = ask("nvmlDeviceGetMemoryInfo_v2", device, |scene, _, gpu| {
+        if let Some(number) = instance {
+            let total = gpu.mig.get(number).ok_or(INVALID)?.memory_mib << 20;
+            return Ok(c::nvmlMemory_v2_t {
+                version,
+                total,
+                reserved: 0,
+                free: total,
+                used: 0,
+            });
+        }
         let used = value(scene, gpu, "mem_used")? as u64;
         let reserved = value(scene, gpu, "mem_reserved").unwrap_or(0.0) as u64;
         Ok(c::nvmlMemory_v2_t {

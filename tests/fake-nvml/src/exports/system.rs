@@ -4,7 +4,7 @@ use std::ffi::{c_char, c_int, c_uint, c_ulong};
 
 use nvml_wrapper_sys::bindings as c;
 
-use super::{INVALID, MIG_HANDLES, NOT_FOUND, NOT_SUPPORTED, OK, ask, handle, pci, put, put_text};
+use super::{INVALID, NOT_SUPPORTED, OK, ask, handle, mig, pci, put, put_text, reading};
 use crate::scene;
 
 #[unsafe(no_mangle)]
@@ -12,6 +12,9 @@ pub unsafe extern "C" fn nvmlInit_v2() -> c::nvmlReturn_t {
     match scene::enter("nvmlInit_v2") {
         Ok(scene) if !scene.scenario.driver_loaded => {
             c::nvmlReturn_enum_NVML_ERROR_DRIVER_NOT_LOADED
+        }
+        Ok(scene) if scene.scenario.version_mismatch => {
+            c::nvmlReturn_enum_NVML_ERROR_LIB_RM_VERSION_MISMATCH
         }
         Ok(_) => OK,
         Err(code) => code,
@@ -92,8 +95,13 @@ pub unsafe extern "C" fn nvmlDeviceGetName(
     name: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
+    let (device, instance) = mig::parent(device);
     let answer = ask("nvmlDeviceGetName", device, |_, _, gpu| {
-        Ok(gpu.name.clone())
+        let profile = instance.and_then(|number| gpu.mig.get(number)?.profile.as_ref());
+        Ok(profile.map_or_else(
+            || gpu.name.clone(),
+            |profile| format!("{} MIG {profile}", gpu.name),
+        ))
     });
     // SAFETY: passes on the caller's buffer.
     unsafe { put_text(name, length, answer) }
@@ -105,7 +113,7 @@ pub unsafe extern "C" fn nvmlDeviceGetUUID(
     uuid: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = match mig(device) {
+    let answer = match mig::instance(device) {
         Some((parent, number)) => ask("nvmlDeviceGetUUID", parent, |_, index, _| {
             Ok(format!(
                 "MIG-fa4e0000-0000-4000-8001-{index:06x}{number:06x}"
@@ -169,26 +177,6 @@ pub unsafe extern "C" fn nvmlDeviceGetMemoryAffinity(
 }
 
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn nvmlDeviceGetMigMode(
-    device: c::nvmlDevice_t,
-    current: *mut c_uint,
-    pending: *mut c_uint,
-) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetMigMode", device, |scene, _, gpu| {
-        let mode = super::value(scene, gpu, "mig_mode")? as c_uint;
-        let next = if gpu.mig_changes { 1 - mode } else { mode };
-        Ok((mode, next))
-    });
-    // SAFETY: passes on the caller's pointers.
-    unsafe {
-        match put(current, answer.map(|(mode, _)| mode)) {
-            OK => put(pending, answer.map(|(_, next)| next)),
-            code => code,
-        }
-    }
-}
-
-#[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
     device: c::nvmlDevice_t,
     info: *mut c::nvmlGpuFabricInfo_t,
@@ -205,69 +193,15 @@ pub unsafe extern "C" fn nvmlDeviceGetGpuFabricInfo(
     unsafe { put(info, answer) }
 }
 
+/// The node of the GPU's own memory; a negative value in the scenario means that it has none.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn nvmlDeviceGetMaxMigDeviceCount(
+pub unsafe extern "C" fn nvmlDeviceGetNumaNodeId(
     device: c::nvmlDevice_t,
-    count: *mut c_uint,
+    node: *mut c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = ask("nvmlDeviceGetMaxMigDeviceCount", device, |_, _, gpu| {
-        Ok(if gpu.values.contains_key("mig_mode") {
-            7
-        } else {
-            0
-        })
-    });
+    let answer = reading("nvmlDeviceGetNumaNodeId", device, "numa_node_id");
+    let answer =
+        answer.and_then(|node| (node >= 0.0).then_some(node as c_uint).ok_or(NOT_SUPPORTED));
     // SAFETY: passes on the caller's pointer.
-    unsafe { put(count, answer) }
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn nvmlDeviceGetMigDeviceHandleByIndex(
-    device: c::nvmlDevice_t,
-    number: c_uint,
-    out: *mut c::nvmlDevice_t,
-) -> c::nvmlReturn_t {
-    let answer = ask(
-        "nvmlDeviceGetMigDeviceHandleByIndex",
-        device,
-        |_, index, gpu| {
-            let there = gpu.mig.len() > number as usize;
-            let handle = MIG_HANDLES + index as usize * 64 + number as usize;
-            there.then_some(handle as c::nvmlDevice_t).ok_or(NOT_FOUND)
-        },
-    );
-    // SAFETY: passes on the caller's pointer.
-    unsafe { put(out, answer) }
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn nvmlDeviceGetAttributes_v2(
-    device: c::nvmlDevice_t,
-    attributes: *mut c::nvmlDeviceAttributes_t,
-) -> c::nvmlReturn_t {
-    let answer = mig(device).ok_or(INVALID).and_then(|(parent, number)| {
-        ask("nvmlDeviceGetAttributes_v2", parent, |_, _, gpu| {
-            let mig = gpu.mig.get(number).ok_or(NOT_FOUND)?;
-            Ok(c::nvmlDeviceAttributes_t {
-                multiprocessorCount: 16,
-                sharedCopyEngineCount: 1,
-                sharedDecoderCount: 1,
-                sharedEncoderCount: 0,
-                sharedJpegCount: 1,
-                sharedOfaCount: 0,
-                gpuInstanceSliceCount: mig.gpu_instance,
-                computeInstanceSliceCount: mig.compute_instance,
-                memorySizeMB: mig.memory_mib,
-            })
-        })
-    });
-    // SAFETY: passes on the caller's pointer.
-    unsafe { put(attributes, answer) }
-}
-
-/// The GPU of a MIG device's handle, and the device's number.
-fn mig(device: c::nvmlDevice_t) -> Option<(c::nvmlDevice_t, usize)> {
-    let number = (device as usize).checked_sub(MIG_HANDLES)?;
-    let index = u32::try_from(number / 64).ok()?;
-    Some((handle(index), number % 64))
+    unsafe { put(node, answer) }
 }

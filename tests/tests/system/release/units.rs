@@ -6,6 +6,7 @@ use std::process::Command;
 
 use berth_tests::programs::Programs;
 
+use super::pack::{package, repository, run};
 use crate::service::unit;
 
 const NO_SYSTEMD: &str = "systemd's tools are missing. hint: apt-get install systemd";
@@ -17,11 +18,13 @@ fn systemd_finds_no_fault_in_the_units() {
     for (name, program) in [
         ("berth-agent", &programs.agent),
         ("berth-scheduler", &programs.scheduler),
+        ("berth-agent-shutdown", &programs.agent),
         ("berth-gateway", &programs.berth),
+        ("berth-ui", &programs.berth),
     ] {
         let file = format!("{name}.service");
         let text = std::fs::read_to_string(unit(&file)).unwrap();
-        let installed = format!("/usr/bin/{}", name.trim_end_matches("-gateway"));
+        let installed = format!("/usr/bin/{}", program.file_name().unwrap().display());
         assert!(text.contains(&installed));
         // The program is looked for, so it has to be one that is there.
         let here = dir.path().join(&file);
@@ -47,7 +50,8 @@ fn the_units_are_as_hardened_as_they_can_be() {
         // One tenth is for `setpriority`, by which reads, reviews and training yield to Raft.
         ("berth-scheduler.service", 16),
         ("berth-gateway.service", 20),
-        ("berth-agent.service", 94),
+        ("berth-ui.service", 20),
+        ("berth-agent.service", 95),
     ] {
         let checked = Command::new("systemd-analyze")
             .args(["security", "--offline=yes", "--no-pager"])
@@ -100,4 +104,25 @@ fn a_master_may_read_the_key_that_was_made_as_root() {
     assert_eq!(found(&tls.join("ca-key.pem")), (BERTH, BERTH, 0o600));
     assert_eq!(found(&tls.join("ca.pem")).2, 0o644);
     assert_eq!(found(&tls.join("admin")), (0, 0, 0o700));
+}
+
+#[test]
+fn a_training_saves_at_each_of_ten_reboots_in_a_control_group() {
+    let files = tempfile::tempdir().unwrap();
+    for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
+        package(krate, files.path());
+    }
+    let python = files.path().join("python");
+    std::fs::create_dir(&python).unwrap();
+    let sdk = repository().join("sdk/python/berth");
+    run(Command::new("cp").arg("-r").arg(sdk).arg(python));
+    let scripts = repository().join("tests/systemd");
+    let mut machine = Command::new(scripts.join("machine"));
+    let said = machine.arg(files.path()).arg(scripts.join("reboots"));
+    let said = said.output().unwrap();
+    let told = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
+    assert!(
+        said.status.success() && told.contains("none twice"),
+        "{told}"
+    );
 }

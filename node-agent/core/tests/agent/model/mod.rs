@@ -336,6 +336,8 @@ impl World {
             | Effect::TellTask { .. }
             | Effect::LookAtGpus { .. }
             | Effect::RunCheck { .. }
+            | Effect::CheckDriver { .. }
+            | Effect::Reboot
             | Effect::StartStandby { .. }
             | Effect::EndStandby { .. }
             | Effect::Probe { .. }

@@ -141,7 +141,8 @@ impl Transition<'_> {
     /// Drops what is about certificates and tokens that no longer count by their own time.
     fn prune_certificates(&mut self) {
         let now = self.now();
-        let records = &mut self.state.certificates;
+        let keeps_nodes = self.state.cluster_version >= crate::command::REQUESTS_SINCE;
+        let (records, nodes) = (&mut self.state.certificates, &self.state.node_ids);
         let full = records.newest.len() >= MAX_CERTIFICATES
             || records.tokens.len() >= MAX_TOKENS
             || records.revoked.len() >= MAX_REVOCATIONS;
@@ -149,9 +150,15 @@ impl Transition<'_> {
             return;
         }
         records.pruned_ms = now;
-        drop_where(&mut records.newest, |c| c.expires_ms <= now);
-        drop_where(&mut records.tokens, |t| t.expires_ms <= now);
-        drop_where(&mut records.revoked, |r| r.until_ms <= now);
+        // That of a known node stays, to tell why it is lost.
+        let is_kept = |who: &Identity| {
+            keeps_nodes && !full && who.role == Role::Node && nodes.contains_key(&who.name)
+        };
+        drop_where(&mut records.newest, |who, c| {
+            c.expires_ms <= now && !is_kept(who)
+        });
+        drop_where(&mut records.tokens, |_, t| t.expires_ms <= now);
+        drop_where(&mut records.revoked, |_, r| r.until_ms <= now);
     }
 }
 
@@ -160,10 +167,10 @@ fn is_full<K: Ord, V>(map: &OrdMap<K, V>, most: usize, counts: impl Fn(&V) -> bo
     map.len() >= most && map.values().filter(|value| counts(value)).count() >= most
 }
 
-fn drop_where<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, over: impl Fn(&V) -> bool) {
+fn drop_where<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, over: impl Fn(&K, &V) -> bool) {
     let gone: Vec<K> = map
         .iter()
-        .filter(|(_, value)| over(value))
+        .filter(|(key, value)| over(key, value))
         .map(|(key, _)| key.clone())
         .collect();
     for key in gone {

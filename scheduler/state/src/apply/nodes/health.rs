@@ -232,14 +232,12 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Devices that are not the same any more have another health.
-    pub(in crate::apply) fn forget_health_of_changed(
-        &mut self,
-        node: NodeId,
-        same: impl Fn(u16) -> bool,
-    ) {
+    /// Each GPU's record follows it to its new index, or goes with it.
+    pub(in crate::apply) fn move_health(&mut self, node: NodeId, to: impl Fn(u16) -> Option<u16>) {
         if let Some(health) = self.state.health.get_mut(&node) {
-            Arc::make_mut(health).gpus.retain(|gpu, _| same(*gpu));
+            let gpus = &mut Arc::make_mut(health).gpus;
+            let records = std::mem::take(gpus).into_iter();
+            gpus.extend(records.filter_map(|(gpu, record)| Some((to(gpu)?, record))));
         }
         self.state.refresh_health(node);
     }
@@ -285,6 +283,11 @@ impl Transition<'_> {
             blamed.then(|| (share.gpu, record.newest().to_owned()))
         });
         if let Some((gpu, reason)) = at_fault {
+            // A job that may run only once has not had its run.
+            let has_not_run = exit.node_fault && exit.code == -1 && known.spec.runs_once();
+            if has_not_run && self.state.cluster_version >= crate::command::REQUESTS_SINCE {
+                return Some(AttemptEnd::NotStarted { reason });
+            }
             return Some(AttemptEnd::GpuFault { node, gpu, reason });
         }
         if exit.code != crate::apply::EXIT_REQUEUE {

@@ -13,6 +13,8 @@ use berth_types::{
 
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
+use crate::command::REQUESTS_SINCE;
+use crate::reboot::{self, Stage};
 use crate::{Claim, Job, Node, State};
 
 /// Most nodes ever known; ids are never reused, so names that never return count too.
@@ -44,11 +46,10 @@ impl Transition<'_> {
     }
 
     fn new_node(&mut self, spec: &Arc<NodeSpec>, incarnation: u64) -> Result<(), Rejection> {
-        if self.state.nodes.len() >= MAX_NODES {
+        if self.state.nodes.len() + self.state.removed_nodes.len() >= MAX_NODES {
             return Err(Rejection::TooManyNodes(MAX_NODES));
         }
-        let newest = self.state.nodes.get_max().map_or(0, |(id, _)| id.0);
-        let id = NodeId(newest.saturating_add(1));
+        let id = NodeId(self.state.newest_node().saturating_add(1));
         let mut node = Node::new(id, Arc::clone(spec), incarnation, self.now());
         node.named = self.state.named.contains_key(&spec.name);
         self.state.nodes.insert(id, Arc::new(node));
@@ -133,8 +134,13 @@ impl Transition<'_> {
         node.spec = Arc::clone(spec);
         node.of_agent = None;
         node.trim_gpus();
-        let spec_now = Arc::clone(spec);
-        self.forget_health_of_changed(id, |gpu| same_device(&old, &spec_now, gpu));
+        let follows = self.state.cluster_version >= REQUESTS_SINCE;
+        self.move_health(id, |gpu| {
+            let uuid = &old.gpus.get(usize::from(gpu))?.uuid;
+            let mut now = (0u16..).zip(&spec.gpus);
+            let moved = now.find(|(_, own)| follows && !uuid.is_empty() && own.uuid == *uuid);
+            (same_device(&old, spec, gpu).then_some(gpu)).or(moved.map(|(index, _)| index))
+        });
         let Some(node) = self.state.node_mut(id) else {
             return;
         };
@@ -190,6 +196,8 @@ impl Transition<'_> {
         node.since_ms = now;
         node.reason = short(reason);
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
+        // An operator may switch a drained node off as often as they like.
+        let is_planned = node.drain.is_some() && self.state.cluster_version >= REQUESTS_SINCE;
         self.touched.insert(id);
         let with = match jobs.len() {
             0 => String::new(),
@@ -198,7 +206,9 @@ impl Transition<'_> {
         };
         let text = format!("is lost{with}: {}", short(reason));
         self.node_event("node.lost", id, &text);
-        self.note_loss(id);
+        if !is_planned {
+            self.note_loss(id);
+        }
         self.end_service(id);
         self.drop_reservations_on(id);
         for job in jobs {
@@ -212,16 +222,29 @@ impl Transition<'_> {
         id: NodeId,
         drain: Option<&Drain>,
     ) -> Result<(), Rejection> {
-        let now = self.now();
-        let node = self.state.node_mut(id).ok_or(Rejection::NoSuchNode(id))?;
-        let before = node.state();
+        let node = self.state.nodes.get(&id).ok_or(Rejection::NoSuchNode(id))?;
         let drain = drain.map(|d| Drain {
             reason: short(&d.reason),
             evict: d.evict,
         });
-        if node.drain == drain {
-            return Ok(());
+        let reboot = self.state.reboots.get(&id);
+        match reboot.filter(|own| drain.is_none() && own.stage != Stage::Requested) {
+            Some(_) if node.drain.as_ref().is_some_and(reboot::is_its_drain) => {
+                self.end_reboot(id, "node.reboot_cancelled", "is no longer to reboot");
+            }
+            // The other reason is over, and the reboot is not.
+            Some(own) => self.change_drain(id, Some(own.drain())),
+            None => self.change_drain(id, drain),
         }
+        Ok(())
+    }
+
+    pub(super) fn change_drain(&mut self, id: NodeId, drain: Option<Drain>) {
+        let now = self.now();
+        let Some(node) = self.state.node_mut(id).filter(|node| node.drain != drain) else {
+            return;
+        };
+        let before = node.state();
         node.drain = drain.clone();
         if node.state() != before && before != NodeState::Lost {
             node.since_ms = now;
@@ -244,7 +267,6 @@ impl Transition<'_> {
             }
             None => self.node_event(crate::NodeEvent::Undrained.name(), id, "takes work again"),
         }
-        Ok(())
     }
 }
 

@@ -138,6 +138,9 @@ pub enum PlanFault {
     /// Not enough memory.
     #[error("node {0} has not enough free memory")]
     MemShort(NodeId),
+    /// Not enough of a counted resource.
+    #[error("node {0} has not enough free scratch space, bandwidth or custom resources")]
+    CountedShort(NodeId),
     /// The queue has as much as it may have.
     #[error("queue {0} is at its limit")]
     QueueLimit(Arc<str>),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use berth_types::counted::NO_COUNTS;
 use berth_types::{
     GpuInfo, JobSpec, Layer, MILLI, NodeId, Resources, TaskPhase, TaskPlacement, Within,
 };
@@ -26,6 +27,7 @@ struct Changes {
     gpus: BTreeMap<u16, Change>,
     millicpu: Change,
     mem_bytes: Change,
+    counted: BTreeMap<String, Change>,
     ports: BTreeSet<u16>,
 }
 
@@ -79,6 +81,10 @@ impl<'a> Room<'a> {
         let changes = self.nodes.entry(claim.node).or_default();
         changes.millicpu.freed += u64::from(claim.millicpu);
         changes.mem_bytes.freed = changes.mem_bytes.freed.saturating_add(claim.mem_bytes);
+        for (name, amount) in claim.counted.as_map() {
+            let change = changes.counted.entry(name.clone()).or_default();
+            change.freed = change.freed.saturating_add(*amount);
+        }
         for share in claim.gpus {
             changes.gpus.entry(share.gpu).or_default().freed += u64::from(share.milligpu);
         }
@@ -103,6 +109,7 @@ impl<'a> Room<'a> {
             self.free(Claim {
                 millicpu: 0,
                 mem_bytes: 0,
+                counted: &NO_COUNTS,
                 ..Claim::of(guest, placement)
             });
         }
@@ -192,6 +199,18 @@ impl<'a> Room<'a> {
         let offered = node.spec.mem_bytes;
         if !changes.mem_bytes.take(claim.mem_bytes, used, offered) {
             return Err(PlanFault::MemShort(node.id));
+        }
+        for (name, amount) in claim.counted.as_map() {
+            let reserved = if kept {
+                node.reserved_counted.get(name)
+            } else {
+                0
+            };
+            let used = node.used_counted.get(name).saturating_sub(reserved);
+            let change = changes.counted.entry(name.clone()).or_default();
+            if !change.take(*amount, used, node.spec.counted.get(name)) {
+                return Err(PlanFault::CountedShort(node.id));
+            }
         }
         Ok(())
     }
@@ -308,6 +327,7 @@ fn shares_match(resources: &Resources, placement: &TaskPlacement) -> bool {
 /// The GPU is of an acceptable model and large enough.
 fn suits(resources: &Resources, gpu: &GpuInfo) -> bool {
     let types = &resources.gpu_types;
+    // Only the planner keeps jobs without types off MIG instances: earlier masters accepted such plans.
     let model = types.is_empty() || types.iter().any(|t| t.eq_ignore_ascii_case(&gpu.model));
     model && gpu.mem_bytes >= resources.gpu_mem_bytes
 }

@@ -9,6 +9,9 @@ use berth_state::health;
 use berth_state::health::{Records, Surroundings, Telemetry, Watch};
 use berth_types::{Evidence, Finding, GpuCondition, GpuDigest, HealthStage, NodeId, TaskPhase};
 
+use crate::twin::Readings;
+use berth_state::health::Rules;
+
 use super::{Run, TwinError, job_id};
 use crate::twin::behaviour::Stop;
 use crate::twin::lane::{self, EXIT_STOPPED};
@@ -100,6 +103,16 @@ impl Run<'_> {
         if findings.is_empty() {
             return Ok(());
         }
+        let rules = match self.setting.faults.readings {
+            Readings::Enforced => Rules::strict(),
+            Readings::Sparse | Readings::Unheeded | Readings::Heeded => Rules::default(),
+        };
+        let findings = Vec::from_iter(findings.into_iter().filter_map(
+            |Finding { gpu, evidence }| {
+                let evidence = rules.weigh(evidence)?;
+                Some(Finding { gpu, evidence })
+            },
+        ));
         let applied = self
             .lane
             .commit(now_ms, vec![Command::RecordHealth { node, findings }])?;

@@ -46,7 +46,7 @@ fn run(readings: Readings) -> Outcome {
 
 #[test]
 fn who_heeds_forecasts_does_less_work_twice() {
-    let (heeded, unheeded) = (run(Readings::Heeded), run(Readings::Unheeded));
+    let (heeded, unheeded) = (run(Readings::Enforced), run(Readings::Unheeded));
     assert_eq!(unheeded.warnings.given, []);
     assert_eq!(heeded.unfinished, 0);
     let score = heeded.warnings.of_failures(32, heeded.end_ms);
@@ -61,5 +61,5 @@ fn who_heeds_forecasts_does_less_work_twice() {
         heeded.ledger()[TimeClass::Rework],
         unheeded.ledger()[TimeClass::Rework]
     );
-    assert_eq!(run(Readings::Heeded), heeded, "the same again");
+    assert_eq!(run(Readings::Enforced), heeded, "the same again");
 }

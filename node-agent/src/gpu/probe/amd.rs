@@ -1,0 +1,311 @@
+//! AMD's GPUs, from the files of the kernel's amdgpu and KFD drivers. No library is needed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use berth_agent_core::telemetry::{
+    GpuEcc, GpuIdentity, GpuMemory, GpuPath, GpuPcie, GpuProcess, GpuReading,
+};
+use berth_types::GpuCondition;
+
+use super::asker::Gone;
+use super::process::Known;
+use crate::task::directories::entries;
+
+/// Instinct accelerators by PCI device id, also as virtual functions (the PCI ID database).
+const MODELS: [(&[u64], &str); 10] = [
+    (&[0x66a1], "mi50"),
+    (&[0x738c, 0x738e], "mi100"),
+    (&[0x7408, 0x740c], "mi250"),
+    (&[0x740f, 0x7410], "mi210"),
+    (&[0x74a0], "mi300a"),
+    (&[0x74a1, 0x74a9, 0x74b5, 0x74bd], "mi300x"),
+    (&[0x74a2, 0x74a8, 0x74b6], "mi308x"),
+    (&[0x74a5, 0x74b9], "mi325x"),
+    (&[0x75a0, 0x75b0], "mi350x"),
+    (&[0x75a3, 0x75b3], "mi355x"),
+];
+
+/// The `gfx_target_version` of the graphics in Ryzen processors. gfx1151 is not among them: people buy it to compute.
+const INTEGRATED: [u64; 12] = [
+    90_002, 90_009, 90_012, 100_103, 100_303, 100_305, 100_306, 100_307, 110_003, 110_500, 110_502,
+    110_503,
+];
+
+type Properties = BTreeMap<String, u64>;
+
+/// One GPU, or one compute partition.
+#[derive(Debug)]
+pub(super) struct Gpu {
+    pub(super) identity: GpuIdentity,
+    /// In KFD's topology.
+    node: PathBuf,
+    /// On the PCI bus. `None` for a partition, since the readings there are of the whole card.
+    device: Option<PathBuf>,
+    /// Where KFD lists processes, and the name of their file for this GPU.
+    processes: (PathBuf, Option<String>),
+    /// GPUs with the same number but 0 are joined by xGMI.
+    hive: u64,
+}
+
+fn text(path: &Path) -> Option<String> {
+    Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
+}
+
+fn number<T: std::str::FromStr>(path: &Path) -> Option<T> {
+    text(path)?.parse().ok()
+}
+
+/// Lines such as `simd_count 416` or `ue: 0`.
+fn properties(path: &Path) -> Properties {
+    let pair = |line: &str| {
+        let (name, value) = line.split_once(' ')?;
+        Some((
+            name.trim_end_matches(':').to_owned(),
+            value.trim().parse().ok()?,
+        ))
+    };
+    text(path)
+        .unwrap_or_default()
+        .lines()
+        .filter_map(pair)
+        .collect()
+}
+
+fn get(properties: &Properties, name: &str) -> u64 {
+    properties.get(name).copied().unwrap_or(0)
+}
+
+/// All but the integrated ones, in ROCm's order.
+pub(super) fn discover(sysfs: &Path) -> Vec<Gpu> {
+    let numbered = |dir: PathBuf| Some((dir.file_name()?.to_str()?.parse::<u32>().ok()?, dir));
+    let nodes = entries(&sysfs.join("class/kfd/kfd/topology/nodes")).filter_map(numbered);
+    let nodes = BTreeMap::from_iter(nodes).into_values();
+    let nodes = nodes.map(|dir| (properties(&dir.join("properties")), dir));
+    let nodes = Vec::from_iter(nodes.filter(|(own, _)| get(own, "simd_count") > 0));
+    // The function of a partition's address is its number.
+    let card = |own: &Properties| (get(own, "domain"), get(own, "location_id") >> 3);
+    let mut gpus = Vec::new();
+    for (rocm_index, (own, node)) in (0u16..).zip(&nodes) {
+        if !INTEGRATED.contains(&get(own, "gfx_target_version")) {
+            let partitions = nodes.iter().filter(|(other, _)| card(other) == card(own));
+            let mut gpu = Gpu::of(sysfs, node, own, partitions.count());
+            gpu.identity.index = u16::try_from(gpus.len()).unwrap_or(u16::MAX);
+            gpu.identity.rocm_index = Some(rocm_index);
+            gpus.push(gpu);
+        }
+    }
+    gpus
+}
+
+/// Pairs that xGMI joins, which is AMD's NVLink.
+pub(super) fn paths(gpus: &[Gpu]) -> Vec<GpuPath> {
+    let mut paths = Vec::new();
+    for (at, one) in gpus.iter().enumerate() {
+        paths.extend(gpus[at + 1..].iter().map(|other| GpuPath {
+            a: one.identity.index,
+            b: other.identity.index,
+            nvlink: one.hive != 0 && one.hive == other.hive,
+            pcie: None,
+        }));
+    }
+    paths
+}
+
+fn model(own: &Properties) -> String {
+    let listed = MODELS
+        .iter()
+        .find(|(ids, _)| ids.contains(&get(own, "device_id")));
+    let version = get(own, "gfx_target_version");
+    let (major, minor, step) = (version / 10_000, version / 100 % 100, version % 100);
+    listed.map_or_else(
+        || format!("gfx{major}{minor:x}{step:x}"),
+        |(_, name)| (*name).to_owned(),
+    )
+}
+
+impl Gpu {
+    fn of(sysfs: &Path, node: &Path, own: &Properties, partitions: usize) -> Self {
+        let (domain, location) = (get(own, "domain"), get(own, "location_id"));
+        let bus_id = format!(
+            "{domain:04x}:{:02x}:{:02x}.0",
+            location >> 8,
+            location >> 3 & 0x1f
+        );
+        let device = sysfs.join("bus/pci/devices").join(&bus_id);
+        let mut uuid = match get(own, "unique_id") {
+            0 => format!("GPU-{bus_id}"),
+            unique => format!("GPU-{unique:016x}"),
+        };
+        let mut name = model(own);
+        if partitions > 1 {
+            let mode = text(&device.join("current_compute_partition"));
+            let mode = mode.map_or_else(|| format!("1of{partitions}"), |mode| mode.to_lowercase());
+            name = format!("{name}-{mode}");
+            uuid = format!("{uuid}-{mode}-{}", location & 7);
+        }
+        let whole = (partitions == 1).then(|| device.clone());
+        let banks = entries(&node.join("mem_banks"));
+        let banks = banks.map(|bank| get(&properties(&bank.join("properties")), "size_in_bytes"));
+        let total = || number(&whole.as_ref()?.join("mem_info_vram_total"));
+        Self {
+            identity: GpuIdentity {
+                uuid,
+                name,
+                pci_bus_id: Some(bus_id),
+                mem_bytes: banks.max().filter(|bytes| *bytes > 0).or_else(total),
+                numa: number(&device.join("numa_node")),
+                pcie_max_width: number(&device.join("max_link_width")),
+                max_sm_mhz: own
+                    .get("max_engine_clk_fcompute")
+                    .and_then(|mhz| u32::try_from(*mhz).ok()),
+                files: vec![format!("/dev/dri/renderD{}", get(own, "drm_render_minor"))],
+                shares_memory: whole.is_none() || model(own) == "mi300a",
+                ..GpuIdentity::default()
+            },
+            processes: (
+                sysfs.join("class/kfd/kfd/proc"),
+                text(&node.join("gpu_id")).map(|id| format!("vram_{id}")),
+            ),
+            node: node.to_owned(),
+            device: whole,
+            hive: get(own, "hive_id"),
+        }
+    }
+
+    /// A file that is missing is a reading that is absent.
+    pub(super) fn read(&self, known: &mut Known) -> Result<GpuReading, Gone> {
+        if !self.node.join("properties").exists() {
+            return Err(Gone::Lost);
+        }
+        let mut reading = self.device.as_deref().map(readings).unwrap_or_default();
+        reading.condition = GpuCondition::Answering;
+        let (dir, file) = &self.processes;
+        let process = |dir: PathBuf| {
+            let bytes: u64 = number(&dir.join(file.as_ref()?)).filter(|bytes| *bytes > 0)?;
+            Some(GpuProcess {
+                mem_bytes: Some(bytes),
+                ..known.describe(dir.file_name()?.to_str()?.parse().ok()?)
+            })
+        };
+        let processes = Vec::from_iter(entries(dir).filter_map(process));
+        known.keep(processes.iter());
+        reading.processes = Some(processes);
+        Ok(reading)
+    }
+}
+
+fn readings(device: &Path) -> GpuReading {
+    let hwmon = entries(&device.join("hwmon")).next();
+    let sensor = |files: &[&str], per_unit: u64| {
+        let mut values = files
+            .iter()
+            .filter_map(|file| number::<u64>(&hwmon.as_ref()?.join(file)));
+        u32::try_from(values.next()? / per_unit).ok()
+    };
+    let [total, used] =
+        ["mem_info_vram_total", "mem_info_vram_used"].map(|file| number::<u64>(&device.join(file)));
+    let errors = properties(&device.join("ras/umc_err_count"));
+    GpuReading {
+        gpu_util_pct: number(&device.join("gpu_busy_percent")),
+        mem_util_pct: number(&device.join("mem_busy_percent")),
+        memory: total.zip(used).map(|(total_bytes, used_bytes)| GpuMemory {
+            total_bytes,
+            used_bytes,
+            free_bytes: total_bytes.saturating_sub(used_bytes),
+            reserved_bytes: 0,
+        }),
+        // MI300 has no edge sensor, only that of the junction.
+        temp_c: sensor(&["temp1_input", "temp2_input"], 1_000),
+        mem_temp_c: sensor(&["temp3_input"], 1_000),
+        power_mw: sensor(&["power1_average", "power1_input"], 1_000),
+        power_limit_mw: sensor(&["power1_cap"], 1_000),
+        sm_mhz: sensor(&["freq1_input"], 1_000_000),
+        ecc: GpuEcc {
+            corrected_volatile: errors.get("ce").copied(),
+            uncorrected_volatile: errors.get("ue").copied(),
+            ..GpuEcc::default()
+        },
+        pcie: GpuPcie {
+            width: number(&device.join("current_link_width")),
+            replays: number(&device.join("pcie_replay_count")),
+            ..GpuPcie::default()
+        },
+        ..GpuReading::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(sysfs: &Path, file: &str, text: &str) {
+        let path = sysfs.join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+
+    fn node(sysfs: &Path, number: u32, properties: &str) {
+        let file = format!("class/kfd/kfd/topology/nodes/{number}/properties");
+        write(sysfs, &file, &properties.replace(", ", "\n"));
+    }
+
+    #[test]
+    fn cards_and_partitions_are_found_but_no_cpu_and_no_integrated_gpu() {
+        let dir = tempfile::tempdir().unwrap();
+        let sysfs = dir.path();
+        node(sysfs, 0, "cpu_cores_count 64, simd_count 0");
+        node(
+            sysfs,
+            1,
+            "simd_count 4, gfx_target_version 100306, location_id 256",
+        );
+        node(
+            sysfs,
+            2,
+            "simd_count 416, device_id 29711, location_id 768, drm_render_minor 129",
+        );
+        for (number, location) in [(3, 1280), (10, 1281)] {
+            let own = format!("location_id {location}, drm_render_minor {}", 130 + number);
+            node(
+                sysfs,
+                number,
+                &format!("simd_count 608, device_id 29857, hive_id 5, {own}"),
+            );
+        }
+        write(
+            sysfs,
+            "bus/pci/devices/0000:05:00.0/current_compute_partition",
+            "DPX\n",
+        );
+        for (file, text) in [
+            ("mem_info_vram_total", "68702699520\n"),
+            ("mem_info_vram_used", "10485760\n"),
+            ("gpu_busy_percent", "93\n"),
+            ("hwmon/hwmon4/temp2_input", "61000\n"),
+        ] {
+            write(sysfs, &format!("bus/pci/devices/0000:03:00.0/{file}"), text);
+        }
+        let gpus = discover(sysfs);
+        let found = gpus.iter().map(|gpu| {
+            let own = &gpu.identity;
+            (own.name.as_str(), own.rocm_index, own.files[0].as_str())
+        });
+        assert_eq!(
+            Vec::from_iter(found),
+            [
+                ("mi210", Some(1), "/dev/dri/renderD129"),
+                ("mi300x-dpx", Some(2), "/dev/dri/renderD133"),
+                ("mi300x-dpx", Some(3), "/dev/dri/renderD140"),
+            ]
+        );
+        assert_ne!(gpus[1].identity.uuid, gpus[2].identity.uuid);
+        assert_eq!(gpus[0].identity.mem_bytes, Some(68_702_699_520));
+        assert_eq!(paths(&gpus).iter().filter(|path| path.nvlink).count(), 1);
+        let reading = readings(gpus[0].device.as_ref().unwrap());
+        assert_eq!(
+            (reading.gpu_util_pct, reading.temp_c, reading.power_mw),
+            (Some(93), Some(61), None)
+        );
+    }
+}

@@ -1,0 +1,199 @@
+//! What `nvidia-smi -q` says, as NVML's values. Each path is given for the XML and for the text.
+
+use super::tree::Entry;
+use crate::scenario::{Curve, Gpu, Mig, Process, Scenario};
+
+const MIB: f64 = 1_048_576.0;
+
+/// A reading, its factor to NVML's unit, and its paths.
+#[rustfmt::skip]
+const NUMBERS: &[(&str, f64, &str)] = &[
+    ("gpu_util", 1.0, "utilization/gpu_util|Utilization/GPU|Utilization/Gpu"),
+    ("mem_util", 1.0, "utilization/memory_util|Utilization/Memory"),
+    ("encoder_util", 1.0, "utilization/encoder_util|Utilization/Encoder"),
+    ("decoder_util", 1.0, "utilization/decoder_util|Utilization/Decoder"),
+    ("mem_used", MIB, "fb_memory_usage/used|FB Memory Usage/Used"),
+    ("mem_reserved", MIB, "fb_memory_usage/reserved|FB Memory Usage/Reserved"),
+    ("temp_c", 1.0, "temperature/gpu_temp|Temperature/GPU Current Temp"),
+    ("mem_temp_c", 1.0, "temperature/memory_temp|Temperature/Memory Current Temp"),
+    ("slowdown_temp_c", 1.0, "temperature/gpu_temp_slow_threshold|Temperature/GPU Slowdown Temp"),
+    ("shutdown_temp_c", 1.0, "temperature/gpu_temp_max_threshold|Temperature/GPU Shutdown Temp"),
+    ("power_mw", 1e3, "gpu_power_readings/average_power_draw|gpu_power_readings/instant_power_draw|gpu_power_readings/power_draw|power_readings/power_draw|GPU Power Readings/Average Power Draw|GPU Power Readings/Power Draw|Power Readings/Power Draw"),
+    ("power_limit_mw", 1e3, "gpu_power_readings/current_power_limit|power_readings/enforced_power_limit|GPU Power Readings/Current Power Limit|Power Readings/Enforced Power Limit"),
+    ("graphics_mhz", 1.0, "clocks/graphics_clock|Clocks/Graphics"),
+    ("sm_mhz", 1.0, "clocks/sm_clock|Clocks/SM"),
+    ("mem_mhz", 1.0, "clocks/mem_clock|Clocks/Memory"),
+    ("max_sm_mhz", 1.0, "max_clocks/sm_clock|Max Clocks/SM"),
+    ("pstate", 1.0, "performance_state|Performance State"),
+    ("rows_corrected", 1.0, "remapped_rows/remapped_row_corr|Remapped Rows/Correctable Error"),
+    ("rows_uncorrected", 1.0, "remapped_rows/remapped_row_unc|Remapped Rows/Uncorrectable Error"),
+    ("pcie_gen", 1.0, "pci/pci_gpu_link_info/pcie_gen/current_link_gen|PCI/GPU Link Info/PCIe Generation/Current"),
+    ("pcie_max_gen", 1.0, "pci/pci_gpu_link_info/pcie_gen/max_link_gen|PCI/GPU Link Info/PCIe Generation/Max"),
+    ("pcie_width", 1.0, "pci/pci_gpu_link_info/link_widths/current_link_width|PCI/GPU Link Info/Link Width/Current"),
+    ("pcie_max_width", 1.0, "pci/pci_gpu_link_info/link_widths/max_link_width|PCI/GPU Link Info/Link Width/Max"),
+    ("pcie_tx_kbs", 1.0, "pci/tx_util|PCI/Tx Throughput"),
+    ("pcie_rx_kbs", 1.0, "pci/rx_util|PCI/Rx Throughput"),
+    ("pcie_replays", 1.0, "pci/replay_counter|PCI/Replays Since Reset"),
+];
+
+/// A reading, its words in the order of NVML's numbers, and its paths.
+#[rustfmt::skip]
+const WORDS: &[(&str, &[&str], &str)] = &[
+    ("rows_pending", &["No", "Yes"], "remapped_rows/remapped_row_pending|Remapped Rows/Pending"),
+    ("rows_failed", &["No", "Yes"], "remapped_rows/remapped_row_failure|Remapped Rows/Remapping Failure Occurred"),
+    ("mig_mode", &["Disabled", "Enabled"], "mig_mode/current_mig|MIG Mode/Current"),
+    ("compute_mode", &["Default", "Exclusive_Thread", "Prohibited", "Exclusive_Process"], "compute_mode|Compute Mode"),
+    ("fabric_state", &["Not Supported", "Not Started", "In Progress", "Completed"], "fabric/state|Fabric/State"),
+    ("recovery_action", &["None", "Reset", "Reboot", "Drain P2P", "Drain and Reset"], "gpu_recovery_action|GPU Recovery Action"),
+];
+
+/// How the names of reasons for lower clocks end, in the order of NVML's bits.
+const THROTTLE: [&str; 8] = [
+    "idle",
+    "applications_clocks_setting",
+    "sw_power_cap",
+    "hw_slowdown",
+    "sync_boost",
+    "sw_thermal_slowdown",
+    "hw_thermal_slowdown",
+    "hw_power_brake_slowdown",
+];
+
+/// `around` may hold the output of `nvidia-smi -L`, which alone names the profiles of MIG instances.
+pub(super) fn scenario(log: &Entry, around: &str) -> Result<Scenario, String> {
+    let version = log.text("driver_version|Driver Version");
+    let version = version.ok_or("the capture names no driver version")?;
+    let listed = around.lines().filter(|line| line.contains("(UUID: MIG-"));
+    let mut profiles = listed.filter_map(|line| line.split_whitespace().nth(1));
+    let gpus = log.all("gpu").into_iter();
+    Ok(Scenario {
+        driver_version: version.into(),
+        gpu: gpus.map(|entry| gpu(entry, &mut profiles)).collect(),
+        ..Scenario::bare(0)
+    })
+}
+
+fn gpu<'a>(entry: &Entry, profiles: &mut impl Iterator<Item = &'a str>) -> Gpu {
+    let numbers = NUMBERS.iter().map(|(name, factor, paths)| {
+        let number = entry.number(paths).map(|number| number * factor);
+        (*name, number)
+    });
+    let words = WORDS.iter().map(|(name, words, paths)| {
+        let said = entry.text(paths);
+        let number = words.iter().position(|word| Some(*word) == said);
+        (*name, number.map(|number| number as f64))
+    });
+    // Such a GPU shares an address space with its host, and its memory is a NUMA node.
+    let is_coherent = entry.text("addressing_mode|Addressing Mode") == Some("ATS");
+    let total = entry.number("fb_memory_usage/total|FB Memory Usage/Total");
+    let others = [
+        ("throttle", throttle(entry)),
+        ("numa_node_id", is_coherent.then_some(2.0)),
+    ];
+    let values = numbers.chain(words).chain(ecc(entry)).chain(others);
+    let instances = entry.all("mig_devices/mig_device|MIG Device").into_iter();
+    let instances = instances.filter_map(|instance| mig(instance, profiles));
+    let name = entry.text("product_name|Product Name");
+    let modes = [
+        "mig_mode/current_mig|MIG Mode/Current",
+        "mig_mode/pending_mig|MIG Mode/Pending",
+    ];
+    Gpu {
+        name: name.unwrap_or_default().into(),
+        memory: (total.unwrap_or(0.0) * MIB) as u64,
+        values: values
+            .filter_map(|(name, value)| Some((name.into(), Curve::Constant(value?))))
+            .collect(),
+        process: processes(entry),
+        mig: instances.collect(),
+        mig_changes: entry.text(modes[0]) != entry.text(modes[1]),
+        ..Gpu::default()
+    }
+}
+
+fn snake_case(entry: &Entry) -> String {
+    entry.name.to_ascii_lowercase().replace(' ', "_")
+}
+
+fn throttle(gpu: &Entry) -> Option<f64> {
+    let paths =
+        "clocks_event_reasons|clocks_throttle_reasons|Clocks Event Reasons|Clocks Throttle Reasons";
+    let reasons = &gpu.all(paths).into_iter().next()?.children;
+    let nested = reasons.iter().flat_map(|reason| &reason.children);
+    let active = reasons
+        .iter()
+        .chain(nested)
+        .filter(|reason| reason.value == "Active");
+    let bit = |reason: &Entry| {
+        let bit = THROTTLE
+            .iter()
+            .position(|end| snake_case(reason).ends_with(end))?;
+        Some(f64::from(1u32 << bit))
+    };
+    Some(active.filter_map(bit).sum())
+}
+
+/// Totals over the places where errors are counted. Before Turing the two kinds were called single bit and double bit.
+fn ecc(gpu: &Entry) -> [(&'static str, Option<f64>); 4] {
+    let total = |paths, (new, old): (&str, &str)| {
+        let counters = gpu.all(paths).into_iter().flat_map(|entry| &entry.children);
+        let count = |counter: &Entry| match snake_case(counter) {
+            name if name.contains(new) => counter.own_number(),
+            name if name == old => counter.number("total|Total"),
+            _ => None,
+        };
+        counters.filter_map(count).reduce(|a, b| a + b)
+    };
+    let volatile = "ecc_errors/volatile|ECC Errors/Volatile";
+    let aggregate = "ecc_errors/aggregate|ECC Errors/Aggregate";
+    let (corrected, uncorrected) = (
+        ("_correctable", "single_bit"),
+        ("_uncorrectable", "double_bit"),
+    );
+    [
+        ("ecc_corrected_volatile", total(volatile, corrected)),
+        ("ecc_uncorrected_volatile", total(volatile, uncorrected)),
+        ("ecc_corrected_aggregate", total(aggregate, corrected)),
+        ("ecc_uncorrected_aggregate", total(aggregate, uncorrected)),
+    ]
+}
+
+fn processes(gpu: &Entry) -> Vec<Process> {
+    let process = |(entry, list): (&Entry, &str)| {
+        let memory = entry.number("used_memory|Used GPU Memory");
+        Some(Process {
+            pid: entry.number("pid").or_else(|| entry.own_number())? as u32,
+            memory: memory.map(|mib| (mib * MIB) as u64),
+            only_draws: list == "G",
+            is_recorded: true,
+            ..Process::default()
+        })
+    };
+    let entries = gpu.all("processes/process_info|Processes/Process ID");
+    // `C+G` is in both of NVML's lists.
+    let listed = entries.into_iter().flat_map(|entry| {
+        let lists = entry.text("type|Type").unwrap_or("C").split('+');
+        lists.map(move |list| (entry, list))
+    });
+    listed.filter_map(process).collect()
+}
+
+fn mig<'a>(entry: &Entry, profiles: &mut impl Iterator<Item = &'a str>) -> Option<Mig> {
+    let total = "fb_memory_usage/total|FB Memory Usage/Total|Shared FB Memory Usage/Total";
+    let memory_mib = entry.number(total)? as u64;
+    let profile = profiles.next();
+    // Without the profile: an instance has a copy engine for each slice.
+    let engines =
+        "device_attributes/shared/copy_engine_count|Device Attributes/Shared/Copy Engine count";
+    let named = |unit| {
+        let mut parts = profile?.split('.');
+        parts.find_map(|part| part.strip_suffix(unit)?.parse().ok())
+    };
+    let slices = named('g').or_else(|| Some(entry.number(engines)? as u32))?;
+    Some(Mig {
+        gpu_instance: slices,
+        compute_instance: named('c').unwrap_or(slices),
+        memory_mib,
+        profile: profile.map(String::from),
+    })
+}

@@ -1,0 +1,123 @@
+//! The hardware report of `berth doctor --report`.
+
+use serde_json::Value;
+
+use crate::scenario::{Curve, Gpu, Mig, Nvlink, Scenario};
+
+/// A reading, and where an entry of `gpus` has it.
+const READINGS: &[(&str, &str)] = &[
+    ("gpu_util", "/reading/gpu_util_pct"),
+    ("mem_util", "/reading/mem_util_pct"),
+    ("encoder_util", "/reading/encoder_util_pct"),
+    ("decoder_util", "/reading/decoder_util_pct"),
+    ("mem_used", "/reading/memory/used_bytes"),
+    ("mem_reserved", "/reading/memory/reserved_bytes"),
+    ("temp_c", "/reading/temp_c"),
+    ("mem_temp_c", "/reading/mem_temp_c"),
+    ("slowdown_temp_c", "/identity/slowdown_temp_c"),
+    ("shutdown_temp_c", "/identity/shutdown_temp_c"),
+    ("power_mw", "/reading/power_mw"),
+    ("power_limit_mw", "/reading/power_limit_mw"),
+    ("energy_mj", "/reading/energy_mj"),
+    ("sm_mhz", "/reading/sm_mhz"),
+    ("mem_mhz", "/reading/mem_mhz"),
+    ("max_sm_mhz", "/identity/max_sm_mhz"),
+    ("throttle", "/reading/throttle"),
+    ("pstate", "/reading/pstate"),
+    ("recovery_action", "/reading/recovery_action"),
+    ("ecc_corrected_volatile", "/reading/ecc/corrected_volatile"),
+    (
+        "ecc_uncorrected_volatile",
+        "/reading/ecc/uncorrected_volatile",
+    ),
+    (
+        "ecc_corrected_aggregate",
+        "/reading/ecc/corrected_aggregate",
+    ),
+    (
+        "ecc_uncorrected_aggregate",
+        "/reading/ecc/uncorrected_aggregate",
+    ),
+    ("rows_corrected", "/reading/rows/corrected"),
+    ("rows_uncorrected", "/reading/rows/uncorrected"),
+    ("rows_pending", "/reading/rows/pending"),
+    ("rows_failed", "/reading/rows/failed"),
+    ("pcie_gen", "/reading/pcie/generation"),
+    ("pcie_width", "/reading/pcie/width"),
+    ("pcie_max_gen", "/identity/pcie_max_gen"),
+    ("pcie_max_width", "/identity/pcie_max_width"),
+    ("pcie_tx_kbs", "/reading/pcie/tx_kb_per_s"),
+    ("pcie_rx_kbs", "/reading/pcie/rx_kb_per_s"),
+    ("pcie_replays", "/reading/pcie/replays"),
+    ("power_violation_ns", "/reading/power_violation_ns"),
+    ("thermal_violation_ns", "/reading/thermal_violation_ns"),
+    ("nvlink_crc_flit", "/reading/nvlink/crc_flit"),
+    ("nvlink_crc_data", "/reading/nvlink/crc_data"),
+    ("nvlink_replay", "/reading/nvlink/replays"),
+    ("nvlink_recovery", "/reading/nvlink/recoveries"),
+    ("mig_mode", "/reading/mig/enabled"),
+];
+
+pub(super) fn scenario(text: &str) -> Result<Scenario, String> {
+    let report: Value = serde_json::from_str(text).map_err(|e| e.to_string())?;
+    if report["berth_hardware_report"] != 1 {
+        return Err("this is no hardware report of version 1".into());
+    }
+    let gpus = report["gpus"].as_array().into_iter().flatten();
+    let version = report["driver"]["version"].as_str();
+    Ok(Scenario {
+        driver_version: version.unwrap_or_default().into(),
+        driver_loaded: report["failure"].is_null(),
+        gpu: gpus.map(gpu).collect(),
+        ..Scenario::bare(0)
+    })
+}
+
+fn gpu(entry: &Value) -> Gpu {
+    let (identity, reading) = (&entry["identity"], &entry["reading"]);
+    let number = |pointer| match entry.pointer(pointer)? {
+        Value::Bool(is_set) => Some(f64::from(*is_set)),
+        value => value.as_f64(),
+    };
+    let flag = |value: &Value, set, unset| Some(if value.as_bool()? { set } else { unset });
+    let others = [
+        ("fabric_state", flag(&reading["fabric_up"], 3.0, 2.0)),
+        ("compute_mode", flag(&reading["is_prohibited"], 2.0, 0.0)),
+        ("numa_node_id", flag(&identity["shares_memory"], 2.0, -1.0)),
+    ];
+    let values = READINGS.iter().map(|(name, at)| (*name, number(at)));
+    let small = |value: &Value| value.as_u64().map(|number| number as u32);
+    let nvlink = small(&reading["nvlink"]["links"]).map(|links| Nvlink {
+        links,
+        down: links.saturating_sub(small(&reading["nvlink"]["up"]).unwrap_or(0)),
+        switch: true,
+        peers: Vec::new(),
+    });
+    let instance = |instance: &Value| Mig {
+        gpu_instance: small(&instance["gpu_slices"]).unwrap_or(1),
+        compute_instance: small(&instance["compute_slices"]).unwrap_or(1),
+        memory_mib: instance["mem_bytes"].as_u64().unwrap_or(0) >> 20,
+        profile: instance["profile"].as_str().map(String::from),
+    };
+    let instances = reading["mig"]["devices"].as_array().into_iter().flatten();
+    let is_listed = !reading["processes"].is_null();
+    let since_start = |condition| (reading["condition"] == condition).then_some(0.0);
+    Gpu {
+        name: identity["name"].as_str().unwrap_or_default().into(),
+        memory: identity["mem_bytes"].as_u64().unwrap_or(0),
+        numa: small(&identity["numa"]),
+        values: values
+            .chain(others)
+            .filter_map(|(name, value)| Some((name.into(), Curve::Constant(value?))))
+            .collect(),
+        nvlink,
+        unsupported: Vec::from_iter(
+            (!is_listed).then(|| "nvmlDeviceGetComputeRunningProcesses_v3".into()),
+        ),
+        lost_from: since_start("lost"),
+        reset_from: since_start("reset_required"),
+        mig: instances.map(instance).collect(),
+        mig_changes: reading["mig"]["enabled"] != reading["mig"]["pending"],
+        ..Gpu::default()
+    }
+}
