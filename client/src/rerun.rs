@@ -214,14 +214,14 @@ async fn successors(client: &Client, id: JobId) -> Result<Vec<JobId>, Error> {
 
 /// The elements that neither the array nor a later run of it has completed.
 async fn unfinished(client: &Client, array: &JobView, all: &Indices) -> Result<Indices, Error> {
-    let mut done = completed(client, array.id).await?;
+    let mut done = all_completed(client, array).await?;
     let later = later_runs(client, array).await?;
     for run in &later {
         if !run.state.is_final() {
             let what = format!("array {} runs elements of it again already", run.id);
             return Err(Error::invalid(what, "wait for its end, or cancel it"));
         }
-        done.extend(completed(client, run.id).await?);
+        done.extend(all_completed(client, run).await?);
     }
     let left = Indices::of_numbers(all.iter().filter(|index| !done.contains(index)));
     match later.first() {
@@ -236,6 +236,23 @@ async fn unfinished(client: &Client, array: &JobView, all: &Indices) -> Result<I
         }
         _ => Ok(left),
     }
+}
+
+/// Fails if the history lacks some of them, which would run again.
+async fn all_completed(client: &Client, array: &JobView) -> Result<BTreeSet<u32>, Error> {
+    let done = completed(client, array.id).await?;
+    let count = array
+        .array
+        .as_ref()
+        .map_or(0, |view| view.completed as usize);
+    if done.len() < count {
+        let (id, missing) = (array.id, count - done.len());
+        return Err(Error::invalid(
+            format!("the history lacks {missing} of the completed elements of array {id}"),
+            "`history.keep` may have deleted them; submit the job file with the indices that you need",
+        ));
+    }
+    Ok(done)
 }
 
 async fn completed(client: &Client, array: JobId) -> Result<BTreeSet<u32>, Error> {

@@ -18,6 +18,7 @@ use tracing::{error, info, warn};
 use self::archive::Archive;
 pub(crate) use self::index::Index;
 pub use self::retention::Retention;
+pub(crate) use self::retention::deleted;
 use crate::storage::chain;
 
 /// Records read from the store at once while looking for gaps.

@@ -145,6 +145,9 @@ fn restore(args: RestoreArgs) -> ExitCode {
             println!(
                 "made {dir} for master {id}: {jobs} unfinished and {finished} finished jobs as of log index {index}; the next job id is {next_job}"
             );
+            eprintln!(
+                "hint: a backup has no uploads; copy `uploads/` from an old data directory into {dir}"
+            );
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -163,7 +166,11 @@ fn backup(data_dir: &Path, file: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
+            let may_run = matches!(error, berth_scheduler::salvage::SalvageError::Store(_));
             eprintln!("error: {:#}", anyhow::Error::from(error));
+            if may_run {
+                eprintln!("hint: if this directory's master still runs, stop it first");
+            }
             ExitCode::FAILURE
         }
     }

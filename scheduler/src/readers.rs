@@ -162,8 +162,17 @@ impl Readers {
                 Err(unanswered) => unanswered,
             };
             if let HistoryLookup::Job(job) = *lookup {
-                let found = ask(history, |found| Task::Get(job, found)).await?;
-                return Ok(finish(read.answer_from(found.as_slice())));
+                let found = ask(history.clone(), |found| Task::Get(job, found)).await?;
+                let response = match read.answer_from(found.as_slice()) {
+                    Response::Error(error)
+                        if error.reason == "HISTORY_INCOMPLETE"
+                            && ask(history, Task::Open).await?.lacks_only_purged() =>
+                    {
+                        Response::Error(crate::history::deleted(job))
+                    }
+                    response => response,
+                };
+                return Ok(finish(response));
             }
             let archive = ask(history, Task::Open).await?;
             self.history

@@ -347,6 +347,11 @@ impl Gpus {
             .collect();
         let silent: Vec<GpuCondition> = self.silent.values().copied().collect();
         for (number, at) in missing.iter().enumerate() {
+            if silent.is_empty() && roster::is_repartitioned(&self.offer[*at], self.found.values())
+            {
+                self.retire(*at, outcome);
+                continue;
+            }
             let (condition, why) = match silent.get(number) {
                 _ if silent.is_empty() => (GpuCondition::Lost, "the driver does not list it"),
                 Some(condition) if silent.len() == missing.len() => {
@@ -367,6 +372,24 @@ impl Gpus {
                 self.set(*at, condition, why, None, outcome);
             }
         }
+    }
+
+    /// A place that a new partitioning has emptied, and that must stay for now. That is no fault.
+    fn retire(&mut self, at: usize, outcome: &mut Outcome) {
+        let reading = GpuReading {
+            condition: GpuCondition::Answering,
+            at_ms: crate::clock::wall_ms(),
+            ..GpuReading::default()
+        };
+        self.gpus[at].reading = None;
+        let fact = GpuFact {
+            condition: reading.condition,
+            refusal: Some("no longer exists, since its GPU was repartitioned".to_owned()),
+            digest: Some(Box::new(digest(&reading, None))),
+            ..GpuFact::default()
+        };
+        let gpu = u16::try_from(at).unwrap_or(u16::MAX);
+        outcome.inputs.push(Input::Gpu { gpu, fact });
     }
 
     /// Once all are heard of, so that their order is the driver's.

@@ -429,3 +429,36 @@ fn a_first_offer_is_not_known_before_its_links() {
     assert!(first.is_known());
     assert!(gpus(&dir).is_known());
 }
+
+#[test]
+fn instances_that_were_repartitioned_are_not_lost() {
+    let partitioned = |uuids: &[&str]| {
+        let instance = |uuid: &&str| berth_agent_core::telemetry::MigDevice {
+            uuid: (*uuid).to_owned(),
+            profile: "1g.10gb".to_owned(),
+            ..Default::default()
+        };
+        News::Gpu(GpuIdentity {
+            uuid: "a".to_owned(),
+            instances: uuids.iter().map(instance).collect(),
+            ..GpuIdentity::default()
+        })
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let mut gpus = gpus(&dir);
+    for news in [started(), driver(2), partitioned(&["MIG-1"]), found(1, "b")] {
+        gpus.on_news(news);
+    }
+    let uuids = |gpus: &Gpus| Vec::from_iter(gpus.offer.iter().map(|gpu| gpu.uuid.clone()));
+    gpus.pin(2);
+    let inputs = gpus.on_news(partitioned(&["MIG-2"])).inputs;
+    assert_eq!(uuids(&gpus), ["MIG-1", "b", "MIG-2"]);
+    assert!(
+        inputs
+            .iter()
+            .any(|input| matches!(input, Input::Gpu { gpu: 0, fact }
+        if fact.condition == GpuCondition::Answering && fact.refusal.is_some()))
+    );
+    gpus.pin(0);
+    assert_eq!(uuids(&gpus), ["b", "MIG-2"]);
+}

@@ -40,6 +40,12 @@ impl Archive {
         self.index.set_behind(if is_done { 0 } else { oldest - 1 });
     }
 
+    /// True if old records were deleted, and no others are missing.
+    pub(crate) fn lacks_only_purged(&self) -> bool {
+        let purged = self.store.purged_through();
+        purged > 0 && Some(self.store.count() + purged) == self.store.last_seq()
+    }
+
     pub(crate) fn look_up(&self, lookup: &HistoryLookup) -> Vec<FinishedJob> {
         match *lookup {
             HistoryLookup::Job(job) => self.job(job).into_iter().collect(),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use berth_config::Section;
 use berth_state::{FinishedJob, query};
+use berth_types::{ApiError, ErrorKind, JobId};
 
 use super::archive::Archive;
 use super::decode;
@@ -64,6 +65,13 @@ impl Retention {
         archive.index.forget_through(last.seq);
         Ok(old.len())
     }
+}
+
+/// The answer about a job whose record is deleted.
+pub(crate) fn deleted(job: JobId) -> ApiError {
+    let what = format!("job {job} is over, and its record was deleted after `history.keep`");
+    let hint = "an admin finds it in the directory of `history.export`, if that is set";
+    ApiError::new(ErrorKind::NotFound, "HISTORY_DELETED", what, hint)
 }
 
 /// Appends each job to the file of the month in which it ended, durably.

@@ -255,8 +255,15 @@ fn left_of_host(capacity: &Capacity, seat: &Seat, shape: &Shape<'_>) -> String {
     free.remove(amounts.counted(index as u32));
     let lacking = needs().find_map(|r| r.counted.beyond(std::iter::once(&free)));
     short.extend(lacking.map(|(name, free)| berth_types::counted::text(name, free)));
+    let is_accepted = |gpu: &berth_types::GpuInfo| {
+        (shape.groups.iter())
+            .all(|group| group.constraints().accepts_gpu(&gpu.model, gpu.mem_bytes))
+    };
     match short.is_empty() {
         true if shape.groups.len() > 1 => "there is no room for all workers at once".to_owned(),
+        true if seat.node.spec.gpus.iter().any(|gpu| !is_accepted(gpu)) => {
+            "too few of them are of a model that it accepts".to_owned()
+        }
         true => "not the CPUs or memory".to_owned(),
         false => format!("only {}", short.join(" and ")),
     }

@@ -33,7 +33,9 @@ impl Leader<'_> {
             }],
             GpuEvent::Digests(mut digests) => {
                 self.read_pods(session, node, &mut digests);
-                self.on_digests(node, digests)
+                let findings = self.on_digests(node, digests);
+                self.agents.note_answering(session, node);
+                findings
             }
             GpuEvent::Checked {
                 check,
@@ -129,6 +131,20 @@ impl Leader<'_> {
 }
 
 impl Agents {
+    fn note_answering(&mut self, session: u64, node: NodeId) {
+        let readings = self
+            .telemetry
+            .get(&node)
+            .into_iter()
+            .flat_map(|all| all.iter());
+        let answering =
+            readings.filter(|gpu| gpu.condition == berth_types::GpuCondition::Answering);
+        if let Some(session) = self.sessions.get_mut(&session) {
+            session.gpus_answer =
+                session.spec.simulated_gpus || answering.count() >= session.spec.gpus.len();
+        }
+    }
+
     /// A node has registered: nobody reads GPUs any more that it no longer offers.
     pub(super) fn trim_readings(&mut self, state: &State, name: &str) {
         let node = state.node_ids.get(name).and_then(|id| state.nodes.get(id));

@@ -125,7 +125,11 @@ impl Leader<'_> {
         }
         self.agents.reboots_ms = self.now_ms;
         let is_fit = |node| {
-            let host = self.agents.host_of(node);
+            let session = self.agents.by_node.get(&node);
+            let session = session.and_then(|id| self.agents.sessions.get(id));
+            let host = session
+                .filter(|own| own.gpus_answer)
+                .and_then(|own| own.host.as_ref());
             host.is_some_and(|host| host.unfit.is_none() && !host.is_checking)
         };
         for (node, order) in reboot::due(self.state, is_fit) {

@@ -71,6 +71,8 @@ pub(super) struct Session {
     pub(super) host: Option<HostReport>,
     /// What it keeps of other nodes' checkpoints, if it has said so.
     pub(super) copy_store: Option<CopyStore>,
+    /// All its GPUs answer, as far as this session has told.
+    pub(super) gpus_answer: bool,
 }
 
 impl Session {
@@ -101,6 +103,7 @@ impl Session {
             has_unrecorded: false,
             host: None,
             copy_store: None,
+            gpus_answer: hello.spec.simulated_gpus || hello.spec.gpus.is_empty(),
             checking: BTreeMap::new(),
             generations: BTreeMap::new(),
             standbys: BTreeMap::new(),

@@ -111,6 +111,20 @@ fn round(amount: u64, steps: &[u64]) -> u64 {
 pub(super) fn short_of(state: &State, index: usize, group: &GroupSpec, most: u64) -> Fault {
     let enough = u64::from(group.min_workers);
     let fits = |group: &GroupSpec| workers_that_fit(state, group, enough) >= enough;
+    let mut without_counted = group.clone();
+    without_counted.resources.counted = berth_types::Counts::default();
+    if fits(&without_counted) {
+        let taken = Vec::from_iter(group.resources.counted.texts()).join(" and ");
+        let what = format!(
+            "{enough} workers are asked for, and the cluster has room for {most}: each worker takes {taken}"
+        );
+        let hint = format!(
+            "ask for less of that, or for {most} {}",
+            plural("worker", most)
+        );
+        return Fault::new(format!("groups[{index}].min_workers"), what, hint);
+    }
+    let group = &without_counted;
     let only = |part: &Part| {
         let others = Part::ALL.into_iter().filter(|other| other != part);
         others.fold(group.clone(), |group, other| other.with(&group, 0))
@@ -232,11 +246,12 @@ fn no_gpus(shapes: &[&NodeShape], group: &GroupSpec) -> Option<Found> {
         );
         return Some(("resources.gpu_memory", what, "ask for less".to_owned()));
     }
-    let field = match needs.gpu_types.is_empty() {
+    let field = match needs.gpu_types.is_empty() && needs.gpu_mem_bytes > 0 {
         true => "resources.gpu_memory",
         false => "resources.gpu_types",
     };
     let mut such = match needs.gpu_types.is_empty() {
+        true if needs.gpu_mem_bytes == 0 => "GPUs that are no MIG instances".to_owned(),
         true => "GPUs".to_owned(),
         false => format!("GPUs of type {types}"),
     };

@@ -1,4 +1,5 @@
-//! Only a committed decision stops a task, or the lease of a `fence` job: never an empty, restored or foreign master.
+//! Only a committed decision stops a task, the lease of a `fence` job, or a shutdown: never an empty, restored or
+//! foreign master.
 
 use berth_state::State;
 use berth_types::{AttemptPhase, LostNodeRule, NodeId, TaskKey, TaskPhase};
@@ -35,7 +36,7 @@ impl Tombstones {
         // The lease is looked at before the directive that ends a silence.
         let silent =
             silence >= LEASE_HALF_MS || (just_heard && machine.silence_ms >= LEASE_HALF_MS);
-        if process.dying || (fence && silent) {
+        if process.dying || machine.is_shutting_down || (fence && silent) {
             return Ok(());
         }
         let node = state.node_ids.get(&machine.full_spec.name).copied();
