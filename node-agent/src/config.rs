@@ -165,24 +165,7 @@ fn read(root: &mut Section<'_>, host: &Host) -> Config {
     let mut node = read_node(root, host, tls_dir.is_some());
     let metrics = telemetry::read_metrics(root, &node.address, tls_dir.is_some());
     node.metrics = telemetry::told_address(metrics, &node.address);
-    let hint = "give a list such as [\"127.0.0.1:7401\"]";
-    let masters = root.required("masters", hint, Section::texts);
-    if masters.as_ref().is_some_and(Vec::is_empty) {
-        root.fault("masters", "no master", hint);
-    }
-    let masters = masters.unwrap_or_default();
-    for (i, master) in masters.iter().enumerate() {
-        let fine = master.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0)
-        });
-        if !fine {
-            let what = format!("`{master}` is no `host:port`");
-            root.fault(&format!("masters[{i}]"), what, "such as 127.0.0.1:7401");
-        } else if tls_dir.is_none() && !channel::is_loopback(master) {
-            let what = format!("`{master}` is not a loopback address");
-            root.fault(&format!("masters[{i}]"), what, channel::NEEDS_TLS);
-        }
-    }
+    let masters = read_masters(root, tls_dir.is_some());
     let data_dir = read_data_dir(root);
     let config = Config {
         file: None,
@@ -253,6 +236,28 @@ fn read_data_dir(root: &mut Section<'_>) -> PathBuf {
         root.fault("data_dir", what, &hint);
     }
     path
+}
+
+fn read_masters(root: &mut Section<'_>, tls: bool) -> Vec<String> {
+    let hint = "give a list such as [\"127.0.0.1:7401\"]";
+    let masters = root.required("masters", hint, Section::texts);
+    if masters.as_ref().is_some_and(Vec::is_empty) {
+        root.fault("masters", "no master", hint);
+    }
+    let masters = masters.unwrap_or_default();
+    for (i, master) in masters.iter().enumerate() {
+        let fine = master.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0)
+        });
+        if !fine {
+            let what = format!("`{master}` is no `host:port`");
+            root.fault(&format!("masters[{i}]"), what, "such as 127.0.0.1:7401");
+        } else if !tls && !channel::is_loopback(master) {
+            let what = format!("`{master}` is not a loopback address");
+            root.fault(&format!("masters[{i}]"), what, channel::NEEDS_TLS);
+        }
+    }
+    masters
 }
 
 fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {

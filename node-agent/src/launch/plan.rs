@@ -288,29 +288,7 @@ fn environment(
     manifest: &TaskManifest,
 ) -> Result<Env, PrepareFault> {
     let (in_image, prepared) = (manifest.container.is_some(), &found.prepared);
-    let mut base = node.base_env.clone();
-    base.extend(login_env(manifest.account()));
-    if in_image {
-        base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
-        base.insert("PATH".into(), IMAGE_PATH.into());
-    }
-    // The image's programs are not where the submitter's are.
-    let sent = slurm::parcel(launch)
-        .into_iter()
-        .flat_map(|parcel| parcel.env);
-    base.extend(sent.filter(|(name, _)| !(in_image && name == "PATH")));
-    if launch.batch.is_some() {
-        base.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
-        for name in ["USER", "LOGNAME"] {
-            base.entry(name.into())
-                .or_insert_with(|| launch.user.clone());
-        }
-    }
-    if !node.masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
-        base.insert("BERTH_ADDR".into(), node.masters.join(","));
-    }
-    base.extend(manifest.env.clone());
-    base.extend(secret_variables(launch)?);
+    let base = base_environment(launch, node, manifest)?;
     let resume_from = prepared.resume.as_ref().map(|record| record.path.clone());
     let local = LocalEnv {
         base,
@@ -355,6 +333,39 @@ fn environment(
     }
     slurm::offer_commands(launch, &node.layout.slurm_commands(in_image), &mut env);
     Ok(env)
+}
+
+/// What a task has before the job's own variables and Berth's.
+fn base_environment(
+    launch: &LaunchTask,
+    node: &NodeFacts,
+    manifest: &TaskManifest,
+) -> Result<Env, PrepareFault> {
+    let in_image = manifest.container.is_some();
+    let mut base = node.base_env.clone();
+    base.extend(login_env(manifest.account()));
+    if in_image {
+        base.retain(|name, _| INHERITED_IN_IMAGE.contains(&name.as_str()));
+        base.insert("PATH".into(), IMAGE_PATH.into());
+    }
+    // The image's programs are not where the submitter's are.
+    let sent = slurm::parcel(launch)
+        .into_iter()
+        .flat_map(|parcel| parcel.env);
+    base.extend(sent.filter(|(name, _)| !(in_image && name == "PATH")));
+    if launch.batch.is_some() {
+        base.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
+        for name in ["USER", "LOGNAME"] {
+            base.entry(name.into())
+                .or_insert_with(|| launch.user.clone());
+        }
+    }
+    if !node.masters.is_empty() && !launch.env.contains_key("BERTH_DIR") {
+        base.insert("BERTH_ADDR".into(), node.masters.join(","));
+    }
+    base.extend(manifest.env.clone());
+    base.extend(secret_variables(launch)?);
+    Ok(base)
 }
 
 /// The arguments, up to the task's command, with which this binary runs `file` at a terminal.

@@ -27,9 +27,9 @@ const ESTIMATE_SD: f64 = 1.5;
 const EPISODE_JOBS: u64 = 600;
 /// Shorter jobs are left out of it: they would be most of the simulation's work, and hardly any of the cost.
 const MIN_RUN_MS: u64 = 900_000;
-/// Clocks of a throttled GPU: one at which the health model leaves it in service, and one at which it is soon quarantined.
+/// Clocks of a throttled GPU: a little low, and so low that the health model warns.
 pub const THROTTLED_PERCENT: u32 = 85;
-pub(crate) const QUARANTINED_PERCENT: u32 = 70;
+pub(crate) const SUSPECT_PERCENT: u32 = 70;
 /// Models of the built-in episodes, with how fast the average family is on each.
 const BUILT_IN: [[(&str, f64); 3]; 4] = [
     [("k80", 1.0), ("p100", 3.0), ("v100", 4.5)],
@@ -235,7 +235,7 @@ pub fn episode(number: u64) -> anyhow::Result<Setting> {
     );
     drawn_speeds(&models, &mut random).apply(&mut setting)?;
     Ok(if random.index(16) == 0 {
-        with_ailing_gpus(setting, QUARANTINED_PERCENT)
+        with_ailing_gpus(setting, SUSPECT_PERCENT)
     } else {
         setting
     })

@@ -1,6 +1,6 @@
 //! Healthy machines as they really report themselves are offered, take jobs, and raise no alarm.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use berth_fake_nvml::scenario::Scenario;
 use berth_proto::v1::JobState;
@@ -13,14 +13,14 @@ use berth_types::{GpuDigest, HealthStage, NodeView};
 
 const WEEK_MS: u64 = 7 * 86_400_000;
 
-fn own(name: &str) -> PathBuf {
+fn own(name: &str) -> String {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/fake-nvml/captures");
-    Path::new(dir).join(name)
+    std::fs::read_to_string(Path::new(dir).join(name)).unwrap()
 }
 
 /// Plays a capture on a cluster, runs a job on its last GPU, and returns the node.
-async fn replayed(capture: &Path) -> NodeView {
-    let scenario = Scenario::parse(&std::fs::read_to_string(capture).unwrap()).unwrap();
+pub(crate) async fn replayed(capture: &str) -> NodeView {
+    let scenario = Scenario::parse(capture).unwrap();
     let devices: usize = scenario.gpu.iter().map(|gpu| gpu.mig.len().max(1)).sum();
     let plan = Plan {
         masters: 1,
@@ -133,7 +133,7 @@ fn a_hardware_report_replays_as_itself_and_names_nothing_private() {
         "mig.txt",
         "desktop.txt",
     ]
-    .map(|name| std::fs::read_to_string(own(name)).unwrap());
+    .map(own);
     for text in texts.into_iter().chain(Scenario::healthy(1).to_toml()) {
         let file = dir.path().join("capture");
         std::fs::write(&file, text).unwrap();
@@ -148,19 +148,5 @@ fn a_hardware_report_replays_as_itself_and_names_nothing_private() {
         );
         std::fs::write(&file, &first).unwrap();
         assert_eq!(report(&file), first);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs BERTH_CAPTURES, a directory with captures of healthy machines"]
-async fn other_captures() {
-    let dir = std::env::var("BERTH_CAPTURES").unwrap();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let node = replayed(&path).await;
-        #[allow(clippy::print_stdout)]
-        {
-            println!("{}: {:?}", path.display(), inventory(&node));
-        }
     }
 }

@@ -12,6 +12,7 @@ mod messages;
 mod nemesis;
 mod policy;
 mod python;
+mod recorded;
 mod release;
 mod released;
 mod repairs;

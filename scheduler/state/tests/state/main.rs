@@ -27,4 +27,5 @@ mod setups;
 mod time;
 mod trials;
 mod usage;
+mod words;
 mod workflows;

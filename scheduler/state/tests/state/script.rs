@@ -51,6 +51,7 @@ use berth_types::{
 };
 
 use crate::make::{self, GIB};
+use crate::words::Words;
 
 pub(crate) struct Script {
     pub(crate) state: State,
@@ -58,45 +59,6 @@ pub(crate) struct Script {
     keys: u64,
     /// Ledgers of jobs that are over.
     ledgers: BTreeMap<JobId, Ledger>,
-}
-
-/// A line's words: positional ones and options.
-struct Words<'a> {
-    words: Vec<&'a str>,
-    options: BTreeMap<&'a str, &'a str>,
-}
-
-impl<'a> Words<'a> {
-    fn of(line: &'a str) -> Self {
-        let (options, words): (Vec<_>, Vec<_>) =
-            line.split_whitespace().partition(|w| w.contains('='));
-        let options = options
-            .into_iter()
-            .map(|o| o.split_once('=').expect("partitioned"));
-        Self {
-            words,
-            options: options.collect(),
-        }
-    }
-
-    fn number<T: std::str::FromStr>(&self, name: &str, default: T) -> T {
-        match self.options.get(name) {
-            Some(text) => text.parse().ok().unwrap_or_else(|| panic!("{name}={text}")),
-            None => default,
-        }
-    }
-
-    fn milli(&self, name: &str, default: f64) -> u32 {
-        (self.number(name, default) * 1000.0) as u32
-    }
-
-    fn yes(&self, name: &str) -> bool {
-        self.options.get(name) == Some(&"yes")
-    }
-
-    fn rest(&self, from: usize) -> String {
-        self.words.get(from..).unwrap_or_default().join(" ")
-    }
 }
 
 impl Script {

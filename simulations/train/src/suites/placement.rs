@@ -215,7 +215,7 @@ pub fn evaluate(artifacts: &[Artifact], threads: usize, out: &mut dyn Write) -> 
         out,
         "| one model and no faults: network / tightest fit | {uniform} |"
     )?;
-    for percent in [mixed::THROTTLED_PERCENT, mixed::QUARANTINED_PERCENT] {
+    for percent in [mixed::THROTTLED_PERCENT, mixed::SUSPECT_PERCENT] {
         for hardware in [&Hardware::uniform(), &gavel] {
             let (name, healthy) = (hardware.name, hardware.settings(&weeks, LOADS[0])?);
             let ailing = Vec::from_iter(

@@ -74,10 +74,15 @@ impl World<'_> {
         self.machines[number].is_shutting_down = goes_on;
         self.step_agent(number, Input::Shutdown(goes_on));
         if (self.machines[number].agent.as_ref()).is_some_and(AgentCore::is_vacated) {
-            self.lose_machine(number);
-            let pause = self.fates.fault.between(1_000, 30_000);
-            self.calendar.after(pause, Event::MachineStarts(number));
+            self.switch_off(number);
         }
+    }
+
+    /// The machine is off for a while.
+    pub(crate) fn switch_off(&mut self, number: usize) {
+        self.lose_machine(number);
+        let pause = self.fates.fault.between(1_000, 30_000);
+        self.calendar.after(pause, Event::MachineStarts(number));
     }
 
     /// Power is gone: agent, keeper and processes with it.

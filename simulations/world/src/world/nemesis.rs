@@ -86,9 +86,7 @@ impl World<'_> {
             }
             (FaultKind::MachineLoss, _) if long.is_multiple_of(3) => self.shut_down(machine),
             (FaultKind::MachineLoss, _) => {
-                self.lose_machine(machine);
-                let pause = self.fates.fault.between(1_000, 30_000);
-                self.calendar.after(pause, Event::MachineStarts(machine));
+                self.switch_off(machine);
                 true
             }
             (FaultKind::MasterIsolated, Some(host)) => {

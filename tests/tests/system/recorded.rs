@@ -1,0 +1,30 @@
+//! Captures of real machines, from `hardware` in `BERTH_TRACES`.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::hardware::replayed;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn real_machines_are_offered_and_raise_no_alarm() {
+    let traces = std::env::var("BERTH_TRACES").unwrap();
+    for (file, count, model) in [
+        ("nvidia-xml/t4.xml", 1, "t4"),
+        ("nvidia-xml/l40s.xml", 1, "l40s"),
+        ("nvidia-xml/a100.xml", 1, "a100"),
+        ("nvidia-xml/h100.xml", 8, "h100"),
+        ("nvidia-xml/b200.xml", 8, "b200"),
+        ("nvidia-xml/gb200.xml", 4, "gb200"),
+        ("nvidia-xml/gb300.xml", 4, "gb300"),
+        ("nvidia-text/h200.txt", 1, "h200"),
+        ("nvidia-text/h100-mig.txt", 4, "h100-mig-3g.40gb"),
+        ("nvidia-text/geforce-rtx-4080-super.txt", 1, "rtx4080super"),
+    ] {
+        let packed = Path::new(&traces).join(format!("hardware/{file}.gz"));
+        let unpacked = Command::new("zcat").arg(packed).output().unwrap();
+        assert!(unpacked.status.success(), "{unpacked:?}");
+        let node = replayed(&String::from_utf8_lossy(&unpacked.stdout)).await;
+        let gpus = &node.spec.gpus;
+        assert_eq!((gpus.len(), &*gpus[0].model), (count, model), "{file}");
+    }
+}
