@@ -240,12 +240,11 @@ struct Probes {
 
 impl Probes {
     fn look(&mut self, agent: u32) {
-        let children = std::fs::read_to_string(format!("/proc/{agent}/task/{agent}/children"));
-        let there: Vec<u32> = children
-            .unwrap_or_default()
-            .split_whitespace()
-            .filter_map(|pid| pid.parse().ok())
-            .filter(|pid| is_probe(*pid))
+        // Not every kernel lists a process's children.
+        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let there: Vec<u32> = processes
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(|pid| is_probe(*pid) && is_child(*pid, agent))
             .collect();
         let first = self.alive.is_empty() && self.ended_s == 0.0;
         for pid in &there {
@@ -272,18 +271,24 @@ impl Probes {
     }
 }
 
+fn is_child(pid: u32, parent: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| status.contains(&format!("\nPPid:\t{parent}\n")))
+}
+
 fn is_probe(pid: u32) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|byte| *byte == 0)
         .any(|word| word == b"nvml-probe")
 }
 
+/// With its children that have ended, such as checks of the driver.
 fn cpu_s(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit_once(") ").context("no fields")?.1.split(' ');
     let ticks: Vec<f64> = fields
         .skip(11)
-        .take(2)
+        .take(4)
         .filter_map(|n| n.parse().ok())
         .collect();
     Ok(ticks.iter().sum::<f64>() / TICKS_PER_S)

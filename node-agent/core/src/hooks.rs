@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_types::host::MAX_HOST_TEXT_BYTES;
+use berth_types::hostlist;
 use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, TaskKey};
 
 use crate::core::AgentCore;
@@ -44,6 +45,8 @@ pub struct HookRun {
     pub user: String,
     /// The GPUs that the attempt holds shares of on this node, ascending.
     pub gpus: Vec<u16>,
+    /// For a prolog: all nodes of the attempt, as a host list.
+    pub nodes: Option<String>,
 }
 
 /// Who says whether the node is fit for new tasks. All have to agree.
@@ -310,7 +313,16 @@ impl AgentCore {
             let named = memos().map(of).find(|text| !text.is_empty());
             named.cloned().unwrap_or_default()
         };
+        let nodes = self
+            .of_attempt(attempt)
+            .find_map(|(_, task)| match &task.phase {
+                Phase::Waiting(launch) => {
+                    Some(hostlist::fold(launch.node_names.iter().map(String::as_str)))
+                }
+                _ => None,
+            });
         effects.push(Effect::RunHook(HookRun {
+            nodes,
             hook,
             job: attempt.0,
             epoch: attempt.1,

@@ -139,7 +139,9 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         ("SLURM_JOB_USER", run.user.clone()),
         ("SLURMD_NODENAME", node.to_owned()),
     ];
+    let nodes = run.nodes.clone().map(|nodes| ("SLURM_JOB_NODELIST", nodes));
     env.into_iter()
+        .chain(nodes)
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }

@@ -62,6 +62,7 @@ fn one_prolog_before_and_one_epilog_after_all_tasks_of_an_attempt() {
         (prolog.job_name.as_str(), prolog.user.as_str()),
         ("job", "u")
     );
+    assert_eq!(prolog.nodes.as_deref(), Some("n1"));
     let effects = ended(&mut bench, prolog.clone(), Ok(()));
     assert_eq!(prepares(&effects), 2);
     for rank in 0..2 {

@@ -61,8 +61,12 @@ const THROTTLE: [&str; 8] = [
 
 /// `around` may hold the output of `nvidia-smi -L`, which alone names the profiles of MIG instances.
 pub(super) fn scenario(log: &Entry, around: &str) -> Result<Scenario, String> {
-    let version = log.text("driver_version|Driver Version");
-    let version = version.ok_or("the capture names no driver version")?;
+    if log.all("gpu").is_empty() {
+        return Err("the capture lists no GPU".into());
+    }
+    let version = log
+        .text("driver_version|Driver Version")
+        .unwrap_or_default();
     let listed = around.lines().filter(|line| line.contains("(UUID: MIG-"));
     let mut profiles = listed.filter_map(|line| line.split_whitespace().nth(1));
     let gpus = log.all("gpu").into_iter();
