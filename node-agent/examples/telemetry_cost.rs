@@ -209,6 +209,9 @@ async fn row(name: &str, arguments: &Arguments, agent: &Agent, beats: &Beats) ->
                     .sum::<u64>(),
         );
     }
+    if probes.alive.is_empty() && probes.ended_s == 0.0 {
+        bail!("no probe has read the GPUs");
+    }
     let seconds = began.elapsed().as_secs_f64();
     let agent_share = (cpu_s(pid)? - own) / seconds;
     let probe_share = probes.spent_s() / seconds;

@@ -66,7 +66,7 @@ pub fn library() -> Result<PathBuf, String> {
     own.ancestors()
         .skip(1)
         .take(3)
-        .flat_map(|dir| [dir.join(name), dir.join("deps").join(name)])
+        .flat_map(|dir| [dir.join("deps").join(name), dir.join(name)])
         .find(|path| path.is_file())
         .ok_or_else(|| format!("no {name} beside {}", own.display()))
 }
