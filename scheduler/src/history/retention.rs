@@ -67,11 +67,11 @@ impl Retention {
     }
 }
 
-/// The answer about a job whose record is deleted.
+/// The answer about a job whose record is deleted. After `NotFound`, clients would take the id for the start of another job's.
 pub(crate) fn deleted(job: JobId) -> ApiError {
     let what = format!("job {job} is over, and its record was deleted after `history.keep`");
     let hint = "an admin finds it in the directory of `history.export`, if that is set";
-    ApiError::new(ErrorKind::NotFound, "HISTORY_DELETED", what, hint)
+    ApiError::new(ErrorKind::FailedPrecondition, "HISTORY_DELETED", what, hint)
 }
 
 /// Appends each job to the file of the month in which it ended, durably.
