@@ -87,6 +87,7 @@ pub struct Autoscaler {
     tally: Tally,
     idle_ticks: u32,
     peak_watts: f64,
+    peak_utilisation: f64,
     /// The capacity of the last tick.
     each: Option<f64>,
     /// The replicas that were ready at the last tick, and for how many ticks in a row requests have queued.
@@ -114,6 +115,7 @@ impl Autoscaler {
         tally.held += u64::from(held);
         tally.least_held = Some(tally.least_held.map_or(held, |least| least.min(held)));
         tally.last_open = open;
+        self.capacity.take_open(open);
     }
 
     /// Throughput counts once the queue has lasted as long as a request does, since responses lag behind arrivals by that.
@@ -133,6 +135,21 @@ impl Autoscaler {
         };
     }
 
+    /// GPUs that idle between bursts say nothing of the headroom during one, so their peak utilisation counts.
+    fn measure(&mut self, facts: &Facts) -> Option<Measure> {
+        self.capacity.fade(KEPT);
+        self.peak_utilisation =
+            (facts.gpu_utilisation.unwrap_or(0.0)).max(self.peak_utilisation * KEPT);
+        let measure =
+            (self.capacity).measure_within(facts.max_concurrency, Some(self.peak_utilisation))?;
+        let settled = self.each.filter(|_| self.capacity.is_settled());
+        let most = settled.map_or(UNKNOWN, |before| before * MOST_RISE);
+        Some(Measure {
+            each: measure.each.min(most),
+            ..measure
+        })
+    }
+
     /// Ends a tick, which is counted since 1970.
     pub fn review(&mut self, tick: u64, facts: &Facts) -> Review {
         let tally = std::mem::take(&mut self.tally);
@@ -143,14 +160,7 @@ impl Autoscaler {
             _ => 0,
         };
         sight.idle = self.idle_ticks;
-        self.capacity.fade(KEPT);
-        let measure = (self.capacity).measure_within(facts.max_concurrency, facts.gpu_utilisation);
-        let settled = self.each.filter(|_| self.capacity.is_settled());
-        let most = settled.map_or(UNKNOWN, |before| before * MOST_RISE);
-        let measure = measure.map(|measure| Measure {
-            each: measure.each.min(most),
-            ..measure
-        });
+        let measure = self.measure(facts);
         self.each = measure.map(|measure| measure.each);
         let each = self.each.unwrap_or(UNKNOWN);
         let at_once = (facts.max_concurrency.map(f64::from))

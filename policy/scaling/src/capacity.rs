@@ -29,6 +29,10 @@ const CAP: (f64, f64) = (10.0, 1.5);
 const SATURATED: (f64, f64) = (30.0, 4_000.0);
 /// Their time fades faster than their number by this power, so that a capacity that was measured too low is tried again.
 const OPTIMISM: f64 = 1.2;
+/// The short requests of a burst end first, and the long ones last. So every sample spans so many times the peak of in-flight requests.
+const TURNOVERS: f64 = 5.0;
+/// The last requests of a burst, as a share of its peak, may all be far slower than the mean.
+const TAIL: f64 = 0.05;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Crowd {
@@ -56,6 +60,9 @@ pub struct Capacity {
     saturated: (f64, f64),
     #[serde(skip)]
     drift: Drift,
+    /// The recent peak of in-flight requests at all replicas together.
+    #[serde(skip)]
+    peak_open: f64,
 }
 
 /// The newest requests: how many, the seconds that they took, and the seconds that were expected of their crowds.
@@ -70,7 +77,7 @@ struct Drift {
 
 impl Drift {
     /// True if the mix has changed.
-    fn add(&mut self, requests: f64, seconds: f64, expected: f64) -> bool {
+    fn add(&mut self, requests: f64, seconds: f64, expected: f64, peak_open: f64) -> bool {
         self.requests += requests;
         self.seconds += seconds;
         self.expected += expected;
@@ -80,8 +87,9 @@ impl Drift {
             0.0
         };
         let ratio = (self.seconds / self.expected).max(self.expected / self.seconds);
-        let has_changed = self.slow >= JUMP.0 || self.requests >= DRIFT.0 && ratio > DRIFT.1;
-        if has_changed || self.requests >= DRIFT.0 {
+        let is_full = self.requests >= DRIFT.0.max(TURNOVERS * peak_open);
+        let has_changed = self.slow >= JUMP.0.max(TAIL * peak_open) || is_full && ratio > DRIFT.1;
+        if has_changed || is_full {
             *self = Self::default();
         }
         has_changed
@@ -117,7 +125,7 @@ impl Capacity {
             // In a larger crowd, a request takes between as long and proportionally longer.
             let least = each_s * f64::from(requests);
             let expected = seconds.clamp(least, (least * growth).max(least));
-            if self.drift.add(f64::from(requests), seconds, expected) {
+            if (self.drift).add(f64::from(requests), seconds, expected, self.peak_open) {
                 (self.crowds, self.saturated) = Default::default();
             }
         }
@@ -135,13 +143,18 @@ impl Capacity {
         crowd.requests += f64::from(requests);
         crowd.late += f64::from(late.min(requests));
         crowd.seconds += seconds;
-        crowd.keep((MOST_REQUESTS / crowd.requests).min(1.0));
+        crowd.keep((MOST_REQUESTS.max(TURNOVERS * self.peak_open) / crowd.requests).min(1.0));
+    }
+
+    /// So many requests are in flight at all replicas together.
+    pub fn take_open(&mut self, open: u32) {
+        self.peak_open = self.peak_open.max(f64::from(open));
     }
 
     /// Saturated replicas have delivered so many requests in so many replica-seconds.
     pub fn take_saturated(&mut self, requests: f64, seconds: f64) {
         let (requests, seconds) = (self.saturated.0 + requests, self.saturated.1 + seconds);
-        let kept = (SATURATED.1 / requests).min(1.0);
+        let kept = (SATURATED.1.max(TURNOVERS * self.peak_open) / requests).min(1.0);
         self.saturated = (kept * requests, kept * seconds);
     }
 
@@ -170,6 +183,7 @@ impl Capacity {
 
     /// Keeps this share of what was seen, so that a crowd that was once too much is tried again.
     pub fn fade(&mut self, share: f64) {
+        self.peak_open *= share;
         let (requests, seconds) = self.saturated;
         self.saturated = match requests * share < SATURATED.0 {
             true => (requests * share, seconds * share),

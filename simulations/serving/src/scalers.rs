@@ -31,6 +31,8 @@ const PATIENCE: Micros = 60 * SECOND;
 const MOST_RUNS: usize = 7;
 /// The search ends at misses within this factor of the budget.
 const CLOSE: f64 = 1.04;
+/// A minimum of more than so many times the mean load is there for bursts, and decides the misses whatever the target.
+const BURSTY: f64 = 5.0;
 
 /// A service, and its requests.
 #[derive(Debug)]
@@ -162,11 +164,14 @@ impl<'l> Workload<'l> {
         })
     }
 
-    /// With the minimum that is best in the fluid model.
+    /// With the best settings of the fluid model. The target is corrected, and a minimum that covers bursts with it.
     fn baseline<C: Control>(&self, new: impl Fn(f64, u32) -> C) -> Option<twin::Outcome> {
         let (knob, least) = compare::best_settings(&self.load, &new)?;
-        Some(at_budget((knob, 0.2), self.setup.budget, |knob| {
-            let mut control = new((-knob).exp(), least);
+        let is_bursty = f64::from(least) > BURSTY * compare::mean_replicas(&self.load);
+        Some(at_budget((0.0, 0.2), self.setup.budget, |more| {
+            let factor = if is_bursty { more.exp() } else { 1.0 };
+            let least = (f64::from(least) * factor).round() as u32;
+            let mut control = new((-knob - more).exp(), least);
             self.play(None, |_, tick, review| {
                 let now = Situation {
                     in_flight: review.in_flight / self.concurrency,

@@ -1,7 +1,7 @@
 //! The balancer and the autoscaler together, on requests of the tests' own making.
 
 use berth_routing::SECOND;
-use berth_scaling::autoscaler::Autoscaler;
+use berth_scaling::autoscaler::{Autoscaler, Review};
 use berth_scaling::network::Network;
 use berth_scaling::random::Random;
 use berth_serving::scalers::{Demand, Workload};
@@ -185,4 +185,37 @@ fn a_new_leader_keeps_the_replicas_until_it_has_seen_the_load() {
     };
     let outcome = play(&setup, requests, Autoscaler::default(), by_rule);
     assert_eq!((outcome.starts, outcome.missed), (0, 0.0));
+}
+
+#[test]
+fn bursts_by_a_timer_leave_the_measured_capacity_steady() {
+    let server = Server {
+        slots: 64,
+        ..SERVER
+    };
+    let mut requests = poisson(&[(60, 80.0, 0), (540, 0.0, 0)].repeat(12));
+    let mut random = Random::new(3, 0);
+    for request in &mut requests {
+        request.input = 12_000;
+        request.output = 1 + (-350.0 * (1.0 - random.share()).ln()) as u32;
+    }
+    let setup = Setup {
+        server,
+        within: 20 * SECOND,
+        first: 100,
+        ..setup((1, 400), 0..7_200)
+    };
+    let mut measured = Vec::new();
+    let decide = |_: &mut Autoscaler, _, review: &Review| {
+        measured.push(review.terms.each);
+        // As a perfect forecast would.
+        review
+            .measure
+            .map_or(100, |one| (4_800.0 / one.each) as u32)
+    };
+    play(&setup, requests.into_iter(), Autoscaler::default(), decide);
+    let truth = 60.0 * server.throughput(12_000.0, 350.0).0;
+    for each in &measured[240..] {
+        assert!((0.8..1.4).contains(&(each / truth)), "{each} of {truth}");
+    }
 }

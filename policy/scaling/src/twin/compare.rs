@@ -94,7 +94,8 @@ pub fn learned(load: &Load, network: &Network, ticks: &Range<usize>) -> (f64, Ou
     })
 }
 
-fn mean_replicas(load: &Load) -> f64 {
+/// The replicas that the load keeps busy on average.
+pub fn mean_replicas(load: &Load) -> f64 {
     let all: f64 = load.requests.iter().copied().map(f64::from).sum();
     all * MINUTE as f64 / load.requests.len() as f64 / load.terms.each
 }
