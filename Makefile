@@ -107,6 +107,7 @@ slurm: prerequisites ## run the same commands on Berth and a real Slurm, and rec
 	@tests/slurm/install-real .deps/slurm
 	@$(CARGO) build --locked --bins --tests
 	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/debug" && pwd):$$PATH" $(PYTHON) tests/slurm/compare.py --record
+	@PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/debug" && pwd):$$PATH" $(PYTHON) tests/slurm/teams.py --record
 
 bench-slurm: prerequisites ## benchmark sbatch, srun and squeue against a real Slurm; needs root, debootstrap
 	@tests/slurm/install-real .deps/slurm

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 /// What to do for a site that comes from Slurm.
 #[derive(Debug, Subcommand)]
@@ -16,15 +16,39 @@ pub enum SlurmAction {
         #[arg(long)]
         force: bool,
     },
-    /// Translate a slurm.conf into queues, labels and racks, and list unsupported settings
-    Import {
-        /// Path of slurm.conf; included files and the topology.conf next to it are read too
-        file: PathBuf,
-        /// Create the queues on the cluster
-        #[arg(long)]
-        apply: bool,
-        /// Write each node's settings to DIR/NAME.toml, to be added to its agent's configuration
-        #[arg(long, value_name = "DIR")]
-        nodes: Option<PathBuf>,
-    },
+    /// Translate a Slurm site into queues, teams, QOS and node settings. What Berth cannot restrict stays closed
+    Import(Import),
+}
+
+/// `berth slurm import`.
+#[derive(Debug, Args)]
+pub struct Import {
+    /// Path of slurm.conf; included files, and topology.conf, gres.conf and cgroup.conf next to it, are read too
+    pub file: PathBuf,
+    /// Accounts and users, from `sacctmgr dump CLUSTER File=FILE`
+    #[arg(long, value_name = "FILE")]
+    pub accounts: Option<PathBuf>,
+    /// The output of `sacctmgr -P show qos`; not needed if the dump has QOS lines
+    #[arg(long, value_name = "FILE")]
+    pub qos: Option<PathBuf>,
+    /// Give up the restriction of this Slurm key, and open what it keeps closed; repeatable
+    #[arg(long, value_name = "KEY", value_delimiter = ',')]
+    pub accept_loss: Vec<String>,
+    /// The model in `berth nodes` that a GPU type in a limit means; repeatable
+    #[arg(long, value_name = "TYPE=MODEL", value_delimiter = ',', value_parser = gpu_type)]
+    pub gpu_type: Vec<(String, String)>,
+    /// Apply the result to the cluster, atomically
+    #[arg(long)]
+    pub apply: bool,
+    /// Write each node's settings to DIR/NAME.toml, to be added to its agent's configuration
+    #[arg(long, value_name = "DIR")]
+    pub nodes: Option<PathBuf>,
+}
+
+fn gpu_type(text: &str) -> Result<(String, String), &'static str> {
+    let names = text
+        .split_once('=')
+        .filter(|(name, model)| !name.is_empty() && !model.is_empty());
+    let (name, model) = names.ok_or("expected TYPE=MODEL, such as rtx4080s=rtx4080super")?;
+    Ok((name.to_owned(), model.to_owned()))
 }

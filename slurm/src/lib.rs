@@ -3,9 +3,11 @@
 //!
 //! `sbatch`, `salloc` and `srun` make jobs. A step's `relay` speaks to `tasks` on each of its nodes.
 
+mod accounting;
 mod allocation;
 mod args;
 mod host;
+mod import;
 mod limits;
 mod look;
 mod relay;
@@ -31,7 +33,7 @@ use crate::context::{Context, Global};
 use crate::failure::{Failure, Outcome};
 use host::Host;
 
-pub use args::SlurmAction;
+pub use args::{Import, SlurmAction};
 pub use sbatch::workflow as script_workflow;
 
 /// An exit code, or why a command has stopped.
@@ -141,8 +143,9 @@ fn carry_out<'a>(host: &'a Host, words: &'a [String]) -> LocalBoxFuture<'a, Done
         "sacct" => boxed(|| look::sacct(host, words)),
         "sstat" => boxed(|| look::sstat(host, words)),
         "sprio" => boxed(|| look::sprio(host, words)),
-        "sshare" => boxed(|| look::sshare(host, words)),
-        "sacctmgr" => boxed(|| look::sacctmgr(host, words)),
+        "sshare" => boxed(|| accounting::sshare(host, words)),
+        "sreport" => boxed(|| accounting::sreport(host, words)),
+        "sacctmgr" => boxed(|| accounting::sacctmgr(host, words)),
         _ => boxed(|| tasks::run(host)),
     }
 }

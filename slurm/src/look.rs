@@ -1,16 +1,16 @@
-//! The commands that only look: `squeue`, `sinfo`, `sacct`, `sstat`, `sprio`, `sshare` and `sacctmgr`.
+//! The commands that only look: `squeue`, `sinfo`, `sacct`, `sstat` and `sprio`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_client::{Client, Error, Listing};
-use berth_slurm::commands::{SACCT, SACCTMGR, SINFO, SPRIO, SQUEUE, SSHARE, SSTAT};
+use berth_slurm::commands::{SACCT, SINFO, SPRIO, SQUEUE, SSTAT};
 use berth_slurm::options::Options;
 use berth_slurm::show::nodes::Cluster;
 use berth_slurm::show::select::{Selection, state_names};
 pub(super) use berth_slurm::show::squeue::Detail;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
-use berth_slurm::show::{self, accounts, json, rows::rows};
+use berth_slurm::show::{self, json, rows::rows};
 use berth_slurm::{Refusal, refusals};
 use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
@@ -146,7 +146,7 @@ pub(super) async fn cluster(host: &Host) -> Done<Cluster> {
 }
 
 /// Answers the options that ask for the names of fields or states.
-fn helped(options: &Options, fields: &'static str) -> Done<()> {
+pub(super) fn helped(options: &Options, fields: &'static str) -> Done<()> {
     match options.last_of(&["helpformat", "helpFormat", "helpstate"]) {
         None => return Ok(()),
         Some(("helpstate", _)) => print(&(state_names().replace(',', "\n") + "\n"))?,
@@ -347,33 +347,5 @@ pub(super) async fn sprio(host: &Host, words: &[String]) -> Done {
         &options,
         &site,
     )?)?;
-    Ok(0)
-}
-
-pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
-    let (options, _) = read(&SSHARE, words)?;
-    helped(&options, accounts::SHARE_FIELDS)?;
-    print(&accounts::shares(
-        &host.patient(host.any_client()?).queues().await?,
-        &options,
-        &host.site(&options, &[]),
-    )?)?;
-    Ok(0)
-}
-
-pub(super) async fn sacctmgr(host: &Host, words: &[String]) -> Done {
-    let (options, rest) = read(&SACCTMGR, words)?;
-    let (client, site) = (host.client()?, host.site(&options, &[]));
-    let own = JobFilter {
-        user: Some(site.user.clone()),
-        finished: true,
-        ..JobFilter::default()
-    };
-    let (queues, (jobs, _)) = tokio::try_join!(client.queues(), client.list(&own))?;
-    let used = jobs
-        .iter()
-        .map(|job| berth_types::allotment::account(&job.spec).to_owned())
-        .collect();
-    print(&accounts::list(&rest, (&queues, &used), &options, &site)?)?;
     Ok(0)
 }

@@ -1,6 +1,7 @@
 //! `scontrol`: its keywords, and what it shows. [`change`] has what it changes.
 
 mod change;
+mod partitions;
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -13,11 +14,12 @@ use berth_slurm::show::select::Selection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
 use berth_slurm::{Refusal, VERSION, refusals, script, values};
-use berth_types::hostlist;
 use berth_types::script::SCRIPT_FILE;
+use berth_types::{ErrorKind, hostlist};
 
 use super::host::Host;
 use super::{Done, Stop, look, print, read, refuse};
+use crate::failure::Failure;
 use crate::show::time::now_ms;
 
 /// Keywords that are refused, and what to do instead.
@@ -30,10 +32,7 @@ const INSTEAD: [(&str, &str); 7] = [
         "reconfigure setdebug setdebugflags schedloglevel shutdown takeover abort",
         "masters and agents are services with their own configuration files",
     ),
-    (
-        "reboot cancel_reboot power",
-        "drain the nodes, and reboot them",
-    ),
+    ("reboot cancel_reboot power", "see `berth node reboot`"),
     (
         "getaddrs completing errnumstr",
         "`berth jobs -o json` and `berth nodes -o json` have what is kept",
@@ -42,10 +41,7 @@ const INSTEAD: [(&str, &str); 7] = [
         "listpids pidinfo listjobs liststeps",
         "see `squeue -s`, and `berth shell JOB`",
     ),
-    (
-        "top",
-        "give the job a higher Priority with `scontrol update`",
-    ),
+    ("top", "give your other jobs a Nice with `scontrol update`"),
     ("token notify", "see `berth token` and `berth notify`"),
 ];
 
@@ -58,6 +54,12 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         return match carry_out(host, word, rest, &options).await {
             Err(Stop::Refused(refusal)) if refusal.is_bare && options.has("quiet") => {
                 Ok(refusal.code)
+            }
+            Err(Stop::Failed(Failure::Api(error))) if error.kind == ErrorKind::PermissionDenied => {
+                refuse(format!(
+                    "{}\nAccess/permission denied",
+                    crate::described(&Failure::Api(error))
+                ))
             }
             done => done,
         };
@@ -86,9 +88,10 @@ async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) 
         () if is("requeuehold", 8) => {
             change::each(host, rest, berth_client::change::requeue(true)).await
         }
-        () if is("hold", 4) || is("uhold", 2) => {
-            change::each(host, rest, berth_client::change::hold()).await
+        () if is("uhold", 2) || is("holdu", 5) => {
+            change::each(host, rest, berth_client::change::hold_for_owner()).await
         }
+        () if is("hold", 4) => change::each(host, rest, berth_client::change::hold()).await,
         () if is("release", 3) => change::each(host, rest, berth_client::change::release()).await,
         () if is("update", 1) => change::update(host, rest, false).await,
         () if is("create", 2) => change::update(host, rest, true).await,
@@ -165,7 +168,8 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
     if is("hostnames", 5) || is("hostlistsorted", 5) {
         return hosts(host, entity, &named);
     } else if is("config", 1) {
-        return Ok(scontrol::config(&site));
+        let teams = crate::accounting::config(host).await?.teams;
+        return Ok(scontrol::config(&site, !teams.is_empty()));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
         return jobs(host, &named, is("steps", 2), options).await;
     } else if let Some(answer) = scontrol::of_nothing(entity) {

@@ -177,9 +177,9 @@ pub const SPRIO: Table = looking(
 pub const SSHARE: Table = looking(
     "sshare",
     &[
-        "help,h usage version,V accounts,A= all,a format,o= helpformat,e noheader,n parsable,p parsable2,P users,u= Users,U",
+        "help,h usage version,V accounts,A= all,a format,o= helpformat,e long,l noheader,n parsable,p parsable2,P partition,m users,u= Users,U",
     ],
-    &[LOOKING_HARMLESS, "long,l partition,m"],
+    &[LOOKING_HARMLESS],
 );
 
 /// `sacctmgr`.
@@ -189,8 +189,15 @@ pub const SACCTMGR: Table = looking(
     &["immediate,i oneliner quiet,Q readonly,r verbose,v"],
 );
 
+/// `sreport`.
+pub const SREPORT: Table = looking(
+    "sreport",
+    &["help,h usage version,V noheader,n parsable,p parsable2,P time,t= tres,T="],
+    &[LOOKING_HARMLESS, "all_clusters,a quiet,Q"],
+);
+
 /// All of them.
-pub const ALL: [&Table; 12] = [
-    &SACCT, &SACCTMGR, &SALLOC, &SBATCH, &SCANCEL, &SCONTROL, &SINFO, &SPRIO, &SQUEUE, &SRUN,
-    &SSHARE, &SSTAT,
+pub const ALL: [&Table; 13] = [
+    &SACCT, &SACCTMGR, &SALLOC, &SBATCH, &SCANCEL, &SCONTROL, &SINFO, &SPRIO, &SQUEUE, &SREPORT,
+    &SRUN, &SSHARE, &SSTAT,
 ];

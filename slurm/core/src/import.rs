@@ -1,336 +1,188 @@
-//! A site's `slurm.conf` and `topology.conf` as queues and as the settings of each node's agent.
+//! A site's Slurm configuration and accounts as one [`SiteConfig`], and as the settings of each node's agent.
+//!
+//! Every `Key=Value` gets an [`Outcome`]. A restriction that Berth cannot enforce closes what it restricts, and so does an unknown key.
+
+mod accounts;
+mod cluster;
+mod files;
+mod ledger;
+mod limits;
+mod nodes;
+mod partitions;
+mod qos;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::QueueChange;
-use berth_types::layout::FEATURES_LABEL;
-use berth_types::queue::MAX_QUEUE_NODES;
+use berth_types::{DEFAULT_QUEUE, QueueChange, QueueState, QueueTerms, SiteConfig, Team};
 
-use crate::{Refusal, values};
+use crate::Refusal;
+use cluster::Rules;
+use ledger::Ledger;
+pub use ledger::{Outcome, Setting};
 
-/// Files that include others, at most so deep.
-const MAX_DEPTH: usize = 16;
-/// Settings of daemons and hosts, which need no counterpart, by the beginnings of their names.
-const OF_DAEMONS: &str = "slurm auth cred state control backup cluster proctrack task select scheduler accountingstorage jobacctgather jobcomp gres topology
-    switchtype return mailprog log debug message waittime inactive minjobage killwait maxjob maxarray tree tcp";
-/// What agents find out by themselves.
-const OF_HARDWARE: &str = "nodename nodeaddr nodehostname port cpus procs boards sockets socketsperboard corespersocket threadspercore realmemory state gres feature features";
+/// The node label with the site's name for its GPUs.
+pub const GPU_TYPE_LABEL: &str = "gpu-type";
 
-/// What a site's files come to.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Imported {
-    /// By partition.
-    pub queues: BTreeMap<String, QueueChange>,
-    /// By node.
-    pub nodes: BTreeMap<String, Node>,
-    /// What has no counterpart, each with its file and line.
-    pub left: Vec<String>,
+/// What to import.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// The path of `slurm.conf`.
+    pub file: String,
+    /// The path of a file from `sacctmgr dump`.
+    pub accounts: Option<String>,
+    /// The path of the output of `sacctmgr -P show qos`.
+    pub qos: Option<String>,
+    /// Restrictions that the admin gives up.
+    pub accepted_losses: Vec<String>,
+    /// The site's GPU types, each with the model that agents report for it.
+    pub gpu_types: Vec<(String, String)>,
 }
 
-/// What a node's agent has to say.
+/// Returns the content of a file, or `None` if there is no such file.
+pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Option<Vec<u8>>, String>;
+
+/// The result of an import.
+#[derive(Clone, Debug, Default)]
+pub struct Imported {
+    /// Queues, teams and QOS.
+    pub config: SiteConfig,
+    /// By node.
+    pub nodes: BTreeMap<String, Node>,
+    /// Every key of the files, in the order of reading.
+    pub settings: Vec<Setting>,
+    /// Whether queues have fair share, if the files say so.
+    fair_share: Option<bool>,
+}
+
+/// The settings of a node's agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Node {
     /// Its lowest switch.
     pub rack: String,
-    /// Features, higher switches, and partitions that are too large to name their nodes.
+    /// Features, GPU type, higher switches, and partitions that are too large to name their nodes.
     pub labels: BTreeMap<String, String>,
+    /// Its `[hooks]`.
+    pub hooks: BTreeMap<String, String>,
 }
 
-/// A line: where it stands, and its pairs with their keys in lower case.
-#[derive(Clone, Debug)]
-struct Line(String, Vec<(String, String)>);
-
-impl Line {
-    fn get(&self, key: &str) -> Option<&str> {
-        self.1
-            .iter()
-            .rev()
-            .find(|(own, _)| own == key)
-            .map(|(_, value)| value.as_str())
-    }
-
-    fn read<T>(
-        &self,
-        key: &str,
-        read: impl FnOnce(&str) -> Option<T>,
-    ) -> Result<Option<T>, Refusal> {
-        let wrong = |text| Refusal::new(format!("{}: {key}={text} cannot be read", self.0));
-        self.get(key)
-            .map(|text| read(text).ok_or_else(|| wrong(text)))
-            .transpose()
-    }
+/// An import under way.
+struct Importer<'a> {
+    request: &'a Request,
+    ledger: Ledger<'a>,
+    rules: Rules,
+    config: SiteConfig,
+    nodes: BTreeMap<String, Node>,
+    /// Nodes that Slurm gives no jobs.
+    closed_nodes: BTreeSet<String>,
 }
 
-/// Gives the text of a file that another names, or that lies beside the first.
-pub type Reader<'a> = &'a dyn Fn(&str) -> Result<String, String>;
-
-fn lines(file: &str, read: Reader<'_>, depth: usize) -> Result<Vec<Line>, Refusal> {
-    let text = read(file).map_err(|why| Refusal::new(format!("{file}: {why}")))?;
-    let (mut all, mut whole) = (Vec::new(), String::new());
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        let line = line.replace("\\#", "\0");
-        let line = line
-            .split('#')
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .replace('\0', "#");
-        whole += line.trim_end_matches('\\');
-        if line.ends_with('\\') {
-            continue;
-        }
-        let (place, line) = (
-            format!("{file}:{number}"),
-            std::mem::take(&mut whole)
-                .replace(" =", "=")
-                .replace("= ", "="),
-        );
-        let words =
-            shlex::split(&line).ok_or_else(|| Refusal::new(format!("{place}: a quote is open")))?;
-        match &words[..] {
-            [] => {}
-            [word, _] if word.eq_ignore_ascii_case("include") && depth >= MAX_DEPTH => {
-                return Err(Refusal::new(format!("{place}: files include each other")));
-            }
-            [word, other] if word.eq_ignore_ascii_case("include") => {
-                all.extend(lines(other, read, depth + 1)?)
-            }
-            _ if !words[0].contains('=') => {
-                return Err(Refusal::new(format!(
-                    "{place}: `{}` is no KEY=VALUE",
-                    words[0].escape_debug()
-                )));
-            }
-            _ => all.push(Line(
-                place,
-                words
-                    .iter()
-                    .filter_map(|word| word.split_once('='))
-                    .map(|(key, value)| (key.to_lowercase(), value.to_owned()))
-                    .collect(),
-            )),
-        }
-    }
-    Ok(all)
-}
-
-/// Reads `slurm.conf`, and the `topology.conf` beside it if there is one.
+/// Reads a site's files.
 ///
 /// # Errors
-/// For a file or a line that cannot be read.
-pub fn import(file: &str, read: Reader<'_>) -> Result<Imported, Refusal> {
-    let mut all = lines(file, read, 0)?;
-    if read("topology.conf").is_ok() {
-        all.extend(lines("topology.conf", read, 0)?);
+/// For a file or a line that cannot be read, and for a configuration that masters would refuse.
+pub fn import(request: &Request, read: Reader<'_>) -> Result<Imported, Refusal> {
+    let mut ledger = Ledger::new(&request.accepted_losses);
+    let mut files = files::read(request, read, &mut ledger)?;
+    let mut importer = Importer {
+        request,
+        ledger,
+        rules: Rules::default(),
+        config: SiteConfig::default(),
+        nodes: BTreeMap::new(),
+        closed_nodes: BTreeSet::new(),
+    };
+    importer.read_rules(&mut files)?;
+    importer.add_nodes(&mut files)?;
+    importer.add_all_qos(&mut files)?;
+    importer.add_accounts(&mut files)?;
+    importer.add_partitions(files)?;
+    let faults = importer.config.faults();
+    if !faults.is_empty() {
+        let faults = Vec::from_iter(faults.iter().take(10).map(ToString::to_string));
+        return Err(Refusal::new(faults.join("\n")));
     }
-    let (mut site, mut usual, mut kinds) = (
-        Imported::default(),
-        BTreeMap::<String, Vec<(String, String)>>::new(),
-        BTreeMap::<String, Vec<Line>>::new(),
-    );
-    for mut line in all {
-        let (kind, name) = line.1[0].clone();
-        let before = usual.entry(kind.clone()).or_default();
-        if name.eq_ignore_ascii_case("default") && kind.ends_with("name") && kind != "clustername" {
-            before.extend(line.1.drain(1..));
-            continue;
-        }
-        line.1.splice(1..1, before.iter().cloned());
-        kinds.entry(kind).or_default().push(line);
-    }
-    let mut of = |kind: &str| kinds.remove(kind).unwrap_or_default();
-    of("nodename")
-        .iter()
-        .try_for_each(|line| site.add_nodes(line))?;
-    site.add_switches(&of("switchname"))?;
-    let (sets, memory) = (of("nodeset"), of("defmempercpu").pop());
-    for mut line in of("partitionname") {
-        line.1
-            .splice(1..1, memory.iter().flat_map(|own| own.1.clone()));
-        site.add_partition(&line, &sets)?;
-    }
-    if site.nodes.is_empty() && site.queues.is_empty() {
-        return Err(Refusal::new(format!(
-            "{file} has neither NodeName nor PartitionName"
-        )));
-    }
-    for (kind, lines) in kinds.iter().filter(|(kind, _)| {
-        !OF_DAEMONS
-            .split_whitespace()
-            .any(|start| kind.starts_with(start))
-    }) {
-        let instead = match kind.as_str() {
-            "prolog" | "epilog" => ": see `hooks` of the agent",
-            "healthcheckprogram" => ": agents check their GPUs themselves",
-            own if own.starts_with("priority") || own.starts_with("fairshare") => {
-                ": see `berth queue set --fair-share`, `--weight` and `--quota`"
-            }
-            own if own.starts_with("preempt") => {
-                ": queues with a `--quota` take back what others have borrowed"
-            }
-            own if own.starts_with("suspend") || own.starts_with("resume") => {
-                ": see `pools` of the masters"
-            }
-            _ => "",
-        };
-        site.left.extend(
-            lines
-                .iter()
-                .map(|line| format!("{}: {kind}={}{instead}", line.0, line.1[0].1)),
-        );
-    }
-    Ok(site)
+    Ok(Imported {
+        config: importer.config,
+        nodes: importer.nodes,
+        settings: importer.ledger.finish()?,
+        fair_share: importer.rules.fair_share,
+    })
 }
 
 impl Imported {
-    fn leave(&mut self, line: &Line, known: &str) {
-        let others = line
-            .1
-            .iter()
-            .filter(|(key, _)| !known.split_whitespace().any(|own| own == key));
-        self.left.extend(
-            others.map(|(key, value)| format!("{}: {key}={value} of {}", line.0, line.1[0].1)),
-        );
-    }
-
-    fn add_nodes(&mut self, line: &Line) -> Result<(), Refusal> {
-        for name in line.read("nodename", values::nodes)?.unwrap_or_default() {
-            let features = line.get("features").or(line.get("feature"));
-            self.nodes
-                .entry(name)
-                .or_default()
-                .labels
-                .extend(features.map(|own| (FEATURES_LABEL.to_owned(), own.to_owned())));
-        }
-        let others = line
-            .get("gres")
-            .into_iter()
-            .flat_map(|all| all.split(','))
-            .filter(|own| !own.starts_with("gpu"));
-        self.left.extend(others.map(|own| {
-            format!(
-                "{}: gres={own}: nodes have GPUs, and no other such resource",
-                line.0
-            )
-        }));
-        self.leave(line, OF_HARDWARE);
-        Ok(())
-    }
-
-    /// The lowest switches are racks, and the next two layers pods and spines.
-    fn add_switches(&mut self, lines: &[Line]) -> Result<(), Refusal> {
-        let mut above = BTreeMap::new();
-        for line in lines {
-            for below in line.read("switches", values::nodes)?.unwrap_or_default() {
-                above.entry(below).or_insert(&line.1[0].1);
+    /// Adds the import to a cluster's configuration. What it does not name stays, and so do settings that only Berth has.
+    pub fn merge_into(&self, config: &mut SiteConfig) {
+        for (name, imported) in &self.config.queues {
+            if imported.terms.is_default {
+                (config.queues.values_mut()).for_each(|queue| queue.terms.is_default = false);
             }
-        }
-        for line in lines {
-            let chain =
-                || std::iter::successors(Some(&line.1[0].1), |own| above.get(*own).copied());
-            for name in line.read("nodes", values::nodes)?.unwrap_or_default() {
-                let node = self.nodes.entry(name).or_default();
-                node.rack.clone_from(&line.1[0].1);
-                node.labels.extend(
-                    ["pod", "spine"]
-                        .map(str::to_owned)
-                        .into_iter()
-                        .zip(chain().skip(1).cloned()),
-                );
+            let terms = &mut config.queues.entry(name.clone()).or_default().terms;
+            if name == DEFAULT_QUEUE {
+                (terms.state, terms.is_default) = (QueueState::Closed, false);
+                continue;
             }
+            *terms = QueueTerms {
+                max_priority: terms.max_priority,
+                users: std::mem::take(&mut terms.users),
+                idle_limit_ms: terms.idle_limit_ms,
+                share_gpus: terms.share_gpus,
+                user_limit_milligpu: terms.user_limit_milligpu,
+                user_limit_jobs: terms.user_limit_jobs,
+                max_delay_ms: terms.max_delay_ms,
+                fair_share: self.fair_share.unwrap_or(terms.fair_share),
+                min_run_ms: Some(imported.terms.min_run_ms)
+                    .filter(|ms| *ms > 0)
+                    .unwrap_or(terms.min_run_ms),
+                ..imported.terms.clone()
+            };
         }
-        Ok(())
+        for (name, imported) in &self.config.teams {
+            let Team {
+                quota,
+                model_weights,
+                groups,
+                ..
+            } = config.teams.remove(name).unwrap_or_default();
+            let team = Team {
+                quota,
+                model_weights,
+                groups,
+                ..imported.clone()
+            };
+            config.teams.insert(name.clone(), team);
+        }
+        for (name, imported) in &self.config.qos {
+            let qos = config.qos.entry(name.clone()).or_default();
+            qos.users = std::mem::replace(qos, imported.clone()).users;
+        }
+        berth_job::site::drop_stale_defaults(&mut config.default_teams, &config.teams);
+        config
+            .default_teams
+            .extend(self.config.default_teams.clone());
     }
 
-    /// The nodes of a list that may also name sets.
-    fn members(&self, line: &Line, sets: &[Line]) -> Result<BTreeSet<String>, Refusal> {
-        let mut all = BTreeSet::new();
-        for name in line.read("nodes", values::nodes)?.unwrap_or_default() {
-            match sets.iter().find(|set| set.1[0].1 == name) {
-                Some(set) => {
-                    let has = |node: &Node| {
-                        node.labels.get(FEATURES_LABEL).is_some_and(|all| {
-                            all.split(',').any(|own| Some(own) == set.get("feature"))
-                        })
-                    };
-                    all.extend(
-                        self.nodes
-                            .iter()
-                            .filter(|(_, node)| has(node))
-                            .map(|(name, _)| name.clone()),
-                    );
-                    all.extend(self.members(set, &[])?);
-                }
-                None if name.eq_ignore_ascii_case("all") => all.extend(self.nodes.keys().cloned()),
-                None => _ = all.insert(name),
-            }
-        }
-        Ok(all)
-    }
-
-    fn add_partition(&mut self, line: &Line, sets: &[Line]) -> Result<(), Refusal> {
-        let (name, nodes) = (line.1[0].1.clone(), self.members(line, sets)?);
-        if nodes.is_empty()
-            || line
-                .get("state")
-                .is_some_and(|state| !state.eq_ignore_ascii_case("up"))
-        {
-            self.left.push(format!(
-                "{}: partition {name} takes no jobs, so it gets no queue",
-                line.0
-            ));
-            return Ok(());
-        }
-        let allowed = |key: &str| {
-            Some(
-                line.get(key)
-                    .filter(|own| !own.eq_ignore_ascii_case("all"))
-                    .into_iter()
-                    .flat_map(|own| own.split(','))
-                    .map(str::to_owned)
-                    .collect(),
-            )
+    /// The settings of each partition that masters without teams know.
+    pub fn queue_changes(&self) -> BTreeMap<&str, QueueChange> {
+        let change = |terms: &QueueTerms| QueueChange {
+            fair_share: self.fair_share,
+            ..crate::partition::basic_change(terms)
         };
-        let mut change = QueueChange {
-            nodes: Some(Vec::new()),
-            node_labels: Some(BTreeMap::new()),
-            is_default: Some(
-                line.get("default")
-                    .is_some_and(|own| own.eq_ignore_ascii_case("yes")),
-            ),
-            time_limit_ms: Some(line.read("maxtime", values::time_limit)?.unwrap_or(0)),
-            default_time_ms: Some(
-                line.read("defaulttime", |own| {
-                    if own.eq_ignore_ascii_case("none") {
-                        Some(0)
-                    } else {
-                        values::time_limit(own)
-                    }
-                })?
-                .unwrap_or(0),
-            ),
-            mem_per_cpu_bytes: Some(line.read("defmempercpu", values::memory)?.unwrap_or(0)),
-            accounts: allowed("allowaccounts"),
-            qos: allowed("allowqos"),
-            ..QueueChange::default()
+        let partitions = (self.config.queues.iter()).filter(|(name, _)| *name != DEFAULT_QUEUE);
+        partitions
+            .map(|(name, queue)| (name.as_str(), change(&queue.terms)))
+            .collect()
+    }
+
+    /// True if [`Self::queue_changes`] leaves out a restriction.
+    pub fn needs_teams(&self) -> bool {
+        let restricts = |terms: &QueueTerms| {
+            terms.state != QueueState::Open
+                || terms.preemptible == Some(true)
+                || terms.groups.len() + terms.job_limit.len() > 0
         };
-        if !nodes.iter().eq(self.nodes.keys()) {
-            if nodes.len() <= MAX_QUEUE_NODES {
-                change.nodes = Some(nodes.into_iter().collect());
-            } else {
-                let label = BTreeMap::from([(format!("partition-{name}"), "yes".to_owned())]);
-                nodes.into_iter().for_each(|node| {
-                    self.nodes
-                        .entry(node)
-                        .or_default()
-                        .labels
-                        .extend(label.clone())
-                });
-                change.node_labels = Some(label);
-            }
-        }
-        self.queues.insert(name, change);
-        self.leave(line, "partitionname nodes default maxtime defaulttime defmempercpu allowaccounts allowqos state");
-        Ok(())
+        let SiteConfig {
+            queues, teams, qos, ..
+        } = &self.config;
+        teams.len() + qos.len() > 0 || queues.values().any(|queue| restricts(&queue.terms))
     }
 }

@@ -12,6 +12,7 @@ pub mod environment;
 pub mod import;
 pub mod job;
 pub mod options;
+pub mod partition;
 pub mod refusals;
 pub mod script;
 pub mod settings;

@@ -1,9 +1,10 @@
 //! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
 
 use berth_job::moment::Nearest;
-use berth_types::{Amendment, JobUpdate, NewTimeLimit, QueueChange, Revision, Window};
+use berth_types::{Amendment, JobUpdate, NewTimeLimit, QueueTerms, Revision, Window};
 
 use crate::dependency::{self, Dependencies};
+use crate::partition::{self, names};
 use crate::show::Site;
 use crate::{Refusal, values};
 
@@ -32,13 +33,6 @@ pub fn abbreviates(word: &str, keyword: &str, least: usize) -> bool {
 
 fn wrong(key: &str, value: &str) -> Refusal {
     Refusal::new(format!("Invalid {key} value: {value}"))
-}
-
-fn names(text: &str) -> Vec<String> {
-    let all = text
-        .split(',')
-        .filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("all"));
-    all.map(str::to_owned).collect()
 }
 
 fn nodes(text: &str) -> Option<Vec<String>> {
@@ -83,7 +77,7 @@ impl Settings {
         own.last().map(|(_, value)| value)
     }
 
-    fn read<T>(
+    pub(crate) fn read<T>(
         &mut self,
         keyword: &str,
         least: usize,
@@ -165,25 +159,51 @@ impl Settings {
 
     /// # Errors
     /// For a key or a value that will not do.
-    pub fn partition(mut self) -> Result<QueueChange, Refusal> {
-        let change = QueueChange {
-            nodes: self.read("nodes", 4, nodes)?,
-            time_limit_ms: self.read("maxtime", 4, values::time_limit)?,
-            default_time_ms: self.read("defaulttime", 8, values::time_limit)?,
-            is_default: self
-                .read("default", 7, |text| {
-                    ["no", "yes"]
-                        .iter()
-                        .position(|own| text.eq_ignore_ascii_case(own))
-                })?
-                .map(|at| at == 1),
-            mem_per_cpu_bytes: self.read("defmempercpu", 10, values::memory)?,
-            accounts: self.take("allowaccounts", 6).as_deref().map(names),
-            qos: self.take("allowqos", 6).as_deref().map(names),
-            ..QueueChange::default()
+    pub fn partition(mut self, terms: &mut QueueTerms) -> Result<(), Refusal> {
+        if let Some(text) = self.take("jobdefaults", 4) {
+            (terms.cpus_per_gpu, terms.mem_per_gpu_bytes) = (0, 0);
+            self.0.extend(Self::of(&names(&text))?.0);
+        }
+        // An empty list would mean all nodes, and `+` or `-` would become part of a name.
+        let is_partial = |(key, text): &&(String, String)| {
+            text.starts_with(['+', '-']) && text != "-1"
+                || text.trim_matches([' ', ',']).is_empty() && abbreviates(key, "nodes", 4)
         };
-        self.finish("a partition's Nodes, MaxTime, DefaultTime, Default, DefMemPerCPU, AllowAccounts and AllowQos; see `berth queue set`")?;
-        Ok(change)
+        if let Some((key, _)) = self.0.iter().find(is_partial) {
+            return Err(Refusal::new(format!(
+                "give the whole new value of {key}; State=INACTIVE closes a partition"
+            )));
+        }
+        for (key, least, _, set) in partition::KEYS {
+            self.read(&key.to_lowercase(), least, |text| set(terms, text))?;
+        }
+        if let Some(nodes) = self.read("nodes", 4, nodes)? {
+            terms.nodes = nodes;
+        }
+        for (key, least, list) in [
+            ("allowaccounts", 6, &mut terms.accounts),
+            ("allowqos", 6, &mut terms.qos),
+            ("denyaccounts", 5, &mut terms.denied_accounts),
+            ("denyqos", 5, &mut terms.denied_qos),
+        ] {
+            if let Some(text) = self.take(key, least) {
+                *list = names(&text);
+            }
+        }
+        if let Some(name) = self.take("qos", 3) {
+            terms.limits_qos = name;
+        }
+        let mode = |text: &str| {
+            ["off", "requeue"]
+                .iter()
+                .position(|mode| mode.eq_ignore_ascii_case(text))
+        };
+        terms.preemptible = self
+            .read("preemptmode", 3, mode)?
+            .map(|at| at == 1)
+            .or(terms.preemptible);
+        let keys = partition::KEYS.map(|(key, ..)| key).join(", ");
+        self.finish(&format!("a partition's Nodes, {keys}, AllowAccounts, DenyAccounts, AllowQos, DenyQos, QoS and PreemptMode; see `berth queue set`"))
     }
 
     /// Changes a reservation, which is new if it has no end.

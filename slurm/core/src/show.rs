@@ -12,6 +12,9 @@ pub mod scontrol;
 pub mod select;
 pub mod sinfo;
 pub mod squeue;
+pub mod sreport;
+pub mod sshare;
+mod teams;
 mod units;
 
 use std::collections::BTreeMap;

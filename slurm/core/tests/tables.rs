@@ -1,9 +1,14 @@
 //! Options and lines as scripts and clients have them: each is read, or refused with what to do instead.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
+#[path = "tables/import.rs"]
+mod import;
+#[path = "tables/reports.rs"]
+mod reports;
+
 use berth_slurm::commands::{ALL, SBATCH, SRUN};
 use berth_slurm::job::{self, Caller};
-use berth_slurm::{Refusal, import, script};
+use berth_slurm::{Refusal, script};
 use berth_types::{HeldFor, JobSpec};
 
 fn words(line: &str) -> Vec<String> {
@@ -178,43 +183,4 @@ fn the_calls_of_skypilot_dstack_and_scripts_are_read() {
     );
     assert_eq!(command, words("python -u train.py -n 2"));
     assert!(SBATCH.read(&words("--parsable")).unwrap().0.has("parsable"));
-}
-
-#[test]
-fn a_site_s_files_come_to_queues_labels_and_racks() {
-    let read = |file: &str| match file {
-        "/etc/slurm.conf" => Ok(
-            "TopologyPlugin=topology/tree\r\nInclude nodes.conf\nLicenses=matlab:4 # paid\n\
-            PartitionName=DEFAULT MaxTime=1-0\npartitionname=gpu Nodes=g[01-02] \\\n Default=YES\n"
-                .to_owned(),
-        ),
-        "nodes.conf" => {
-            Ok("NodeName=g[01-02] Gres=gpu:8 Feature=nvme,ib\nNodeName=c1\n".to_owned())
-        }
-        "topology.conf" => {
-            Ok("SwitchName=leaf Nodes=g[01-02],c1\nSwitchName=top Switches=leaf\n".to_owned())
-        }
-        _ => Err("missing".to_owned()),
-    };
-    let imported = import::import("/etc/slurm.conf", &read).unwrap();
-    let queue = &imported.queues["gpu"];
-    assert_eq!(
-        (queue.nodes.clone(), queue.is_default, queue.time_limit_ms),
-        (Some(words("g01 g02")), Some(true), Some(86_400_000))
-    );
-    assert_eq!(
-        (
-            &*imported.nodes["g02"].rack,
-            &*imported.nodes["g02"].labels["features"]
-        ),
-        ("leaf", "nvme,ib")
-    );
-    assert!(
-        imported
-            .left
-            .iter()
-            .any(|line| line.contains("slurm.conf:3") && line.contains("matlab")),
-        "{:?}",
-        imported.left
-    );
 }

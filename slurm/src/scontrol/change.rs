@@ -47,6 +47,9 @@ async fn for_named(
         };
         match done.await {
             Err(Error::Api(error)) => {
+                if error.reason == "QUEUE_REFUSES" {
+                    host.error(&error.message);
+                }
                 note(&printable(&format!(
                     "{} for job {named}",
                     refusals::of_change(&error)
@@ -134,8 +137,7 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
         return reserve(host, &client, name, settings, is_new).await;
     }
     if let Some(name) = settings.take("partitionname", 3) {
-        client.set_queue(&name, &settings.partition()?).await?;
-        return Ok(0);
+        return super::partitions::update(&client, &name, settings, is_new).await;
     }
     match settings.take("nodename", 4).filter(|_| !is_new) {
         Some(names) => update_nodes(&client, &names, settings).await,
@@ -274,7 +276,7 @@ pub(super) async fn delete(host: &Host, words: &[String]) -> Done {
         settings.take("partitionname", 3),
     ) {
         (Some(name), _) => client.delete_reservation(&name).await?,
-        (_, Some(name)) => client.delete_queue(&name).await?,
+        (_, Some(name)) => return super::partitions::delete(&client, &name).await,
         _ => return refuse("only a ReservationName or a PartitionName can be deleted"),
     };
     Ok(0)

@@ -10,7 +10,7 @@ for line in squeue 'squeue -l' 'squeue -s' 'squeue -t all -S i' 'squeue --me -h 
     sinfo 'sinfo -l' 'sinfo -N -S N,P' 'sinfo -Nl -p gpu' 'sinfo -s' 'sinfo -R' 'sinfo -h --Node -p batch -o "%N %t %G %c %m %P"' \
     'sacct -j 1,2' 'sacct -b -j 1,2' 'sacct -X -p -j 1,2,3 -o jobid,jobname%3,state' 'sacct -o JobID,State,NodeList --parsable2 -j 1 -j 2' 'sacct -n -o state%-12,jobname%4 -s F -S now-1hour -E now' \
     'scontrol show job 1' 'scontrol show job 2' 'scontrol -o show job 3' 'scontrol show step 2.2' 'scontrol show node n1' 'scontrol show partition' \
-    'sacctmgr -n -s list user $USER format=account%30' 'sacctmgr -nP show qos format=name'; do
+    'sacctmgr -nP show qos format=name'; do
     say "$line"
 done
 each() { echo "\$ $1 FIELD"; for field in $2; do echo "$field: $(${1/FIELD/$field} 2>&1 | paste -sd@)"; done; }

@@ -40,6 +40,16 @@ macro_rules! answered_as_by_slurm {
 answered_as_by_slurm!(changes, errors, layouts, signals, steps, variables, views);
 
 #[test]
+fn an_imported_site_accepts_refuses_and_holds_as_slurm_did() {
+    passes(&mut python("python3", &["teams.py"]));
+}
+
+#[test]
+fn admins_import_a_site_and_keep_their_privileges() {
+    passes(&mut python("python3", &["-m", "unittest", "test_admins"]));
+}
+
+#[test]
 fn scripts_and_steps_have_what_berth_adds() {
     passes(&mut python(
         "python3",

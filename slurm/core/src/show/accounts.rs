@@ -1,28 +1,29 @@
-//! `sacctmgr` and `sshare`. Berth has no database of accounts: they are the names that queues allow, and those of users.
+//! `sacctmgr`: teams as accounts, their members as associations, and QOS. Without teams there are no accounts and no users.
 
 use std::collections::BTreeSet;
 
-use berth_types::QueueView;
 use berth_types::allotment::{CLUSTER_NAME, USUAL_QOS};
+use berth_types::team::EVERYBODY;
+use berth_types::{Amounts, MILLI, Qos, Resource, SiteConfig, UsageLimits};
 
-use super::units::or;
-use super::{Site, format};
+use super::format;
+use super::teams::{Association, associations, default_teams, passes};
+use super::units::{or, size, span};
 use crate::Refusal;
 use crate::options::Options;
+use crate::settings::abbreviates;
 
-const FIELDS: &str = "Account 10 Account\nAdminLevel 9 Admin None\nCluster 10 Cluster\nControlHost 15 ControlHost\nControlPort 12 ControlPort\nRPC 5 RPC
-    DefaultAccount 10 Def_Acct\nDefaultQOS 9 Def_QOS\nDescription 20 Descr\nFlags 20 Flags\nGraceTime 10 GraceTime 00:00:00\nGrpJobs 7 GrpJobs
+const FIELDS: &str = "Account 10 Account\nAdminLevel 9 Admin\nCluster 10 Cluster\nControlHost 15 ControlHost\nControlPort 12 ControlPort\nRPC 5 RPC
+    DefaultAccount 10 Def_Acct\nDefaultQOS|DefQOS 9 Def_QOS\nDescription 20 Descr\nFlags 20 Flags\nGraceTime 10 GraceTime\nGrpJobs 7 GrpJobs
     GrpSubmitJobs 9 GrpSubmit\nGrpTRES 13 GrpTRES\nGrpTRESMins 13 GrpTRESMins\nGrpTRESRunMins 13 GrpTRESRunMins\nGrpWall 11 GrpWall\nMaxCPUs 8 MaxCPUs
     MaxCPUMins 11 MaxCPUMins\nMaxJobs 7 MaxJobs\nMaxJobsPerAccount|MaxJobsPA 9 MaxJobsPA\nMaxJobsPerUser|MaxJobsPU 9 MaxJobsPU\nMaxNodes 8 MaxNodes
     MaxSubmitJobs|MaxSubmit 9 MaxSubmit\nMaxSubmitJobsPerAccount|MaxSubmitPA 11 MaxSubmitPA\nMaxSubmitJobsPerUser|MaxSubmitPU|MaxSubmitJobsPU 11 MaxSubmitPU
     MaxTRES|MaxTRESPerJob 13 MaxTRES\nMaxTRESMins 13 MaxTRESMins\nMaxTRESPerAccount|MaxTRESPA 13 MaxTRESPA\nMaxTRESPerNode 14 MaxTRESPerNode
     MaxTRESPerUser|MaxTRESPU 13 MaxTRESPU\nMaxTRESRunMinsPA 16 MaxTRESRunMinsPA\nMaxTRESRunMinsPU 16 MaxTRESRunMinsPU
     MaxWall|MaxWallDurationPerJob 11 MaxWall\nMinTRES 13 MinTRES\nName 10 Name\nOrganization 20 Org\nPartition 10 Partition\nPreempt 10 Preempt
-    PreemptExemptTime 19 PreemptExemptTime\nPreemptMode 11 PreemptMode cluster\nPriority 10 Priority\nQOS|QOSLevel 20 QOS\nShare|Fairshare 9 Share 1
-    UsageFactor 11 UsageFactor 1.000000\nUsageThreshold 10 UsageThres\nUser 10 User";
-/// Those of `sshare`.
-pub const SHARE_FIELDS: &str = "Account -20 Account\nUser 10 User\nRawShares 10 RawShares\nNormShares 11 NormShares\nRawUsage 11 RawUsage
-    NormUsage 11 NormUsage\nEffectvUsage 13 EffectvUsage\nFairShare 10 FairShare\nLevelFS 10 LevelFS \"\"\nCluster 10 Cluster\nPartition 12 Partition";
+    PreemptExemptTime 19 PreemptExemptTime\nPreemptMode 11 PreemptMode\nPriority 10 Priority\nQOS|QOSLevel 20 QOS\nShare|Fairshare 9 Share
+    UsageFactor 11 UsageFactor 1.000000\nUsageThreshold 10 UsageThres\nUser 10 User\nParentName 10 ParentName\nGrpCPUs 8 GrpCPUs\nGrpNodes 8 GrpNodes
+    GrpMemory 7 GrpMem\nGrpCPUMins 11 GrpCPUMins";
 /// What is listed, by the beginning of its name, and its usual fields.
 const ENTITIES: [(&str, &str); 5] = [
     ("accounts", "Account,Description,Organization"),
@@ -43,177 +44,357 @@ const ENTITIES: [(&str, &str); 5] = [
     ),
     ("users", "User,DefaultAccount,AdminLevel"),
 ];
-const WITH_ASSOCIATIONS: &str = ",Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+/// The further columns of users and accounts with their associations.
+const OF_USERS: &str = "Cluster,Account,Partition,Share,Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+const OF_ACCOUNTS: &str = "Cluster,ParentName,User,Share,Priority,GrpJobs,GrpNodes,GrpCPUs,GrpMem,GrpSubmit,GrpWall,GrpCPUMins,MaxJobs,MaxNodes,MaxCPUs,\
+    MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+/// What can stand before `=`.
+const CONDITIONS: [&str; 8] = [
+    "accounts",
+    "users",
+    "clusters",
+    "qos",
+    "partitions",
+    "parents",
+    "defaultaccount",
+    "format",
+];
 
-/// What a command lists, and its usual columns.
-fn entity(words: &[String]) -> Result<(&'static str, &'static str), Refusal> {
-    let word = |at: usize| {
-        words
-            .get(at)
-            .map(|word| word.to_lowercase())
-            .filter(|word| !word.is_empty())
-    };
-    if !word(0).is_some_and(|verb| "show".starts_with(&verb) || "list".starts_with(&verb)) {
-        return Err(Refusal::new(
-            "Berth's sacctmgr only shows and lists; `berth queue set` has --accounts, --qos and limits for users",
-        ));
-    }
-    let found = ENTITIES
-        .into_iter()
-        .find(|(name, _)| word(1).is_some_and(|own| name.starts_with(&own)));
-    found.ok_or_else(|| Refusal::new("Berth lists accounts, associations, clusters, qos and users"))
+/// The words of `sacctmgr show`.
+#[derive(Debug)]
+pub struct Query<'a> {
+    entity: &'static str,
+    usual_columns: &'static str,
+    conditions: Vec<(&'static str, &'a str)>,
+    has_associations: bool,
+    has_subaccounts: bool,
+    is_tree: bool,
 }
 
-/// The values that words give for a key. Bare ones name the entity.
-fn condition<'a>(words: &'a [String], entity: &str, key: &str) -> Vec<&'a str> {
-    let is_it = |own: &str| key.starts_with(own) || ("names".starts_with(own) && key == entity);
-    let rest = words.iter().filter(|word| {
-        !word.to_lowercase().starts_with("with") && !word.eq_ignore_ascii_case("where")
-    });
-    rest.map(|word| word.split_once('=').unwrap_or(("name", word)))
-        .filter(|(own, _)| is_it(&own.to_lowercase()))
-        .flat_map(|(_, value)| value.split(','))
+impl<'a> Query<'a> {
+    /// Reads a command line.
+    ///
+    /// # Errors
+    /// For any other command, and for a condition that Berth cannot check.
+    pub fn of(words: &'a [String], options: &Options) -> Result<Self, Refusal> {
+        let is = |at: usize, keyword: &str| {
+            words
+                .get(at)
+                .is_some_and(|word| abbreviates(word, keyword, 1))
+        };
+        if !is(0, "show") && !is(0, "list") {
+            return Err(Refusal::new(
+                "Berth's sacctmgr only shows and lists: change accounts and users with `berth team`, QOS with `berth qos`, or all at once with `berth config`",
+            ));
+        }
+        let found = ENTITIES.into_iter().find(|(name, _)| is(1, name));
+        let (entity, usual_columns) = found.ok_or_else(|| {
+            Refusal::new("Berth lists accounts, associations, clusters, qos and users")
+        })?;
+        let has_associations = options.has("associations") || entity == "associations";
+        let mut query = Self {
+            entity,
+            usual_columns,
+            conditions: Vec::new(),
+            has_associations,
+            has_subaccounts: false,
+            is_tree: false,
+        };
+        for word in &words[2..] {
+            let is = |keyword: &str| abbreviates(word, keyword, keyword.len().min(5));
+            match word.split_once('=').unwrap_or(("name", word)) {
+                _ if is("withassociations") => query.has_associations = true,
+                _ if is("withsubaccounts") => query.has_subaccounts = true,
+                _ if is("tree") => query.is_tree = true,
+                _ if is("where") || is("withcoordinators") || is("withdeleted") => {}
+                (key, value) => {
+                    let key = if abbreviates(key, "names", 1) {
+                        entity
+                    } else {
+                        key
+                    };
+                    let known = CONDITIONS
+                        .into_iter()
+                        .find(|name| abbreviates(key, name, 1));
+                    let unknown = || {
+                        Refusal::new(format!(
+                            "Unknown condition: {word}; Berth has {}",
+                            CONDITIONS.join(", ")
+                        ))
+                    };
+                    query.conditions.push((known.ok_or_else(unknown)?, value));
+                }
+            }
+        }
+        Ok(query)
+    }
+
+    fn values(&self, key: &str) -> Vec<&'a str> {
+        let lists = self.conditions.iter().filter(|(name, _)| *name == key);
+        lists.flat_map(|(_, list)| list.split(',')).collect()
+    }
+
+    fn columns(&self) -> Result<Vec<format::Sized>, Refusal> {
+        let more = match (self.entity, self.has_associations) {
+            ("users", true) => OF_USERS,
+            ("accounts", true) => OF_ACCOUNTS,
+            _ => "",
+        };
+        let list = or(
+            self.values("format").join(","),
+            &format!("{},{more}", self.usual_columns),
+        );
+        let sized = |name| {
+            if self.is_tree && abbreviates(name, "account", 2) {
+                "Account%-20"
+            } else {
+                name
+            }
+        };
+        format::sized_columns(
+            FIELDS,
+            &Vec::from_iter(list.split(',').map(sized)).join(","),
+        )
+    }
+
+    /// Its text, for the user `caller`.
+    ///
+    /// # Errors
+    /// For an unknown field.
+    pub fn text(
+        &self,
+        config: &SiteConfig,
+        options: &Options,
+        caller: &str,
+    ) -> Result<String, Refusal> {
+        let (columns, defaults) = (self.columns()?, default_teams(config));
+        let [
+            accounts,
+            users,
+            _,
+            qos,
+            partitions,
+            parents,
+            default_accounts,
+            _,
+        ] = CONDITIONS.map(|key| self.values(key));
+        if self.entity == "qos" {
+            return Ok(qos_table(config, &qos, &columns, options));
+        }
+        let levels = if self.has_subaccounts { usize::MAX } else { 1 };
+        let is_shown = |team: &str| {
+            config
+                .lineage(team)
+                .take(levels)
+                .any(|(name, _)| passes(&accounts, name))
+        };
+        let value = |row: &Association<'_>, field: &str| match field {
+            "Account" => row.indented(config, |team| self.is_tree && is_shown(team)),
+            "DefaultAccount" if !row.user.is_empty() => defaults
+                .get(row.user)
+                .or(defaults.get(EVERYBODY))
+                .unwrap_or(&"")
+                .to_string(),
+            _ => association_value(config, row, field),
+        };
+        let mut rows = associations(
+            config,
+            if users.is_empty() {
+                std::slice::from_ref(&caller)
+            } else {
+                &users
+            },
+        );
+        rows.retain(|row| {
+            let filters = [
+                (&users, "User"),
+                (&partitions, "Partition"),
+                (&parents, "ParentName"),
+                (&default_accounts, "DefaultAccount"),
+                (&qos, "QOS"),
+            ];
+            let holds = |(filter, field): (&Vec<&str>, &str)| {
+                filter.is_empty()
+                    || value(row, field)
+                        .split(',')
+                        .any(|name| passes(filter, name))
+            };
+            is_shown(row.account)
+                && filters.into_iter().all(holds)
+                && !(self.entity == "users" && row.user.is_empty())
+        });
+        self.arrange(&mut rows);
+        Ok(format::lay_out_sized(&columns, &rows, options, value))
+    }
+
+    /// Sorts associations by the entity, and keeps one of each unless all are asked for.
+    fn arrange(&self, rows: &mut Vec<Association<'_>>) {
+        match self.entity {
+            "users" => rows.sort_by_key(|row| row.user),
+            "accounts" => rows.sort_by_key(|row| row.account),
+            "clusters" => *rows = vec![Association::default()],
+            _ => {}
+        }
+        if !self.has_associations {
+            for row in rows.iter_mut().filter(|_| self.entity == "users") {
+                (row.account, row.partition) = ("", "");
+            }
+            rows.dedup_by_key(|row| {
+                if self.entity == "users" {
+                    row.user
+                } else {
+                    row.account
+                }
+            });
+        }
+    }
+}
+
+fn qos_table(
+    config: &SiteConfig,
+    wanted: &[&str],
+    columns: &[format::Sized],
+    options: &Options,
+) -> String {
+    let mut names = Vec::from_iter(qos_names(config));
+    names.retain(|name| passes(wanted, name));
+    names.sort_by_key(|name| *name != USUAL_QOS);
+    format::lay_out_sized(columns, &names, options, |name, field| {
+        qos_value(config, name, field)
+    })
+}
+
+fn qos_names(config: &SiteConfig) -> BTreeSet<&str> {
+    config
+        .qos
+        .keys()
+        .map(String::as_str)
+        .chain([USUAL_QOS])
         .collect()
 }
 
-/// The text of `sacctmgr show ...`. `used` are accounts that jobs have named.
-///
-/// # Errors
-/// For any other command.
-pub fn list(
-    words: &[String],
-    (queues, used): (&[QueueView], &BTreeSet<String>),
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
-    let (entity, usual) = entity(words)?;
-    let said = |key: &str| condition(&words[2..], entity, key);
-    let named = |of: fn(&QueueView) -> &Vec<String>| {
-        BTreeSet::from_iter(queues.iter().flat_map(of).map(String::as_str))
-    };
-    let (mut users, mut qos) = (named(|own| &own.terms.users), named(|own| &own.terms.qos));
-    users.insert(&site.user);
-    qos.insert(USUAL_QOS);
-    let users = Some(said("users"))
-        .filter(|own| !own.is_empty())
-        .unwrap_or_else(|| users.into_iter().collect());
-    let enforced = named(|own| &own.terms.accounts);
-    let accounts = |user| match enforced.is_empty() {
-        true => BTreeSet::from_iter(used.iter().map(String::as_str).chain([user])),
-        false => enforced.clone(),
-    };
-    let is_wide = options.has("associations")
-        || words
-            .iter()
-            .any(|word| word.to_lowercase().starts_with("withas"));
-    let mut rows: Vec<(&str, &str)> = match entity {
-        "clusters" => vec![("", "")],
-        "qos" => qos
-            .iter()
-            .filter(|name| said("qos").is_empty() || said("qos").contains(name))
-            .map(|name| ("", *name))
-            .collect(),
-        "users" if !is_wide => users.iter().map(|user| (*user, "")).collect(),
-        "accounts" if !is_wide => accounts(&site.user)
-            .into_iter()
-            .map(|account| ("", account))
-            .collect(),
-        _ => users
-            .iter()
-            .flat_map(|user| accounts(user).into_iter().map(|account| (*user, account)))
-            .collect(),
-    };
-    rows.retain(|(_, account)| said("accounts").is_empty() || said("accounts").contains(account));
-    let usual = match is_wide && entity == "users" {
-        true => format!("{usual}{WITH_ASSOCIATIONS}"),
-        false => usual.to_owned(),
-    };
-    let columns = format::sized_columns(FIELDS, &or(said("format").join(","), &usual))?;
-    Ok(format::lay_out_sized(
-        &columns,
-        &rows,
-        options,
-        |(user, name), field| match field {
-            "User" => (*user).to_owned(),
-            "Account" | "Name" | "Description" | "Organization" => (*name).to_owned(),
-            "DefaultAccount" => enforced.first().unwrap_or(user).to_string(),
-            "Cluster" => CLUSTER_NAME.to_owned(),
-            "QOS" => Vec::from_iter(qos.iter().copied()).join(","),
-            "Priority" if entity == "qos" => "0".to_owned(),
-            _ => String::new(),
-        },
-    ))
+/// A TRES list, or the amount of one resource, by the end of a field's name.
+fn amount(amounts: &Amounts, field: &str) -> String {
+    let all = Resource::each(amounts).map(|(resource, amount)| {
+        let whole = (amount as f64 / f64::from(MILLI)).to_string();
+        match resource {
+            Resource::Cpus => ("CPUs", "cpu".to_owned(), whole),
+            Resource::Gpus => ("GPUs", "gres/gpu".to_owned(), whole),
+            Resource::Model(model) => ("GPUs", format!("gres/gpu:{model}"), whole),
+            Resource::Memory => ("Memory", "mem".to_owned(), size(amount, false)),
+            Resource::Nodes => ("Nodes", "node".to_owned(), amount.to_string()),
+            Resource::Jobs => ("Jobs", String::new(), amount.to_string()),
+            Resource::Submitted => ("SubmitJobs", String::new(), amount.to_string()),
+        }
+    });
+    let shown = all.filter_map(|(name, tres, amount)| match field {
+        "TRES" => (!tres.is_empty()).then(|| format!("{tres}={amount}")),
+        _ => (name == field).then_some(amount),
+    });
+    Vec::from_iter(shown).join(",")
 }
 
-/// The text of `sshare`. Queues stand for accounts, and use is the thousandths of GPUs that were held on average.
-///
-/// # Errors
-/// For a field that is none.
-pub fn shares(queues: &[QueueView], options: &Options, site: &Site) -> Result<String, Refusal> {
-    let usual = "Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare";
-    let columns =
-        format::sized_columns(SHARE_FIELDS, &or(options.list("format").join(","), usual))?;
-    let (accounts, users) = (options.list("accounts"), options.list("users"));
-    let weights: f64 = queues
-        .iter()
-        .map(|queue| f64::from(queue.rules.weight))
-        .sum();
-    let mut rows = Vec::new();
-    for queue in queues
-        .iter()
-        .filter(|queue| accounts.is_empty() || accounts.contains(&queue.name.as_str()))
-    {
-        let had = queue.averages.values().sum::<u64>();
-        let share = f64::from(queue.rules.weight) / weights;
-        if !options.has("Users") {
-            rows.push((
-                queue.name.clone(),
-                "",
-                queue.rules.weight,
-                share,
-                had,
-                share * queue.served_per_mille as f64 / 1_000.0,
-            ));
+fn limit_value(limits: &UsageLimits, field: &str) -> String {
+    match field.split_at_checked(3) {
+        Some(("Grp", rest)) => amount(&limits.total, rest),
+        Some(("Max", "Wall")) if limits.time_limit_ms > 0 => span(limits.time_limit_ms / 1_000),
+        Some(("Max", rest)) if rest.ends_with("Jobs") || rest.ends_with("PerUser") => {
+            amount(&limits.per_user, rest.trim_end_matches("PerUser"))
         }
-        let names = BTreeSet::from_iter(
-            queue
-                .averages
-                .keys()
-                .chain([&site.user])
-                .map(String::as_str),
-        );
-        let is_shown = |name: &&&str| match users.is_empty() {
-            true => options.has("all") || **name == site.user,
-            false => users.contains(name),
-        };
-        for name in names.iter().filter(is_shown) {
-            let own = queue.averages.get(*name).copied().unwrap_or(0);
-            rows.push((
-                format!(" {}", queue.name),
-                name,
-                1,
-                1.0 / names.len() as f64,
-                own,
-                own as f64 / had.max(1) as f64,
-            ));
+        Some(("Max", rest)) => amount(&limits.per_job, rest),
+        _ => String::new(),
+    }
+}
+
+fn qos_value(config: &SiteConfig, name: &str, field: &str) -> String {
+    let unset = Qos::default();
+    let qos = config.qos.get(name).unwrap_or(&unset);
+    let preempts = |(_, other): &(&String, &Qos)| {
+        let by = &other.preempted_by;
+        other.preemptible == Some(true)
+            && other.priority < qos.priority
+            && (by.is_empty() || by.iter().any(|one| one == name))
+    };
+    match (field, qos.preemptible) {
+        ("Name", _) => name.to_owned(),
+        ("Priority", _) => qos.priority.to_string(),
+        // A job that alone exceeds a limit is always refused.
+        ("Flags", _) => "DenyOnLimit".to_owned(),
+        ("Preempt", _) => Vec::from_iter(
+            config
+                .qos
+                .iter()
+                .filter(preempts)
+                .map(|(name, _)| name.as_str()),
+        )
+        .join(","),
+        ("PreemptMode", None) => "cluster".to_owned(),
+        ("PreemptMode", Some(is_on)) => if is_on { "requeue" } else { "off" }.to_owned(),
+        _ => match field.strip_suffix("PerAccount") {
+            Some(field) => amount(&qos.per_team, field.trim_start_matches("Max")),
+            None => limit_value(&qos.limits, field),
+        },
+    }
+}
+
+/// With what it inherits. A member's limits on resources are its `Grp` limits, as in Slurm.
+fn association_value(config: &SiteConfig, row: &Association<'_>, field: &str) -> String {
+    let team = config.teams.get(row.account);
+    let member = team.and_then(|team| team.overrides.get(row.user));
+    let above = config
+        .lineage(row.account)
+        .map(|(_, team)| (&team.limits, &team.qos, &team.default_qos));
+    let levels = member
+        .map(|member| (&member.limits, &member.qos, &member.default_qos))
+        .into_iter()
+        .chain(above);
+    match (field, team.filter(|_| row.user.is_empty())) {
+        ("Cluster", _) => CLUSTER_NAME.to_owned(),
+        ("User", _) => row.user.to_owned(),
+        ("Name", _) => or(row.user, row.account),
+        ("Partition", _) => row.partition.to_owned(),
+        _ if team.is_none() => String::new(),
+        ("ParentName", Some(team)) => team.parent.clone(),
+        ("Share", team) => team.map_or(1, |team| team.weight).to_string(),
+        ("GrpTRESMins", Some(team)) => team
+            .budget
+            .map(|budget| format!("gres/gpu={}", budget.gpu_ms / 60_000))
+            .unwrap_or_default(),
+        ("DefaultQOS", _) => levels
+            .map(|(.., name)| name)
+            .find(|name| !name.is_empty())
+            .cloned()
+            .unwrap_or_default(),
+        ("QOS", _) => {
+            let listed = levels
+                .map(|(_, names, _)| names)
+                .find(|names| !names.is_empty());
+            let mut names = listed.map_or_else(
+                || qos_names(config),
+                |names| names.iter().map(String::as_str).collect(),
+            );
+            let is_open = |qos: &Qos| {
+                row.user.is_empty()
+                    || qos.users.is_empty()
+                    || qos.users.iter().any(|user| user == row.user)
+            };
+            names.retain(|name| config.qos.get(*name).is_none_or(is_open));
+            Vec::from_iter(names).join(",")
+        }
+        ("GrpJobs" | "GrpSubmitJobs", None) => String::new(),
+        (_, team) => {
+            let mut limits = UsageLimits::default();
+            for (level, ..) in Vec::from_iter(levels).into_iter().rev() {
+                limits.per_user.extend(level.per_user.clone());
+                limits.per_job.extend(level.per_job.clone());
+                if level.time_limit_ms > 0 {
+                    limits.time_limit_ms = level.time_limit_ms;
+                }
+            }
+            limits.total = team
+                .map_or(&limits.per_user, |team| &team.limits.total)
+                .clone();
+            limit_value(&limits, field)
         }
     }
-    Ok(format::lay_out_sized(
-        &columns,
-        &rows,
-        options,
-        |(account, user, weight, share, had, part), field| match field {
-            "Account" => account.clone(),
-            "Partition" => account.trim().to_owned(),
-            "User" => (*user).to_owned(),
-            "RawShares" => weight.to_string(),
-            "NormShares" => format!("{share:.6}"),
-            "RawUsage" => had.to_string(),
-            "NormUsage" | "EffectvUsage" => format!("{part:.6}"),
-            // Slurm's classic formula.
-            "FairShare" if !user.is_empty() => format!("{:.6}", (-part / share).exp2()),
-            "Cluster" => CLUSTER_NAME.to_owned(),
-            _ => String::new(),
-        },
-    ))
 }

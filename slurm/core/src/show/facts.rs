@@ -321,7 +321,8 @@ impl Row<'_> {
                 .to_string(),
             "Priority" => format!("{:.14}", f64::from(self.priority()) / f64::from(u32::MAX)),
             "PriorityLong" => self.priority().to_string(),
-            "Nice" => spec.priority.min(0).unsigned_abs().to_string(),
+            "Nice" => spec.own_priority().min(0).unsigned_abs().to_string(),
+            "OfQos" => spec.qos_priority().to_string(),
             "exit_code" => format!("{}:{}", self.exit().0, self.exit().1),
             "DerivedEC" => format!("{}:{}", self.derived_exit().0, self.derived_exit().1),
             "Command" => group()

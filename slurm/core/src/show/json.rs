@@ -359,13 +359,14 @@ fn partition(own: &Partition<'_>) -> Value {
         "name": own.queue.name,
         "nodes": {"configured": own.node_list(), "total": own.nodes.len()},
         "cpus": {"total": own.cpus()},
-        "accounts": {"allowed": terms.accounts.join(",")},
-        "qos": {"allowed": terms.qos.join(",")},
+        "accounts": {"allowed": terms.accounts.join(","), "deny": terms.denied_accounts.join(",")},
+        "groups": {"allowed": terms.groups.join(",")},
+        "qos": {"allowed": terms.qos.join(","), "deny": terms.denied_qos.join(","), "assigned": terms.limits_qos},
         "tres": {"configured": own.tres()},
-        "defaults": {"time": number(Some(terms.default_time_ms / 60_000).filter(|own| *own > 0)), "partition_memory_per_cpu": mib(terms.mem_per_cpu_bytes)},
-        "maximums": {"time": limit(terms.time_limit_ms), "nodes": limit(0)},
-        "partition": {"state": ["UP"]},
-        "priority": {"job_factor": 1, "tier": 1},
+        "defaults": {"job": crate::partition::job_defaults(terms), "time": number(Some(terms.default_time_ms / 60_000).filter(|own| *own > 0)), "partition_memory_per_cpu": mib(terms.mem_per_cpu_bytes)},
+        "maximums": {"time": limit(terms.time_limit_ms), "nodes": terms.job_limit.get("nodes").map_or_else(|| limit(0), |most| number(Some(*most)))},
+        "partition": {"state": [crate::partition::state(terms)]},
+        "priority": {"job_factor": 1, "tier": crate::partition::tier(terms)},
     });
     filled("partition", record)
 }

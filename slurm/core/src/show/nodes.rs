@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use berth_types::layout::FEATURES_LABEL;
-use berth_types::{DEFAULT_QUEUE, MILLI, NodeState, NodeView, QueueView, Window, gpu_model};
+use berth_types::{
+    DEFAULT_QUEUE, MILLI, NodeState, NodeView, QueueState, QueueView, Window, gpu_model,
+};
 
 use super::format::naturally;
 use super::units::size;
@@ -52,7 +54,7 @@ impl Cluster {
         all
     }
 
-    /// Without `default` where another queue takes the jobs that name none.
+    /// Without `default` where another queue takes the jobs that name none, or where they are refused.
     pub(super) fn partitions<'a>(&'a self) -> Vec<Partition<'a>> {
         let usual = self
             .queues
@@ -77,7 +79,11 @@ impl Cluster {
             }
         };
         queues
-            .filter(|queue| queue.name != DEFAULT_QUEUE || usual == DEFAULT_QUEUE)
+            .filter(|queue| {
+                queue.name != DEFAULT_QUEUE
+                    || usual == DEFAULT_QUEUE
+                        && (queue.terms.state != QueueState::Closed || self.queues.len() == 1)
+            })
             .map(partition)
             .collect()
     }
@@ -175,7 +181,13 @@ impl<'a> Node<'a> {
             .into_iter()
             .flat_map(|all| all.split(','));
         let mut all = Vec::from_iter(listed.map(|own| own.trim().to_owned()));
-        for model in self.models().into_keys() {
+        for model in std::collections::BTreeSet::from_iter(
+            self.view
+                .spec
+                .gpus
+                .iter()
+                .map(|gpu| gpu_model::short(&gpu.model)),
+        ) {
             all.extend(Some(model).filter(|model| !all.contains(model)));
         }
         all
@@ -183,10 +195,15 @@ impl<'a> Node<'a> {
 
     fn models(&self) -> BTreeMap<String, Vec<usize>> {
         let mut all = BTreeMap::<String, Vec<usize>>::new();
+        let site_type = self.view.spec.labels.get(crate::import::GPU_TYPE_LABEL);
         for (index, gpu) in self.view.spec.gpus.iter().enumerate() {
-            all.entry(gpu_model::short(&gpu.model))
-                .or_default()
-                .push(index);
+            all.entry(
+                site_type
+                    .cloned()
+                    .unwrap_or_else(|| gpu_model::short(&gpu.model)),
+            )
+            .or_default()
+            .push(index);
         }
         all
     }

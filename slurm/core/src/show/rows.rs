@@ -130,7 +130,7 @@ fn of_array<'a>(
                 if own.state == JobState::Pending
                     && own.past.is_empty()
                     && settings(own) == settings(job)
-                    && (own.reason != "JobHeldUser" || job.reason == own.reason) =>
+                    && (!own.reason.starts_with("JobHeld") || job.reason == own.reason) =>
             {
                 waiting.push(index)
             }

@@ -13,7 +13,7 @@ use super::select::Selection;
 use super::squeue::{MIN_JOB_AGE_MS, running_steps, step_fact};
 use super::units::{or, span};
 use crate::options::Options;
-use crate::{Refusal, VERSION};
+use crate::{Refusal, VERSION, partition};
 
 const JOB: &str = "JobId={JobId} {Belongs}JobName={Name}
 UserId={UserName}({UserId}) GroupId={GroupName}({GroupId}) MCS_label=N/A
@@ -76,16 +76,16 @@ AllocTRES={TresUsed}
 
 ";
 const PARTITION: &str = "PartitionName={Name}
-AllowGroups=ALL AllowAccounts={Accounts} AllowQos={Qos}
-AllocNodes=ALL Default={Default} QoS=N/A
+AllowGroups={Groups} {Accounts} {Qos}
+AllocNodes=ALL Default={Default} QoS={LimitsQos}
 DefaultTime={DefaultTime} DisableRootJobs=NO ExclusiveUser=NO ExclusiveTopo=NO GraceTime=0 Hidden=NO
-MaxNodes=UNLIMITED MaxTime={MaxTime} MinNodes=0 LLN=NO MaxCPUsPerNode=UNLIMITED MaxCPUsPerSocket=UNLIMITED
+MaxNodes={MaxNodes} MaxTime={MaxTime} MinNodes=0 LLN=NO MaxCPUsPerNode=UNLIMITED MaxCPUsPerSocket=UNLIMITED
 Nodes={Nodes}
-PriorityJobFactor=1 PriorityTier=1 RootOnly=NO ReqResv=NO OverSubscribe=NO
-OverTimeLimit=NONE PreemptMode=OFF
-State=UP TotalCPUs={Cpus} TotalNodes={Count} SelectTypeParameters=NONE
-JobDefaults=(null)
-{Memory} MaxMemPerNode=UNLIMITED
+PriorityJobFactor=1 PriorityTier={Tier} RootOnly=NO ReqResv=NO OverSubscribe=NO
+OverTimeLimit=NONE PreemptMode={PreemptMode}
+State={State} TotalCPUs={Cpus} TotalNodes={Count} SelectTypeParameters=NONE
+JobDefaults={JobDefaults}
+{Memory} MaxMemPerNode={MaxMemory}
 TRES={Tres}";
 const RESERVATION: &str = "ReservationName={Name} StartTime={Start} EndTime={End} Duration={Lasts}
 Nodes={Nodes} NodeCnt={Count} CoreCnt={Cpus} Features=(null) PartitionName=(null) Flags={Flags}
@@ -275,6 +275,14 @@ pub fn nodes(
         .collect())
 }
 
+fn access_lists(kind: &str, allowed: &[String], denied: &[String]) -> String {
+    match (allowed.join(","), denied.join(",")) {
+        (allowed, denied) if denied.is_empty() => format!("Allow{kind}={}", or(allowed, "ALL")),
+        (allowed, denied) if allowed.is_empty() => format!("Deny{kind}={denied}"),
+        (allowed, denied) => format!("Allow{kind}={allowed} Deny{kind}={denied}"),
+    }
+}
+
 /// Partitions.
 ///
 /// # Errors
@@ -286,6 +294,10 @@ pub fn partitions(
 ) -> Result<String, Refusal> {
     let value = |own: &Partition<'_>, name: &str| {
         let terms = &own.queue.terms;
+        let most = |resource: &str, unit: u64| {
+            (terms.job_limit.get(resource))
+                .map_or("UNLIMITED".to_owned(), |most| (most / unit).to_string())
+        };
         let time = |ms: u64, none: &str| {
             if ms == 0 {
                 none.to_owned()
@@ -295,8 +307,16 @@ pub fn partitions(
         };
         match name {
             "Name" => own.queue.name.clone(),
-            "Accounts" => or(terms.accounts.join(","), "ALL"),
-            "Qos" => or(terms.qos.join(","), "ALL"),
+            "Groups" => or(terms.groups.join(","), "ALL"),
+            "Accounts" => access_lists(name, &terms.accounts, &terms.denied_accounts),
+            "Qos" => access_lists(name, &terms.qos, &terms.denied_qos),
+            "LimitsQos" => or(terms.limits_qos.as_str(), "N/A"),
+            "MaxNodes" => most("nodes", 1),
+            "MaxMemory" => most("memory", 1 << 20),
+            "Tier" => partition::tier(terms).to_string(),
+            "PreemptMode" => partition::preempt_mode(terms).to_owned(),
+            "State" => partition::state(terms).to_owned(),
+            "JobDefaults" => or(partition::job_defaults(terms), NULL),
             "Default" => if own.is_default { "YES" } else { "NO" }.to_owned(),
             "DefaultTime" => time(terms.default_time_ms, "NONE"),
             "MaxTime" => time(terms.time_limit_ms, "UNLIMITED"),
@@ -387,20 +407,27 @@ pub fn of_nothing(entity: &str) -> Option<Result<&'static str, Refusal>> {
         () if is("licenses") => Some(Ok("No licenses configured in Slurm.\n")),
         () if is("federation") || is("burstbuffer") || is("frontend") => Some(Ok("")),
         () if is("topology") || is("aliases") => instead("`berth nodes -o json`"),
-        () if is("assoc_mgr") || is("cache") => instead("`berth queues`"),
+        () if is("assoc_mgr") || is("cache") => instead("`berth teams`"),
         () if is("daemons") || is("slurmd") => instead("`berth status`"),
         _ => None,
     }
 }
 
 /// The settings that clients look at, as Slurm would have them to behave as Berth does.
-pub fn config(site: &Site) -> String {
+pub fn config(site: &Site, has_teams: bool) -> String {
     let (age, most) = (
         format!("{} sec", MIN_JOB_AGE_MS / 1_000),
         (MAX_ELEMENTS + 1).to_string(),
     );
     let settings = [
-        ("AccountingStorageEnforce", "none"),
+        (
+            "AccountingStorageEnforce",
+            if has_teams {
+                "associations,limits,qos"
+            } else {
+                "none"
+            },
+        ),
         ("AccountingStorageTRES", "cpu,mem,node,billing,gres/gpu"),
         ("AccountingStorageType", "accounting_storage/slurmdbd"),
         ("ClusterName", CLUSTER_NAME),

@@ -9,7 +9,7 @@ use super::nodes::{Cluster, Node, Partition};
 use super::units::{or, short_span, span};
 use super::{Site, format};
 use crate::options::Options;
-use crate::{Refusal, values};
+use crate::{Refusal, partition, values};
 
 /// Its fields.
 pub const FIELDS: &str = include_str!("fields/node.txt");
@@ -186,7 +186,6 @@ pub(super) fn value(
     site: &Site,
     name: &str,
 ) -> String {
-    let terms = &partition.queue.terms;
     let sum = |of: fn(&Node<'_>) -> [u32; 3]| {
         nodes
             .iter()
@@ -203,13 +202,6 @@ pub(super) fn value(
         format!("{least}{}", if most > least { "+" } else { "" })
     };
     match (name, nodes.first()) {
-        ("Partition", _) if partition.is_default => format!("{}*", partition.queue.name),
-        ("Partition" | "PartitionName", _) => partition.queue.name.clone(),
-        ("Time", _) if terms.time_limit_ms == 0 => "infinite".to_owned(),
-        ("Time", _) => short_span(terms.time_limit_ms / 1_000),
-        ("DefaultTime", _) if terms.default_time_ms > 0 => {
-            short_span(terms.default_time_ms / 1_000)
-        }
         ("NodeList", _) => hostlist::fold(nodes.iter().map(Node::name)),
         ("Nodes", _) => nodes.len().to_string(),
         ("NodeAI", _) => format!(
@@ -241,6 +233,27 @@ pub(super) fn value(
             .and_then(|node| node.window)
             .map(|own| own.name.clone())
             .unwrap_or_default(),
+        _ => partition_value(partition, name),
+    }
+}
+
+fn partition_value(partition: &Partition<'_>, name: &str) -> String {
+    let terms = &partition.queue.terms;
+    match name {
+        "Partition" if partition.is_default => format!("{}*", partition.queue.name),
+        "Partition" | "PartitionName" => partition.queue.name.clone(),
+        "Time" if terms.time_limit_ms == 0 => "infinite".to_owned(),
+        "Time" => short_span(terms.time_limit_ms / 1_000),
+        "DefaultTime" if terms.default_time_ms > 0 => short_span(terms.default_time_ms / 1_000),
+        "Available" => partition::state(terms).to_lowercase(),
+        "Groups" => or(terms.groups.join(","), "all"),
+        "PreemptMode" => partition::preempt_mode(terms).to_owned(),
+        "PriorityTier" => partition::tier(terms).to_string(),
+        "Size" => match terms.job_limit.get("nodes") {
+            None => "1-infinite".to_owned(),
+            Some(most @ 0..=1) => most.to_string(),
+            Some(most) => format!("1-{most}"),
+        },
         _ => "n/a".to_owned(),
     }
 }

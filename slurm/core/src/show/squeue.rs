@@ -18,7 +18,7 @@ pub const FIELDS: &str = include_str!("fields/job.txt");
 const STEP_FIELDS: &str = include_str!("fields/step.txt");
 const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserName u USER\nAccount o ACCOUNT\nPriorityLong Y PRIORITY\nPriority y PRIORITY
     Site S SITE 0\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE 0\nfairshare f FAIRSHARE 0\nJobSize J JOBSIZE 0
-    jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS 0\nofqos q QOS 0\nNice N NICE\nCluster c CLUSTER
+    jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS\nofqos q QOS N/A\nNice N NICE\nCluster c CLUSTER
     Tres T TRES \"\"\ntres t TRES \"\"";
 /// Slurm's `MinJobAge`: for so long a job that is over is still in the queue's list.
 pub const MIN_JOB_AGE_MS: u64 = 300_000;
@@ -287,7 +287,7 @@ pub(super) fn step_fact(row: &Row<'_>, step: &StepRecord, site: &Site, name: &st
     }
 }
 
-/// The text of `sprio`. A job's priority is its own number: the policy and fair share decide among equals.
+/// The text of `sprio`. A job's priority is its own number plus that of its QOS: the policy and fair share decide among equals.
 ///
 /// # Errors
 /// For a field that is none.
@@ -295,6 +295,9 @@ pub fn priorities(rows: &[Row<'_>], options: &Options, site: &Site) -> Result<St
     let usual = match options.has("long") {
         true => {
             "%.15i %9r %.8u %.8o %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10n %.10Q %.11N %.20T"
+        }
+        false if rows.iter().any(|row| row.job.spec.qos_priority() != 0) => {
+            "%.15i %9r %.10Y %.10S %.10Q"
         }
         false => "%.15i %9r %.10Y %.10S",
     };

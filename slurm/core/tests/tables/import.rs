@@ -1,0 +1,359 @@
+//! A site's files: how they are read, what they become, and what they keep closed.
+
+use berth_slurm::import::{self, Imported, Outcome, Request};
+use berth_types::{Amounts, Period, QueueState, SiteConfig};
+
+const NODES: &str =
+    "NodeName=n[1-2]\nPartitionName=a Nodes=ALL Default=YES\nPartitionName=b Nodes=ALL ";
+const ENFORCED: &str = "\nAccountingStorageEnforce=safe,qos";
+const DUMP: &str = "QOS - 'normal'\nQOS - 'low'\nCluster - 'c':QOS='normal'\nParent - 'root'\nAccount - 'lab':MaxJobs=2\nParent - 'lab'\n";
+
+/// The files are in `/etc`.
+fn read(files: &[(&str, &[u8])], losses: &str) -> Result<Imported, String> {
+    let find = |path: &str| {
+        files
+            .iter()
+            .find(|(name, _)| path == format!("/etc/{name}"))
+    };
+    let given = |path: &str| find(path).map(|_| path.to_owned());
+    let request = Request {
+        file: "/etc/slurm.conf".into(),
+        accounts: given("/etc/dump"),
+        qos: given("/etc/qos"),
+        accepted_losses: super::words(losses),
+        gpu_types: vec![("rtx4080s".into(), "rtx4080super".into())],
+    };
+    let imported = import::import(&request, &|path| {
+        Ok(find(path).map(|(_, bytes)| bytes.to_vec()))
+    })
+    .map_err(|refusal| refusal.text)?;
+    for setting in &imported.settings {
+        assert!(
+            setting.outcome == Outcome::Imported || !setting.note.is_empty(),
+            "{setting:?}"
+        );
+    }
+    Ok(imported)
+}
+
+/// `conf` continues the line of partition `b`, and `dump` follows the account `lab`.
+fn site(conf: &str, dump: &str, losses: &str) -> Result<Imported, String> {
+    let (conf, whole) = (format!("{NODES}{conf}"), format!("{DUMP}{dump}"));
+    let files = [("slurm.conf", conf.as_bytes()), ("dump", whole.as_bytes())];
+    read(&files[..if dump.is_empty() { 1 } else { 2 }], losses)
+}
+
+fn closed(config: &SiteConfig) -> String {
+    let is_zero = |amounts: &Amounts| amounts.get("submitted") == Some(&0);
+    let members = config.teams.values().flat_map(|team| &team.overrides);
+    let all = (config
+        .queues
+        .iter()
+        .map(|(name, queue)| (name, queue.terms.state == QueueState::Closed)))
+    .chain(
+        config
+            .teams
+            .iter()
+            .map(|(name, team)| (name, is_zero(&team.limits.total))),
+    )
+    .chain(
+        config
+            .qos
+            .iter()
+            .map(|(name, qos)| (name, is_zero(&qos.limits.total))),
+    )
+    .chain(members.map(|(name, member)| (name, is_zero(&member.limits.per_user))));
+    Vec::from_iter(all.filter_map(|(name, is_closed)| is_closed.then_some(name.as_str()))).join(" ")
+}
+
+#[test]
+fn files_are_found_and_read_as_slurm_does() {
+    let conf = "\u{feff}ClusterName=Lab Licenses=matlab:4 # paid\r\ninclude %c/nodes.conf\r\nDefCpuPerGPU = 010\r\nNodeSet=fast Feature=ib\r\n\
+        PartitionName=DEFAULT MaxTime=1-0 DefaultTime=2-0\r\npartitionname=gpu Nodes=fast \\ \r\n Default=YES Priority=3 Hidden=yes\r\n\
+        Epilog=\"/etc/e\\#1\"\r\nAccountingStoragePass=secret\r\nPartitionName=all Nodes=ALL Default=1 State=drain \\";
+    let utf16 = Vec::from_iter(conf.encode_utf16().flat_map(u16::to_le_bytes));
+    for conf in [conf.as_bytes(), &utf16] {
+        let files = [
+            ("slurm.conf", conf),
+            ("lab/nodes.conf", b"# caf\xe9\nNodeName=c1 State=DRAIN\nNodeName=DEFAULT Gres=gpu:RTX4080s:8\nInclude more.conf"),
+            ("more.conf", b"NodeName=g[01-02] Feature=nvme,ib\nNodeName=g03"),
+            ("topology.conf", b"SwitchName=leaf Nodes=g[01-09]\nSwitchName=top Switches=leaf"),
+        ];
+        let Imported {
+            config,
+            nodes,
+            settings,
+            ..
+        } = read(&files, "").unwrap();
+        let [gpu, all] = ["gpu", "all"].map(|name| &config.queues[name].terms);
+        assert_eq!(
+            [&gpu.nodes, &all.nodes].map(|nodes| nodes.join(" ")),
+            ["g01 g02", "g01 g02 g03"]
+        );
+        assert_eq!(
+            (
+                gpu.is_default,
+                gpu.default_time_ms,
+                gpu.cpus_per_gpu,
+                gpu.tier
+            ),
+            (false, 86_400_000, 8, 2)
+        );
+        assert_eq!(
+            (all.is_default, all.admins_raise, all.state),
+            (true, true, QueueState::Draining)
+        );
+        let node = &nodes["g02"];
+        assert_eq!([&node.rack, &node.hooks["epilog"]], ["leaf", "/etc/e#1"]);
+        assert_eq!(
+            Vec::from_iter(node.labels.values()),
+            ["nvme,ib", "rtx4080s", "top"]
+        );
+        let lost = settings
+            .iter()
+            .filter(|setting| setting.outcome == Outcome::NoEquivalent);
+        let lost =
+            Vec::from_iter(lost.map(|setting| format!("{} {}", &setting.place[5..], setting.key)));
+        assert_eq!(
+            lost,
+            [
+                "slurm.conf:1 ClusterName",
+                "slurm.conf:1 Licenses",
+                "slurm.conf:7 Hidden"
+            ]
+        );
+        assert!(settings.iter().all(|setting| setting.value != "secret"));
+    }
+}
+
+/// The arguments of [`site`], what they close, and the loss that opens it.
+const RESTRICTIONS: [(&str, &str, &str, &str); 23] = [
+    (ENFORCED, "", "a b", "AccountingStorageEnforce"),
+    ("\nAccountingStorageEnforce=all", "#", "a b", "wckeys"),
+    ("\nAccountingStorageEnforce=limit", "#", "a b", "limit"),
+    ("\nJobSubmitPlugins=lua", "", "a b", "JobSubmitPlugins"),
+    (
+        "\nSlurmctldAllowUsers=ada",
+        "",
+        "a b",
+        "SlurmctldAllowUsers",
+    ),
+    ("\nPreemptType=preempt/qos", "", "a b", "PreemptType"),
+    ("MaxMemPerCPU=0\nMaxMemPerCPU=10", "", "a", "MaxMemPerCPU"),
+    ("AllowAccounts=lab", "", "b", "AllowAccounts"),
+    ("DenyAccounts=lab", "", "b", "DenyAccounts"),
+    ("DenyQos=low", "", "b", "DenyQos"),
+    ("QOS=other", "#", "b", "QOS"),
+    ("RootOnly=YES ReqResv=no", "", "b", "RootOnly"),
+    ("MaxTime=0", "", "b", "MaxTime"),
+    ("OverSubscribe=EXCLUSIVE", "", "b", "OverSubscribe"),
+    (
+        ENFORCED,
+        "Account - 'x':GrpTRESMins=cpu=5,gres/gpu=5",
+        "x",
+        "GrpTRESMins",
+    ),
+    (
+        ENFORCED,
+        "Account - 'x':GrpTRES=gres/gpu:big=1",
+        "x",
+        "GrpTRES",
+    ),
+    (ENFORCED, "Account - 'x':QOS='+other'", "other", "QOS"),
+    (
+        ENFORCED,
+        "User - 'ada':GrpTRESMins=gres/gpu=5",
+        "ada",
+        "GrpTRESMins",
+    ),
+    (ENFORCED, "User - 'ada':QOS='-normal'", "ada", "User"),
+    (ENFORCED, "User - 'ada':MaxWall=0", "ada", "MaxWall"),
+    (
+        ENFORCED,
+        "QOS - 'q':Flags='DenyOnLimit,RequiresReservation'",
+        "q",
+        "RequiresReservation",
+    ),
+    (
+        ENFORCED,
+        "QOS - 'q':MinTRESPerJob=gres/gpu=1",
+        "q",
+        "MinTRESPerJob",
+    ),
+    (
+        ENFORCED,
+        "QOS - 'q':UsageFactor=2.0\nAccount - 'x':GrpTRESMins=gres/gpu=5",
+        "q",
+        "UsageFactor",
+    ),
+];
+
+#[test]
+fn a_restriction_that_is_lost_closes_its_subject_until_the_loss_is_accepted() {
+    for (conf, dump, subject, loss) in RESTRICTIONS {
+        let imported = site(conf, dump, "").unwrap();
+        assert_eq!(closed(&imported.config), subject, "{conf} {dump}");
+        let hint = format!("--accept-loss {loss}");
+        assert!(
+            imported
+                .settings
+                .iter()
+                .any(|setting| setting.note.ends_with(&hint)),
+            "{hint}"
+        );
+        assert_eq!(
+            closed(&site(conf, dump, loss).unwrap().config),
+            "",
+            "{loss}"
+        );
+    }
+    assert_eq!(closed(&site("Nodes=\"\"", "", "").unwrap().config), "b");
+}
+
+#[test]
+fn associations_become_teams_and_overrides() {
+    let dump = "Account - 'x':Description='it's: ours':GrpTRESMins=gres/gpu=60:GrpTRES=gres/gpu:rtx4080s=4,mem=1.50G:Fairshare=7:QOS='+low'\n\
+        Parent - 'x'\nUser - 'ada':Partition='a':DefaultAccount='x':GrpJobs=5:GrpTRES=cpu=8\nUser - 'ada':Partition='b':GrpTRES=cpu=4:QOS='-normal'";
+    let config = site(
+        &format!("{ENFORCED} PriorityUsageResetPeriod=MONTHLY"),
+        dump,
+        "",
+    )
+    .unwrap()
+    .config;
+    let (team, ada) = (&config.teams["x"], &config.teams["x"].overrides["ada"]);
+    assert_eq!(
+        (
+            &*team.parent,
+            team.weight,
+            &*team.qos.join(" "),
+            &*config.default_teams["ada"]
+        ),
+        ("lab", 7, "low normal", "x")
+    );
+    assert_eq!(
+        team.limits.total,
+        [
+            ("gpus:rtx4080super".into(), 4_000),
+            ("memory".into(), 3 << 29)
+        ]
+        .into()
+    );
+    assert_eq!(
+        team.budget
+            .map(|budget| (budget.gpu_ms, budget.period, budget.is_strict)),
+        Some((3_600_000, Period::Month, true))
+    );
+    // GrpJobs=5 must not replace the inherited MaxJobs=2.
+    assert_eq!(ada.limits.per_user, [("cpus".into(), 4_000)].into());
+    assert_eq!([ada.qos.join(" "), ada.queues.join(" ")], ["low", "a b"]);
+
+    let teams = site("", dump, "").unwrap().config.teams;
+    assert_eq!(teams["root"].members, ["*"]);
+    assert!(
+        teams["x"].budget.is_none()
+            && teams["x"].limits.total.is_empty()
+            && teams["x"].qos.is_empty()
+    );
+}
+
+#[test]
+fn preemption_follows_the_preempt_type() {
+    let dump = "QOS - 'top':Preempt='high'\nQOS - 'high':Priority=9:Preempt='low'";
+    let conf = |kind| {
+        format!(
+            "PreemptMode=OFF\nPreemptType=preempt/{kind} PreemptMode=CANCEL PriorityWeightQOS=1"
+        )
+    };
+    let [by_qos, by_tier] =
+        ["qos", "partition_prio"].map(|kind| site(&conf(kind), dump, "").unwrap().config);
+    let qos = |config: &SiteConfig| {
+        ["normal", "low", "high", "top"]
+            .map(|name| (config.qos[name].priority, config.qos[name].preemptible))
+    };
+    let queues = |config: &SiteConfig| ["a", "b"].map(|name| config.queues[name].terms.preemptible);
+    assert_eq!(
+        qos(&by_qos),
+        [
+            (0, Some(false)),
+            (0, Some(true)),
+            (9, Some(true)),
+            (10, Some(false))
+        ]
+    );
+    assert_eq!(
+        (queues(&by_qos), &*by_qos.qos["low"].preempted_by.concat()),
+        ([None; 2], "high")
+    );
+    assert_eq!(
+        (qos(&by_tier), queues(&by_tier)),
+        ([(0, None); 4], [Some(true), Some(false)])
+    );
+    let cycle = site(
+        &conf("qos"),
+        "QOS - 'p':Preempt='q'\nQOS - 'q':Preempt='p'",
+        "",
+    );
+    assert_eq!(closed(&cycle.unwrap().config), "q");
+}
+
+#[test]
+fn errors_name_the_line_and_the_fix() {
+    for (conf, dump, loss, error) in [
+        (
+            "MaxTime=soon",
+            "",
+            "",
+            "slurm.conf:3: MaxTime=soon: expected a time",
+        ),
+        ("RootOnly", "", "", "slurm.conf:3: expected Key=Value"),
+        (
+            "AllowGroups=a, b State=UP",
+            "",
+            "",
+            "slurm.conf:3: expected Key=Value",
+        ),
+        (
+            "\nInclude gone",
+            "",
+            "",
+            "slurm.conf:4: Include=gone: /etc/gone: no such file",
+        ),
+        ("\nInclude slurm.conf", "", "", "files include each other"),
+        (
+            "\nPartitionName=a",
+            "",
+            "",
+            "slurm.conf:4: PartitionName=a: an earlier line",
+        ),
+        ("AllowGroups=a/b", "", "", "queues.b.groups"),
+        (
+            "\nClusterName=d",
+            "#",
+            "",
+            "dump:3: Cluster=c: slurm.conf is that of `d`",
+        ),
+        ("", "Parent - 'x'", "", "dump:7: Parent=x"),
+        ("", "User - '*'", "", "dump:7: User=*"),
+        ("", "User - 'ada", "", "dump:7: expected a line"),
+        (
+            ENFORCED,
+            "User - 'ada':GrpTRES=cpu=many",
+            "",
+            "dump:7: GrpTRES=cpu=many: expected TRES",
+        ),
+        ("RootOnly=YES", "", "RotOnly", "--accept-loss RotOnly"),
+    ] {
+        let text = site(conf, dump, loss).unwrap_err();
+        assert!(text.contains(error), "{text}");
+    }
+    let text = read(
+        &[
+            ("slurm.conf", NODES.as_bytes()),
+            ("qos", b"Name|Priority\nhigh|5"),
+        ],
+        "",
+    )
+    .unwrap_err();
+    assert!(text.contains("it has no column"), "{text}");
+}
