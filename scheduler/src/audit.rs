@@ -21,7 +21,7 @@ use crate::{Config, StartError};
 /// Lines that may wait for the disk. Calls never do.
 const WAITING: usize = 65_536;
 /// Calls that change nothing and show nothing private to others, and traffic of daemons: written only if they are refused.
-const QUIET: [&str; 26] = [
+const QUIET: [&str; 29] = [
     "Get",
     "List",
     "Why",
@@ -48,6 +48,9 @@ const QUIET: [&str; 26] = [
     "GetOverview",
     "GetCurves",
     "ListHoldings",
+    "GetConfig",
+    "ListTeams",
+    "GetTeamUsage",
 ];
 /// Of what a caller can choose.
 const MAX_TEXT_BYTES: usize = 300;
@@ -104,6 +107,11 @@ pub(crate) fn note_request(request: &Request) {
             Request::DeleteWindow(name) => format!("reservation {name}"),
             Request::SetQueue { name, .. } | Request::DeleteQueue { name } => {
                 format!("queue {name}")
+            }
+            Request::ApplyConfig { config, .. } => {
+                let (queues, teams, qos) =
+                    (config.queues.len(), config.teams.len(), config.qos.len());
+                format!("configuration with {queues} queues, {teams} teams and {qos} QOS")
             }
             Request::AddMaster { id, .. } | Request::RemoveMaster { id } => format!("master {id}"),
             Request::IssueCertificate { identity, .. }

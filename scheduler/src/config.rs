@@ -21,7 +21,7 @@ use thiserror::Error;
 
 pub use crate::history::Retention;
 pub use messages::{Mail, Messages};
-pub use people::People;
+pub use people::{People, SubmitHook};
 pub use pools::PoolSettings;
 
 /// Policies that can be named.

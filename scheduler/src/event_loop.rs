@@ -80,6 +80,8 @@ pub(crate) struct EventLoop {
     effects: Vec<Effect>,
     /// As last published.
     certificates: Certificates,
+    /// Of the configuration whose Unix groups were last published.
+    site_revision: u64,
     stopping_since: Option<Instant>,
     disk_hangs: bool,
     /// The number of the next event when they were last counted, and when that was.
@@ -109,6 +111,7 @@ impl EventLoop {
             inputs: Vec::new(),
             effects,
             certificates: Certificates::default(),
+            site_revision: 0,
             stopping_since: None,
             disk_hangs: false,
             counted: (0, Instant::now()),
@@ -205,6 +208,10 @@ impl EventLoop {
                     machine: hello.machine,
                 });
             }
+            Message::FindKey { key, reply } => {
+                let known = self.replica.state().submissions.get(&key);
+                let _ = reply.send(known.map(|submission| submission.job));
+            }
             Message::Answered { to, answer } => self.out.peers.send(to, Outgoing::Encoded(answer)),
             Message::PeerListens { from, address } => {
                 self.out.peers.hear(from, address);
@@ -284,6 +291,10 @@ impl EventLoop {
         let (state, shared) = (self.replica.state(), &self.out.shared);
         shared.cluster_id.store(state.cluster_id, Ordering::Relaxed);
         (shared.cluster_version).store(state.cluster_version, Ordering::Relaxed);
+        if self.site_revision != state.teams.revision {
+            self.site_revision = state.teams.revision;
+            shared.groups.set_named(state.teams.unix_groups().clone());
+        }
         self.publish_revocations();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {

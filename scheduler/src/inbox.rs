@@ -20,6 +20,11 @@ const RETRY: Duration = Duration::from_millis(1);
 /// What the event loop hears.
 #[derive(Debug)]
 pub(crate) enum Message {
+    /// Asks which job an idempotency key has created, as far as this master has applied the log.
+    FindKey {
+        key: u128,
+        reply: oneshot::Sender<Option<berth_types::JobId>>,
+    },
     /// A fact for the replica.
     Input(Input),
     /// A client's call. Whoever waits may have gone by the time there is an answer.

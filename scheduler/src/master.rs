@@ -435,6 +435,13 @@ fn share(
         data_dir: Arc::from(config.data_dir.as_path()),
         people: Arc::new(config.people.clone()),
         messages: Arc::new(config.messages.clone()),
+        hook: config
+            .people
+            .submit_hook
+            .clone()
+            .map(crate::hook::Hook::new),
+        groups: crate::groups::Groups::new(config.people.sends_accounts.clone()),
+        has_caught_up: Arc::default(),
         depot: Arc::new(Depot::new(config)),
         stores: Arc::default(),
     })

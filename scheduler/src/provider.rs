@@ -101,7 +101,7 @@ async fn run(pool: &PoolSettings, node: &str, wanted: ProviderRequest) -> Result
 }
 
 /// Takes down what is said, until nobody says anything more.
-async fn listen(stderr: &mut Option<ChildStderr>, words: &mut Vec<u8>) {
+pub(crate) async fn listen(stderr: &mut Option<ChildStderr>, words: &mut Vec<u8>) {
     let mut buffer = [0; 512];
     while let Some(stream) = stderr {
         match stream.read(&mut buffer).await {

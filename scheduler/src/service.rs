@@ -1,6 +1,7 @@
 //! The gRPC services: decode, ask the replica, encode.
 
 pub(crate) mod access;
+mod admission;
 mod agents;
 mod attach;
 pub(crate) mod backup;
@@ -55,6 +56,7 @@ use berth_proto::v1::views_server::ViewsServer;
 use berth_proto::{DecodeError, MAX_ANSWER_BYTES, MAX_REQUEST_BYTES, to_status};
 use berth_replica::Cost;
 use berth_tls::Leaf;
+use berth_types::site::MAX_CONFIG_BYTES;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, JobId, MasterInfo, Role};
 use futures_util::Stream;
@@ -100,7 +102,7 @@ pub(crate) fn routes(shared: &Shared) -> Routes {
         .add_service(nodes.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(pods.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(policies.max_decoding_message_size(MAX_REQUEST_BYTES))
-        .add_service(queues.max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(queues.max_decoding_message_size(MAX_CONFIG_BYTES))
         .add_service(cluster.max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(agents.max_decoding_message_size(MAX_ANSWER_BYTES))
         .add_service(peers.max_decoding_message_size(MAX_ANSWER_BYTES))

@@ -1,6 +1,6 @@
 //! What the services of a master share.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -63,6 +63,10 @@ pub(crate) struct Shared {
     pub(crate) data_dir: Arc<std::path::Path>,
     pub(crate) people: Arc<People>,
     pub(crate) messages: Arc<crate::config::Messages>,
+    pub(crate) hook: Option<Arc<crate::hook::Hook>>,
+    pub(crate) groups: Arc<crate::groups::Groups>,
+    /// A leader has answered since this master started.
+    pub(crate) has_caught_up: Arc<AtomicBool>,
     pub(crate) depot: Arc<Depot>,
     pub(crate) stores: Arc<Stores>,
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::UNIX_EPOCH;
 
 use berth_types::Account;
-use nix::unistd::{Uid, User, getgrouplist};
+use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
 /// For one entry of the shadow database.
 const ENTRY_BYTES: usize = 16 << 10;
@@ -27,6 +27,18 @@ pub fn by_uid(uid: u32) -> io::Result<Option<Account>> {
     User::from_uid(Uid::from_raw(uid))?
         .map(with_groups)
         .transpose()
+}
+
+/// The sorted names of an account's groups; none if there is no such account.
+pub(crate) fn group_names(account: &str) -> io::Result<Vec<String>> {
+    let mut names = std::collections::BTreeSet::new();
+    for gid in by_name(account)?
+        .into_iter()
+        .flat_map(|account| account.groups)
+    {
+        names.extend(Group::from_gid(Gid::from_raw(gid))?.map(|group| group.name));
+    }
+    Ok(Vec::from_iter(names))
 }
 
 fn with_groups(user: User) -> io::Result<Account> {

@@ -95,6 +95,18 @@ impl Rules {
         Ok(account)
     }
 
+    /// The names of a user's Unix groups. A user without an account has none.
+    ///
+    /// # Errors
+    /// Why this host cannot find out.
+    pub fn groups_of(&self, user: &str) -> Result<Vec<String>, String> {
+        match self.name_of(user) {
+            Ok(name) => directory::group_names(&name).map_err(|error| error.to_string()),
+            Err(Refusal::Denied(_)) => Ok(Vec::new()),
+            Err(Refusal::Unanswered(why)) => Err(why),
+        }
+    }
+
     /// Whether tasks may run under an account, wherever it was looked up.
     ///
     /// # Errors

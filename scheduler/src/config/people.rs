@@ -1,6 +1,7 @@
 //! Keys about the people who use a cluster: who they are, and what masters keep for them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use berth_accounts::Rules;
 use berth_config::Section;
@@ -25,6 +26,35 @@ pub struct People {
     pub audit_log: Option<PathBuf>,
     /// Most bytes of uploads.
     pub upload_space_bytes: u64,
+    /// The program that may refuse or amend jobs.
+    pub submit_hook: Option<SubmitHook>,
+}
+
+/// `[submit_hook]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubmitHook {
+    /// The program's path.
+    pub command: String,
+    /// A run that takes longer refuses the job.
+    pub timeout: Duration,
+}
+
+impl SubmitHook {
+    /// Also the default. A second later, clients hang up and try another master.
+    pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn read(mut section: Section<'_>) -> Option<Self> {
+        let command = section.absolute("command");
+        let timeout =
+            section.duration_within("timeout", Duration::from_millis(1)..=Self::MAX_TIMEOUT);
+        if command.is_none() && timeout.is_some() {
+            section.missing("command", "the absolute path of a program");
+        }
+        Some(Self {
+            command: command?,
+            timeout: timeout.unwrap_or(Self::MAX_TIMEOUT),
+        })
+    }
 }
 
 pub(super) fn read(top: &mut Section<'_>) -> People {
@@ -47,5 +77,6 @@ pub(super) fn read(top: &mut Section<'_>) -> People {
         secret_keys: top.absolute("secret_keys").map(PathBuf::from),
         audit_log: top.absolute("audit_log").map(PathBuf::from),
         upload_space_bytes: top.bytes("upload_space").unwrap_or(UPLOAD_SPACE),
+        submit_hook: SubmitHook::read(top.table("submit_hook")),
     }
 }

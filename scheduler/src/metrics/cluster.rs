@@ -3,7 +3,8 @@
 use berth_api::{MasterView, Request, Response, StatusView};
 use berth_planner::policy::POOL_LABEL;
 use berth_types::{
-    ApiError, Ledger, NO_LIMIT, NodeState, NodeView, PolicyView, QueueView, Report, TimeClass,
+    ApiError, Ledger, NO_LIMIT, NodeState, NodeView, PolicyView, QueueView, Report, Team, TeamView,
+    TimeClass,
 };
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -36,12 +37,14 @@ pub(super) async fn text(mut registry: Registry, shared: &Shared) -> Result<Stri
     let Response::Policy(policy) = read(shared, Request::GetPolicy).await? else {
         return Err(nonsense());
     };
+    let teams = teams(shared, &status).await?;
     let page = move || {
         let registry = &mut registry;
         of_cluster(registry, &status);
         of_masters(registry, &status);
         of_nodes(registry, &nodes);
         of_queues(registry, &queues);
+        of_teams(registry, &teams);
         of_time(registry, report);
         of_policy(registry, &policy);
         super::encoded(registry)
@@ -181,6 +184,50 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
         &table::QUEUE_GPUS_LIMIT,
         limited.map(|queue| (labels(queue), whole(queue.rules.limit_milligpu))),
     );
+}
+
+async fn teams(shared: &Shared, status: &StatusView) -> Result<Vec<(Team, TeamView)>, ApiError> {
+    if status.cluster_version < berth_types::rules::REQUESTS_SINCE {
+        return Ok(Vec::new());
+    }
+    let Response::Config { mut config, .. } = read(shared, Request::GetConfig).await? else {
+        return Err(nonsense());
+    };
+    let Response::Teams(views) = read(shared, Request::ListTeams).await? else {
+        return Err(nonsense());
+    };
+    let with_settings = |view: TeamView| Some((config.teams.remove(&view.name)?, view));
+    Ok(views.into_iter().filter_map(with_settings).collect())
+}
+
+fn of_teams(registry: &mut Registry, teams: &[(Team, TeamView)]) {
+    let mut series = |metric, value: fn(&Team, &TeamView) -> Option<f64>| {
+        let all = teams.iter().filter_map(|(team, view)| {
+            let labels = vec![("team", view.name.clone()), ("parent", team.parent.clone())];
+            Some((labels, value(team, view)?))
+        });
+        each(registry, metric, all);
+    };
+    series(&table::TEAM_JOBS_WAITING, |_, view| {
+        Some(view.pending as f64)
+    });
+    series(&table::TEAM_GPUS_USED, |_, view| {
+        Some(view.used.get("gpus").copied().map_or(0.0, whole))
+    });
+    series(&table::TEAM_GPUS_QUOTA, |team, _| {
+        Some(whole(
+            team.quota.values().copied().fold(0, u64::saturating_add),
+        ))
+    });
+    series(&table::TEAM_GPUS_LIMIT, |team, _| {
+        team.limits.total.get("gpus").copied().map(whole)
+    });
+    series(&table::TEAM_BUDGET, |team, _| {
+        team.budget.map(|budget| whole(budget.gpu_ms))
+    });
+    series(&table::TEAM_SPENT, |team, view| {
+        team.budget.map(|_| whole(view.spent_gpu_ms))
+    });
 }
 
 fn of_time(registry: &mut Registry, report: Report) {

@@ -47,6 +47,12 @@ metrics! {
     QUEUE_GPUS_USED = "berth_queue_gpus_used" [queue] "GPUs allocated to jobs of the queue";
     QUEUE_GPUS_QUOTA = "berth_queue_gpus_quota" [queue] "Guaranteed GPU quota of the queue";
     QUEUE_GPUS_LIMIT = "berth_queue_gpus_limit" [queue] "GPU limit of the queue; absent without a limit";
+    TEAM_JOBS_WAITING = "berth_team_jobs_waiting" [team, parent] "Pending jobs of the team and the teams below it";
+    TEAM_GPUS_USED = "berth_team_gpus_used" [team, parent] "GPUs allocated to the team and the teams below it";
+    TEAM_GPUS_QUOTA = "berth_team_gpus_quota" [team, parent] "Guaranteed GPU quota of the team, over all models";
+    TEAM_GPUS_LIMIT = "berth_team_gpus_limit" [team, parent] "GPU limit of the team; absent without a limit";
+    TEAM_BUDGET = "berth_team_budget_gpu_seconds" [team, parent] "GPU time that the team may use in a budget period; absent without a budget";
+    TEAM_SPENT = "berth_team_spent_gpu_seconds" [team, parent] "GPU time that the team has used in the current budget period; absent without a budget";
     GPU_TIME_SECONDS = "berth_gpu_time_seconds" [queue, user, class] "GPU time of the last 24 hours by class; users with little usage are summed under an empty name";
     POLICY_MODE = "berth_policy_mode" [mode] "1 for the current rollout mode of the learned policy";
     POLICY_DECISIONS = "berth_policy_decisions_total" [] "Decisions of the learned policy under this leader";

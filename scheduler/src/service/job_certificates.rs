@@ -10,7 +10,7 @@ use super::access::denied;
 use crate::shared::Shared;
 
 /// What `berth run`, `berth rsh` and Slurm's commands call. Those about jobs also check that it is the certificate's.
-const CALLS: [&str; 7] = [
+const CALLS: [&str; 10] = [
     "/berth.v1.Jobs/Get",
     "/berth.v1.Jobs/Attach",
     "/berth.v1.Jobs/Change",
@@ -18,6 +18,9 @@ const CALLS: [&str; 7] = [
     "/berth.v1.Nodes/List",
     "/berth.v1.Queues/List",
     "/berth.v1.Queues/ListReservations",
+    "/berth.v1.Queues/GetConfig",
+    "/berth.v1.Queues/ListTeams",
+    "/berth.v1.Queues/GetTeamUsage",
 ];
 
 /// True for what a job may ask for itself.

@@ -3,10 +3,11 @@
 use berth_proto::rpc::Encoded;
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::{to_status, v1};
-use berth_types::{JobChange, JobId, Role};
+use berth_types::JobId;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::caller;
+use super::admission::{self, is_admin};
 use super::privacy::Onlooker;
 use super::{Answers, attach, job_certificates, logs, submission, watch};
 use crate::shared::Shared;
@@ -74,10 +75,16 @@ impl v1::jobs_server::Jobs for Jobs {
         self.0
             .check_owner(caller.as_deref(), job, "scale it")
             .await?;
-        if let Some(leaf) = caller {
+        if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
-        self.0.serve(request).await
+        let call = request.try_into()?;
+        if !is_admin(caller.as_deref()) {
+            admission::review_scaling(&self.0, &call)
+                .await
+                .map_err(|e| to_status(&e))?;
+        }
+        self.0.answer(call).await
     }
 
     async fn change(
@@ -96,14 +103,12 @@ impl v1::jobs_server::Jobs for Jobs {
         if let Some(leaf) = &caller {
             request.user.clone_from(&leaf.identity.name);
         }
+        let for_owner = matches!(&request.change, Some(Change::Hold(hold)) if hold.for_owner);
         let mut call = berth_api::Request::try_from(request)?;
         if let berth_api::Request::ChangeJob { change, .. } = &mut call {
-            let is_admin = caller.is_none_or(|leaf| leaf.identity.role == Role::Admin);
-            match change {
-                JobChange::TimeLimit { by_admin, .. } => *by_admin = is_admin,
-                JobChange::Update(update) => update.by_admin = is_admin,
-                _ => {}
-            }
+            let completed =
+                admission::change(&self.0, job, change, is_admin(caller.as_deref()), for_owner);
+            completed.await.map_err(|e| to_status(&e))?;
         }
         let answer = self.0.call(call).await.and_then(v1::Done::try_from);
         answer.map(Response::new).map_err(|e| to_status(&e))

@@ -1,6 +1,6 @@
 //! `berth.v1.Pods`.
 
-use berth_proto::{DecodeError, v1};
+use berth_proto::{DecodeError, to_status, v1};
 use tonic::{Request, Response, Status};
 
 use crate::shared::Shared;
@@ -20,9 +20,12 @@ impl v1::pods_server::Pods for Pods {
                 DecodeError::new("spec.pods", "missing", "other jobs go to Jobs.Submit").into(),
             );
         }
-        let answer: Response<v1::SubmitResponse> = self.0.serve(request).await?;
-        crate::audit::note(|| Some(format!("job {}", answer.get_ref().job)));
-        Ok(answer)
+        let answer = super::admission::submit(&self.0, request.try_into()?, false).await;
+        let answer = answer
+            .and_then(v1::SubmitResponse::try_from)
+            .map_err(|e| to_status(&e))?;
+        crate::audit::note(|| Some(format!("job {}", answer.job)));
+        Ok(Response::new(answer))
     }
 
     async fn list(&self, request: Request<v1::PodQuery>) -> Result<Response<v1::PodWork>, Status> {

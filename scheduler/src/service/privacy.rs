@@ -243,6 +243,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
         requested: spec.requested.as_ref().map(|requested| {
             Arc::new(berth_types::Requested {
                 queue: requested.queue.clone(),
+                qos_priority: requested.qos_priority,
                 ..Default::default()
             })
         }),

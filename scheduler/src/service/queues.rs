@@ -30,6 +30,34 @@ impl v1::queues_server::Queues for Queues {
         self.0.serve(request.into_inner()).await
     }
 
+    async fn get_config(
+        &self,
+        request: Request<v1::GetConfigRequest>,
+    ) -> Result<Response<v1::GetConfigResponse>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn apply_config(
+        &self,
+        request: Request<v1::ApplyConfigRequest>,
+    ) -> Result<Response<v1::Done>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn list_teams(
+        &self,
+        request: Request<v1::ListTeamsRequest>,
+    ) -> Result<Response<v1::ListTeamsResponse>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
+    async fn get_team_usage(
+        &self,
+        request: Request<v1::GetTeamUsageRequest>,
+    ) -> Result<Response<v1::TeamUsage>, Status> {
+        self.0.serve(request.into_inner()).await
+    }
+
     async fn list_reservations(
         &self,
         request: Request<v1::ListReservationsRequest>,

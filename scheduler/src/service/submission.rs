@@ -13,6 +13,7 @@ use berth_tls::Leaf;
 use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow};
 
 use super::access::denied;
+use super::admission::{self, is_admin};
 use super::earlier;
 use crate::depot;
 use crate::shared::Shared;
@@ -55,7 +56,8 @@ pub(super) async fn job(
             Box::pin(Vouched::default().complete(shared, spec)).await?;
         }
     }
-    let answer = v1::SubmitResponse::try_from(shared.call(call).await?)?;
+    let answer =
+        v1::SubmitResponse::try_from(admission::submit(shared, call, is_admin(caller)).await?)?;
     crate::audit::note(|| Some(format!("job {}", answer.job)));
     Ok(answer)
 }
@@ -66,7 +68,7 @@ pub(super) async fn workflow(
     caller: Option<&Leaf>,
     request: v1::SubmitWorkflowRequest,
 ) -> Result<v1::SubmitWorkflowResponse, ApiError> {
-    let caller = caller.cloned();
+    let (is_admin, caller) = (is_admin(caller), caller.cloned());
     // Thousands of jobs take longer than the thread's other calls may wait.
     let checked = tokio::task::spawn_blocking(move || checked(request, caller.as_ref())).await;
     let lost = |error| ApiError::new(ErrorKind::Internal, "LOST", format!("{error}"), "try again");
@@ -84,7 +86,7 @@ pub(super) async fn workflow(
         earlier,
     };
     // A repeated call is answered as before, also if a name means something else by now.
-    match (shared.call(call).await?, missed) {
+    match (admission::submit(shared, call, is_admin).await?, missed) {
         (Answer::Error(error), Some(missed)) if error.reason == earlier::NOT_FOUND => Err(missed),
         (answer, _) => answer.try_into(),
     }
