@@ -12,6 +12,7 @@ mod reservation;
 mod sbatch;
 mod service;
 mod setup;
+mod site;
 mod update;
 mod watch;
 
@@ -29,13 +30,14 @@ pub(crate) use berth_frontend::whatif::WhatIf;
 pub(crate) use berth_ui::Ui;
 pub(crate) use forward::Forward;
 pub(crate) use local::{Dev, Doctor, Down, Up};
-pub(crate) use look::{Events, Jobs, Logs, Since};
+pub(crate) use look::{Events, Jobs, Logs, Report, Since};
 pub(crate) use pmix::Pmix;
 pub(crate) use policy::{PolicyAction, Why};
-pub(crate) use queue::QueueAction;
+pub(crate) use queue::{QueueAction, QueueSet};
 pub(crate) use reservation::ReservationAction;
 pub(crate) use service::{Gateway, Key, KeyAction};
 pub(crate) use setup::{Fetch, Secret, SecretAction};
+pub(crate) use site::{ConfigAction, QosAction, SiteCommand, SiteFile, TeamAction, TeamSet};
 pub(crate) use update::Update;
 pub(crate) use values::{is_unlimited, time_limit};
 pub(crate) use watch::{Demo, NotifyAction, Wait};
@@ -180,7 +182,14 @@ pub(crate) enum Command {
     #[command(visible_alias = "scancel")]
     Cancel(Cancel),
     /// Keep pending jobs from starting
-    Hold(Several),
+    Hold {
+        /// Which.
+        #[command(flatten)]
+        jobs: Several,
+        /// As an admin: let the job's owner release the hold, too
+        #[arg(long)]
+        for_owner: bool,
+    },
     /// Let held jobs start
     Release(Several),
     /// Stop and requeue running jobs, or resubmit failed ones
@@ -256,6 +265,8 @@ pub(crate) enum Command {
         #[command(subcommand)]
         action: QueueAction,
     },
+    #[command(flatten)]
+    Site(SiteCommand),
     /// List node reservations
     Reservations,
     /// Reserve nodes, such as for a maintenance window, or delete a reservation
@@ -279,13 +290,9 @@ pub(crate) enum Command {
     Status,
     /// Run health checks on the cluster and its nodes, and suggest fixes
     Doctor(Doctor),
-    /// Report GPU-hours and utilisation by queue and user
+    /// Report GPU-hours and utilisation by queue or team, and by user
     #[command(visible_alias = "accounting")]
-    Report {
-        /// Start of the period, at most 31 days ago: 24h, a date, or a time such as "08:00 Europe/Berlin"; counted in whole hours
-        #[arg(long, value_name = "WHEN", value_parser = look::ago, default_value = "24h")]
-        since: std::time::Duration,
-    },
+    Report(Report),
     /// List, add, remove or replace masters (the control plane)
     Masters(Masters),
     /// Back up the cluster state to a file
@@ -356,6 +363,8 @@ pub(crate) struct Submit {
     /// Override a key of the job file, such as gpus=2 or env.LR=0.1; list indices start at 0: groups.0.workers=8
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
+    #[command(flatten)]
+    pub(crate) accounting: site::Accounting,
     /// Wait until the job finishes and return its exit code; for a service, wait until it is ready
     #[arg(long)]
     pub(crate) wait: bool,
@@ -400,6 +409,8 @@ pub(crate) struct Run {
     /// Queue to submit to
     #[arg(short, long, visible_alias = "partition", conflicts_with = "job")]
     pub(crate) queue: Option<String>,
+    #[command(flatten)]
+    pub(crate) accounting: site::Accounting,
     /// Start the program with a launcher, such as torchrun or ray: `berth launchers` lists them
     #[arg(long, value_name = "NAME", conflicts_with_all = ["job", "pty"])]
     pub(crate) launcher: Option<String>,

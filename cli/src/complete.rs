@@ -35,6 +35,8 @@ enum Kind {
     Job,
     Node,
     Queue,
+    Team,
+    Qos,
 }
 
 /// What to offer for an argument of a command, by their names.
@@ -51,6 +53,10 @@ fn kind(command: &str, argument: &str) -> Option<Kind> {
         )
         | ("node", "name") => Kind::Node,
         ("jobs" | "canary", "queue") | ("set" | "delete", "name") => Kind::Queue,
+        ("submit" | "run" | "set" | "delete", "team" | "parent") | ("update", "account") => {
+            Kind::Team
+        }
+        (_, "qos" | "default_qos" | "limits_qos") => Kind::Qos,
         _ => return None,
     })
 }
@@ -162,6 +168,14 @@ async fn ask(kind: Kind, typed: &str) -> Result<Found, Failure> {
             Ok(nodes
                 .map(|n| (n.spec.name.clone(), n.reason.clone()))
                 .collect())
+        }
+        Kind::Team => {
+            let teams = client.teams().await?.into_iter();
+            Ok(teams.map(|team| (team.name, String::new())).collect())
+        }
+        Kind::Qos => {
+            let names = client.config().await?.0.qos.into_keys();
+            Ok(names.map(|name| (name, String::new())).collect())
         }
         Kind::Queue => {
             let queues = client.queues().await?.into_iter();

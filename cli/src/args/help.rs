@@ -13,7 +13,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Serve models", &["services", "key", "gateway"]),
     ("Monitor the cluster", &["status", "top", "ui", "events", "report", "doctor"]),
     ("Manage nodes", &["nodes", "node", "drain", "undrain", "reservations", "reservation"]),
-    ("Manage scheduling", &["queues", "queue", "policy", "what-if"]),
+    ("Manage scheduling", &["queues", "queue", "teams", "team", "qos", "config", "policy", "what-if"]),
     ("Administer the cluster", &["init", "token", "join", "cert", "masters", "backup", "restore", "slurm"]),
     ("Run a local cluster", &["up", "down", "dev", "demo"]),
     ("Other commands", &["bench", "schema", "completion", "exit-codes"]),

@@ -1,4 +1,4 @@
-//! `berth jobs`, `berth logs` and `berth events`.
+//! `berth jobs`, `berth logs`, `berth events` and `berth report`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -94,6 +94,29 @@ pub(crate) struct Events {
     pub(crate) new: bool,
 }
 
+/// `berth report`.
+#[derive(Debug, Args)]
+pub(crate) struct Report {
+    /// Group by queue, with utilisation, for up to 31 days; or by team, for any period
+    #[arg(long, value_name = "GROUP", value_parser = ["queue", "team"], default_value = "queue")]
+    pub(crate) by: String,
+    /// Start of the period: 24h, a date, or a time such as "08:00 Europe/Berlin"; counted in whole hours
+    #[arg(long, value_name = "WHEN", value_parser = start, default_value = "24h")]
+    pub(crate) since: Moment,
+    /// With --by team: end of the period; a date means the start of that day, in UTC [default: now]
+    #[arg(long, value_name = "WHEN", value_parser = end)]
+    pub(crate) until: Option<Moment>,
+}
+
+/// A time that is given as a span or as a date.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    /// Since the Unix epoch.
+    pub(crate) at_ms: u64,
+    /// `None` in the future.
+    pub(crate) ago: Option<Duration>,
+}
+
 /// Where events begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Since {
@@ -122,17 +145,22 @@ fn since_at(text: &str, now: Duration) -> Result<Since, String> {
     Ok(Since::At(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// How long ago something was that is given as a span or as a moment.
-pub(super) fn ago(text: &str) -> Result<Duration, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    ago_at(text.trim(), now.unwrap_or_default())
+fn start(text: &str) -> Result<Moment, String> {
+    let past = Some(end(text)?).filter(|moment| moment.ago.is_some());
+    past.ok_or_else(|| "that time is in the future; give an earlier time".to_owned())
 }
 
-fn ago_at(text: &str, now: Duration) -> Result<Duration, String> {
+fn end(text: &str) -> Result<Moment, String> {
+    moment_at(text.trim(), UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+fn moment_at(text: &str, now: Duration) -> Result<Moment, String> {
     super::values::refuse_months(text)?;
-    humantime::parse_duration(text).or_else(|_| {
-        let ago = now.checked_sub(past(text, now)?);
-        ago.ok_or_else(|| "that time is in the future; give an earlier time".to_owned())
+    let at = humantime::parse_duration(text)
+        .map_or_else(|_| past(text, now), |ago| Ok(now.saturating_sub(ago)))?;
+    Ok(Moment {
+        at_ms: u64::try_from(at.as_millis()).unwrap_or(u64::MAX),
+        ago: now.checked_sub(at),
     })
 }
 
@@ -171,9 +199,12 @@ mod tests {
             assert_eq!(since_at(text, now), Ok(expected), "{text}");
         }
         for text in ["3h", "10:00 Europe/Berlin"] {
-            assert_eq!(ago_at(text, now), Ok(Duration::from_secs(3 * 3_600)));
+            assert_eq!(
+                moment_at(text, now).unwrap().ago,
+                Some(Duration::from_secs(3 * 3_600))
+            );
         }
-        assert!(ago_at("tomorrow", now).is_err());
+        assert!(start("tomorrow").is_err());
         for bad in ["", "soon", "2026-13-01", "25:00", "-5m"] {
             assert!(since_at(bad, now).is_err(), "{bad}");
         }

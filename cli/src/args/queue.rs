@@ -71,7 +71,7 @@ pub(crate) struct QueueSet {
     /// Default memory per CPU of batch scripts, such as `4G`; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = memory, group = "rules")]
     pub(crate) mem_per_cpu: Option<u64>,
-    /// Allowed Slurm accounts (comma-separated); `*` for any
+    /// Allowed teams (Slurm accounts), with the teams below them (comma-separated); `*` for any
     #[arg(long, value_name = "NAMES", value_delimiter = ',', group = "rules")]
     pub(crate) accounts: Option<Vec<String>>,
     /// Allowed QOS names (comma-separated); `*` for any
@@ -92,10 +92,12 @@ pub(crate) struct QueueSet {
     /// How long later submissions may delay a job beyond its FIFO start time; 2h by default
     #[arg(long, value_name = "TIME", value_parser = max_delay, group = "rules")]
     pub(crate) max_delay: Option<std::time::Duration>,
+    #[command(flatten)]
+    pub(crate) settings: super::site::QueueSettings,
 }
 
 impl QueueSet {
-    /// What changes.
+    /// The changes that `Queues.Set` can carry.
     pub(crate) fn change(&self) -> QueueChange {
         QueueChange {
             quota_milligpu: self.quota,

@@ -32,7 +32,10 @@ pub(super) fn as_slurm(
     }
     let is_slurm = match SBATCH.read(words) {
         // Only options before the script count: a misspelt `--dry-run` after it must not become its argument.
-        Ok((_, script)) => submit(&words[..words.len() - script.len()]).is_none(),
+        Ok((_, script)) => {
+            let options = &words[..words.len() - script.len()];
+            submit(options).is_none() || options.iter().any(|word| word.starts_with("--qos"))
+        }
         // Both refuse the line. `sbatch` explains why if it knows the option at which `berth` stopped.
         Err(_) => {
             let option = refusal.get(ContextKind::InvalidArg)?.to_string();
@@ -62,6 +65,7 @@ mod tests {
     fn slurm_options_go_to_sbatch_with_the_address() {
         for words in [
             "--wrap true",
+            "--qos high a.sh --lr 3",
             "-o out.txt a.sh",
             "-N2 a.sh --lr 3",
             "--wrap=true --nonsense",

@@ -38,8 +38,8 @@ pub(crate) struct Update {
         value_delimiter = ','
     )]
     pub(crate) queue: Vec<String>,
-    /// The account of a pending job
-    #[arg(long, group = "change")]
+    /// The team (account) of a pending job
+    #[arg(long, visible_alias = "team", group = "change")]
     pub(crate) account: Option<String>,
     /// The QOS of a pending job
     #[arg(long, group = "change")]

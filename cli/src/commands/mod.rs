@@ -7,10 +7,10 @@ mod local;
 mod nodes;
 mod services;
 
-use berth_client::change::{hold, release};
+use berth_client::change::release;
 use berth_proto::v1::change_job_request::Change;
 
-use self::admin::{backup, certificates, events, masters, policy, queues, status, whatif};
+use self::admin::{backup, certificates, events, masters, policy, queues, site, status, whatif};
 use self::in_task::{pmi, pmix, rsh};
 use self::jobs::{
     change, fetch, launchers, list, logs, notify, secrets, steps, submit, validate, wait,
@@ -61,7 +61,7 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Cancel(args) => change::cancel(context, &args).await,
         Command::Scale(args) => change::scale(context, &args).await,
         Command::Update(args) => change::update(context, args).await,
-        Command::Hold(jobs) => change::change(context, &jobs.ids, hold()).await,
+        Command::Hold { jobs, for_owner } => change::hold(context, &jobs, for_owner).await,
         Command::Release(jobs) => change::change(context, &jobs.ids, release()).await,
         Command::Requeue { jobs, hold, fresh } => change::rerun(context, &jobs, hold, fresh).await,
         Command::TimeLimit { id, limit, yes } => change::time_limit(context, id, limit, yes).await,
@@ -75,13 +75,14 @@ async fn carry_out(context: &Context, command: Command) -> Outcome {
         Command::Undrain { nodes } => node::undrain(context, &nodes).await,
         Command::Queues => queues::list(context).await,
         Command::Queue { action } => queues::run(context, action).await,
+        Command::Site(command) => site::run(context, command).await,
         Command::Reservations => queues::reservations(context).await,
         Command::Reservation(action) => queues::reserve(context, action).await,
         Command::Slurm { action } => berth_slurm_commands::run_action(context, action).await,
         Command::Policy { action } => policy::run(context, action).await,
         Command::Events(args) => events::show(context, &args).await,
         Command::Status => status::status(context).await,
-        Command::Report { since } => status::report(context, since).await,
+        Command::Report(args) => status::report(context, &args).await,
         Command::Masters(args) => masters::run(context, args).await,
         Command::Backup { file, data_dir } => backup::backup(context, &file, data_dir).await,
         Command::Restore(args) => backup::restore(&args),

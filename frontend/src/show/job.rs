@@ -130,6 +130,7 @@ fn phase_text(job: &JobView, phase: &AttemptPhase) -> String {
 /// One job in full.
 pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
     let spec = &job.spec;
+    let queue = format!("{} (priority {})", queues(job), spec.priority);
     let mut text = facts(&[
         ("job", label(job)),
         (
@@ -138,10 +139,9 @@ pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
         ),
         ("name", spec.name.clone()),
         ("user", spec.user.clone()),
-        (
-            "queue",
-            format!("{} (priority {})", queues(job), spec.priority),
-        ),
+        ("team", spec.booked(|booking| &booking.account).into()),
+        ("QOS", spec.booked(|booking| &booking.qos).into()),
+        ("queue", queue),
         ("state", state_word(job.state).into()),
         ("reason", reason_text(job)),
         (

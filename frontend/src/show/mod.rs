@@ -18,6 +18,7 @@ mod screen;
 pub mod service;
 mod setup;
 pub mod story;
+pub mod team;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod time;

@@ -1,13 +1,35 @@
 //! Queues: a line each, and the stable keys for scripts.
 
 use berth_job::moment::rfc3339;
+use berth_job::site::{Entry, amounts_value};
 use berth_types::queue::DEFAULT_MAX_DELAY_MS;
 use berth_types::units::exact_duration;
-use berth_types::{NO_LIMIT, QueueTerms, QueueView, Window, hostlist};
+use berth_types::{NO_LIMIT, QueueConfig, QueueTerms, QueueView, Window, hostlist};
 use serde_json::{Value, json};
 
 use super::screen::{Screen, View};
+use super::team::cells;
 use super::time::{milli, seconds};
+
+/// Columns that are shown if some queue has that setting.
+const OPTIONAL: [&str; 11] = [
+    "STATE",
+    "TIER",
+    "PREEMPTIBLE",
+    "GROUPS",
+    "DENIED ACCOUNTS",
+    "DENIED QOS",
+    "LIMITS QOS",
+    "JOB LIMIT",
+    "CPUS PER GPU",
+    "MEM PER GPU",
+    "ADMINS RAISE",
+];
+
+fn settings(queue: &QueueView) -> Value {
+    let (rules, terms) = (queue.rules, queue.terms.clone());
+    Value::from_iter(QueueConfig { rules, terms }.settings())
+}
 
 /// All queues.
 pub fn list(screen: &Screen, queues: &[QueueView]) -> View {
@@ -39,7 +61,16 @@ pub fn list(screen: &Screen, queues: &[QueueView]) -> View {
         .into_iter()
         .filter(|_| has_terms),
     );
-    let rows = queues.iter().map(|q| {
+    let settings = Vec::from_iter(queues.iter().map(settings));
+    let is_set = |heading: &&str| {
+        settings
+            .iter()
+            .any(|queue| cells(queue, &[heading]) != ["-"])
+    };
+    let optional = Vec::from_iter(OPTIONAL.into_iter().filter(is_set));
+    headings.extend(&optional);
+    let rows = queues.iter().zip(settings).map(|(q, mut settings)| {
+        settings["state"] = q.terms.state.name().into();
         let mut row = vec![
             q.name.clone(),
             milli(q.rules.quota_milligpu),
@@ -54,6 +85,7 @@ pub fn list(screen: &Screen, queues: &[QueueView]) -> View {
             format!("{}%", q.served_per_mille / 10),
         ];
         row.extend(terms(&q.terms).into_iter().filter(|_| has_terms));
+        row.extend(cells(&settings, &optional));
         row
     });
     View {
@@ -104,6 +136,17 @@ fn value(q: &QueueView) -> Value {
         "min_run_time_seconds": seconds(q.terms.min_run_ms),
         "max_delay_seconds": seconds(q.terms.max_delay_ms.unwrap_or(DEFAULT_MAX_DELAY_MS)),
         "fair_share": q.served_per_mille as f64 / 1000.0,
+        "state": q.terms.state.name(),
+        "cpus_per_gpu": (q.terms.cpus_per_gpu > 0).then_some(q.terms.cpus_per_gpu),
+        "memory_per_gpu_bytes": (q.terms.mem_per_gpu_bytes > 0).then_some(q.terms.mem_per_gpu_bytes),
+        "groups": q.terms.groups,
+        "denied_accounts": q.terms.denied_accounts,
+        "denied_qos": q.terms.denied_qos,
+        "limits_qos": Some(&q.terms.limits_qos).filter(|name| !name.is_empty()),
+        "job_limit": amounts_value(&q.terms.job_limit),
+        "tier": q.terms.tier,
+        "preemptible": q.terms.preemptible,
+        "admins_raise": q.terms.admins_raise,
     })
 }
 

@@ -4,6 +4,7 @@
 const EQUIVALENTS: &[(&str, &str)] = &[
     ("partition queueName", "queue"),
     ("account", "accounting.account"),
+    ("team", "accounting.account"),
     ("qos", "accounting.qos"),
     ("comment", "accounting.comment"),
     ("wckey", "accounting.wckey"),

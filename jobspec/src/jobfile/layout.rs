@@ -91,7 +91,7 @@ pub(super) const ACCOUNTING: Key = key(
             "account",
             Kind::Text,
             "the user's name",
-            "The account to charge",
+            "The team (account) to charge",
         ),
         key(
             "qos",

@@ -51,6 +51,7 @@ use paths::{Paths, Scope};
 use reader::Table;
 use serde_json::Value;
 pub use syntax::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
+pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
 
@@ -198,6 +199,7 @@ pub(crate) fn read_keys(
         booking: layout::read_booking(&table, faults),
         pods: None,
         requested: None,
+        clearance: None,
         batch: None,
         launcher: None,
         origin: None,

@@ -143,7 +143,7 @@ pub(super) fn with_memory_unit(number: &str) -> String {
 }
 
 /// Bytes of a text such as `1.5GiB` or `16g`.
-pub(super) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
+pub(crate) fn memory_bytes(text: &str) -> Result<u64, Wrong> {
     let hint = || "a number with a unit, such as \"256MiB\" or \"16GiB\"".to_owned();
     let trimmed = text.trim();
     let (number, name) = split_at(trimmed, |c| c.is_ascii_digit() || c == '.');

@@ -92,6 +92,11 @@ impl<'t> Section<'t> {
         found
     }
 
+    /// The line and value of a key whose type the caller checks.
+    pub fn value(&mut self, key: &'static str) -> Option<(u64, DeValue<'t>)> {
+        self.take(key)
+    }
+
     /// What `read` finds in a key, if anything; else `hint` says what belongs there.
     fn read<T>(
         &mut self,

@@ -20,4 +20,5 @@ mod scenarios;
 mod service;
 mod serving;
 mod slurm;
+mod teams;
 mod upgrade;

@@ -6,6 +6,7 @@ pub(super) mod events;
 pub(super) mod masters;
 pub(super) mod policy;
 pub(super) mod queues;
+pub(super) mod site;
 pub(super) mod status;
 mod train;
 pub(super) mod whatif;

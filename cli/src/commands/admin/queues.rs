@@ -1,9 +1,11 @@
 //! Queues: list them, set and drop their rules.
 
-use berth_types::Window;
+use berth_job::site::Entry;
+use berth_types::{SiteConfig, Window};
 use serde_json::json;
 
-use crate::args::{QueueAction, ReservationAction};
+use super::site;
+use crate::args::{QueueAction, QueueSet, ReservationAction};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::queue;
@@ -22,8 +24,14 @@ pub(crate) async fn run(context: &Context, action: QueueAction) -> Outcome {
     let client = context.client()?;
     let (name, text) = match action {
         QueueAction::List => return list(context).await,
+        QueueAction::Set(set) if !set.settings.given().is_empty() => {
+            let changes = site::edit(context, &mut |config| set_in(config, &set)).await?;
+            (set.name, changes.text.trim_end().to_owned())
+        }
         QueueAction::Set(set) => {
-            let text = client.set_queue(&set.name, &set.change()).await?;
+            let change = set.change();
+            let text = client.set_queue(&set.name, &change).await?;
+            site::about_accounts(&client, "this queue", &change.accounts.unwrap_or_default()).await;
             (set.name, text)
         }
         QueueAction::Delete { name } => {
@@ -34,6 +42,21 @@ pub(crate) async fn run(context: &Context, action: QueueAction) -> Outcome {
     let value = json!({ "name": name, "text": text });
     context.screen.say(&text, value, &name)?;
     Ok(0)
+}
+
+fn set_in(config: &mut SiteConfig, set: &QueueSet) -> Result<(), Failure> {
+    if set.default == Some(true) {
+        config
+            .queues
+            .values_mut()
+            .for_each(|queue| queue.terms.is_default = false);
+    }
+    let (queue, change) = (
+        config.queues.entry(set.name.clone()).or_default(),
+        set.change(),
+    );
+    (queue.rules, queue.terms) = (queue.rules.with(&change), queue.terms.clone().with(&change));
+    queue.set(&set.settings.given()).map_err(site::bad_flag)
 }
 
 /// `berth reservations`.
@@ -68,7 +91,9 @@ pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Out
                 accounts: set.accounts,
                 maintenance: set.maintenance,
             };
-            (client.set_reservation(&window).await?, window.name)
+            let text = client.set_reservation(&window).await?;
+            site::about_accounts(&client, "this reservation", &window.accounts).await;
+            (text, window.name)
         }
     };
     context

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use berth_client::change::requeue;
+use berth_client::change::{self, requeue};
 use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
@@ -37,7 +37,17 @@ pub(crate) async fn rerun(context: &Context, jobs: &Several, hold: bool, fresh: 
     .await
 }
 
-/// `berth hold`, `berth release` and the like.
+/// `berth hold`.
+pub(crate) async fn hold(context: &Context, jobs: &Several, for_owner: bool) -> Outcome {
+    let hold = if for_owner {
+        change::hold_for_owner()
+    } else {
+        change::hold()
+    };
+    change(context, &jobs.ids, hold).await
+}
+
+/// `berth release` and the like.
 pub(crate) async fn change(context: &Context, ids: &[String], change: Change) -> Outcome {
     change_each(context, ids, vec![change; ids.len()], false).await
 }
@@ -184,7 +194,7 @@ pub(crate) async fn update(context: &Context, args: Update) -> Outcome {
                 false => names_in(&[list]),
             })
             .transpose()?,
-        admitted: None,
+        ..Revision::default()
     };
     let mut update = JobUpdate {
         array_limit: args.array_limit,

@@ -121,6 +121,8 @@ fn check_flags(args: &Run) -> Result<(), Failure> {
     let given = [
         ("mem", args.mem.is_some()),
         ("queue", args.queue.is_some()),
+        ("team", args.accounting.team.is_some()),
+        ("qos", args.accounting.qos.is_some()),
         ("launcher", args.launcher.is_some()),
         ("image", args.image.is_some()),
         ("upload", args.upload.is_some()),

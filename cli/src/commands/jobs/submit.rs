@@ -36,6 +36,7 @@ const SAME_KEY: &str = " before, under the same key";
 /// `berth submit FILE`.
 pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     let mut workflow = read_all_file(&args.file, &args.set, args.key)?;
+    specs(&mut workflow).for_each(|spec| args.accounting.apply(spec));
     let here = current_dir()?;
     for spec in specs(&mut workflow).filter(|spec| spec.batch.is_none()) {
         tell_where_called(spec, &here);
@@ -222,6 +223,7 @@ pub(crate) async fn of_command(
     let mut workflow = read_document(document, &args.set, source, (name, None), directory.clone())?;
     let WorkflowJob { spec, after, .. } = workflow.jobs.remove(0);
     let mut spec = Arc::unwrap_or_clone(spec);
+    args.accounting.apply(&mut spec);
     tell_where_called(&mut spec, &directory);
     upload::send(client, [&mut spec], args.yes).await?;
     Ok((spec, after))

@@ -102,7 +102,12 @@ fn every_job_file_is_valid() {
                 continue;
             }
             let mut validate = Command::new(&berth);
-            validate.args(["validate", name]).current_dir(&home);
+            let command: &[&str] = if name == "site.toml" {
+                &["config", "check"]
+            } else {
+                &["validate"]
+            };
+            validate.args(command).arg(name).current_dir(&home);
             validate.env("HOME", home.path());
             assert_accepts(validate.env_remove("XDG_CONFIG_HOME"), &page, block);
             checked += 1;

@@ -1,0 +1,145 @@
+//! Settings that are valid, but may not do what the admin expects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use berth_client::Client;
+use berth_types::limits::names_model;
+use berth_types::{Resource, SiteConfig};
+
+use super::some_of;
+use crate::console::note;
+
+fn warn(text: &str) {
+    note(&format!("warning: {text}"));
+}
+
+/// After the accounts of a queue or reservation were set.
+pub(crate) async fn about_accounts(client: &Client, owner: &str, accounts: &[String]) {
+    // Older masters have no such call, and no teams to recommend.
+    if !accounts.is_empty()
+        && let Ok((config, _)) = client.config().await
+    {
+        check_accounts(&config, owner, accounts);
+    }
+}
+
+fn check_accounts(config: &SiteConfig, owner: &str, accounts: &[String]) {
+    let unknown = Vec::from_iter(
+        accounts
+            .iter()
+            .filter(|name| !config.teams.contains_key(*name))
+            .cloned(),
+    );
+    match (unknown.is_empty(), config.teams.is_empty()) {
+        (true, _) => {}
+        (_, true) => warn(&format!(
+            "there are no teams, so anybody can name the accounts of {owner}; `berth team set` creates a team with members"
+        )),
+        _ => warn(&format!(
+            "{owner} names accounts that are not teams: {}",
+            some_of(&unknown)
+        )),
+    }
+}
+
+fn changed<'c, T: PartialEq>(
+    before: &'c BTreeMap<String, T>,
+    after: &'c BTreeMap<String, T>,
+) -> impl Iterator<Item = (&'c String, &'c T)> {
+    after
+        .iter()
+        .filter(|(name, entry)| before.get(*name) != Some(entry))
+}
+
+pub(super) async fn about_change(client: &Client, before: &SiteConfig, after: &SiteConfig) {
+    match (before.teams.is_empty(), after.teams.is_empty()) {
+        (true, false) => warn(
+            "with the first team, only members of teams can submit jobs; the user of pods is kube:NAMESPACE",
+        ),
+        (false, true) => warn(
+            "without teams, anybody can submit, and can name any account of a queue or reservation",
+        ),
+        _ => {}
+    }
+    let (mut amounts, mut limits, mut users, mut nodes) =
+        (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
+    for (name, queue) in changed(&before.queues, &after.queues) {
+        check_accounts(after, &format!("queue `{name}`"), &queue.terms.accounts);
+        amounts.push(&queue.terms.job_limit);
+        users.push((name, &queue.terms.users));
+        nodes.extend(queue.terms.nodes.iter().cloned());
+    }
+    for (_, team) in changed(&before.teams, &after.teams) {
+        amounts.extend([&team.quota, &team.model_weights]);
+        limits.extend(
+            team.overrides
+                .values()
+                .map(|member| &member.limits)
+                .chain([&team.limits]),
+        );
+    }
+    for (name, qos) in changed(&before.qos, &after.qos) {
+        amounts.push(&qos.per_team);
+        limits.push(&qos.limits);
+        users.push((name, &qos.users));
+    }
+    for (name, _) in users
+        .iter()
+        .filter(|(_, users)| users.iter().any(|user| user == "*"))
+    {
+        warn(&format!(
+            "\"*\" in the list of users of `{name}` is a plain name; `users = \"*\"` allows everybody"
+        ));
+    }
+    amounts.extend(
+        limits
+            .iter()
+            .flat_map(|limits| [&limits.total, &limits.per_user, &limits.per_job]),
+    );
+    let models = amounts
+        .into_iter()
+        .flat_map(Resource::each)
+        .filter_map(|(resource, _)| match resource {
+            Resource::Model(model) => Some(model),
+            _ => None,
+        });
+    check_hardware(client, models.collect(), nodes).await;
+}
+
+async fn check_hardware(client: &Client, models: BTreeSet<&str>, mut nodes: BTreeSet<String>) {
+    if models.is_empty() && nodes.is_empty() {
+        return;
+    }
+    let Ok(known) = client.nodes().await else {
+        return;
+    };
+    let present = BTreeSet::from_iter(
+        known
+            .iter()
+            .flat_map(|node| &node.spec.gpus)
+            .map(|gpu| gpu.model.clone()),
+    );
+    let present = Vec::from_iter(present);
+    for name in models
+        .iter()
+        .filter(|name| !present.iter().any(|model| names_model(name, model)))
+    {
+        let others = if present.is_empty() {
+            "no GPUs".to_owned()
+        } else {
+            some_of(&present)
+        };
+        warn(&format!(
+            "no node has the GPU model `{name}`, so its settings have no effect; the cluster has {others}"
+        ));
+    }
+    known
+        .iter()
+        .for_each(|node| _ = nodes.remove(&node.spec.name));
+    if !nodes.is_empty() {
+        warn(&format!(
+            "queues name nodes that the cluster does not have: {}",
+            some_of(&Vec::from_iter(nodes))
+        ));
+    }
+}

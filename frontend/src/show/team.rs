@@ -1,0 +1,263 @@
+//! Teams, QOS, usage by team, and changes of the site's configuration.
+
+use std::collections::BTreeMap;
+
+use berth_job::moment::rfc3339;
+use berth_job::site::{self, Change, Entry, amounts_value, flag_text};
+use berth_types::{SiteConfig, Team, TeamUsage, TeamView};
+use serde_json::{Value, json};
+
+use super::screen::{Screen, View};
+use crate::console::printable;
+
+/// Further columns of `berth teams -o wide`.
+const WIDE: [&str; 7] = [
+    "USER LIMIT",
+    "JOB LIMIT",
+    "TIME LIMIT",
+    "QOS",
+    "DEFAULT QOS",
+    "GROUPS",
+    "MEMBERS",
+];
+
+fn hours(ms: u64) -> f64 {
+    ms as f64 / 3.6e6
+}
+
+fn settings(entry: &impl Entry) -> Value {
+    Value::from_iter(entry.settings())
+}
+
+fn team_settings(team: &Team) -> Value {
+    let mut value = settings(team);
+    for (user, member) in &team.overrides {
+        value["overrides"][user] = settings(member);
+    }
+    value
+}
+
+/// The names from the top of the tree down to a team, which may have been deleted. Paths sort in the tree's order.
+fn path<'c>(config: &'c SiteConfig, name: &'c str) -> Vec<&'c str> {
+    let above = config.lineage(name).skip(1).map(|(name, _)| name.as_str());
+    let mut path = Vec::from_iter([name].into_iter().chain(above));
+    path.reverse();
+    path
+}
+
+fn indented(row: &Value, key: &str) -> String {
+    let name = row[key].as_str().filter(|name| !name.is_empty());
+    "  ".repeat(row["depth"].as_u64().unwrap_or(0) as usize) + name.unwrap_or("(none)")
+}
+
+fn rounded(hours: &Value) -> String {
+    format!("{:.2}", hours.as_f64().unwrap_or(0.0))
+}
+
+fn value(team: &Team, view: &TeamView, depth: usize) -> Value {
+    let gpus = |milligpu: &u64| *milligpu as f64 / 1000.0;
+    json!({
+        "name": view.name,
+        "parent": (depth > 0).then_some(&team.parent),
+        "depth": depth,
+        "gpus_used": view.used.get("gpus").map_or(0.0, gpus),
+        "gpus_average": gpus(&view.average_milligpu),
+        "quota_gpus": gpus(&team.quota.values().copied().fold(0, u64::saturating_add)),
+        "limit_gpus": team.limits.total.get("gpus").map(gpus),
+        "weight": team.weight,
+        "pending": view.pending,
+        "budget": team.budget.map(|budget| json!({
+            "gpu_hours": hours(budget.gpu_ms),
+            "spent_gpu_hours": hours(view.spent_gpu_ms),
+            "period": budget.period.name(),
+            "renews_at": (view.renews_ms > 0).then(|| rfc3339(view.renews_ms)),
+        })),
+        "used": amounts_value(&view.used),
+        "settings": team_settings(team),
+    })
+}
+
+/// The tree of teams. `membership` adds a column about one user.
+pub fn list(
+    screen: &Screen,
+    config: &SiteConfig,
+    views: &[TeamView],
+    membership: Option<&BTreeMap<String, &str>>,
+) -> View {
+    let mut tree = BTreeMap::new();
+    for (team, view) in views
+        .iter()
+        .filter_map(|view| Some((config.teams.get(&view.name)?, view)))
+    {
+        let path = path(config, &view.name);
+        let mut value = value(team, view, path.len() - 1);
+        if let Some(membership) = membership {
+            value["member"] = json!(membership.get(&view.name).unwrap_or(&"no"));
+        }
+        tree.insert(path, value);
+    }
+    let more = if screen.wide() { &WIDE[..] } else { &[] };
+    let mut headings = vec![
+        "TEAM",
+        "IN USE",
+        "QUOTA",
+        "LIMIT",
+        "WEIGHT",
+        "PENDING",
+        "BUDGET (GPU-HOURS)",
+    ];
+    headings.extend(membership.map(|_| "MEMBER").iter().chain(more));
+    let rows = tree.values().filter(|_| screen.for_people()).map(|team| {
+        let (settings, budget) = (&team["settings"], &team["budget"]);
+        let weight = settings.get("weight").unwrap_or(&team["weight"]);
+        let mut row = vec![
+            indented(team, "name"),
+            team["used"].get("gpus").map_or("0".to_owned(), flag_text),
+        ];
+        row.extend(
+            [
+                &settings["quota"],
+                &settings["limit"],
+                weight,
+                &team["pending"],
+            ]
+            .map(flag_text),
+        );
+        row.push(budget["period"].as_str().map_or("-".to_owned(), |period| {
+            format!(
+                "{} of {}/{period}",
+                rounded(&budget["spent_gpu_hours"]),
+                settings["budget"]["gpu_hours"]
+            )
+        }));
+        row.extend(team.get("member").map(flag_text));
+        row.extend(cells(settings, more));
+        row
+    });
+    View {
+        text: screen.table(&headings, rows, &headings[1..6]),
+        names: tree.values().map(|team| flag_text(&team["name"])).collect(),
+        value: Value::from_iter([("teams", Value::from_iter(tree.into_values()))]),
+    }
+}
+
+/// The settings that these headings name.
+pub(super) fn cells(settings: &Value, headings: &[&str]) -> Vec<String> {
+    let cell = |heading: &&str| flag_text(&settings[heading.to_lowercase().replace(' ', "_")]);
+    headings.iter().map(cell).collect()
+}
+
+/// All QOS.
+pub fn qos(screen: &Screen, config: &SiteConfig) -> View {
+    let headings = [
+        "NAME",
+        "PRIORITY",
+        "LIMIT",
+        "TEAM LIMIT",
+        "USER LIMIT",
+        "JOB LIMIT",
+        "TIME LIMIT",
+        "PREEMPTIBLE",
+        "PREEMPTED BY",
+        "USERS",
+    ];
+    let all = Vec::from_iter(config.qos.iter().map(|(name, qos)| {
+        let mut value = settings(qos);
+        (value["name"], value["priority"]) = (json!(name), json!(qos.priority));
+        value
+    }));
+    View {
+        text: screen.table(
+            &headings,
+            all.iter().map(|qos| cells(qos, &headings)),
+            &["PRIORITY"],
+        ),
+        value: json!({ "qos": all }),
+        names: config.qos.keys().cloned().collect(),
+    }
+}
+
+/// A row for each team, which includes the teams below it, and then one for each of its users.
+pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
+    let mut sums = BTreeMap::<(Vec<&str>, Option<&str>), [u64; 2]>::new();
+    for row in &usage.rows {
+        let path = path(config, &row.team);
+        let teams = (1..=path.len()).map(|length| (path[..length].to_vec(), None));
+        for key in teams.chain([(path.clone(), Some(row.user.as_str()))]) {
+            let [gpu_ms, cpu_ms] = sums.entry(key).or_default();
+            (*gpu_ms, *cpu_ms) = (
+                gpu_ms.saturating_add(row.gpu_ms),
+                cpu_ms.saturating_add(row.cpu_ms),
+            );
+        }
+    }
+    let rows = Vec::from_iter(sums.iter().map(|((path, user), [gpu_ms, cpu_ms])| {
+        json!({ "team": path.last(), "depth": path.len() - 1, "user": user, "gpu_hours": hours(*gpu_ms), "cpu_hours": hours(*cpu_ms) })
+    }));
+    let total = hours(
+        usage
+            .rows
+            .iter()
+            .map(|row| row.gpu_ms)
+            .fold(0, u64::saturating_add),
+    );
+    let cells = rows.iter().filter(|_| screen.for_people()).map(|row| {
+        let user = row["user"].as_str().unwrap_or("(all)").to_owned();
+        vec![
+            indented(row, "team"),
+            user,
+            rounded(&row["gpu_hours"]),
+            rounded(&row["cpu_hours"]),
+        ]
+    });
+    let headings = ["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
+    let (from, until) = (rfc3339(usage.from_ms), rfc3339(usage.to_ms));
+    let mut text = screen.table(&headings, cells, &headings[2..]);
+    if screen.heading {
+        text = format!("{total:.2} GPU-hours allocated from {from} to {until}\n\n{text}");
+    }
+    View {
+        text,
+        names: rows
+            .iter()
+            .filter(|row| row["user"].is_null())
+            .map(|row| flag_text(&row["team"]))
+            .collect(),
+        value: json!({ "from": from, "until": until, "gpu_hours": total, "rows": rows }),
+    }
+}
+
+/// The site file.
+pub fn export(config: &SiteConfig) -> View {
+    View {
+        text: site::write(config),
+        value: json!({
+            "queues": Value::from_iter(config.queues.iter().map(|(name, queue)| (name, settings(queue)))),
+            "qos": Value::from_iter(config.qos.iter().map(|(name, qos)| (name, settings(qos)))),
+            "teams": Value::from_iter(config.teams.iter().map(|(name, team)| (name, team_settings(team)))),
+            "default_teams": config.default_teams,
+        }),
+        names: config
+            .queues
+            .keys()
+            .chain(config.qos.keys())
+            .chain(config.teams.keys())
+            .cloned()
+            .collect(),
+    }
+}
+
+/// A line for each change.
+pub fn changes(changes: &[Change]) -> View {
+    View {
+        text: match changes {
+            [] => "no changes\n".to_owned(),
+            _ => changes
+                .iter()
+                .map(|change| printable(&change.to_string()) + "\n")
+                .collect(),
+        },
+        value: json!({ "changes": changes }),
+        names: changes.iter().map(|change| change.path.clone()).collect(),
+    }
+}

@@ -1,0 +1,188 @@
+//! A configuration as TOML, and the differences between two.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use berth_types::SiteConfig;
+use serde_json::{Value, json};
+
+use super::Entry;
+
+/// A longer list gets a line for each item, which keeps diffs small.
+const MAX_LIST_BYTES: usize = 100;
+/// Tables that exist even if they are not listed.
+const IMPLICIT: [&str; 2] = ["queues.default", "default_teams"];
+
+/// Each table's path and keys.
+fn tables(config: &SiteConfig) -> Vec<(String, Vec<(&str, Value)>)> {
+    let path = |parent: &str, name: &str| format!("{parent}.{}", key(name));
+    let mut tables = Vec::new();
+    tables.extend(
+        config
+            .queues
+            .iter()
+            .map(|(name, queue)| (path("queues", name), queue.settings())),
+    );
+    tables.extend(
+        config
+            .qos
+            .iter()
+            .map(|(name, qos)| (path("qos", name), qos.settings())),
+    );
+    for (name, team) in &config.teams {
+        let overrides = path("teams", name) + ".overrides";
+        tables.push((path("teams", name), team.settings()));
+        tables.extend(
+            team.overrides
+                .iter()
+                .map(|(user, member)| (path(&overrides, user), member.settings())),
+        );
+    }
+    if !config.default_teams.is_empty() {
+        let defaults = config
+            .default_teams
+            .iter()
+            .map(|(user, team)| (user.as_str(), json!(team)));
+        tables.push(("default_teams".to_owned(), defaults.collect()));
+    }
+    tables
+}
+
+/// The site file of a configuration: sorted by name, and without defaults.
+pub fn write(config: &SiteConfig) -> String {
+    let mut text = "# site.toml\n".to_owned();
+    for (path, settings) in tables(config) {
+        text += &format!("\n[{path}]\n");
+        for (name, value) in settings {
+            let mut written = inline(&value);
+            if let Some(items) = value.as_array().filter(|_| written.len() > MAX_LIST_BYTES) {
+                let lines = items.iter().map(|item| format!("    {},\n", inline(item)));
+                written = format!("[\n{}]", String::from_iter(lines));
+            }
+            text += &format!("{} = {written}\n", key(name));
+        }
+    }
+    text
+}
+
+fn key(name: &str) -> String {
+    let is_bare = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    match !name.is_empty() && name.bytes().all(is_bare) {
+        true => name.to_owned(),
+        false => inline(&name.into()),
+    }
+}
+
+/// A table with only a number of GPUs is written as that number.
+fn shortened(value: &Value) -> &Value {
+    let single = value.as_object().filter(|table| table.len() == 1);
+    single
+        .and_then(|table| table.get("gpus"))
+        .filter(|gpus| gpus.is_number())
+        .unwrap_or(value)
+}
+
+fn inline(value: &Value) -> String {
+    match shortened(value) {
+        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(inline)).join(", ")),
+        Value::Object(table) => {
+            let pairs = table
+                .iter()
+                .map(|(name, value)| format!("{} = {}", key(name), inline(value)));
+            format!("{{ {} }}", Vec::from_iter(pairs).join(", "))
+        }
+        // TOML has JSON's escapes, and needs one more.
+        scalar => scalar.to_string().replace('\x7f', "\\u007f"),
+    }
+}
+
+/// A setting as its flag takes it, such as `gpus=8,jobs=2`; `-` if it is not set.
+pub fn flag_text(value: &Value) -> String {
+    match shortened(value) {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => Vec::from_iter(items.iter().map(flag_text)).join(","),
+        Value::Object(table) => Vec::from_iter(
+            table
+                .iter()
+                .map(|(name, value)| format!("{name}={}", flag_text(value))),
+        )
+        .join(","),
+        scalar => scalar.to_string(),
+    }
+}
+
+/// A key that differs, or a table that is added or deleted, whose value is `{}`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Change {
+    /// As in the file.
+    pub path: String,
+    /// Null if it was not set.
+    pub before: Value,
+    /// Null if it is no longer set.
+    pub after: Value,
+}
+
+/// What differs, by path.
+pub fn changes(before: &SiteConfig, after: &SiteConfig) -> Vec<Change> {
+    let mut values = BTreeMap::<(String, Option<&str>), [Value; 2]>::new();
+    for (side, config) in [before, after].into_iter().enumerate() {
+        for (path, settings) in tables(config) {
+            let table = (!IMPLICIT.contains(&path.as_str())).then(|| (None, json!({})));
+            for (name, value) in settings
+                .into_iter()
+                .map(|(name, value)| (Some(name), value))
+                .chain(table)
+            {
+                values.entry((path.clone(), name)).or_default()[side] = value;
+            }
+        }
+    }
+    let differing = values
+        .into_iter()
+        .filter(|(_, [before, after])| before != after);
+    Vec::from_iter(differing.map(|((table, name), [before, after])| {
+        Change {
+            path: name
+                .map(|name| format!("{table}.{}", key(name)))
+                .unwrap_or(table),
+            before,
+            after,
+        }
+    }))
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            path,
+            before,
+            after,
+        } = self;
+        let sign = if before.is_null() { '+' } else { '-' };
+        match (before, after) {
+            (Value::Null, value) | (value, Value::Null) if *value == json!({}) => {
+                write!(f, "{sign} [{path}]")
+            }
+            (Value::Null, value) | (value, Value::Null) => {
+                write!(f, "{sign} {path} = {}", inline(value))
+            }
+            (Value::Array(before), Value::Array(after)) => {
+                let [before, after] =
+                    [before, after].map(|list| BTreeSet::from_iter(list.iter().map(inline)));
+                write!(
+                    f,
+                    "~ {path}:{}",
+                    if before == after { " reordered" } else { "" }
+                )?;
+                after
+                    .difference(&before)
+                    .try_for_each(|name| write!(f, " +{name}"))?;
+                before
+                    .difference(&after)
+                    .try_for_each(|name| write!(f, " -{name}"))
+            }
+            _ => write!(f, "~ {path}: {} -> {}", inline(before), inline(after)),
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Amounts in human units. Every `u64` is written so that it is read back exactly.
+
+use berth_types::units::exact_duration;
+use berth_types::{Amounts, Resource};
+use serde_json::Value;
+
+use crate::jobfile::{duration_ms, memory_bytes};
+
+/// What is wrong, and what would be right.
+pub(super) type Wrong = (String, String);
+
+pub(super) const MILLI: u64 = 1_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
+/// Enough for a millisecond in hours.
+const MAX_DECIMALS: u32 = 7;
+
+pub(super) fn invalid(text: &str, hint: impl Into<String>) -> Wrong {
+    (format!("`{text:.64}` is not valid"), hint.into())
+}
+
+pub(super) fn unknown<'n>(text: &str, names: impl IntoIterator<Item = &'n str>) -> Wrong {
+    let names = Vec::from_iter(names);
+    let hint = match berth_config::nearest(text, names.iter().copied()) {
+        Some(near) => format!("did you mean `{near}`?"),
+        None => format!("one of {}", names.join(", ")),
+    };
+    (format!("`{text:.64}` is not known"), hint)
+}
+
+/// A decimal number times `scale`. Only hours are rounded.
+pub(super) fn scaled(text: &str, scale: u64) -> Result<u64, Wrong> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let exact = || {
+        let unit = 10u128.checked_pow(fraction.len().try_into().ok()?)?;
+        let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+        let product = digits.checked_mul(scale.into())?;
+        let rounded = u64::try_from(product.checked_add(unit / 2)? / unit).ok()?;
+        (scale == HOUR_MS || product.is_multiple_of(unit)).then_some(rounded)
+    };
+    exact().ok_or_else(|| match scale {
+        1 => invalid(text, "a whole number from 0"),
+        _ => invalid(
+            text,
+            "a number from 0 such as 8 or 0.5, with up to three decimals",
+        ),
+    })
+}
+
+/// The shortest decimal for `amount / scale`; a string if TOML has no such number.
+pub(super) fn scaled_value(amount: u64, scale: u64) -> Value {
+    if let (0, Ok(whole)) = (amount % scale, i64::try_from(amount / scale)) {
+        return whole.into();
+    }
+    let decimal = |decimals: u32| {
+        let (unit, scale) = (10u128.pow(decimals), u128::from(scale));
+        let digits = (u128::from(amount) * unit + scale / 2) / scale;
+        format!("{}.{:02$}", digits / unit, digits % unit, decimals as usize)
+    };
+    let is_exact = |text: &String| scaled(text, scale) == Ok(amount);
+    let text = (1..MAX_DECIMALS)
+        .map(decimal)
+        .find(is_exact)
+        .unwrap_or_else(|| decimal(MAX_DECIMALS));
+    let number = text
+        .parse::<Value>()
+        .ok()
+        .filter(|number| is_exact(&number.to_string()));
+    number.unwrap_or(text.into())
+}
+
+/// The base unit has no upper limit, unlike the forms of job files.
+fn in_base_unit(text: &str, unit: &str) -> Option<u64> {
+    text.strip_suffix(unit)?.parse().ok()
+}
+
+pub(super) fn time(text: &str) -> Result<u64, Wrong> {
+    in_base_unit(text, "ms").map_or_else(|| duration_ms(text), Ok)
+}
+
+pub(super) fn time_value(ms: u64) -> Value {
+    let text = Some(exact_duration(ms)).filter(|text| time(text) == Ok(ms));
+    text.unwrap_or_else(|| format!("{ms}ms")).into()
+}
+
+pub(super) fn memory(text: &str) -> Result<u64, Wrong> {
+    in_base_unit(text, "B").map_or_else(|| memory_bytes(text), Ok)
+}
+
+pub(super) fn memory_value(bytes: u64) -> Value {
+    let units = [
+        (1 << 40, "TiB"),
+        (1 << 30, "GiB"),
+        (1 << 20, "MiB"),
+        (1_000_000_000, "GB"),
+        (1_000_000, "MB"),
+    ];
+    let whole = units
+        .into_iter()
+        .find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit));
+    let (unit, name) = whole.unwrap_or((1, "B"));
+    format!("{}{name}", bytes / unit).into()
+}
+
+pub(super) fn amount(resource: Resource<'_>, text: &str) -> Result<u64, Wrong> {
+    match resource {
+        Resource::Gpus | Resource::Model(_) | Resource::Cpus => scaled(text, MILLI),
+        Resource::Memory => memory(text),
+        Resource::Nodes | Resource::Jobs | Resource::Submitted => scaled(text, 1),
+    }
+}
+
+/// A table by resource, in the units of the site file.
+pub fn amounts_value(amounts: &Amounts) -> Value {
+    let value = |name: &str, amount: u64| match Resource::parse(name) {
+        Some(Resource::Gpus | Resource::Model(_) | Resource::Cpus) => scaled_value(amount, MILLI),
+        Some(Resource::Memory) => memory_value(amount),
+        _ => scaled_value(amount, 1),
+    };
+    amounts
+        .iter()
+        .map(|(name, amount)| (name, value(name, *amount)))
+        .collect()
+}

@@ -1,0 +1,170 @@
+//! The site file's reader and writer.
+
+use berth_job::site::{self, Entry};
+use berth_types::{
+    Amounts, Budget, MemberOverride, Period, Qos, QueueConfig, QueueRules, QueueState, QueueTerms,
+    Sharing, SiteConfig, Team, UsageLimits,
+};
+use proptest::prelude::*;
+
+/// Every field is listed, so that a new one does not compile until it is tested.
+fn queue(name: &str, [a, b, c]: [u64; 3], job_limit: Amounts) -> QueueConfig {
+    let (names, flag) = (|| vec![name.to_owned()], c % 2 == 0);
+    QueueConfig {
+        rules: QueueRules {
+            quota_milligpu: a.min(b),
+            weight: 1 + c as u32 % 9,
+            limit_milligpu: a.max(b),
+        },
+        terms: QueueTerms {
+            time_limit_ms: a.max(c),
+            max_priority: Some(a as i32),
+            users: names(),
+            idle_limit_ms: b.max(3_600_000),
+            share_gpus: Sharing::ALL[a as usize % 3].1,
+            nodes: names(),
+            node_labels: [(name.into(), name.into())].into(),
+            is_default: flag,
+            default_time_ms: a.min(c),
+            mem_per_cpu_bytes: if flag { a } else { 0 },
+            accounts: names(),
+            qos: names(),
+            user_limit_milligpu: c,
+            user_limit_jobs: a as u32,
+            fair_share: flag,
+            fair_share_off: false,
+            min_run_ms: b,
+            max_delay_ms: Some(c),
+            state: QueueState::ALL[b as usize % 4].1,
+            cpus_per_gpu: b as u32 % 100,
+            mem_per_gpu_bytes: if flag { 0 } else { b },
+            groups: names(),
+            denied_accounts: names(),
+            denied_qos: names(),
+            limits_qos: name.into(),
+            job_limit,
+            tier: b as i32,
+            preemptible: Some(flag),
+            admins_raise: flag,
+        },
+    }
+}
+
+fn config(name: &str, users: Vec<String>, [a, b, c]: [u64; 3]) -> SiteConfig {
+    let (names, model) = (|| vec![name.to_owned()], format!("gpus:{name}"));
+    let limits = UsageLimits {
+        total: [("cpus".into(), a), ("submitted".into(), b)].into(),
+        per_user: [("gpus".into(), c)].into(),
+        per_job: [("memory".into(), a), (model.clone(), b)].into(),
+        time_limit_ms: c,
+    };
+    let member = MemberOverride {
+        limits: UsageLimits {
+            total: Amounts::new(),
+            ..limits.clone()
+        },
+        qos: names(),
+        default_qos: name.into(),
+        queues: names(),
+    };
+    let team = Team {
+        parent: "the top of the tree".into(),
+        members: users.clone(),
+        groups: names(),
+        weight: 1 + a as u32 % 9,
+        model_weights: [(model.clone(), 1 + b % 9)].into(),
+        quota: [(model, c)].into(),
+        limits: limits.clone(),
+        budget: Some(Budget {
+            gpu_ms: a,
+            period: Period::ALL[b as usize % 6].1,
+            is_strict: c % 2 == 0,
+        }),
+        qos: names(),
+        default_qos: name.into(),
+        overrides: [(name.into(), member)].into(),
+    };
+    let queue = queue(name, [a, b, c], limits.per_job.clone());
+    let default_teams = users
+        .iter()
+        .map(|user| (user.clone(), name.into()))
+        .collect();
+    let qos = Qos {
+        priority: a as i32 / 4,
+        per_team: limits.total.clone(),
+        limits,
+        users,
+        preemptible: Some(true),
+        preempted_by: names(),
+    };
+    SiteConfig {
+        queues: [(name.into(), queue)].into(),
+        teams: [(team.parent.clone(), Team::default()), (name.into(), team)].into(),
+        qos: [(name.into(), qos)].into(),
+        default_teams,
+    }
+}
+
+const NAME: &str = r#"none|gpus|default|\*|1|[a-b ,=#'"\\\[\]{}é漢🙂\u{feff}\u{2028}]{1,6}(\.a)?"#;
+
+proptest! {
+    #[test]
+    fn an_exported_file_is_read_back_exactly(
+        name in NAME,
+        users in prop::collection::vec(NAME, 0..30),
+        numbers in prop::array::uniform3(prop_oneof![
+            (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),
+            (0..99u64, 0..44).prop_map(|(number, shift)| (number * 1_000) << shift),
+            Just(u64::MAX),
+        ]),
+    ) {
+        let config = config(&name, users, numbers);
+        prop_assert_eq!(site::parse(&site::write(&config)), Ok(config));
+    }
+}
+
+#[test]
+fn all_errors_are_reported_with_their_lines() {
+    let rows = [
+        ("[teams.a]", ""),
+        ("member = ['ada']", "did you mean `members`?"),
+        ("parent = 'b'", "there is no team `b`"),
+        ("limit = { gpu = 8 }", "did you mean `gpus`?"),
+        ("user_limit = { memory = 64 }", "has no unit"),
+        ("job_limit = { jobs = 1 }", "cannot be set here"),
+        ("quota = '1,000'", "each name once"),
+        ("weight = 1.5", "a whole number"),
+        ("budget = 5_000", "`period` is missing"),
+        ("[queues.q]", ""),
+        ("users = []", "would restrict nothing"),
+        ("user_limit = 0", "for no limit"),
+        ("limit = -1", "a number from 0"),
+        ("state = 'close'", "did you mean `closed`?"),
+        ("[team.c]", "did you mean `teams`?"),
+    ];
+    let errors = site::parse(&rows.map(|(line, _)| line).join("\r\n")).unwrap_err();
+    for (line, (_, expected)) in (1..).zip(rows) {
+        let found = errors.0.iter().find(|error| error.line == line);
+        assert!(
+            found.map_or(expected.is_empty(), |error| error
+                .fault
+                .to_string()
+                .contains(expected)),
+            "{line}: {errors}"
+        );
+    }
+}
+
+#[test]
+fn a_flag_changes_only_the_resources_that_it_names() {
+    let read = |keys: &str| site::parse(&format!("[teams.a]\n{keys}")).unwrap().teams["a"].clone();
+    let mut team = read("limit = { cpus = 4, jobs = 2 }\nbudget = '10/week,strict=true'");
+    team.set(&[("limit", "8,jobs=none"), ("budget", "0.5")])
+        .unwrap();
+    assert_eq!(
+        team,
+        read(
+            "limit = { gpus = 8, cpus = 4 }\nbudget = { gpu_hours = 0.5, period = 'week', strict = true }"
+        )
+    );
+}
