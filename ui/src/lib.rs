@@ -86,9 +86,10 @@ async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<
         (Method::GET, ["tiles"]) => tiles::answer(page, &asked).await?,
         (Method::GET, ["jobs", id, "logs"]) => return logs::follow(person, id, &asked).await,
         (Method::GET, _) => {
-            // Every role sees the same queues, so all viewers share one cached answer.
+            // Every role sees the same queues and teams, so all viewers share one cached answer.
             let key = match words[0] {
                 "queues" => (String::new(), call.to_owned()),
+                "teams" => (String::new(), head.uri.to_string()),
                 _ => (person.name.clone(), head.uri.to_string()),
             };
             let events = tiles::fresh(page).await?.last.next_event;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::door::Person;
 use super::reply::{Asked, Refusal, job_id};
 use super::{Page, history, nodes};
-use crate::show::{Format, Screen, curves, ledger, other, policy, queue};
+use crate::show::{Format, Screen, curves, ledger, other, policy, queue, team};
 
 pub(super) const JSON: &Screen = &Screen {
     format: Format::Json,
@@ -73,6 +73,8 @@ pub(super) async fn answer(
         ["nodes"] => nodes::answer(page, asked).await?,
         ["queues"] => queue::list(JSON, &page.client.queues().await?).value,
         ["queues", "running"] => running_by_queue(&page.client).await?,
+        ["teams"] => teams(&page.client).await?,
+        ["teams", "usage"] => team_usage(&page.client, asked).await?,
         ["history"] => history::answer(page, asked).await?,
         ["report"] => {
             let hours: u32 = asked.number("hours")?.unwrap_or(24);
@@ -90,6 +92,21 @@ pub(super) async fn answer(
         }
         _ => return Err(Refusal::unknown()),
     })
+}
+
+async fn teams(client: &Client) -> Result<Value, Refusal> {
+    let ((mut config, _), views) = tokio::try_join!(client.config(), client.teams())?;
+    // The view does not show members, who are most of a large configuration.
+    for team in config.teams.values_mut() {
+        (team.members, team.overrides) = Default::default();
+    }
+    Ok(team::list(JSON, &config, &views, None).value)
+}
+
+async fn team_usage(client: &Client, asked: &Asked) -> Result<Value, Refusal> {
+    let usage = client.team_usage(asked.number("from")?.unwrap_or(0), asked.number("until")?);
+    let ((config, _), usage) = tokio::try_join!(client.config(), usage)?;
+    Ok(team::usage(JSON, &config, &usage).value)
 }
 
 fn filter(asked: &Asked, states: &[JobState], limit: u32) -> JobFilter {

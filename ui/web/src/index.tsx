@@ -18,6 +18,7 @@ import { Now } from "./views/now";
 import { Policy } from "./views/policy";
 import { Queues } from "./views/queues";
 import { Services } from "./views/services";
+import { Teams } from "./views/teams";
 import { WhatIf } from "./views/whatif";
 
 const VIEWS = new Map([
@@ -25,6 +26,7 @@ const VIEWS = new Map([
   ["jobs", "Jobs"],
   ["nodes", "Nodes"],
   ["queues", "Queues"],
+  ["teams", "Teams"],
   ["groups", "Sweeps"],
   ["services", "Services"],
   ["history", "History"],
@@ -49,6 +51,7 @@ function View({ session, cluster }: { session: Session; cluster?: Cluster }): JS
   if (view === "groups") return isOne ? <Group key={id} id={id} /> : <Groups />;
   if (view === "nodes") return <Nodes cluster={cluster} session={session} />;
   if (view === "queues") return <Queues />;
+  if (view === "teams") return <Teams />;
   if (view === "services") return <Services />;
   if (view === "history") return <History />;
   if (view === "policy") return <Policy session={session} />;
@@ -79,7 +82,7 @@ function Find({ onError }: { onError: (error?: Refusal) => void }): JSX.Element 
 function onKey(event: KeyboardEvent): void {
   const isTyping = (event.target as Element).closest("input, select, textarea, dialog");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-  const view = [...VIEWS.keys()][Number(event.key) - 1];
+  const view = [...VIEWS.keys()][[..."1234567890"].indexOf(event.key)];
   if (view !== undefined) location.hash = link(view);
   if (event.key === "/") {
     event.preventDefault();

@@ -92,6 +92,8 @@ export interface NodeDetails {
 }
 
 export interface Queue {
+  state: string;
+  groups: string[];
   name: string;
   quota_gpus: number;
   limit_gpus: number | null;
@@ -123,6 +125,7 @@ export interface Job extends Summary {
   hidden: boolean;
   labels: Record<string, string>;
   spec: {
+    booking: { account: string; qos: string } | null;
     groups: { name: string; command: string[]; min_workers: number; max_workers: number }[];
     service: { min_replicas: number; max_replicas: number; target: string } | null;
   };
@@ -146,4 +149,35 @@ export interface Job extends Summary {
     evidence: string[];
     expected_start: { at: string; earliest: string | null; latest: string | null } | null;
   };
+}
+
+type Amounts = Record<string, number | string>;
+
+export interface Team {
+  name: string;
+  depth: number;
+  gpus_used: number;
+  quota_gpus: number;
+  limit_gpus: number | null;
+  weight: number;
+  pending: number;
+  budget: { gpu_hours: number; spent_gpu_hours: number; period: string; renews_at: string | null } | null;
+  used: Amounts;
+  settings: { quota?: Amounts; limit?: Amounts };
+}
+
+export interface TeamUsageRow {
+  team: string;
+  depth: number;
+  /** Null in the team's total. */
+  user: string | null;
+  gpu_hours: number;
+  cpu_hours: number;
+}
+
+export interface TeamUsage {
+  from: string;
+  until: string;
+  gpu_hours: number;
+  rows: TeamUsageRow[];
 }

@@ -6,7 +6,7 @@ import { createServer } from "node:http";
 import { resolve } from "node:path";
 import { after, before, test } from "node:test";
 import axe from "axe-core";
-import { berth, json, killMasters, reaches, startCluster, submit } from "./cluster.js";
+import { admit, berth, json, killMasters, reaches, startCluster, submit } from "./cluster.js";
 import { endAll, firstLine, launchBrowser, run, start, until } from "./processes.js";
 
 const MARKUP = "<img src=x onerror=alert(1)><b>bold";
@@ -74,6 +74,7 @@ const views = () => [
   ["nodes", "/ 16"],
   ["nodes?node=gpu-01", MARKUP],
   ["queues", "How queues share GPUs"],
+  ["teams", "There are no teams"],
   ["jobs?state=failed", "exited 3"],
   [`jobs/${ids.gang}`, `rank 1 says ${MARKUP}`],
   [`jobs/${ids.failed}`, "Last log lines of rank 0"],
@@ -245,6 +246,30 @@ test("the queue list shows quota, usage and job counts, and links to the jobs", 
   await berth("cancel", ...jobs);
   for (const id of jobs) await reaches(id, "cancelled");
   await berth("queue", "delete", "vision");
+});
+
+test("teams show their tree, limits and budgets, and their usage in a period", async () => {
+  await berth("team", "set", "research", "--quota", "2", "--budget", "5000/month");
+  await berth("team", "set", MARKUP, "--parent", "research", "--members", "ada", "--limit", "gpus=1,jobs=5");
+  await berth("team", "set", "sales");
+  await admit("submitter", "ada");
+  const job = () => submit({ command: "sleep 600", gpus: 1 }, "--tls-dir", "ada");
+  const jobs = [await job(), await job()];
+  await open("teams?period=week");
+  await seesRow("research", { "GPUs in use": "1", "Quota usage": "50%", "Budget (GPU-hours)": "5,000 / month" });
+  await seesRow(MARKUP, { "Limit usage": "100%", "Pending jobs": "1", "Other resources": "jobs limit: 1 of 5" });
+  await seesRow(MARKUP, { User: "ada" });
+  await seesRow("research", { User: "(all)" });
+  await checkMarkupAndAxe("teams");
+  await page.getByLabel("Team name").fill("research");
+  await page.getByText("sales").waitFor({ state: "detached" });
+  await sees(MARKUP);
+  await page.getByLabel("Period").selectOption("dates");
+  await page.getByLabel("Last day").fill("2020-01-31");
+  await sees("No usage in this period");
+  await berth("cancel", ...jobs);
+  for (const id of jobs) await reaches(id, "cancelled");
+  for (const name of [MARKUP, "research", "sales"]) await berth("team", "delete", name);
 });
 
 test("a chart with one point has an axis of minutes, or of whole steps", async (t) => {

@@ -71,12 +71,16 @@ export function JobLink({ id, name }: { id: string | number; name?: string }): J
   );
 }
 
-export function Meter({ share }: { share: number | null | undefined }): JSX.Element {
+/** Unless `warns` is given, low utilisation gets the warning colour. */
+export function Meter({ share, warns }: { share: number | null | undefined; warns?: boolean }): JSX.Element {
   return (
     <span class="meter">
       {share != null && (
         <span class="track">
-          <span class={share > 0 && share < 0.1 ? "warn" : "busy"} style={{ width: `${Math.min(share, 1) * 100}%` }} />
+          <span
+            class={(warns ?? (share > 0 && share < 0.1)) ? "warn" : "busy"}
+            style={{ width: `${Math.min(share, 1) * 100}%` }}
+          />
         </span>
       )}
       {percent(share)}

@@ -51,6 +51,8 @@ function Why({ job }: { job: Job }): JSX.Element {
               </div>
             )),
         ],
+        ["Team", job.spec.booking?.account],
+        ["QOS", job.spec.booking?.qos],
         ["Command", !job.hidden && <code>{commands.join("\n")}</code>],
         ["Parameters", pairs(job.parameters)],
         ["Labels", pairs(job.labels)],

@@ -12,12 +12,14 @@ import { nodeList } from "./jobs";
 function otherLimits(queue: Queue): string {
   const nodes = `${nodeList(queue.nodes)} ${pairs(queue.node_labels)}`.trim();
   return [
+    queue.state !== "open" && queue.state,
     queue.time_limit_seconds && `time limit ${duration(queue.time_limit_seconds)}`,
     queue.idle_limit_seconds && `idle limit ${duration(queue.idle_limit_seconds)}`,
     queue.max_priority !== null && `priority up to ${queue.max_priority}`,
     queue.user_limit_gpus && `${plural(queue.user_limit_gpus, "GPU")} per user`,
     queue.user_limit_jobs && `${plural(queue.user_limit_jobs, "running job")} per user`,
     queue.users.length && `users: ${nodeList(queue.users)}`,
+    queue.groups.length && `groups: ${nodeList(queue.groups)}`,
     nodes && `nodes: ${nodes}`,
   ]
     .filter(Boolean)
