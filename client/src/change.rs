@@ -4,7 +4,12 @@ use berth_proto::v1::change_job_request::{Change, Hold, Release, Requeue};
 
 /// Keeps a job from starting.
 pub fn hold() -> Change {
-    Change::Hold(Hold {})
+    Change::Hold(Hold { for_owner: false })
+}
+
+/// A hold that the job's owner can release, even if it comes from an admin.
+pub fn hold_for_owner() -> Change {
+    Change::Hold(Hold { for_owner: true })
 }
 
 /// Ends a hold.

@@ -2,6 +2,8 @@
 //!
 //! `cargo bench -p berth-policy --bench leader -- [NODES WAITING SECONDS]`. In each second, 40 jobs end, as many arrive, and users read
 //! as often. The replica and the rounds share a thread here; reviews and reads have their own, as in a master. Disks and networks take no time.
+//!
+//! With one number, it compares a leader with so many teams with one that has none.
 
 #![expect(
     clippy::disallowed_methods,
@@ -14,6 +16,8 @@
 mod busy;
 #[path = "../../scheduler/src/planning/reviews.rs"]
 mod reviews;
+#[path = "leader/teams.rs"]
+mod teams;
 
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
@@ -33,6 +37,7 @@ const GAP: Duration = Duration::from_millis(25);
 fn main() {
     match Vec::from_iter(std::env::args().filter_map(|word| word.parse().ok()))[..] {
         [nodes, waiting, seconds] => measure(nodes, waiting, seconds),
+        [teams] => teams::measure(teams),
         _ => {
             for (nodes, waiting) in [(100, 1_000), (10_000, 100_000), (10_000, 1_000_000)] {
                 measure(nodes, waiting, 30);

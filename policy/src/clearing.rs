@@ -37,7 +37,7 @@ pub(crate) struct Clearing<'v> {
 }
 
 /// Jobs that ask for the same, are kept off the same nodes, and may preempt the same jobs but for their priority.
-pub(crate) type Claimant<'v> = (ShapeId, &'v str, &'v str, bool, (u64, &'v str));
+pub(crate) type Claimant<'v> = (ShapeId, [&'v str; 3], &'v str, bool, (u64, &'v str));
 
 impl<'v> Scratch<'v> {
     pub(crate) fn of(view: &'v View) -> Self {
@@ -72,7 +72,11 @@ impl<'v> Scratch<'v> {
         let may_preempt = berth_planner::may_preempt(job);
         (
             shape,
-            &job.spec.queue,
+            [
+                &job.spec.queue,
+                job.spec.booked(|booking| &booking.account),
+                job.spec.qos(),
+            ],
             &job.spec.user,
             may_preempt,
             (

@@ -245,6 +245,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "berth-scaling",
             "berth-serving",
             "berth-world",
+            "berth-job",
             "berth-policy",
             "berth-state",
             "berth-planner",

@@ -35,11 +35,17 @@ pub(crate) struct ReservationSet {
     #[arg(long, value_parser = duration)]
     pub(crate) duration: Duration,
     /// The nodes to reserve, such as `n[1-3],login`
-    #[arg(long, required_unless_present = "all_nodes")]
+    #[arg(long, required_unless_present_any = ["all_nodes", "count"])]
     pub(crate) nodes: Option<String>,
     /// Reserve all nodes
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all_nodes: bool,
+    /// Reserve this many nodes, the least busy of --nodes or of all
+    #[arg(long, conflicts_with = "all_nodes")]
+    pub(crate) count: Option<usize>,
+    /// Repeat it at this interval, such as 7d
+    #[arg(long, value_name = "INTERVAL", value_parser = duration)]
+    pub(crate) repeat: Option<Duration>,
     /// Users whose jobs may run in it (comma-separated)
     #[arg(long, value_delimiter = ',')]
     pub(crate) users: Vec<String>,

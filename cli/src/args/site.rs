@@ -167,7 +167,7 @@ settings!(QueueSettings {
     /// Whether jobs of a higher tier or QOS priority preempt its jobs, unless their QOS decides; or `none`
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     preemptible = "BOOL",
-    /// Only admins may set a priority above 0, or raise one
+    /// Only admins may set a priority above 0
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     admins_raise = "BOOL",
 });

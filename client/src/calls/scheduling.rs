@@ -1,8 +1,9 @@
-//! Calls about queues and the learned policy.
+//! Calls about queues, teams and the learned policy.
 
 use berth_proto::{rpc, v1};
 use berth_types::{
-    JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView, Window,
+    JobId, PolicyChange, PolicyExplanation, PolicyView, QueueChange, QueueView, SiteConfig,
+    TeamUsage, TeamView, Window,
 };
 
 use crate::client::Client;
@@ -29,6 +30,43 @@ impl Client {
         Ok(self.unary(rpc::QUEUES_DELETE, request).await?.text)
     }
 
+    /// All queues, teams and QOS, and their revision.
+    pub async fn config(&self) -> Result<(SiteConfig, u64), Error> {
+        let answer = self
+            .unary(rpc::QUEUES_GET_CONFIG, v1::GetConfigRequest {})
+            .await?;
+        Ok((
+            answer.config.unwrap_or_default().try_into()?,
+            answer.revision,
+        ))
+    }
+
+    /// Replaces all of them. With a revision, it fails with `CONFIG_CHANGED` if somebody else has changed them since.
+    pub async fn apply_config(
+        &self,
+        config: SiteConfig,
+        revision: Option<u64>,
+    ) -> Result<String, Error> {
+        let config = Some(config.into());
+        let request = v1::ApplyConfigRequest { config, revision };
+        Ok(self.unary(rpc::QUEUES_APPLY_CONFIG, request).await?.text)
+    }
+
+    /// How the teams stand, by name.
+    pub async fn teams(&self) -> Result<Vec<TeamView>, Error> {
+        let call = self.unary(rpc::QUEUES_LIST_TEAMS, v1::ListTeamsRequest {});
+        Ok(call.await?.teams.into_iter().map(Into::into).collect())
+    }
+
+    /// Allocated time by team and user; up to now without an end.
+    pub async fn team_usage(&self, from_ms: u64, to_ms: Option<u64>) -> Result<TeamUsage, Error> {
+        let request = v1::GetTeamUsageRequest { from_ms, to_ms };
+        Ok(self
+            .unary(rpc::QUEUES_GET_TEAM_USAGE, request)
+            .await?
+            .into())
+    }
+
     /// Reservations that are not over.
     pub async fn reservations(&self) -> Result<Vec<Window>, Error> {
         let call = self.unary(
@@ -45,6 +83,10 @@ impl Client {
 
     /// Sets nodes aside, or changes the reservation of that name.
     pub async fn set_reservation(&self, window: &Window) -> Result<String, Error> {
+        if window.repeat_ms > 0 {
+            // Masters that would drop the field refuse this call.
+            self.teams().await?;
+        }
         let request = v1::Reservation::from(window.clone());
         Ok(self.unary(rpc::QUEUES_SET_RESERVATION, request).await?.text)
     }

@@ -162,7 +162,7 @@ pub fn reservations(screen: &Screen, windows: &[Window]) -> View {
         vec![
             own.name.clone(),
             rfc3339(own.from_ms),
-            rfc3339(own.until_ms),
+match own.repeat_ms { 0 => rfc3339(own.until_ms), ms => format!("{}, every {}", rfc3339(own.until_ms), berth_types::units::exact_duration(ms)) },
             nodes,
             if own.maintenance {
                 "maintenance".to_owned()
@@ -180,6 +180,7 @@ pub fn reservations(screen: &Screen, windows: &[Window]) -> View {
             "users": own.users,
             "accounts": own.accounts,
             "maintenance": own.maintenance,
+            "repeat_ms": own.repeat_ms,
         })
     };
     View {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use berth_planner::policy::View;
 use berth_planner::{Job, can_restart, would_lose};
-use berth_types::{AttemptEnd, JobId};
+use berth_types::{AttemptEnd, JobId, TeamId};
 
 use super::ranking::Ranking;
 use super::timers::Timers;
@@ -25,11 +25,19 @@ const RANK_HOLDS_PART: u64 = 5;
 /// Priority, urgency in millionths, and job.
 type Rank = (i32, i64, JobId);
 
+/// An index into the queues, and a team.
+type Lane = (usize, TeamId);
+
+static NOBODY: Ranked = Ranked {
+    all: BTreeSet::new(),
+    yielding: BTreeSet::new(),
+};
+
 fn millionths(urgency: f64) -> i64 {
     (urgency * 1e6) as i64
 }
 
-/// Of one queue.
+/// Of one queue and team.
 #[derive(Clone, Debug, Default)]
 struct Ranked {
     all: BTreeSet<Rank>,
@@ -41,9 +49,9 @@ struct Ranked {
 pub(super) struct Victims {
     /// Sorted. Empty if any job may preempt any other.
     queues: Vec<Arc<str>>,
-    /// By index in `queues`.
-    ranked: Vec<Ranked>,
-    ranks: BTreeMap<JobId, (usize, Rank)>,
+    /// Empty before the first look.
+    ranked: BTreeMap<Lane, Ranked>,
+    ranks: BTreeMap<JobId, (Lane, Rank)>,
     changed: BTreeSet<JobId>,
     timers: Timers,
     now_ms: u64,
@@ -68,16 +76,19 @@ impl Victims {
     }
 
     fn unrank(&mut self, job: JobId) {
-        if let Some((queue, rank)) = self.ranks.remove(&job) {
-            self.ranked[queue].all.remove(&rank);
-            self.ranked[queue].yielding.remove(&rank);
+        if let Some((lane, rank)) = self.ranks.remove(&job) {
+            let ranked = self.ranked.entry(lane).or_default();
+            ranked.all.remove(&rank);
+            ranked.yielding.remove(&rank);
         }
     }
 
-    fn queue_of(&self, view: &View, job: &Job) -> usize {
-        self.queues
+    fn lane_of(&self, view: &View, job: &Job) -> Lane {
+        let index = self
+            .queues
             .binary_search_by(|name| (**name).cmp(view.state.queue_name(&job.spec)))
-            .unwrap_or(0)
+            .unwrap_or(0);
+        (index, job.spec.team())
     }
 
     /// Ranks the jobs that have changed or are due.
@@ -87,7 +98,7 @@ impl Victims {
         if self.ranked.is_empty() || now_ms < self.now_ms || queues().ne(&self.queues) {
             *self = Self {
                 queues: queues().cloned().collect(),
-                ranked: vec![Ranked::default(); queues().count().max(1)],
+                ranked: BTreeMap::from([Default::default()]),
                 changed: state.active.iter().copied().collect(),
                 ..Self::default()
             };
@@ -115,29 +126,30 @@ impl Victims {
             );
             let yields = rested_ms.is_some_and(|at_ms| at_ms <= now_ms) && can_restart(view, job);
             if (yields || yields_to_priority(view, job)) && !ranking.known.sized.contains(&id) {
-                let (queue, rank) = (
-                    self.queue_of(view, job),
+                let (lane, rank) = (
+                    self.lane_of(view, job),
                     (
                         job.spec.priority,
                         millionths(ranking.urgency(job).sum()),
                         id,
                     ),
                 );
-                self.ranks.insert(id, (queue, rank));
-                self.ranked[queue].all.insert(rank);
-                self.ranked[queue].yielding.extend(yields.then_some(rank));
+                self.ranks.insert(id, (lane, rank));
+                let ranked = self.ranked.entry(lane).or_default();
+                ranked.all.insert(rank);
+                ranked.yielding.extend(yields.then_some(rank));
             }
         }
     }
 
-    /// Those in a job's queue that have a lower priority than this, or the same and less urgency. Each with its priority.
+    /// Those in a job's queue and team that have a lower priority than this, or the same and less urgency. Each with its priority.
     pub(super) fn below(
         &self,
         view: &View,
         job: &Job,
         (priority, urgency): (i32, f64),
     ) -> impl Iterator<Item = (i32, JobId)> + use<'_> {
-        let ranked = &self.ranked[self.queue_of(view, job)];
+        let ranked = self.ranked.get(&self.lane_of(view, job)).unwrap_or(&NOBODY);
         let equals = if job.replica.is_some() {
             &ranked.all
         } else {

@@ -274,6 +274,24 @@ pub enum Request {
         /// What to do.
         change: berth_types::NodeChange,
     },
+    /// All queues, teams and QOS.
+    GetConfig,
+    /// Replace all of them, or nothing.
+    ApplyConfig {
+        /// The new ones.
+        config: Arc<berth_types::SiteConfig>,
+        /// The revision that it is to replace; any if `None`.
+        revision: Option<u64>,
+    },
+    /// How the teams stand.
+    ListTeams,
+    /// Allocated time by team and user.
+    GetTeamUsage {
+        /// The start of the period.
+        from_ms: u64,
+        /// Its end.
+        to_ms: u64,
+    },
 }
 
 /// An answer.
@@ -388,6 +406,17 @@ pub enum Response {
         /// The token of the next page.
         next: Option<u64>,
     },
+    /// To [`Request::GetConfig`].
+    Config {
+        /// The configuration.
+        config: Box<berth_types::SiteConfig>,
+        /// Grows with each change.
+        revision: u64,
+    },
+    /// To [`Request::ListTeams`].
+    Teams(Vec<berth_types::TeamView>),
+    /// To [`Request::GetTeamUsage`].
+    TeamUsage(berth_types::TeamUsage),
 }
 
 /// A workflow that the cluster has.

@@ -44,7 +44,8 @@ alike!(RequestedGroup {
     queue,
     nodes,
     node_labels,
-    default_memory
+    default_memory,
+    default_cpus
 });
 alike!(Amendment {
     name,
@@ -390,6 +391,7 @@ impl From<&Requested> for v1::Requested {
         Self {
             queue: r.queue.clone(),
             default_time: r.default_time,
+            qos_priority: r.qos_priority,
             signal: r.signal.map_or(0, |signal| signal.signal.into()),
             signal_before_ms: r.signal.map_or(0, |signal| signal.before_ms),
             groups: r.groups.iter().cloned().map(Into::into).collect(),
@@ -403,6 +405,7 @@ impl From<v1::Requested> for Requested {
         Self {
             queue: r.queue,
             default_time: r.default_time,
+            qos_priority: r.qos_priority,
             signal: signal.map(|signal| LimitSignal {
                 signal,
                 before_ms: r.signal_before_ms,

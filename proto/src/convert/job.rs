@@ -250,6 +250,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             service: s.service.map(|service| Arc::new(service.into())),
             borrow: s.borrow,
             preemptible: s.preemptible,
+            clearance: None,
             requested: s.requested.map(|requested| Arc::new(requested.into())),
             gradient_compression: super::resizing::compression_from(s.gradient_compression)?,
             notify: optional(s.notify, "notify")?.map(Arc::new),

@@ -49,6 +49,7 @@ mod service;
 mod setup;
 mod start;
 mod step;
+mod teams;
 mod usage;
 mod views;
 mod workflow;
@@ -161,6 +162,12 @@ fn narrow(value: u32, field: &str) -> Result<u16, DecodeError> {
             format!("at most {}", u16::MAX),
         )
     })
+}
+
+/// Decodes an enum whose values are listed in the order of the wire's numbers.
+fn named<D: Copy>(all: &[(&str, D)], number: i32, field: &str) -> Result<D, DecodeError> {
+    let known = usize::try_from(number).ok().and_then(|at| all.get(at));
+    (known.map(|(_, value)| *value)).ok_or_else(|| DecodeError::unknown(field, number))
 }
 
 /// Encodes a list.

@@ -2,11 +2,11 @@
 
 use berth_api::{Request, Response};
 use berth_types::{
-    ApiError, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing, Window,
+    ApiError, NO_LIMIT, QueueChange, QueueRules, QueueState, QueueTerms, QueueView, Sharing, Window,
 };
 
 use super::response::unexpected;
-use super::{DecodeError, list, wire};
+use super::{DecodeError, list, named, wire};
 use crate::v1;
 
 fn name_from(name: String) -> Result<String, DecodeError> {
@@ -17,12 +17,7 @@ fn name_from(name: String) -> Result<String, DecodeError> {
 }
 
 fn sharing_from(number: i32) -> Result<Sharing, DecodeError> {
-    let known = usize::try_from(number)
-        .ok()
-        .and_then(|at| Sharing::ALL.get(at));
-    known
-        .map(|(_, sharing)| *sharing)
-        .ok_or_else(|| DecodeError::unknown("share_gpus", number))
+    named(&Sharing::ALL, number, "share_gpus")
 }
 
 impl v1::SetQueueRequest {
@@ -142,6 +137,17 @@ impl From<&QueueView> for v1::Queue {
             min_run_ms: q.terms.min_run_ms,
             max_delay_ms: q.terms.max_delay_ms,
             share_gpus: q.terms.share_gpus as i32,
+            state: q.terms.state as i32,
+            cpus_per_gpu: q.terms.cpus_per_gpu,
+            mem_per_gpu_bytes: q.terms.mem_per_gpu_bytes,
+            groups: q.terms.groups.clone(),
+            denied_accounts: q.terms.denied_accounts.clone(),
+            denied_qos: q.terms.denied_qos.clone(),
+            limits_qos: q.terms.limits_qos.clone(),
+            job_limit: q.terms.job_limit.clone(),
+            tier: q.terms.tier,
+            preemptible: q.terms.preemptible,
+            admins_raise: q.terms.admins_raise,
         }
     }
 }
@@ -180,6 +186,17 @@ impl TryFrom<v1::Queue> for QueueView {
                 min_run_ms: q.min_run_ms,
                 max_delay_ms: q.max_delay_ms,
                 share_gpus: sharing_from(q.share_gpus)?,
+                state: named(&QueueState::ALL, q.state, "state")?,
+                cpus_per_gpu: q.cpus_per_gpu,
+                mem_per_gpu_bytes: q.mem_per_gpu_bytes,
+                groups: q.groups,
+                denied_accounts: q.denied_accounts,
+                denied_qos: q.denied_qos,
+                limits_qos: q.limits_qos,
+                job_limit: q.job_limit,
+                tier: q.tier,
+                preemptible: q.preemptible,
+                admins_raise: q.admins_raise,
             },
         })
     }
@@ -216,6 +233,7 @@ impl From<Window> for v1::Reservation {
             users: w.users,
             accounts: w.accounts,
             maintenance: w.maintenance,
+repeat_ms: w.repeat_ms,
         }
     }
 }
@@ -230,6 +248,7 @@ impl From<v1::Reservation> for Window {
             users: r.users,
             accounts: r.accounts,
             maintenance: r.maintenance,
+repeat_ms: r.repeat_ms,
         }
     }
 }

@@ -190,6 +190,7 @@ impl TryFrom<v1::Revision> for Revision {
             qos: r.qos,
             exclude_nodes: r.exclude_nodes.map(|nodes| nodes.names),
             admitted: None,
+            unix_groups: None,
         })
     }
 }

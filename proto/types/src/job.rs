@@ -285,6 +285,9 @@ pub struct JobSpec {
     /// What was submitted, if masters have put the nodes or defaults of a queue into the fields above. No caller sets it.
     #[serde(default)]
     pub requested: Option<Arc<crate::Requested>>,
+    /// What masters have verified about its submitter.
+    #[serde(default)]
+    pub clearance: Option<Arc<crate::Clearance>>,
 }
 
 impl Default for JobSpec {
@@ -323,6 +326,7 @@ impl Default for JobSpec {
             pods: None,
             preemptible: None,
             requested: None,
+            clearance: None,
         }
     }
 }

@@ -130,6 +130,11 @@ impl Layout {
         }
     }
 
+    /// True if it requests CPUs by task or by GPU.
+    pub fn names_cpus(&self) -> bool {
+        self.cpus_per_task > 0 || self.cpus_per_gpu > 0
+    }
+
     /// True if it says anything of memory.
     pub fn names_memory(&self) -> bool {
         self.all_memory || self.with_memory(1, 1).mem_bytes > 0

@@ -35,6 +35,7 @@ pub mod job_view;
 pub mod launcher;
 pub mod layout;
 pub mod ledger;
+pub mod limits;
 pub mod messages;
 pub mod node;
 pub mod options;
@@ -42,6 +43,7 @@ pub mod origin;
 pub mod orphan;
 pub mod pace;
 pub mod pattern;
+pub mod period;
 pub mod placement;
 pub mod pods;
 pub mod queue;
@@ -56,11 +58,13 @@ pub mod secret;
 pub mod service;
 pub mod setup;
 pub mod shell_words;
+pub mod site;
 pub mod sizes;
 pub mod stop;
 pub mod suitability;
 pub mod supply;
 pub mod task;
+pub mod team;
 pub mod text_map;
 pub mod units;
 pub mod unreleased;
@@ -100,11 +104,15 @@ pub use job_view::{ArrayView, ExpectedStart, JobBrief, JobFilter, JobView, MAX_P
 pub use launcher::Launcher;
 pub use layout::{Layout, NodeShare};
 pub use ledger::{JobLedger, Ledger, Report, ReportRow, TimeClass};
+pub use limits::{Amounts, Budget, Resource, UsageLimits};
 pub use node::{Drain, GpuInfo, Layer, MasterInfo, NodeChange, NodeSpec, NodeState, NodeView};
 pub use origin::{Origin, Terminal};
 pub use pace::{HostLoad, Shares, StepTimes, TaskProgress};
+pub use period::Period;
 pub use placement::{DegradedHardware, FamilySpeed, PlacementReport, RuntimeError, WeekReplay};
-pub use queue::{DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueTerms, QueueView, Sharing};
+pub use queue::{
+    DEFAULT_QUEUE, NO_LIMIT, QueueChange, QueueRules, QueueState, QueueTerms, QueueView, Sharing,
+};
 pub use requested::{Requested, RequestedGroup};
 pub use resources::{GpuShare, MILLI, Resources};
 pub use revision::{Conditions, JobUpdate, NewTimeLimit, Revision};
@@ -114,7 +122,8 @@ pub use rollout::{
     PolicyMode, PolicyStage, PolicyTally, PolicyTrial, PolicyView, SHIPPED, Training,
 };
 pub use rules::{
-    Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet, When, Within,
+    AdminChange, Dependency, GpuBinding, JobChange, LimitSignal, StartRules, TaskRules, Unmet,
+    When, Within,
 };
 pub use script::{
     Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, HeldFor, Recipients,
@@ -125,10 +134,12 @@ pub use service::{
     Check, CheckOrder, Readiness, ReplicaState, ReplicaView, ServiceSpec, ServiceView,
 };
 pub use setup::{Setup, Upload};
+pub use site::{QueueConfig, SiteConfig};
 pub use stop::{StopCause, StopNote};
 pub use suitability::{Constraints, Mismatch, Offer};
 pub use supply::{Import, SupplyNote};
 pub use task::{TaskExit, TaskInventory, TaskKey};
+pub use team::{Clearance, MemberOverride, Qos, Team, TeamId, TeamUsage, TeamUsageRow, TeamView};
 pub use text_map::TextMap;
 pub use usage::{HostUsage, Usage, UsageReport};
 pub use watch::Watch;

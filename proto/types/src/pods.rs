@@ -271,6 +271,7 @@ impl Pods {
             grace_ms: spec.grace_ms,
             booking: spec.booking.clone(),
             requested: spec.requested.clone(),
+            clearance: spec.clearance.clone(),
             ..self.clone().into_job()
         };
         if *spec != allowed {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
 use crate::units::exact_duration;
-use crate::{Fault, JobSpec};
+use crate::{Amounts, Fault, JobSpec};
 
 /// The queue of jobs that name none, and of those that name one for which there are no rules.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -225,6 +225,68 @@ pub struct QueueTerms {
     /// How long later submissions may keep a job waiting past its first-come turn.
     #[serde(default)]
     pub max_delay_ms: Option<u64>,
+    /// Whether it takes jobs, and starts them.
+    #[serde(default)]
+    pub state: QueueState,
+    /// For layouts that say nothing of CPUs; 0 if there is no default.
+    #[serde(default)]
+    pub cpus_per_gpu: u32,
+    /// For layouts with GPUs that say nothing of memory; 0 if there is no default.
+    #[serde(default)]
+    pub mem_per_gpu_bytes: u64,
+    /// Unix groups that may submit, beside `users`.
+    #[serde(default)]
+    pub groups: Vec<String>,
+    /// Teams that it does not take, nor those below them.
+    #[serde(default)]
+    pub denied_accounts: Vec<String>,
+    /// QOS that it does not take.
+    #[serde(default)]
+    pub denied_qos: Vec<String>,
+    /// A QOS whose limits hold for its jobs, beside those of their own; none if empty.
+    #[serde(default)]
+    pub limits_qos: String,
+    /// The most that one job may have.
+    #[serde(default)]
+    pub job_limit: Amounts,
+    /// Jobs of a higher tier go first, whatever their QOS and fair share.
+    #[serde(default)]
+    pub tier: i32,
+    /// As for a QOS, for jobs whose QOS does not say.
+    #[serde(default)]
+    pub preemptible: Option<bool>,
+    /// Only admins set a priority above 0.
+    #[serde(default)]
+    pub admins_raise: bool,
+}
+
+/// Slurm's UP, DOWN, DRAIN and INACTIVE. Running jobs continue in all of them. Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum QueueState {
+    /// It takes jobs and starts them.
+    #[default]
+    Open,
+    /// It takes jobs, and starts none.
+    Paused,
+    /// It takes no jobs, and starts those that it has.
+    Draining,
+    /// It neither takes jobs nor starts them.
+    Closed,
+}
+
+impl QueueState {
+    /// With their names.
+    pub const ALL: [(&'static str, Self); 4] = [
+        ("open", Self::Open),
+        ("paused", Self::Paused),
+        ("draining", Self::Draining),
+        ("closed", Self::Closed),
+    ];
+
+    /// As written on the command line.
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].0
+    }
 }
 
 impl QueueTerms {
@@ -249,9 +311,9 @@ impl QueueTerms {
                 .unwrap_or(self.user_limit_milligpu),
             user_limit_jobs: change.user_limit_jobs.unwrap_or(self.user_limit_jobs),
             fair_share: change.fair_share.unwrap_or(self.fair_share),
-            fair_share_off: self.fair_share_off,
             min_run_ms: change.min_run_ms.unwrap_or(self.min_run_ms),
             max_delay_ms: change.max_delay_ms.or(self.max_delay_ms),
+            ..self
         }
     }
 
@@ -263,6 +325,9 @@ impl QueueTerms {
             ("accounts", &self.accounts, MAX_QUEUE_USERS),
             ("qos", &self.qos, MAX_QUEUE_USERS),
             ("nodes", &self.nodes, MAX_QUEUE_NODES),
+            ("groups", &self.groups, MAX_QUEUE_USERS),
+            ("denied_accounts", &self.denied_accounts, MAX_QUEUE_USERS),
+            ("denied_qos", &self.denied_qos, MAX_QUEUE_USERS),
         ] {
             if names.len() > most {
                 let what = format!("{} names", names.len());
@@ -272,6 +337,7 @@ impl QueueTerms {
                 .iter()
                 .for_each(|name| name_faults(field, name, &mut faults));
         }
+        crate::limits::job_limit_faults("job_limit", &self.job_limit, &mut faults);
         let labels = self
             .node_labels
             .iter()
@@ -291,35 +357,59 @@ impl QueueTerms {
         faults
     }
 
-    /// Why the queue of this name does not take a job.
-    pub fn refusals(&self, name: &str, spec: &JobSpec) -> Vec<Fault> {
+    /// Why the queue of this name does not take a job. `teams` are the job's team and those above it.
+    pub fn refusals(&self, name: &str, spec: &JobSpec, teams: &[&str]) -> Vec<Fault> {
         let mut faults = Vec::new();
-        if !self.users.is_empty() && !self.users.contains(&spec.user) {
+        if matches!(self.state, QueueState::Draining | QueueState::Closed) {
+            let what = match name {
+                DEFAULT_QUEUE => "there is no default queue".to_owned(),
+                _ => format!("`{name}` is {}", self.state.name()),
+            };
+            faults.push(Fault::new(
+                "queue",
+                what,
+                "name an open one of `berth queues`",
+            ));
+        }
+        let is_listed = self.users.contains(&spec.user)
+            || (spec.unix_groups().iter()).any(|group| self.groups.contains(group));
+        if !is_listed && self.users.len() + self.groups.len() > 0 {
             let what = format!("`{name}` is not open to {}", spec.user);
             let hint = "`berth queues` lists the queues and their users";
             faults.push(Fault::new("queue", what, hint));
         }
-        if let Some(most) = self.max_priority.filter(|most| spec.priority > *most) {
-            let what = format!("{} is more than queue `{name}` allows", spec.priority);
-            faults.push(Fault::new("priority", what, format!("at most {most}")));
-        }
-        let qos = Some(spec.booked(|own| &own.qos)).filter(|qos| !qos.is_empty());
-        for (field, allowed, own) in [
-            ("account", &self.accounts, crate::allotment::account(spec)),
-            ("qos", &self.qos, qos.unwrap_or(crate::allotment::USUAL_QOS)),
+        faults.extend(self.too_high(name, spec));
+        let account = crate::allotment::account(spec);
+        for (field, [allowed, denied], own, above) in [
+            (
+                "account",
+                [&self.accounts, &self.denied_accounts],
+                account,
+                teams,
+            ),
+            ("qos", [&self.qos, &self.denied_qos], spec.qos(), &[]),
         ] {
-            if !allowed.is_empty() && !allowed.iter().any(|name| name == own) {
-                let what = format!("queue `{name}` does not take `{}`", own.escape_debug());
-                let some = Vec::from_iter(allowed.iter().take(8).map(String::as_str));
-                faults.push(Fault::new(
-                    field,
-                    what,
-                    format!("it takes {}", some.join(", ")),
-                ));
-            }
+            let is_its = |name: &String| name == own || above.contains(&name.as_str());
+            let hint = if denied.iter().any(is_its) {
+                "name another one, or another queue".to_owned()
+            } else if allowed.is_empty() || allowed.iter().any(is_its) {
+                continue;
+            } else {
+                format!("it takes {}", allowed[..allowed.len().min(8)].join(", "))
+            };
+            let what = format!("queue `{name}` does not take `{}`", own.escape_debug());
+            faults.push(Fault::new(field, what, hint));
         }
         faults.extend(self.too_long(name, spec.time_limit_ms));
         faults
+    }
+
+    /// Why the queue of this name does not allow a job's priority.
+    pub fn too_high(&self, name: &str, spec: &JobSpec) -> Option<Fault> {
+        let priority = spec.own_priority();
+        let most = self.max_priority.filter(|most| priority > *most)?;
+        let what = format!("{priority} is more than queue `{name}` allows");
+        Some(Fault::new("priority", what, format!("at most {most}")))
     }
 
     /// Why the queue of this name does not allow a time limit, where 0 is none.
@@ -364,7 +454,7 @@ impl QueueRules {
 }
 
 /// A queue as shown to people and scripts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueView {
     /// Its name.
     pub name: String,

@@ -18,6 +18,9 @@ pub struct Requested {
     pub signal: Option<LimitSignal>,
     /// One for each group.
     pub groups: Vec<RequestedGroup>,
+    /// What its QOS has added to its priority.
+    #[serde(default)]
+    pub qos_priority: i32,
 }
 
 /// The same for one group.
@@ -31,6 +34,9 @@ pub struct RequestedGroup {
     pub node_labels: BTreeMap<String, String>,
     /// Its layout requests no memory.
     pub default_memory: bool,
+    /// Its layout requests no CPUs by task or GPU.
+    #[serde(default)]
+    pub default_cpus: bool,
 }
 
 impl Requested {
@@ -51,6 +57,10 @@ impl Requested {
                     .layout
                     .as_ref()
                     .is_some_and(|layout| !layout.names_memory()),
+                default_cpus: group
+                    .layout
+                    .as_ref()
+                    .is_some_and(|layout| !layout.names_cpus()),
             }
         };
         Self {
@@ -58,6 +68,7 @@ impl Requested {
             default_time: spec.time_limit_ms == 0,
             signal: spec.tasks.signal,
             groups: spec.groups.iter().enumerate().map(group).collect(),
+            qos_priority: 0,
         }
     }
 }
@@ -71,6 +82,7 @@ impl JobSpec {
         };
         spec.queue.clone_from(&requested.queue);
         spec.tasks.signal = requested.signal;
+        spec.priority = self.own_priority();
         if requested.default_time {
             spec.time_limit_ms = 0;
         }
@@ -79,7 +91,11 @@ impl JobSpec {
             group.node_labels.clone_from(&requested.node_labels);
             group.needs.outside_queue = false;
             if let Some(layout) = group.layout.as_mut().filter(|_| requested.default_memory) {
-                Arc::make_mut(layout).mem_per_cpu_bytes = 0;
+                let layout = Arc::make_mut(layout);
+                (layout.mem_per_cpu_bytes, layout.mem_per_gpu_bytes) = (0, 0);
+            }
+            if let Some(layout) = group.layout.as_mut().filter(|_| requested.default_cpus) {
+                Arc::make_mut(layout).cpus_per_gpu = 0;
             }
         }
         for (component, requested) in spec.components_mut().iter_mut().zip(&requested.groups) {

@@ -109,6 +109,9 @@ pub struct Revision {
     /// With `queue`: [`Booking::other_queues`](crate::Booking::other_queues).
     #[serde(default)]
     pub other_queues: Vec<String>,
+    /// The owner's Unix groups as a master has just looked them up. No caller sets it.
+    #[serde(default)]
+    pub unix_groups: Option<Vec<String>>,
 }
 
 /// Jobs that come first.
@@ -138,6 +141,9 @@ impl Revision {
             (spec.starts.one_of, spec.starts.delay_ms) = (after.one_of, after.delay_ms);
         }
         spec.starts.begin_ms = self.begin_ms.unwrap_or(spec.starts.begin_ms);
+        if let Some(groups) = &self.unix_groups {
+            (Arc::make_mut(spec.clearance.get_or_insert_default()).groups).clone_from(groups);
+        }
         if let Some(account) = &self.account {
             (Arc::make_mut(spec.booking.get_or_insert_default()).account).clone_from(account);
         }

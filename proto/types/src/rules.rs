@@ -19,7 +19,7 @@ pub const RELEASE_0_3: u32 = 15;
 pub const GUARANTEES_SINCE: u32 = 16;
 /// The cluster version from which on masters keep a job's request as it was submitted, and resolve its queues when they plan. It also
 /// brought atomic updates, roles with their own launcher and world, warnings about hardware, the reboot and removal of nodes, and for
-/// services restricted API keys, their usage, and models by replica.
+/// services restricted API keys, their usage, and models by replica; and teams, QOS and holds by admins.
 pub const REQUESTS_SINCE: u32 = 17;
 
 impl JobSpec {
@@ -73,7 +73,11 @@ impl JobSpec {
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
         let is_limited = (self.service.as_ref()).is_some_and(|spec| spec.max_concurrency.is_some());
-        if self.has_roles() || self.restart.change_gpu_type || is_limited {
+        if self.has_roles()
+            || self.restart.change_gpu_type
+            || is_limited
+            || self.clearance.is_some()
+        {
             return REQUESTS_SINCE;
         }
         if (self.groups.iter()).any(|group| !group.resources.counted.is_empty()) {
@@ -209,13 +213,38 @@ pub enum JobChange {
     Revise(Box<Revision>),
     /// Several settings at once. `Limit`, `TimeLimit`, `Amend` and `Revise` are updates with one part.
     Update(Box<crate::JobUpdate>),
+    /// Masters vouch that an admin asks for this.
+    ByAdmin(AdminChange),
+}
+
+/// Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdminChange {
+    /// A hold that only admins release, unless it is the admin's own job.
+    Hold,
+    /// The same after a requeue.
+    RequeueAndHold,
+    /// A hold that the owner can release, in the place of an admin's.
+    HoldForOwner,
+    /// Ends any hold.
+    Release,
 }
 
 impl JobChange {
+    /// The same change without an admin's rights.
+    pub fn unprivileged(&self) -> &Self {
+        match self {
+            Self::ByAdmin(AdminChange::Hold | AdminChange::HoldForOwner) => &Self::Hold,
+            Self::ByAdmin(AdminChange::RequeueAndHold) => &Self::Requeue { hold: true },
+            Self::ByAdmin(AdminChange::Release) => &Self::Release,
+            other => other,
+        }
+    }
+
     /// The first cluster version whose masters know it.
     pub fn since(&self) -> u32 {
         match self {
-            JobChange::Update(_) => REQUESTS_SINCE,
+            JobChange::Update(_) | JobChange::ByAdmin(_) => REQUESTS_SINCE,
             JobChange::Revise(revision) if !revision.other_queues.is_empty() => REQUESTS_SINCE,
             JobChange::EndStep(_, exit) | JobChange::Finish(_, exit) if exit.timed_out => {
                 GUARANTEES_SINCE

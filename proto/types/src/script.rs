@@ -18,9 +18,9 @@ pub const MAX_NOTE_BYTES: usize = 1_024;
 /// The number of the step that is the script.
 pub const SCRIPT_STEP: u32 = u32::MAX;
 /// Slurm's commands, as which `berth` answers when it is called by their names.
-pub const SLURM_COMMANDS: [&str; 12] = [
+pub const SLURM_COMMANDS: [&str; 13] = [
     "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "sprio", "squeue",
-    "srun", "sshare", "sstat",
+    "srun", "sshare", "sreport", "sstat",
 ];
 
 /// By this name `berth` starts the tasks of a step on one node.
@@ -242,7 +242,9 @@ impl Amendment {
             let booking = Arc::make_mut(spec.booking.get_or_insert_default());
             booking.comment.clone_from(comment);
         }
-        spec.priority = self.priority.unwrap_or(spec.priority);
+        if let Some(priority) = self.priority {
+            spec.priority = priority.saturating_add(spec.qos_priority());
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_ITEMS, name_faults};
-use crate::{Fault, JobSpec};
+use crate::{Fault, JobSpec, NodeState, NodeView};
 
 /// No job starts on its nodes that could still run when it begins, unless the job names it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,13 @@ pub struct Window {
     pub accounts: Vec<String>,
     /// It is for maintenance.
     pub maintenance: bool,
+    /// Once it is over, it comes again so long after its start; never if 0.
+    #[serde(default)]
+    pub repeat_ms: u64,
 }
+
+/// The shortest time between the starts of a repeating reservation.
+const LEAST_REPEAT_MS: u64 = 3_600_000;
 
 impl Window {
     /// What is wrong with it.
@@ -35,6 +41,9 @@ impl Window {
                 "is not after the start",
                 "give a later one",
             ));
+        }
+        if (1..LEAST_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms))).contains(&self.repeat_ms) {
+            faults.push(Fault::new("repeat", "too short", "at least its duration, and an hour"));
         }
         for (field, names) in [
             ("nodes", &self.nodes),
@@ -53,10 +62,38 @@ impl Window {
         faults
     }
 
-    /// True if this job may run in it.
-    pub fn admits(&self, spec: &JobSpec) -> bool {
-        let account = spec.booked(|own| &own.account);
-        self.users.contains(&spec.user) || self.accounts.iter().any(|own| own == account)
+    /// The next time of a repeating reservation that is over.
+    pub fn renewed(&self, now_ms: u64) -> Option<Self> {
+        let times = now_ms.checked_sub(self.until_ms)?.checked_div(self.repeat_ms)?;
+        let later = |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(times.saturating_add(1)));
+        Some(Self { from_ms: later(self.from_ms), until_ms: later(self.until_ms), ..self.clone() })
+    }
+
+    /// Keeps so many of its nodes: the least busy of those in service that no other reservation may need at the same time.
+    ///
+    /// # Errors
+    /// If there are too few.
+    pub fn keep_nodes(&mut self, count: usize, nodes: &[NodeView], others: &[Self]) -> Result<(), Fault> {
+        let lasts_into = |one: &Self, other: &Self| one.repeat_ms > 0 || other.from_ms < one.until_ms;
+        let rivals = others.iter().filter(|other| other.name != self.name && lasts_into(self, other) && lasts_into(other, self) && !other.maintenance);
+        let mut free = Vec::from_iter(nodes.iter().filter(|node| {
+            let name = &node.spec.name;
+            node.state == NodeState::Ready && self.covers(name) && !rivals.clone().any(|other| other.covers(name))
+        }));
+        if !(1..=free.len()).contains(&count) {
+            let hint = format!("at least 1; {} are in service and not reserved", free.len());
+            return Err(Fault::new("node count", format!("{count} cannot be reserved"), hint));
+        }
+        free.sort_by_key(|node| (node.tasks, &node.spec.name));
+        self.nodes = free[..count].iter().map(|node| node.spec.name.clone()).collect();
+        Ok(())
+    }
+
+    /// True if this job may run in it. `teams` are its team and those above that.
+    pub fn admits(&self, spec: &JobSpec, teams: &[&str]) -> bool {
+        let account = spec.booked(|booking| &booking.account);
+        let is_its = |name: &String| name == account || teams.contains(&name.as_str());
+        self.users.contains(&spec.user) || self.accounts.iter().any(is_its)
     }
 
     /// True while it lasts.

@@ -220,6 +220,7 @@ impl<'a> Round<'a> {
         let mut lost: BTreeMap<_, u64> = BTreeMap::new();
         // The largest first: if a queue borrows nothing any more without them, its quota covers the small ones.
         let mut evicted = evicted.to_vec();
+        evicted.retain(|job| self.view.state.is_preemptible(&job.spec) != Some(true));
         evicted.sort_by_key(|job| Reverse(held_milligpu(job)));
         for job in evicted {
             let mut restarts = requests.iter().filter(|(other, _)| other.id == job.id);
@@ -262,7 +263,7 @@ impl<'a> Round<'a> {
             self.give(job, tasks);
         }
         let mut keeps = BTreeMap::new();
-        let found = self.place_all(requests).and_then(|mut found| {
+        let found = self.place_all(evicted, requests).and_then(|mut found| {
             for ((job, request), (placed, _)) in requests.iter().zip(&mut found) {
                 let kept = self.kept_tasks(job, request, placed, lossless.contains(&job.id))?;
                 keeps.insert(job.id, kept);
@@ -360,13 +361,23 @@ impl<'a> Round<'a> {
         Some(in_place::with_own_gpus(job, slots, is_taken))
     }
 
+    /// Leaves running jobs out of the limits of their teams for a while, or counts them again.
+    pub(crate) fn count_for_teams(&mut self, jobs: &[&Job], counts: bool) {
+        if let Some(teams) = &mut self.queues.teams {
+            jobs.iter()
+                .for_each(|job| teams.room.change_charge(job, counts));
+        }
+    }
+
     /// Places for all requests beside each other. Leaves the capacity as it was.
     fn place_all(
         &mut self,
+        evicted: &[&Job],
         requests: &[(&'a Job, StartRequest<'_>)],
     ) -> Result<Vec<(Placed, Leeway)>, Refused> {
         let mut found: Vec<(Placed, Leeway)> = Vec::with_capacity(requests.len());
         let mut refused = false;
+        self.count_for_teams(evicted, false);
         self.holds
             .served
             .extend(requests.iter().map(|(job, _)| job.id));
@@ -400,11 +411,12 @@ impl<'a> Round<'a> {
                 break;
             }
             match self.find(job, shape, request, leeway) {
-                Ok(Some(placed)) => {
+                Ok(Some(placed)) if self.team_allows(job, &placed.tasks) => {
+                    self.try_for_team(job, &placed.tasks, true);
                     self.take(job, &placed.tasks, Leeway::ALL);
                     found.push((placed, leeway));
                 }
-                Ok(None) | Err(Refused) => {
+                Ok(_) | Err(Refused) => {
                     refused = true;
                     break;
                 }
@@ -412,7 +424,9 @@ impl<'a> Round<'a> {
         }
         for ((job, _), (placed, _)) in requests.iter().zip(&found) {
             self.give(job, &placed.tasks);
+            self.try_for_team(job, &placed.tasks, false);
         }
+        self.count_for_teams(evicted, true);
         self.holds.served.clear();
         if refused { Err(Refused) } else { Ok(found) }
     }

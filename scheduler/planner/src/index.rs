@@ -10,8 +10,9 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_state::teams::Tree;
 use berth_state::{Asked, Job, PendingKey, State, Table};
-use berth_types::{JobId, QueueTerms};
+use berth_types::{JobId, JobSpec, QueueTerms, TeamId};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
@@ -140,11 +141,13 @@ pub struct JobIndex {
     pub(crate) now_ms: u64,
     /// Entries depend on these, too.
     queues: Vec<(Arc<str>, Option<Arc<QueueTerms>>)>,
+    tree: Option<Arc<Tree>>,
     /// False until an index is read.
     is_used: OnceCell<()>,
     expected_ends: OnceCell<Index<(When, JobId)>>,
     enforced_ends: OnceCell<Index<(When, JobId)>>,
-    priorities: OnceCell<Index<(i32, JobId)>>,
+    priorities: OnceCell<Index<(TeamId, i32, JobId)>>,
+    preemptible: OnceCell<Index<JobId>>,
     loans: OnceCell<Index<JobId>>,
     short: OnceCell<Index<JobId>>,
     holdings: OnceCell<Index<Share, Holdings>>,
@@ -164,6 +167,7 @@ impl JobIndex {
             jobs: state.jobs.clone(),
             now_ms,
             queues: queues.collect(),
+            tree: Some(Arc::clone(&state.teams.tree)),
             ..Self::default()
         }
     }
@@ -176,6 +180,10 @@ impl JobIndex {
             .map(|(name, queue)| (name, &queue.terms));
         if self.is_used.get().is_none()
             || now_ms < self.now_ms
+            || self
+                .tree
+                .as_ref()
+                .is_none_or(|tree| !Arc::ptr_eq(tree, &state.teams.tree))
             || queues.ne(self.queues.iter().map(|(name, terms)| (name, terms)))
         {
             *self = Self::at(state, now_ms);
@@ -196,6 +204,7 @@ impl JobIndex {
         step.update(&mut self.expected_ends);
         step.update(&mut self.enforced_ends);
         step.update(&mut self.priorities);
+        step.update(&mut self.preemptible);
         step.update(&mut self.loans);
         step.update(&mut self.short);
         step.update(&mut self.holdings);
@@ -228,15 +237,27 @@ impl JobIndex {
         }
     }
 
-    /// Running jobs of a lower priority than this.
-    pub(crate) fn below(&self, state: &State, priority: i32) -> impl Iterator<Item = JobId> {
+    /// Running jobs of this one's team with a lower priority.
+    pub(crate) fn below(&self, state: &State, spec: &JobSpec) -> impl Iterator<Item = JobId> {
         let all = self.running(&self.priorities, state, |_, job, _| {
             (
-                job.attempt.as_ref().map(|_| (job.spec.priority, job.id)),
+                job.attempt
+                    .as_ref()
+                    .map(|_| (job.spec.team(), job.spec.priority, job.id)),
                 NEVER,
             )
         });
-        all.range(..(priority, JobId(0))).map(|(_, id)| *id)
+        let [from, to] =
+            [i32::MIN, spec.priority].map(|priority| (spec.team(), priority, JobId(0)));
+        all.range(from..to).map(|(.., id)| *id)
+    }
+
+    /// Running jobs of a preemptible QOS or queue.
+    pub(crate) fn preemptible(&self, state: &State) -> &BTreeSet<JobId> {
+        self.running(&self.preemptible, state, |state, job, _| {
+            let is_it = job.attempt.is_some() && state.is_preemptible(&job.spec) == Some(true);
+            (is_it.then_some(job.id), NEVER)
+        })
     }
 
     /// Running jobs with borrowed GPUs.

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Start reading at `round.rs` (the walk), then `capacity.rs` (what is free), `place.rs` (where a job goes) and
-//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is. `guarantees.rs`
+//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is, with `teams.rs`. `guarantees.rs`
 //! lists what no policy can break. [`why()`] explains one job to people.
 
 pub mod goodput;
@@ -33,6 +33,7 @@ mod review;
 mod round;
 mod share;
 mod start;
+mod teams;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,20 +5,22 @@
 //!   goes first that has had least for its weight: what it holds now, and what it has held on average.
 //! - **Users.** A queue may limit each of its [`users`]. Its [`lane`] lets the one go first who has had least.
 //!
-//! Without rules for any queue there is one lane for all.
+//! Each team has its own lane in a queue. Without teams, and without rules for any queue, there is one lane for all.
 
 mod choice;
 pub(crate) mod lane;
 pub(crate) mod order;
+pub(crate) mod tournament;
 pub(crate) mod turns;
 pub(crate) mod usage;
 mod users;
 
 use berth_types::units::counted;
-use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement};
+use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlacement, TeamId};
 
 use crate::JobIndex;
 use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::teams::Teams;
 use berth_state::{COUNTED_MS, Job, State, held_milligpu, milligpu_of};
 
 /// A queue in a round.
@@ -43,9 +45,12 @@ struct Standing<'a> {
     users: Option<users::Users<'a>>,
 }
 
-/// All queues that have rules, by name.
+/// All queues that have rules, by name, and the teams.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Queues<'a>(Vec<Standing<'a>>);
+pub(crate) struct Queues<'a> {
+    all: Vec<Standing<'a>>,
+    pub(crate) teams: Option<Teams<'a>>,
+}
 
 /// Index of a queue in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,34 +83,38 @@ impl<'a> Queues<'a> {
             evicted: 0,
             users: users::Users::of(state, index, name),
         });
-        let mut queues = Self(standing.collect());
+        let mut queues = Self {
+            all: standing.collect(),
+            teams: Teams::of(state, index.now_ms),
+        };
         queues.count_reservations(state);
         queues
     }
 
     /// True if no queue has rules.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
+    /// A job's queue and team.
+    pub(crate) fn lane_of(&self, spec: &JobSpec) -> (QueueIndex, TeamId) {
+        (self.index_of(spec).unwrap_or_default(), spec.team())
     }
 
     /// The queue whose rules hold for a job; `None` if no queue has any.
     pub(crate) fn index_of(&self, spec: &JobSpec) -> Option<QueueIndex> {
-        let find = |name: &str| self.0.binary_search_by(|queue| queue.name.cmp(name)).ok();
+        let find = |name: &str| self.all.binary_search_by(|queue| queue.name.cmp(name)).ok();
         let found = find(&spec.queue).or_else(|| find(DEFAULT_QUEUE));
         found.map(QueueIndex)
     }
 
     fn standing(&self, spec: &JobSpec) -> Option<&Standing<'a>> {
-        self.index_of(spec).map(|index| &self.0[index.0])
+        self.index_of(spec).map(|index| &self.all[index.0])
     }
 
     fn standing_mut(&mut self, spec: &JobSpec) -> Option<&mut Standing<'a>> {
         let index = self.index_of(spec)?;
-        Some(&mut self.0[index.0])
+        Some(&mut self.all[index.0])
     }
 
     /// What a job may still take, by the limits of its queue and of its user there.
@@ -165,7 +174,7 @@ impl<'a> Queues<'a> {
 
     /// True if some queue holds more than its quota.
     pub(crate) fn has_borrowers(&self) -> bool {
-        self.0
+        self.all
             .iter()
             .any(|queue| queue.held > queue.rules.quota_milligpu)
     }
@@ -189,7 +198,7 @@ impl<'a> Queues<'a> {
 
     /// The turn of a queue whose next job needs so much.
     pub(crate) fn turn(&self, queue: QueueIndex, milligpu: u64) -> Turn {
-        let standing = &self.0[queue.0];
+        let standing = &self.all[queue.0];
         let had =
             u128::from(standing.had) + u128::from(standing.lasting()) * u128::from(COUNTED_MS);
         Turn {
@@ -197,22 +206,6 @@ impl<'a> Queues<'a> {
             served: (had << 32) / u128::from(standing.rules.weight.max(1)),
             queue,
         }
-    }
-
-    /// Which other queue goes before that of this job, and why, if one does.
-    pub(crate) fn who_goes_first(&self, state: &State, spec: &JobSpec) -> Option<String> {
-        let own = self.turn(self.index_of(spec)?, spec.min_milligpu());
-        let heads = state.lines.keys().filter_map(|asked| {
-            let queue = self.index_of(asked.spec())?;
-            Some(self.turn(queue, asked.spec().min_milligpu()))
-        });
-        let first = heads.min().filter(|first| *first < own)?;
-        let why = match own.borrows && !first.borrows {
-            true => "whose quota covers what it asks for",
-            false => "which has used less of its fair share",
-        };
-        let name = self.0[first.queue.0].name;
-        (first.queue != own.queue).then(|| format!("behind queue {name}, {why}"))
     }
 
     /// What a job's queue has, such as `queue night: 20 GPUs in use, 16 guaranteed by its quota, a limit of 64`.

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::{Bundle, Start};
-use berth_state::{Job, milligpu_of};
-use berth_types::{JobId, JobSpec, TaskPlacement};
+use berth_state::teams::{Allocated, LaneKey};
+use berth_state::{Asked, Job, PendingKey, milligpu_of};
+use berth_types::{JobId, JobSpec, TaskPlacement, TeamId};
+use imbl::OrdSet;
 
 use crate::backfill::promise::{self, Promise};
 use crate::capacity::cache::CapacityCache;
@@ -19,6 +21,7 @@ use crate::queues::lane::is_start;
 use crate::queues::usage::weight;
 use crate::queues::{QueueIndex, Queues, own_milligpu};
 use crate::review::Omitted;
+use crate::teams::limits::TeamMemo;
 use crate::{
     Choice, Declined, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions, kept_size,
 };
@@ -30,8 +33,8 @@ pub(crate) struct Memo {
     pub(crate) failed: Vec<Leeway>,
     /// Leeways and holds with which it did not fit, although it would have without the holds.
     pub(crate) held_back: Vec<(Leeway, Vec<usize>)>,
-    /// Queues in which nobody could make room for it behind holds, or within the limit.
-    pub(crate) without_victims: Vec<Option<QueueIndex>>,
+    /// Lanes in which nobody could make room for it behind holds, or within the limit.
+    pub(crate) without_victims: BTreeSet<(QueueIndex, TeamId)>,
     /// Whether it fits the nodes in service at all, once asked.
     pub(crate) fits_when_empty: Option<bool>,
     /// Whether it would fit the empty cluster only without the node reservations, once asked.
@@ -46,6 +49,8 @@ pub(crate) struct Memo {
     pub(crate) deferred: bool,
 }
 
+type Lines<'a> = Vec<(&'a Asked, &'a OrdSet<PendingKey>)>;
+
 /// A round under way.
 pub(crate) struct Round<'a> {
     pub(crate) view: &'a View,
@@ -58,6 +63,9 @@ pub(crate) struct Round<'a> {
     pub(crate) cache: &'a mut CapacityCache,
     pub(crate) shapes: Shapes<'a>,
     pub(crate) memos: Vec<Memo>,
+    pub(crate) team_memo: TeamMemo<'a>,
+    /// All lines and the overdue ones, by lane; sorted when first needed.
+    lines: [Option<BTreeMap<LaneKey<'a>, Lines<'a>>>; 2],
     pub(crate) most_memory: MostMemory,
     last_shape: Option<(JobId, ShapeId)>,
     pub(crate) promises: Vec<Promise>,
@@ -113,6 +121,8 @@ impl<'a> Round<'a> {
             limits,
             shapes: Shapes::new(),
             memos: Vec::new(),
+            team_memo: TeamMemo::default(),
+            lines: Default::default(),
             most_memory: MostMemory::default(),
             last_shape: None,
             promises: Vec::new(),
@@ -307,7 +317,31 @@ impl<'a> Round<'a> {
         Some(record)
     }
 
+    /// The lines of one lane: all that may start, or only their overdue jobs.
+    pub(crate) fn lines_of(&mut self, lane: LaneKey<'a>, only_overdue: bool) -> Lines<'a> {
+        let (state, index) = (&self.view.state, self.index);
+        let lanes = self.lines[usize::from(only_overdue)].get_or_insert_with(|| {
+            let mut lanes: BTreeMap<_, Lines<'a>> = BTreeMap::new();
+            let add = |line: (&'a Asked, _)| lanes.entry(line.0.lane()).or_default().push(line);
+            match only_overdue {
+                true => index.overdue(state).for_each(add),
+                false => index.lines(state).for_each(add),
+            }
+            lanes
+        });
+        lanes.get(&lane).cloned().unwrap_or_default()
+    }
+
+    /// What a job asks for, on the GPU models that its limits leave it now.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
+        let shape = self.requested_shape(job);
+        match self.view.state.teams.tree.models.is_empty() {
+            true => shape,
+            false => self.within_model_limits(job, shape).unwrap_or(shape),
+        }
+    }
+
+    fn requested_shape(&mut self, job: &'a Job) -> ShapeId {
         // A job is asked for several times in a row.
         if let Some((_, shape)) = self.last_shape.filter(|(id, _)| *id == job.id) {
             return shape;
@@ -320,6 +354,11 @@ impl<'a> Round<'a> {
         // Rather than wait for ever, it takes another size of its range.
         let is_possible = |kept: &ShapeId| {
             self.shapes.get(*kept).least_milligpu() <= self.queues.ceiling(spec)
+                && self
+                    .view
+                    .state
+                    .lone_excess(spec, &self.least_of(job, *kept))
+                    .is_none()
                 && self.fits_when_empty(*kept)
         };
         let shape = kept.filter(is_possible).unwrap_or(shape);
@@ -341,6 +380,14 @@ impl<'a> Round<'a> {
     pub(crate) fn give(&mut self, job: &Job, tasks: &[TaskPlacement]) {
         self.capacity.give(&job.spec.groups, tasks);
         self.queues.give(&job.spec, tasks);
+    }
+
+    /// Counts placements against the limits of teams while a bundle is tried, or stops doing so.
+    pub(crate) fn try_for_team(&mut self, job: &Job, tasks: &[TaskPlacement], is_taken: bool) {
+        if let Some(teams) = &mut self.queues.teams {
+            let amount = Allocated::placed(teams.state, &job.spec, tasks);
+            teams.room.change(&job.spec, amount, is_taken);
+        }
     }
 
     /// The start of a job in these places, with a port of rank 0's node.
@@ -426,6 +473,9 @@ impl<'a> Round<'a> {
                 self.queues.count_start(state, job);
                 usage.add(&job.spec, weight(milligpu_of(&start.placements)));
             }
+        }
+        if let Some(teams) = &mut self.queues.teams {
+            teams.count(&bundle);
         }
         self.spent_before
             .get_or_insert((self.plan.stats.looked_at, self.checks));

@@ -38,7 +38,11 @@ impl Round<'_> {
         self.hold_ahead_of(guest);
         let mut promised = self.promises.iter().flat_map(|promise| &promise.told.nodes);
         let is_promised = promised.any(|node| tasks.iter().any(|task| task.node == *node));
-        if is_promised || self.stopped || guest.spec.min_milligpu() > self.headroom(guest) {
+        if is_promised
+            || self.stopped
+            || !self.team_allows(guest, &tasks)
+            || guest.spec.min_milligpu() > self.headroom(guest)
+        {
             return;
         }
         self.search_behind_holds(guest);

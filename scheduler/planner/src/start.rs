@@ -38,6 +38,9 @@ impl<'a> Round<'a> {
             );
         }
         let shape = self.shape_of(job);
+        if self.queues.teams.is_some() && self.meets_team_limit(job, shape) {
+            return;
+        }
         let (wanted, headroom) = (
             self.shapes.get(shape).least_milligpu(),
             self.queues.headroom(&job.spec),
@@ -53,7 +56,7 @@ impl<'a> Round<'a> {
             return self.on_held_back(job, shape);
         }
         self.rule_out_by_memory(shape);
-        let request = &request.within(&job.spec, headroom);
+        let request = &self.within_team_limits(job, shape, request.within(&job.spec, headroom));
         let (mut leeway, mut found) = self.look(job, shape, request);
         if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
             self.promise_deferred();
@@ -300,13 +303,13 @@ impl<'a> Round<'a> {
     fn find_anywhere(
         &mut self,
         job: &Job,
-        shape: ShapeId,
+        id: ShapeId,
         request: &StartRequest<'_>,
         leeway: Leeway,
     ) -> Result<Option<Placed>, Refused> {
         let headroom = self.headroom(job);
         let (capacity, checks) = (&self.capacity, &mut self.checks);
-        let shape = self.shapes.get(shape);
+        let shape = self.shapes.get(id);
         if let Some(slots) = request.slots {
             *checks += slots.len() as u64;
             if let Some(placed) = slots::check(capacity, shape, slots, leeway) {
@@ -325,7 +328,9 @@ impl<'a> Round<'a> {
                 && job.is_pending()
                 && self.view.state.pending.len() > 1;
             let most = most_workers(spec, if yields { 0 } else { headroom });
-            return Ok(largest_of(capacity, shape, most, leeway, checks));
+            let most = self.most_within_team_limits(job, id, most);
+            let (shape, checks) = (self.shapes.get(id), &mut self.checks);
+            return Ok(largest_of(&self.capacity, shape, most, leeway, checks));
         };
         let groups = shape.groups.iter();
         let bounds = groups.map(|group| group.min_workers..=group.max_workers);
@@ -350,6 +355,9 @@ impl<'a> Round<'a> {
 
     /// Adds a bundle with one start. False if no port is left after all.
     fn emit(&mut self, job: &Job, placed: &Placed, leeway: Leeway, why: &str) -> bool {
+        if !self.team_allows(job, &placed.tasks) {
+            return false;
+        }
         let Some(start) = self.start(job, placed, why) else {
             return false;
         };

@@ -49,8 +49,11 @@ fn fits_beside(emptied: &mut Capacity, state: &State, shape: &Shape<'_>, bits: u
     fits
 }
 
-/// Why a job waits for the reservation that it names.
+/// Why a job waits for the reservation that it names, or for an admin.
 pub(crate) fn awaited(state: &State, spec: &JobSpec, now_ms: u64) -> Option<WaitReason> {
+    if let Some((code, text, _)) = state.suspension(spec) {
+        return Some(WaitReason::new(WaitCode::Team(code), text));
+    }
     let name = Some(spec.booked(|own| &own.reservation)).filter(|name| !name.is_empty())?;
     let text = match state.windows.get(name) {
         Some(own) if own.is_open(now_ms) => return None,

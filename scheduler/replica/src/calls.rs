@@ -268,7 +268,13 @@ fn since(request: &Request) -> u32 {
         Request::ChangeJob { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::SetQueue { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::ChangePolicy { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::RecordReplay(_) | Request::ChangeNode { .. } => berth_types::rules::REQUESTS_SINCE,
+Request::SetWindow(window) if window.repeat_ms > 0 => berth_types::rules::REQUESTS_SINCE,
+        Request::RecordReplay(_)
+        | Request::ChangeNode { .. }
+        | Request::GetConfig
+        | Request::ApplyConfig { .. }
+        | Request::ListTeams
+        | Request::GetTeamUsage { .. } => berth_types::rules::REQUESTS_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)

@@ -6,7 +6,7 @@ mod kinds;
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
 use berth_state::command::{Command, JobOrder, PolicyOrder, ServiceOrder};
-use berth_types::{ApiError, JobChange, JobId, NodeId};
+use berth_types::{AdminChange, ApiError, JobChange, JobId, NodeId, Role};
 
 use self::changes::{change_text, changed_text};
 use crate::agents::by_operator;
@@ -77,7 +77,24 @@ pub(super) fn response_to(
                 None => done,
             })
         }
-        CommandResult::Done | CommandResult::Bundles(_) => Response::Done(done_text(request)),
+        CommandResult::Done | CommandResult::Bundles(_) => {
+            Response::Done(done_text(request) + keys_text(state, request))
+        }
+    }
+}
+
+/// What a revocation does to a person's API keys.
+fn keys_text(state: &berth_state::State, request: &Request) -> &'static str {
+    match request {
+        Request::RevokeCertificates { identity }
+            if matches!(identity.role, Role::Admin | Role::Submitter) =>
+        {
+            match state.keeps_requests() {
+                true => "; the API keys to their services are deleted",
+                false => "; the API keys to their services stay valid",
+            }
+        }
+        _ => "",
     }
 }
 
@@ -88,6 +105,7 @@ fn needs_live_job(request: &Request) -> bool {
         request,
         Request::ChangeJob {
             change: Requeue { .. }
+                | JobChange::ByAdmin(AdminChange::RequeueAndHold)
                 | TimeLimit { .. }
                 | BeginStep(_)
                 | Signal(..)
@@ -142,6 +160,7 @@ fn done_text(request: &Request) -> String {
         Request::RemoveMaster { id } => format!("master {id} is removed"),
         Request::OrderMessages(order) => crate::messages::done_text(order),
         Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
+        Request::ApplyConfig { .. } => "the configuration is in effect".to_owned(),
         Request::SetWindow(window) => format!("reservation {} is set", window.name),
         Request::DeleteWindow(name) => format!("reservation {name} is deleted"),
         Request::DeleteQueue { name } => {
@@ -166,6 +185,10 @@ fn about_certificates(request: &Request) -> Option<Command> {
             lifetime_ms: *lifetime_ms,
             grant: *grant,
         }),
+        Request::ApplyConfig { config, revision } => Some(Command::ApplyConfig(
+            std::sync::Arc::clone(config),
+            *revision,
+        )),
         Request::SetWindow(window) => Some(Command::SetWindow(std::sync::Arc::clone(window))),
         Request::DeleteWindow(name) => Some(Command::DeleteWindow(name.clone())),
         Request::RevokeCertificates { identity } => Some(Command::RevokeCertificates {

@@ -175,6 +175,7 @@ impl Leader<'_> {
         }
         self.ask_for_copies();
         self.expire_attempts();
+if (self.state.windows.values()).any(|window| window.renewed(self.now_ms).is_some()) { self.proposals.push(Command::RenewWindows, None); }
         if knows_all_tasks {
             self.tend_pools(out);
         }

@@ -223,6 +223,7 @@ pub(super) const MAX_COMMAND_BYTES: usize = codec::MAX_PLAIN_ENTRY_BYTES - 4_096
 pub(super) fn most_bytes_of_call(command: &Command) -> usize {
     match command {
         Command::SubmitWorkflow(_) => MAX_WORKFLOW_BYTES,
+        Command::ApplyConfig(..) => berth_types::site::MAX_CONFIG_BYTES,
         _ => codec::MAX_PLAIN_ENTRY_BYTES / 2,
     }
 }

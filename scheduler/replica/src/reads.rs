@@ -121,6 +121,7 @@ impl Read {
             Request::ListMessages { .. } => Cost::of(state.outbox.waiting.len()),
             Request::ListHoldings(_)
             | Request::Report { .. }
+            | Request::GetTeamUsage { .. }
             | Request::ListScripts { .. }
             | Request::ListUploads => Cost::Large,
             _ => Cost::Small,

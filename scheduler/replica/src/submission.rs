@@ -129,7 +129,8 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
     let mut spec = Arc::clone(spec);
     // A caller may send back a spec that it was shown, with changes.
     if spec.requested.is_some() {
-        Arc::make_mut(&mut spec).requested = None;
+        let spec = Arc::make_mut(&mut spec);
+        (spec.priority, spec.requested) = (spec.priority.min(spec.own_priority()), None);
     }
     resolve::check_queues(state, &spec).map_err(|faults| ("QUEUE_REFUSES", faults))?;
     let mut spec = in_first_queue(state, &spec)?;

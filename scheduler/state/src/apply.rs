@@ -142,6 +142,7 @@ pub fn apply(state: &mut State, _index: u64, entry: &LogEntry) -> Applied {
                 transition.look_at_services();
             }
             transition.follow();
+            transition.state.update_charges();
             result
         })
         .collect();
@@ -209,6 +210,8 @@ impl Transition<'_> {
             Command::DeleteWindow(name) => self.delete_window(name).into(),
             Command::RecordPods(report) => self.record_pods(report).into(),
             Command::OrderNode(node, order) => self.order_node(*node, *order).into(),
+            Command::ApplyConfig(config, revision) => self.apply_config(config, *revision).into(),
+            Command::RenewWindows => self.renew_windows(),
             Command::MoveJobs(moves) => self.move_jobs(moves),
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),

@@ -32,6 +32,7 @@ mod services;
 mod setups;
 mod speculation;
 mod steps;
+mod teams;
 
 use thiserror::Error;
 
@@ -87,6 +88,7 @@ impl State {
         finished::check(self, &mut report);
         certificates::check(self, &mut report);
         queues::check(self, &mut report);
+        teams::check(self, &rebuilt, &mut report);
         copies::check(self, &mut report);
         rollout::check(self, &mut report);
         speculation::check(self, &mut report);

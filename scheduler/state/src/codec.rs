@@ -33,14 +33,14 @@ pub const STATE_VERSION: u8 = 5;
 pub const FINISHED_VERSION: u8 = 3;
 /// Largest entry that is read. One that is longer stops every master for good, so whoever proposes stays below it.
 pub const MAX_ENTRY_BYTES: usize = 16 << 20;
-/// The same for masters that know no workflows. Only a workflow makes an entry larger.
+/// The same for masters that know no workflows. Only a workflow or a configuration makes an entry larger.
 pub const MAX_PLAIN_ENTRY_BYTES: usize = 1 << 20;
 /// Most commands in one entry.
 pub const MAX_COMMANDS: usize = 65_536;
 /// Holds most commands, so that their buffer need not grow.
 const USUAL_BYTES: usize = 512;
 /// Commands known to this binary.
-const COMMANDS: u32 = 52;
+const COMMANDS: u32 = 54;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]

@@ -327,6 +327,10 @@ pub enum Command {
     MoveJobs(Vec<(JobId, String)>),
     /// A step in a node's life.
     OrderNode(NodeId, NodeOrder),
+    /// Replace all queues, teams and QOS, if they still have this revision.
+    ApplyConfig(Arc<berth_types::SiteConfig>, Option<u64>),
+    /// Repeating reservations that are over move on to their next time.
+    RenewWindows,
 }
 
 /// About a node. Written to the log: the list is append-only.
@@ -521,7 +525,11 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
+Command::RenewWindows => REQUESTS_SINCE,
+Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
+            Command::MoveJobs(_) | Command::OrderNode(..) | Command::ApplyConfig(..) => {
+                REQUESTS_SINCE
+            }
             Command::RecordHealth { findings, .. } if findings.iter().any(is_of_17) => {
                 REQUESTS_SINCE
             }
@@ -571,12 +579,9 @@ impl Command {
             Command::RecordHealth { .. }
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. } => 2,
-            Command::DeleteQueue { .. } => 3,
-            Command::RecordPace { .. } => 3,
-            Command::ScaleJob { .. } => 3,
-            Command::RecordStraggling { .. } => 3,
-            Command::RecordCopy { .. } => 3,
-            Command::DemotePolicy { .. } => 3,
+Command::DeleteQueue { .. } | Command::ScaleJob { .. } => 3,
+Command::RecordPace { .. } | Command::RecordStraggling { .. } => 3,
+Command::RecordCopy { .. } | Command::DemotePolicy { .. } => 3,
             Command::Speculate { .. } => 3,
             Command::SetTime { .. } => 5,
         }

@@ -19,6 +19,7 @@ pub mod query;
 pub mod reboot;
 mod records;
 pub mod resolve;
+pub mod teams;
 
 pub use command::{
     Bundle, Command, CopyNote, Eviction, LogEntry, PaceNote, PolicyOrder, SpeculationChange,

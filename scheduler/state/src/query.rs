@@ -10,6 +10,7 @@ mod reason;
 mod services;
 pub(crate) mod short;
 mod supplies;
+mod teams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub use queues::{queue_views, windows};
 pub use reason::{of_order, of_wait};
 pub use services::routes;
 pub use supplies::{importers, imports, uploads};
+pub use teams::{config, team_usage, team_views};
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {

@@ -13,6 +13,7 @@ use berth_types::{DEFAULT_QUEUE, Fault, GroupSpec, JobSpec, LimitSignal, QueueTe
 
 use crate::command::REQUESTS_SINCE;
 use crate::query::can_ever_fit;
+use crate::teams::admission::{self, Enrolment};
 use crate::{Job, JobKind, State};
 pub use layout::with_layouts;
 
@@ -32,7 +33,7 @@ impl State {
             .filter_map(|queue| queue.terms.as_ref());
         terms.any(|terms| {
             terms.is_default || !terms.nodes.is_empty() || !terms.node_labels.is_empty()
-        })
+        }) || self.terms_in(DEFAULT_QUEUE).is_some_and(|(_, terms)| terms.state == berth_types::QueueState::Closed)
     }
 }
 
@@ -47,17 +48,30 @@ pub fn in_queue(
 ) -> Result<Arc<JobSpec>, Vec<Fault>> {
     let queue = named(state, spec, queue)?;
     let is_plain = spec.batch.is_none() && spec.booking.is_none() && spec.requested.is_none();
-    if is_plain && spec.queue == queue && state.terms_in(queue).is_none() {
+    if is_plain
+        && !state.teams.is_active()
+        && spec.queue == queue
+        && state.terms_in(queue).is_none()
+    {
         return Ok(Arc::clone(spec));
     }
     let (mut resolved, mut faults) = fill_in(state, spec, queue)?;
     faults.extend(reservation_fault(state, &resolved));
+    faults.extend(admission::time_fault(state, &resolved));
+    if (spec.clearance.as_ref()).is_some_and(|clearance| clearance.is_unprivileged) {
+        faults.extend(admission::priority_fault(state, &resolved));
+    }
     let queues = (0..resolved.groups.len()).map(|group| resolved.names_of(group).1);
     for (name, terms) in BTreeSet::from_iter(queues)
         .into_iter()
         .filter_map(|queue| state.terms_in(queue))
     {
-        faults.extend(terms.refusals(name, &resolved));
+let has_limits = !terms.limits_qos.is_empty() || !terms.job_limit.is_empty() || terms.preemptible == Some(true);
+if has_limits && name != state.queue_name(&resolved) {
+let what = format!("the job counts in `{}`, so the limits of `{name}` would not hold", resolved.queue);
+faults.push(Fault::new("queue", what, "put all components into one queue"));
+}
+        faults.extend(terms.refusals(name, &resolved, &state.teams.names_above(&resolved)));
     }
     // Older masters would drop it.
     resolved.requested.take_if(|_| !state.keeps_requests());
@@ -73,7 +87,8 @@ pub fn moved(state: &State, job: &Job, queue: &str) -> Option<Arc<JobSpec>> {
     let spec = in_queue(state, &Arc::new(with_request(state, &job.spec)), queue).ok()?;
     let spec = with_layouts(state, &spec).map_or(spec, Arc::new);
     let fits = || user_limit_fault(state, &spec).is_none() && can_ever_fit(state, &spec).is_ok();
-    (spec.queue != job.spec.queue && fits()).then_some(spec)
+    (spec.queue != job.spec.queue && fits() && state.move_fault(job, &spec).is_none())
+        .then_some(spec)
 }
 
 /// A running job's spec with only those nodes that its queue has today.
@@ -242,29 +257,25 @@ fn fill_in(
     spec: &JobSpec,
     queue: &str,
 ) -> Result<(JobSpec, Vec<Fault>), Vec<Fault>> {
-    let requested = spec
+    let mut requested = spec
         .requested
         .clone()
         .unwrap_or_else(|| Arc::new(Requested::of(spec)));
     let mut spec = spec.as_submitted();
     queue.clone_into(&mut spec.queue);
     name_components(state, &mut spec)?;
+    let (qos_priority, mut faults) = Enrolment::of(state, &spec).apply(state, &mut spec);
+    if requested.qos_priority != qos_priority {
+        Arc::make_mut(&mut requested).qos_priority = qos_priority;
+    }
     let window = state
         .windows
         .get(spec.booked(|booking| &booking.reservation));
     let queues =
         Vec::from_iter((0..spec.groups.len()).map(|group| state.terms_in(spec.names_of(group).1)));
     if requested.default_time {
-        let all = state
-            .terms_of(&spec)
-            .into_iter()
-            .chain(queues.iter().flatten().copied());
-        spec.time_limit_ms = all
-            .map(|(_, terms)| default_time_ms(terms))
-            .find(|ms| *ms > 0)
-            .unwrap_or(0);
+        spec.time_limit_ms = default_time_of(state, &spec);
     }
-    let mut faults = Vec::new();
     for (group, queue) in spec.groups.iter_mut().zip(queues) {
         let fault = window
             .and_then(|window| {
@@ -322,6 +333,24 @@ fn name_components(state: &State, spec: &mut JobSpec) -> Result<(), Vec<Fault>> 
     Ok(())
 }
 
+/// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows.
+fn default_time_of(state: &State, spec: &JobSpec) -> u64 {
+    let queues = (0..spec.groups.len()).filter_map(|group| state.terms_in(spec.names_of(group).1));
+    let of_queue = (state.terms_of(spec).into_iter().chain(queues))
+        .map(|(_, terms)| default_time_ms(terms))
+        .find(|ms| *ms > 0);
+    let longest = state.longest_time(spec).map(|(_, ms)| ms);
+    of_queue.into_iter().chain(longest).min().unwrap_or(0)
+}
+
+/// True if a job has what today's teams and QOS give it.
+pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
+    let has_default_time = (spec.requested.as_ref())
+        .map_or(spec.time_limit_ms == 0, |requested| requested.default_time);
+    Enrolment::of(state, spec).matches(spec)
+        && (!has_default_time || spec.time_limit_ms == default_time_of(state, spec))
+}
+
 fn default_time_ms(terms: &QueueTerms) -> u64 {
     Some(terms.default_time_ms)
         .filter(|ms| *ms > 0)
@@ -332,16 +361,22 @@ fn default_time_ms(terms: &QueueTerms) -> u64 {
 pub(crate) fn resolves_alike(one: &QueueTerms, other: &QueueTerms) -> bool {
     (&one.nodes, &one.node_labels, one.mem_per_cpu_bytes)
         == (&other.nodes, &other.node_labels, other.mem_per_cpu_bytes)
+        && (one.cpus_per_gpu, one.mem_per_gpu_bytes)
+            == (other.cpus_per_gpu, other.mem_per_gpu_bytes)
         && default_time_ms(one) == default_time_ms(other)
 }
 
 fn take_over(group: &mut GroupSpec, name: &str, terms: &QueueTerms) -> Option<Fault> {
-    if let Some(layout) = group
-        .layout
-        .as_mut()
-        .filter(|layout| !layout.names_memory())
-    {
-        Arc::make_mut(layout).mem_per_cpu_bytes = terms.mem_per_cpu_bytes;
+    if let Some(layout) = &mut group.layout {
+        let has_gpus = layout.share(1).gpus > 0;
+        if has_gpus && terms.cpus_per_gpu > 0 && !layout.names_cpus() {
+            Arc::make_mut(layout).cpus_per_gpu = terms.cpus_per_gpu;
+        }
+        match has_gpus && terms.mem_per_gpu_bytes > 0 {
+            _ if layout.names_memory() => {}
+            true => Arc::make_mut(layout).mem_per_gpu_bytes = terms.mem_per_gpu_bytes,
+            false => Arc::make_mut(layout).mem_per_cpu_bytes = terms.mem_per_cpu_bytes,
+        }
     }
     for (label, value) in &terms.node_labels {
         if group
@@ -385,7 +420,7 @@ fn reservation_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
         .filter(|window| window.until_ms > state.time_ms)
     {
         None => "does not exist",
-        Some(window) if window.admits(spec) => return None,
+        Some(window) if window.admits(spec, &state.teams.names_above(spec)) => return None,
         Some(_) => "is for other users and accounts",
     };
     Some(Fault::new(
@@ -395,8 +430,11 @@ fn reservation_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
     ))
 }
 
-/// For a job that is larger than all that its user may have.
+/// For a job that is larger than all that its user, team or QOS may have.
 pub fn user_limit_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
+    if let Some(fault) = admission::size_fault(state, spec) {
+        return Some(fault);
+    }
     let (name, terms) = state.terms_of(spec)?;
     (1..spec.min_milligpu())
         .contains(&terms.user_limit_milligpu)

@@ -1,11 +1,12 @@
 //! The keys of a cluster file.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use berth_config::{Document, Section, nearest};
 use berth_types::queue::MAX_WEIGHT;
-use berth_types::{MILLI, NodeSpec, QueueRules};
+use berth_types::{MILLI, NodeSpec, QueueRules, SiteConfig};
 use berth_world::twin::{Cluster, Faults, GpuModel, NodeFaults, PoolRules};
 
 use super::listing::Listing;
@@ -15,6 +16,8 @@ use crate::input::{InputError, Place, Source};
 
 /// Longest cluster file.
 const MAX_BYTES: u64 = 1 << 20;
+/// Longest site file.
+const MAX_SITE_BYTES: u64 = 16 << 20;
 /// Most GPUs in the rules of a queue.
 const MAX_QUEUE_GPUS: f64 = 4e6;
 
@@ -44,6 +47,7 @@ impl ClusterFile {
     pub fn read(source: Source) -> Result<Self, InputError> {
         let file = Arc::clone(source.name());
         let stem = source.stem();
+        let path = source.path().to_owned();
         let text = source.text(MAX_BYTES)?;
         let document = Document::parse(&text).map_err(|error| {
             let before = error.span().map_or("", |span| &text[..span.start]);
@@ -63,6 +67,10 @@ impl ClusterFile {
                     .map(|(name, model)| (name.clone(), GpuModel { speed: model.speed }))
                     .collect(),
                 queues: keys.queues,
+                site: keys
+                    .site
+                    .map(|site| read_site(&path.with_file_name(site)))
+                    .transpose()?,
                 oversubscription: keys.wiring.oversubscription.clone(),
             },
             pools: Vec::new(),
@@ -201,6 +209,7 @@ struct Keys {
     models: BTreeMap<String, Model>,
     wiring: Wiring,
     queues: BTreeMap<String, QueueRules>,
+    site: Option<String>,
     /// With the number of nodes that are there from the beginning.
     pools: Vec<(Pool, u64)>,
     listings: Vec<Listing>,
@@ -215,6 +224,7 @@ impl Keys {
             name: top.text("name"),
             wiring: Wiring::read(top.table("wiring")),
             queues: read_queues(top),
+            site: top.text("site"),
             pools: read_pools(top, &models),
             listings: (top.tables("listings").iter_mut())
                 .filter_map(|section| Listing::read(section, file))
@@ -222,6 +232,13 @@ impl Keys {
             models,
         })
     }
+}
+
+fn read_site(path: &Path) -> Result<SiteConfig, InputError> {
+    let source = Source::open(path)?;
+    let place = Place::file(source.name());
+    berth_job::site::parse(&source.text(MAX_SITE_BYTES)?)
+        .map_err(|error| place.error(error.to_string(), "see docs/reference/site-file.md"))
 }
 
 fn read_models(top: &mut Section<'_>) -> BTreeMap<String, Model> {

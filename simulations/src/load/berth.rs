@@ -13,6 +13,7 @@ use std::sync::Arc;
 use berth_policy::learned::placement::measured_speeds;
 use berth_raft_store::read_backup;
 use berth_state::codec;
+use berth_state::teams::Allocated;
 use berth_state::{FinishedJob, State};
 use berth_types::{JobSpec, Outcome, PastAttempt, QueueChange, RestartSpec, StartRules};
 use berth_world::twin::{
@@ -81,7 +82,7 @@ fn history(path: &Path) -> Result<(State, Vec<FinishedJob>), InputError> {
     Ok((state, finished))
 }
 
-/// Gives a run of a backup's jobs that cluster's queues, unless it has its own, and the speeds that were measured there. Returns a note
+/// Gives a run of a backup's jobs that cluster's queues, teams and QOS, unless it has its own, and the speeds that were measured there. Returns a note
 /// on jobs that are left out, because their queue's limits no longer allow them.
 ///
 /// # Errors
@@ -92,8 +93,14 @@ pub fn with_its_queues_and_speeds(
 ) -> Result<Option<String>, InputError> {
     let (state, finished) = history(path)?;
     with_speeds(&state, &finished, setting);
-    if !setting.cluster.queues.is_empty() {
+    if !setting.cluster.queues.is_empty() || setting.cluster.site.is_some() {
         return Ok(None);
+    }
+    if state.teams.is_active() {
+        let mut site = berth_state::query::config(&state);
+        // Finished jobs were within their budgets, and a replay's periods would begin on other days.
+        site.teams.values_mut().for_each(|team| team.budget = None);
+        Arc::make_mut(&mut setting.cluster).site = Some(site);
     }
     let queues = state
         .queues
@@ -132,10 +139,23 @@ pub fn with_its_queues_and_speeds(
             .into_iter()
             .chain(of_user);
         limits.all(|limit| job.spec.min_milligpu() <= limit)
+            && is_within_team_limits(&state, &job.spec)
     });
     let left_out = before - jobs.len();
     Ok((left_out > 0)
         .then(|| format!("jobs left out: {left_out}, larger than their queue's current limits")))
+}
+
+/// By the team's name, since its number may belong to another team by now.
+fn is_within_team_limits(state: &State, spec: &JobSpec) -> bool {
+    !state.teams.is_active() || {
+        let (mut spec, ids) = (spec.clone(), &state.teams.tree.ids);
+        let team = ids.get(spec.booked(|booking| &booking.account)).copied();
+        Arc::make_mut(spec.clearance.get_or_insert_default()).team = team.unwrap_or_default();
+        state
+            .lone_excess(&spec, &Allocated::least(state, &spec))
+            .is_none()
+    }
 }
 
 /// Where the run has several of the backup's GPU models, a job's recorded duration holds for the model that it ran on.

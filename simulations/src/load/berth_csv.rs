@@ -79,6 +79,7 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             user: row.text(user)?.to_owned(),
             queue: "default".into(),
             workers,
+            booking: None,
             virtual_cluster: false,
             expected_ms: row.seconds(expected)?,
             truth: Rigid {

@@ -56,6 +56,8 @@ pub struct Recorded {
     pub user: String,
     /// Queue, partition or virtual cluster.
     pub queue: String,
+    /// Its account and QOS, if the source tells.
+    pub booking: Option<Arc<berth_types::Booking>>,
     /// Its workers: how many, and what each needs.
     pub workers: (u32, Resources),
     /// Whether its queue is a virtual cluster, which has nodes of its own.
@@ -191,6 +193,7 @@ impl<'l> Builder<'l> {
             name,
             user: job.user,
             queue: job.queue,
+            booking: job.booking,
             groups: vec![group],
             expected_ms: job.expected_ms,
             // What was recorded is one run with its end, so a failure is final.

@@ -72,6 +72,7 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             user: service.to_owned(),
             queue: "default".into(),
             workers: (1, resources),
+            booking: None,
             virtual_cluster: false,
             family: String::new(),
             expected_ms: 0,

@@ -91,6 +91,7 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
             submit_ms,
             user: "unknown".into(),
             queue: "default".into(),
+            booking: None,
             virtual_cluster: false,
             workers: (instances, resources),
             family: String::new(),

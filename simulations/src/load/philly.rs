@@ -40,6 +40,7 @@ pub fn load(mut source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             submit_ms: date_ms(&row, &submitted)?,
             user: "unknown".into(),
             queue: queue.to_owned(),
+            booking: None,
             virtual_cluster: true,
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),

@@ -84,6 +84,7 @@ pub fn read(
             user: "unknown".into(),
             queue: name.clone(),
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
+            booking: None,
             virtual_cluster: true,
             family: family.to_owned(),
             expected_ms: 0,

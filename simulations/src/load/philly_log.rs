@@ -186,6 +186,7 @@ impl Job {
                 family: String::new(),
                 user: self.user.unwrap_or_else(|| "unknown".into()),
                 queue: self.vc,
+                booking: None,
                 virtual_cluster: true,
                 workers: limits.workers(u32::try_from(most_gpus).unwrap_or(u32::MAX)),
                 expected_ms: 0,

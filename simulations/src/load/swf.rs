@@ -183,6 +183,7 @@ impl Fields {
             user: id("user", 11),
             queue: id("queue", 14),
             workers,
+            booking: None,
             virtual_cluster: false,
             family: String::new(),
             expected_ms: self.ms(8)?.unwrap_or(0),

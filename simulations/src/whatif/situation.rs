@@ -89,6 +89,7 @@ impl Situation {
             queues: (state.queues.iter())
                 .map(|(name, queue)| (name.to_string(), queue.rules))
                 .collect(),
+            site: site(snapshot),
             gpu_models: snapshot.speeds.models().clone(),
             ..Cluster::default()
         };
@@ -146,6 +147,25 @@ impl Situation {
             milligpu,
         }
     }
+}
+
+/// The teams and QOS, with what is left of each budget. The run knows no dates, so no budget is renewed in it.
+fn site(Snapshot { state, now_ms, .. }: &Snapshot) -> Option<berth_types::SiteConfig> {
+    let mut site = state
+        .teams
+        .is_active()
+        .then(|| berth_state::query::config(state))?;
+    for (team, view) in site
+        .teams
+        .values_mut()
+        .zip(berth_state::query::team_views(state, *now_ms))
+    {
+        if let Some(budget) = &mut team.budget {
+            budget.gpu_ms = budget.gpu_ms.saturating_sub(view.spent_gpu_ms);
+            budget.period = berth_types::Period::Total;
+        }
+    }
+    Some(site)
 }
 
 /// Every job that may run, in the order of ids: of arrays all elements, also those that have yet to become jobs.
@@ -256,7 +276,9 @@ impl<'s> Jobs<'s> {
             });
         }
         after.truncate(MOST_BEFORE);
-        let held = job.hold.is_some() || array.is_some_and(|array| array.hold.is_some());
+        let held = job.hold.is_some()
+            || state.suspension(&job.spec).is_some()
+            || array.is_some_and(|array| array.hold.is_some());
         StartRules {
             after,
             held,

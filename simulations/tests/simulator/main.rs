@@ -21,4 +21,5 @@ mod published;
 mod recorded;
 mod run;
 mod sia;
+mod teams;
 mod whatif;

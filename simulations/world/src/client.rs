@@ -108,6 +108,8 @@ pub(crate) enum Operation {
         /// What is to be different; `None` drops them.
         change: Option<Box<QueueChange>>,
     },
+    /// Replace queues, teams and QOS.
+    ApplyConfig(std::sync::Arc<berth_types::SiteConfig>),
     /// Ask why a job waits; it must say something.
     Why {
         /// The job.

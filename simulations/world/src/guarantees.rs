@@ -7,12 +7,14 @@
 //! | `backfill` | no start delays a higher priority or an overdue job |
 //! | `delay` | the oldest job that is passed gets its first-come turn |
 //! | `fair_share` | of two equal jobs, that of the user who has had far less starts first |
+//! | `teams` | no start passes a limit of a team or a QOS, or a spent budget |
 //! | this one | a round that changes nothing does not ask for the next at once |
 
 mod backfill;
 mod delay;
 mod fair_share;
 mod preemption;
+mod teams;
 
 use berth_planner::{Capacity, Leeway, Plan, Shapes, View, place};
 use berth_state::{Job, Start};
@@ -37,6 +39,7 @@ pub fn check(view: &View, plan: &Plan) -> Checked {
     plan.bundles
         .iter()
         .try_for_each(|bundle| preemption::check(view, bundle))?;
+    teams::check(view, plan)?;
     backfill::check(view, plan)?;
     delay::check(view, plan)?;
     fair_share::check(view, plan)
@@ -49,7 +52,8 @@ fn progress(view: &View, plan: &Plan) -> Checked {
     };
     let is_timer = state.jobs.values().any(|job| job.not_before_ms == wake_ms)
         || !state.resizable.is_empty()
-        || !state.windows.is_empty();
+        || !state.windows.is_empty()
+        || state.teams.is_active() && wake_ms == berth_types::Period::Day.around(view.now_ms).end;
     match is_timer && wake_ms > view.now_ms {
         true => Ok(()),
         false => Err(format!(
@@ -90,6 +94,9 @@ fn is_left_waiting(view: &View, plan: &Plan, job: &Job) -> bool {
     job.not_before_ms <= view.now_ms
         && !(job.spec.start_now && job.epoch.0 == 0)
         && !has_user_limits
+        && state.suspension(&job.spec).is_none()
+        && state.scopes(&job.spec).all(|(_, limits)| limits.is_empty())
+        && teams::lineage(state, job).all(|(_, team)| team.budget.is_none())
         && job.spec.min_milligpu() <= limit(view, job)
         && job.spec.booked(|booking| &booking.reservation).is_empty()
         && state
@@ -110,8 +117,8 @@ fn limit(view: &View, job: &Job) -> u64 {
     queue.map_or(u64::MAX, |queue| queue.rules.limit_milligpu)
 }
 
-fn same_queue(view: &View, one: &Job, other: &Job) -> bool {
-    view.state.queue_of(&one.spec) == view.state.queue_of(&other.spec)
+fn same_lane(view: &View, one: &Job, other: &Job) -> bool {
+    view.state.lane_of(&one.spec) == view.state.lane_of(&other.spec)
 }
 
 /// True if two jobs of one queue and priority ask for the same fixed size, so that either fits where the other does.
@@ -123,7 +130,7 @@ fn are_alike(view: &View, one: &Job, other: &Job) -> bool {
             .groups
             .iter()
             .all(|group| group.min_workers == group.max_workers)
-        && same_queue(view, one, other)
+        && same_lane(view, one, other)
 }
 
 fn fits(capacity: &Capacity, job: &Job) -> bool {

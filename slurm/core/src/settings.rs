@@ -10,6 +10,8 @@ use crate::{Refusal, values};
 
 /// A reservation without an end lasts a year, as under Slurm.
 const YEAR_MS: u64 = 365 * 86_400_000;
+/// The flags of repeating reservations, and their intervals.
+pub(crate) const REPEATS: [(&str, u64); 3] = [("HOURLY", 3_600_000), ("DAILY", 86_400_000), ("WEEKLY", 604_800_000)];
 
 /// Keys in lower case, with their values.
 #[derive(Clone, Debug, Default)]
@@ -206,11 +208,11 @@ impl Settings {
         self.finish(&format!("a partition's Nodes, {keys}, AllowAccounts, DenyAccounts, AllowQos, DenyQos, QoS and PreemptMode; see `berth queue set`"))
     }
 
-    /// Changes a reservation, which is new if it has no end.
+    /// Changes a reservation, which is new if it has no end. Returns how many of its nodes are to be chosen.
     ///
     /// # Errors
     /// For a key or a value that will not do, and for what a new one lacks.
-    pub fn reservation(mut self, window: &mut Window, site: &Site) -> Result<(), Refusal> {
+    pub fn reservation(mut self, window: &mut Window, site: &Site) -> Result<Option<usize>, Refusal> {
         let moment = |text: &str| values::moment(text, site.now_ms, &site.zone, Nearest::Next);
         let (is_new, before_ms) = (
             window.until_ms == 0,
@@ -223,10 +225,11 @@ impl Settings {
         let lasts = self
             .read("duration", 1, values::time_limit)?
             .map(|ms| if ms == 0 { YEAR_MS } else { ms });
-        let named = self.read("nodes", 4, nodes)?;
+        let count = self.read("nodecnt", 5, |text| text.parse().ok())?;
+        let named = self.read("nodes", 4, nodes)?.or(count.map(|_| Vec::new()));
         if is_new && (from.is_none() || until.or(lasts).is_none() || named.is_none()) {
             return Err(Refusal::new(
-                "a reservation needs StartTime, Duration or EndTime, and Nodes, which may be ALL",
+                "a reservation needs StartTime, Duration or EndTime, and NodeCnt or Nodes, which may be ALL",
             ));
         }
         window.from_ms = from.unwrap_or(window.from_ms);
@@ -250,6 +253,7 @@ impl Settings {
         }
         for flag in names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
             match flag.as_str() {
+_ if let Some((_, ms)) = REPEATS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&flag)) => window.repeat_ms = *ms,
                 "maint" => window.maintenance = true,
                 // What runs there goes on in any case.
                 "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
@@ -261,7 +265,7 @@ impl Settings {
             }
         }
         self.finish(
-            "a reservation's StartTime, EndTime, Duration, Nodes, Users, Accounts and Flags",
-        )
+            "a reservation's StartTime, EndTime, Duration, Nodes, NodeCnt, Users, Accounts and Flags",
+        )?; Ok(count)
     }
 }

@@ -247,7 +247,10 @@ async fn reserve(
             .into());
         }
     };
-    settings.reservation(&mut window, &host.site(&Options::default(), &[]))?;
+if let Some(count) = settings.reservation(&mut window, &host.site(&Options::default(), &[]))? {
+let kept = window.keep_nodes(count, &client.nodes().await?, &all);
+kept.map_err(|fault| Refusal::new(fault.to_string()))?;
+}
     if window.name.is_empty() {
         let whose = window
             .users

@@ -75,22 +75,26 @@ pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Out
         ReservationAction::Delete { name } => (client.delete_reservation(&name).await?, name),
         ReservationAction::Set(set) => {
             let nodes = names_in(set.nodes.as_slice())?;
-            if nodes.is_empty() && !set.all_nodes {
+            if nodes.is_empty() && set.nodes.is_some() {
                 return Err(Failure::usage(
                     "--nodes names no node",
                     "name some, or use --all-nodes",
                 ));
             }
-            let duration_ms = u64::try_from(set.duration.as_millis()).unwrap_or(u64::MAX);
-            let window = Window {
+            let [duration_ms, repeat_ms] = [set.duration, set.repeat.unwrap_or_default()].map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+let mut window = Window {
                 name: set.name,
                 from_ms: set.start,
                 until_ms: set.start.saturating_add(duration_ms),
                 nodes,
                 users: set.users,
                 accounts: set.accounts,
-                maintenance: set.maintenance,
+                maintenance: set.maintenance, repeat_ms,
             };
+if let Some(count) = set.count {
+let kept = window.keep_nodes(count, &client.nodes().await?, &client.reservations().await?);
+kept.map_err(|fault| Failure::usage(format!("--count: {}", fault.what), fault.hint))?;
+}
             let text = client.set_reservation(&window).await?;
             site::about_accounts(&client, "this reservation", &window.accounts).await;
             (text, window.name)

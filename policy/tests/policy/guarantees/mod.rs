@@ -5,6 +5,7 @@ mod limits;
 mod obstacles;
 mod order;
 mod preemption;
+mod teams;
 
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, Planner, View};

@@ -47,6 +47,7 @@ pub(crate) struct Busy {
     pub(crate) now_ms: u64,
     pub(crate) planner: Planner,
     pub(crate) limits: PlanLimits,
+    pub(crate) users: u64,
     policy: Box<dyn Policy>,
     inputs: VecDeque<Input>,
     asked: Option<Box<View>>,
@@ -83,6 +84,7 @@ impl Busy {
             now_ms: 1_700_000_000_000,
             planner,
             limits,
+            users: USERS,
             policy: default_policy(),
             inputs: VecDeque::new(),
             asked: None,
@@ -188,7 +190,7 @@ impl Busy {
 
     pub(crate) fn submit(&mut self) {
         let key = u128::from(self.now_ms) << 80 | 7 << 76 | 2 << 62 | u128::from(self.calls);
-        let spec = Arc::new(job(&mut self.rng));
+        let spec = Arc::new(job(&mut self.rng, self.users));
         self.call(Request::Submit { key, spec });
     }
 
@@ -330,7 +332,7 @@ fn node(number: u64) -> Arc<NodeSpec> {
     })
 }
 
-fn job(rng: &mut ChaCha8Rng) -> JobSpec {
+fn job(rng: &mut ChaCha8Rng, users: u64) -> JobSpec {
     let mut draw = |below: u64| rng.next_u64() % below;
     let mut sizes = SIZES
         .iter()
@@ -353,7 +355,7 @@ fn job(rng: &mut ChaCha8Rng) -> JobSpec {
     };
     JobSpec {
         name: "train".into(),
-        user: format!("user{}", draw(USERS)),
+        user: format!("user{}", draw(users)),
         priority: i32::from(draw(100) == 0),
         time_limit_ms: [0, 0, 4 * HOUR_MS, 24 * HOUR_MS][draw(4) as usize],
         borrow: (min_workers < max_workers).then_some(true),

@@ -124,6 +124,7 @@ pub(super) fn requested() -> berth_types::Requested {
     berth_types::Requested {
         queue: "lab".into(),
         default_time: true,
+        qos_priority: -3,
         signal: Some(berth_types::LimitSignal {
             signal: 10,
             before_ms: 5,
@@ -152,6 +153,7 @@ fn a_revision_arrives_without_what_only_a_leader_says() {
         qos: Some(String::new()),
         exclude_nodes: Some(Vec::new()),
         admitted: None,
+        unix_groups: None,
     };
     let sent = Revision {
         admitted: Some(Default::default()),
@@ -189,6 +191,7 @@ fn a_reservation_comes_back_whole() {
         users: vec!["ada".into()],
         accounts: vec!["vision".into()],
         maintenance: true,
+repeat_ms: 3,
     };
     assert_eq!(Window::from(v1::Reservation::from(window.clone())), window);
 }

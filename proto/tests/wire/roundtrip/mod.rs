@@ -198,6 +198,7 @@ fn spec() -> JobSpec {
         notify: None,
         borrow: Some(true),
         preemptible: Some(false),
+        clearance: None,
         requested: Some(Arc::new(batch::requested())),
         gradient_compression: Some(berth_types::Compression::PowerSgd),
         batch: Some(batch::batch()),

@@ -95,6 +95,7 @@ impl<'a> Round<'a> {
         }
         let shape = self.shape_of(job);
         let can_fit = job.spec.min_milligpu() <= self.queues.ceiling(&job.spec)
+            && self.team_excess(job, shape).is_none()
             && self.fits_when_empty(shape);
         (can_fit && !self.is_shut_out(job, shape)).then_some(shape)
     }

@@ -55,6 +55,11 @@ impl Models {
 }
 
 impl Capacity {
+    /// The free whole GPUs of a class.
+    pub(crate) fn free_in_class(&self, class: u32) -> u32 {
+        self.now.whole_in_class[class as usize]
+    }
+
     /// Each model, with its free whole GPUs. Those of a node with several models count for each.
     pub fn free_by_model(&self) -> Vec<(GpuModel, u32)> {
         let mut free = Vec::from_iter(self.models.all.iter().map(|model| (model.clone(), 0)));

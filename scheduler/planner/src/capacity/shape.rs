@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::limits::names_model;
 use berth_types::{GroupSpec, JobSpec, NodeSpec, Within};
 
 use crate::capacity::class::Class;
@@ -136,6 +137,7 @@ pub struct Shapes<'a> {
     by_number: Vec<Option<ShapeId>>,
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
     by_bars: BTreeMap<(ShapeId, u64), ShapeId>,
+    by_models: BTreeMap<(ShapeId, Vec<&'a str>), ShapeId>,
     shapes: Vec<Shape<'a>>,
 }
 
@@ -208,6 +210,43 @@ impl<'a> Shapes<'a> {
             let copy = self.shapes[id.index()].clone();
             push(&mut self.shapes, copy)
         })
+    }
+
+    /// A copy that no GPU of these models suits.
+    pub(crate) fn without_models(
+        &mut self,
+        id: ShapeId,
+        models: Vec<&'a str>,
+        classes: &[Class],
+    ) -> ShapeId {
+        *self
+            .by_models
+            .entry((id, models))
+            .or_insert_with_key(|(_, models)| {
+                let mut shape = Shape {
+                    request: None,
+                    ..self.shapes[id.index()].clone()
+                };
+                let mut known = BTreeMap::new();
+                let groups = shape.groups.iter().zip(Arc::make_mut(&mut shape.matches));
+                for (_, by_class) in groups.filter(|(group, _)| group.resources.milligpu > 0) {
+                    for (suitable, class) in by_class.iter_mut().zip(classes) {
+                        let marks =
+                            Vec::from_iter(class.spec.gpus.iter().enumerate().map(|(at, gpu)| {
+                                let is_left =
+                                    || models.iter().all(|name| !names_model(name, &gpu.model));
+                                suitable.suits(at)
+                                    && *known.entry(&gpu.model).or_insert_with(is_left)
+                            }));
+                        *suitable = match (marks.contains(&true), marks.contains(&false)) {
+                            (false, _) => GpuMatch::No,
+                            (true, false) => GpuMatch::All,
+                            (true, true) => GpuMatch::Some(marks),
+                        };
+                    }
+                }
+                push(&mut self.shapes, shape)
+            })
     }
 
     /// A shape by its number.

@@ -17,7 +17,7 @@ use crate::capacity::shape::{Shape, ShapeId};
 use crate::capacity::{Capacity, Leeway};
 use crate::evict::price::{lost_gpu_ms, would_lose};
 use crate::evict::{held, is_evictable};
-use crate::guarantees::preemption::{Ground, has_had_min_run, may_preempt};
+use crate::guarantees::preemption::{Ground, is_protected, may_preempt};
 use crate::place::{Placed, place};
 use crate::policy::ByPriority;
 use crate::queues::own_milligpu;
@@ -27,10 +27,10 @@ use berth_state::{Job, milligpu_of};
 use berth_types::TaskPlacement;
 
 /// Most borrowers considered for one start, the cheapest ones. A start that needs more of them gone waits.
-const MAX_BORROWERS: usize = 4_096;
+pub(crate) const MAX_BORROWERS: usize = 4_096;
 
 /// Tasks of a job that go together or not at all.
-type Part<'a> = (&'a Job, Vec<TaskPlacement>);
+pub(crate) type Part<'a> = (&'a Job, Vec<TaskPlacement>);
 
 impl<'a> Round<'a> {
     /// True if others may have to make room for this job, as far as is known.
@@ -42,7 +42,7 @@ impl<'a> Round<'a> {
         ((has_loans && !memo.loans_are_no_help) || (self.is_owed(job) && !memo.unreclaimable))
             && !memo
                 .without_victims
-                .contains(&self.queues.index_of(&job.spec))
+                .contains(&self.queues.lane_of(&job.spec))
     }
 
     /// True if its queue's quota covers it.
@@ -51,47 +51,40 @@ impl<'a> Round<'a> {
         needs > 0
             && !job.spec.start_now
             && may_preempt(job)
+            && self.view.state.is_preemptible(&job.spec) != Some(true)
             && self.queues.is_covered(&job.spec, needs)
     }
 
     /// Starts a job that does not fit in the place of loans and borrowers. False if that cannot be, or is not due to it.
     pub(crate) fn reclaim(&mut self, job: &'a Job, shape: ShapeId) -> bool {
+        if self.reclaim_for_team(job, shape) {
+            return true;
+        }
         if !self.may_reclaim(job, shape) {
             return false;
         }
         let is_owed = self.is_owed(job);
-        let mut parts = if self.limits.lends {
-            self.loans()
-        } else {
-            Vec::new()
-        };
+        let mut parts = self.loans();
         let loans = parts.len();
         if is_owed {
             add_whole(&mut parts, self.borrowers_for(shape));
         }
         let mut started = false;
-        if is_owed || loans > 0 {
-            self.promise_deferred();
-            self.hold_ahead_of(job);
-            self.search_behind_holds(job);
-            let leeway = self.leeway(job);
-            let (capacity, checks) = (&mut self.capacity, &mut self.checks);
-            if let Some((gone, placed)) =
-                make_room(capacity, self.shapes.get(shape), &parts, leeway, checks)
-            {
-                let why = match gone.iter().any(|at| *at >= loans) {
-                    true => format!("queue {} needs its quota", self.queues.name_of(&job.spec)),
-                    false => loan_reason(job),
-                };
-                let gone: Vec<Part<'a>> = gone.into_iter().map(|at| parts[at].clone()).collect();
-                started = self.start_instead_of(job, Some(&placed), &gone, &why);
-            }
+        if (is_owed || loans > 0)
+            && let Some((gone, placed)) = self.room_among(job, shape, &parts)
+        {
+            let why = match gone.iter().any(|at| *at >= loans) {
+                true => format!("queue {} needs its quota", self.queues.name_of(&job.spec)),
+                false => loan_reason(job),
+            };
+            let gone: Vec<Part<'a>> = gone.into_iter().map(|at| parts[at].clone()).collect();
+            started = self.start_instead_of(job, Some(&placed), &gone, &why);
         }
         let is_held_back = !self.holds_against(job).is_empty();
         let memo = &mut self.memos[shape.0 as usize];
         if is_held_back {
             memo.without_victims
-                .extend((!started).then(|| self.queues.index_of(&job.spec)));
+                .extend((!started).then(|| self.queues.lane_of(&job.spec)));
             return started;
         }
         memo.loans_are_no_help = !started;
@@ -106,7 +99,10 @@ impl<'a> Round<'a> {
         shape: ShapeId,
         lacks: u64,
     ) -> bool {
-        let queue = self.queues.index_of(&job.spec);
+        let (queue, lane) = (
+            self.queues.index_of(&job.spec),
+            self.queues.lane_of(&job.spec),
+        );
         let has_loans = self.limits.lends && self.queues.lent(&job.spec) >= lacks;
         // What is being vacated may be enough, and nobody is to be stopped in vain.
         let preempts = self.by_priority != ByPriority::Never
@@ -114,14 +110,10 @@ impl<'a> Round<'a> {
             && may_preempt(job)
             && !job.spec.start_now
             && !self.queues.is_vacating(&job.spec);
-        if !has_loans && !preempts || self.memos[shape.index()].without_victims.contains(&queue) {
+        if !has_loans && !preempts || self.memos[shape.index()].without_victims.contains(&lane) {
             return false;
         }
-        let mut parts = if self.limits.lends {
-            self.loans()
-        } else {
-            Vec::new()
-        };
+        let mut parts = self.loans();
         parts.retain(|(other, _)| self.queues.index_of(&other.spec) == queue);
         let loans = parts.len();
         if preempts {
@@ -142,8 +134,28 @@ impl<'a> Round<'a> {
             });
         self.memos[shape.index()]
             .without_victims
-            .extend((!started).then_some(queue));
+            .extend((!started).then_some(lane));
         started
+    }
+
+    /// The parts that have to go for a job to fit behind promises and holds, and where it fits then.
+    pub(crate) fn room_among(
+        &mut self,
+        job: &Job,
+        shape: ShapeId,
+        parts: &[Part<'a>],
+    ) -> Option<(Vec<usize>, Placed)> {
+        self.promise_deferred();
+        self.hold_ahead_of(job);
+        self.search_behind_holds(job);
+        let leeway = self.leeway(job);
+        make_room(
+            &mut self.capacity,
+            self.shapes.get(shape),
+            parts,
+            leeway,
+            &mut self.checks,
+        )
     }
 
     /// The parts that are in a job's way, and as many more as free what the limit lacks.
@@ -158,17 +170,7 @@ impl<'a> Round<'a> {
         if (0..parts.len()).map(size).sum::<u64>() < lacks {
             return None;
         }
-        self.promise_deferred();
-        self.hold_ahead_of(job);
-        self.search_behind_holds(job);
-        let leeway = self.leeway(job);
-        let (mut gone, _) = make_room(
-            &mut self.capacity,
-            self.shapes.get(shape),
-            parts,
-            leeway,
-            &mut self.checks,
-        )?;
+        let (mut gone, _) = self.room_among(job, shape, parts)?;
         let mut freed: u64 = gone.iter().copied().map(size).sum();
         let mut more = Vec::from_iter((0..parts.len()).filter(|at| !gone.contains(at)));
         freed += more.iter().copied().map(size).sum::<u64>();
@@ -183,9 +185,9 @@ impl<'a> Round<'a> {
     }
 
     /// Jobs that may be preempted for this one's priority: the lowest first, then the cheapest.
-    fn outranked_by(&mut self, job: &'a Job) -> Vec<&'a Job> {
+    pub(crate) fn outranked_by(&mut self, job: &'a Job) -> Vec<&'a Job> {
         let view = self.view;
-        let lower = self.index.below(&view.state, job.spec.priority);
+        let lower = self.index.below(&view.state, &job.spec);
         let mut victims = Vec::from_iter(lower.filter_map(|id| self.evictable(id)));
         victims.retain(|victim| {
             let may_lose = self.by_priority == ByPriority::Always
@@ -200,20 +202,25 @@ impl<'a> Round<'a> {
         victims
     }
 
-    /// True if a job has waited so long for its quota that loans go back without a checkpoint.
-    fn is_quota_overdue(&self, job: &Job) -> bool {
+    /// True if a job has waited for its queue's maximum delay since it could last have started.
+    pub(crate) fn has_waited_max_delay(&self, job: &Job) -> bool {
         let since_ms = job
             .past
             .last()
             .map_or(job.submitted_ms, |past| past.ended_ms)
             .max(job.not_before_ms);
-        self.is_owed(job)
-            && self.view.now_ms.saturating_sub(since_ms)
-                >= self.view.state.delay_left_ms(job, self.view.now_ms)
+        self.view.now_ms.saturating_sub(since_ms)
+            >= self.view.state.delay_left_ms(job, self.view.now_ms)
+    }
+
+    /// True if a job has waited so long for its quota that loans go back without a checkpoint.
+    fn is_quota_overdue(&mut self, job: &'a Job) -> bool {
+        let shape = self.shape_of(job);
+        (self.is_owed(job) || self.is_owed_by_team(job, shape)) && self.has_waited_max_delay(job)
     }
 
     /// Jobs that lose no more than their loans go on with the rest.
-    fn start_instead_of(
+    pub(crate) fn start_instead_of(
         &mut self,
         job: &'a Job,
         placed: Option<&Placed>,
@@ -326,7 +333,7 @@ impl<'a> Round<'a> {
         let mut borrowers: Vec<&Job> = active
             .map(|job| &**job)
             .filter(|job| self.queues.borrowed(&job.spec) > 0 && own_milligpu(job) > 0)
-            .filter(|job| is_evictable(state, job) && has_had_min_run(self.view, job))
+            .filter(|job| is_evictable(state, job) && !is_protected(self.view, job))
             .collect();
         // An eviction ends a job that runs once, so those go last.
         borrowers
@@ -350,7 +357,7 @@ fn remainders<'a>(gone: &[Part<'a>]) -> Vec<Part<'a>> {
 }
 
 /// Adds to loans what else these jobs hold.
-fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
+pub(crate) fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
     let loans = parts.len();
     for job in jobs {
         let lent = parts[..loans]
@@ -363,7 +370,7 @@ fn add_whole<'a>(parts: &mut Vec<Part<'a>>, jobs: Vec<&'a Job>) {
     }
 }
 
-fn loan_reason(job: &Job) -> String {
+pub(crate) fn loan_reason(job: &Job) -> String {
     format!("borrowed GPUs are reclaimed for job {}", job.id)
 }
 

@@ -42,6 +42,8 @@ pub enum WaitCode {
     Policy,
     /// Scheduling is stopped by an alarm.
     Alarm,
+    /// A setting of its team, its QOS or its queue, by the name that Slurm has for that.
+    Team(&'static str),
 }
 
 impl WaitCode {
@@ -60,6 +62,7 @@ impl WaitCode {
             WaitCode::NodeDown => "NodeDown",
             WaitCode::Policy => "Policy",
             WaitCode::Alarm => "Alarm",
+            WaitCode::Team(code) => code,
         }
     }
 }

@@ -14,7 +14,10 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::size::trained_size;
 use crate::place::place;
 use crate::queues::Queues;
-use berth_state::{Job, Node, State, query};
+use crate::queues::tournament::Tournament;
+use crate::teams::Teams;
+use crate::teams::models::UsableModels;
+use berth_state::{HoldCause, Job, Node, State, query};
 
 /// Most characters of the reason of one drain.
 const MAX_REASON: usize = 160;
@@ -128,6 +131,7 @@ impl<'a> Pending<'a> {
         let queues = Queues::of(self.state, self.now_ms);
         let mut evidence = evidence::lines(self.state, &spec.groups);
         evidence.extend(queues.told(spec));
+        evidence.extend(queues.teams.iter().flat_map(|teams| teams.told(spec)));
         evidence.extend(self.overdue());
         WhyParts {
             reason: code.as_str().to_owned(),
@@ -141,8 +145,13 @@ impl<'a> Pending<'a> {
     /// What would let a job go on that waits for something else than room.
     fn who_releases(&self) -> String {
         let job = self.job;
-        if job.hold.is_some() {
-            return format!("`berth release {}`", job.label());
+        if let Some(hold) = &job.hold {
+            let who = if hold.cause == HoldCause::Admin {
+                " by an admin"
+            } else {
+                ""
+            };
+            return format!("`berth release {}`{who}", job.label());
         }
         if job.spec.awaited_image().is_some() {
             return "a node that has imported its image".to_owned();
@@ -195,11 +204,39 @@ impl<'a> Pending<'a> {
             };
             return (WaitCode::BeginTime, text, "the end of that wait".to_owned());
         }
-        (self.above_limit())
+        (self.at_team_limit())
+            .or_else(|| self.above_limit())
             .or_else(|| self.set_aside())
             .or_else(|| self.at_queue_limit())
             .or_else(|| self.unavailable())
             .unwrap_or_else(|| self.unplaced())
+    }
+
+    /// The reason, if it is a setting of its team, its QOS, or the state of its queue.
+    fn at_team_limit(&self) -> Option<(WaitCode, String, String)> {
+        let (state, job) = (self.state, self.job);
+        if let Some((code, text, remedy)) = state.suspension(&job.spec) {
+            return Some((WaitCode::Team(code), text, remedy.to_owned()));
+        }
+        let teams = Teams::of(state, self.now_ms)?;
+        let excess = teams.least_excess(job).or_else(|| {
+            // A limit of some models holds it back if it does not fit on the others.
+            state.teams.tree.models.first()?;
+            let (capacity, mut shapes) = (Capacity::of(state), Shapes::new());
+            let shape = shapes.intern(&job.spec, &capacity);
+            let usable = UsableModels::of(state, &capacity, shapes.get(shape)).all;
+            let (full, mut limits) = teams.full_models(job, &usable, job.spec.min_milligpu());
+            let shape = shapes.without_models(shape, full, &capacity.classes);
+            let shape = shapes.get(shape);
+            limits
+                .pop()
+                .filter(|_| place(&capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_none())
+        })?;
+        Some((
+            WaitCode::Team(excess.code()),
+            excess.text(state),
+            excess.remedy(state),
+        ))
     }
 
     /// The reason, if a limit was lowered below what the job needs.
@@ -376,7 +413,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             );
         }
         let queues = Queues::of(self.state, self.now_ms);
-        if let Some(first) = queues.who_goes_first(self.state, &self.job.spec) {
+        if let Some(first) = Tournament::who_goes_first(self.state, &queues, self.job) {
             text = format!("{text}; {first}");
         }
         let index = crate::JobIndex::at(self.state, self.now_ms);

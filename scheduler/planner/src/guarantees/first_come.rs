@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_state::teams::LaneKey;
 use berth_state::{Job, PendingKey, State, Turns};
 use berth_types::JobId;
 
@@ -15,8 +16,8 @@ use crate::round::Round;
 /// Most turns in one plan, which keeps their command small. The next start continues.
 const MAX_TURNS: usize = 2_048;
 
-/// Waiting jobs that compete: queue, priority, classes of nodes, and whether they want GPUs.
-type Rivals<'a> = (&'a str, i32, Vec<u32>, bool);
+/// Waiting jobs that compete: lane, priority, classes of nodes, and whether they want GPUs.
+type Rivals<'a> = (LaneKey<'a>, i32, Vec<u32>, bool);
 
 /// A job that runs, or starts in this round, and a class of its nodes.
 struct Placed<'a> {
@@ -39,15 +40,15 @@ fn amount(job: &Job, by_gpus: bool) -> u64 {
     .max(1)
 }
 
-/// By queue and priority: the latest of these jobs, and the classes of their nodes.
+/// By lane and priority: the latest of these jobs, and the classes of their nodes.
 fn passers<'a>(
     state: &'a State,
     placed: &[Placed<'_>],
-) -> BTreeMap<(&'a str, i32), (JobId, BTreeSet<u32>)> {
-    let mut passers: BTreeMap<(&str, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
+) -> BTreeMap<(LaneKey<'a>, i32), (JobId, BTreeSet<u32>)> {
+    let mut passers: BTreeMap<(LaneKey<'_>, i32), (JobId, BTreeSet<u32>)> = BTreeMap::new();
     for start in placed {
         let (latest, classes) = passers
-            .entry((state.queue_name(&start.job.spec), start.job.spec.priority))
+            .entry((state.lane_of(&start.job.spec), start.job.spec.priority))
             .or_default();
         *latest = start.job.id.max(*latest);
         classes.insert(start.class);
@@ -99,16 +100,12 @@ impl<'a> Round<'a> {
             return;
         }
         let mut passed: BTreeMap<Rivals<'a>, Vec<_>> = BTreeMap::new();
-        for ((queue, priority), (latest, taken)) in passers(state, &placed) {
+        for ((lane, priority), (latest, taken)) in passers(state, &placed) {
             let key = |job| PendingKey {
                 priority: Reverse(priority),
                 job,
             };
-            for line in self
-                .index
-                .lines(state)
-                .filter(|(asked, _)| asked.queue().is_none_or(|name| name == queue))
-            {
+            for line in self.lines_of(lane, false) {
                 let range = key(JobId(0))..key(latest);
                 let is_left = |key: &&PendingKey| !self.decided.contains(&key.job);
                 let oldest = line
@@ -131,7 +128,7 @@ impl<'a> Round<'a> {
                 {
                     first = first.min(oldest.id);
                     passed
-                        .entry((queue, priority, classes, oldest.spec.min_milligpu() > 0))
+                        .entry((lane, priority, classes, oldest.spec.min_milligpu() > 0))
                         .or_default()
                         .push(line);
                 }
@@ -143,30 +140,33 @@ impl<'a> Round<'a> {
         if adds_running {
             placed.extend(self.running_from(first));
         }
-        placed.sort_unstable_by_key(|placed| placed.job.id);
+        placed.sort_unstable_by_key(|placed| (placed.job.spec.team(), placed.job.id));
         for (rivals, lines) in passed {
             let from = PendingKey {
                 priority: Reverse(rivals.1),
                 job: JobId(0),
             };
-            self.find_turns_of(&rivals, Turns::of(lines.into_iter(), Some(from)), &placed);
+            let team = rivals.0.1;
+            let placed = &placed[placed.partition_point(|placed| placed.job.spec.team() < team)..];
+            let placed = &placed[..placed.partition_point(|placed| placed.job.spec.team() == team)];
+            self.find_turns_of(&rivals, Turns::of(lines.into_iter(), Some(from)), placed);
         }
         self.plan.turns.truncate(MAX_TURNS);
     }
 
     fn find_turns_of(
         &mut self,
-        (queue, priority, classes, by_gpus): &Rivals<'a>,
+        (lane, priority, classes, by_gpus): &Rivals<'a>,
         mut waiting: Turns<'a>,
         placed: &[Placed<'a>],
     ) {
         let state = &self.view.state;
-        let is_fair = state.has_fair_share(queue);
+        let is_fair = state.has_fair_share(lane.0);
         let user = |job: &'a Job| if is_fair { job.spec.user.as_str() } else { "" };
         let competes = |placed: &&Placed<'a>| {
             classes.binary_search(&placed.class).is_ok()
                 && placed.job.spec.priority == *priority
-                && state.queue_name(&placed.job.spec) == *queue
+                && state.lane_of(&placed.job.spec) == *lane
         };
         let mut rivals = Vec::from_iter(placed.iter().filter(competes).map(|placed| placed.job));
         rivals.dedup_by_key(|job| job.id);
@@ -188,7 +188,10 @@ impl<'a> Round<'a> {
 
             // One that waits for its user's limit does not stand in for other users' jobs.
             let is_limited = self.queues.at_user_limit(&job.spec).is_some();
-            if *room <= 0 && (!is_oldest || is_limited) || self.is_line_shut_out(job) {
+            if *room <= 0 && (!is_oldest || is_limited)
+                || self.is_line_shut_out(job)
+                || self.is_line_at_team_limit(job)
+            {
                 continue;
             }
             waiting.move_up(line);

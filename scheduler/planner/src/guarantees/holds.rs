@@ -1,4 +1,4 @@
-//! Backfill delays neither a higher priority nor an overdue job of its queue.
+//! Backfill delays neither a higher priority nor an overdue job of its queue and team.
 //!
 //! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
 //! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::Bundle;
-use berth_state::{Asked, Job, Turns};
+use berth_state::teams::LaneKey;
+use berth_state::{Job, Turns};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
 use crate::backfill::release::{self, Trust};
@@ -51,7 +52,7 @@ enum Scope {
 #[derive(Default)]
 pub(crate) struct Holds<'a> {
     all: Vec<Hold<'a>>,
-    queues: BTreeMap<&'a str, Unheld<'a>>,
+    queues: BTreeMap<LaneKey<'a>, Unheld<'a>>,
     /// The jobs of the bundle under trial, which hold nothing against each other.
     pub(crate) served: Vec<JobId>,
 }
@@ -84,7 +85,7 @@ fn precedes(view: &View, waiting: &Job, job: &Job) -> bool {
             && state.is_overdue(waiting, view.now_ms)
     };
     (waiting.spec.priority > job.spec.priority || is_overdue())
-        && state.queue_name(&waiting.spec) == state.queue_name(&job.spec)
+        && state.lane_of(&waiting.spec) == state.lane_of(&job.spec)
 }
 
 impl<'a> Unheld<'a> {
@@ -146,21 +147,10 @@ impl<'a> Round<'a> {
         if !state.has_guarantees() || !is_outranked && self.index.overdue(state).next().is_none() {
             return;
         }
-        let queue = state.queue_name(&job.spec);
-        let is_in_queue = |asked: &Asked| asked.queue().is_none_or(|name| name == queue);
-        let mut unheld = self.holds.queues.remove(queue).unwrap_or_else(|| Unheld {
-            by_priority: Turns::of(
-                self.index
-                    .lines(state)
-                    .filter(|(asked, _)| is_in_queue(asked)),
-                None,
-            ),
-            overdue: Turns::of(
-                self.index
-                    .overdue(state)
-                    .filter(|(asked, _)| is_in_queue(asked)),
-                None,
-            ),
+        let lane = state.lane_of(&job.spec);
+        let mut unheld = self.holds.queues.remove(&lane).unwrap_or_else(|| Unheld {
+            by_priority: Turns::of(self.lines_of(lane, false).into_iter(), None),
+            overdue: Turns::of(self.lines_of(lane, true).into_iter(), None),
             seen: BTreeSet::new(),
             searches: 0,
             closed: BTreeSet::new(),
@@ -172,12 +162,12 @@ impl<'a> Round<'a> {
             // Equal jobs behind one that needs no hold of its own need none either.
             let needs_none = match shape {
                 Some(shape) => hold.is_none() && self.speaks_for_line(waiting, shape),
-                None => self.is_line_shut_out(waiting),
+                None => self.is_line_shut_out(waiting) || self.is_line_at_team_limit(waiting),
             };
             unheld.move_up(line.filter(|_| !needs_none));
             self.holds.all.extend(hold);
         }
-        self.holds.queues.insert(queue, unheld);
+        self.holds.queues.insert(lane, unheld);
     }
 
     fn hold_for(
@@ -207,6 +197,7 @@ impl<'a> Round<'a> {
                 other.scope == Scope::User
                     && other.job.spec.user == job.spec.user
                     && other.job.spec.queue == job.spec.queue
+                    && other.job.spec.team() == job.spec.team()
             };
             if self.holds.all.iter().any(is_same) {
                 return None;
@@ -253,6 +244,7 @@ impl<'a> Round<'a> {
     fn is_saturated(&self, job: &Job, shape: ShapeId) -> bool {
         let is_equal = |hold: &&Hold<'_>| {
             hold.shape == shape
+                && hold.job.spec.team() == job.spec.team()
                 && (&hold.job.spec.user, &hold.job.spec.queue) == (&job.spec.user, &job.spec.queue)
         };
         let equal = self.holds.all.iter().filter(is_equal).count() as u64;
@@ -274,12 +266,12 @@ impl<'a> Round<'a> {
     /// Beside the nodes of earlier holds, or else on them once those jobs have ended.
     fn find_nodes(&mut self, hold: &mut Hold<'a>) -> Option<()> {
         let shape = hold.shape;
-        let queue = self.queues.index_of(&hold.job.spec);
+        let queue = self.queues.lane_of(&hold.job.spec);
         let earlier = self
             .holds
             .all
             .iter()
-            .filter(|other| self.queues.index_of(&other.job.spec) == queue);
+            .filter(|other| self.queues.lane_of(&other.job.spec) == queue);
         let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
         self.checks += taken.len() as u64;
         self.capacity.set_closed(&taken, true);

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use berth_state::teams::{Allocated, TeamRoom};
 use berth_state::{Job, JobKind, State};
 use berth_types::{AttemptPhase, JobId};
 
@@ -21,7 +22,7 @@ const LEAST_DELAY_LEFT_MS: u64 = 900_000;
 pub enum Ground {
     /// The policy expects jobs to end sooner. The victim stops only at a checkpoint.
     Speed,
-    /// It has a higher priority in the same queue.
+    /// It has a higher priority in the same queue and team.
     Priority,
 }
 
@@ -32,6 +33,7 @@ pub struct Preemptions<'a> {
     pub(crate) usage: Usage<'a>,
     /// Counted when a user's limit is first asked about.
     queues: Option<Queues<'a>>,
+    teams: Option<TeamRoom<'a>>,
 }
 
 impl<'a> Preemptions<'a> {
@@ -40,6 +42,7 @@ impl<'a> Preemptions<'a> {
         Self {
             view,
             queues: None,
+            teams: None,
             usage: Usage::new(
                 &view.state,
                 Cow::Owned(JobIndex::at(&view.state, view.now_ms)),
@@ -52,6 +55,7 @@ impl<'a> Preemptions<'a> {
         Self {
             view,
             queues: None,
+            teams: None,
             usage: Usage::new(&view.state, Cow::Borrowed(index)),
         }
     }
@@ -72,9 +76,9 @@ impl<'a> Preemptions<'a> {
                 victim.kind().yields_for_speed().then_some(Ground::Speed)
             };
         }
-        let is_rival = state.queue_name(&victim.spec) == state.queue_name(&job.spec)
+        let is_rival = state.lane_of(&victim.spec) == state.lane_of(&job.spec)
             && job.spec.priority >= victim.spec.priority;
-        if !is_rival || !may_preempt(job) || !has_had_min_run(self.view, victim) {
+        if !is_rival || !may_preempt(job) || is_protected(self.view, victim) {
             return None;
         }
         if outranks && job.attempt.is_none() {
@@ -86,7 +90,7 @@ impl<'a> Preemptions<'a> {
             .then_some(Ground::Speed)
     }
 
-    /// True if a job would still wait after these evictions, for its reservation or its user's limit. It must not claim the room then.
+    /// True if a job would still wait after these evictions, for its reservation or a limit of its user, team or QOS. It must not claim the room then.
     pub fn is_futile(&mut self, job: &Job, evicted: &[&Job]) -> bool {
         let (state, spec) = (&self.view.state, &job.spec);
         let has_limit = (state.terms_of(spec))
@@ -97,7 +101,32 @@ impl<'a> Preemptions<'a> {
                     (self.queues).get_or_insert_with(|| Queues::with(state, &self.usage.index));
                 queues.at_user_limit(spec).is_some()
             };
-        is_at_limit || crate::windows::awaited(state, spec, self.view.now_ms).is_some()
+        is_at_limit
+            || crate::windows::awaited(state, spec, self.view.now_ms).is_some()
+            || !self.take_from_team(job, evicted)
+    }
+
+    /// False if the job would pass a limit of its teams or QOS. Otherwise it counts against them from now on.
+    fn take_from_team(&mut self, job: &Job, evicted: &[&Job]) -> bool {
+        let state = &self.view.state;
+        if !state.teams.is_active() {
+            return true;
+        }
+        let room = self
+            .teams
+            .get_or_insert_with(|| TeamRoom::new(state, self.view.now_ms));
+        let wanted = Allocated::least(state, &job.spec);
+        evicted
+            .iter()
+            .for_each(|victim| room.change_charge(victim, false));
+        let fits = room.excess(job, &wanted).is_none();
+        evicted
+            .iter()
+            .for_each(|victim| room.change_charge(victim, true));
+        if fits {
+            room.change(&job.spec, wanted, true);
+        }
+        fits
     }
 
     /// True if the victim's user has had more than the job's user will have.
@@ -123,15 +152,16 @@ pub fn may_preempt(job: &Job) -> bool {
         .is_none_or(|pods| !pods.never_preempts)
 }
 
-/// True once an attempt has run for its queue's minimum run time.
-pub(crate) fn has_had_min_run(view: &View, job: &Job) -> bool {
+/// True until an attempt has run for its queue's minimum run time, and always if its QOS or queue is not preemptible.
+pub(crate) fn is_protected(view: &View, job: &Job) -> bool {
     let min_run_ms = view
         .state
         .terms_of(&job.spec)
         .map_or(0, |(_, terms)| terms.min_run_ms);
     job.attempt
         .as_ref()
-        .is_some_and(|attempt| view.now_ms.saturating_sub(attempt.started_ms) >= min_run_ms)
+        .is_none_or(|attempt| view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms)
+        || view.state.is_preemptible(&job.spec) == Some(false)
 }
 
 /// True if Berth can restart a running job now without costing it work: it may save on request, or it has just saved.
@@ -165,7 +195,10 @@ pub(crate) fn can_move(state: &State, job: &Job, is_told: bool, now_ms: u64) -> 
                 || job.generation().is_some()
         }
     };
-    !state.has_guarantees() || job.tolerates_restarts() && (job.replica.is_some() || runs && saves)
+    !state.has_guarantees()
+        || job.tolerates_restarts()
+            && state.is_preemptible(&job.spec) != Some(false)
+            && (job.replica.is_some() || runs && saves)
 }
 
 /// True if an eviction that nobody has asked for waits for this job's checkpoint. A replica is drained instead.

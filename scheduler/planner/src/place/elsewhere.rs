@@ -138,10 +138,10 @@ impl<'a> Elsewhere<'a> {
     }
 
     /// What a job asks for, and of whose share.
-    fn asks(&mut self, job: &'a Job) -> (ShapeId, Option<QueueIndex>) {
+    fn asks(&mut self, job: &'a Job) -> (ShapeId, (QueueIndex, berth_types::TeamId)) {
         let spec = self.state.next_spec(job);
         let shape = self.shapes.intern(spec, &self.capacity);
-        (shape, self.queues.index_of(&job.spec))
+        (shape, self.queues.lane_of(&job.spec))
     }
 
     /// Takes the places that a planner would give a job now. False if it does not fit.
@@ -158,7 +158,11 @@ impl<'a> Elsewhere<'a> {
     fn find(&mut self, job: &'a Job) -> Option<Placed> {
         let spec = self.state.next_spec(job);
         let headroom = self.queues.headroom(&job.spec);
-        if spec.min_milligpu() > headroom {
+        let is_kept_back = job.attempt.is_none()
+            && (self.state.suspension(spec).is_some()
+                || (self.queues.teams.as_ref())
+                    .is_some_and(|teams| teams.least_excess(job).is_some()));
+        if is_kept_back || spec.min_milligpu() > headroom {
             return None;
         }
         let shape = self.shapes.intern(spec, &self.capacity);

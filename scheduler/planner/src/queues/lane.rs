@@ -1,13 +1,13 @@
-//! The order within one queue: priority, then overdue jobs, then the user who has had least, then the policy's order.
+//! The order within one queue and team: priority, then overdue jobs, then the user who has had least, then the policy's order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use berth_state::{Job, State, Turns};
-use berth_types::{JobId, JobSpec};
+use berth_types::{JobId, JobSpec, TeamId};
 
-use super::Queues;
 use super::usage::Usage;
+use super::{QueueIndex, Queues};
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 
 /// What is looked at next.
@@ -32,8 +32,9 @@ struct Strand<'a> {
 /// The least goes first: priority, what the user has had, their first job, and the strand's index. Replicas wait for no user.
 type Rank = (Reverse<i32>, Option<i128>, JobId, usize);
 
-/// What a round has yet to look at of one queue.
+/// What a round has yet to look at of one queue and team.
 pub(crate) struct Lane<'a> {
+    pub(crate) key: (QueueIndex, TeamId),
     state: &'a State,
     overdue: Turns<'a>,
     strands: Vec<Strand<'a>>,
@@ -85,7 +86,7 @@ impl<'a> Strand<'a> {
 }
 
 impl<'a> Lane<'a> {
-    /// One for each queue that has rules, or one for all jobs.
+    /// One for each queue and team that have jobs.
     pub(crate) fn all(
         state: &'a State,
         queues: &Queues<'a>,
@@ -93,10 +94,9 @@ impl<'a> Lane<'a> {
         index: &'a crate::JobIndex,
         usage: &mut Usage<'a>,
     ) -> Vec<Self> {
-        let queue = |spec: &JobSpec| queues.index_of(spec).unwrap_or_default().0;
         let strand = |spec: &'a JobSpec| {
             (
-                queue(spec),
+                queues.lane_of(spec),
                 state
                     .has_fair_share(state.queue_name(spec))
                     .then_some(spec.user.as_str()),
@@ -106,7 +106,7 @@ impl<'a> Lane<'a> {
         for bundle in &proposal.bundles {
             let job = concerned(state, bundle);
             parts
-                .entry(job.map_or((0, None), |job| strand(&job.spec)))
+                .entry(job.map(|job| strand(&job.spec)).unwrap_or_default())
                 .or_default()
                 .0
                 .push((bundle, job));
@@ -116,28 +116,38 @@ impl<'a> Lane<'a> {
                 parts.entry(strand(line.0.spec())).or_default().1.push(line);
             }
         }
-        let mut overdue = vec![Vec::new(); queues.len().max(1)];
+        let mut overdue: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for line in index.overdue(state) {
-            overdue[queue(line.0.spec())].push(line);
+            overdue
+                .entry(queues.lane_of(line.0.spec()))
+                .or_default()
+                .push(line);
         }
-        let mut lanes = Vec::from_iter(overdue.into_iter().map(|lines| Self {
+        let lane = |key, overdue: Vec<_>| Self {
+            key,
             state,
-            overdue: Turns::of(lines.into_iter(), None),
+            overdue: Turns::of(overdue.into_iter(), None),
             strands: Vec::new(),
             due: BinaryHeap::new(),
-        }));
-        for ((queue, user), (mut bundles, lines)) in parts {
+        };
+        let mut lanes: Vec<Self> = Vec::new();
+        for ((key, user), (mut bundles, lines)) in parts {
+            if lanes.last().is_none_or(|last| last.key != key) {
+                lanes.push(lane(key, overdue.remove(&key).unwrap_or_default()));
+            }
             if state.has_guarantees() || user.is_some() {
                 bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
             }
             let rest = Turns::of(lines.into_iter(), None);
             let first = rest.peek().map(|key| key.job).unwrap_or_default();
-            lanes[queue].strands.push(Strand {
+            let last = lanes.len() - 1;
+            lanes[last].strands.push(Strand {
                 bundles: bundles.into(),
                 rest,
                 first,
             });
         }
+        lanes.extend(overdue.into_iter().map(|(key, lines)| lane(key, lines)));
         for lane in &mut lanes {
             (0..lane.strands.len()).for_each(|strand| lane.line_up(strand, usage));
         }

@@ -1,15 +1,16 @@
 //! The order of waiting jobs as people are shown it: that in which rounds would start them if everything fitted.
 
 use std::borrow::Cow;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 
+use berth_state::teams::Allocated;
 use berth_state::{Job, State};
 use berth_types::JobId;
 
+use super::Queues;
 use super::lane::{Item, Lane, is_start};
+use super::tournament::{Head, Tournament};
 use super::usage::{Usage, weight};
-use super::{QueueIndex, Queues};
 use crate::policy::{Action, Proposal, ProposedBundle, Rest, View};
 use crate::{JobIndex, MAX_WAITING};
 
@@ -27,33 +28,25 @@ pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
         Usage::new(state, Cow::Borrowed(&index)),
     );
     let mut lanes = Lane::all(state, &queues, &proposal, &index, &mut usage);
-    let turn = |queues: &Queues<'_>, queue: usize, lane: &Lane<'_>| {
-        let needs = lane.peek()?.job().map_or(0, |job| job.spec.min_milligpu());
-        Some(Reverse((
-            (!queues.is_empty()).then(|| queues.turn(QueueIndex(queue), needs)),
-            queue,
-        )))
-    };
-    let mut due = BinaryHeap::from_iter(
-        lanes
-            .iter()
-            .enumerate()
-            .filter_map(|(queue, lane)| turn(&queues, queue, lane)),
-    );
+    let heads = lanes.iter().map(|lane| head_of(state, &queues, lane));
+    let mut due = Tournament::new(state, &queues, heads.collect());
     let reserved = state
         .reservations
         .keys()
         .filter(|id| !state.active.contains(*id));
     let mut order = Vec::from_iter(reserved.copied());
     let mut seen = BTreeSet::from_iter(order.iter().copied());
-    while let Some(Reverse((_, queue))) = due.pop().filter(|_| order.len() < MAX_WAITING) {
-        let lane = &mut lanes[queue];
-        let Some(item) = lane.peek() else { continue };
+    while let Some(index) = due.take().filter(|_| order.len() < MAX_WAITING) {
+        let lane = &mut lanes[index];
+        let Some(item) = lane.peek() else { break };
         if let Some(job) = item.job().filter(|job| {
             job.is_pending() && job.not_before_ms <= view.now_ms && seen.insert(job.id)
         }) {
             order.push(job.id);
             usage.add(&job.spec, weight(job.spec.min_milligpu()));
+            if let Some(teams) = &mut queues.teams {
+                teams.take(&job.spec, Allocated::least(state, &job.spec));
+            }
             if let Some(standing) = queues.standing_mut(&job.spec) {
                 standing.given += job.spec.min_milligpu();
             }
@@ -62,9 +55,14 @@ pub fn arrange(view: &View, ranked: impl Iterator<Item = JobId>) -> Vec<JobId> {
         if let Item::Overdue(_) = item {
             lane.rerank(&mut usage);
         }
-        due.extend(turn(&queues, queue, lane));
+        due.put_back(&queues, index, head_of(state, &queues, lane));
     }
     order
+}
+
+fn head_of<'a>(state: &'a State, queues: &Queues<'a>, lane: &Lane<'a>) -> Option<Head<'a>> {
+    let head = lane.peek()?.job().map(|job| Head::of(state, queues, job));
+    Some(head.unwrap_or_default())
 }
 
 /// The waiting jobs that a proposal names, in its order.
@@ -116,7 +114,7 @@ impl QueueOrder {
                 state.job(id).is_some_and(|job| {
                     job.spec.priority > next.spec.priority
                         && job.not_before_ms <= state.time_ms
-                        && state.queue_name(&job.spec) == state.queue_name(&next.spec)
+                        && state.lane_of(&job.spec) == state.lane_of(&next.spec)
                 })
             };
             let other =

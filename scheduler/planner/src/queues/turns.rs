@@ -4,22 +4,19 @@
 //! borrow more from promises than it could, the rest of the line cannot start in this round and is passed over: within a
 //! round nothing is freed, and promises only take away. Only as long as a plan tells why jobs wait, each of them is looked at.
 //!
-//! Each queue has a [lane](super::lane) of its own, and after each job the lane goes on whose
-//! queue is due most (see [`queues`](crate::queues)). What cannot start in this round any more takes no turn.
-
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+//! Each queue and team has a [lane](super::lane) of its own, and after each job the lane goes on that
+//! is [due most](super::tournament). What cannot start in this round any more takes no turn.
 
 use berth_state::Job;
 
 use super::lane::{Item, Lane, is_start};
+use super::tournament::{Head, Tournament};
 use crate::MAX_WAITING;
 use crate::backfill::release::Trust;
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::index::Length;
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
-use crate::queues::{QueueIndex, Turn};
 use crate::round::{Round, StartRequest};
 
 impl<'a> Round<'a> {
@@ -32,7 +29,7 @@ impl<'a> Round<'a> {
     pub(crate) fn take_turns(&mut self, proposal: &'a Proposal) {
         let usage = &mut self.preemptions.usage;
         let mut lanes = Lane::all(&self.view.state, &self.queues, proposal, self.index, usage);
-        self.has_overruled = lanes.iter().any(Lane::reorders);
+        self.has_overruled = self.queues.teams.is_some() || lanes.iter().any(Lane::reorders);
         self.starts_proposed = proposal
             .bundles
             .iter()
@@ -45,29 +42,26 @@ impl<'a> Round<'a> {
             {}
             return;
         }
-        let mut due = BinaryHeap::new();
-        for (queue, lane) in lanes.iter_mut().enumerate() {
-            due.extend(self.next_turn(QueueIndex(queue), lane, proposal));
-        }
-        while let Some(Reverse(turn)) = due.pop() {
-            let lane = &mut lanes[turn.queue.0];
+        let heads = lanes
+            .iter_mut()
+            .map(|lane| self.next_head(lane, proposal))
+            .collect();
+        let mut due = Tournament::new(&self.view.state, &self.queues, heads);
+        while let Some(index) = due.take() {
+            let lane = &mut lanes[index];
             if lane
                 .peek()
                 .is_some_and(|item| !self.serve(lane, item, proposal))
             {
                 return;
             }
-            due.extend(self.next_turn(turn.queue, lane, proposal));
+            let head = self.next_head(lane, proposal);
+            due.put_back(&self.queues, index, head);
         }
     }
 
-    /// When a queue is due for its next job, if it has one that may still start.
-    fn next_turn(
-        &mut self,
-        queue: QueueIndex,
-        lane: &mut Lane<'a>,
-        proposal: &Proposal,
-    ) -> Option<Reverse<Turn>> {
+    /// A lane's next job that may still start.
+    fn next_head(&mut self, lane: &mut Lane<'a>, proposal: &Proposal) -> Option<Head<'a>> {
         loop {
             let item = lane.peek()?;
             let takes_part = !matches!(item, Item::Bundle(bundle, _) if !is_plain(bundle));
@@ -78,10 +72,18 @@ impl<'a> Round<'a> {
                         self.startable(job.id).is_none() || self.is_hopeless(job)
                     });
             if !is_over {
-                let needs = item
-                    .job()
-                    .map_or(0, |job| self.view.state.next_spec(job).min_milligpu());
-                return Some(Reverse(self.queues.turn(queue, needs)));
+                let (state, job) = (&self.view.state, item.job());
+                let shape = job
+                    .filter(|_| !state.teams.tree.models.is_empty())
+                    .map(|job| self.shape_of(job));
+                return Some(Head {
+                    lane: lane.key,
+                    job,
+                    milligpu: job.map_or(0, |job| state.next_spec(job).min_milligpu()),
+                    models: shape
+                        .map(|shape| self.usable_models(shape))
+                        .unwrap_or_default(),
+                });
             }
             if !self.serve(lane, item, proposal) {
                 return None;
@@ -153,6 +155,7 @@ impl<'a> Round<'a> {
             return false;
         }
         if self.stopped
+            || self.team_memo.blocked_line == Some(job.id)
             || self.is_line_shut_out(job)
             || self.queues.at_user_limit(&job.spec).is_some()
         {
@@ -167,7 +170,10 @@ impl<'a> Round<'a> {
                     .saturating_add(self.queues.lent(&job.spec));
         }
         let shape = self.shape_of(job);
-        if self.may_reclaim(job, shape) || !self.speaks_for_line(job, shape) {
+        if self.may_reclaim(job, shape)
+            || self.may_reclaim_for_team(job, shape)
+            || !self.speaks_for_line(job, shape)
+        {
             return false;
         }
         let memo = &self.memos[shape.0 as usize];

@@ -65,7 +65,7 @@ impl Queues<'_> {
     }
 
     pub(super) fn count_reservations(&mut self, state: &State) {
-        if self.0.iter().all(|queue| queue.users.is_none()) {
+        if self.all.iter().all(|queue| queue.users.is_none()) {
             return;
         }
         for (id, reservation) in &state.reservations {

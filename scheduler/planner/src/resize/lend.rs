@@ -51,7 +51,10 @@ impl<'a> Round<'a> {
             self.hold_ahead_of(job);
             let mut places = workers_of(job);
             let headroom = self.headroom(job).saturating_add(held_milligpu(job));
-            let most = most_workers(&job.spec, headroom)[0];
+            let most = most_workers(&job.spec, headroom);
+            self.count_for_teams(&[job], false);
+            let most = self.most_within_team_limits(job, shape, most)[0];
+            self.count_for_teams(&[job], true);
             let more = self.more_places(job, shape, &places, most);
             if more.is_empty() && self.holds_against(job).is_empty() && most as usize > places.len()
             {
@@ -117,6 +120,9 @@ impl<'a> Round<'a> {
     /// What can be taken back of each job that has a loan, a task at a time and the last first. Jobs for which that is cheap come first.
     pub(crate) fn loans(&self) -> Vec<(&'a Job, Vec<TaskPlacement>)> {
         let state = &self.view.state;
+        if !self.limits.lends || state.resizable.is_empty() {
+            return Vec::new();
+        }
         let ids = self
             .index
             .loans(state)

@@ -116,3 +116,15 @@ fn under_fair_share_who_has_had_less_goes_first() {
     lab.end(other, 0);
     assert_eq!(round(&mut lab).0, [second]);
 }
+
+#[test]
+fn a_repeating_reservation_keeps_its_nodes_for_its_next_time() {
+    let mut lab = lab_with(QueueChange::default());
+    let (from_ms, repeat_ms) = (lab.now_ms, 24 * HOUR_MS);
+    let window = Window { name: "lab".into(), from_ms, until_ms: from_ms + HOUR_MS, repeat_ms, ..Window::default() };
+    lab.commit(Command::SetWindow(Arc::new(window)));
+    let [_, short] = [23, 22].map(|hours| submit(&mut lab, "bob", |spec| spec.time_limit_ms = hours * HOUR_MS));
+    lab.now_ms += 3 * repeat_ms + 2 * HOUR_MS;
+    lab.commit(Command::RenewWindows);
+    assert_eq!(round(&mut lab), (vec![short], Some(from_ms + 4 * repeat_ms)));
+}

@@ -13,7 +13,7 @@ pub(super) fn changed_text(state: &State, job: &Job, change: &JobChange) -> Stri
             .iter()
             .any(|job| state.active.contains(job))
     };
-    match change {
+    match change.unprivileged() {
         JobChange::Requeue { hold: false } if !runs() => {
             format!("job {id} is not running, and stays in the queue")
         }
@@ -38,6 +38,7 @@ pub(super) fn change_text(job: JobId, change: &JobChange) -> String {
             )
         }
         JobChange::Hold => format!("job {job} is held"),
+        JobChange::ByAdmin(_) => change_text(job, change.unprivileged()),
         JobChange::Release => format!("job {job} is released"),
         JobChange::Requeue { hold: true } => {
             format!("job {job} goes back to the queue and is held there")

@@ -11,7 +11,7 @@ pub(super) fn refusal(state: &State, request: &Request) -> Option<ApiError> {
     match request {
         Request::Cancel { job, .. } => cancel(state.job(*job)?),
         Request::Scale { job, .. } => scale(state.job(*job)?),
-        Request::ChangeJob { job, change, .. } => update(state.job(*job)?, change),
+        Request::ChangeJob { job, change, .. } => update(state.job(*job)?, change.unprivileged()),
         _ => None,
     }
 }

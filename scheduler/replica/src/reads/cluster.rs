@@ -31,6 +31,14 @@ impl Snapshot {
             Request::ListCertificates => {
                 Response::Certificates(self.state.certificates.views(self.state.time_ms))
             }
+            Request::GetConfig => self.config(),
+            Request::ListTeams => Response::Teams(query::team_views(&self.state, self.now_ms)),
+            Request::GetTeamUsage { from_ms, to_ms } => Response::TeamUsage(query::team_usage(
+                &self.state,
+                *from_ms,
+                *to_ms,
+                self.now_ms,
+            )),
             Request::ListWindows => Response::Windows(query::windows(&self.state, self.now_ms)),
             Request::ListQueues => {
                 Response::Queues(query::queue_views(&self.state, self.state.time_ms))
@@ -108,5 +116,12 @@ impl Snapshot {
             .map(|known| known.as_ref().clone())
             .unwrap_or_default();
         view
+    }
+
+    fn config(&self) -> Response {
+        Response::Config {
+            config: Box::new(query::config(&self.state)),
+            revision: self.state.teams.revision,
+        }
     }
 }

@@ -118,6 +118,7 @@ impl Leader<'_> {
             idle.retain(|job| {
                 job.spec.priority <= waiting.spec.priority
                     && (!needs_queue || job.spec.queue == waiting.spec.queue)
+                    && state.is_preemptible(&job.spec) != Some(false)
             });
             let chosen = in_the_way(state, waiting, &idle, spare).into_iter();
             let chosen = Vec::from_iter(chosen.map(|replica| replica.id));

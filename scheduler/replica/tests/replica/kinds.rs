@@ -147,7 +147,7 @@ fn operations(job: JobId) -> [Operation; 9] {
         user: "ada".into(),
     };
     let priority = Amendment {
-        priority: Some(5),
+        priority: Some(-5),
         ..Amendment::default()
     };
     let queue = Revision {
@@ -190,7 +190,7 @@ fn operations(job: JobId) -> [Operation; 9] {
         (
             "`berth update --priority`",
             change(JobChange::Amend(priority)),
-            |_, job| job.spec.priority == 5,
+            |_, job| job.spec.priority == -5,
         ),
         (
             "`berth update --queue`",

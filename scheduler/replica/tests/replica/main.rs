@@ -26,6 +26,7 @@ mod restore;
 mod roles;
 mod service;
 mod speculation;
+mod teams;
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! What belongs to no job and no node: masters, time, certificates, queues, secrets, messages, the learned policy.
 
 pub(super) mod certificates;
+pub(super) mod config;
 pub(super) mod masters;
 pub(super) mod messages;
 pub(super) mod queues;

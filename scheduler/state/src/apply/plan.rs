@@ -19,6 +19,8 @@ use room::Room;
 
 impl Transition<'_> {
     pub(super) fn apply_plan(&mut self, bundles: &[Bundle]) -> CommandResult {
+        // The plan may be from between the end of a reservation and its renewal.
+        self.renew_windows();
         CommandResult::Bundles(bundles.iter().map(|b| self.apply_bundle(b)).collect())
     }
 
@@ -37,6 +39,7 @@ impl Transition<'_> {
 
     /// With evictions, the starts become reservations and the planner starts the jobs once their places are vacated.
     fn apply_bundle(&mut self, bundle: &Bundle) -> Result<(), Rejection> {
+        self.state.update_charges();
         check_bundle(self.state, bundle)?;
         for eviction in &bundle.evictions {
             let start = bundle.starts.iter().find(|start| start.job == eviction.job);
@@ -88,6 +91,9 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         check_shape(job.id, state.next_spec(job), &start.placements)?;
         let kept = is_kept(state, job, start, reserves)?;
         room.take_queue(job, milligpu_of(&start.placements), kept)?;
+        if !kept {
+            room.take_team(job, &start.placements)?;
+        }
         room.check_nearness(state.next_spec(job), start)?;
         room::check_spread(state.next_spec(job), start)?;
         if let Some(host) = start.beside {
@@ -118,6 +124,7 @@ pub fn check_place(state: &State, job: &Job, placement: &TaskPlacement) -> Resul
     room.check_node(job, placement)?;
     check_windows(state, job, placement)?;
     room.take_queue(job, placement.milligpu(), false)?;
+    room.check_team_for_copy(job, placement)?;
     room.take(job, placement, false)
 }
 

@@ -142,6 +142,18 @@ pub enum Rejection {
     /// The rules of a queue are wrong by themselves.
     #[error("the queue has {}", errors(.0))]
     BadQueue(Vec<Fault>),
+    /// A configuration that cannot be applied.
+    #[error("the configuration has {}", errors(.0))]
+    BadConfig(Vec<Fault>),
+    /// The configuration has another revision by now.
+    #[error("the configuration has changed since it was read")]
+    ConfigChanged,
+    /// A limit of unfinished jobs.
+    #[error("{0}")]
+    TooManySubmitted(Box<Fault>),
+    /// Only an admin may release this job.
+    #[error("job {0} is held by an admin")]
+    HeldByAdmin(JobId),
     /// No queue of this name has rules.
     #[error("queue {0} has no settings of its own")]
     NoSuchQueue(String),
@@ -246,6 +258,10 @@ impl Rejection {
             Rejection::BadNode(faults) => return listed("NODE_INVALID", faults),
             Rejection::BadWindow(faults) => return listed("RESERVATION_INVALID", faults),
             Rejection::BadQueue(faults) => return listed("QUEUE_INVALID", faults),
+            Rejection::BadConfig(faults) => return listed("CONFIG_INVALID", faults),
+            Rejection::TooManySubmitted(fault) => {
+                return ApiError::faults("QUEUE_REFUSES", vec![Fault::clone(fault)]);
+            }
             Rejection::BadPolicy(faults) => return listed("POLICY_INVALID", faults),
             Rejection::AlreadyBootstrapped => (AlreadyExists, "ALREADY_BOOTSTRAPPED", ""),
             Rejection::BadBootstrap => (InvalidArgument, "BOOTSTRAP_INVALID", ""),
@@ -381,6 +397,12 @@ impl Rejection {
                 NotFound,
                 "QUEUE_NOT_FOUND",
                 "`berth queues` lists the configured queues",
+            ),
+            Rejection::ConfigChanged => (FailedPrecondition, "CONFIG_CHANGED", "try again"),
+            Rejection::HeldByAdmin(_) => (
+                ErrorKind::PermissionDenied,
+                "HELD_BY_ADMIN",
+                "ask an admin to release it",
             ),
             Rejection::TooManyQueues(_) => (ResourceExhausted, "TOO_MANY_QUEUES", ""),
             _ => self.about_rollouts(),

@@ -5,8 +5,10 @@
 
 mod account;
 mod hours;
+mod periods;
 mod work;
 
 pub use account::{Account, Held, Settled};
 pub use hours::{HOUR_MS, Hours, MAX_HOURS, MAX_ROWS, Row};
+pub use periods::Periods;
 pub use work::Work;

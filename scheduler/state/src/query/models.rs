@@ -6,6 +6,9 @@ use berth_types::{JobSpec, Resources, gpu_model};
 
 use crate::State;
 
+/// The label with a site's own name for a node's GPUs, as in Slurm's `gres.conf`.
+const TYPE_LABEL: &str = "gpu-type";
+
 /// The job with the GPU models as nodes call them: `NVIDIA A100-SXM4-40GB` becomes `a100` with at least 40 GB. `None` if it
 /// names them so already.
 ///
@@ -19,9 +22,32 @@ pub fn with_known_models(state: &State, spec: &JobSpec) -> Option<JobSpec> {
     let known: BTreeSet<(&str, u64)> = gpus.map(|(model, mem)| (model.as_str(), *mem)).collect();
     let mut named = spec.clone();
     for group in &mut named.groups {
+        by_label(state, &mut group.resources, &known);
         name(&mut group.resources, &known);
     }
     (named != *spec).then_some(named)
+}
+
+/// A type that means no model stands for the models of the nodes that have it as their label.
+fn by_label(state: &State, wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {
+    for wanted in std::mem::take(&mut wants.gpu_types) {
+        let labelled = state.shapes.keys().filter(|shape| {
+            (shape.labels.get(TYPE_LABEL)).is_some_and(|label| label.eq_ignore_ascii_case(&wanted))
+        });
+        let models = BTreeSet::from_iter(
+            labelled
+                .flat_map(|shape| shape.gpus.keys())
+                .map(|(model, _)| model.clone()),
+        );
+        match models.is_empty()
+            || known
+                .iter()
+                .any(|(model, _)| gpu_model::is_same(&wanted, model))
+        {
+            true => wants.gpu_types.push(wanted),
+            false => wants.gpu_types.extend(models),
+        }
+    }
 }
 
 fn name(wants: &mut Resources, known: &BTreeSet<(&str, u64)>) {

@@ -4,6 +4,16 @@ use berth_types::{DEFAULT_QUEUE, QueueRules, QueueTerms, QueueView};
 
 use crate::{Queue, State};
 
+pub(super) fn shown_terms(state: &State, name: &str) -> QueueTerms {
+    QueueTerms {
+        fair_share: state.has_fair_share(name),
+        fair_share_off: false,
+        ..state
+            .terms_in(name)
+            .map_or_else(QueueTerms::default, |(_, terms)| terms.clone())
+    }
+}
+
 /// All queues that have rules, by name; only `default` if there is none.
 pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     let averages = |name: &str| {
@@ -12,13 +22,7 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
             .map(|(user, had)| (user.to_owned(), had))
             .collect()
     };
-    let terms = |name: &str| QueueTerms {
-        fair_share: state.has_fair_share(name),
-        fair_share_off: false,
-        ..state
-            .terms_in(name)
-            .map_or_else(QueueTerms::default, |(_, terms)| terms.clone())
-    };
+    let terms = |name: &str| shown_terms(state, name);
     if state.queues.is_empty() {
         let gpus = state.nodes.values().flat_map(|node| &node.gpus);
         return vec![QueueView {

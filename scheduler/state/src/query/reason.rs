@@ -108,7 +108,7 @@ pub fn of_order(state: &State, job: &Job) -> Option<(&'static str, String)> {
             HoldCause::Orphaned => "Orphaned",
             HoldCause::User => "JobHeldUser",
             HoldCause::Unmet => "DependencyNeverSatisfied",
-            HoldCause::Loop | HoldCause::Idle => "JobHeldAdmin",
+            HoldCause::Loop | HoldCause::Idle | HoldCause::Admin => "JobHeldAdmin",
         };
         return Some((code, hold.text.clone()));
     }

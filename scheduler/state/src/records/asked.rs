@@ -49,6 +49,14 @@ impl Asked {
         self.queue.as_deref()
     }
 
+    /// Their queue and team.
+    pub fn lane(&self) -> crate::teams::LaneKey<'_> {
+        (
+            self.queue().unwrap_or(berth_types::DEFAULT_QUEUE),
+            self.spec.team(),
+        )
+    }
+
     /// True if their sizes follow from the nodes that there are.
     pub(crate) fn has_layout(&self) -> bool {
         has_layout(&self.spec)
@@ -65,6 +73,16 @@ impl Asked {
 fn rules(spec: &JobSpec) -> (&str, [bool; 3]) {
     let flags = [spec.service.is_some(), spec.start_now, has_layout(spec)];
     (spec.booked(|own| &own.reservation), flags)
+}
+
+/// What decides which limits of teams and QOS hold for a job, and which queues can pause it.
+fn class(spec: &JobSpec) -> impl Ord {
+    let clearance = spec
+        .clearance
+        .as_ref()
+        .map(|known| (known.team, known.lost_team, known.lost_qos));
+    let queues = (spec.groups.len() > 1).then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.names_of(group).1)));
+(clearance.unwrap_or_default(), spec.qos(), queues)
 }
 
 fn has_layout(spec: &JobSpec) -> bool {
@@ -98,7 +116,8 @@ impl Ord for Asked {
             false => (self.spec.user.cmp(&other.spec.user))
                 .then_with(|| Request(&self.spec.groups).cmp(&Request(&other.spec.groups)))
                 .then_with(|| choice(&self.spec).cmp(&choice(&other.spec)))
-                .then_with(|| rules(&self.spec).cmp(&rules(&other.spec))),
+                .then_with(|| rules(&self.spec).cmp(&rules(&other.spec)))
+                .then_with(|| class(&self.spec).cmp(&class(&other.spec))),
         };
         (self.is_plain.cmp(&other.is_plain))
             .then_with(|| self.queue.cmp(&other.queue))
@@ -237,6 +256,7 @@ fn share_parts(spec: &mut Arc<JobSpec>, other: &JobSpec) {
     let spec = Arc::make_mut(spec);
     share(&mut spec.origin, &other.origin);
     share(&mut spec.requested, &other.requested);
+    share(&mut spec.clearance, &other.clearance);
     share(&mut spec.launcher, &other.launcher);
     share(&mut spec.setup, &other.setup);
     share(&mut spec.booking, &other.booking);

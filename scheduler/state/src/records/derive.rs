@@ -12,6 +12,7 @@ impl State {
     /// Builds every derived part anew from jobs, nodes and reservations.
     pub fn rebuild_derived(&mut self) {
         self.clear_derived();
+        self.derive_tree();
         self.count_tasks();
         let jobs: Vec<Arc<Job>> = self.jobs.values().cloned().collect();
         for job in &jobs {

@@ -227,6 +227,8 @@ impl State {
         for change in &self.health.take_changes() {
             self.index.on_health(change);
         }
-        Changes { jobs, nodes }
+        let changes = Changes { jobs, nodes };
+        self.charge_changes(&changes);
+        changes
     }
 }

@@ -68,6 +68,7 @@ pub use notes::{MAX_NOTE_BYTES, Notes};
 pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
 pub use ports::ports_of;
+pub(crate) use queue::decayed;
 pub use queue::{COUNTED_MS, Queue, held_milligpu, milligpu_of};
 pub use restored::{DEFAULT_BUMP, MAX_BUMP, Orphan, OrphanTask, Restored};
 pub use rollout::Rollout;
@@ -276,6 +277,9 @@ pub struct State {
     /// Names of removed nodes, which earlier attempts refer to. Their ids are not given again.
     #[serde(default, with = "persistent::map")]
     pub removed_nodes: OrdMap<NodeId, Arc<str>>,
+    /// Teams and QOS.
+    #[serde(default)]
+    pub teams: crate::teams::Teams,
     /// Deadlines, users and counts. Derived.
     #[serde(skip)]
     pub index: Indexes,

@@ -39,6 +39,8 @@ pub enum HoldCause {
     Idle,
     /// An attempt of it runs that the restored backup lacks.
     Orphaned,
+    /// An admin wanted it, and only an admin can release it.
+    Admin,
 }
 
 /// How far an array is.
@@ -157,6 +159,17 @@ impl ArrayProgress {
 }
 
 impl Job {
+    pub(crate) fn is_held_by_admin(&self) -> bool {
+        (self.hold.as_ref()).is_some_and(|hold| hold.cause == HoldCause::Admin)
+    }
+
+    /// An admin's hold stays whatever else holds the job.
+    pub(crate) fn set_hold(&mut self, hold: Hold) {
+        if !self.is_held_by_admin() {
+            self.hold = Some(Box::new(hold));
+        }
+    }
+
     /// True if nothing but room keeps it from an attempt.
     pub fn is_free(&self) -> bool {
         self.array.is_none() && self.service.is_none() && self.may_begin()

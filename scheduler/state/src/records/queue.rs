@@ -86,22 +86,26 @@ impl Queue {
 
     /// [`had`](Self::had) as of this time.
     pub fn had_by(&self, now_ms: u64) -> u64 {
-        let (mut had, mut at_ms) = (self.had, self.had_until_ms);
         let own = self.used_milligpu.saturating_sub(self.lent_milligpu);
-        let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);
-        if hours > FORGOTTEN_HOURS {
-            (had, at_ms) = (0, (now_ms / HOUR_MS - FORGOTTEN_HOURS) * HOUR_MS);
-        }
-        while at_ms / HOUR_MS < now_ms / HOUR_MS {
-            let next_ms = (at_ms / HOUR_MS + 1) * HOUR_MS;
-            let whole = had.saturating_add(own.saturating_mul(next_ms - at_ms));
-            had = u64::try_from((u128::from(whole) * u128::from(LEFT_PER_HOUR)) >> 32)
-                .unwrap_or(u64::MAX);
-            at_ms = next_ms;
-        }
-        let since_ms = now_ms.saturating_sub(at_ms);
-        had.saturating_add(own.saturating_mul(since_ms))
+        decayed(self.had, own, self.had_until_ms, now_ms)
     }
+}
+
+/// GPU time as of `at_ms`, brought up to `now_ms` with `own` thousandths of GPUs held meanwhile.
+pub(crate) fn decayed(mut had: u64, own: u64, mut at_ms: u64, now_ms: u64) -> u64 {
+    let hours = (now_ms / HOUR_MS).saturating_sub(at_ms / HOUR_MS);
+    if hours > FORGOTTEN_HOURS {
+        (had, at_ms) = (0, (now_ms / HOUR_MS - FORGOTTEN_HOURS) * HOUR_MS);
+    }
+    while (had, own) != (0, 0) && at_ms / HOUR_MS < now_ms / HOUR_MS {
+        let next_ms = (at_ms / HOUR_MS + 1) * HOUR_MS;
+        let whole = had.saturating_add(own.saturating_mul(next_ms - at_ms));
+        had = u64::try_from((u128::from(whole) * u128::from(LEFT_PER_HOUR)) >> 32)
+            .unwrap_or(u64::MAX);
+        at_ms = next_ms;
+    }
+    let since_ms = now_ms.saturating_sub(at_ms);
+    had.saturating_add(own.saturating_mul(since_ms))
 }
 
 /// Thousandths of GPUs that these places take.
@@ -136,6 +140,7 @@ impl State {
 
     /// A job's tasks hold so much more and so much less.
     pub(crate) fn queue_uses(&mut self, job: JobId, taken: u64, freed: u64) {
+        self.teams.touch(job);
         let now_ms = self.time_ms;
         if let Some(queue) = self.queue_mut(job) {
             queue.settle(now_ms);
@@ -215,6 +220,7 @@ impl State {
 
     /// Brings up to date what a job has on loan, and whether it is among [`resizable`](Self::resizable).
     pub(crate) fn review_loan(&mut self, id: JobId) {
+        self.teams.touch(id);
         let Some(job) = self.jobs.get(&id) else {
             return;
         };

@@ -113,6 +113,8 @@ impl State {
     /// tell what the clocks said.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         let shift = Shift::new(self.time_ms, now_ms);
+        self.update_charges();
+        self.teams.discharge_all(self.time_ms);
         self.time_ms = now_ms;
         match self.cluster_version >= TERMS_SINCE {
             true => self

@@ -48,8 +48,31 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("RecordTurns", Command::RecordTurns(vec![job])));
     all.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
     all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
+    all.push(("ApplyConfig", Command::ApplyConfig(site().into(), Some(7))));
+all.push(("RenewWindows", Command::RenewWindows));
     all.extend(maintenance_commands());
     all
+}
+
+fn site() -> berth_types::SiteConfig {
+    use berth_types::{Budget, Period, QueueState, SiteConfig};
+    let mut site = SiteConfig::default();
+    let team = site.teams.entry("vision".into()).or_default();
+    (team.members, team.quota) = (vec!["ada".into()], [("gpus:h100".into(), 8_000)].into());
+    team.budget = Some(Budget {
+        gpu_ms: 300,
+        period: Period::Month,
+        is_strict: true,
+    });
+    team.overrides
+        .entry("ada".into())
+        .or_default()
+        .limits
+        .time_limit_ms = 9;
+    site.qos.entry("spot".into()).or_default().preemptible = Some(true);
+    site.queues.entry("lab".into()).or_default().terms.state = QueueState::Draining;
+    site.default_teams.insert("ada".into(), "vision".into());
+    site
 }
 
 fn maintenance_commands() -> Vec<(&'static str, Command)> {

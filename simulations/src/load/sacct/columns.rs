@@ -14,6 +14,7 @@ pub(super) struct Columns {
     pub(super) state: usize,
     pub(super) user: Option<usize>,
     pub(super) account: Option<usize>,
+    pub(super) qos: Option<usize>,
     pub(super) partition: Option<usize>,
     pub(super) limit: Option<usize>,
     pub(super) limit_minutes: Option<usize>,
@@ -105,6 +106,7 @@ impl Columns {
             state,
             user: find("User"),
             account: find("Account"),
+            qos: find("QOS"),
             partition: find("Partition"),
             limit: find("Timelimit"),
             limit_minutes: find("TimelimitRaw"),
@@ -123,6 +125,7 @@ impl Columns {
         let optional = [
             self.user,
             self.account,
+            self.qos,
             self.partition,
             self.limit,
             self.limit_minutes,

@@ -308,6 +308,7 @@ impl<'l> Reader<'l> {
             user: or_unknown(optional(columns.user)),
             queue: or_unknown(queue.split(',').next().unwrap_or_default()),
             workers: held.workers(self.limits, self.models(&held.models)),
+            booking: booking([columns.account, columns.qos].map(optional)),
             virtual_cluster: false,
             family: String::new(),
             expected_ms,
@@ -356,4 +357,17 @@ pub(super) fn end_of(state: &str) -> End {
         state if state.starts_with("CANCELLED") => End::Cancelled,
         _ => End::Failed,
     }
+}
+
+/// From a row's account and QOS.
+fn booking(names: [&str; 2]) -> Option<std::sync::Arc<berth_types::Booking>> {
+    let [account, qos] = names.map(|name| name.replace('/', "_"));
+    (names != [""; 2]).then(|| {
+        berth_types::Booking {
+            account,
+            qos,
+            ..Default::default()
+        }
+        .into()
+    })
 }

@@ -7,7 +7,7 @@ use berth_planner::{Capacity, Leeway, Plan, View, held, kept_size};
 use berth_state::{Job, Start, milligpu_of};
 use berth_types::{AttemptPhase, TaskPlacement};
 
-use super::{Checked, fits, is_left_waiting, limit, same_queue, starts};
+use super::{Checked, fits, is_left_waiting, limit, same_lane, starts};
 
 /// Most waiting jobs that are tried for each start.
 const MAX_TRIED: usize = 8;
@@ -75,7 +75,7 @@ fn passed_by<'a>(view: &'a View, job: &Job) -> Vec<&'a Job> {
         .map(|other| &**other);
     let is_overdue = |other: &Job| state.is_overdue(other, view.now_ms);
     let mut passed = Vec::from_iter(all.filter(|other| {
-        same_queue(view, other, job)
+        same_lane(view, other, job)
             && (other.spec.priority > job.spec.priority || is_overdue(other))
     }));
     passed.sort_by_key(|other| (other.pending_key().priority, !is_overdue(other)));

@@ -2,15 +2,15 @@
 
 use berth_planner::{Plan, View};
 
-use super::{Checked, are_alike, left_waiting, same_queue, starts};
+use super::{Checked, are_alike, left_waiting, same_lane, starts};
 
 pub(super) fn check(view: &View, plan: &Plan) -> Checked {
     for (job, _) in starts(view, plan) {
         let earlier =
             left_waiting(view, plan).take_while(|other| other.pending_key() < job.pending_key());
-        for other in earlier.filter(|other| {
-            other.spec.priority == job.spec.priority && same_queue(view, other, job)
-        }) {
+        for other in earlier
+            .filter(|other| other.spec.priority == job.spec.priority && same_lane(view, other, job))
+        {
             if other.delay.turn_ms.is_some() || plan.turns.contains(&other.id) {
                 break;
             }

@@ -4,7 +4,7 @@ use berth_planner::{Plan, View};
 use berth_state::{COUNTED_MS, Job, held_milligpu, milligpu_of};
 use berth_types::JobState;
 
-use super::{Checked, are_alike, is_left_waiting, same_queue, starts};
+use super::{Checked, are_alike, is_left_waiting, starts};
 
 pub(super) fn check(view: &View, plan: &Plan) -> Checked {
     let state = &view.state;
@@ -59,7 +59,9 @@ pub(super) fn check(view: &View, plan: &Plan) -> Checked {
 /// The least and the most that a job's user may count for during the plan, in thousandths of GPUs.
 fn usage(view: &View, plan: &Plan, job: &Job) -> (u64, u64) {
     let state = &view.state;
-    let is_own = |other: &Job| other.spec.user == job.spec.user && same_queue(view, other, job);
+    let is_own = |other: &Job| {
+        other.spec.user == job.spec.user && state.queue_of(&other.spec) == state.queue_of(&job.spec)
+    };
     let past =
         state.past_usage(state.queue_name(&job.spec), &job.spec.user, view.now_ms) / COUNTED_MS;
     let (mut least, mut most) = (past, past + 1);

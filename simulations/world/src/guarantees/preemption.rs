@@ -3,7 +3,7 @@
 use berth_planner::View;
 use berth_state::{Bundle, Eviction, Job};
 
-use super::{Checked, same_queue};
+use super::{Checked, same_lane};
 
 pub(super) fn check(view: &View, bundle: &Bundle) -> Checked {
     for eviction in &bundle.evictions {
@@ -58,7 +58,7 @@ fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Opt
                 .any(|job| has_quota(view, job) && is_late(job));
         let is_outranked = restart.placements.len() == attempt.size()
             && preemptors.iter().any(|job| {
-                same_queue(view, job, victim) && job.spec.priority > victim.spec.priority
+                same_lane(view, job, victim) && job.spec.priority > victim.spec.priority
             });
         return loss(view, eviction, victim)
             .filter(|_| eviction.keeps.is_empty() && !is_recalled && !is_outranked);
@@ -66,15 +66,34 @@ fn fault(view: &View, bundle: &Bundle, eviction: &Eviction, victim: &Job) -> Opt
     if bundle.starts.is_empty() {
         return loss(view, eviction, victim);
     }
+    stop_fault(view, eviction, victim, preemptors)
+}
+
+/// Of a job that stops for others.
+fn stop_fault(
+    view: &View,
+    eviction: &Eviction,
+    victim: &Job,
+    preemptors: Vec<&std::sync::Arc<Job>>,
+) -> Option<&'static str> {
+    let (state, attempt) = (&view.state, victim.attempt.as_ref()?);
     let min_run_ms = state
         .terms_of(&victim.spec)
         .map_or(0, |(_, terms)| terms.min_run_ms);
     if view.now_ms.saturating_sub(attempt.started_ms) < min_run_ms {
         return Some("is stopped before its minimum run time");
     }
+    if state.is_preemptible(&victim.spec) == Some(false) {
+        return Some("is stopped although it is not preemptible");
+    } else if preemptors
+        .iter()
+        .any(|job| state.yields_to_class(&victim.spec, &job.spec))
+    {
+        return None;
+    }
     let (rivals, foreign): (Vec<_>, Vec<_>) = preemptors
         .into_iter()
-        .partition(|job| same_queue(view, job, victim));
+        .partition(|job| same_lane(view, job, victim));
     let highest = rivals.iter().map(|job| job.spec.priority).max();
     if highest > Some(victim.spec.priority) || foreign.iter().any(|job| has_quota(view, job)) {
         None
@@ -108,4 +127,6 @@ fn loss(view: &View, eviction: &Eviction, victim: &Job) -> Option<&'static str> 
 fn has_quota(view: &View, job: &Job) -> bool {
     let queue = view.state.queues.get(view.state.queue_name(&job.spec));
     queue.is_some_and(|queue| (1..=queue.rules.quota_milligpu).contains(&job.spec.min_milligpu()))
+        || (view.state.teams.tree.lineage(job.spec.team()))
+            .any(|team| (1..=team.quota.values().sum()).contains(&job.spec.min_milligpu()))
 }

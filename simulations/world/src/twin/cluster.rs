@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_planner::policy::POOL_LABEL;
-use berth_types::{Layer, NodeSpec, QueueRules};
+use berth_types::{Layer, NodeSpec, QueueRules, SiteConfig};
 
 /// What a workload runs on.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -20,6 +20,8 @@ pub struct Cluster {
     pub gpu_models: BTreeMap<String, GpuModel>,
     /// Rules of queues by name. Without any, jobs go in the policy's order alone.
     pub queues: BTreeMap<String, QueueRules>,
+    /// Teams, QOS, and queues that `queues` and the setting do not have.
+    pub site: Option<SiteConfig>,
     /// How many times as much the nodes below a switch of a layer can send as its uplinks carry. Layers that are not
     /// here carry everything.
     pub oversubscription: BTreeMap<Layer, f64>,

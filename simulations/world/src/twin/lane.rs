@@ -144,12 +144,12 @@ pub(super) fn exit(code: i32, at_ms: u64) -> TaskInventory {
 }
 
 /// The submission of the trace's `number`th job at `now_ms`.
-pub(super) fn submit(number: u64, spec: &Arc<JobSpec>, now_ms: u64) -> Command {
+pub(super) fn submit(number: u64, spec: Arc<JobSpec>, now_ms: u64) -> Command {
     let key = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62 | u128::from(number);
     Command::SubmitJob {
         key,
         hash: u128::from(number),
-        spec: Arc::clone(spec),
+        spec,
     }
 }
 

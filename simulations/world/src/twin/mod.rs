@@ -39,6 +39,7 @@ pub mod scaling;
 mod series;
 mod service;
 mod setting;
+mod site;
 mod speeds;
 mod trace;
 mod warnings;

@@ -68,6 +68,7 @@ impl RunDigest {
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. }
             | Command::SetQueue { .. }
+            | Command::ApplyConfig(..) | Command::RenewWindows
             | Command::DeleteQueue { .. }
             | Command::SetWindow(_)
             | Command::DeleteWindow(_)

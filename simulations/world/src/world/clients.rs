@@ -433,6 +433,10 @@ fn request_of(operation: &Operation) -> Request {
             },
             None => Request::DeleteQueue { name },
         },
+        Operation::ApplyConfig(config) => Request::ApplyConfig {
+            config,
+            revision: None,
+        },
         Operation::Why { job } => Request::Why { job },
     }
 }

@@ -120,6 +120,7 @@ impl World<'_> {
     fn heal(&mut self) {
         let now = self.now();
         self.note(Actor::World, "HEALS", [0; 4]);
+        self.change_teams(false);
         self.network.mend_all();
         self.network.rates.loss_per_mille = 0;
         self.network.rates.duplicate_per_mille = 0;

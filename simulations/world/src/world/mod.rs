@@ -28,6 +28,7 @@ mod services;
 mod setup;
 mod steps;
 mod streams;
+mod teams;
 mod workflows;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -141,6 +141,7 @@ impl World<'_> {
     }
 
     fn change_rules(&mut self) -> bool {
+        self.change_teams(true);
         let dice = &mut self.fates.fault;
         let name = dice.pick(&workload::QUEUES[..3]).unwrap_or("default");
         let keeps = !dice.chance(150);
@@ -449,6 +450,12 @@ impl World<'_> {
                 self.operate(operation.clone());
                 true
             }
+            // The same one again could come after a newer one.
+            Operation::ApplyConfig(_) if reason == "CLUSTER_NOT_UPGRADED" => {
+                self.change_teams(self.healing.is_none());
+                true
+            }
+            Operation::ApplyConfig(_) => done,
             Operation::SetQueue { change, .. } => {
                 done || (change.is_none() && reason == "QUEUE_NOT_FOUND")
             }

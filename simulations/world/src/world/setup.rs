@@ -48,6 +48,7 @@ impl<'p> World<'p> {
         world.add_sender();
         world.add_pods();
         world.add_steps();
+        world.change_teams(true);
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
             world

@@ -365,8 +365,9 @@ pub fn reservations(
             "Count" => nodes.len().to_string(),
             "Cpus" => nodes.iter().map(Node::cpus).sum::<u32>().to_string(),
             "Flags" => format!(
-                "{}SPEC_NODES{}",
+                "{}{}SPEC_NODES{}",
                 if own.maintenance { "MAINT," } else { "" },
+(crate::settings::REPEATS.iter().find(|(_, ms)| *ms == own.repeat_ms)).map_or_else(String::new, |(flag, _)| format!("{flag},")),
                 if own.nodes.is_empty() {
                     ",ALL_NODES"
                 } else {

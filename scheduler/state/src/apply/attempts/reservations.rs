@@ -44,6 +44,7 @@ impl Transition<'_> {
                 Arc::make_mut(node).reserve(claim);
             }
         }
+        state.teams.touch(start.job);
         state.queue_reserves(start.job, milligpu_of(&reservation.placements), 0);
         state.reservations.insert(start.job, reservation);
         if kept > 0 {
@@ -72,6 +73,7 @@ impl Transition<'_> {
                 Arc::make_mut(node).unreserve(claim);
             }
         }
+        state.teams.touch(id);
         state.queue_reserves(id, 0, milligpu_of(&reservation.placements));
     }
 

@@ -119,7 +119,7 @@ impl Transition<'_> {
             if is_over {
                 // It would only start again, and idle again.
                 let (cause, text) = (HoldCause::Idle, seen.clone());
-                job.hold = Some(Box::new(Hold { cause, text }));
+                job.set_hold(Hold { cause, text });
             }
         }
         if is_over {

@@ -133,6 +133,12 @@ impl Transition<'_> {
         records
             .revoked
             .insert(Arc::new(identity.clone()), revocation);
+        if self.state.keeps_requests() && matches!(identity.role, Role::Admin | Role::Submitter) {
+            let keys = self.state.keys_of(&identity.name);
+            for key in Vec::from_iter(keys.map(|key| (key.user.clone(), key.name.clone()))) {
+                self.state.keys.remove(&key);
+            }
+        }
         let text = format!("every certificate of {identity} so far is revoked");
         self.event("certificate.revoked", None, None, text);
         Ok(())

@@ -53,6 +53,7 @@ impl Transition<'_> {
         if !self.state.has_fair_share(name) {
             self.forget_shares(name);
         }
+        self.on_queue_changed();
         self.event("queue.set", None, None, text);
         Ok(())
     }
@@ -74,6 +75,7 @@ impl Transition<'_> {
             self.put_queue(name, QueueRules::default(), QueueTerms::default());
         }
         let text = format!("the settings of queue {name} are deleted");
+        self.on_queue_changed();
         self.event("queue.deleted", None, None, text);
         Ok(())
     }
@@ -98,7 +100,7 @@ impl Transition<'_> {
         self.dependants(|spec| (0..spec.groups.len()).any(|group| is_it(spec.names_of(group).1)))
     }
 
-    fn forget_shares(&mut self, name: &str) {
+    pub(super) fn forget_shares(&mut self, name: &str) {
         let users = Vec::from_iter(
             self.state
                 .averages(name, 0)
@@ -137,7 +139,7 @@ impl Transition<'_> {
     }
 
     /// What runs goes on. What is kept for jobs of a queue that is at its limit now could never start, so it is let go.
-    fn keep_within_limits(&mut self) {
+    pub(super) fn keep_within_limits(&mut self) {
         self.state.each_queue(|queue| {
             let is_above = queue.used_milligpu > queue.rules.limit_milligpu;
             queue.kept_milligpu = if is_above { queue.used_milligpu } else { 0 };
@@ -158,7 +160,7 @@ impl Transition<'_> {
     }
 }
 
-fn unless_usual(terms: QueueTerms) -> Option<Arc<QueueTerms>> {
+pub(super) fn unless_usual(terms: QueueTerms) -> Option<Arc<QueueTerms>> {
     (terms != QueueTerms::default()).then(|| Arc::new(terms))
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_types::{Fault, Window};
 
-use crate::apply::Rejection;
+use crate::apply::{CommandResult, Rejection};
 use crate::apply::transition::Transition;
 
 /// Most reservations that are not over: the planner has a bit for each.
@@ -24,7 +24,7 @@ impl Transition<'_> {
         }
         let others = self.state.windows.values();
         let others =
-            Vec::from_iter(others.filter(|own| own.until_ms > now && own.name != window.name));
+            Vec::from_iter(others.filter(|own| (own.until_ms > now || own.repeat_ms > 0) && own.name != window.name));
         if others.len() >= MAX_WINDOWS {
             let what = format!("there are {MAX_WINDOWS} reservations");
             faults.push(Fault::new("name", what, "delete one first"));
@@ -41,6 +41,14 @@ impl Transition<'_> {
         let text = format!("reservation {} is set", window.name);
         self.event("reservation.set", None, None, text);
         Ok(())
+    }
+
+    pub(in crate::apply) fn renew_windows(&mut self) -> CommandResult {
+        let renewed = self.state.windows.values().filter_map(|window| window.renewed(self.now()));
+        for window in Vec::from_iter(renewed) {
+            self.state.windows.insert(window.name.clone(), Arc::new(window));
+        }
+        CommandResult::Done
     }
 
     pub(in crate::apply) fn delete_window(&mut self, name: &str) -> Result<(), Rejection> {

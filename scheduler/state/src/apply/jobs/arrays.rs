@@ -139,6 +139,8 @@ impl Transition<'_> {
             Arc::make_mut(&mut job.spec).checkpoint.inherits = Some(Arc::new(part));
             self.inherit(&mut job);
         }
+        self.state.teams.on_submitted(array.id);
+        self.state.teams.on_submitted(id);
         self.state.derive_order(&job);
         self.state.jobs.insert(id, Arc::new(job));
         (id, waits_of(progress, index))

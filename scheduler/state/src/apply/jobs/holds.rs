@@ -14,7 +14,7 @@ impl Transition<'_> {
     pub(in crate::apply) fn hold(&mut self, id: JobId, cause: HoldCause, why: &str) {
         let text = short(why);
         let told = match cause {
-            HoldCause::User => format!("is {text}"),
+            HoldCause::User | HoldCause::Admin => format!("is {text}"),
             HoldCause::Unmet | HoldCause::Loop | HoldCause::Idle | HoldCause::Orphaned => {
                 format!("is held: {text}")
             }
@@ -31,7 +31,7 @@ impl Transition<'_> {
         self.drop_reservation(id);
         self.state.leave_pending(id);
         if let Some(job) = self.state.job_mut(id) {
-            job.hold = Some(Box::new(hold));
+            job.set_hold(hold);
         }
         if self.state.cluster_version >= RELEASE_0_3 {
             self.of_array(id, |progress| progress.has_held = true);
@@ -87,6 +87,21 @@ impl Transition<'_> {
         Ok(())
     }
 
+    /// Decides who can release a held job and its held elements. An orphan's hold is nobody's to release.
+    pub(super) fn set_hold_cause(&mut self, id: JobId, cause: HoldCause, user: &str) {
+        let changes = |job: &Job| match job.hold.as_ref().map(|hold| hold.cause) {
+            None | Some(HoldCause::Orphaned) => false,
+            Some(before) => before != cause && [before, cause].contains(&HoldCause::Admin),
+        };
+        let all = self.state.job(id).map(|job| self.state.with_children(job));
+        for id in all.unwrap_or_default() {
+            if let Some(job) = self.state.job_mut(id).filter(|job| changes(job)) {
+                let text = short(&format!("held{}", by(user)));
+                job.hold = Some(Box::new(Hold { cause, text }));
+            }
+        }
+    }
+
     /// A held job may start, whatever it waited for. With an array, so may the elements that somebody has held.
     pub(in crate::apply) fn release_job(&mut self, id: JobId, user: &str) -> Result<(), Rejection> {
         let job = self.known_job(id)?;
@@ -96,6 +111,13 @@ impl Transition<'_> {
                 .is_some_and(|own| own.cause == HoldCause::User)
         };
         let elements = self.elements(job, is_held);
+        let is_locked = job.is_held_by_admin()
+            || job.hold.is_none()
+                && elements.is_empty()
+                && !self.elements(job, Job::is_held_by_admin).is_empty();
+        if is_locked {
+            return Err(Rejection::HeldByAdmin(id));
+        }
         if job.hold.is_none() && elements.is_empty() {
             return Err(Rejection::NotHeld(id));
         }

@@ -2,7 +2,7 @@
 
 use berth_types::rules::RELEASE_0_3;
 use berth_types::stop::REQUEUED;
-use berth_types::{AttemptEnd, AttemptPhase, JobChange, JobId};
+use berth_types::{AdminChange, AttemptEnd, AttemptPhase, JobChange, JobId};
 
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::transition::short;
@@ -43,6 +43,7 @@ impl Transition<'_> {
             JobChange::Hold => self.hold_job(job, user),
             JobChange::Release => self.release_job(job, user),
             JobChange::Requeue { hold } => self.requeue_job(job, *hold, user),
+            JobChange::ByAdmin(change) => self.change_as_admin(job, *change, user),
             JobChange::Step(text) => {
                 self.known_job(job)?;
                 self.job_event("job.step", job, &short(text));
@@ -61,6 +62,31 @@ impl Transition<'_> {
                 self.update_job(job, &change.as_update().unwrap_or_default(), user)
             }
         }
+    }
+
+    fn change_as_admin(
+        &mut self,
+        id: JobId,
+        change: AdminChange,
+        user: &str,
+    ) -> Result<(), Rejection> {
+        let is_for_owner =
+            self.known_job(id)?.spec.user == user || change == AdminChange::HoldForOwner;
+        match change {
+            AdminChange::Hold | AdminChange::HoldForOwner => self.hold_job(id, user)?,
+            AdminChange::RequeueAndHold => self.requeue_job(id, true, user)?,
+            AdminChange::Release => {
+                self.set_hold_cause(id, HoldCause::User, user);
+                return self.release_job(id, user);
+            }
+        }
+        let cause = if is_for_owner {
+            HoldCause::User
+        } else {
+            HoldCause::Admin
+        };
+        self.set_hold_cause(id, cause, user);
+        Ok(())
     }
 
     /// Too little is known of an orphan to change it.
@@ -96,7 +122,7 @@ impl Transition<'_> {
         if hold && let Some(job) = self.state.job_mut(id) {
             let text = format!("held{}", by(user));
             let cause = HoldCause::User;
-            job.hold = Some(Box::new(Hold { cause, text }));
+            job.set_hold(Hold { cause, text });
         }
         if !is_stopping {
             self.job_event("job.requeued", id, &format!("is being {reason}"));

@@ -122,6 +122,7 @@ impl Transition<'_> {
 
     /// The spec may name other nodes, and for a job without an attempt another queue.
     pub(super) fn replace_spec(&mut self, before: &Job, spec: Arc<JobSpec>) {
+        self.state.teams.touch(before.id);
         self.drop_reservation(before.id);
         self.state.leave_pending(before.id);
         let Some(job) = self.state.job_mut(before.id) else {

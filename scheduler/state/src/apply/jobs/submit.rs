@@ -47,12 +47,24 @@ impl Transition<'_> {
         if self.state.jobs.len() >= self.max_unfinished() {
             return Err(Rejection::QueueFull(self.max_unfinished()));
         }
+        self.check_submitted([spec])?;
         self.check_pieces(spec)?;
         self.check_dependencies(&spec.starts.after)?;
         let id = JobId(self.state.next_job.max(1));
         self.remember_key(key, hash, id);
         self.accept(id, spec);
         Ok((id, false))
+    }
+
+    /// Checked here, since the leader cannot count the submissions that are on their way.
+    pub(super) fn check_submitted<'s>(
+        &self,
+        specs: impl IntoIterator<Item = &'s Arc<JobSpec>>,
+    ) -> Result<(), Rejection> {
+        let fault = self.state.submission_fault(specs);
+        fault.map_or(Ok(()), |fault| {
+            Err(Rejection::TooManySubmitted(Box::new(fault)))
+        })
     }
 
     /// The last job with a piece may have ended since the leader left the piece out.
@@ -73,7 +85,9 @@ impl Transition<'_> {
             .state
             .terms_of(spec)
             .is_some_and(|(_, terms)| !resolves_alike(terms, &QueueTerms::default()));
-        if (spec.requested.is_some() || inherits && self.state.keeps_requests())
+        if (spec.requested.is_some()
+            || self.state.teams.is_active()
+            || inherits && self.state.keeps_requests())
             && let Some(renewed) = renewed(self.state, &job, &job.spec, false)
         {
             job.spec = Arc::new(renewed);
@@ -88,6 +102,7 @@ impl Transition<'_> {
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();
+        self.state.teams.on_submitted(id);
         self.state.derive_order(&job);
         self.state.jobs.insert(id, Arc::new(job));
         let text = format!("was submitted by {} to queue {}", spec.user, spec.queue);

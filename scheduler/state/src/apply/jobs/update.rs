@@ -8,6 +8,7 @@ use berth_types::{Conditions, Fault, JobId, JobSpec, JobUpdate, Revision, When};
 
 use crate::apply::attempts::lifecycle::by;
 use crate::apply::{Rejection, transition::Transition};
+use crate::teams::admission::{priority_fault, time_fault};
 use crate::{HoldCause, Job, JobKind};
 
 fn waits(job: &Job) -> bool {
@@ -47,6 +48,15 @@ impl Transition<'_> {
         if let Some(amendment) = &update.amendment {
             all.iter()
                 .for_each(|job| self.amend_spec(*job, |spec| amendment.apply(spec)));
+            // The job could otherwise take its priority along to a queue that does not allow it.
+let mut queues = self.state.queues.values().filter_map(|queue| queue.terms.as_ref());
+if amendment.priority.is_some() && queues.any(|terms| terms.admins_raise) {
+                let mark = |spec: &mut JobSpec| {
+                    Arc::make_mut(spec.clearance.get_or_insert_default()).is_unprivileged =
+                        !update.by_admin;
+                };
+                all.iter().for_each(|job| self.amend_spec(*job, mark));
+            }
         }
         if update.amendment.is_some() || update.revision.is_some() {
             self.job_event("job.amended", id, &format!("is changed{}", by(user)));
@@ -93,13 +103,9 @@ impl Transition<'_> {
         }
         let terms = self.state.terms_of(&spec);
         if let Some((name, terms)) = terms.filter(|_| spec.priority > job.spec.priority) {
-            faults.extend(
-                terms
-                    .refusals(name, &spec)
-                    .into_iter()
-                    .filter(|fault| fault.field == "priority"),
-            );
+            faults.extend(terms.too_high(name, &spec));
         }
+        faults.extend(self.privilege_fault(job, &spec, update));
         if spec.name != job.spec.name && (spec.starts.one_at_a_time || spec.service.is_some()) {
             faults.push(Fault::new(
                 "name",
@@ -122,6 +128,21 @@ impl Transition<'_> {
             .is_empty()
             .then_some(())
             .ok_or(Rejection::BadSpec(faults))
+    }
+
+    /// Why an owner may not make this update. The leader has checked the rest of one that moves the job.
+    fn privilege_fault(&self, job: &Job, spec: &JobSpec, update: &JobUpdate) -> Option<Fault> {
+        let state = &*self.state;
+        (state.keeps_requests() && !update.by_admin).then_some(())?;
+        let moved = (update.revision.as_ref()).and_then(|revision| revision.admitted.as_ref());
+        // 0 is the longest.
+        let is_extended = (update.time_limit_ms)
+            .is_some_and(|ms| ms.wrapping_sub(1) > job.spec.time_limit_ms.wrapping_sub(1));
+        let is_raised = spec.priority > job.spec.priority;
+        (priority_fault(state, spec).filter(|_| is_raised)).or_else(|| match moved {
+            Some(moved) => state.move_fault(job, moved),
+            None => time_fault(state, spec).filter(|_| is_extended),
+        })
     }
 
     fn limit_time(&mut self, id: JobId, all: &[JobId], limit_ms: u64, user: &str) {

@@ -27,6 +27,7 @@ impl Transition<'_> {
         let ids = workflow.ids(&graph, first);
         let linked = (graph.order.iter()).map(|index| self.linked(order, &graph, &ids, *index));
         let specs: Vec<Arc<JobSpec>> = linked.collect::<Result<_, _>>()?;
+        self.check_submitted(&specs)?;
         self.remember_key(order.key, order.hash, first);
         for (index, spec) in graph.order.iter().zip(&specs) {
             self.accept(ids[*index], spec);

@@ -144,6 +144,9 @@ pub enum PlanFault {
     /// The queue has as much as it may have.
     #[error("queue {0} is at its limit")]
     QueueLimit(Arc<str>),
+    /// A limit of its team or QOS, or its queue's state, does not let it start.
+    #[error("job {0} may not start: {1}")]
+    TeamLimit(JobId, &'static str),
     /// A port outside the node's range, or leased.
     #[error("port {port} of node {node} cannot be leased")]
     PortBusy {

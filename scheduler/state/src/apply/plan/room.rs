@@ -13,6 +13,7 @@ use berth_types::{
 
 use super::PlanFault;
 use crate::command::Start;
+use crate::teams::{Allocated, TeamRoom};
 use crate::{Claim, Job, Node, State, held_milligpu};
 
 /// Amounts that become free and that are taken.
@@ -36,6 +37,7 @@ pub(super) struct Room<'a> {
     nodes: BTreeMap<NodeId, Changes>,
     /// What queues hold, in thousandths of GPUs.
     queues: BTreeMap<&'a str, Change>,
+    teams: TeamRoom<'a>,
 }
 
 impl<'a> Room<'a> {
@@ -44,11 +46,13 @@ impl<'a> Room<'a> {
             state,
             nodes: BTreeMap::new(),
             queues: BTreeMap::new(),
+            teams: TeamRoom::new(state, state.time_ms),
         }
     }
 
-    /// What a job held no longer counts against its queue's limit.
+    /// What a job held no longer counts against the limits of its queue and team.
     pub(super) fn free_queue(&mut self, job: &Job) {
+        self.teams.change_charge(job, false);
         if let Some(queue) = self.state.queue_of(&job.spec) {
             self.queues.entry(queue).or_default().freed += held_milligpu(job);
         }
@@ -74,6 +78,45 @@ impl<'a> Room<'a> {
             true => Ok(()),
             false => Err(PlanFault::QueueLimit(Arc::clone(name))),
         }
+    }
+
+    /// Takes these placements from what the job's teams and QOS may have.
+    pub(super) fn take_team(
+        &mut self,
+        job: &Job,
+        placements: &[TaskPlacement],
+    ) -> Result<(), PlanFault> {
+        if let Some((code, ..)) = self
+            .state
+            .suspension(&job.spec)
+            .filter(|_| job.attempt.is_none())
+        {
+            return Err(PlanFault::TeamLimit(job.id, code));
+        }
+        if self.state.teams.is_active() {
+            let wanted = Allocated::placed(self.state, &job.spec, placements);
+            if let Some(excess) = self.teams.excess(job, &wanted) {
+                return Err(PlanFault::TeamLimit(job.id, excess.code()));
+            }
+            self.teams.change(&job.spec, wanted, true);
+        }
+        Ok(())
+    }
+
+    /// The job's teams and QOS may have one more task.
+    pub(super) fn check_team_for_copy(
+        &self,
+        job: &Job,
+        placement: &TaskPlacement,
+    ) -> Result<(), PlanFault> {
+        let mut wanted = Allocated::placed(self.state, &job.spec, [placement]);
+        wanted.jobs = 0;
+        let excess = self
+            .teams
+            .excess_of(&job.spec, |resource| wanted.get(resource));
+        excess.map_or(Ok(()), |excess| {
+            Err(PlanFault::TeamLimit(job.id, excess.code()))
+        })
     }
 
     /// What a task or a reservation held counts as free.

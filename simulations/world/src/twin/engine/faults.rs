@@ -90,7 +90,36 @@ impl Run<'_> {
             self.calendar.at(0, Event::Reading);
         }
         self.set_queues()?;
+        // What runs at the outset may be beyond today's limits.
+        if self.outset().is_none() {
+            self.set_site(0)?;
+        }
         self.set_rollout()
+    }
+
+    pub(super) fn has_site(&self) -> bool {
+        self.setting.cluster.site.is_some() && self.lane.state.keeps_requests()
+    }
+
+    /// Queues that are set already keep their rules and their sharing.
+    pub(super) fn set_site(&mut self, now_ms: u64) -> Result<(), TwinError> {
+        let Some(site) = self
+            .setting
+            .cluster
+            .site
+            .as_ref()
+            .filter(|_| self.has_site())
+        else {
+            return Ok(());
+        };
+        let mut site = crate::twin::site::for_replay(site, &self.setting.trace);
+        for (name, known) in berth_state::query::config(&self.lane.state).queues {
+            let queue = site.queues.entry(name).or_insert_with(|| known.clone());
+            (queue.rules, queue.terms.share_gpus) = (known.rules, known.terms.share_gpus);
+        }
+        self.lane
+            .commit(now_ms, vec![Command::ApplyConfig(site.into(), None)])
+            .map(drop)
     }
 
     fn set_rollout(&mut self) -> Result<(), TwinError> {

@@ -221,7 +221,10 @@ impl Run<'_> {
             .iter()
             .take_while(|job| job.submit_ms <= now_ms);
         let commands: Vec<Command> = (due.zip(from..))
-            .map(|(job, index)| lane::submit(index as u64, &job.spec, now_ms))
+            .map(|(job, index)| {
+                let spec = crate::twin::site::as_replayed(&job.spec, self.has_site());
+                lane::submit(index as u64, spec, now_ms)
+            })
             .collect();
         if commands.is_empty() {
             return Ok(false);

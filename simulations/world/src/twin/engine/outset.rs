@@ -48,6 +48,7 @@ impl<'a> Run<'a> {
         let plan = berth_planner::plan(&view, &proposal, &limits);
         drop(view);
         self.carry_out(plan, now_ms)?;
+        self.set_site(now_ms)?;
         let state = &self.lane.state;
         let drained = outset
             .drained

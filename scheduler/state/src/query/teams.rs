@@ -1,0 +1,101 @@
+//! The configuration, the teams and their usage as callers see them.
+
+use std::collections::BTreeMap;
+
+use berth_types::{
+    DEFAULT_QUEUE, MILLI, QueueConfig, Resource, SiteConfig, TeamUsage, TeamUsageRow, TeamView,
+};
+
+use crate::{COUNTED_MS, State};
+
+/// All queues, teams and QOS.
+pub fn config(state: &State) -> SiteConfig {
+    let queues = state.queues.iter().map(|(name, queue)| {
+        let (rules, terms) = (queue.rules, super::queues::shown_terms(state, name));
+        (name.to_string(), QueueConfig { rules, terms })
+    });
+    let queues =
+        queues.filter(|(name, queue)| name != DEFAULT_QUEUE || *queue != QueueConfig::default());
+    SiteConfig {
+        queues: queues.collect(),
+        ..SiteConfig::clone(&state.teams.config)
+    }
+}
+
+/// All teams, by name.
+pub fn team_views(state: &State, now_ms: u64) -> Vec<TeamView> {
+    let tree = &state.teams.tree;
+    let mut pending = vec![0; tree.id_count()];
+    for (asked, line) in &state.lines {
+        (tree.lineage(asked.spec().team()))
+            .for_each(|team| pending[team.id.index()] += line.len() as u64);
+    }
+    let views = tree
+        .ids
+        .values()
+        .filter_map(|id| tree.get(*id))
+        .map(|team| {
+            let (record, period) = (
+                state.teams.record(team.id),
+                team.budget.map(|budget| budget.period),
+            );
+            let models = record
+                .running
+                .models
+                .keys()
+                .map(|model| format!("gpus:{model}"));
+            let names = ["gpus", "cpus", "memory", "nodes", "jobs"]
+                .map(str::to_owned)
+                .into_iter()
+                .chain(models);
+            let used = names.filter_map(|name| {
+                let amount = record.running.get(Resource::parse(&name)?);
+                Some((name, amount))
+            });
+            let renews_ms = period.map(|period| period.around(now_ms).end);
+            TeamView {
+                name: team.name.clone(),
+                used: used.collect(),
+                pending: pending[team.id.index()],
+                average_milligpu: record.had_by(None, now_ms) / COUNTED_MS,
+                spent_gpu_ms: period.map_or(0, |period| {
+                    record.spent_by(period, now_ms) / u64::from(MILLI)
+                }),
+                renews_ms: renews_ms.filter(|ms| *ms < u64::MAX).unwrap_or(0),
+            }
+        });
+    views.collect()
+}
+
+/// Allocated time by team and user, with that of running jobs.
+pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamUsage {
+    let teams = &state.teams;
+    let span = teams.periods.widened(from_ms..to_ms);
+    let to_ms = span.end.min(now_ms);
+    let open = teams.charges.values().map(|charge| {
+        let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
+        let time =
+            [charge.running.milligpu, charge.running.millicpu].map(|rate| rate.saturating_mul(ms));
+        (teams.tree.name(charge.team), charge.user.as_str(), time)
+    });
+    let mut sums: BTreeMap<(&str, &str), [u64; 2]> = BTreeMap::new();
+    for (team, user, time) in
+        (teams.periods.rows(span.clone()).chain(open)).filter(|(.., time)| *time != [0; 2])
+    {
+        let sum = sums.entry((team, user)).or_default();
+        *sum = [0, 1].map(|at| sum[at].saturating_add(time[at] / u64::from(MILLI)));
+    }
+    let rows = sums
+        .into_iter()
+        .map(|((team, user), [gpu_ms, cpu_ms])| TeamUsageRow {
+            team: team.to_owned(),
+            user: user.to_owned(),
+            gpu_ms,
+            cpu_ms,
+        });
+    TeamUsage {
+        from_ms: span.start.min(to_ms),
+        to_ms,
+        rows: rows.collect(),
+    }
+}

@@ -1,0 +1,196 @@
+//! A tree of teams under a month of overload, with every plan checked against its limits and budgets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_sim::cli::{Arguments, Command};
+use berth_sim::experiment::Workload;
+use berth_world::twin;
+use clap::Parser;
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{Rng, SeedableRng};
+
+const MONTH_S: u64 = 30 * 86_400;
+const CLUSTER: &str = r#"
+site = "site.toml"
+gpu_models = { a100 = {}, h100 = {} }
+pools = [
+    { name = "old", gpu = "a100", nodes = 8, gpus_per_node = 8 },
+    { name = "new", gpu = "h100", nodes = 8, gpus_per_node = 8 },
+]
+"#;
+const TREE: &str = r#"
+[teams]
+research = { weight = 3 }
+vision = { parent = "research", weight = 2, members = ["vision0", "vision1", "vision2"] }
+speech = { parent = "research", members = ["speech0"] }
+product = { weight = 2 }
+search = { parent = "product", members = ["search0", "search1"] }
+ads = { parent = "product", members = ["ads0"] }
+"#;
+/// Team, users, GPUs that it asks for on average, and the sizes of its jobs.
+const DEMAND: [(&str, u64, u64, [u64; 4]); 4] = [
+    ("vision", 3, 90, [1, 4, 8, 16]),
+    ("speech", 1, 90, [2, 2, 4, 4]),
+    ("search", 2, 70, [8, 8, 8, 16]),
+    ("ads", 1, 60, [1, 1, 2, 4]),
+];
+
+fn trace() -> String {
+    let (mut rng, mut rows) = (ChaCha8Rng::seed_from_u64(1), Vec::new());
+    for (team, users, demand, sizes) in DEMAND {
+        let mut at_s = 0;
+        while at_s < MONTH_S {
+            let mut draw = |below: u64| rng.next_u64() % below;
+            let (gpus, run_s) = (sizes[draw(4) as usize], 1_800 + draw(80_000));
+            rows.push((at_s, format!("{team}{},{team},{gpus},{run_s}", draw(users))));
+            at_s += gpus * run_s / demand;
+        }
+    }
+    rows.sort();
+    let rows = rows
+        .iter()
+        .zip(0..)
+        .map(|((at_s, row), id)| format!("{id},{at_s},{row},completed,0\n"));
+    "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n".to_owned() + &String::from_iter(rows)
+}
+
+/// The GPUs that each team has held on average. With `has_models`, jobs name the two models in turns, and count by team and model.
+fn mean_gpus(site: &str, policy: &str, has_models: bool) -> BTreeMap<String, f64> {
+    let folder = tempfile::tempdir().expect("a folder");
+    let [cluster, jobs, _] = [
+        ("c.toml", CLUSTER),
+        ("jobs.csv", &trace()),
+        ("site.toml", site),
+    ]
+    .map(|(name, text)| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, text).expect("it is written");
+        path.display().to_string()
+    });
+    let line = [
+        "berth-sim",
+        "run",
+        "--policy",
+        policy,
+        "--trace",
+        &jobs,
+        "--cluster",
+        &cluster,
+    ];
+    let Command::Run(options) = Arguments::parse_from(line).command else {
+        panic!("it runs")
+    };
+    let mut setting = Workload::open(&options.workload, policy)
+        .expect("it loads")
+        .setting;
+    (setting.guarantees, setting.until_ms) = (twin::Guarantees::Checked, Some(1_000 * MONTH_S));
+    for (job, model) in Arc::make_mut(&mut setting.trace)
+        .jobs
+        .iter_mut()
+        .zip(["a100", "h100"].iter().cycle())
+    {
+        Arc::make_mut(&mut job.spec).groups[0]
+            .resources
+            .gpu_types
+            .extend(has_models.then(|| model.to_string()));
+    }
+    let mut policy = berth_baselines::by_name(policy).expect("a policy");
+    let outcome =
+        twin::run(&setting, &mut *policy, &mut twin::unwatched).expect("every plan passes");
+    let mut means = BTreeMap::new();
+    for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
+        let name = job.spec.name.clone() + &job.spec.groups[0].resources.gpu_types.concat();
+        *means.entry(name).or_default() += ran.ledger.held() as f64 / (1e6 * MONTH_S as f64);
+    }
+    means
+}
+
+#[expect(clippy::print_stdout, reason = "the figures of docs/benchmarks.md")]
+fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f64)]) {
+    let all: f64 = shares.iter().map(|(team, _)| means[*team]).sum();
+    let ratios = Vec::from_iter(
+        shares
+            .iter()
+            .map(|(team, share)| (team, means[*team] / all / share)),
+    );
+    println!("{policy}: {all:.1} GPUs; usage over share: {ratios:.3?}");
+    assert!(
+        ratios.iter().all(|(_, ratio)| (0.95..1.05).contains(ratio)),
+        "{means:?}"
+    );
+}
+
+#[test]
+fn each_team_gets_its_share_whatever_it_submits() {
+    for policy in ["learned", "fifo"] {
+        let means = mean_gpus(TREE, policy, false);
+        assert_shares(
+            policy,
+            &means,
+            &[
+                ("vision", 0.4),
+                ("speech", 0.2),
+                ("search", 0.2),
+                ("ads", 0.2),
+            ],
+        );
+        assert!(means.values().sum::<f64>() > 0.85 * 128.0, "{means:?}");
+    }
+}
+
+#[test]
+fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_sibling() {
+    let site = (TREE.replace(
+        "weight = 3",
+        "weight = 3, limit = { gpus = 60, 'gpus:h100' = 24 }",
+    ))
+    .replace(
+        "[\"ads0\"]",
+        "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
+    );
+    for policy in ["learned", "fifo"] {
+        let means = mean_gpus(&site, policy, false);
+        assert_shares(
+            policy,
+            &means,
+            &[("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)],
+        );
+        // Five weeks begin in the month, and jobs that have started finish.
+        assert!(
+            (5_000.0..8_000.0).contains(&(720.0 * means["ads"])),
+            "{means:?}"
+        );
+        assert!(
+            means["vision"] + means["speech"] > 48.0 && means["search"] > 45.0,
+            "{means:?}"
+        );
+    }
+}
+
+#[test]
+fn the_weights_of_a_model_divide_that_model_alone() {
+    let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
+    for policy in ["learned", "fifo"] {
+        let mut means = mean_gpus(&site, policy, true);
+        for (model, share) in [("a100", 0.6), ("h100", 1.0 / 3.0)] {
+            for (parent, teams) in [
+                ("research", ["vision", "speech"]),
+                ("product", ["search", "ads"]),
+            ] {
+                means.insert(
+                    parent.to_owned(),
+                    teams
+                        .iter()
+                        .map(|team| means[&format!("{team}{model}")])
+                        .sum(),
+                );
+            }
+            assert_shares(
+                policy,
+                &means,
+                &[("research", share), ("product", 1.0 - share)],
+            );
+        }
+    }
+}
