@@ -93,6 +93,8 @@ enum Command {
         #[arg(last = true)]
         command: Vec<String>,
     },
+    /// Become a batch script with its login environment, limits and input; started by the keeper.
+    Script(entry::script::Options),
     /// Measure what an account adds to the start of a process; started by `berth bench run`.
     StartCost {
         /// The account.
@@ -162,6 +164,11 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
         },
         Some(Command::Enter { command }) => {
             let Err(error) = entry::relay::run(&command);
+            say(&format!("berth: {error}"));
+            return Ok(ExitCode::from(NOT_RUN));
+        }
+        Some(Command::Script(options)) => {
+            let Err(error) = entry::script::run(&options);
             say(&format!("berth: {error}"));
             return Ok(ExitCode::from(NOT_RUN));
         }

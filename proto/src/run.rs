@@ -24,6 +24,10 @@ pub const PROGRESS: &str = "BERTH_PROGRESS";
 pub const USUAL_UMASK: u32 = 0o022;
 /// In the directory of an allocation's task: a `tls_dir` with the job's own certificate.
 pub const JOB_TLS: &str = "job-tls";
+/// For Slurm's commands in a node's hook: the masters' addresses.
+pub const NODE_MASTERS: &str = "BERTH_NODE_MASTERS";
+/// For Slurm's commands in a hook that runs as the agent: the node's `tls_dir`.
+pub const NODE_TLS_DIR: &str = "BERTH_NODE_TLS_DIR";
 
 /// Sets the variables that a task may read. `work_dir` is the job's.
 pub fn publish(

@@ -9,8 +9,9 @@ use berth_proto::v1::change_job_request::{Change, Finish};
 use berth_slurm::environment::Env;
 use berth_slurm::job::Asked;
 use berth_slurm::options::Options;
-use berth_slurm::{Refusal, refusals};
+use berth_slurm::{Refusal, ignored, refusals};
 use berth_types::allotment::{self, Component, are_made_up};
+use berth_types::counted::SCRATCH;
 use berth_types::{
     After, AttemptPhase, Epoch, JobId, JobView, StepExit, TaskPhase, Workflow, WorkflowJob,
 };
@@ -34,22 +35,34 @@ pub(super) struct Allocation {
     pub(super) names: Vec<String>,
 }
 
-/// With the nodes that `--nodefile` lists, or a `--nodelist` that is a path.
-pub(super) fn with_nodefile(options: Options) -> Done<Options> {
-    let listed = options.last_of(&["nodefile", "nodelist"]);
-    let Some((_, file)) = listed.filter(|(name, text)| *name == "nodefile" || text.contains('/'))
-    else {
-        return Ok(options);
-    };
-    let text = berth_host::read_small_text(file)
-        .or_else(|error| refuse(format!("Unable to read the nodes in {file}: {error}")))?;
-    let names = Vec::from_iter(text.lines().flat_map(|line| {
-        line.split('#')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-    }));
-    Ok(options.with("nodelist", &names.join(",")))
+/// With the nodes that `--nodefile` lists, or a `--nodelist` or `--exclude` that is a path.
+pub(super) fn with_nodefile(mut options: Options) -> Done<Options> {
+    for names in [&["nodelist", "nodefile"][..], &["exclude"]] {
+        let listed = options.last_of(names);
+        let Some((_, file)) =
+            listed.filter(|(name, text)| *name == "nodefile" || text.contains('/'))
+        else {
+            continue;
+        };
+        let text = berth_host::read_small_text(file)
+            .or_else(|error| refuse(format!("Unable to read the nodes in {file}: {error}")))?;
+        let words = text
+            .lines()
+            .filter_map(|line| line.split('#').next())
+            .flat_map(str::split_whitespace);
+        let nodes = words
+            .flat_map(|word| word.split(','))
+            .filter(|word| !word.is_empty())
+            .flat_map(|word| {
+                let repeated = word
+                    .split_once('*')
+                    .and_then(|(node, times)| Some((node, times.parse::<u16>().ok()?)));
+                let (node, times) = repeated.unwrap_or((word, 1));
+                std::iter::repeat_n(node, times.into())
+            });
+        options = options.with(names[0], &Vec::from_iter(nodes).join(","));
+    }
+    Ok(options)
 }
 
 /// The jobs that come first, as masters look them up.
@@ -65,14 +78,39 @@ pub(super) fn named(asked: &Asked) -> Vec<After> {
     all
 }
 
-/// `after` has names that a script's keys give.
+/// Names nodes as masters do, and drops `--tmp` where no node says how much space it has.
+async fn fit_to_nodes(client: &Client, asked: &mut Asked) -> Result<(), Error> {
+    let is_unknown = asked.has_tmp
+        && client
+            .nodes()
+            .await?
+            .iter()
+            .all(|node| node.spec.counted.get(SCRATCH) == 0);
+    if is_unknown {
+        asked
+            .caveats
+            .push("--tmp is ignored: no node declares `scratch`".to_owned());
+    }
+    for group in &mut asked.spec.groups {
+        super::nodes::resolve(client, &mut group.nodes).await?;
+        super::nodes::resolve(client, &mut group.exclude_nodes).await?;
+        if is_unknown {
+            let all = group.resources.counted.as_map().clone().into_iter();
+            group.resources.counted = all.filter(|(name, _)| name != SCRATCH).collect();
+        }
+    }
+    Ok(())
+}
+
+/// Returns the job and its [`Asked::caveats`]. `after` has names that a script's keys give.
 pub(super) async fn submit(
     host: &Host,
     client: &Client,
-    asked: Asked,
+    mut asked: Asked,
     mut after: Vec<After>,
-) -> Result<JobId, Error> {
+) -> Result<(JobId, Vec<String>), Error> {
     host.warn(&asked.warnings);
+    fit_to_nodes(client, &mut asked).await?;
     after.extend(named(&asked));
     let job = WorkflowJob {
         key: String::new(),
@@ -101,16 +139,30 @@ pub(super) async fn submit(
         }
         accepted => accepted,
     };
-    Ok(accepted?.jobs[0])
+    let id = accepted?.jobs[0];
+    // The job is accepted, whatever becomes of this call.
+    if ignored::may_round_gpus(&workflow.jobs[0].spec)
+        && let Ok(job) = client.job(id).await
+    {
+        asked.caveats.extend(ignored::of_gpus(&job.spec));
+    }
+    Ok((id, asked.caveats))
 }
 
 /// Berth's reason, then Slurm's words for it behind `start`.
-pub(super) fn refusal(error: Error, start: &str) -> Refusal {
-    let words = match &error {
-        Error::Api(error) => refusals::of_submission(error),
-        _ => refusals::UNREACHABLE,
+pub(super) fn refusal(error: Error, start: &str, options: &Options) -> Refusal {
+    let (words, partition) = match &error {
+        Error::Api(error) => (
+            refusals::of_submission(error),
+            refusals::of_partition(error),
+        ),
+        _ => (refusals::UNREACHABLE, None),
     };
-    Refusal::new(format!("{}\n{start}: {words}", described(&error.into())))
+    let reason = partition.unwrap_or_default() + &described(&error.into());
+    match options.has("test-only") {
+        true => Refusal::bare(format!("{reason}\nallocation failure: {words}")),
+        false => Refusal::new(format!("{reason}\n{start}: {words}")),
+    }
 }
 
 /// Waits until the job's tasks run. A signal, or the end of the time that `--immediate` gives, cancels it.
@@ -156,6 +208,23 @@ async fn started(
     let (began, mut has_waited) = (Instant::now(), false);
     loop {
         let job = client.job(id).await?;
+        // Masters reject only a job that waits for resources.
+        let is_blocked = ["JobHeld", "BeginTime", "Dependency", "Rejected"]
+            .iter()
+            .any(|reason| job.reason.starts_with(reason));
+        let is_late = job.attempt.is_none() && began.elapsed() > patience.max(QUEUED_AFTER);
+        if is_late || (job.spec.start_now && is_blocked) {
+            return Ok(None);
+        }
+        // Slurm queues every heterogeneous job, and callers take its id from these lines.
+        let is_queued =
+            job.spec.groups.len() > 1 || (job.attempt.is_none() && began.elapsed() > QUEUED_AFTER);
+        if is_queued && !is_quiet && !std::mem::replace(&mut has_waited, true) {
+            if host.command == "salloc" {
+                host.info(&format!("Pending job allocation {id}"));
+            }
+            host.info(&format!("job {id} queued and waiting for resources"));
+        }
         match &job.attempt {
             _ if job.state.is_final() => {
                 return refuse(format!(
@@ -173,14 +242,6 @@ async fn started(
                     host.info(&format!("job {id} has been allocated resources"));
                 }
                 return Ok(Some(job));
-            }
-            None if began.elapsed() > patience.max(QUEUED_AFTER) => return Ok(None),
-            None if began.elapsed() > QUEUED_AFTER && !has_waited && !is_quiet => {
-                has_waited = true;
-                if host.command == "salloc" {
-                    host.info(&format!("Pending job allocation {id}"));
-                }
-                host.info(&format!("job {id} queued and waiting for resources"));
             }
             _ => {}
         }
@@ -224,7 +285,20 @@ impl Allocation {
     }
 
     pub(super) fn variables(&self) -> Env {
-        allotment::variables(self.job.id, &self.job.spec, &self.components)
+        let mut all = allotment::variables(self.job.id, &self.job.spec, &self.components);
+        // The older names, which Slurm gives the callers of `salloc` and `srun` for each component.
+        for component in self.components.iter().filter(|_| self.components.len() > 1) {
+            let index = component.index;
+            all.insert(
+                format!("SLURM_NODELIST_HET_GROUP_{index}"),
+                component.host_list(),
+            );
+            all.insert(
+                format!("SLURM_NNODES_HET_GROUP_{index}"),
+                component.nodes().to_string(),
+            );
+        }
+        all
     }
 
     /// Whoever the nodes are held for is done.

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use berth_client::Client;
+use berth_proto::run::{NODE_MASTERS, NODE_TLS_DIR};
 use berth_slurm::environment::Env;
 use berth_slurm::job::Caller;
 use berth_slurm::options::Options;
@@ -26,15 +27,34 @@ pub(super) struct Host {
     pub(super) env: Env,
 }
 
+/// In a node's hook, the node's masters and certificate stand in for those that the hook does not have.
+fn reach_as_node(context: &mut Context, env: &Env) {
+    let Some(masters) = env.get(NODE_MASTERS) else {
+        return;
+    };
+    let sources = &mut context.sources;
+    if sources.env_dir.is_none() {
+        sources.env_addr.get_or_insert_with(|| masters.clone());
+    }
+    if sources
+        .resolve()
+        .is_ok_and(|address| address.tls_dir.is_none())
+    {
+        sources.tls_dir = env.get(NODE_TLS_DIR).map(Into::into);
+    }
+}
+
 impl Host {
     pub(super) fn new(command: &'static str, global: Global) -> Self {
         let texts = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
+        let (env, mut context) = (Env::from_iter(texts), Context::new(global));
+        reach_as_node(&mut context, &env);
         Self {
             command,
-            context: Context::new(global),
-            env: texts.collect(),
+            context,
+            env,
         }
     }
 
@@ -82,6 +102,40 @@ impl Host {
         warnings
             .iter()
             .for_each(|text| self.info(&format!("warning: {text}")));
+    }
+
+    /// Warnings that Slurm would not give. A client that reads `--parsable` output from both streams together gets none.
+    pub(super) fn caveats(&self, options: &Options, caveats: &[String]) {
+        let is_one_pipe = || {
+            let (out, errors) = (
+                rustix::fs::fstat(std::io::stdout()).ok()?,
+                rustix::fs::fstat(std::io::stderr()).ok()?,
+            );
+            Some(
+                out.st_ino == errors.st_ino
+                    && rustix::fs::FileType::from_raw_mode(out.st_mode).is_fifo(),
+            )
+        };
+        if !(options.has("parsable") && is_one_pipe() == Some(true)) {
+            self.warn(caveats);
+        }
+    }
+
+    /// What `--verbose` says before a job is submitted or a step starts.
+    pub(super) fn tell_options(&self, components: &[Options]) {
+        let level = components.iter().map(Options::verbosity).max().unwrap_or(0);
+        for options in components.iter().filter(|_| level > 0) {
+            self.info(&berth_slurm::verbose::defined(options));
+        }
+        if level > 1
+            && let Ok(address) = self.context.address()
+        {
+            self.info(&format!(
+                "debug:  calling {} as {}",
+                address.masters.join(","),
+                self.context.user()
+            ));
+        }
     }
 
     /// The address by which these nodes reach this host: that of its route to a master, or to one of them if that is loopback.

@@ -8,6 +8,7 @@ mod args;
 mod host;
 mod limits;
 mod look;
+mod nodes;
 mod relay;
 mod salloc;
 mod sbatch;

@@ -1,5 +1,9 @@
-//! What `ulimit` has set for `srun` holds for its tasks. No limit is lowered: a login node's locked memory would break InfiniBand.
+//! What `ulimit` has set for `srun` holds for its tasks. Only `--propagate` lowers a limit: a login node's locked memory would break
+//! InfiniBand.
 
+use berth_slurm::Refusal;
+use berth_slurm::environment::Env;
+use berth_slurm::options::Options;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const RESOURCES: [(&str, Resource); 5] = [
@@ -28,4 +32,23 @@ pub(super) fn raise(wanted: impl Fn(&str) -> Option<u64>) {
             let _ = setrlimit(resource, Rlimit { current, maximum });
         }
     }
+}
+
+/// Sets the variables for the limits that `--propagate` names, and no others.
+pub(super) fn propagate(options: &Options, env: &mut Env) -> Result<(), Refusal> {
+    env.retain(|name, _| !name.starts_with(berth_host::limits::PREFIX));
+    let list = options.get("propagate").unwrap_or("NONE").to_uppercase();
+    for name in list.split(',').filter(|name| *name != "NONE") {
+        let name = if list.is_empty() {
+            "ALL"
+        } else {
+            name.trim_start_matches("RLIMIT_")
+        };
+        let variables = berth_host::limits::variables(name);
+        if variables.is_empty() {
+            return Err(Refusal::invalid("propagate"));
+        }
+        env.extend(variables);
+    }
+    Ok(())
 }

@@ -11,11 +11,11 @@ use berth_slurm::show::select::{Selection, state_names};
 pub(super) use berth_slurm::show::squeue::Detail;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{self, accounts, json, rows::rows};
-use berth_slurm::{Refusal, refusals};
+use berth_slurm::{Refusal, refusals, verbose};
 use berth_types::{ErrorKind, JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
 use super::host::Host;
-use super::{Done, Stop, print, read, refuse};
+use super::{Done, Stop, nodes, print, read, refuse};
 use crate::show::time::now_ms;
 
 /// So many jobs are asked for at a time.
@@ -194,13 +194,19 @@ fn ids(options: &Options, rest: &[String]) -> Done<String> {
     }
 }
 
-pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
-    let (said, rest) = read(&SQUEUE, words)?;
+async fn squeue_options(host: &Host, said: &Options) -> Done<Options> {
     let names =
         "account array format FORMAT2:Format NAMES:name partition qos sort states USERS:user";
-    let options = &SQUEUE
+    let options = SQUEUE
         .of_variables("SQUEUE_", names, &|name| host.variable(name))
-        .then(&said);
+        .then(said);
+    print(&verbose::settings(&SQUEUE, &options))?;
+    nodes::existing(host, options).await
+}
+
+pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
+    let (said, rest) = read(&SQUEUE, words)?;
+    let options = &squeue_options(host, &said).await?;
     helped(options, show::squeue::FIELDS)?;
     let selection = Selection::of(options, &ids(options, &rest)?, &host.site(options, &[]))?;
     let detail = show::squeue::detail(options, &selection);
@@ -236,6 +242,9 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
         let rows = rows(&jobs, options.has("array"));
         let selected = |rows| show::squeue::selected(rows, &shown, options, &site);
         let text = match () {
+            () if options.has("json") && options.has("steps") => {
+                json::running_steps(&selected(rows), &selection, &site)
+            }
             () if options.has("json") => json::answer(
                 "jobs",
                 selected(rows)
@@ -259,11 +268,13 @@ pub(super) async fn squeue(host: &Host, words: &[String]) -> Done {
 }
 
 pub(super) async fn sinfo(host: &Host, words: &[String]) -> Done {
-    let options = &SINFO
+    let options = SINFO
         .of_variables("SINFO_", "format partition sort", &|name| {
             host.variable(name)
         })
         .then(&read(&SINFO, words)?.0);
+    let options = &nodes::in_filter(host, options, "nodes").await?;
+    print(&verbose::settings(&SINFO, options))?;
     helped(options, show::sinfo::FIELDS)?;
     let text = async || {
         let (cluster, site) = (cluster(host).await?, host.site(options, &[]));
@@ -276,7 +287,8 @@ pub(super) async fn sinfo(host: &Host, words: &[String]) -> Done {
 }
 
 pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
-    let (mut options, rest) = read(&SACCT, words)?;
+    let (options, rest) = read(&SACCT, words)?;
+    let mut options = nodes::in_filter(host, options, "nodelist").await?;
     helped(&options, show::sacct::FIELDS)?;
     if let Some(format) = host.variable("SACCT_FORMAT").filter(|_| {
         !["format", "brief", "long"]
@@ -318,6 +330,9 @@ pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
 
 pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
     let (options, rest) = read(&SSTAT, words)?;
+    if options.has("pidformat") {
+        host.warn(&["--pidformat is ignored: use `scontrol listpids` on the node".to_owned()]);
+    }
     helped(&options, show::sacct::FIELDS)?;
     let selection = Selection::of(
         &options,

@@ -126,7 +126,7 @@ impl<'a> Step<'a> {
         let (options, parts) = (&self.options, self.parts.clone());
         // What cannot be read is refused before a step is recorded.
         let workers = step::choose_all(&parts, &BTreeSet::new()).expect("the job has enough nodes");
-        let (tasks, _) = self.tasks(0, &self.hosts(&workers))?;
+        let (tasks, _) = self.tasks(0, &workers)?;
         let millis = |name: &str| {
             options
                 .get(name)
@@ -136,6 +136,8 @@ impl<'a> Step<'a> {
             gpus: Some(seat.gpus).filter(|gpus| seat.keeps_gpus || *gpus == 0),
             millicpu: seat.keeps_cpus.then_some(seat.cpus * MILLI),
             task_millicpu: seat.of_cpus * MILLI,
+            mem_bytes: if seat.keeps_cpus { seat.mem_bytes } else { 0 },
+            task_mem_bytes: seat.of_mem_bytes,
             image: self.image.clone(),
             ..StepOf::default()
         });
@@ -143,6 +145,7 @@ impl<'a> Step<'a> {
             .rsplit('/')
             .next()
             .unwrap_or_default();
+        let time_limit_ms = options.read("time", values::time_limit)?.unwrap_or(0);
         Ok(Order {
             job: self.held.job.id,
             spec: Spec {
@@ -154,7 +157,7 @@ impl<'a> Step<'a> {
                 },
                 wait_ms: millis("wait").filter(|ms| *ms > 0),
                 patience_ms: millis("immediate"),
-                time_limit_ms: options.read("time", values::time_limit)?.unwrap_or(0),
+                time_limit_ms,
                 ..Spec::default()
             },
             placer: Box::new(move |busy| step::choose_all(&parts, busy)),
@@ -165,6 +168,8 @@ impl<'a> Step<'a> {
                 tasks: self.seats().map(|seat| seat.tasks).sum(),
                 cpus: self.seats().map(|seat| seat.cpus).sum(),
                 gpus: self.seats().map(|seat| seat.gpus).sum(),
+                mem_bytes: self.seats().map(|seat| seat.mem_bytes).sum(),
+                time_limit_ms,
                 ..StepRecord::default()
             },
             unrecorded: None,
@@ -173,7 +178,8 @@ impl<'a> Step<'a> {
 
     fn launch(&self, placed: Placed) -> Done<Launch> {
         let (hosts, options) = (self.hosts(&placed.workers), &self.options);
-        let (tasks, mut variables) = self.tasks(placed.number, &hosts)?;
+        let (tasks, mut variables) = self.tasks(placed.number, &placed.workers)?;
+        self.tell_launch(&placed, &tasks);
         variables.extend(placed.variables);
         if let Some(address) = self.host.address_towards(&hosts) {
             let names = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"];
@@ -216,6 +222,45 @@ impl<'a> Step<'a> {
         })
     }
 
+    /// What `--verbose` and `--gpu-bind=verbose` print.
+    fn tell_launch(&self, placed: &Placed, tasks: &[Task]) {
+        let binding = self.options.last_of(&["gpu-bind", "tres-bind"]);
+        let tells_gpus = binding.is_some_and(|(_, text)| text.contains("verbose"));
+        let mask = |gpus: &[u32]| {
+            gpus.iter()
+                .fold(0u128, |mask, gpu| mask | 1u128.unbounded_shl(*gpu))
+        };
+        for (node, (worker, seat)) in placed.workers.iter().zip(self.seats()).enumerate() {
+            let here = || (0u32..).zip(tasks).filter(|(_, task)| task.node == node);
+            if self.options.verbosity() > 0 {
+                let ranks = berth_types::Indices::of_numbers(here().map(|(rank, _)| rank));
+                let ranks = if seat.tasks > 1 {
+                    format!("[{ranks}]")
+                } else {
+                    ranks.to_string()
+                };
+                let (job, name) = (self.held.job.id, &self.held.names[*worker as usize]);
+                self.host.info(&format!(
+                    "launching StepId={job}.{} on host {name}, {} tasks: {ranks}",
+                    placed.number, seat.tasks
+                ));
+            }
+            if tells_gpus && seat.gpus > 0 {
+                let all = mask(&Vec::from_iter(0..seat.gpus));
+                for (rank, task) in here() {
+                    let usable = if task.gpus.is_empty() {
+                        all
+                    } else {
+                        mask(&task.gpus)
+                    };
+                    crate::console::note(&format!(
+                        "gpu-bind: usable_gres={usable:#X}; bit_alloc={all:#X}; task={rank}"
+                    ));
+                }
+            }
+        }
+    }
+
     fn hosts(&self, workers: &[u32]) -> Vec<String> {
         let all = Vec::from_iter(self.held.components.iter().flat_map(|own| &own.hosts));
         workers
@@ -235,7 +280,7 @@ impl<'a> Step<'a> {
                 .is_some_and(|setup| setup.image.is_some())
     }
 
-    fn tasks(&self, number: u32, hosts: &[String]) -> Done<(Vec<Task>, Env)> {
+    fn tasks(&self, number: u32, workers: &[u32]) -> Done<(Vec<Task>, Env)> {
         let job = &self.held.job;
         let facts = Facts {
             job: Placeholders {
@@ -250,7 +295,12 @@ impl<'a> Step<'a> {
                 node_rank: 0,
                 node: "",
             },
-            hosts,
+            hosts: &self.hosts(workers),
+            names: &Vec::from_iter(
+                workers
+                    .iter()
+                    .map(|rank| self.held.names[*rank as usize].clone()),
+            ),
             directory: &job::absolute(
                 self.options.get("chdir").unwrap_or("."),
                 &self.host.caller()?.directory,
@@ -322,7 +372,9 @@ impl<'a> Step<'a> {
             env,
             work_dir: self.directory.clone(),
             umask: self.umask,
-            limits: super::limits::own().collect(),
+            limits: super::limits::own()
+                .filter(|_| !self.options.has("propagate"))
+                .collect(),
             mpi: text("mpi").chars().take(4).collect(),
             in_image: self.is_in_image(),
             append: self.appends()?,

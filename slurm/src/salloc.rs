@@ -30,10 +30,13 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         "interactive"
     }
     .to_owned()];
+    host.tell_options(&all);
     let asked = job::ask(job::usual(), HeldFor::Caller, &all, &name, &host.caller()?)?;
     let client = host.context.client()?;
     let submitted = allocation::submit(host, &client, asked, Vec::new()).await;
-    let id = submitted.map_err(|error| allocation::refusal(error, "Job submit/allocate failed"))?;
+    let (id, caveats) = submitted
+        .map_err(|error| allocation::refusal(error, "Job submit/allocate failed", &options))?;
+    host.warn(&caveats);
     let held = allocation::granted(host, &client, id, &options).await?;
     let tell = |text: String| _ = (!options.has("quiet")).then(|| host.info(&text));
     tell(format!("Granted job allocation {id}"));

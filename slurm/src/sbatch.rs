@@ -25,7 +25,7 @@ use crate::failure::Failure;
 use crate::submitter::read_document;
 use crate::upload;
 
-const FOREIGN: &str = "Berth does not read #PBS and #BSUB lines";
+const FOREIGN: &str = "#PBS and #BSUB lines are ignored in a script with #SBATCH lines";
 /// Keys of a group that a script may have, for each of its components.
 const OF_GROUPS: [&str; 6] = [
     "gpu_memory",
@@ -68,14 +68,13 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     }
     let (mut asked, after, options) = ask(host, text, (&said, &[]), &command)?;
     asked.spec.starts.held |= options.has("test-only");
-    // Slurm's own warnings come first. Clients that read both streams together expect the id next.
-    let later = Vec::from_iter(asked.warnings.extract_if(.., |text| text == FOREIGN));
     let client = host.client()?;
     upload::send(&client, [&mut asked.spec], true).await?;
     let submitted = allocation::submit(host, &client, asked, after).await;
-    let id =
-        submitted.map_err(|error| allocation::refusal(error, "Batch job submission failed"))?;
+    let (id, caveats) = submitted
+        .map_err(|error| allocation::refusal(error, "Batch job submission failed", &options))?;
     if options.has("test-only") {
+        host.warn(&caveats);
         return tell_test(host, &client, id).await;
     }
     match () {
@@ -89,7 +88,8 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         ))?,
         () => print(&format!("Submitted batch job {id}\n"))?,
     }
-    host.warn(&later);
+    // Clients that read both streams together expect the id first.
+    host.caveats(&options, &caveats);
     match options.has("wait") {
         true => wait(&client, id).await,
         false => Ok(0),
@@ -119,6 +119,7 @@ pub fn workflow(file: &Path, text: Vec<u8>, set: &[String]) -> Result<Workflow, 
             Stop::Answered => Failure::OutputClosed,
         })?;
     host.warn(&asked.warnings);
+    host.warn(&asked.caveats);
     after.extend(allocation::named(&asked));
     let job = WorkflowJob {
         key: String::new(),
@@ -138,8 +139,15 @@ fn ask(
     (said, set): (&[Options], &[String]),
     command: &[String],
 ) -> Done<(Asked, Vec<After>, Options)> {
-    let head = script::read(&text)?;
+    let mut head = script::read(&text)?;
     let inherited = SBATCH.of_variables("SBATCH_", ASKING_VARIABLES, &|name| host.variable(name));
+    let ignores_foreign = head
+        .components
+        .iter()
+        .chain(said)
+        .chain([&inherited])
+        .any(|options| options.has("ignore-pbs"));
+    let is_all_read = ignores_foreign || head.translate_foreign()?;
     let none = Options::default();
     let component = |at: usize| {
         head.components
@@ -154,22 +162,18 @@ fn ask(
         .map(allocation::with_nodefile)
         .collect::<Done<Vec<_>>>()?;
     let options = all.iter().rev().fold(Options::default(), Options::then);
+    host.tell_options(&all);
     let caller = host.caller()?;
     let (base, after) = keyed(&head.keys, set, &command[0], &caller.directory)?;
     let keyed_group = base.groups.first().cloned().unwrap_or_default();
     let mut asked = job::ask(base, HeldFor::Script, &all, command, &caller)?;
-    if head.has_foreign && !options.has("ignore-pbs") {
-        if head.components == [none.clone()] {
-            return refuse(format!(
-                "{FOREIGN}: write them as #SBATCH, or give --ignore-pbs"
-            ));
-        }
-        asked.warnings.push(FOREIGN.to_owned());
+    if !is_all_read {
+        asked.caveats.push(FOREIGN.to_owned());
     }
     for group in &mut asked.spec.groups {
         (group.node_labels, group.within) = (keyed_group.node_labels.clone(), keyed_group.within);
         group.resources.gpu_mem_bytes = keyed_group.resources.gpu_mem_bytes;
-        group.resources.counted = keyed_group.resources.counted.clone();
+        group.resources.counted = keyed_group.resources.counted.most(&group.resources.counted);
     }
     let parcel = Parcel {
         script: text.into(),
@@ -263,6 +267,19 @@ fn exported(host: &Host, options: &Options) -> Done<Env> {
                 .map(|(name, value)| (name.to_owned(), value.to_owned())),
         );
     }
+    if let Some(list) = options
+        .get("export")
+        .filter(|list| !environment::names(list).is_empty())
+    {
+        env.insert("SLURM_EXPORT_ENV".to_owned(), list.to_owned());
+    }
+    if environment::loads_login(options) {
+        env.insert(
+            berth_types::script::LOGIN_VARIABLE.to_owned(),
+            "1".to_owned(),
+        );
+    }
+    super::limits::propagate(options, &mut env)?;
     env.extend(environment::for_steps(options));
     Ok(env)
 }

@@ -21,10 +21,13 @@ const AT_ONCE: usize = 64;
 
 pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     let (said, ids) = read(&SCANCEL, words)?;
-    let names = "account batch full NAME:jobname partition qos state user wckey";
-    let options = &SCANCEL
+    let names =
+        "account batch full interactive verbose NAME:jobname partition qos state user wckey";
+    let options = SCANCEL
         .of_variables("SCANCEL_", names, &|name| host.variable(name))
         .then(&said);
+    let options = &super::nodes::in_filter(host, options, "nodelist").await?;
+    host.warn(&berth_slurm::ignored::of_options(options));
     let signal = options
         .get("signal")
         .map(|name| {
@@ -40,10 +43,13 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         return refuse("the components of a job end together: name the job without `+`");
     }
     let is_by_id = Selection::of(options, "", &site)?.is_empty();
-    let targets = match is_by_id {
-        true => selection.named.clone(),
+    if selection.named.iter().any(|named| named.job == JobId(0)) {
+        return refuse("Invalid job id 0");
+    }
+    let (targets, mut code) = match is_by_id && !options.has("interactive") {
+        true => (selection.named.clone(), 0),
         false => {
-            selected(
+            filtered(
                 host,
                 &selection,
                 options,
@@ -56,7 +62,7 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         .iter()
         .map(|own| own_id(host, own))
         .reduce(|one, other| if one == other { one } else { JobId(0) });
-    let (client, mut code) = (host.client_in(own.unwrap_or_default())?, 0);
+    let client = host.client_in(own.unwrap_or_default())?;
     for some in targets.chunks(AT_ONCE) {
         let done = futures_util::future::join_all(
             some.iter()
@@ -82,6 +88,86 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         }
     }
     Ok(code)
+}
+
+/// The jobs and steps that pass the filters and that `--interactive` has confirmed, and the exit code so far.
+async fn filtered(
+    host: &Host,
+    selection: &Selection,
+    options: &Options,
+    only_running: bool,
+) -> Done<(Vec<Named>, u8)> {
+    let detail = if selection.named.is_empty() {
+        look::Detail::Settings
+    } else {
+        look::Detail::Steps
+    };
+    let jobs = look::jobs(host, selection, None, detail).await?;
+    let mut rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
+    rows.retain(|row| row.account_state() != "CANCELLED");
+    let (mut targets, mut code) = (Vec::new(), 0);
+    if rows.is_empty() && options.has("verbose") {
+        host.error("No active jobs match ALL job filters");
+    }
+    for named in selection
+        .named
+        .iter()
+        .filter(|_| options.has("interactive"))
+    {
+        if !rows
+            .iter()
+            .any(|row| row.job.id == named.job || row.array_id() == Some(named.job))
+        {
+            host.error(&format!(
+                "Kill job error on job id {named}: {}",
+                refusals::UNKNOWN
+            ));
+            code = 1;
+        }
+    }
+    for row in &rows {
+        let steps = match selection.means_all_of(row) {
+            true => vec![None],
+            false => row
+                .steps()
+                .filter(|step| selection.has_step(row, step))
+                .map(|step| Some(step.number))
+                .collect(),
+        };
+        for step in steps {
+            if !options.has("interactive") || confirms(row, step)? {
+                targets.push(Named {
+                    step,
+                    ..target(row)
+                });
+            }
+        }
+    }
+    Ok((targets, code))
+}
+
+/// The end of the input means no.
+fn confirms(row: &Row<'_>, step: Option<u32>) -> Done<bool> {
+    let what = match step.filter(|number| *number != SCRIPT_STEP) {
+        Some(number) => format!("step_id={}.{number}", row.id()),
+        None => format!("job_id={}", row.id()),
+    };
+    let (name, queue) = (
+        crate::console::printable(&row.job.spec.name),
+        &row.job.spec.queue,
+    );
+    loop {
+        super::print(&format!(
+            "Cancel {what} name={name} partition={queue} [y/n]? "
+        ))?;
+        let mut answer = String::new();
+        std::io::stdin().read_line(&mut answer)?;
+        match answer.chars().next() {
+            Some('y' | 'Y') => return Ok(true),
+            Some('n' | 'N') | None => return Ok(false),
+            Some(_) => {}
+        }
+    }
 }
 
 /// The job that this runs in, if `7_3` is that one.
@@ -126,7 +212,7 @@ pub(super) async fn jobs_of(
     }
 }
 
-/// What waits in an array comes first, or it would start in the place of what runs.
+/// The selected jobs that are not over.
 pub(super) async fn selected(
     host: &Host,
     selection: &Selection,
@@ -134,28 +220,53 @@ pub(super) async fn selected(
     only_running: bool,
 ) -> Done<Vec<Named>> {
     let jobs = look::jobs(host, selection, None, look::Detail::Settings).await?;
-    let site = host.site(options, &jobs);
+    let rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
+    Ok(rows.iter().map(target).collect())
+}
+
+/// What waits in an array comes first, or it would start in the place of what runs.
+fn live_rows<'a>(
+    jobs: &'a [berth_types::JobView],
+    selection: &Selection,
+    site: &berth_slurm::show::Site,
+    only_running: bool,
+) -> Vec<Row<'a>> {
     let is_live = |row: &Row<'_>| {
         !row.is_over()
             && row.component.unwrap_or(0) == 0
             && !(only_running && row.state() == "PENDING")
     };
-    let mut rows = Vec::from_iter(rows(&jobs, false).into_iter().filter(is_live).filter_map(
+    let mut rows = Vec::from_iter(rows(jobs, false).into_iter().filter(is_live).filter_map(
         |row| {
             let state = row.state();
-            selection.narrowed(row, state, &site)
+            selection.narrowed(row, state, site)
         },
     ));
     rows.sort_by_key(|row| row.state() != "PENDING");
-    Ok(rows
-        .into_iter()
-        .map(|row| Named {
-            job: row.job.id,
-            elements: row.rest,
-            step: None,
-            component: None,
-        })
-        .collect())
+    rows
+}
+
+fn target(row: &Row<'_>) -> Named {
+    Named {
+        job: row.job.id,
+        elements: row.rest.clone(),
+        step: None,
+        component: None,
+    }
+}
+
+/// What `--verbose` says of a signal.
+fn announcement(named: &Named, number: u8, to: Recipients) -> String {
+    let whom = match to {
+        Recipients::Step(step) => format!("step {named}.{step}"),
+        Recipients::Script => format!("batch job {named}"),
+        Recipients::All => format!("full job {named}"),
+        Recipients::Steps => format!("job {named}"),
+    };
+    match number {
+        KILL => format!("Terminating {whom}"),
+        _ => format!("Signal {number} to {whom}"),
+    }
 }
 
 async fn act(
@@ -174,6 +285,9 @@ async fn act(
         None => Recipients::Steps,
     };
     let number = signal.unwrap_or(KILL);
+    if options.has("verbose") {
+        host.info(&announcement(named, number, to));
+    }
     if number != KILL || named.step.is_some() {
         for job in jobs_of(host, client, named).await? {
             client
@@ -182,8 +296,15 @@ async fn act(
         }
         return Ok(());
     }
-    if options.has("verbose") {
-        host.info(&format!("Terminating job {named}"));
+    // Masters take a second cancellation without complaint.
+    if options.has("verbose") && client.job(own_id(host, named)).await?.state.is_final() {
+        return Err(berth_types::ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "JOB_FINISHED",
+            refusals::OVER,
+            "",
+        )
+        .into());
     }
     match (&named.elements, own_id(host, named)) {
         (Some(some), array) if array == named.job => {

@@ -1,6 +1,7 @@
 //! `scontrol`: its keywords, and what it shows. [`change`] has what it changes.
 
 mod change;
+mod processes;
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -13,8 +14,8 @@ use berth_slurm::show::select::Selection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
 use berth_slurm::{Refusal, VERSION, refusals, script, values};
-use berth_types::hostlist;
 use berth_types::script::SCRIPT_FILE;
+use berth_types::{JobState, hostlist};
 
 use super::host::Host;
 use super::{Done, Stop, look, print, read, refuse};
@@ -35,11 +36,11 @@ const INSTEAD: [(&str, &str); 7] = [
         "drain the nodes, and reboot them",
     ),
     (
-        "getaddrs completing errnumstr",
+        "getaddrs errnumstr",
         "`berth jobs -o json` and `berth nodes -o json` have what is kept",
     ),
     (
-        "listpids pidinfo listjobs liststeps",
+        "listjobs liststeps",
         "see `squeue -s`, and `berth shell JOB`",
     ),
     (
@@ -51,8 +52,8 @@ const INSTEAD: [(&str, &str); 7] = [
 
 pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     let (options, words) = read(&SCONTROL, words)?;
-    if words.is_empty() && std::io::stdin().is_terminal() {
-        return refuse("Berth's scontrol has no prompt: give it a command");
+    if options.has("uid") {
+        return refuse("Berth has no --uid: commands run with your own rights");
     }
     if let Some((word, rest)) = words.split_first() {
         return match carry_out(host, word, rest, &options).await {
@@ -62,16 +63,72 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
             done => done,
         };
     }
-    let mut code = 0;
-    for line in std::io::stdin().lines() {
-        let words = script::words(&line?)?;
-        match words.split_first() {
-            Some((word, _)) if ["quit", "exit"].contains(&word.as_str()) => break,
-            Some((word, rest)) => code |= carry_out(host, word, rest, &options).await?,
-            None => {}
+    read_commands(host, options).await
+}
+
+/// Commands from standard input. At a terminal there is a prompt, and an error does not end the session.
+async fn read_commands(host: &Host, mut options: Options) -> Done {
+    let (mut code, is_terminal) = (0, std::io::stdin().is_terminal());
+    let mut words = Vec::new();
+    loop {
+        print(if is_terminal { "scontrol: " } else { "" })?;
+        let mut line = String::new();
+        if std::io::stdin().read_line(&mut line)? == 0 {
+            return Ok(code);
+        }
+        // `!!` repeats the last command.
+        if line.trim() != "!!" {
+            words = script::words(&line)?;
+        }
+        let Some((word, rest)) = words.split_first() else {
+            continue;
+        };
+        let mut flags = ["all", "details", "hide", "oneliner", "quiet", "verbose"].into_iter();
+        if ["quit", "exit"].contains(&word.as_str()) {
+            return Ok(code);
+        } else if let Some(flag) = flags.find(|flag| flag == word) {
+            options = options.with(flag, "");
+            continue;
+        }
+        match carry_out(host, word, rest, &options).await {
+            Err(Stop::Refused(refusal)) if is_terminal => host.error(&refusal.text),
+            done => code |= done?,
         }
     }
-    Ok(code)
+}
+
+/// Returns when a job's tasks have started.
+async fn wait_job(host: &Host, words: &[String]) -> Done {
+    let named = words
+        .first()
+        .and_then(|id| values::Named::of(id))
+        .ok_or_else(|| Refusal::new(refusals::UNKNOWN))?;
+    let id = super::scancel::own_id(host, &named);
+    let client = host.client_in(id)?;
+    loop {
+        match client.job(id).await?.state {
+            state if state.is_final() => return refuse(format!("Job {id} no longer running")),
+            JobState::Pending | JobState::Starting => {
+                tokio::time::sleep(std::time::Duration::from_millis(500)).await
+            }
+            _ => return Ok(0),
+        }
+    }
+}
+
+async fn completing(host: &Host) -> Done {
+    let jobs = look::jobs(host, &Selection::default(), None, look::Detail::Outline).await?;
+    for row in rows(&jobs, false)
+        .iter()
+        .filter(|row| row.state() == "COMPLETING")
+    {
+        print(&format!(
+            "JobId={} Nodes(COMPLETING)={}\n",
+            row.job.id,
+            hostlist::fold(row.nodes())
+        ))?;
+    }
+    Ok(0)
 }
 
 async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) -> Done {
@@ -79,7 +136,7 @@ async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) 
     match () {
         () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
         () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
-        () if is("ping", 3) => ping(host).await,
+        () if is("ping", 3) => ping(host, options).await,
         () if is("requeue", 3) => {
             change::each(host, rest, berth_client::change::requeue(false)).await
         }
@@ -94,8 +151,11 @@ async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) 
         () if is("create", 2) => change::update(host, rest, true).await,
         () if is("delete", 3) => change::delete(host, rest).await,
         () if is("write", 5) => write_script(host, rest),
-        // A job's script starts when its nodes are ready.
-        () if is("wait_job", 2) => Ok(0),
+        () if is("wait_job", 2) => wait_job(host, rest).await,
+        () if is("completing", 2) => completing(host).await,
+        () if is("help", 2) => print(&SCONTROL.help()).map(|()| 0),
+        () if is("listpids", 5) => processes::list(rest),
+        () if is("pidinfo", 3) => processes::job_of(host, rest).await,
         () => match INSTEAD
             .iter()
             .find(|(keywords, _)| keywords.split(' ').any(|keyword| is(keyword, 3)))
@@ -138,17 +198,19 @@ fn write_script(host: &Host, words: &[String]) -> Done {
     Ok(0)
 }
 
-async fn ping(host: &Host) -> Done {
+async fn ping(host: &Host, options: &Options) -> Done {
     let masters = host.context.address()?.masters;
     let name = masters
         .first()
         .and_then(|own| own.rsplit_once(':'))
         .map_or("", |(name, _)| name);
     let is_up = host.any_client()?.queues().await.is_ok();
-    print(&format!(
-        "Slurmctld(primary) at {name} is {}\n",
-        if is_up { "UP" } else { "DOWN" }
-    ))?;
+    let state = if is_up { "UP" } else { "DOWN" };
+    let record = serde_json::json!({"hostname": name, "pinged": state, "responding": is_up});
+    print(&match options.has("json") {
+        true => json::answer("pings", vec![record], &host.site(options, &[])),
+        false => format!("Slurmctld(primary) at {name} is {state}\n"),
+    })?;
     Ok(u8::from(!is_up))
 }
 
@@ -168,6 +230,8 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
         return Ok(scontrol::config(&site));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
         return jobs(host, &named, is("steps", 2), options).await;
+    } else if is("licenses", 3) && options.has("json") {
+        return Ok(json::answer("licenses", Vec::new(), &site));
     } else if let Some(answer) = scontrol::of_nothing(entity) {
         return Ok(answer?.to_owned());
     } else if !(is("nodes", 1)
@@ -179,10 +243,14 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
     {
         return Err(Refusal::bare(format!("invalid entity:{entity} for keyword:show ")).into());
     }
-    let (cluster, names) = (
+    let (cluster, mut names) = (
         look::cluster(host).await?,
         values::nodes(&named).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {named}")))?,
     );
+    if options.has("verbose") && !options.has("json") {
+        print(&format!("last_update_time={}\n", site.time(cluster.now_ms)))?;
+    }
+    super::nodes::rename(&cluster.nodes, &mut names);
     Ok(
         match (entity.to_lowercase().chars().next(), options.has("json")) {
             (Some('n'), true) => json::answer("nodes", json::nodes(&cluster, &names)?, &site),
@@ -191,7 +259,7 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
                 json::answer("partitions", json::partitions(&cluster, &names)?, &site)
             }
             (Some('p'), false) => scontrol::partitions(&cluster, &names, options)?,
-            (_, true) => return refuse("`berth reservations -o json` has reservations as JSON"),
+            (_, true) => json::answer("reservations", json::reservations(&cluster, &names)?, &site),
             (_, false) => scontrol::reservations(&cluster, &names, options, &site)?,
         },
     )
@@ -235,10 +303,19 @@ async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<
     let rows = Vec::from_iter(
         rows(&jobs, false)
             .into_iter()
+            // Slurm keeps no record of elements that were cancelled while others still wait.
+            .filter(|row| !row.is_given_up || row.job.state != JobState::Pending)
             .filter_map(|row| selection.narrowed(row, "", &site)),
     );
     Ok(match () {
         () if rows.is_empty() && !named.is_empty() => return Err(unknown().into()),
+        () if steps && options.has("json") => json::running_steps(&rows, &selection, &site),
+        () if steps
+            && selection.named.iter().any(|named| named.step.is_some())
+            && berth_slurm::show::squeue::running_steps(&rows, &selection).is_empty() =>
+        {
+            return Err(Refusal::bare(format!("Job step {named} not found")).into());
+        }
         () if steps => scontrol::steps(&rows, &selection, options, &site),
         () if options.has("json") => json::answer(
             "jobs",

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use berth_client::attach::once_started;
 use berth_client::{Client, Error};
-use berth_slurm::commands::{SRUN, STEP_VARIABLES};
+use berth_slurm::commands::{OWN_JOB_VARIABLES, SRUN, SRUN_VARIABLES, STEP_VARIABLES};
 use berth_slurm::environment::{self, Env};
 use berth_slurm::options::Options;
 use berth_slurm::step::{self, Part, Wish};
 use berth_slurm::values::Named;
-use berth_slurm::{Refusal, job};
+use berth_slurm::{Refusal, ignored, job, values};
 use berth_types::{ErrorKind, HeldFor, Indices, JobId, JobView, StepExit, allotment};
 
 use super::allocation::{self, Allocation};
@@ -17,6 +17,11 @@ use super::host::Host;
 use super::relay::Step;
 use super::scancel::{jobs_of, own_id};
 use super::{Done, print, read, refuse};
+
+/// Options that the programs after a `:` inherit.
+const CARRIED_ON: &str = "error exact input output overlap quiet whole";
+/// Options that apply to the whole step, whichever program has them.
+const SHARED: &str = "disable-status immediate jobid kill-on-bad-exit label mpi quit-on-interrupt test-only time unbuffered wait";
 
 /// Options and a command.
 type Said = (Options, Vec<String>);
@@ -53,11 +58,63 @@ fn components(words: &[String]) -> Done<Vec<Said>> {
         for (_, own) in all.iter_mut().filter(|(_, own)| own.is_empty()) {
             own.clone_from(&command);
         }
-        all.push((options, command));
+        let carried = all
+            .last()
+            .map(|(before, _)| before.only(CARRIED_ON))
+            .unwrap_or_default();
+        if let Some((first, _)) = all.first_mut() {
+            *first = options.only(SHARED).then(first);
+        }
+        all.push((carried.then(&options), command));
         if end.is_none() {
             return Ok(all);
         }
     }
+}
+
+/// The options that variables stand for, beneath `said`.
+fn of_variables(said: &Options, variable: &dyn Fn(&str) -> Option<String>) -> Options {
+    let mut options = SRUN
+        .of_variables("SLURM_", STEP_VARIABLES, variable)
+        .then(&SRUN.of_variables("SRUN_", SRUN_VARIABLES, variable));
+    if options.get("distribution") == Some("plane")
+        && let Some(size) = variable("SLURM_DIST_PLANESIZE")
+    {
+        options = options.with("distribution", &format!("plane={size}"));
+    }
+    match (
+        variable("SLURM_HOSTFILE"),
+        variable("SLURM_ARBITRARY_NODELIST"),
+    ) {
+        _ if said.has("nodelist") || said.has("nodefile") => options,
+        (Some(file), _) => options
+            .with("nodefile", &file)
+            .with("distribution", "arbitrary"),
+        (None, Some(list)) => options.with("nodelist", &list),
+        (None, None) => options,
+    }
+}
+
+/// Excludes the job's nodes that lack the features of a step's `--constraint`.
+async fn constrained(client: &Client, held: &Allocation, options: &Options) -> Done<Options> {
+    let Some(features) = options.read("constraint", values::features)? else {
+        return Ok(options.clone());
+    };
+    let (options, nodes) = (
+        allocation::with_nodefile(options.clone())?,
+        client.nodes().await?,
+    );
+    let lacking = nodes.iter().filter(|node| {
+        held.names.contains(&node.spec.name)
+            && !berth_types::layout::has_features(&*node.spec, &features)
+    });
+    let excluded = Vec::from_iter(
+        lacking
+            .map(|node| node.spec.name.as_str())
+            .chain(options.get("exclude")),
+    )
+    .join(",");
+    Ok(options.with("exclude", &excluded))
 }
 
 async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
@@ -87,7 +144,16 @@ async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
     let inherited = env.clone();
     let mut all = held.variables();
     all.append(&mut env);
-    step(host, &client, &held, said, (&inherited, all)).await
+    let mut said = said.to_vec();
+    for (options, _) in &mut said {
+        host.tell_options(std::slice::from_ref(options));
+        // `mpirun` passes options of its own.
+        if !options.has("external-launcher") {
+            host.warn(&ignored::of_step(options));
+        }
+        *options = constrained(&client, &held, options).await?;
+    }
+    step(host, &client, &held, &said, (&inherited, all)).await
 }
 
 /// Under Slurm, an array's id is that of its last element.
@@ -101,11 +167,15 @@ async fn meant(host: &Host, client: &Client, named: &Named) -> Result<JobView, E
 }
 
 async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
-    let inherited = SRUN.of_variables("SLURM_", STEP_VARIABLES, &|name| host.variable(name));
+    let variable = |name: &str| host.variable(name);
+    let inherited = SRUN.of_variables("SLURM_", OWN_JOB_VARIABLES, &variable);
     let all = said
         .iter()
-        .map(|(own, _)| allocation::with_nodefile(inherited.clone().then(own)))
+        .map(|(own, _)| {
+            allocation::with_nodefile(of_variables(own, &variable).then(&inherited).then(own))
+        })
         .collect::<Done<Vec<_>>>()?;
+    host.tell_options(&all);
     // Others may list the job; its arguments are for the step alone.
     let mut asked = job::ask(
         job::usual(),
@@ -117,8 +187,9 @@ async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
     asked.spec.starts.held |= all[0].has("test-only");
     let client = host.context.client()?;
     let submitted = allocation::submit(host, &client, asked, Vec::new()).await;
-    let id =
-        submitted.map_err(|error| allocation::refusal(error, "Unable to allocate resources"))?;
+    let (id, caveats) = submitted
+        .map_err(|error| allocation::refusal(error, "Unable to allocate resources", &all[0]))?;
+    host.warn(&caveats);
     if all[0].has("test-only") {
         return super::sbatch::tell_test(host, &client, id)
             .await
@@ -176,49 +247,96 @@ async fn step(
             || vec![index],
             |some| some.iter().map(|group| group as usize).collect(),
         ) {
+            if used.contains(&group) {
+                return Err(Refusal::bare(
+                    "srun: fatal: Duplicate het groups in single srun not supported",
+                )
+                .into());
+            }
             parts.push(part(held, group, options, command, inherited)?);
             used.push(group);
         }
     }
-    if step::choose_all(&parts, &BTreeSet::new()).is_none() {
-        return refuse(format!(
-            "Unable to create step for job {}: its programs need nodes of their own, and the job has too few",
-            held.job.id
-        ));
+    let whole = parts[0]
+        .options
+        .only(&format!("{SHARED} {}", ignored::OF_WHOLE_STEP));
+    tell_parts(host, held, &parts);
+    // Ranks follow the components, in whatever order those are named.
+    if !is_shared {
+        parts.sort_by_key(|part| part.workers.iter().min().copied());
+        used.sort_unstable();
+        parts[0].options = parts[0].options.clone().then(&whole);
     }
-    used.dedup();
+    check_nodes(held, &parts)?;
     allotment::narrow(
         &mut env,
         held.job.id,
         &held.job.spec,
         (&held.components, &used),
     );
-    for part in parts.iter().filter(|part| !part.options.has("quiet")) {
-        host.warn(&part.warnings);
-    }
     let options = parts[0].options.clone();
-    let env = environment::exported(options.get("export").unwrap_or_default(), &env);
-    let hook = |name: &str| {
-        options
-            .get(name)
-            .filter(|file| *file != "none")
-            .map(|file| {
-                std::process::Command::new(file)
-                    .args(&said[0].1)
-                    .envs(&env)
-                    .status()
-            })
-    };
-    hook("prolog")
-        .transpose()
-        .or_else(|error| refuse(format!("cannot run the prolog: {error}")))?;
+    let mut env = environment::exported(options.get("export").unwrap_or_default(), &env);
+    super::limits::propagate(&options, &mut env)?;
+    let hook = |name| run_hook(name, &options, &said[0].1, &env);
+    hook("prolog")?;
     let exit = Step::new(host, client, held, parts, env.clone())?
         .run()
         .await;
-    hook("epilog")
-        .transpose()
-        .or_else(|error| refuse(format!("cannot run the epilog: {error}")))?;
+    hook("epilog")?;
     exit
+}
+
+/// Runs the program of `--prolog` or `--epilog`, if there is one.
+fn run_hook(name: &str, options: &Options, args: &[String], env: &Env) -> Done<()> {
+    let Some(file) = options.get(name).filter(|file| *file != "none") else {
+        return Ok(());
+    };
+    let mut command = std::process::Command::new(file);
+    command
+        .args(args)
+        .envs(env)
+        .env("SLURM_SCRIPT_CONTEXT", format!("{name}_srun"));
+    command
+        .status()
+        .map(drop)
+        .or_else(|error| refuse(format!("cannot run the {name}: {error}")))
+}
+
+/// No two programs of a step share a node.
+fn check_nodes(held: &Allocation, parts: &[Part]) -> Done<()> {
+    let mut taken = BTreeSet::new();
+    let mut pinned = parts.iter().flat_map(|part| &part.workers[..part.pinned]);
+    if let Some(worker) = pinned.find(|worker| !taken.insert(**worker)) {
+        return Err(step::overlap(&held.names[*worker as usize]).into());
+    }
+    match step::choose_all(parts, &BTreeSet::new()) {
+        Some(_) => Ok(()),
+        None => refuse(format!(
+            "Allocation failure: the programs need nodes of their own, and job {} has too few",
+            held.job.id
+        )),
+    }
+}
+
+fn tell_parts(host: &Host, held: &Allocation, parts: &[Part]) {
+    let first = &parts[0].options;
+    for part in parts {
+        host.warn(&ignored::of_component(first, &part.options));
+        if !part.options.has("quiet") {
+            host.warn(&part.warnings);
+        }
+    }
+    for component in held.components.iter().filter(|_| first.verbosity() > 0) {
+        let (nodes, list, cpus) = (
+            component.nodes(),
+            component.host_list(),
+            component.share.cpus,
+        );
+        host.info(&format!(
+            "jobid {}: nodes({nodes}):`{list}', cpu counts: {cpus}(x{nodes})",
+            held.job.id
+        ));
+    }
 }
 
 fn part(
@@ -230,7 +348,7 @@ fn part(
 ) -> Done<Part> {
     let Some(component) = held.components.get(group) else {
         return refuse(format!(
-            "Attempt to run a job step with het-group value of {group}, but the job allocation has maximum value of {}",
+            "Attempt to run a job step with het group value of {group}, but the job allocation has maximum value of {}",
             held.components.len() - 1
         ));
     };
@@ -242,8 +360,7 @@ fn part(
             .or_else(|| env.get(&format!("{name}_HET_GROUP_{group}")))
             .cloned(),
     };
-    let inherited =
-        allocation::with_nodefile(SRUN.of_variables("SLURM_", STEP_VARIABLES, &variable))?;
+    let inherited = allocation::with_nodefile(of_variables(said, &variable))?;
     let wish = Wish {
         job: held.job.id,
         component,

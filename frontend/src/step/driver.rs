@@ -72,6 +72,8 @@ pub trait FrontEnd {
     fn launch(&mut self, placed: Placed) -> Result<Launch, String>;
     /// Reports a notice of the engine to the user.
     fn tell(&mut self, notice: Notice) -> impl Future<Output = ()>;
+    /// The relayed task of this rank has ended.
+    fn on_exited(&mut self, _rank: u32) {}
     /// What a signal to this process means for the step.
     fn on_signal(&mut self, signal: Signal) -> impl Future<Output = Option<Input>>;
     /// Output cannot be written. True if that ends the step.
@@ -456,6 +458,7 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
                     self.streams
                         .iter_mut()
                         .for_each(|streams| streams.finish(task));
+                    self.front_end.on_exited(rank);
                     self.inputs.push_back(Input::Exited(rank, exit.into()));
                 }
                 Some(from_tasks::Kind::Abort(code)) => self.inputs.push_back(Input::Abort(code)),

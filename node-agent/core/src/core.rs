@@ -304,6 +304,7 @@ impl AgentCore {
     }
 
     fn on_tick(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        self.run_unanswered_epilogs(now_ms, effects);
         let wall_ms = now_ms.saturating_add_signed(self.wall_ahead_ms);
         for (key, task) in &mut self.tasks {
             let Phase::Running { since_ms, .. } = task.phase else {

@@ -36,6 +36,7 @@ impl AgentCore {
         }
         self.lease.renew(now_ms, directive.lease_ms);
         self.usage_session = directive.wants_usage.then_some(session);
+        self.on_completions(directive.knows_epilogs, &directive.completions, effects);
         if directive.knows_resizing && self.resizing_session.replace(session) != Some(session) {
             self.events.extend(self.resizing_events());
         }
@@ -261,7 +262,11 @@ impl AgentCore {
             return false;
         }
         self.retire_older_epochs(now_ms, key, effects);
-        let memo = TaskMemo::of(&launch, launch.checkpoint_dir.clone());
+        let mut memo = TaskMemo::of(&launch, launch.checkpoint_dir.clone());
+        if self.config.hooks.prolog || self.config.hooks.epilog {
+            let start_s = now_ms.saturating_add_signed(self.wall_ahead_ms) / 1_000;
+            memo.hook_variables = crate::env::hooks::of_job(&launch, start_s);
+        }
         let phase = Phase::Waiting(Arc::new(launch));
         self.tasks.insert(key, Task::new(memo, phase));
         self.waiting.insert(key.job);

@@ -137,7 +137,8 @@ impl AgentCore {
         match result {
             Ok(prepared) => {
                 let launch = launch.clone();
-                let memo = TaskMemo::of(&launch, prepared.checkpoint_dir.clone());
+                let mut memo = TaskMemo::of(&launch, prepared.checkpoint_dir.clone());
+                memo.hook_variables = std::mem::take(&mut task.memo.hook_variables);
                 task.memo = memo.clone();
                 task.damaged = prepared.damaged.clone();
                 self.events.extend(damaged_events(key, task));

@@ -6,20 +6,24 @@
 //! ```
 //! - A task starts after the prolog of its attempt has ended well; a newer epoch of the job waits for the older one's epilog.
 //! - The last end of an attempt is told after its epilog has ended, so that nobody else gets its place before.
+//! - An epilog starts once the leader has noted it, so that it sees its job as completing. It does not wait long for that.
 //! - A failure is told with each inventory until the task it is told of is forgotten.
 //! - An agent that is restarted runs the prolog of attempts that have not begun, and the epilog of those that are over and not
 //!   forgotten, once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_agent_protocol::{LaunchTask, TaskEvent};
+use berth_agent_protocol::{Completion, LaunchTask, TaskEvent};
 use berth_types::host::MAX_HOST_TEXT_BYTES;
 use berth_types::hostlist;
-use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, TaskKey};
+use berth_types::{Epoch, Hook, HostReport, Isolation, JobId, StepExit, TaskKey};
 
 use crate::core::AgentCore;
 use crate::effect::Effect;
 use crate::task::{Phase, Task, TaskMemo};
+
+/// Longest that an epilog waits for the leader to note it.
+const ANSWER_MS: u64 = 2_000;
 
 /// Which hooks an operator has set up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +51,8 @@ pub struct HookRun {
     pub gpus: Vec<u16>,
     /// For a prolog: all nodes of the attempt, as a host list.
     pub nodes: Option<String>,
+    /// Slurm's variables about the job.
+    pub variables: Vec<(String, String)>,
 }
 
 /// Who says whether the node is fit for new tasks. All have to agree.
@@ -78,6 +84,10 @@ pub(crate) struct HookBook {
     stages: BTreeMap<(JobId, Epoch), Stage>,
     /// By a task of the attempt, until that is forgotten.
     failed: BTreeMap<TaskKey, (Hook, String)>,
+    /// The session whose leader knows [`TaskEvent::Completing`].
+    session: Option<u64>,
+    /// Epilogs that wait for the leader's answer, with the first tick that saw them.
+    announced: BTreeMap<(JobId, Epoch), Option<u64>>,
 }
 
 impl HookBook {
@@ -104,7 +114,7 @@ impl AgentCore {
             Some(Stage::Prolog | Stage::Epilog) => false,
             None if self.config.hooks.prolog => {
                 self.attempts.stages.insert(attempt, Stage::Prolog);
-                self.run_hook(Hook::Prolog, attempt, effects);
+                effects.push(Effect::RunHook(self.hook_run(Hook::Prolog, attempt)));
                 false
             }
             None => {
@@ -133,8 +143,81 @@ impl AgentCore {
             task.phase = Phase::Leaving { exit, since_ms };
         }
         self.attempts.stages.insert(attempt, Stage::Epilog);
-        self.run_hook(Hook::Epilog, attempt, effects);
+        if self.session.is_some() && self.session == self.attempts.session {
+            self.attempts.announced.insert(attempt, None);
+            self.events.push(TaskEvent::Completing(key));
+        } else {
+            self.run_epilog(attempt, None, effects);
+        }
         true
+    }
+
+    pub(crate) fn on_completions(
+        &mut self,
+        leader_knows: bool,
+        answers: &[Completion],
+        effects: &mut Vec<Effect>,
+    ) {
+        if leader_knows
+            && std::mem::replace(&mut self.attempts.session, self.session) != self.session
+        {
+            let epilogs = self
+                .attempts
+                .stages
+                .iter()
+                .filter(|(_, stage)| **stage == Stage::Epilog);
+            let keys = Vec::from_iter(
+                epilogs.filter_map(|(attempt, _)| Some(*self.of_attempt(*attempt).next()?.0)),
+            );
+            self.events
+                .extend(keys.into_iter().map(TaskEvent::Completing));
+        }
+        for answer in answers {
+            let attempt = (answer.job, answer.epoch);
+            if self.attempts.announced.remove(&attempt).is_some() {
+                self.run_epilog(attempt, Some(answer), effects);
+            }
+        }
+    }
+
+    pub(crate) fn run_unanswered_epilogs(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let late = self.attempts.announced.extract_if(.., |_, since_ms| {
+            now_ms >= *since_ms.get_or_insert(now_ms) + ANSWER_MS
+        });
+        for (attempt, _) in Vec::from_iter(late) {
+            self.run_epilog(attempt, None, effects);
+        }
+    }
+
+    fn run_epilog(
+        &self,
+        attempt: (JobId, Epoch),
+        answer: Option<&Completion>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut exits = self
+            .of_attempt(attempt)
+            .filter_map(|(_, task)| match &task.phase {
+                Phase::Leaving { exit, .. } | Phase::Ended(exit) => Some(exit),
+                _ => None,
+            });
+        let here = exits
+            .find(|exit| exit.code != 0)
+            .map(|exit| match exit.code.unsigned_abs() {
+                code @ 129..=192 if exit.reason.contains("signal") => {
+                    StepExit::of_signal(code - 128)
+                }
+                code => StepExit::of_code(code),
+            });
+        let exit = answer
+            .and_then(|answer| answer.exit)
+            .or(here)
+            .unwrap_or_default();
+        let worst_step = answer.map(|answer| answer.worst_step.unwrap_or_default());
+        let mut run = self.hook_run(Hook::Epilog, attempt);
+        run.variables
+            .extend(crate::env::hooks::of_end(exit, worst_step));
+        effects.push(Effect::RunHook(run));
     }
 
     pub(crate) fn on_hook_ended(
@@ -172,7 +255,7 @@ impl AgentCore {
             Ok(()) if waiting.is_empty() && self.config.hooks.epilog => {
                 // It was stopped meanwhile, and what was set up is taken down again.
                 self.attempts.stages.insert(attempt, Stage::Epilog);
-                self.run_hook(Hook::Epilog, attempt, effects);
+                self.run_epilog(attempt, None, effects);
             }
             Ok(()) if waiting.is_empty() => drop(self.attempts.stages.remove(&attempt)),
             Ok(()) => drop(self.attempts.stages.insert(attempt, Stage::Entered)),
@@ -306,7 +389,7 @@ impl AgentCore {
             .all(|(_, task)| matches!(task.phase, Phase::Leaving { .. } | Phase::Ended(_)))
     }
 
-    fn run_hook(&self, hook: Hook, attempt: (JobId, Epoch), effects: &mut Vec<Effect>) {
+    fn hook_run(&self, hook: Hook, attempt: (JobId, Epoch)) -> HookRun {
         let memos = || self.of_attempt(attempt).map(|(_, task)| &task.memo);
         let gpus: BTreeSet<u16> = memos().flat_map(|memo| &memo.gpus).copied().collect();
         let said = |of: fn(&TaskMemo) -> &String| {
@@ -321,7 +404,11 @@ impl AgentCore {
                 }
                 _ => None,
             });
-        effects.push(Effect::RunHook(HookRun {
+        let variables = memos()
+            .map(|memo| &memo.hook_variables)
+            .find(|all| !all.is_empty());
+        HookRun {
+            variables: variables.cloned().unwrap_or_default(),
             nodes,
             hook,
             job: attempt.0,
@@ -329,7 +416,7 @@ impl AgentCore {
             job_name: said(|memo| &memo.job_name),
             user: said(|memo| &memo.user),
             gpus: gpus.into_iter().collect(),
-        }));
+        }
     }
 
     pub(crate) fn on_isolation(&mut self, isolation: Isolation) {

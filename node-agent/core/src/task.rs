@@ -50,6 +50,9 @@ pub struct TaskMemo {
     pub independent: bool,
     /// Its job is an allocation.
     pub allocation: bool,
+    /// What the prolog and the epilog are told of its job; empty on a node without them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hook_variables: Vec<(String, String)>,
 }
 
 impl TaskMemo {
@@ -72,6 +75,7 @@ impl TaskMemo {
             mem_bytes: launch.mem_bytes,
             independent: launch.group.independent,
             allocation: launch.rules.allocation,
+            hook_variables: Vec::new(),
         }
     }
 }

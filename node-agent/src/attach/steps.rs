@@ -1,6 +1,6 @@
 //! Steps: who may start one, with which GPUs, and how.
 //!
-//! What a step has of its task's GPUs and CPUs stands in a file beside its socket, `ID.gpus`, which goes with it: agents may end meanwhile.
+//! What a step has of its task's resources stands in a file beside its socket, `ID.gpus`, which goes with it: agents may end meanwhile.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -58,7 +58,7 @@ pub(crate) fn order(
     task: Beside<'_>,
     wanted: &v1::StepOf,
 ) -> Result<Option<SpawnRequest>, Refusal> {
-    use v1::PipeError::{Busy, Node, NotFound};
+    use v1::PipeError::{Node, NotFound};
     if !step::is_id(&wanted.id) {
         return Err(Refusal::new(
             NotFound,
@@ -83,9 +83,7 @@ pub(crate) fn order(
     let (mut env, work_dir) = found?;
     let taken = taken(&dir, key);
     let millicpu = wanted.millicpu.unwrap_or(0);
-    if taken.millicpu.saturating_add(millicpu) > wanted.task_millicpu && millicpu > 0 {
-        return Err(Refusal::new(Busy, "other steps have its CPUs"));
-    }
+    taken.leaves_room(wanted)?;
     let visible = env.iter_mut().find(|(name, _)| name == GPUS);
     let mut own = String::new();
     if let (Some(count), Some((_, visible))) = (wanted.gpus, visible) {
@@ -99,7 +97,7 @@ pub(crate) fn order(
         Refusal::new(Node, text)
     };
     let mut file = create(&socket.with_extension("gpus")).map_err(failed)?;
-    write!(file, "{}{millicpu} {own}", mark(key)).map_err(failed)?;
+    write!(file, "{}{millicpu} {own} {}", mark(key), wanted.mem_bytes).map_err(failed)?;
     Ok(Some(SpawnRequest {
         key,
         program: program.display().to_string(),
@@ -164,6 +162,31 @@ fn mark(key: TaskKey) -> String {
 struct Taken {
     gpus: BTreeSet<String>,
     millicpu: u32,
+    mem_bytes: u64,
+}
+
+impl Taken {
+    fn leaves_room(&self, wanted: &v1::StepOf) -> Result<(), Refusal> {
+        let exceeds =
+            |taken: u64, more: u64, all: u64| more > 0 && taken.saturating_add(more) > all;
+        if exceeds(
+            self.millicpu.into(),
+            wanted.millicpu.unwrap_or(0).into(),
+            wanted.task_millicpu.into(),
+        ) {
+            return Err(Refusal::new(
+                v1::PipeError::Busy,
+                "other steps have its CPUs",
+            ));
+        }
+        if exceeds(self.mem_bytes, wanted.mem_bytes, wanted.task_mem_bytes) {
+            return Err(Refusal::new(
+                v1::PipeError::Busy,
+                "other steps have its memory",
+            ));
+        }
+        Ok(())
+    }
 }
 
 fn taken(dir: &Path, key: TaskKey) -> Taken {
@@ -180,6 +203,11 @@ fn taken(dir: &Path, key: TaskKey) -> Taken {
         let Some((millicpu, gpus)) = parts.filter(|_| is_alive(&file)) else {
             continue;
         };
+        // Older agents wrote no memory.
+        let (gpus, mem_bytes) = gpus.split_once(' ').unwrap_or((gpus, "0"));
+        taken.mem_bytes = taken
+            .mem_bytes
+            .saturating_add(mem_bytes.parse().unwrap_or(0));
         let gpus = gpus.split(',').filter(|name| !name.is_empty());
         taken.gpus.extend(gpus.map(str::to_owned));
         let millicpu = millicpu.parse().unwrap_or(0);

@@ -99,6 +99,8 @@ pub(crate) struct Agent {
     /// Most processes of one task.
     pub(crate) task_pids: u64,
     pub(super) hooks: crate::config::Hooks,
+    /// How Slurm's commands in hooks reach the masters.
+    pub(super) hook_access: BTreeMap<String, String>,
     pub(super) disk: crate::config::Disk,
     pub(super) machine: super::host::Machine,
     cores: Arc<Cores>,
@@ -143,6 +145,7 @@ impl Agent {
         Ok(Self {
             masters: watch::Sender::new(core.masters().clone()),
             core,
+            hook_access: super::host::hook_access(&config),
             machine: super::host::Machine::new(&layout),
             cores: Arc::new(match config.isolation.bind_cores {
                 true => Cores::read(&config.sysfs),
@@ -311,7 +314,7 @@ impl Agent {
     }
 
     pub(crate) fn run_hook(&self, run: HookRun) {
-        let mut env = self.base_env.clone();
+        let mut env = self.hook_env(run.hook.name());
         env.extend(hook_env(&run, &self.node.name, &self.gpu_uuids()));
         let (preparer, run_as) = (Arc::clone(&self.preparer), self.hooks.run_as);
         let (job, epoch, user, sent) = (
@@ -322,18 +325,39 @@ impl Agent {
         );
         let umask = self.umasks.get(&job).copied().unwrap_or(USUAL_UMASK);
         let entry = move || {
-            if run_as != RunAs::Submitter || !preparer.accounts.are_separate() {
-                return Ok(Entry::default());
-            }
-            let (account, umask) = match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
-                Ok(manifest) => (manifest.entry.account, manifest.entry.umask),
-                Err(_) => (preparer.accounts.of(&user, sent.as_ref())?, umask),
+            let owner = || match TaskManifest::of_attempt(&preparer.layout, job, epoch) {
+                Ok(manifest) => Ok((manifest.entry.account, manifest.entry.umask)),
+                Err(_) => preparer
+                    .accounts
+                    .of(&user, sent.as_ref())
+                    .map(|account| (account, umask)),
             };
-            Ok(Entry {
-                account,
-                umask,
-                ..Entry::default()
-            })
+            let ids = |account: &Option<Account>| {
+                account.as_ref().map(|account| (account.uid, account.gid))
+            };
+            if !preparer.accounts.are_separate() {
+                let agent = (
+                    rustix::process::geteuid().as_raw(),
+                    rustix::process::getegid().as_raw(),
+                );
+                return Ok((Entry::default(), Some(agent)));
+            }
+            if run_as != RunAs::Submitter {
+                return Ok((
+                    Entry::default(),
+                    owner().ok().and_then(|(account, _)| ids(&account)),
+                ));
+            }
+            let (account, umask) = owner()?;
+            let ids = ids(&account);
+            Ok((
+                Entry {
+                    account,
+                    umask,
+                    ..Entry::default()
+                },
+                ids,
+            ))
         };
         hooks::start(&self.hooks, run, env, entry, self.out.clone());
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_agent_core::Input;
+use berth_proto::run::{NODE_MASTERS, NODE_TLS_DIR};
 use berth_types::Layer;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -54,11 +55,29 @@ impl Machine {
     }
 }
 
+/// The configured masters, and the node's certificate.
+pub(super) fn hook_access(config: &crate::config::Config) -> BTreeMap<String, String> {
+    let mut env = BTreeMap::from([(NODE_MASTERS.to_owned(), config.masters.join(","))]);
+    let dir = config
+        .tls_dir
+        .as_ref()
+        .and_then(|dir| std::path::absolute(dir).ok());
+    env.extend(dir.map(|dir| (NODE_TLS_DIR.to_owned(), dir.display().to_string())));
+    env
+}
+
 impl Agent {
-    fn hook_env(&self, hook: &str) -> BTreeMap<String, String> {
+    pub(super) fn hook_env(&self, hook: &str) -> BTreeMap<String, String> {
         let mut env = self.base_env.clone();
         env.insert("BERTH_HOOK".into(), hook.into());
         env.insert("BERTH_NODE_NAME".into(), self.node.name.clone());
+        env.insert("SLURMD_NODENAME".into(), self.node.name.clone());
+        env.extend(self.hook_access.clone());
+        let masters = &self.core.masters().addresses;
+        if !masters.is_empty() {
+            env.insert(NODE_MASTERS.into(), masters.join(","));
+        }
+        crate::launch::slurm::put_commands_first(&self.layout.slurm_commands(false), &mut env);
         env
     }
 

@@ -6,6 +6,7 @@
 pub mod cost;
 mod own_dev;
 pub mod relay;
+pub mod script;
 
 use std::ffi::{CStr, CString};
 use std::io;

@@ -24,12 +24,12 @@ const KEPT_BYTES: usize = 4 << 10;
 /// Of these, told.
 const TOLD_BYTES: usize = 300;
 
-/// Runs a prolog or an epilog; its end comes back as a fact.
+/// Runs a prolog or an epilog; its end comes back as a fact. `entry` also finds the user and group ids of the job's tasks.
 pub(crate) fn start(
     settings: &Hooks,
     run: HookRun,
     mut env: BTreeMap<String, String>,
-    entry: impl FnOnce() -> Result<Entry, PrepareFault> + Send + 'static,
+    entry: impl FnOnce() -> Result<(Entry, Option<(u32, u32)>), PrepareFault> + Send + 'static,
     out: EventSender,
 ) {
     let program = match run.hook {
@@ -40,7 +40,15 @@ pub(crate) fn start(
     let time_limit = settings.timeout;
     tokio::spawn(async move {
         let result = match (program, crate::blocking::spawn(entry).await) {
-            (Some(program), Ok(Ok(entry))) => {
+            (Some(program), Ok(Ok((entry, ids)))) => {
+                if let Some((uid, gid)) = ids {
+                    env.insert("SLURM_JOB_UID".into(), uid.to_string());
+                    env.insert("SLURM_JOB_GID".into(), gid.to_string());
+                }
+                // Users cannot read the node's key.
+                if entry.account.is_some() {
+                    env.remove(berth_proto::run::NODE_TLS_DIR);
+                }
                 env.extend(login_env(entry.account.as_ref()));
                 run_program(&program, &[], &env, &entry, time_limit).await
             }

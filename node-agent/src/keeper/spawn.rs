@@ -95,6 +95,13 @@ pub(super) fn command(
         Some(entry) => entry.apply(&mut command)?,
         None => _ = command.current_dir(&request.work_dir),
     }
+    if Path::new(&request.program).ends_with(berth_types::script::SCRIPT_FILE) {
+        berth_host::exec_with_pid(
+            &mut command,
+            &request.program,
+            crate::entry::script::TASK_PID,
+        )?;
+    }
     Ok(command)
 }
 

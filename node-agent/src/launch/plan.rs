@@ -144,6 +144,8 @@ impl Plan {
         let mut env = environment(launch, &origin, node, &found, &manifest)?;
         let (mut command, mut missing) = supervised(launch, &env, &found.bash, &node.layout);
         let image_env = manifest.container.as_ref().map(|_| env.clone());
+        let starter = slurm::starter(launch, node, &env, image_env.is_some());
+        command.splice(..0, starter.into_iter().flatten());
         if let Some(container) = &manifest.container {
             let at_terminal = matches!(stdin, Stdin::Terminal(_));
             let (dir, missing) = (&manifest.entry.work_dir, missing.take());

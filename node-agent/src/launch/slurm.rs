@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::v1::Parcel;
 use berth_types::TaskKey;
-use berth_types::script::{PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
+use berth_types::script::{LOGIN_VARIABLE, PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
 
-use super::plan::Env;
+use super::plan::{Env, NodeFacts};
 use super::setup::BERTH_INSIDE;
 use crate::layout::Layout;
 use crate::task::directories;
 
 /// Bash reads the file that this names before every script, and after the profiles of a login, which set `PATH` anew.
-const BASH_ENV: &str = "BASH_ENV";
+pub(crate) const BASH_ENV: &str = "BASH_ENV";
 /// The one that the job has named itself: Lmod does.
-const OWN_BASH_ENV: &str = "BERTH_BASH_ENV";
+pub(crate) const OWN_BASH_ENV: &str = "BERTH_BASH_ENV";
 const PRELUDE: &str = r#"if [ -n "${BERTH_BASH_ENV-}" ] && [ -r "$BERTH_BASH_ENV" ]; then . "$BERTH_BASH_ENV"; fi
 case ":${PATH-}:" in *":${BASH_SOURCE%/*}:"*) ;; *) PATH="${BASH_SOURCE%/*}:${PATH-}" ;; esac
 "#;
@@ -55,7 +55,7 @@ pub(super) fn offer_commands(launch: &LaunchTask, dir: &Path, env: &mut Env) {
     }
 }
 
-pub(super) fn put_commands_first(dir: &Path, env: &mut Env) {
+pub(crate) fn put_commands_first(dir: &Path, env: &mut Env) {
     let own = dir.to_string_lossy();
     let others = env.get("PATH").into_iter().flat_map(|path| path.split(':'));
     let path = [&*own]
@@ -104,4 +104,48 @@ pub(super) fn command(launch: &LaunchTask, layout: &Layout) -> Option<Vec<String
             .chain(launch.command.iter().skip(1).cloned())
             .collect(),
     )
+}
+
+/// What comes before the command of a script that needs its login environment, limits or standard input. An image has an environment
+/// of its own, and lacks this binary.
+pub(super) fn starter(
+    launch: &LaunchTask,
+    node: &NodeFacts,
+    env: &Env,
+    in_image: bool,
+) -> Option<Vec<String>> {
+    let batch = launch.batch.as_ref()?.spec.batch.as_ref()?;
+    let input = berth_agent_core::env::placeholders(launch)
+        .fill(&batch.input)
+        .ok()
+        .filter(|file| !file.is_empty());
+    let needs_it =
+        |name: &String| name == LOGIN_VARIABLE || name.starts_with(berth_host::limits::PREFIX);
+    if input.is_none() && !env.keys().any(needs_it) {
+        return None;
+    }
+    let sent = parcel(launch)?.env;
+    if in_image {
+        return Some(
+            ["/bin/sh", "-c", r#"exec "$@" < "$0""#, &input?]
+                .map(String::from)
+                .into(),
+        );
+    }
+    let is_default = |name: &&str| !sent.contains_key(*name) && !launch.env.contains_key(*name);
+    let has_usual_tmp = env.get("TMPDIR").is_some_and(|dir| dir == "/tmp");
+    let defaults = node
+        .base_env
+        .keys()
+        .map(String::as_str)
+        .chain(has_usual_tmp.then_some("TMPDIR"));
+    let mut words = vec![node.program.display().to_string(), "script".to_owned()];
+    words.extend(input.map(|file| format!("--input={file}")));
+    words.extend(
+        defaults
+            .filter(is_default)
+            .map(|name| format!("--default={name}")),
+    );
+    words.push("--".to_owned());
+    Some(words)
 }

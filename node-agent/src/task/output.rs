@@ -6,8 +6,9 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use berth_agent_core::PrepareFault;
+use berth_agent_core::env::placeholders;
 use berth_agent_protocol::LaunchTask;
-use berth_types::pattern::{NO_INDEX, Placeholders};
+use berth_types::pattern::Placeholders;
 use berth_types::{Setup, TaskKey};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fgetxattr, fsetxattr, fstatvfs};
 use rustix::io::Errno;
@@ -107,27 +108,6 @@ pub(crate) fn close(layout: &Layout, key: TaskKey) {
         manifest.output_to = lengths;
         // Without it, readers get the files to their ends.
         let _ = manifest.save(layout, key);
-    }
-}
-
-fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
-    Placeholders {
-        job: launch.key.job.0,
-        name: &launch.job_name,
-        user: &launch.user,
-        array: launch
-            .element
-            .map_or(launch.key.job, |of| of.element.array)
-            .0,
-        index: launch.element.map_or(NO_INDEX, |of| of.element.index),
-        rank: launch.key.rank.0,
-        node_rank: launch.node_rank,
-        node: launch
-            .node_names
-            .get(launch.node_rank as usize)
-            .map_or("", String::as_str),
-        restarts: launch.restart_count,
-        step: None,
     }
 }
 

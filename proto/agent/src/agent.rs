@@ -312,6 +312,25 @@ pub struct Directive {
     /// The machine is to reboot if its keeper still has this incarnation. In every directive while that holds; 0 otherwise.
     #[serde(default)]
     pub reboot: u64,
+    /// The leader knows [`TaskEvent::Completing`].
+    #[serde(default)]
+    pub knows_epilogs: bool,
+    /// One answer to each such event.
+    #[serde(default)]
+    pub completions: Vec<Completion>,
+}
+
+/// The leader has noted an attempt's epilog, so that the epilog sees its job as completing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Completion {
+    /// The job.
+    pub job: JobId,
+    /// The attempt.
+    pub epoch: Epoch,
+    /// How the attempt has ended, if the leader knows.
+    pub exit: Option<berth_types::StepExit>,
+    /// The worst exit of its steps.
+    pub worst_step: Option<berth_types::StepExit>,
 }
 
 /// A fact that an agent reports.
@@ -388,6 +407,8 @@ pub enum TaskEvent {
     Standbys(Vec<JobId>),
     /// Answers [`Directive::describe`].
     Described(Box<berth_types::orphan::TaskDescription>),
+    /// The tasks of this task's attempt have ended on the node, and its epilog is due or runs. Repeated in each session.
+    Completing(TaskKey),
 }
 
 /// What an agent tells the leader.

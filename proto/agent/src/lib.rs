@@ -9,7 +9,8 @@ pub mod standby;
 pub mod step;
 
 pub use agent::{
-    AgentReport, CheckpointInterval, Directive, ElementOfTask, GroupOfTask, LaunchTask, MAX_TASKS,
-    MAX_TASKS_BEFORE, NAME_TAKEN, Notice, PeersOfGroup, Seats, SignalTime, TaskEvent, Tombstone,
+    AgentReport, CheckpointInterval, Completion, Directive, ElementOfTask, GroupOfTask, LaunchTask,
+    MAX_TASKS, MAX_TASKS_BEFORE, NAME_TAKEN, Notice, PeersOfGroup, Seats, SignalTime, TaskEvent,
+    Tombstone,
 };
 pub use standby::{Imports, StandbyOrder};

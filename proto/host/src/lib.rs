@@ -5,8 +5,10 @@
 
 mod file;
 mod input;
+pub mod limits;
 mod output;
 mod peer;
+mod pid;
 pub mod service;
 pub mod terminal;
 
@@ -14,3 +16,4 @@ pub use file::{NewFile, UNFINISHED, replace, sync_dir};
 pub use input::{read_small, read_small_text};
 pub use output::Output;
 pub use peer::peer_uid;
+pub use pid::exec_with_pid;

@@ -124,6 +124,7 @@ impl From<&Directive> for v1::Directive {
             wants_usage: d.wants_usage,
             check_orders: wire(&d.check_orders),
             knows_resizing: d.knows_resizing,
+            knows_epilogs: d.knows_epilogs,
             reboot: d.reboot,
             generations: wire(&d.generations),
             standbys: wire(&d.standbys),
@@ -131,6 +132,7 @@ impl From<&Directive> for v1::Directive {
             describe: wire(&d.describe),
             deliveries: wire(&d.deliveries),
             stop_notes: wire(&d.stop_notes),
+            completions: wire(&d.completions),
             masters: d.masters.clone(),
             checks: wire(&d.checks),
             show_stacks: wire(&d.show_stacks),
@@ -167,12 +169,14 @@ impl TryFrom<v1::Directive> for Directive {
             wants_usage: d.wants_usage,
             check_orders: list(d.check_orders, "check_orders")?,
             knows_resizing: d.knows_resizing,
+            knows_epilogs: d.knows_epilogs,
             reboot: d.reboot,
             generations: list(d.generations, "generations")?,
             standbys: list(d.standbys, "standbys")?,
             drop_standbys: d.drop_standbys.into_iter().map(JobId).collect(),
             describe: list(d.describe, "describe")?,
             deliveries: list(d.deliveries, "deliveries")?,
+            completions: d.completions.into_iter().map(Into::into).collect(),
             stop_notes: d.stop_notes.into_iter().map(Into::into).collect(),
             masters: d.masters,
             checks: list(d.checks, "checks")?,
@@ -286,6 +290,7 @@ impl From<&TaskEvent> for v1::TaskEvent {
                 jobs: jobs.iter().map(|job| job.0).collect(),
             }),
             TaskEvent::Described(task) => Kind::Described(task.as_ref().into()),
+            TaskEvent::Completing(key) => Kind::Completing(key.into()),
             TaskEvent::NotResumed(key) => Kind::NotResumed(key.into()),
             TaskEvent::HookFailed { key, hook, reason } => Kind::HookFailed(v1::HookFailed {
                 key: Some(key.into()),
@@ -340,6 +345,7 @@ impl TryFrom<v1::TaskEvent> for TaskEvent {
                 }
                 Kind::Described(task) => TaskEvent::Described(Box::new(task.try_into()?)),
                 Kind::Readiness(said) => super::service::readiness_from(said)?,
+                Kind::Completing(key) => TaskEvent::Completing(required(Some(key), "completing")?),
                 Kind::NotResumed(key) => TaskEvent::NotResumed(required(Some(key), "not_resumed")?),
                 Kind::Usage(u) => {
                     let (usage, idle_ms) = (u.usage.unwrap_or_default().into(), u.idle_ms);

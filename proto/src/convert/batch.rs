@@ -1,5 +1,7 @@
 //! Jobs as Slurm has them: layouts, scripts, steps and signals.
 
+use berth_agent_protocol::Completion;
+use berth_types::script::RecordedOption;
 use berth_types::{
     Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, Epoch, HeldFor, HostUsage,
     JobChange, JobId, JobUpdate, Layout, LimitSignal, Recipients, Requested, RequestedGroup,
@@ -40,6 +42,11 @@ alike!(Booking {
     other_queues
 });
 alike!(ComponentNames { name, queue });
+alike!(RecordedOption {
+    component,
+    name,
+    value
+});
 alike!(RequestedGroup {
     queue,
     nodes,
@@ -108,6 +115,10 @@ impl From<&Batch> for v1::Batch {
             submit_host: b.submit_host.clone(),
             submit_line: b.submit_line.clone(),
             components: b.components.iter().cloned().map(Into::into).collect(),
+            input: b.input.clone(),
+            deadline_ms: b.deadline_ms,
+            min_time_ms: b.min_time_ms,
+            options: b.options.iter().cloned().map(Into::into).collect(),
         }
     }
 }
@@ -134,6 +145,10 @@ impl TryFrom<v1::Batch> for Batch {
             submit_host: b.submit_host,
             submit_line: b.submit_line,
             components: b.components.into_iter().map(Into::into).collect(),
+            input: b.input,
+            deadline_ms: b.deadline_ms,
+            min_time_ms: b.min_time_ms,
+            options: b.options.into_iter().map(Into::into).collect(),
         })
     }
 }
@@ -178,6 +193,8 @@ impl From<&StepRecord> for v1::StepRecord {
             started_ms: s.started_ms,
             ended_ms: s.ended_ms,
             exit: s.exit.map(Into::into),
+            time_limit_ms: s.time_limit_ms,
+            mem_bytes: s.mem_bytes,
         }
     }
 }
@@ -196,6 +213,30 @@ impl From<v1::StepRecord> for StepRecord {
             started_ms: s.started_ms,
             ended_ms: s.ended_ms,
             exit: s.exit.map(Into::into),
+            time_limit_ms: s.time_limit_ms,
+            mem_bytes: s.mem_bytes,
+        }
+    }
+}
+
+impl From<&Completion> for v1::Completion {
+    fn from(c: &Completion) -> Self {
+        Self {
+            job: c.job.0,
+            epoch: c.epoch.0,
+            exit: c.exit.map(Into::into),
+            worst_step: c.worst_step.map(Into::into),
+        }
+    }
+}
+
+impl From<v1::Completion> for Completion {
+    fn from(c: v1::Completion) -> Self {
+        Self {
+            job: JobId(c.job),
+            epoch: Epoch(c.epoch),
+            exit: c.exit.map(Into::into),
+            worst_step: c.worst_step.map(Into::into),
         }
     }
 }

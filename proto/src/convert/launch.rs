@@ -118,6 +118,7 @@ fn marks(directive: &v1::Directive) -> v1::Directive {
         lease_ms: directive.lease_ms,
         wants_usage: directive.wants_usage,
         knows_resizing: directive.knows_resizing,
+        knows_epilogs: directive.knows_epilogs,
         reboot: directive.reboot,
         ..v1::Directive::default()
     }

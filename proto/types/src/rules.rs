@@ -79,6 +79,11 @@ impl JobSpec {
         if (self.groups.iter()).any(|group| !group.resources.counted.is_empty()) {
             return REQUESTS_SINCE;
         }
+        if (self.batch.as_ref())
+            .is_some_and(|batch| batch.deadline_ms > 0 || !batch.input.is_empty())
+        {
+            return REQUESTS_SINCE;
+        }
         if self.needs_guarantees() {
             return GUARANTEES_SINCE;
         }

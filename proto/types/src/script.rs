@@ -15,6 +15,14 @@ pub const PARCEL: &str = "batch/parcel";
 pub const SCRIPT_FILE: &str = "slurm_script";
 /// Longest comment or command line that is kept.
 pub const MAX_NOTE_BYTES: usize = 1_024;
+/// Most recorded options of a job.
+pub const MAX_RECORDED_OPTIONS: usize = 64;
+/// With the value `1` in a parcel, the node adds the user's login environment.
+pub const LOGIN_VARIABLE: &str = "SLURM_GET_USER_ENV";
+/// The reason of a job whose tasks have ended, while nodes run its epilog.
+pub const EPILOG_REASON: &str = "Epilog";
+/// The reason of a job that could not have ended by its deadline.
+pub const DEADLINE_REASON: &str = "DeadLine";
 /// The number of the step that is the script.
 pub const SCRIPT_STEP: u32 = u32::MAX;
 /// Slurm's commands, as which `berth` answers when it is called by their names.
@@ -56,6 +64,29 @@ pub struct Batch {
     /// By group, if they differ.
     #[serde(default)]
     pub components: Vec<ComponentNames>,
+    /// The file that the script reads, with the placeholders of output files; none if empty.
+    #[serde(default)]
+    pub input: String,
+    /// The job must have ended by this time, or it does not start; none if 0.
+    #[serde(default)]
+    pub deadline_ms: u64,
+    /// The time limit may be lowered to this to meet the deadline; not at all if 0.
+    #[serde(default)]
+    pub min_time_ms: u64,
+    /// Options that no other field records. They are only shown.
+    #[serde(default)]
+    pub options: Vec<RecordedOption>,
+}
+
+/// An option of a submission, such as `--gpu-bind`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedOption {
+    /// The group that it is for.
+    pub component: u32,
+    /// Its long name.
+    pub name: String,
+    /// Empty for a flag.
+    pub value: String,
 }
 
 /// What one group of a batch job has of its own. What is empty is the job's.
@@ -109,6 +140,12 @@ pub struct StepRecord {
     pub ended_ms: Option<u64>,
     /// How; `None` while it runs, and if its attempt was over before anybody told.
     pub exit: Option<StepExit>,
+    /// Its own time limit; none if 0.
+    #[serde(default)]
+    pub time_limit_ms: u64,
+    /// The memory that it has requested on all nodes; the job's if 0.
+    #[serde(default)]
+    pub mem_bytes: u64,
 }
 
 /// How a step has ended.
@@ -268,6 +305,26 @@ impl Batch {
         faults.extend(note_fault("submit_host", &self.submit_host));
         faults.extend(note_fault("submit_line", &self.submit_line));
         faults.extend(note_fault("export", &self.export));
+        faults.extend(note_fault("input", &self.input));
+        if let Err(what) = crate::pattern::Placeholders::default().fill(&self.input) {
+            faults.push(Fault::new(
+                "input",
+                format!("has {what}"),
+                "write `%%` for a percent sign",
+            ));
+        }
+        if self.options.len() > MAX_RECORDED_OPTIONS {
+            faults.push(Fault::new(
+                "options",
+                "too many",
+                format!("at most {MAX_RECORDED_OPTIONS}"),
+            ));
+        }
+        let mut texts = self
+            .options
+            .iter()
+            .flat_map(|option| [&option.name, &option.value]);
+        faults.extend(texts.find_map(|text| note_fault("options", text)));
         if ![0, spec.groups.len()].contains(&self.components.len()) {
             return faults.push(Fault::new(
                 "components",
@@ -309,6 +366,14 @@ impl JobSpec {
     /// True if its nodes are held for this.
     pub fn is_held_for(&self, what: HeldFor) -> bool {
         (self.batch.as_ref()).is_some_and(|batch| batch.held_for == what)
+    }
+
+    /// The latest start from which a job with a deadline can still meet it.
+    pub fn latest_start_ms(&self) -> Option<u64> {
+        let batch = self.batch.as_ref().filter(|batch| batch.deadline_ms > 0)?;
+        let limits = [batch.min_time_ms, self.time_limit_ms].into_iter();
+        let needs_ms = limits.filter(|ms| *ms > 0).min().unwrap_or(0);
+        Some(batch.deadline_ms.saturating_sub(needs_ms))
     }
 
     /// True if nobody would be there for a second attempt, or its owner wants none.
@@ -354,6 +419,8 @@ impl JobSpec {
             submit_host: batch.submit_host.clone(),
             submit_line: batch.submit_line.clone(),
             components: batch.components.clone(),
+            input: batch.input.clone(),
+            options: batch.options.clone(),
             ..*batch
         };
         Some(JobSpec {

@@ -20,6 +20,7 @@
 
 mod copies;
 mod directives;
+mod epilogs;
 mod figures;
 mod generations;
 mod health;
@@ -89,6 +90,8 @@ pub(super) struct Agents {
     marking: BTreeSet<NodeId>,
     progress: OrdMap<JobId, (berth_types::Epoch, Progress)>,
     progress_changed: BTreeSet<JobId>,
+    /// The nodes that run the epilog of a job's current attempt.
+    epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
     meters: OrdMap<JobId, Arc<usage::Meter>>,
     tenants: BTreeMap<NodeId, BTreeMap<u16, pods::Tenant>>,
     figures: figures::Figures,
@@ -234,6 +237,7 @@ impl Agents {
                 self.intervals
                     .forget(job, before.attempt.unwrap_or_default());
                 self.meters.remove(&job);
+                self.epilogs.remove(&job);
             }
             if change.after.is_none() {
                 self.reported.forget(job);

@@ -142,6 +142,11 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
             .iter_mut()
             .for_each(|group| group.resources.cpus_by_gpus = false);
     }
+    if state.cluster_version < berth_types::rules::REQUESTS_SINCE && spec.batch.is_some() {
+        // Older masters would drop these, and without a deadline they are only shown.
+        let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
+        (batch.min_time_ms, batch.options) = (0, Vec::new());
+    }
     if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
         Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);
     }

@@ -14,6 +14,8 @@ pub(crate) enum Access {
     Certified,
     /// One of these roles.
     Roles(&'static [Role]),
+    /// Whoever may see the cluster, and a node: its hooks call `squeue`, `sinfo` and `scontrol show`.
+    ViewerOrNode,
 }
 
 const ADMIN: Access = Access::Roles(&[Role::Admin]);
@@ -29,8 +31,8 @@ const MASTER: Access = Access::Roles(&[Role::Master]);
 pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Jobs/Submit", SUBMITTER),
     ("/berth.v1.Jobs/SubmitWorkflow", SUBMITTER),
-    ("/berth.v1.Jobs/Get", VIEWER),
-    ("/berth.v1.Jobs/List", VIEWER),
+    ("/berth.v1.Jobs/Get", Access::ViewerOrNode),
+    ("/berth.v1.Jobs/List", Access::ViewerOrNode),
     // Submitters: their own jobs, which the call itself checks.
     ("/berth.v1.Jobs/Cancel", SUBMITTER),
     ("/berth.v1.Jobs/Scale", SUBMITTER),
@@ -72,7 +74,7 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Pods/Submit", BRIDGE),
     ("/berth.v1.Pods/List", BRIDGE),
     ("/berth.v1.Pods/Report", BRIDGE),
-    ("/berth.v1.Nodes/List", VIEWER),
+    ("/berth.v1.Nodes/List", Access::ViewerOrNode),
     ("/berth.v1.Nodes/Get", VIEWER),
     ("/berth.v1.Nodes/Drain", ADMIN),
     ("/berth.v1.Nodes/Undrain", ADMIN),
@@ -81,10 +83,10 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Nodes/Return", ADMIN),
     ("/berth.v1.Nodes/Reboot", ADMIN),
     ("/berth.v1.Nodes/Remove", ADMIN),
-    ("/berth.v1.Queues/List", VIEWER),
+    ("/berth.v1.Queues/List", Access::ViewerOrNode),
     ("/berth.v1.Queues/Set", ADMIN),
     ("/berth.v1.Queues/Delete", ADMIN),
-    ("/berth.v1.Queues/ListReservations", VIEWER),
+    ("/berth.v1.Queues/ListReservations", Access::ViewerOrNode),
     ("/berth.v1.Queues/SetReservation", ADMIN),
     ("/berth.v1.Queues/DeleteReservation", ADMIN),
     ("/berth.v1.Policies/Get", VIEWER),
@@ -132,7 +134,13 @@ type Guarded = Result<(), ApiError>;
 
 pub(super) fn check(path: &str, leaf: Option<&Leaf>) -> Guarded {
     let row = ACCESS.iter().find(|(call, _)| *call == path);
-    let access = row.map(|(_, access)| *access);
+    let access = row.map(|(_, access)| match access {
+        Access::ViewerOrNode if leaf.is_some_and(|leaf| leaf.identity.role == Role::Node) => {
+            Access::Certified
+        }
+        Access::ViewerOrNode => VIEWER,
+        other => *other,
+    });
     match (access, leaf) {
         (Some(Access::Anyone), _) | (Some(Access::Certified), Some(_)) => Ok(()),
         (Some(Access::Roles(roles)), Some(leaf)) if roles.contains(&leaf.identity.role) => Ok(()),

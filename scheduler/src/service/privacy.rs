@@ -105,9 +105,9 @@ impl Onlooker {
     pub(super) fn of<T>(request: &Request<T>) -> Option<Self> {
         let leaf = caller(request).filter(|leaf| leaf.identity.role != Role::Admin)?;
         Some(Self {
-            // A page has no jobs, whatever it is called.
+            // The web UI and nodes have no jobs, whatever they are called.
             name: match leaf.identity.role {
-                Role::Page => "\0".to_owned(),
+                Role::Page | Role::Node => "\0".to_owned(),
                 _ => leaf.identity.name.clone(),
             },
             owns: BTreeMap::new(),
@@ -258,6 +258,8 @@ fn outline(spec: &JobSpec) -> JobSpec {
         batch: spec.batch.as_deref().map(|own| {
             Arc::new(berth_types::Batch {
                 held_for: own.held_for,
+                deadline_ms: own.deadline_ms,
+                min_time_ms: own.min_time_ms,
                 components: own.components.clone(),
                 ..Default::default()
             })

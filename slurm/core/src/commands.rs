@@ -9,11 +9,11 @@ const ASKING: &str = "help,h usage version,V account,A= begin,b= chdir,D= commen
     distribution,m= exclude,x= exclusive=? gpu-bind= gpus,G= gpus-per-node= gpus-per-socket= gpus-per-task= gres= hold,H job-name,J= mail-type= mail-user=
     mem= mem-per-cpu= mem-per-gpu= mincpus= nice=? nodefile,F= nodelist,w= nodes,N= ntasks,n= ntasks-per-gpu|ntasks-per-tres=
     ntasks-per-node|tasks-per-node= overcommit,O partition,p= priority= qos,q= quiet,Q reservation= signal= time,t= tres-bind=
-    tres-per-task= wckey= container-image= container-mounts= container-workdir=";
+    tres-per-task= wckey= deadline= time-min= tmp= use-min-nodes verbose,v container-image= container-mounts= container-workdir=";
 const ASKING_HARMLESS: &str = "acctg-freq= cluster-constraint= clusters|cluster,M= contiguous context= core-spec,S= cores-per-socket= cpu-freq=
     delay-boot= extra= extra-node-info,B= gpu-freq= gres-flags= hint= mcs-label= mem-bind= network= no-kill,k=? ntasks-per-core= ntasks-per-socket=
-    oom-kill-step=? oversubscribe,s prefer= profile= propagate=? resv-ports=? segment= sockets-per-node= spread-job stepmgr switches=
-    thread-spec= threads-per-core= time-min= tmp= use-min-nodes verbose,v wait-all-nodes= container-name= container-env=
+    oom-kill-step=? oversubscribe,s prefer= profile= resv-ports=? segment= sockets-per-node= spread-job stepmgr switches=
+    thread-spec= threads-per-core= wait-all-nodes= container-name= container-env=
     container-mount-home no-container-mount-home container-remap-root no-container-remap-root container-writable container-readonly
     no-container-entrypoint";
 const ASKING_REFUSED: &[(&str, &str)] = &[
@@ -28,12 +28,8 @@ const ASKING_REFUSED: &[(&str, &str)] = &[
     ),
     ("container-save=", "build the image beforehand"),
     (
-        "deadline=",
-        "give a --time, and cancel the job if it is late",
-    ),
-    (
         "licenses,L=",
-        "limit the jobs with an array's `%N`, or with a queue of their own",
+        "limit the jobs with an array's `%N`, or with a queue of their own\nInvalid license specification",
     ),
     ("reboot", "drain the nodes and reboot them"),
     ("x11=?", "use `berth forward` for a port of the job"),
@@ -43,20 +39,30 @@ const ASKING_REFUSED: &[(&str, &str)] = &[
 /// Variables that stand for options of `sbatch` and `salloc`, behind `SBATCH_` and `SALLOC_`.
 pub const ASKING_VARIABLES: &str = "account ARRAY_INX:array constraint cpus-per-gpu distribution error exclusive export gpu-bind gpus
     gpus-per-node gpus-per-task gres input job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem no-requeue open-mode output overcommit
-    partition qos requeue reservation signal TIMELIMIT:time tres-per-task wait wckey";
+    partition qos requeue reservation signal TIMELIMIT:time tres-per-task wait wckey DEBUG:verbose get-user-env
+    gpus-per-socket ignore-pbs immediate KILL_CMD:kill-command tres-bind use-min-nodes clusters core-spec gpu-freq no-kill spread-job
+    thread-spec";
 /// Those of `srun`, behind `SLURM_`.
 pub const STEP_VARIABLES: &str = "NPROCS:ntasks ntasks NNODES:nodes JOB_NUM_NODES:nodes ntasks-per-node ntasks-per-gpu cpus-per-task
     cpus-per-gpu gpus-per-task gpu-bind tres-bind distribution exact EXPORT_ENV:export KILL_BAD_EXIT:kill-on-bad-exit LABELIO:label
-    MPI_TYPE:mpi overcommit overlap task-prolog task-epilog wait account partition qos gres TIMELIMIT:time HOSTFILE:nodefile";
+    MPI_TYPE:mpi overcommit overlap task-prolog task-epilog wait account partition qos gres TIMELIMIT:time DEBUG:verbose
+    NTASKS_PER_TRES:ntasks-per-gpu disable-status epilog prolog open-mode REMOTE_CWD:chdir WORKING_DIR:chdir STDERRMODE:error
+    STDINMODE:input STDOUTMODE:output UNBUFFEREDIO:unbuffered";
+/// More of those, for an `srun` that makes its own job.
+pub const OWN_JOB_VARIABLES: &str = "constraint dependency exclusive gpus gpus-per-node job-name mem-per-cpu mem-per-gpu MEM_PER_NODE:mem
+    reservation signal tres-per-task use-min-nodes wckey";
+/// Those of `srun` behind `SRUN_`.
+pub const SRUN_VARIABLES: &str = "error EXPORT_ENV:export input output";
 
 /// `sbatch`.
 pub const SBATCH: Table = Table {
     name: "sbatch",
     working: &[
         ASKING,
-        "array,a= error,e= export= export-file= ignore-pbs kill-on-invalid-dep= no-requeue requeue open-mode= output,o= input,i= parsable test-only wait,W wrap=",
+        "array,a= error,e= export= export-file= ignore-pbs kill-on-invalid-dep= no-requeue requeue open-mode= output,o= input,i= parsable test-only wait,W wrap=
+        get-user-env=? propagate=?",
     ],
-    harmless: &[ASKING_HARMLESS, "batch= get-user-env=?"],
+    harmless: &[ASKING_HARMLESS, "batch="],
     refused: &[ASKING_REFUSED],
     has_command: true,
 };
@@ -66,8 +72,8 @@ pub const SRUN: Table = Table {
     name: "srun",
     working: &[ASKING, "epilog= error,e= exact export= external-launcher=? het-group|pack-group= immediate,I=? input,i= interactive jobid=
         kill-on-bad-exit,K=? label,l mpi= multi-prog open-mode= output,o= overlap=? preserve-env,E prolog= pty=? quit-on-interrupt relative,r=
-        task-epilog= task-prolog= test-only wait,W= whole"],
-    harmless: &[ASKING_HARMLESS, "accel-bind= compress=? cpu-bind|cpu_bind= disable-status,X msg-timeout= send-libs=? slurmd-debug= threads,T= treewidth= unbuffered,u"],
+        task-epilog= task-prolog= test-only wait,W= whole disable-status,X propagate=? unbuffered,u"],
+    harmless: &[ASKING_HARMLESS, "accel-bind= compress=? cpu-bind|cpu_bind= msg-timeout= send-libs=? slurmd-debug= threads,T= treewidth="],
     refused: &[ASKING_REFUSED, &[
         ("bcast=? bcast-exclude=", "use a shared file system, or `upload` in a #BERTH line"),
         ("no-allocate,Z debugger-test", "steps run in jobs"),
@@ -79,7 +85,7 @@ pub const SRUN: Table = Table {
 pub const SALLOC: Table = Table {
     name: "salloc",
     working: &[ASKING, "immediate,I=? kill-command,K=? no-shell"],
-    harmless: &[ASKING_HARMLESS, "bell no-bell"],
+    harmless: &[ASKING_HARMLESS, "bell no-bell propagate=?"],
     refused: &[ASKING_REFUSED],
     has_command: true,
 };
@@ -105,8 +111,8 @@ const fn looking(
 pub const SQUEUE: Table = looking(
     "squeue",
     &[ABOUT, "account,A= array,r format,o= Format,O= helpformat helpFormat helpstate iterate,i= jobs|job,j=? json=? licenses,L= long,l me name,n= noconvert
-        nodelist|node|nodes,w= noheader,h only-job-state partition|partitions,p= qos,q= reservation,R= sort,S= start states,t= steps,s=? user|users,u="],
-    &[LOOKING_HARMLESS, "all,a hide priority,P array-unique expand-patterns"],
+        nodelist|node|nodes,w= noheader,h only-job-state partition|partitions,p= qos,q= reservation,R= sort,S= start states,t= steps,s=? user|users,u= expand-patterns"],
+    &[LOOKING_HARMLESS, "all,a hide priority,P array-unique"],
 );
 
 /// `sinfo`.
@@ -136,14 +142,14 @@ pub const SACCT: Table = Table {
 
 /// `scancel`.
 pub const SCANCEL: Table = Table {
-    refused: &[&[("interactive,i", "look with `squeue` first")]],
+    refused: &[&[("sibling=", "there is no federation")]],
     ..looking(
         "scancel",
         &[
             ABOUT,
-            "account,A= batch,b full,f jobname|name,n= me nodelist,w= partition,p= qos,q= quiet,Q reservation,R= signal,s= state,t= user,u= verbose,v wckey=",
+            "account,A= batch,b full,f interactive,i jobname|name,n= me nodelist,w= partition,p= qos,q= quiet,Q reservation,R= signal,s= state,t= user,u= verbose,v wckey=",
         ],
-        &["clusters|cluster,M= cron,c ctld hurry,H sibling="],
+        &["clusters|cluster,M= cron,c ctld hurry,H"],
     )
 };
 

@@ -9,7 +9,8 @@ pub type Env = BTreeMap<String, String>;
 const OF_CLUSTER: [&str; 4] = ["BERTH_ADDR", "BERTH_DIR", "BERTH_TLS_DIR", "BERTH_BASH_ENV"];
 
 /// How those begin, behind `SLURM_`, that describe a job or a step. Others are the user's, such as `SLURM_MPI_TYPE` or `SLURM_LOG_DIR`.
-const OF_JOB: &str = "ARRAY_JOB_ID ARRAY_TASK_ CLUSTER_NAME CPUS_ DISTRIBUTION EXPORT_ENV GPU_BIND GPUS GTIDS HET_SIZE HOSTFILE JOBID JOB_ACCOUNT
+const OF_JOB: &str = "ARBITRARY_NODELIST DIST_PLANESIZE
+    ARRAY_JOB_ID ARRAY_TASK_ CLUSTER_NAME CPUS_ DISTRIBUTION EXPORT_ENV GET_USER_ENV GPU_BIND GPUS GTIDS HET_SIZE HOSTFILE JOBID JOB_ACCOUNT
     JOB_CPUS_ JOB_END_TIME JOB_GID JOB_GPUS JOB_GROUP JOB_ID JOB_NAME JOB_NODELIST JOB_NUM_ JOB_PARTITION JOB_QOS JOB_RESERVATION JOB_START_TIME
     JOB_UID JOB_USER LAUNCH_NODE_ LOCALID MEM_PER_ NNODES NODEID NODELIST NPROCS NTASKS OVERCOMMIT PRIO_PROCESS PROCID RESTART_COUNT SRUN_COMM_
     STEP SUBMIT_ TASK_PID TASKS_PER_NODE TOPOLOGY_ TRES_";
@@ -69,6 +70,15 @@ pub fn names(export: &str) -> String {
     }
 }
 
+/// True if a script gets the user's login environment, beneath what it takes along.
+pub fn loads_login(options: &crate::options::Options) -> bool {
+    let export = options.get("export").unwrap_or_default();
+    options.has("get-user-env")
+        || !["", "all", "nil"]
+            .iter()
+            .any(|word| export.eq_ignore_ascii_case(word))
+}
+
 /// A job that is submitted from within another must not take itself for that one.
 pub fn leave_job(env: &mut Env) {
     if env.contains_key("BERTH_JOB_ID") || env.contains_key("SLURM_JOB_ID") {
@@ -96,5 +106,7 @@ pub fn for_steps(options: &crate::options::Options) -> Env {
     ];
     let said =
         |(option, name): (&str, &str)| Some((name.to_owned(), options.get(option)?.to_owned()));
-    names.into_iter().filter_map(said).collect()
+    let listed =
+        crate::step::is_arbitrary(options).then_some(("nodelist", "SLURM_ARBITRARY_NODELIST"));
+    names.into_iter().chain(listed).filter_map(said).collect()
 }

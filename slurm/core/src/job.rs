@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_job::moment::Nearest;
 use berth_types::messages::{Notify, Occasion, is_address};
-use berth_types::script::MAX_NOTE_BYTES;
+use berth_types::script::{MAX_NOTE_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
 use berth_types::{
     ArraySpec, Batch, Booking, ComponentNames, GroupSpec, HeldFor, Image, JobSpec, Layout,
     LimitSignal, Mount, Origin, RestartSpec, Setup, Unmet, When,
@@ -17,6 +17,10 @@ use crate::{Refusal, dependency, environment};
 
 /// Slurm's `KillWait`.
 const GRACE_MS: u64 = 30_000;
+
+/// Options that commands show, and that no field of a job has.
+const RECORDED: &str =
+    "contiguous extra gpu-bind gpu-freq gpus-per-socket network oversubscribe prefer tres-bind";
 
 /// Who asks, and from where.
 #[derive(Clone, Debug)]
@@ -46,6 +50,10 @@ pub struct Asked {
     pub after: Vec<(Named, When)>,
     /// To be told.
     pub warnings: Vec<String>,
+    /// Warnings that Slurm would not give, about what Berth does differently.
+    pub caveats: Vec<String>,
+    /// `--tmp` asks for scratch space.
+    pub has_tmp: bool,
 }
 
 /// What a job of Slurm's kind is where nothing else is said.
@@ -80,22 +88,11 @@ pub fn ask(
         .rev()
         .fold(Options::default(), Options::then);
     spec.groups = groups(components, command, &mut warnings)?;
-    let program = command.first().and_then(|path| path.rsplit('/').next());
-    spec.name = options
-        .get("job-name")
-        .filter(|name| !name.is_empty())
-        .or(program)
-        .unwrap_or_default()
-        .to_owned();
+    spec.name = name(options, command).to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;
-    let limits = components
-        .iter()
-        .map(|own| own.read("time", values::time_limit));
-    let limits = limits.collect::<Result<Vec<_>, _>>()?.into_iter().flatten();
-    // 0 is the longest.
-    let longest = limits.max_by_key(|ms| ms.wrapping_sub(1));
-    spec.time_limit_ms = longest.unwrap_or(spec.time_limit_ms);
+    let mut caveats = crate::ignored::of_options(options);
+    spec.time_limit_ms = time_limit(components, &mut caveats)?.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);
     spec.work_dir = absolute(
         options
@@ -122,17 +119,109 @@ pub fn ask(
     spec.batch = Some(Arc::new(Batch {
         held_for,
         signals_script,
-        export: environment::names(options.get("export").unwrap_or_default()),
+        export: environment::names(
+            options
+                .get("export")
+                .filter(|_| held_for == HeldFor::Script)
+                .unwrap_or_default(),
+        ),
         submit_host: caller.host.clone(),
         submit_line: line(&caller.line),
         components: component_names(components),
-        ..Batch::default()
+        input: input(options, held_for),
+        options: recorded(components),
+        ..deadline(&spec, options, caller)?
     }));
     Ok(Asked {
+        has_tmp: spec
+            .groups
+            .iter()
+            .any(|group| !group.resources.counted.is_empty()),
         spec,
         after,
         warnings,
+        caveats,
     })
+}
+
+fn name<'a>(options: &'a Options, command: &'a [String]) -> &'a str {
+    let program = command.first().and_then(|path| path.rsplit('/').next());
+    options
+        .get("job-name")
+        .filter(|name| !name.is_empty())
+        .or(program)
+        .unwrap_or_default()
+}
+
+/// The longest of the components.
+fn time_limit(components: &[Options], caveats: &mut Vec<String>) -> Result<Option<u64>, Refusal> {
+    let mut limits = std::collections::BTreeSet::new();
+    for options in components {
+        limits.extend(options.read("time", values::time_limit)?);
+    }
+    if limits.len() > 1 {
+        caveats.push("all components get the longest --time".to_owned());
+    }
+    // 0 is the longest.
+    Ok(limits.into_iter().max_by_key(|ms| ms.wrapping_sub(1)))
+}
+
+fn input(options: &Options, held_for: HeldFor) -> String {
+    let is_file =
+        |file: &&str| held_for == HeldFor::Script && !["/dev/null", "none"].contains(file);
+    options
+        .get("input")
+        .filter(is_file)
+        .unwrap_or_default()
+        .to_owned()
+}
+
+fn recorded(components: &[Options]) -> Vec<RecordedOption> {
+    let all = (0..).zip(components).flat_map(|(component, options)| {
+        RECORDED.split(' ').filter_map(move |name| {
+            let value = options
+                .get(name)
+                .filter(|value| value.len() <= MAX_NOTE_BYTES)?;
+            Some(RecordedOption {
+                component,
+                name: name.to_owned(),
+                value: value.to_owned(),
+            })
+        })
+    });
+    all.take(MAX_RECORDED_OPTIONS).collect()
+}
+
+/// The settings of `--deadline` and `--time-min`.
+fn deadline(spec: &JobSpec, options: &Options, caller: &Caller) -> Result<Batch, Refusal> {
+    let mut batch = Batch {
+        min_time_ms: options.read("time-min", values::time_limit)?.unwrap_or(0),
+        ..Batch::default()
+    };
+    // Templates leave values empty.
+    let Some(text) = options.get("deadline").filter(|text| !text.is_empty()) else {
+        return Ok(batch);
+    };
+    batch.deadline_ms = values::moment(text, caller.now_ms, &caller.zone, Nearest::Next)
+        .ok_or_else(|| Refusal::invalid("deadline"))?;
+    let left_ms = batch
+        .deadline_ms
+        .saturating_sub(spec.starts.begin_ms.max(caller.now_ms));
+    let refuse = |words: &str| {
+        Err(Refusal::new(format!(
+            "the job cannot end by its --deadline\n{words}"
+        )))
+    };
+    if left_ms == 0 || (batch.min_time_ms == 0 && spec.time_limit_ms > left_ms) {
+        return refuse("Requested time limit is invalid (missing or exceeds some limit)");
+    }
+    if batch.min_time_ms > left_ms {
+        return refuse("Invalid time-min specification (exceeds job's time or other limits)");
+    }
+    if batch.min_time_ms == 0 && spec.time_limit_ms == 0 {
+        batch.min_time_ms = 60_000;
+    }
+    Ok(batch)
 }
 
 fn groups(
@@ -248,8 +337,9 @@ pub(crate) fn layout(options: &Options) -> Result<(Layout, Vec<String>), Refusal
     };
     if let Some(each) = options.read("gpus-per-socket", |text| counted(values::gpus(text)))? {
         let sockets = options.number::<u32>("sockets-per-node")?;
-        let sockets =
-            sockets.ok_or_else(|| Refusal::new("--gpus-per-socket needs --sockets-per-node"))?;
+        let sockets = sockets.ok_or_else(|| {
+            Refusal::new("--gpus-per-socket option requires --sockets-per-node specification")
+        })?;
         layout.gpus_per_node = layout.gpus_per_node.max(each.saturating_mul(sockets));
     }
     for item in options.list("tres-per-task") {
@@ -293,6 +383,14 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
         values::features(options.get("constraint").unwrap_or_default()).ok_or_else(no_features)?;
     let mut nodes = options.read("nodelist", values::nodes)?.unwrap_or_default();
     nodes.sort();
+    crate::step::check(options)?;
+    if crate::step::is_arbitrary(options) {
+        hold_listed_tasks(&mut layout, &nodes);
+    }
+    // Other layouts get the fewest nodes in any case.
+    if options.has("use-min-nodes") && layout.is_per_node() {
+        layout.max_nodes = 0;
+    }
     nodes.dedup();
     let named = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
     if named > 0 && layout.nodes > named {
@@ -322,7 +420,37 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
         ..GroupSpec::default()
     };
     group.resources.gpu_types = models;
+    let scratch = options
+        .read("tmp", |text| {
+            if text.is_empty() {
+                Some(0)
+            } else {
+                values::memory(text)
+            }
+        })?
+        .filter(|bytes| *bytes > 0);
+    group.resources.counted = scratch
+        .map(|bytes| (berth_types::counted::SCRATCH.to_owned(), bytes))
+        .into_iter()
+        .collect();
     Ok(group)
+}
+
+/// Makes room for a task for each entry of a sorted list of nodes.
+fn hold_listed_tasks(layout: &mut Layout, nodes: &[String]) {
+    let count = |entries: &[String]| u32::try_from(entries.len()).unwrap_or(u32::MAX);
+    if layout.tasks == 0 {
+        layout.tasks = count(nodes);
+    }
+    let most = nodes
+        .chunk_by(|a, b| a == b)
+        .map(count)
+        .max()
+        .filter(|_| !layout.overcommit);
+    let cpus = most
+        .unwrap_or(0)
+        .saturating_mul(layout.cpus_per_task.max(1));
+    layout.cpus_per_node = layout.cpus_per_node.max(cpus);
 }
 
 fn array(text: &str) -> Option<ArraySpec> {
@@ -404,14 +532,6 @@ fn set_up(
 ) -> Result<(), Refusal> {
     let mut setup = spec.setup.as_deref().cloned().unwrap_or_default();
     if held_for == HeldFor::Script {
-        if options
-            .get("input")
-            .is_some_and(|file| !["/dev/null", "none"].contains(&file))
-        {
-            return Err(Refusal::new(
-                "Berth has no --input for a script: begin it with `exec < FILE`",
-            ));
-        }
         let file = |name: &str| {
             if name.eq_ignore_ascii_case("none") {
                 "/dev/null".to_owned()

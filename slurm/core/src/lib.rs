@@ -9,6 +9,8 @@
 pub mod commands;
 pub mod dependency;
 pub mod environment;
+mod foreign;
+pub mod ignored;
 pub mod import;
 pub mod job;
 pub mod options;
@@ -18,6 +20,7 @@ pub mod settings;
 pub mod show;
 pub mod step;
 pub mod values;
+pub mod verbose;
 
 /// The release that is followed.
 pub const VERSION: &str = "24.11.5";

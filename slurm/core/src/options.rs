@@ -291,6 +291,35 @@ impl Options {
             .transpose()
     }
 
+    /// The last value of each, by name.
+    pub fn by_name(&self) -> std::collections::BTreeMap<&'static str, &str> {
+        self.0
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect()
+    }
+
+    /// How often `--verbose` was given. A variable says that as a number.
+    pub fn verbosity(&self) -> u32 {
+        let given = self.0.iter().filter(|(name, _)| *name == "verbose");
+        given.fold(0, |level, (_, value)| {
+            value.parse().unwrap_or(level.saturating_add(1))
+        })
+    }
+
+    /// Those of these names, which have spaces between them.
+    #[must_use]
+    pub fn only(&self, names: &str) -> Self {
+        let is_named = |name: &str| names.split_whitespace().any(|wanted| wanted == name);
+        Self(
+            self.0
+                .iter()
+                .filter(|(name, _)| is_named(name))
+                .cloned()
+                .collect(),
+        )
+    }
+
     /// With others, which win.
     #[must_use]
     pub fn then(mut self, later: &Options) -> Self {

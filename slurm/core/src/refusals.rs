@@ -48,6 +48,18 @@ pub fn of_submission(error: &ApiError) -> &'static str {
     }
 }
 
+/// Slurm's line about a partition that does not exist.
+pub fn of_partition(error: &ApiError) -> Option<String> {
+    let mut faults = error
+        .fields
+        .iter()
+        .filter_map(|(_, what, _)| what.strip_prefix("there is no queue `"));
+    Some(format!(
+        "invalid partition specified: {}\n",
+        faults.next()?.split('`').next()?
+    ))
+}
+
 /// For a change of a job; Berth's own words where Slurm has none.
 pub fn of_change(error: &ApiError) -> &str {
     match (error.kind, error.reason.as_str()) {

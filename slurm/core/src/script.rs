@@ -11,8 +11,22 @@ pub struct Head {
     pub components: Vec<Options>,
     /// TOML, on the lines that it has in the script.
     pub keys: String,
-    /// It has lines with `#PBS` or `#BSUB`, which Slurm would read.
-    pub has_foreign: bool,
+    /// Its `#PBS` and `#BSUB` lines.
+    pub foreign: Vec<String>,
+}
+
+impl Head {
+    /// Takes the options from `#PBS` and `#BSUB` lines. False if it has `#SBATCH` lines too, which then count alone.
+    ///
+    /// # Errors
+    /// For a directive without a counterpart.
+    pub fn translate_foreign(&mut self) -> Result<bool, Refusal> {
+        if self.components != [Options::default()] {
+            return Ok(self.foreign.is_empty());
+        }
+        self.components = vec![crate::foreign::options(&self.foreign)?];
+        Ok(true)
+    }
 }
 
 /// Reads up to the first line that is no comment.
@@ -39,7 +53,7 @@ pub fn read(script: &[u8]) -> Result<Head, Refusal> {
         ));
     }
     let (mut components, mut keys) = (vec![Vec::new()], String::new());
-    let mut has_foreign = false;
+    let mut foreign = Vec::new();
     let text = String::from_utf8_lossy(script);
     for line in text
         .lines()
@@ -47,7 +61,9 @@ pub fn read(script: &[u8]) -> Result<Head, Refusal> {
     {
         keys += line.strip_prefix("#BERTH ").unwrap_or_default();
         keys.push('\n');
-        has_foreign |= line.starts_with("#PBS ") || line.starts_with("#BSUB ");
+        if line.starts_with("#PBS ") || line.starts_with("#BSUB ") {
+            foreign.push(line.to_owned());
+        }
         for word in words(line.strip_prefix("#SBATCH").unwrap_or_default())? {
             match (word.to_lowercase().as_str(), components.last_mut()) {
                 ("hetjob" | "packjob", _) | (_, None) => components.push(Vec::new()),
@@ -65,7 +81,7 @@ pub fn read(script: &[u8]) -> Result<Head, Refusal> {
     Ok(Head {
         components: components.iter().map(options).collect::<Result<_, _>>()?,
         keys,
-        has_foreign,
+        foreign,
     })
 }
 

@@ -50,10 +50,10 @@ fn nodes(text: &str) -> Option<Vec<String>> {
 }
 
 impl Settings {
-    /// The first word may be a key without `=`, before its value or before other keys.
+    /// A key without `=` stands before its value. The first may also stand before other keys.
     ///
     /// # Errors
-    /// For another word without one.
+    /// For a later key without a value.
     pub fn of(words: &[String]) -> Result<Self, Refusal> {
         let pair = |key: &str, value: &str| (key.to_lowercase(), value.to_owned());
         let (mut all, rest) = match words {
@@ -63,9 +63,11 @@ impl Settings {
             [key, rest @ ..] if !key.contains('=') => (vec![pair(key, "")], rest),
             _ => (Vec::new(), words),
         };
-        for word in rest {
+        let mut rest = rest.iter();
+        while let Some(word) = rest.next() {
             let (key, value) = word
                 .split_once('=')
+                .or_else(|| Some((word, rest.next().filter(|value| !value.contains('='))?)))
                 .ok_or_else(|| Refusal::bare(format!("Invalid input: {word}\nRequest aborted")))?;
             all.push(match key.strip_suffix(['+', '-']) {
                 Some(bare) => pair(bare, &format!("{}{value}", &key[bare.len()..])),

@@ -12,7 +12,7 @@ pub mod scontrol;
 pub mod select;
 pub mod sinfo;
 pub mod squeue;
-mod units;
+pub(crate) mod units;
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,8 @@ pub struct Ids {
 }
 
 impl Site {
-    fn time(&self, ms: u64) -> String {
+    /// A moment in the caller's zone and format.
+    pub fn time(&self, ms: u64) -> String {
         let usual = "%Y-%m-%dT%H:%M:%S";
         let own = Some(self.time_format.as_str()).filter(|own| own.contains('%'));
         own.and_then(|own| self.formatted(own, ms))
@@ -72,14 +73,11 @@ impl Site {
         ms.map_or_else(|| none.to_owned(), |ms| self.time(ms))
     }
 
-    /// That of `nobody` for a user whom this host does not know.
-    fn ids(&self, user: &str) -> Ids {
-        let unknown = || Ids {
-            uid: 65_534,
-            gid: 65_534,
-            group: "nogroup".to_owned(),
-        };
-        self.accounts.get(user).cloned().unwrap_or_else(unknown)
+    /// Something of a user's account; `N/A` if this host does not know the user.
+    fn account_field(&self, user: &str, field: fn(&Ids) -> String) -> String {
+        self.accounts
+            .get(user)
+            .map_or_else(|| facts::NONE.to_owned(), field)
     }
 }
 

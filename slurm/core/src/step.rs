@@ -46,6 +46,10 @@ pub struct Seat {
     pub keeps_cpus: bool,
     /// Nor its GPUs.
     pub keeps_gpus: bool,
+    /// The memory that it asks for; 0 if it does not.
+    pub mem_bytes: u64,
+    /// The job's; no limit if 0.
+    pub of_mem_bytes: u64,
 }
 
 /// What `srun` is told for one component.
@@ -104,11 +108,7 @@ impl Part {
         if chosen.len() < self.seats.len() || !chosen.starts_with(&self.workers[..self.pinned]) {
             return None;
         }
-        if !self
-            .options
-            .get("distribution")
-            .is_some_and(|kind| kind.starts_with("arbitrary"))
-        {
+        if !is_arbitrary(&self.options) {
             chosen.sort_unstable();
         }
         Some(chosen)
@@ -126,6 +126,7 @@ impl Wish<'_> {
     /// If the job has not that much.
     pub fn part(&self, command: Vec<String>) -> Result<Part, Refusal> {
         let options = self.inherited.clone().then(self.said);
+        check(&options)?;
         let (asked, _) = job::layout(&options)?;
         let (own, _) = job::layout(self.said)?;
         let mut part = Part {
@@ -150,11 +151,7 @@ impl Wish<'_> {
             }
             (least, _) => own.max_nodes.clamp(least, all),
         };
-        if options
-            .get("distribution")
-            .is_some_and(|kind| kind.starts_with("arbitrary"))
-            && !listed.is_empty()
-        {
+        if is_arbitrary(&options) && !listed.is_empty() {
             let tasks = if own.tasks > 0 {
                 own.tasks as usize
             } else {
@@ -171,9 +168,12 @@ impl Wish<'_> {
             if tasks > MAX_LAYOUT_TASKS {
                 return Err(self.unable("Task count specification invalid"));
             }
+            let room = match asked.tasks_per_node {
+                0 => self.component.share.cpus / asked.cpus_per_task.max(1),
+                most => most,
+            };
             part.order = order(
-                tasks,
-                nodes,
+                (tasks, nodes, room),
                 options.get("distribution").unwrap_or_default(),
             )?;
         }
@@ -182,12 +182,35 @@ impl Wish<'_> {
         }
         let mut tasks = vec![0; nodes as usize];
         part.order.iter().for_each(|seat| tasks[*seat] += 1);
+        let seat = |(tasks, gpus)| self.seat(&options, (&asked, &own), (tasks, gpus));
         part.seats = tasks
             .into_iter()
-            .map(|tasks| self.seat(&options, (&asked, &own), (tasks, nodes)))
+            .zip(self.gpus_by_node((&asked, &own), nodes))
+            .map(seat)
             .collect::<Result<_, _>>()?;
         part.options = options;
+        part.warnings.extend(tasks::unbound(&part));
         Ok(part)
+    }
+
+    /// How a total of `--gpus` is spread: the step's, or the job's for a step on all its nodes. Zeros if there is none.
+    fn gpus_by_node(
+        &self,
+        (asked, own): (&Layout, &Layout),
+        nodes: u32,
+    ) -> impl Iterator<Item = u32> {
+        let job = &self.component.layout;
+        let by_task = asked.gpus_per_task > 0 || asked.tasks_per_gpu > 0;
+        let is_as_job = nodes == self.component.nodes()
+            && !job.whole_nodes
+            && job.gpus_per_node == 0
+            && !self.said.has("gres");
+        let total = match own.gpus {
+            0 if is_as_job && !by_task => job.gpus,
+            total if by_task => total.div_ceil(nodes).saturating_mul(nodes),
+            total => total,
+        };
+        spread(total, nodes).map(move |gpus| gpus.max(total.min(1)))
     }
 
     /// Sets the workers that will do. Returns where each name of `--nodelist` stands among them.
@@ -223,6 +246,18 @@ impl Wish<'_> {
                 .filter_map(find),
         );
         let first = options.number::<usize>("relative")?;
+        if let Some(node) = nodes.iter().find(|node| excluded.contains(node)) {
+            return Err(overlap(&hosts[*node]));
+        }
+        let (least, _) = self.said.read("nodes", values::range)?.unwrap_or((1, 1));
+        if let Some(first) =
+            first.filter(|first| first.saturating_add(least as usize) > hosts.len())
+        {
+            return Err(Refusal::new(format!(
+                "--relative and --nodes option incompatible with count of allocated nodes ({first}+{least}>{})",
+                hosts.len()
+            )));
+        }
         let others = Vec::from_iter(
             (first.unwrap_or(0)..hosts.len())
                 .filter(|node| !nodes.contains(node) && !excluded.contains(node)),
@@ -281,7 +316,7 @@ impl Wish<'_> {
         &self,
         options: &Options,
         (asked, own): (&Layout, &Layout),
-        (tasks, nodes): (u32, u32),
+        (tasks, spread_gpus): (u32, u32),
     ) -> Result<Seat, Refusal> {
         let (share, of_job) = (self.component.share, &self.component.layout);
         let is_launcher = options.has("external-launcher");
@@ -296,7 +331,7 @@ impl Wish<'_> {
             .map(|_| tasks.div_ceil(asked.tasks_per_gpu));
         let said = [
             own.gpus_per_node,
-            own.gpus.div_ceil(nodes),
+            spread_gpus,
             asked.gpus_per_task.saturating_mul(tasks),
             by_tasks.unwrap_or(0),
         ];
@@ -319,13 +354,19 @@ impl Wish<'_> {
             || options.has("exact")
             || options.has("exclusive");
         let job_names_gpus = of_job.share(1).gpus > 0;
+        let cpus = match is_exact && !is_launcher && !options.has("whole") {
+            true => needs.max(by_gpus).min(share.cpus),
+            false => share.cpus,
+        };
+        let mem_bytes = own.with_memory(cpus, gpus.unwrap_or(share.gpus)).mem_bytes;
+        if (1..own.mem_per_node_bytes).contains(&share.mem_bytes) {
+            return Err(self.unable("Memory required by task is not available"));
+        }
         Ok(Seat {
             tasks,
-            cpus: if is_exact && !is_launcher && !options.has("whole") {
-                needs.max(by_gpus).min(share.cpus)
-            } else {
-                share.cpus
-            },
+            cpus,
+            mem_bytes: mem_bytes.min(share.mem_bytes),
+            of_mem_bytes: share.mem_bytes,
             of_cpus: share.cpus,
             gpus: gpus.unwrap_or(share.gpus),
             keeps_cpus: !overlaps,
@@ -338,9 +379,69 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// The node of each task.
-fn order(tasks: u32, nodes: u32, distribution: &str) -> Result<Vec<usize>, Refusal> {
+/// For a node that a step both needs and must not have.
+pub fn overlap(node: &str) -> Refusal {
+    Refusal::new(format!(
+        "Requested nodelist {node} overlaps with excluded {node}."
+    ))
+}
+
+/// True if the list of nodes has an entry for each task.
+pub(crate) fn is_arbitrary(options: &Options) -> bool {
+    options
+        .get("distribution")
+        .is_some_and(|kind| kind.starts_with("arbitrary"))
+}
+
+/// Refuses values that no step could follow, before a job waits for its nodes.
+pub(crate) fn check(options: &Options) -> Result<(), Refusal> {
+    for name in ["immediate", "wait"] {
+        // The `--wait` of `sbatch` is a flag, which its variable sets with a word.
+        if options
+            .get(name)
+            .is_some_and(|text| !["", "yes", "true"].contains(&text.to_lowercase().as_str()))
+        {
+            options.number::<u32>(name)?;
+        }
+    }
+    options.read("kill-command", |name| {
+        if name.is_empty() {
+            Some(0)
+        } else {
+            values::signal(name)
+        }
+    })?;
+    let is_rate = |item: &&str| {
+        let rate = item.rsplit('=').next().unwrap_or_default();
+        ["low", "medium", "high", "highm1", "verbose"].contains(&rate)
+            || rate.parse::<u32>().is_ok()
+    };
+    if let Some(item) = options
+        .list("gpu-freq")
+        .into_iter()
+        .find(|item| !is_rate(item))
+    {
+        return Err(Refusal::new(format!(
+            "Invalid --gpu-freq argument: gpu:{item}"
+        )));
+    }
+    options.read("distribution", values::distribution)?;
+    tasks::binding(options, 0, 0).map(drop)
+}
+
+/// The node of each task. A node has `room` for so many.
+fn order((tasks, nodes, room): (u32, u32, u32), distribution: &str) -> Result<Vec<usize>, Refusal> {
     let mut left = Vec::from_iter(spread(tasks, nodes));
+    if distribution
+        .split(',')
+        .any(|word| word.eq_ignore_ascii_case("pack"))
+    {
+        let (mut rest, room) = (tasks, room.max(tasks.div_ceil(nodes)));
+        for (here, later_nodes) in left.iter_mut().zip((0..nodes).rev()) {
+            *here = room.min(rest - later_nodes);
+            rest -= *here;
+        }
+    }
     let plane = distribution
         .strip_prefix("plane=")
         .and_then(|size| size.parse().ok())

@@ -68,7 +68,11 @@ pub fn gpus(text: &str) -> Option<(&str, u32)> {
 
 /// The same of `gpu`, `gpu:2` or `gres/gpu:a100:2`. Nodes have no other resources.
 pub fn gres(text: &str) -> Option<(&str, u32)> {
-    let text = text.trim();
+    // Any node has none of a resource.
+    let mut wanted = text.trim().split(',').filter(|item| !item.ends_with(":0"));
+    let (text, None) = (wanted.next().unwrap_or_default(), wanted.next()) else {
+        return None;
+    };
     match text
         .strip_prefix("gres/")
         .or(text.strip_prefix("gres:"))
@@ -76,18 +80,22 @@ pub fn gres(text: &str) -> Option<(&str, u32)> {
     {
         "" | "none" | "NONE" => Some(("", 0)),
         "gpu" => Some(("", 1)),
-        own => gpus(
-            own.strip_prefix("gpu:")
-                .filter(|rest| !rest.contains(','))?,
-        ),
+        own => gpus(own.strip_prefix("gpu:")?),
     }
 }
 
-/// The least and the most of `2` or `2-4`.
+/// The least and the most of `2`, `2-4`, `-4` or `1k`.
 pub fn range(text: &str) -> Option<(u32, u32)> {
     let (least, most) = text.split_once('-').unwrap_or((text, text));
-    Some((least.trim().parse().ok()?, most.trim().parse().ok()?))
-        .filter(|(least, most)| least <= most)
+    let count = |text: &str| match text.trim().strip_suffix(['k', 'K']) {
+        Some(thousands) => thousands.parse::<u32>().ok()?.checked_mul(1_024),
+        None => text.trim().parse().ok(),
+    };
+    Some((
+        if least.is_empty() { 1 } else { count(least)? },
+        count(most)?,
+    ))
+    .filter(|(least, most)| least <= most)
 }
 
 /// The number of `USR1`, `SIGUSR1` or `10`.
@@ -115,8 +123,67 @@ pub fn signal_text(number: u32) -> String {
 pub fn nodes(text: &str) -> Option<Vec<String>> {
     let lists = text
         .split_whitespace()
-        .map(|list| hostlist::unfold(list.trim_matches(','), MAX_NODES).ok());
+        .map(|list| unfold(list.trim_matches(',')));
     Some(lists.collect::<Option<Vec<_>>>()?.concat())
+}
+
+/// In Slurm's order: the last range of a name varies fastest, then the first, the second and so on.
+fn unfold(list: &str) -> Option<Vec<String>> {
+    let plain = hostlist::unfold(list, MAX_NODES).ok()?;
+    let is_deep = |pattern: &str| (3..=8).contains(&pattern.matches('[').count());
+    if !outside_brackets(list).any(is_deep) {
+        return Some(plain);
+    }
+    let mut names = Vec::new();
+    for pattern in outside_brackets(list) {
+        let Some((open, _)) = pattern
+            .rmatch_indices('[')
+            .nth(1)
+            .filter(|_| is_deep(pattern))
+        else {
+            names.extend(unfold(pattern)?);
+            continue;
+        };
+        let (range, rest) = pattern[open..].split_once(']')?;
+        for number in unfold(&format!("n{range}]"))? {
+            names.extend(unfold(&[&pattern[..open], &number[1..], rest].concat())?);
+        }
+    }
+    Some(names)
+}
+
+/// The parts between commas and spaces that are in no brackets.
+fn outside_brackets(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_inside = false;
+    text.split(move |c| {
+        is_inside = (is_inside || c == '[') && c != ']';
+        !is_inside && (c == ',' || c == ' ')
+    })
+}
+
+/// A value of `--distribution` with the defaults that `*` stands for.
+pub fn distribution(text: &str) -> Option<String> {
+    let text = text.to_lowercase();
+    if ["", "pack", "nopack"].contains(&text.as_str())
+        || text.starts_with("plane")
+        || text.starts_with("arbitrary")
+    {
+        return Some(text);
+    }
+    let (levels, packing) = text.split_at(text.find(',').unwrap_or(text.len()));
+    let mut kinds = Vec::new();
+    for (level, kind) in levels.split(':').enumerate() {
+        kinds.push(match (level, kind) {
+            (0, "*") => "block",
+            (1, "*") => "cyclic",
+            (2, "*") => kinds[1],
+            (0..=2, "block" | "cyclic") | (1..=2, "fcyclic") => kind,
+            _ => return None,
+        });
+    }
+    ["", ",pack", ",nopack"]
+        .contains(&packing)
+        .then(|| kinds.join(":") + packing)
 }
 
 /// What `a&(b|c)` asks for, as alternatives.
@@ -183,13 +250,10 @@ pub fn moment(text: &str, now_ms: u64, zone: &TimeZone, nearest: Nearest) -> Opt
     if let Some(rest) = text.to_lowercase().strip_prefix("now") {
         return now_ms.checked_add_signed(if rest.is_empty() { 0 } else { span_ms(rest)? });
     }
-    let said = match text.to_lowercase().as_str() {
-        "midnight" => "00:00".to_owned(),
-        "noon" => "12:00".to_owned(),
-        "fika" => "15:00".to_owned(),
-        "teatime" => "16:00".to_owned(),
-        _ => american_date(text, now_ms, zone).unwrap_or_else(|| text.to_owned()),
-    };
+    let said = with_day(&text.to_lowercase(), now_ms, zone)
+        .or_else(|| time_of_day(&text.to_lowercase()))
+        .or_else(|| american_date(text, now_ms, zone))
+        .unwrap_or_else(|| text.to_owned());
     let at = moment::read(
         &format!("{said} Here/Local"),
         Duration::from_millis(now_ms),
@@ -197,6 +261,50 @@ pub fn moment(text: &str, now_ms: u64, zone: &TimeZone, nearest: Nearest) -> Opt
         &Local(zone),
     );
     u64::try_from(at.ok()??.as_millis()).ok()
+}
+
+/// `noon` or `4:30pm` on a clock of 24 hours.
+fn time_of_day(text: &str) -> Option<String> {
+    let words = [
+        ("midnight", 0),
+        ("elevenses", 11),
+        ("noon", 12),
+        ("fika", 15),
+        ("teatime", 16),
+    ];
+    if let Some((_, hour)) = words.into_iter().find(|(word, _)| *word == text) {
+        return Some(format!("{hour:02}:00"));
+    }
+    let (clock, offset) = text
+        .strip_suffix("am")
+        .zip(Some(0))
+        .or(text.strip_suffix("pm").zip(Some(12)))?;
+    let (hour, rest) = clock.trim().split_once(':')?;
+    let hour = hour.parse::<u8>().ok().filter(|hour| *hour <= 12)?;
+    Some(format!("{:02}:{rest}", hour % 12 + offset))
+}
+
+/// `noon-tomorrow` or `today 16:00` with a date.
+fn with_day(text: &str, now_ms: u64, zone: &TimeZone) -> Option<String> {
+    let word = ["today", "tomorrow"]
+        .into_iter()
+        .find(|word| text.contains(word))?;
+    let rest = text.replace(word, "");
+    let time = Some(rest.trim_matches(['-', ' ']))
+        .filter(|time| !time.is_empty())
+        .unwrap_or("00:00");
+    let today = zone
+        .to_datetime(jiff::Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?)
+        .date();
+    let date = if word == "today" {
+        today
+    } else {
+        today.tomorrow().ok()?
+    };
+    Some(format!(
+        "{date} {}",
+        time_of_day(time).as_deref().unwrap_or(time)
+    ))
 }
 
 /// Of `+2hours` or `-90`.
@@ -300,12 +408,7 @@ impl Named {
 
     /// Reads some with commas or spaces between them. The error is the first that is none.
     pub fn all(text: &str) -> Result<Vec<Self>, String> {
-        let mut is_inside = false;
-        let parts = text.split(|c| {
-            is_inside = (is_inside || c == '[') && c != ']';
-            !is_inside && (c == ',' || c == ' ')
-        });
-        parts
+        outside_brackets(text)
             .filter(|part| !part.is_empty())
             .map(|part| Self::of(part).ok_or_else(|| part.to_owned()))
             .collect()

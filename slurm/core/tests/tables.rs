@@ -3,7 +3,7 @@
 
 use berth_slurm::commands::{ALL, SBATCH, SRUN};
 use berth_slurm::job::{self, Caller};
-use berth_slurm::{Refusal, import, script};
+use berth_slurm::{Refusal, import, script, values};
 use berth_types::{HeldFor, JobSpec};
 
 fn words(line: &str) -> Vec<String> {
@@ -217,4 +217,27 @@ fn a_site_s_files_come_to_queues_labels_and_racks() {
         "{:?}",
         imported.left
     );
+}
+
+#[test]
+fn moments_host_lists_and_distributions_are_read_as_slurm_does() {
+    // The caller's clock shows 08:00.
+    for (text, hours) in [
+        ("noon", 4),
+        ("4:00PM", 8),
+        ("tomorrow", 16),
+        ("noon-tomorrow", 28),
+    ] {
+        let begin_ms = job_of(&format!("--begin={text}")).unwrap().starts.begin_ms;
+        assert_eq!(begin_ms, 1_800_000_000_000 + hours * 3_600_000, "{text}");
+    }
+    assert_eq!(
+        values::nodes("x,a[0-1]b[2-3]c[4]"),
+        Some(words("x a0b2c4 a1b2c4 a0b3c4 a1b3c4"))
+    );
+    assert_eq!(
+        values::distribution("*:*:*,Pack").as_deref(),
+        Some("block:cyclic:cyclic,pack")
+    );
+    assert_eq!(values::distribution("block:round"), None);
 }

@@ -1,11 +1,11 @@
 //! What `srun` says while its step runs, and what it makes of signals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use berth_slurm::values::signal_text;
 use berth_step::engine::{Input, Notice};
-use berth_types::{AttemptPhase, Indices, StopCause};
+use berth_types::{AttemptPhase, StopCause};
 use rustix::process::Signal;
 
 use super::super::{Done, Stop};
@@ -28,6 +28,9 @@ pub(super) struct Srun<'a> {
     /// Failed ranks by node and exit. They wait here while a task has the terminal.
     untold: BTreeMap<(usize, String), Vec<u32>>,
     interrupted: Option<Instant>,
+    /// Ranks that have ended, and when the first did.
+    exited: BTreeSet<u32>,
+    first_exit: Option<Instant>,
     raw: Option<terminal::Raw>,
     has_told_stop: bool,
     /// Why the tasks could not be launched.
@@ -76,8 +79,22 @@ impl FrontEnd for Srun<'_> {
             }
             Notice::TimedOut => self.tell_stop(StopCause::TimeLimit),
             Notice::Terminating => host.info(&format!("Terminating StepId={}", self.id)),
-            Notice::Killing => host.info(&format!("Force Terminated StepId={}", self.id)),
+            Notice::Killing => {
+                if let Some(at) = self.first_exit.filter(|_| self.step.options.has("wait")) {
+                    host.info(&format!(
+                        "First task exited {:.0}s ago",
+                        at.elapsed().as_secs_f32()
+                    ));
+                    self.tell_status();
+                }
+                host.info(&format!("Force Terminated StepId={}", self.id));
+            }
         }
+    }
+
+    fn on_exited(&mut self, rank: u32) {
+        self.exited.insert(rank);
+        self.first_exit.get_or_insert_with(Instant::now);
     }
 
     async fn on_signal(&mut self, signal: Signal) -> Option<Input> {
@@ -91,22 +108,22 @@ impl FrontEnd for Srun<'_> {
             .is_some_and(|at| at.elapsed() < INTERRUPTS_WITHIN);
         match signal {
             Signal::USR1 | Signal::USR2 => return Some(Input::Signal(number, None)),
-            Signal::INT
-                if is_second
-                    || options.has("quit-on-interrupt")
-                    || options.has("disable-status") =>
-            {
+            Signal::INT if is_second || options.has("quit-on-interrupt") => {
                 host.info(&format!("sending Ctrl-C to StepId={}", self.id));
+                host.info("forcing job termination");
                 return Some(Input::Signal(number, Some(INTERRUPTS_WITHIN_MS)));
             }
             Signal::INT => {
                 self.interrupted = Some(Instant::now());
+                if options.has("disable-status") {
+                    host.info(&format!("sending Ctrl-C to StepId={}", self.id));
+                    return Some(Input::Signal(number, None));
+                }
                 host.info("interrupt (one more within 1 sec to abort)");
+                self.tell_status();
             }
             // The tasks of a job that is being stopped hear that from their own nodes, and have the job's grace.
-            _ if self.is_job_stopping().await => {
-                host.info("Job step aborted: Waiting for job step to finish.")
-            }
+            _ if self.is_job_stopping().await => {}
             _ => return Some(Input::Terminate),
         }
         None
@@ -130,6 +147,8 @@ impl<'a> Srun<'a> {
             workers: Vec::new(),
             untold: BTreeMap::new(),
             interrupted: None,
+            exited: BTreeSet::new(),
+            first_exit: None,
             raw: None,
             has_told_stop: false,
             refusal: None,
@@ -165,9 +184,27 @@ impl<'a> Srun<'a> {
                 .map(|own| &own.end),
         };
         if let Some(cause) = end.and_then(StopCause::of) {
+            if !self.has_told_stop {
+                self.step
+                    .host
+                    .info("Job step aborted: Waiting for job step to finish.");
+            }
             self.tell_stop(cause);
         }
         true
+    }
+
+    /// Which tasks run, and which have ended.
+    fn tell_status(&self) {
+        for (has_exited, state) in [(false, "running"), (true, "exited")] {
+            let all = (0u32..).take(self.nodes_by_rank.len());
+            let ranks = Vec::from_iter(all.filter(|rank| self.exited.contains(rank) == has_exited));
+            if !ranks.is_empty() {
+                self.step
+                    .host
+                    .info(&format!("StepId={} {}: {state}", self.id, tasks(&ranks)));
+            }
+        }
     }
 
     fn tell_stop(&mut self, cause: StopCause) {
@@ -194,12 +231,22 @@ impl<'a> Srun<'a> {
         }
         for ((node, how), mut ranks) in std::mem::take(&mut self.untold) {
             ranks.sort_unstable();
-            let tasks = if ranks.len() == 1 { "task" } else { "tasks" };
-            self.step.host.error(&format!(
-                "{}: {tasks} {}: {how}",
-                self.name(node),
-                Indices::of_numbers(ranks.into_iter())
-            ));
+            self.step
+                .host
+                .error(&format!("{}: {}: {how}", self.name(node), tasks(&ranks)));
         }
     }
+}
+
+/// `task 3` or `tasks 0,2-9`, of ascending ranks.
+fn tasks(ranks: &[u32]) -> String {
+    let runs = ranks.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    format!(
+        "task{} {}",
+        if ranks.len() == 1 { "" } else { "s" },
+        Vec::from_iter(runs).join(",")
+    )
 }

@@ -116,6 +116,9 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
                 "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
             );
         }
+        if ids.contains('+') {
+            host.warn(&["the update applies to all components of the job".to_owned()]);
+        }
         if let Some(after) = &wanted.after {
             wanted.update.revision.get_or_insert_default().after =
                 Some(looked_up(host, after).await?);
@@ -176,7 +179,7 @@ async fn update_job(
 }
 
 async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> Done {
-    let names =
+    let mut names =
         values::nodes(names).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {names}")))?;
     let (state, reason) = (
         settings.take("state", 1).unwrap_or_default().to_lowercase(),
@@ -184,6 +187,7 @@ async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> D
     );
     settings.finish("a node's State and Reason; the rest is in its agent's configuration")?;
     let nodes = client.nodes().await?;
+    crate::nodes::rename(&nodes, &mut names);
     for name in &names {
         let is_quarantined = nodes.iter().any(|node| {
             node.spec.name == *name

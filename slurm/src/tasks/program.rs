@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,8 @@ use super::mpi::Mpi;
 use super::{Event, environment, tell};
 use crate::step::streams::create;
 
+const TASK_PID: &str = "SLURM_TASK_PID";
+const CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
 /// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
 const LATE: (Timespec, u32) = (
     Timespec {
@@ -92,14 +94,7 @@ fn start<'a>(
         move |error| (what, error)
     };
     if !plan.prolog.is_empty() {
-        let printed = Command::new(&plan.prolog)
-            .env_clear()
-            .envs(&env)
-            .stderr(Stdio::inherit())
-            .output()
-            .map_err(failed(&plan.prolog))?;
-        let text = environment::follow_prolog(&String::from_utf8_lossy(&printed.stdout), &mut env);
-        tell(task.rank, from_tasks::Kind::Output(text.into()));
+        run_prolog(&plan.prolog, task.rank, &mut env).map_err(failed(&plan.prolog))?;
     }
     let (name, args) = task
         .command
@@ -108,10 +103,13 @@ fn start<'a>(
     let mut command = Command::new(find(name, &env));
     // It is open until the task has it.
     let _door = mpi.join(task.rank, &mut env).map_err(failed("MPI"))?;
-    command.arg0(name).args(args).env_clear().envs(&env);
+    for warning in berth_host::limits::apply(&mut command, |name| env.remove(name)) {
+        crate::console::note(&format!("srun: warning: {warning}"));
+    }
+    command.args(args).env_clear().envs(&env);
     let terminal = connect(&mut command, task, plan.append, opened)?;
-    let mut child = command
-        .spawn()
+    let mut child = berth_host::exec_with_pid(&mut command, name, TASK_PID)
+        .and_then(|()| command.spawn())
         .map_err(failed(&format!("execve(): {name}")))?;
     drop(command);
     let copy = || terminal.as_ref().and_then(|own| own.try_clone().ok());
@@ -134,6 +132,8 @@ fn start<'a>(
     epilog
         .env_clear()
         .envs(env)
+        .env(CONTEXT, "epilog_task")
+        .env(TASK_PID, child.id().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     let (rank, is_over, epilog) = (
@@ -148,6 +148,25 @@ fn start<'a>(
         events.send(Event::Exited(rank, exit))
     });
     Ok(program)
+}
+
+/// A task whose prolog fails does not start.
+fn run_prolog(file: &str, rank: u32, env: &mut Env) -> io::Result<()> {
+    let printed = Command::new(file)
+        .env_clear()
+        .envs(&*env)
+        .env(CONTEXT, "prolog_task")
+        .stderr(Stdio::inherit())
+        .output()?;
+    let text = environment::follow_prolog(&String::from_utf8_lossy(&printed.stdout), env);
+    tell(rank, from_tasks::Kind::Output(text.into()));
+    match printed.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "TaskProlog failed, {}",
+            printed.status
+        ))),
+    }
 }
 
 /// Slurm also looks in the working directory, after `PATH`.

@@ -24,11 +24,14 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
         .flat_map(|seats| std::iter::repeat_n(host(seats.node_rank), seats.tasks as usize));
     let components = Component::all(&batch.spec, &batch.sizes, by_rank);
     for (name, value) in allotment::variables(launch.key.job, &batch.spec, &components) {
-        set(&name, value);
+        // The job's record has only the names of an export list. The parcel has its values, too.
+        if name != "SLURM_EXPORT_ENV" || !local.base.contains_key(&name) {
+            set(&name, value);
+        }
     }
-    let own = host(launch.node_rank);
-    for name in ["SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "HOSTNAME"] {
-        set(name, own.clone());
+    set("HOSTNAME", host(launch.node_rank));
+    for name in ["SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR"] {
+        set(name, super::own_name(launch));
     }
     for name in [
         "SLURM_PROCID",

@@ -5,12 +5,14 @@
 
 mod batch;
 mod cast;
+pub(crate) mod hooks;
 mod slurm;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::LaunchTask;
 use berth_types::GpuBinding;
+use berth_types::pattern::{NO_INDEX, Placeholders};
 
 use crate::hooks::HookRun;
 use cast::Cast;
@@ -124,6 +126,28 @@ fn activate(env: &mut BTreeMap<String, String>, asked: &BTreeMap<String, String>
     }
 }
 
+/// What the placeholders in the names of a task's files stand for.
+pub fn placeholders(launch: &LaunchTask) -> Placeholders<'_> {
+    Placeholders {
+        job: launch.key.job.0,
+        name: &launch.job_name,
+        user: &launch.user,
+        array: launch
+            .element
+            .map_or(launch.key.job, |of| of.element.array)
+            .0,
+        index: launch.element.map_or(NO_INDEX, |of| of.element.index),
+        rank: launch.key.rank.0,
+        node_rank: launch.node_rank,
+        node: launch
+            .node_names
+            .get(launch.node_rank as usize)
+            .map_or("", String::as_str),
+        restarts: launch.restart_count,
+        step: None,
+    }
+}
+
 /// What a prolog or an epilog is told. Numbers of GPUs are those of the node's offer, `gpu_uuids` their stable names.
 pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<String, String> {
     let gpus = run.gpus.iter().copied();
@@ -136,13 +160,28 @@ pub fn hook_env(run: &HookRun, node: &str, gpu_uuids: &[String]) -> BTreeMap<Str
         ("BERTH_NODE_NAME", node.to_owned()),
         ("CUDA_VISIBLE_DEVICES", visible_gpus(gpus, gpu_uuids)),
         ("SLURM_JOB_ID", run.job.to_string()),
+        ("SLURM_JOBID", run.job.to_string()),
+        (
+            "SLURM_SCRIPT_CONTEXT",
+            format!("{}_slurmd", run.hook.name()),
+        ),
         ("SLURM_JOB_USER", run.user.clone()),
         ("SLURMD_NODENAME", node.to_owned()),
     ];
     let nodes = run.nodes.clone().map(|nodes| ("SLURM_JOB_NODELIST", nodes));
+    let indices = [
+        "SLURM_JOB_GPUS",
+        "GPU_DEVICE_ORDINAL",
+        "ROCR_VISIBLE_DEVICES",
+    ]
+    .into_iter()
+    .filter(|_| !run.gpus.is_empty())
+    .map(|name| (name, slurm::listed(run.gpus.iter())));
     env.into_iter()
         .chain(nodes)
+        .chain(indices)
         .map(|(name, value)| (name.to_owned(), value))
+        .chain(run.variables.iter().cloned())
         .collect()
 }
 

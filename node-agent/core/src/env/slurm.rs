@@ -71,8 +71,7 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
     );
     all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
     all(&["SLURM_PROCID"], rank.to_string());
-    let own = hosts.get(cast.node_rank as usize).copied();
-    all(&["SLURMD_NODENAME"], own.unwrap_or_default().to_owned());
+    all(&["SLURMD_NODENAME"], super::own_name(launch));
     of_task(launch, cast, &mut all);
 }
 

@@ -275,3 +275,33 @@ fn a_node_is_fit_once_everybody_says_so() {
     assert_eq!(unfit(Input::Room(Ok(()))), says("no link"));
     assert_eq!(unfit(Input::Fitness(Ok(()))), Some(None));
 }
+
+#[test]
+fn an_epilog_waits_for_the_leader_to_note_it_but_not_for_long() {
+    for is_answered in [true, false] {
+        let mut bench = bench();
+        let prolog = launch_two(&mut bench);
+        bench.direct(|d| d.knows_epilogs = true);
+        ended(&mut bench, prolog, Ok(()));
+        for rank in 0..2 {
+            bench.prepared(key(1, 1, rank));
+            bench.step(spawned(key(1, 1, rank)));
+        }
+        bench.step(exit(key(1, 1, 0), 3));
+        let effects = bench.step(exit(key(1, 1, 1), 0));
+        assert!(events(&effects).any(|event| matches!(event, TaskEvent::Completing(_))));
+        assert_eq!(hook(&effects).or(hook(&bench.tick(1))), None);
+        let answer = berth_agent_protocol::Completion {
+            job: JobId(1),
+            epoch: Epoch(1),
+            ..Default::default()
+        };
+        let effects = match is_answered {
+            true => bench.direct(|d| d.completions.push(answer)),
+            false => bench.tick(2_000),
+        };
+        let code = ("SLURM_JOB_EXIT_CODE2".to_owned(), "3:0".to_owned());
+        assert!(hook(&effects).unwrap().variables.contains(&code));
+        assert_eq!(hook(&bench.direct(|d| d.completions.push(answer))), None);
+    }
+}

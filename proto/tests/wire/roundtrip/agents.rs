@@ -46,11 +46,21 @@ fn reports_of_resizing() {
         TaskEvent::Imports(key, imports()),
         TaskEvent::Standbys(vec![JobId(4)]),
         TaskEvent::Described(Box::new(description())),
+        TaskEvent::Completing(description().key),
     ];
     survives::<v1::AgentReport, _>(&AgentReport {
         full_inventory: false,
         events,
     });
+}
+
+fn completion() -> berth_agent_protocol::Completion {
+    berth_agent_protocol::Completion {
+        job: description().key.job,
+        epoch: description().key.epoch,
+        exit: Some(berth_types::StepExit::of_code(3)),
+        worst_step: Some(berth_types::StepExit::of_signal(9)),
+    }
 }
 
 #[test]
@@ -105,6 +115,8 @@ fn directives() {
         signals: Vec::new(),
         wants_usage: true,
         knows_resizing: true,
+        knows_epilogs: true,
+        completions: vec![completion()],
         generations: vec![order()],
         standbys: vec![StandbyOrder {
             launch: launch(key),

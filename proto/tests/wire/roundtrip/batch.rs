@@ -35,6 +35,14 @@ pub(super) fn batch() -> Arc<Batch> {
     Arc::new(Batch {
         held_for: HeldFor::Caller,
         parcel: SecretValue::default(),
+        input: "in-%a".into(),
+        deadline_ms: 9,
+        min_time_ms: 8,
+        options: vec![berth_types::script::RecordedOption {
+            component: 1,
+            name: "gpu-bind".into(),
+            value: "closest".into(),
+        }],
         export: "HOME".into(),
         signals_script: true,
         submit_host: "login".into(),
@@ -63,6 +71,8 @@ pub(super) fn steps() -> Vec<StepRecord> {
         mem_peak_bytes: 2,
     });
     let over = StepRecord {
+        time_limit_ms: 7,
+        mem_bytes: 6,
         key: "abcdefghi".into(),
         number: 3,
         epoch: Epoch(4),

@@ -92,6 +92,7 @@ impl Leader<'_> {
                 applied,
                 lease_ms,
                 wants_usage: true,
+                knows_epilogs: true,
                 reboot: match session.node.and_then(|node| self.state.reboots.get(&node)) {
                     Some(own) if let Stage::Rebooting(incarnation) = own.stage => incarnation,
                     Some(_) | None => 0,

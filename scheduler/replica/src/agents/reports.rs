@@ -126,6 +126,7 @@ impl Leader<'_> {
             };
             match event {
                 TaskEvent::Described(task) => self.on_described(id, *task),
+                TaskEvent::Completing(key) => self.on_completing(id, key),
                 TaskEvent::State(key, task) => self.on_task_state(id, key, task),
                 TaskEvent::Progress { key, progress } => self.on_progress(id, key, &progress),
                 TaskEvent::Usage(key, report) => self.on_usage(id, key, &report),
@@ -178,10 +179,7 @@ impl Leader<'_> {
                     }
                 }
                 TaskEvent::CopyStore(store) => self.on_copy_store(id, store),
-                TaskEvent::CopyFailed {
-                    checkpoint,
-                    reason: _,
-                } => self.on_copy_failed(id, checkpoint),
+                TaskEvent::CopyFailed { checkpoint, .. } => self.on_copy_failed(id, checkpoint),
                 TaskEvent::Host(report) => self.on_host_report(id, report),
                 TaskEvent::HookFailed { key, hook, reason } => {
                     self.on_hook_failed(id, key, hook, &reason)
@@ -217,6 +215,12 @@ impl Leader<'_> {
         let Some(session) = self.agents.sessions.get_mut(&id) else {
             return;
         };
+        // An elastic attempt may come back to a node that it has left.
+        if matches!(task, TaskInventory::Running { .. })
+            && let Some((nodes, node)) = self.agents.epilogs.get_mut(&key.job).zip(session.node)
+        {
+            nodes.remove(&node);
+        }
         let awaited = is_awaited(self.state, session.node, key);
         match &task {
             TaskInventory::Preparing => {}

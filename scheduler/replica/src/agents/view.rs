@@ -17,6 +17,7 @@ pub(crate) struct AgentsView {
     progress: OrdMap<JobId, (Epoch, Progress)>,
     meters: OrdMap<JobId, Arc<Meter>>,
     figures: Figures,
+    epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
 }
 
 impl Agents {
@@ -27,6 +28,7 @@ impl Agents {
             progress: self.progress.clone(),
             meters: self.meters.clone(),
             figures: self.figures.clone(),
+            epilogs: self.epilogs.clone(),
         }
     }
 }
@@ -34,6 +36,14 @@ impl Agents {
 impl AgentsView {
     /// Adds the newest metrics, progress and usage to the view of a job.
     pub(crate) fn complete(&self, job: &Job, now_ms: u64, view: &mut JobView) {
+        if self
+            .epilogs
+            .get(&job.id)
+            .is_some_and(|nodes| super::epilogs::is_completing(job, nodes))
+        {
+            view.reason = berth_types::script::EPILOG_REASON.to_owned();
+            view.reason_text = "its work has ended, and the epilog runs".to_owned();
+        }
         let heard = heard_curves(&self.figures, job);
         (view.figures)
             .extend(heard.filter_map(|(name, points)| Some((name.clone(), points.last()?.1))));

@@ -2,6 +2,7 @@
 
 pub(super) mod admission;
 pub(super) mod arrays;
+mod deadlines;
 pub(super) mod dependencies;
 pub(super) mod holds;
 pub(super) mod inputs;

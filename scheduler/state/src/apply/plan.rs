@@ -218,7 +218,7 @@ fn check_turn<'a>(
 ) -> Result<&'a Arc<Job>, PlanFault> {
     let job = start.job;
     let known = state.jobs.get(&job).ok_or(PlanFault::NoSuchJob(job))?;
-    if !known.is_pending() && !evicted {
+    if !known.is_pending() && !evicted || known.is_too_late(state.time_ms) {
         return Err(PlanFault::NotPending(job));
     }
     if state.next_epoch(known) != Some(start.epoch) {

@@ -192,6 +192,9 @@ pub(super) fn of_end(finished: &FinishedJob) -> &'static str {
         Outcome::Cancelled => "Cancelled",
         Outcome::TimedOut => "TimeLimit",
         Outcome::NodeLost => "NodeFail",
+        Outcome::Rejected if finished.job.is_too_late(finished.ended_ms) => {
+            berth_types::script::DEADLINE_REASON
+        }
         Outcome::Rejected => "Rejected",
     }
 }

@@ -67,6 +67,17 @@ impl Job {
         .map(|(own, _)| *own)
     }
 
+    /// The time from which a waiting job cannot meet its deadline. The elements of an array miss it one by one.
+    pub(crate) fn too_late_ms(&self) -> Option<u64> {
+        let latest_ms = self.spec.latest_start_ms()?;
+        (self.array.is_none() && self.state() == berth_types::JobState::Pending)
+            .then_some(latest_ms.saturating_add(1))
+    }
+
+    pub(crate) fn is_too_late(&self, now_ms: u64) -> bool {
+        self.too_late_ms().is_some_and(|ms| now_ms >= ms)
+    }
+
     /// How long its attempt may last; for ever if 0.
     pub(super) fn lasts_ms(&self) -> u64 {
         let is_unused = self.spec.is_held_for(HeldFor::Step)

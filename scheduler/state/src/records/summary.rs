@@ -101,7 +101,7 @@ pub struct JobSummary {
     pub state: JobState,
     /// Its current attempt.
     pub attempt: Option<Epoch>,
-    /// When that reaches its time limit, unless it is stopping.
+    /// When that reaches its time limit, unless it is stopping. For a waiting job, when it misses its deadline.
     pub deadline_ms: Option<u64>,
     /// Elements of an array that have yet to become jobs.
     pub elements_left: u32,
@@ -127,7 +127,7 @@ impl Summarise for Job {
             spec: Arc::clone(&self.spec),
             state: self.state(),
             attempt: attempt.map(|attempt| attempt.epoch),
-            deadline_ms: live.and_then(|_| self.deadline_ms()),
+            deadline_ms: live.map_or_else(|| self.too_late_ms(), |_| self.deadline_ms()),
             elements_left: self.array.as_ref().map_or(0, |array| array.left),
             concerns: concerns.map(Concern::bit).sum(),
         }

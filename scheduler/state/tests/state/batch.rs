@@ -106,16 +106,19 @@ fn window(until_ms: u64) -> Command {
     }))
 }
 
-fn started(held_for: HeldFor) -> State {
+fn node() -> Command {
     let mut spec = make::node("n1", 4);
     spec.admission.abilities.scripts = true;
-    let node = Command::RegisterNode {
+    Command::RegisterNode {
         spec: spec.into(),
         incarnation: 1,
-    };
+    }
+}
+
+fn started(held_for: HeldFor) -> State {
     after(
         CLUSTER_VERSION,
-        [node, submit(held_for), make::start(1, &[0])],
+        [node(), submit(held_for), make::start(1, &[0])],
     )
 }
 
@@ -197,4 +200,36 @@ fn a_step_s_timeout_is_stored_only_once_all_masters_know_it() {
     };
     let command = order(JobChange::EndStep("one".into(), exit));
     assert_eq!(command.since(), berth_types::rules::GUARANTEES_SINCE);
+}
+
+#[test]
+fn a_job_ends_by_its_deadline_or_does_not_start() {
+    // Time until the deadline, shortest time limit, and the limit that a job of ten minutes starts with.
+    for (left_ms, min_time_ms, limit_ms) in [
+        (900_000, 0, Some(600_000)),
+        (300_000, 60_000, Some(300_000)),
+        (300_000, 0, None),
+        (30_000, 60_000, None),
+    ] {
+        let mut submission = submit(HeldFor::Script);
+        if let Command::SubmitJob { spec, .. } = &mut submission {
+            let spec = Arc::make_mut(spec);
+            spec.time_limit_ms = 600_000;
+            let batch = Arc::make_mut(spec.batch.get_or_insert_default());
+            (batch.deadline_ms, batch.min_time_ms) = (NOW + left_ms, min_time_ms);
+        }
+        assert_eq!(submission.since(), berth_types::rules::REQUESTS_SINCE);
+        let mut state = after(CLUSTER_VERSION, [node(), submission]);
+        let expire = Command::ExpireAttempt {
+            job: JOB,
+            epoch: Epoch(0),
+        };
+        assert_eq!(run(&mut state.clone(), expire), limit_ms.is_none());
+        run(&mut state, make::start(1, &[0]));
+        let job = &state.jobs[&JOB];
+        assert_eq!(
+            job.attempt.as_ref().map(|_| job.spec.time_limit_ms),
+            limit_ms
+        );
+    }
 }

@@ -118,7 +118,10 @@ impl Row<'_> {
             ("NonZeroExitCode", (_, signal @ 1..)) => {
                 format!("RaisedSignal:{signal}({})", signal_text(signal))
             }
-            ("" | "Completed" | "Cancelled" | "IdleGpus", _) => "None".to_owned(),
+            (
+                "" | "Completed" | "Cancelled" | "IdleGpus" | berth_types::script::EPILOG_REASON,
+                _,
+            ) => "None".to_owned(),
             ("Policy" | "Alarm", _) => "Priority".to_owned(),
             ("Image", _) => "Prolog".to_owned(),
             (reason, _) => reason.to_owned(),
@@ -262,9 +265,9 @@ impl Row<'_> {
             "Partition" => self.partition(),
             "Cluster" => CLUSTER_NAME.to_owned(),
             "UserName" => spec.user.clone(),
-            "UserId" => site.ids(&spec.user).uid.to_string(),
-            "GroupId" => site.ids(&spec.user).gid.to_string(),
-            "GroupName" => site.ids(&spec.user).group,
+            "UserId" => site.account_field(&spec.user, |ids| ids.uid.to_string()),
+            "GroupId" => site.account_field(&spec.user, |ids| ids.gid.to_string()),
+            "GroupName" => site.account_field(&spec.user, |ids| ids.group.clone()),
             "Account" => allotment::account(spec).to_owned(),
             "QOS" => or(spec.booked(|own| &own.qos), USUAL_QOS),
             "Comment" => spec.booked(|own| &own.comment).to_owned(),
@@ -295,6 +298,7 @@ impl Row<'_> {
             "Dependency" => self.dependency(),
             _ => self
                 .of_script(name)
+                .or_else(|| self.of_options(site, name))
                 .or_else(|| self.amount(site, name))
                 .unwrap_or_else(|| self.time(site, name)),
         }
@@ -340,6 +344,57 @@ impl Row<'_> {
             "StdErr" => self.output(true),
             _ => return None,
         })
+    }
+
+    /// An option that is only recorded.
+    fn recorded(&self, name: &str) -> Option<&str> {
+        let mut all = self.job.spec.batch.as_ref()?.options.iter();
+        let found = all.find(|option| {
+            option.name == name && option.component as usize == self.component.unwrap_or(0)
+        });
+        Some(&found?.value)
+    }
+
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        Some(self.job.spec.batch.as_ref()?.deadline_ms).filter(|ms| *ms > 0)
+    }
+
+    pub(super) fn min_time_s(&self) -> Option<u64> {
+        Some(self.job.spec.batch.as_ref()?.min_time_ms / 1_000).filter(|seconds| *seconds > 0)
+    }
+
+    pub(super) fn scratch_bytes(&self) -> u64 {
+        self.groups().next().map_or(0, |(group, _)| {
+            group.resources.counted.get(berth_types::counted::SCRATCH)
+        })
+    }
+
+    /// The pattern of its standard input.
+    pub(super) fn input(&self) -> String {
+        let file = self
+            .job
+            .spec
+            .batch
+            .as_ref()
+            .map_or("", |batch| &batch.input);
+        absolute(&or(file, "/dev/null"), self.work_dir())
+    }
+
+    fn of_options(&self, site: &Site, name: &str) -> Option<String> {
+        let behind = |start: &str, option: &str| Some(format!("{start}{}", self.recorded(option)?));
+        match name {
+            "Deadline" => Some(site.time_or(self.deadline_ms(), NONE)),
+            "MinTime" => Some(short_span(self.min_time_s().unwrap_or(0))),
+            "MinTmpDisk" => Some(size(self.scratch_bytes(), site.keeps_units)),
+            "StdIn" => Some(self.input()),
+            "Contiguous" => Some(u8::from(self.recorded("contiguous").is_some()).to_string()),
+            "OverSubscribe" if !self.layout().whole_nodes => behind("YES", "oversubscribe"),
+            "Extra" | "Network" | "Prefer" => behind("", &name.to_lowercase()),
+            "tres-bind" => behind("", "tres-bind").or_else(|| behind("gres/gpu:", "gpu-bind")),
+            "tres-freq" => behind("gpu:", "gpu-freq"),
+            "tres-per-socket" => behind("gres/gpu:", "gpus-per-socket"),
+            _ => None,
+        }
     }
 
     fn amount(&self, site: &Site, name: &str) -> Option<String> {

@@ -20,7 +20,8 @@ use crate::{Refusal, VERSION};
 const TEXTS: &str = "account:Account allocating_node:AllocNodes batch_host:BatchHost cluster:Cluster command:Command comment:Comment dependency:Dependency
     excluded_nodes:ExcNodes features:Feature group_name:GroupName name:Name nodes:NodeList partition:Partition qos:QOS required_nodes:ReqNodes
     resv_name:Reservation state_reason:Reason tres_per_job:tres-per-job tres_per_node:tres-per-node tres_per_task:tres-per-task tres_req_str:tres-alloc
-    cpus_per_tres:cpus-per-tres memory_per_tres:mem-per-tres user_name:UserName wckey:WCKey current_working_directory:WorkDir";
+    cpus_per_tres:cpus-per-tres memory_per_tres:mem-per-tres user_name:UserName wckey:WCKey current_working_directory:WorkDir
+    extra:Extra network:Network prefer:Prefer tres_bind:tres-bind tres_freq:tres-freq tres_per_socket:tres-per-socket";
 
 /// The whole answer, with a list under this key.
 pub fn answer(key: &str, list: Vec<Value>, site: &Site) -> String {
@@ -72,7 +73,7 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
     let (job, layout, ids, has_run) = (
         row.job,
         row.layout(),
-        site.ids(&row.job.spec.user),
+        site.accounts.get(&row.job.spec.user),
         row.run().is_some(),
     );
     let Value::Object(mut all) = json!({
@@ -88,8 +89,8 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         "batch_flag": row.bare(site, "BatchFlag") == "1",
         "requeue": job.spec.restart.requeue != Some(false),
         "hold": row.is_held(),
-        "user_id": ids.uid,
-        "group_id": ids.gid,
+        "user_id": ids.map(|ids| ids.uid),
+        "group_id": ids.map(|ids| ids.gid),
         "priority": number(Some(row.priority())),
         "restart_cnt": row.bare(site, "RestartCnt").parse::<u32>().unwrap_or(0),
         "exit_code": exit(row.exit()),
@@ -98,7 +99,7 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
         "memory_per_node": mib(layout.mem_per_node_bytes),
         "memory_per_cpu": mib(layout.mem_per_cpu_bytes),
         "tres_alloc_str": if has_run { row.tres(site) } else { String::new() },
-        "standard_input": "/dev/null",
+        "standard_input": row.filled(&row.input()),
         "standard_output": row.filled(&row.output(false)),
         "standard_error": row.filled(&or(row.output(true), &row.output(false))),
         "job_resources": has_run.then(|| resources(row)),
@@ -135,7 +136,73 @@ pub fn job(row: &Row<'_>, site: &Site) -> Value {
             .filter_map(|pair| pair.split_once(':'))
             .map(|(key, field)| (key.to_owned(), row.bare(site, field).into())),
     );
-    filled("job", all.into())
+    filled("job", with_requirements(row, site, all.into()))
+}
+
+fn with_requirements(row: &Row<'_>, site: &Site, mut job: Value) -> Value {
+    job["deadline"] = number(row.deadline_ms().map(|ms| ms / 1_000));
+    job["time_minimum"] = number(row.min_time_s().map(|seconds| seconds / 60));
+    job["minimum_tmp_disk_per_node"] = mib(row.scratch_bytes());
+    job["contiguous"] = (row.bare(site, "Contiguous") == "1").into();
+    job
+}
+
+/// The answer of `squeue --steps` and `scontrol show step`.
+pub fn running_steps(
+    rows: &[Row<'_>],
+    selection: &super::select::Selection,
+    site: &Site,
+) -> String {
+    let record = |(row, step): (&Row<'_>, &StepRecord)| {
+        let text = |name| super::squeue::step_fact(row, step, site, name);
+        json!({
+            "id": text("StepId"),
+            "name": step.name,
+            "state": [step_state(step)],
+            "partition": text("Partition"),
+            "user": text("UserName"),
+            "nodes": text("Nodes"),
+            "number_cpus": step.cpus,
+            "number_tasks": step.tasks,
+            "start_time": seconds(Some(step.started_ms)),
+            "time_limit": limit(step.time_limit_ms),
+        })
+    };
+    let steps = super::squeue::running_steps(rows, selection);
+    answer("steps", steps.into_iter().map(record).collect(), site)
+}
+
+/// For `scontrol show reservation`.
+///
+/// # Errors
+/// If one is not known.
+pub fn reservations(cluster: &Cluster, names: &[String]) -> Result<Vec<Value>, Refusal> {
+    let record = |window: &berth_types::Window| {
+        let nodes = Vec::from_iter(
+            cluster
+                .nodes()
+                .into_iter()
+                .filter(|node| window.covers(node.name())),
+        );
+        json!({
+            "name": window.name,
+            "start_time": seconds(Some(window.from_ms)),
+            "end_time": seconds(Some(window.until_ms)),
+            "node_list": hostlist::fold(nodes.iter().map(Node::name)),
+            "node_count": nodes.len(),
+            "core_count": nodes.iter().map(Node::cpus).sum::<u32>(),
+            "users": window.users.join(","),
+            "accounts": window.accounts.join(","),
+            "flags": Vec::from_iter(window.maintenance.then_some("MAINT")),
+        })
+    };
+    let all = named(
+        cluster.windows.iter().collect(),
+        names,
+        "Reservation",
+        |window| &window.name,
+    )?;
+    Ok(all.into_iter().map(record).collect())
 }
 
 /// Slurm's `used` counts what steps hold, and is 0 in its answers, too.
@@ -283,7 +350,8 @@ fn belonging(row: &Row<'_>, site: &Site, mut record: Value) -> Value {
     record["reservation"]["name"] = text("Reservation").into();
     record["wckey"]["wckey"] = text("WCKey").into();
     record["hold"] = row.is_held().into();
-    (record["stdin"], record["stdin_expanded"]) = ("/dev/null".into(), "/dev/null".into());
+    (record["stdin"], record["stdin_expanded"]) =
+        (row.input().into(), row.filled(&row.input()).into());
     record
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::script::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
 use berth_types::{
     AttemptEnd, AttemptPhase, GroupSpec, Indices, JobId, JobState, JobView, NodeId, Outcome,
     StepExit, StepRecord, hostlist,
@@ -130,7 +130,8 @@ fn of_array<'a>(
                 if own.state == JobState::Pending
                     && own.past.is_empty()
                     && settings(own) == settings(job)
-                    && (own.reason != "JobHeldUser" || job.reason == own.reason) =>
+                    && (job.reason == own.reason
+                        || !(Row::of(own).is_held() || Row::of(job).is_held())) =>
             {
                 waiting.push(index)
             }
@@ -263,6 +264,8 @@ impl<'a> Row<'a> {
             _ if self.earlier.is_some() => "REQUEUED",
             JobState::Pending => "PENDING",
             JobState::Stopping => "COMPLETING",
+            _ if self.job.reason == EPILOG_REASON => "COMPLETING",
+            _ if self.job.reason == DEADLINE_REASON => "DEADLINE",
             JobState::Starting | JobState::Running | JobState::Fencing => "RUNNING",
             _ => match (self.job.outcome, self.job.past.last().map(|past| &past.end)) {
                 (Some(Outcome::Cancelled), Some(AttemptEnd::Evicted { .. }))
@@ -371,7 +374,7 @@ impl<'a> Row<'a> {
     pub fn exit(&self) -> (u32, u32) {
         let Some(AttemptEnd::Failed { code, reason, .. }) = self.run().and_then(|run| run.end)
         else {
-            return (u32::from(self.state() == "FAILED"), 0);
+            return (u32::from(matches!(self.state(), "FAILED" | "DEADLINE")), 0);
         };
         let mut steps = self.job.steps.iter().rev();
         let of_step = steps

@@ -68,6 +68,13 @@ pub fn window(
         .filter(|text| !text.eq_ignore_ascii_case("now"))
         .map(read)
         .transpose()?;
+    if let Some(until_ms) = until_ms.filter(|ms| options.has("starttime") && ms + 999 < from_ms) {
+        return Err(Refusal::new(format!(
+            "Start time ({}) requested is after end time ({}).",
+            site.time(from_ms),
+            site.time(until_ms)
+        )));
+    }
     Ok((
         from_ms / 1_000 * 1_000,
         until_ms.map_or(u64::MAX, |ms| ms + 999),
@@ -115,7 +122,16 @@ pub fn selected<'a>(
         }))
     };
     let narrowed = |row: Row<'a>| {
-        let state = row.account_state();
+        let state = match options
+            .last_of(&["starttime", "endtime"])
+            .filter(|_| !selection.states.is_empty())
+        {
+            Some(_) => selection
+                .states
+                .iter()
+                .find(|state| was_in(&row, state, (from_ms, until_ms)))?,
+            None => row.account_state(),
+        };
         selection.narrowed(row, state, site)
     };
     Ok(rows
@@ -124,6 +140,19 @@ pub fn selected<'a>(
         .flat_map(attempts)
         .filter_map(narrowed)
         .collect())
+}
+
+/// True if a job was in a state at some time of a period, or has ended so in it.
+fn was_in(row: &Row<'_>, state: &str, (from_ms, until_ms): (u64, u64)) -> bool {
+    let started_ms = row.run().map(|run| run.started_ms);
+    let ended_ms = row.run().and_then(|run| run.ended_ms).or(row.job.ended_ms);
+    match state {
+        "PENDING" => started_ms.or(ended_ms).is_none_or(|ms| ms >= from_ms),
+        "RUNNING" => {
+            started_ms.is_some_and(|ms| ms <= until_ms) && ended_ms.is_none_or(|ms| ms >= from_ms)
+        }
+        _ => state == row.account_state() && ended_ms.is_none_or(|ms| ms <= until_ms),
+    }
 }
 
 /// Its text.
@@ -290,6 +319,10 @@ impl Entry<'_> {
         let (cpus, gpus) = self
             .step
             .map_or((total.cpus, total.gpus), |step| (step.cpus, step.gpus));
+        let requested = self
+            .step
+            .map(|step| step.mem_bytes)
+            .filter(|bytes| *bytes > 0);
         let parts = [
             self.step.is_none().then(|| format!("billing={cpus}")),
             Some(format!("cpu={cpus}")),
@@ -297,7 +330,9 @@ impl Entry<'_> {
             (total.mem_bytes > 0).then(|| {
                 format!(
                     "mem={}",
-                    self.memory(total.mem_bytes / u64::from(nodes) * own as u64)
+                    self.memory(
+                        requested.unwrap_or(total.mem_bytes / u64::from(nodes) * own as u64)
+                    )
                 )
             }),
             Some(format!("node={own}")),
@@ -387,7 +422,11 @@ impl Entry<'_> {
         };
         match name {
             "State" if row.account_state() == "CANCELLED" && !job.cancelled_by.is_empty() => {
-                format!("CANCELLED by {}", site.ids(&job.cancelled_by).uid)
+                let uid = site
+                    .accounts
+                    .get(&job.cancelled_by)
+                    .map(|ids| ids.uid.to_string());
+                format!("CANCELLED by {}", uid.as_ref().unwrap_or(&job.cancelled_by))
             }
             "State" => row.account_state().to_owned(),
             "Submit" => site.time(job.submitted_ms),
@@ -416,9 +455,8 @@ impl Entry<'_> {
                 .map(|own| own.submit_line.clone())
                 .unwrap_or_default(),
             "QOSREQ" => job.spec.booked(|own| &own.qos).to_owned(),
-            "StdIn" => "/dev/null".to_owned(),
-            "StdOut" | "StdErr" => file(row.bare(site, name)),
-            "Partition" | "QOS" | "Comment" | "Reservation" | "WCKey" | "WorkDir" => {
+            "StdIn" | "StdOut" | "StdErr" => file(row.bare(site, name)),
+            "Extra" | "Partition" | "QOS" | "Comment" | "Reservation" | "WCKey" | "WorkDir" => {
                 row.bare(site, name)
             }
             _ => SAME

@@ -21,10 +21,10 @@ Priority={PriorityLong} Nice={Nice} Account={Account} QOS={QOS}{Key}
 JobState={State} Reason={Reason} Dependency={Dependency}
 Requeue={Requeue} Restarts={RestartCnt} BatchFlag={BatchFlag} Reboot=0 ExitCode={exit_code}
 ?DerivedExitCode={Derived}
-RunTime={RunTime} TimeLimit={Limit} TimeMin=N/A
+RunTime={RunTime} TimeLimit={Limit} TimeMin={TimeMin}
 SubmitTime={SubmitTime} EligibleTime={EligibleTime}
 AccrueTime={AccrueTime}
-StartTime={StartTime} EndTime={EndTime} Deadline=N/A
+StartTime={StartTime} EndTime={EndTime} Deadline={Deadline}
 SuspendTime=None SecsPreSuspend=0 LastSchedEval=Unknown Scheduler=Main
 Partition={Partition} AllocNode:Sid={AllocNodes}:0
 ReqNodeList={ReqNodes} ExcNodeList={ExcNodes}
@@ -35,24 +35,29 @@ ReqTRES={tres-alloc}
 AllocTRES={Has}
 Socks/Node=* NtasksPerN:B:S:C={NTPerNode}:0:*:* CoreSpec=*
 ?JOB_GRES={Gres}
-{Details}MinCPUsNode={MinCPUs} MinMemory{Per}={MinMemory} MinTmpDiskNode=0
+{Details}MinCPUsNode={MinCPUs} MinMemory{Per}={MinMemory} MinTmpDiskNode={MinTmpDisk}
 Features={Feature} DelayBoot=00:00:00
+?Prefer={?Prefer}
 ?Reservation={?Reservation}
-OverSubscribe={OverSubscribe} Contiguous=0 Licenses=(null) Network=(null)
+OverSubscribe={OverSubscribe} Contiguous={Contiguous} Licenses=(null) Network={Network}
 Command={Command}
 WorkDir={WorkDir}
 ?Comment={?Comment}\x20
+?Extra={?Extra}
 ?StdErr={Errors}
 ?StdIn={Input}
 ?StdOut={Output}
 ?CpusPerTres={?cpus-per-tres}
 ?MemPerTres={?mem-per-tres}
+?TresBind={?tres-bind}
+?TresFreq={?tres-freq}
 ?TresPerJob={?tres-per-job}
 ?TresPerNode={?tres-per-node}
+?TresPerSocket={?tres-per-socket}
 ?TresPerTask={?tres-per-task}
 
 ";
-const STEP: &str = "StepId={StepId} UserId={UserId} StartTime={StartTime} TimeLimit=UNLIMITED
+const STEP: &str = "StepId={StepId} UserId={UserId} StartTime={StartTime} TimeLimit={TimeLimit}
 State={StepState} Partition={Partition} NodeList={Nodes}
 Nodes={NumNodes} CPUs={NumCPUs} Tasks={NumTasks} Name={StepName} Network=(null)
 TRES={Tres}
@@ -67,7 +72,7 @@ Gres={Gres}
 ?GresUsed={Used}
 NodeAddr={NodeAddr} NodeHostName={NodeHost} Version={Version}
 RealMemory={Memory} AllocMem={AllocMem} FreeMem=N/A Sockets={CPUs} Boards=1
-State={States} ThreadsPerCore=1 TmpDisk=0 Weight=1 Owner=N/A MCS_label=N/A
+State={States} ThreadsPerCore=1 TmpDisk={Disk} Weight=1 Owner=N/A MCS_label=N/A
 ?Partitions={Partitions}\x20
 CfgTRES={Tres}
 AllocTRES={TresUsed}
@@ -131,6 +136,7 @@ fn job_value(row: &Row<'_>, name: &str, details: bool, site: &Site) -> String {
             (None, _, Some(at)) => format!("HetJobId={} HetJobOffset={at} ", row.job.id),
             _ => String::new(),
         },
+        "JobId" if row.is_over() => row.recorded_id().to_string(),
         "Key" => Some(row.bare(site, "WCKey"))
             .filter(|key| !key.is_empty())
             .map(|key| format!(" WCKey={key}"))
@@ -149,12 +155,9 @@ fn job_value(row: &Row<'_>, name: &str, details: bool, site: &Site) -> String {
         "Per" => "Node".to_owned(),
         "Output" => row.filled(&row.output(false)),
         "Errors" => row.filled(&or(row.output(true), &row.output(false))),
-        "Input" => if row.output(false).is_empty() {
-            ""
-        } else {
-            "/dev/null"
-        }
-        .to_owned(),
+        "Input" if row.output(false).is_empty() => String::new(),
+        "Input" => row.filled(&row.input()),
+        "TimeMin" => row.min_time_s().map_or("N/A".to_owned(), span),
         "EndTime" => site.time_or(row.end_ms(), "Unknown"),
         _ if name.ends_with("Time") => or(row.bare(site, name), "Unknown"),
         _ => name.strip_prefix('?').map_or_else(
@@ -193,7 +196,7 @@ fn node_details(row: &Row<'_>) -> Vec<String> {
 
 /// Steps that run.
 pub fn steps(rows: &[Row<'_>], selection: &Selection, options: &Options, site: &Site) -> String {
-    let step = |(row, step)| {
+    let step = |(row, step): (&Row<'_>, &berth_types::StepRecord)| {
         record(STEP, options.has("oneliner"), |name| match name {
             "Tres" => super::sacct::Entry {
                 row,
@@ -202,6 +205,7 @@ pub fn steps(rows: &[Row<'_>], selection: &Selection, options: &Options, site: &
                 options,
             }
             .value("AllocTRES"),
+            "TimeLimit" if step.time_limit_ms > 0 => span(step.time_limit_ms / 1_000),
             _ => step_fact(row, step, site, name),
         })
     };

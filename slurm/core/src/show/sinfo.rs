@@ -16,7 +16,14 @@ pub const FIELDS: &str = include_str!("fields/node.txt");
 /// Those that add up over the nodes of a line.
 const SUMS: [&str; 5] = ["NodeList", "Nodes", "NodeAI", "NodeAIOT", "CPUsState"];
 /// Those that a line has the least of, with `+`, unless `--exact` is given.
-const LEAST: [&str; 5] = ["CPUs", "Memory", "Sockets", "SocketCoreThread", "AllocMem"];
+const LEAST: [&str; 6] = [
+    "CPUs",
+    "Disk",
+    "Memory",
+    "Sockets",
+    "SocketCoreThread",
+    "AllocMem",
+];
 
 /// Nodes, and the first partition that they were found in.
 pub(super) struct Line<'a> {
@@ -222,6 +229,9 @@ pub(super) fn value(
         ("CPUs" | "Sockets", _) => least(|node| node.cpus().into()),
         ("SocketCoreThread", _) => least(|node| node.cpus().into()) + ":1:1",
         ("Memory", _) => least(|node| node.view.spec.mem_bytes >> 20),
+        ("Disk", _) => {
+            least(|node| node.view.spec.counted.get(berth_types::counted::SCRATCH) >> 20)
+        }
         ("AllocMem", _) => least(|node| node.view.used_mem_bytes >> 20),
         ("Version", _) => crate::VERSION.to_owned(),
         ("NodeHost", Some(node)) => node.name().to_owned(),

@@ -24,7 +24,15 @@ const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserNa
 pub const MIN_JOB_AGE_MS: u64 = 300_000;
 
 /// The fields that the outline of a job does not give. No usual format or order has one.
-const OF_SETTINGS: [&str; 9] = [
+const OF_SETTINGS: [&str; 17] = [
+    "Contiguous",
+    "Network",
+    "OverSubscribe",
+    "Prefer",
+    "StdIn",
+    "tres-bind",
+    "tres-freq",
+    "tres-per-socket",
     "AllocNodes",
     "Command",
     "Comment",
@@ -214,7 +222,13 @@ pub fn jobs(
     format::sort(&mut lines, FIELDS, order(options), |line, name| {
         line.with_row(&view, |row| sort_value(row, site, name))
     });
-    let value = |line: &Line<'_>, name: &str| line.with_row(&view, |row| row.fact(site, name));
+    let expands = options.has("expand-patterns");
+    let value = |line: &Line<'_>, name: &str| {
+        line.with_row(&view, |row| match expands && name.starts_with("Std") {
+            true => row.filled(&row.fact(site, name)),
+            false => row.fact(site, name),
+        })
+    };
     Ok(format::lay_out(
         columns(options)?,
         &lines,
@@ -257,9 +271,16 @@ pub fn steps(
     )?;
     let value =
         |(row, step): &(&Row<'_>, &StepRecord), name: &str| step_fact(row, step, site, name);
+    let mut steps = running_steps(rows, selection);
+    format::sort(
+        &mut steps,
+        STEP_FIELDS,
+        options.get("sort").unwrap_or_default(),
+        value,
+    );
     Ok(format::lay_out(
         columns,
-        &running_steps(rows, selection),
+        &steps,
         !options.has("noheader"),
         value,
     ))
@@ -279,6 +300,8 @@ pub(super) fn step_fact(row: &Row<'_>, step: &StepRecord, site: &Site, name: &st
             step.cpus
         }
         .to_string(),
+        "TimeLimit" if step.time_limit_ms == 0 => "UNLIMITED".to_owned(),
+        "TimeLimit" => short_span(step.time_limit_ms / 1_000),
         "NumTasks" => step.tasks.to_string(),
         "StartTime" => site.time(step.started_ms),
         "TimeUsed" => short_span(site.now_ms.saturating_sub(step.started_ms) / 1_000),

@@ -11,7 +11,7 @@ pub(super) fn short_span(seconds: u64) -> String {
 }
 
 /// `1-02:03:04` or `00:03:04`.
-pub(super) fn span(seconds: u64) -> String {
+pub(crate) fn span(seconds: u64) -> String {
     let clock = format!(
         "{:02}:{:02}:{:02}",
         seconds / 3_600 % 24,
@@ -38,7 +38,7 @@ pub(super) fn cpu_time(ms: u64) -> String {
 }
 
 /// In the largest unit of which it is a whole or half number; in MiB if it `keeps` that.
-pub(super) fn size(bytes: u64, keeps: bool) -> String {
+pub(crate) fn size(bytes: u64, keeps: bool) -> String {
     let (mut mib, mut units) = (bytes >> 20, "MGTP");
     while !keeps && mib >= 1_024 && mib % 512 == 0 && units.len() > 1 {
         units = &units[1..];

@@ -6,6 +6,7 @@ use berth_types::{Indices, hostlist};
 
 use super::{Part, count};
 use crate::environment::Env;
+use crate::options::Options;
 use crate::{Refusal, job};
 
 /// One task.
@@ -42,6 +43,8 @@ pub struct Facts<'a> {
     pub job: Placeholders<'a>,
     /// Its nodes, over all parts.
     pub hosts: &'a [String],
+    /// Their names, where `hosts` has addresses.
+    pub names: &'a [String],
     /// Where its tasks start.
     pub directory: &'a str,
 }
@@ -70,6 +73,20 @@ pub fn variables(parts: &[Part], facts: &Facts<'_>) -> Env {
         "SLURM_STEP_NODELIST",
         &hostlist::fold_in_order(&Vec::from_iter(facts.hosts.iter().map(String::as_str))),
     );
+    // A step within this one would lack the list of an arbitrary distribution.
+    let options = parts
+        .first()
+        .map(|part| &part.options)
+        .filter(|options| !super::is_arbitrary(options));
+    if let Some(text) =
+        options.and_then(|options| crate::values::distribution(options.get("distribution")?))
+    {
+        let (kind, size) = text
+            .split_once('=')
+            .map_or((&*text, None), |(kind, size)| (kind, Some(size)));
+        all("SLURM_DISTRIBUTION", kind);
+        size.inspect(|size| all("SLURM_DIST_PLANESIZE", size));
+    }
     all("SLURM_PRIO_PROCESS", "0");
     all("SLURM_TOPOLOGY_ADDR_PATTERN", "node");
     all("SLURM_STEP_NUM_NODES", &nodes);
@@ -107,7 +124,13 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
                 next[index],
             );
             next[index] += 1;
-            let host = &facts.hosts[node];
+            // The daemons of `mpirun` must find themselves in the job's list of nodes.
+            let is_launcher = part.options.has("external-launcher");
+            let host = &if is_launcher {
+                facts.hosts
+            } else {
+                facts.names
+            }[node];
             let mut env = vec![
                 ("SLURM_PROCID", rank.to_string()),
                 ("SLURM_LOCALID", local.to_string()),
@@ -118,17 +141,7 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
                 ("SLURM_TOPOLOGY_ADDR", host.clone()),
             ];
             env.extend((seat.gpus > 0).then(|| ("SLURM_GPUS_ON_NODE", seat.gpus.to_string())));
-            for (option, name) in [
-                ("cpus-per-task", "SLURM_CPUS_PER_TASK"),
-                ("ntasks-per-node", "SLURM_NTASKS_PER_NODE"),
-                ("gpus-per-task", "SLURM_GPUS_PER_TASK"),
-            ] {
-                env.extend(
-                    part.options
-                        .get(option)
-                        .map(|value| (name, value.to_owned())),
-                );
-            }
+            env.extend(of_options(&part.options));
             let place = Placeholders {
                 rank,
                 node_rank: count(node),
@@ -144,7 +157,7 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
                     .into_iter()
                     .map(|(name, value)| (name.to_owned(), value))
                     .collect(),
-                gpus: binding(part, local, seat.gpus)?,
+                gpus: binding(&part.options, local, seat.gpus)?,
                 streams: [
                     stream(part.options.get("input"))?,
                     stream(output)?,
@@ -155,6 +168,36 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
         first_node += part.seats.len();
     }
     Ok(all)
+}
+
+/// The variables that repeat a step's options.
+fn of_options(options: &Options) -> impl Iterator<Item = (&'static str, String)> {
+    let names = [
+        ("cpus-per-task", "SLURM_CPUS_PER_TASK"),
+        ("ntasks-per-node", "SLURM_NTASKS_PER_NODE"),
+        ("gpus-per-task", "SLURM_GPUS_PER_TASK"),
+    ];
+    names
+        .into_iter()
+        .filter_map(|(option, name)| Some((name, options.get(option)?.to_owned())))
+}
+
+/// A warning if a map or a mask leaves a task none of the step's GPUs.
+pub(super) fn unbound(part: &Part) -> Option<String> {
+    let (name, text) = part
+        .options
+        .last_of(&["gpu-bind", "tres-bind"])
+        .filter(|(_, text)| text.contains("_gpu:"))?;
+    let mut seats = part.seats.iter().filter(|seat| seat.gpus > 0);
+    seats
+        .any(|seat| {
+            (0..seat.tasks).any(|local| binding(&part.options, local, seat.gpus) == Ok(Vec::new()))
+        })
+        .then(|| {
+            format!(
+                "--{name}={text} names a GPU that the step lacks, so a task sees all of the step's"
+            )
+        })
 }
 
 fn stream(
@@ -195,14 +238,18 @@ fn stream(
 }
 
 /// Which of so many GPUs the task with this number on its node sees.
-fn binding(part: &Part, local: u32, gpus: u32) -> Result<Vec<u32>, Refusal> {
-    let (asked, _) = job::layout(&part.options)?;
-    let said = part
-        .options
+pub(super) fn binding(options: &Options, local: u32, gpus: u32) -> Result<Vec<u32>, Refusal> {
+    let (asked, _) = job::layout(options)?;
+    let said = options
         .last_of(&["gpu-bind", "tres-bind"])
         .map(|(_, text)| text.trim_start_matches("gres/gpu:"));
     let said = said.map(|text| text.trim_start_matches("verbose").trim_start_matches(','));
-    let wrong = || Refusal::invalid("gpu-bind");
+    let wrong = || {
+        Refusal::new(format!(
+            "Invalid --gpu-bind argument: {}",
+            said.unwrap_or_default()
+        ))
+    };
     let number = |text: &str| {
         text.parse::<u32>()
             .ok()

@@ -75,6 +75,7 @@ impl Transition<'_> {
         state.queue_uses(start.job, milligpu_of(&start.placements), 0);
         self.tell_start(start, resumed_step, before);
         self.pair(start);
+        self.fit_to_deadline(start.job);
         self.begin_script(start.job);
         self.state.review_loan(start.job);
         self.open_account(start.job);
@@ -259,6 +260,9 @@ impl Transition<'_> {
         epoch: Epoch,
     ) -> Result<(), Rejection> {
         let known = self.known_job(job)?;
+        if known.too_late_ms().is_some() {
+            return self.miss_deadline(job);
+        }
         let stale = Rejection::StaleEpoch { job, epoch };
         let attempt = known.attempt.as_ref().filter(|a| a.epoch == epoch);
         let attempt = attempt.ok_or(stale)?;

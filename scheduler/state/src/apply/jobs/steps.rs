@@ -62,6 +62,11 @@ impl Transition<'_> {
             )]));
         }
         let started_ms = self.now();
+        // Older masters would drop them.
+        let (time_limit_ms, mem_bytes) = match self.state.keeps_requests() {
+            true => (step.time_limit_ms, step.mem_bytes),
+            false => (0, 0),
+        };
         if let Some(own) = self.batch_mut(id) {
             let number = own.next_step;
             own.next_step = number.saturating_add(1).min(SCRIPT_STEP - 1);
@@ -71,6 +76,8 @@ impl Transition<'_> {
                 started_ms,
                 ended_ms: None,
                 exit: None,
+                time_limit_ms,
+                mem_bytes,
                 ..step.clone()
             });
             let (name, tasks) = (short(&step.name), step.tasks);

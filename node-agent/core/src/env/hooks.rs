@@ -1,0 +1,124 @@
+//! The variables of Slurm's Prolog and Epilog Guide. What a job does not have is not set.
+
+use std::path::Path;
+
+use berth_agent_protocol::LaunchTask;
+use berth_types::allotment::{self, CLUSTER_NAME, Component};
+use berth_types::{HeldFor, StepExit, hostlist};
+
+/// Slurm's end of a job without a time limit.
+const YEAR_S: u64 = 365 * 86_400;
+
+/// What both hooks are told of a job that starts at `start_s`.
+pub(crate) fn of_job(launch: &LaunchTask, start_s: u64) -> Vec<(String, String)> {
+    let limit_s = Some(launch.time_limit_ms / 1_000).filter(|seconds| *seconds > 0);
+    let mut all = vec![
+        ("NAME", launch.job_name.clone()),
+        ("PARTITION", launch.queue.clone()),
+        (
+            "NODELIST",
+            hostlist::fold(launch.node_names.iter().map(String::as_str)),
+        ),
+        ("NUM_NODES", launch.node_names.len().to_string()),
+        ("RESTART_COUNT", launch.restart_count.to_string()),
+        ("START_TIME", start_s.to_string()),
+        (
+            "END_TIME",
+            start_s
+                .saturating_add(limit_s.unwrap_or(YEAR_S))
+                .to_string(),
+        ),
+        ("WORK_DIR", launch.work_dir.clone()),
+    ];
+    all.extend(of_batch(launch).into_iter().flatten());
+    all.retain(|(_, value)| {
+        (1..super::MAX_VARIABLE_BYTES).contains(&value.len()) && !value.contains('\0')
+    });
+    let all = all
+        .into_iter()
+        .map(|(name, value)| (format!("SLURM_JOB_{name}"), value));
+    all.chain([("SLURM_CLUSTER_NAME".to_owned(), CLUSTER_NAME.to_owned())])
+        .collect()
+}
+
+fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
+    let job = launch.batch.as_ref()?;
+    let (spec, batch) = (&job.spec, job.spec.batch.as_ref()?);
+    let components = Component::all(spec, &job.sizes, std::iter::repeat(String::new()));
+    let component = components
+        .iter()
+        .rfind(|component| component.first_rank <= launch.key.rank.0)?;
+    let extra = batch.options.iter().find(|option| option.name == "extra");
+    let mut all = vec![
+        ("ACCOUNT", allotment::account(spec).to_owned()),
+        ("QOS", spec.booked(|booking| &booking.qos).to_owned()),
+        (
+            "COMMENT",
+            spec.booked(|booking| &booking.comment).to_owned(),
+        ),
+        (
+            "RESERVATION",
+            spec.booked(|booking| &booking.reservation).to_owned(),
+        ),
+        (
+            "EXTRA",
+            extra.map(|option| option.value.clone()).unwrap_or_default(),
+        ),
+        ("CONSTRAINTS", component.layout.features.join("|")),
+        (
+            "CPUS_PER_NODE",
+            allotment::runs(component.hosts.iter().map(|_| component.share.cpus)),
+        ),
+        (
+            "OVERSUBSCRIBE",
+            if component.layout.whole_nodes {
+                "NO"
+            } else {
+                "OK"
+            }
+            .to_owned(),
+        ),
+    ];
+    if let Some(setup) = spec
+        .setup
+        .as_ref()
+        .filter(|_| batch.held_for == HeldFor::Script)
+    {
+        let names = berth_types::pattern::Placeholders {
+            rank: 0,
+            node_rank: 0,
+            node: launch.node_names.first()?,
+            ..super::placeholders(launch)
+        };
+        let file = |pattern: &str, usual: &str| {
+            let name = names.fill(if pattern.is_empty() { usual } else { pattern });
+            name.map(|name| Path::new(&launch.work_dir).join(name).display().to_string())
+                .unwrap_or_default()
+        };
+        all.push(("STDIN", file(&batch.input, "/dev/null")));
+        all.push(("STDOUT", file(&setup.output, "/dev/null")));
+        all.push(("STDERR", file(&setup.error, &setup.output)));
+    }
+    Some(all)
+}
+
+/// What the epilog is told besides. Only the leader knows the steps.
+pub(crate) fn of_end(
+    exit: StepExit,
+    worst_step: Option<StepExit>,
+) -> impl Iterator<Item = (String, String)> {
+    let wait_status = |exit: StepExit| match exit.signal {
+        0 => ((exit.code & 0xff) << 8).to_string(),
+        signal => signal.to_string(),
+    };
+    let all = [
+        ("SLURM_JOB_EXIT_CODE", Some(wait_status(exit))),
+        (
+            "SLURM_JOB_EXIT_CODE2",
+            Some(format!("{}:{}", exit.code, exit.signal)),
+        ),
+        ("SLURM_JOB_DERIVED_EC", worst_step.map(wait_status)),
+    ];
+    all.into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+}

@@ -1,0 +1,71 @@
+//! Attempts whose epilogs run. A node reports the end of its last task only after the epilog, so the log has them as running.
+
+use berth_agent_protocol::Completion;
+use berth_state::Job;
+use berth_types::script::SCRIPT_STEP;
+use berth_types::{AttemptEnd, AttemptPhase, NodeId, StepExit, TaskKey, TaskPhase};
+use imbl::OrdSet;
+
+use crate::leader::Leader;
+
+impl Leader<'_> {
+    pub(super) fn on_completing(&mut self, id: u64, key: TaskKey) {
+        let Some(session) = self.agents.sessions.get_mut(&id) else {
+            return;
+        };
+        let mut answer = Completion {
+            job: key.job,
+            epoch: key.epoch,
+            ..Completion::default()
+        };
+        if let Some((job, node)) = self.state.job(key.job).zip(session.node)
+            && job.epoch == key.epoch
+            && self.state.tasks_on(job, node).next().is_some()
+        {
+            self.agents.epilogs.entry(key.job).or_default().insert(node);
+            let steps = job
+                .steps()
+                .filter(|step| step.epoch == key.epoch && step.number != SCRIPT_STEP);
+            answer.worst_step = steps
+                .filter_map(|step| step.exit)
+                .max_by_key(|exit| exit.shell_code());
+            answer.exit = exit_of(job);
+        }
+        session.out.completions.push(answer);
+        session.answer_due = true;
+        self.agents.dirty.insert(id);
+    }
+}
+
+/// The exit of an attempt that has ended by itself.
+fn exit_of(job: &Job) -> Option<StepExit> {
+    let code = match &job.attempt.as_ref()?.phase {
+        AttemptPhase::Stopping(AttemptEnd::Completed) => 0,
+        AttemptPhase::Stopping(AttemptEnd::Failed { code, .. }) => *code,
+        _ => return None,
+    };
+    // Only a step's record tells a signal from an exit code.
+    let mut exits = job
+        .steps()
+        .filter(|step| step.epoch == job.epoch)
+        .filter_map(|step| step.exit);
+    exits
+        .find(|exit| exit.shell_code() == code)
+        .or(Some(StepExit::of_code(code.unsigned_abs())))
+}
+
+/// True if a job's work is over, given the nodes that have begun its epilog.
+pub(super) fn is_completing(job: &Job, nodes: &OrdSet<NodeId>) -> bool {
+    let deciding = if job.spec.tasks.allocation {
+        1
+    } else {
+        usize::MAX
+    };
+    job.attempt.as_ref().is_some_and(|attempt| {
+        !matches!(attempt.phase, AttemptPhase::Stopping(_))
+            && attempt.tasks.iter().take(deciding).all(|task| {
+                matches!(task.phase, TaskPhase::Ended { .. })
+                    || nodes.contains(&task.placement.node)
+            })
+    })
+}

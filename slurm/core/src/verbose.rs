@@ -1,0 +1,49 @@
+//! The options that a command has understood, for `--verbose`.
+
+use crate::options::{Options, Table};
+use crate::show::units::{size, span};
+use crate::values;
+
+/// As `sbatch`, `salloc` and `srun` list them.
+pub fn defined(options: &Options) -> String {
+    let line = |(name, text): (&str, &str)| {
+        let value = match (name, text) {
+            ("verbose", _) => Some(options.verbosity().to_string()),
+            (_, "") => Some("set".to_owned()),
+            ("time" | "time-min", _) => values::time_limit(text)
+                .filter(|ms| *ms > 0)
+                .map(|ms| span(ms / 1_000)),
+            ("mem" | "mem-per-cpu" | "mem-per-gpu" | "tmp", _) => {
+                values::memory(text).map(|bytes| size(bytes, false))
+            }
+            _ => None,
+        };
+        format!("{name:20}: {}\n", value.as_deref().unwrap_or(text))
+    };
+    let lines = String::from_iter(options.by_name().into_iter().map(line));
+    format!("defined options\n{lines}end of defined options")
+}
+
+/// As `squeue` and `sinfo` list them: also those that were not given. Empty without `--verbose`.
+pub fn settings(table: &Table, options: &Options) -> String {
+    if !options.has("verbose") {
+        return String::new();
+    }
+    let level = options.verbosity().to_string();
+    let line = |name: &str| {
+        let value = match options.get(name) {
+            _ if name == "verbose" => &level,
+            Some("") => "true",
+            given => given.unwrap_or("n/a"),
+        };
+        format!("{name:15} = {value}\n")
+    };
+    let words = table
+        .working
+        .iter()
+        .flat_map(|words| words.split_whitespace());
+    let names = words.filter_map(|word| word.split(['|', ',', '=']).next());
+    let is_setting =
+        |name: &&str| !name.starts_with("help") && !["usage", "version"].contains(name);
+    String::from_iter(names.filter(is_setting).chain(["verbose"]).map(line)) + "\n"
+}

@@ -1,0 +1,68 @@
+//! Nodes that options name. On a single machine, a job's list of nodes has loopback addresses, so those count as names too.
+
+use std::net::IpAddr;
+
+use berth_client::{Client, Error};
+use berth_slurm::options::Options;
+use berth_slurm::values;
+use berth_types::NodeView;
+
+use super::host::Host;
+use super::{Done, refuse};
+
+fn is_address(name: &str) -> bool {
+    name.parse::<IpAddr>()
+        .is_ok_and(|address| address.is_loopback())
+}
+
+/// Replaces each loopback address by the name of its node.
+pub(super) fn rename(nodes: &[NodeView], names: &mut [String]) {
+    for name in names.iter_mut().filter(|name| is_address(name)) {
+        let named = nodes.iter().find(|node| node.spec.name == *name);
+        if let Some(node) = named.or_else(|| nodes.iter().find(|node| node.spec.address == *name)) {
+            name.clone_from(&node.spec.name);
+        }
+    }
+}
+
+/// As [`rename`], with a call only if there is an address.
+pub(super) async fn resolve(client: &Client, names: &mut [String]) -> Result<(), Error> {
+    if names.iter().any(|name| is_address(name)) {
+        rename(&client.nodes().await?, names);
+    }
+    Ok(())
+}
+
+/// With names for the addresses in a filter such as `--nodelist`.
+pub(super) async fn in_filter(
+    host: &Host,
+    options: Options,
+    filter: &'static str,
+) -> Done<Options> {
+    let Some(mut names) = options.read(filter, values::nodes)? else {
+        return Ok(options);
+    };
+    resolve(&host.any_client()?, &mut names).await?;
+    Ok(options.with(filter, &names.join(",")))
+}
+
+/// With a `--nodelist` of nodes that exist. A misspelt one would look like a node without jobs. `localhost` is this node.
+pub(super) async fn existing(host: &Host, options: Options) -> Done<Options> {
+    let Some(mut names) = options.read("nodelist", values::nodes)? else {
+        return Ok(options);
+    };
+    let nodes = host.patient(host.any_client()?).nodes().await?;
+    rename(&nodes, &mut names);
+    let known = std::collections::BTreeSet::from_iter(nodes.iter().map(|node| &node.spec.name));
+    for name in names.iter_mut().filter(|name| !known.contains(&**name)) {
+        if name == "localhost" {
+            *name = host
+                .variable("BERTH_NODE_NAME")
+                .unwrap_or(host.caller()?.host);
+        }
+        if !known.contains(&*name) {
+            return refuse(format!("Invalid node name {name}"));
+        }
+    }
+    Ok(options.with("nodelist", &names.join(",")))
+}
