@@ -39,8 +39,24 @@ class Scripts(Case):
         self.says(f"{jobs}; scancel 7; squeue -h | wc -l; squeue -h -t all -S i -o %i | cmp - <(seq 2100) && echo all", "2099", "all")
 
     def test_other_systems_lines_are_not_passed_over(self):
-        refusal = "sbatch: error: Berth does not read #PBS and #BSUB lines: write them as #SBATCH, or give --ignore-pbs"
-        self.says(r"printf '#!/bin/sh\n#PBS -l nodes=2\n' > job; sbatch job; sbatch --ignore-pbs --parsable job", refusal, "1")
+        refusal = "sbatch: error: Berth cannot translate `#PBS -l place=scatter`: write it as #SBATCH, or give --ignore-pbs"
+        self.says(r"printf '#!/bin/sh\n#PBS -l place=scatter\n' > job; sbatch job; sbatch --ignore-pbs --parsable job", refusal, "1")
+
+    def test_an_option_without_its_effect_gives_a_warning(self) -> None:
+        script = "{ sbatch -QH --gpu-freq=low -N2 -G5 --wrap true; salloc -Q srun --begin=now+60 true; } 2>&1 | cut -d: -f3"
+        warnings = [" --gpu-freq is ignored", " the job holds 6 GPUs instead of 5", " --begin is ignored"]
+        self.says(f"{script}; sbatch -H --parsable --no-kill --wrap true 2>&1 | cat", *warnings, "3")
+
+    def test_a_job_starts_in_the_first_of_its_partitions_that_has_room(self) -> None:
+        queues = "berth queue set batch --nodes n1; berth queue set gpu --nodes n2; sbatch --exclusive --wrap 'sleep 600'; is 1 RUNNING"
+        self.says(f"{queues}; srun -Q -p batch,gpu printenv SLURM_JOB_PARTITION SLURMD_NODENAME", "gpu", "n2")
+
+    def test_a_released_element_of_a_held_array_has_its_own_line(self) -> None:
+        script = "sbatch -H -a 0-2 -b now+1hour --wrap true; scontrol release 1_2; squeue -h -S r -o '%i %r'"
+        self.says(script, "1_2 BeginTime", "1_[0-1] JobHeldUser")
+
+    def test_the_first_host_of_a_job_can_be_reached(self) -> None:
+        self.says("sbatch -QW -N2 -o out --wrap 'getent ahosts $(scontrol show hostnames | head -1)'; echo $?", "0")
 
     def test_a_step_has_the_limits_that_were_raised_for_it(self):
         self.says("ulimit -Ss 32768 -Sn 100; srun bash -c 'ulimit -Ss; [ $(ulimit -Sn) -gt 100 ] && echo more'", "32768", "more")

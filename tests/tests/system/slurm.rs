@@ -37,7 +37,9 @@ macro_rules! answered_as_by_slurm {
     )*};
 }
 
-answered_as_by_slurm!(changes, errors, layouts, signals, steps, variables, views);
+answered_as_by_slurm!(
+    changes, errors, layouts, options, signals, steps, variables, views
+);
 
 #[test]
 fn scripts_and_steps_have_what_berth_adds() {
@@ -53,4 +55,9 @@ fn berth_run_and_srun_make_the_same_steps() {
         "python3",
         &["-m", "unittest", "test_product.Steps"],
     ));
+}
+
+#[test]
+fn hooks_profiles_and_scratch_space_of_a_site_count() {
+    passes(&mut python("python3", &["-m", "unittest", "test_site"]));
 }
