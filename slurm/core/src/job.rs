@@ -212,6 +212,9 @@ fn deadline(spec: &JobSpec, options: &Options, caller: &Caller) -> Result<Batch,
             "the job cannot end by its --deadline\n{words}"
         )))
     };
+    if spec.starts.begin_ms > batch.deadline_ms {
+        return refuse("Incompatible begin and deadline time specification");
+    }
     if left_ms == 0 || (batch.min_time_ms == 0 && spec.time_limit_ms > left_ms) {
         return refuse("Requested time limit is invalid (missing or exceeds some limit)");
     }
