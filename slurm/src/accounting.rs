@@ -119,3 +119,9 @@ pub(super) async fn sreport(host: &Host, words: &[String]) -> Done {
     };
     print(&report.text((&config, &usage), &options, &site, &full_name)?).map(|()| 0)
 }
+
+/// `None` if no master tells soon: `scontrol show config` works without one, and in node hooks.
+pub(super) async fn has_teams(host: &Host) -> Option<bool> {
+    let answer = tokio::time::timeout(std::time::Duration::from_secs(2), config(host)).await;
+    Some(!answer.ok()?.ok()?.teams.is_empty())
+}

@@ -10,6 +10,7 @@ mod host;
 mod import;
 mod limits;
 mod look;
+mod nodes;
 mod relay;
 mod salloc;
 mod sbatch;

@@ -233,7 +233,7 @@ impl From<Window> for v1::Reservation {
             users: w.users,
             accounts: w.accounts,
             maintenance: w.maintenance,
-repeat_ms: w.repeat_ms,
+            repeat_ms: w.repeat_ms,
         }
     }
 }
@@ -248,7 +248,7 @@ impl From<v1::Reservation> for Window {
             users: r.users,
             accounts: r.accounts,
             maintenance: r.maintenance,
-repeat_ms: r.repeat_ms,
+            repeat_ms: r.repeat_ms,
         }
     }
 }

@@ -42,8 +42,14 @@ impl Window {
                 "give a later one",
             ));
         }
-        if (1..LEAST_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms))).contains(&self.repeat_ms) {
-            faults.push(Fault::new("repeat", "too short", "at least its duration, and an hour"));
+        if (1..LEAST_REPEAT_MS.max(self.until_ms.saturating_sub(self.from_ms)))
+            .contains(&self.repeat_ms)
+        {
+            faults.push(Fault::new(
+                "repeat",
+                "too short",
+                "at least its duration, and an hour",
+            ));
         }
         for (field, names) in [
             ("nodes", &self.nodes),
@@ -64,28 +70,55 @@ impl Window {
 
     /// The next time of a repeating reservation that is over.
     pub fn renewed(&self, now_ms: u64) -> Option<Self> {
-        let times = now_ms.checked_sub(self.until_ms)?.checked_div(self.repeat_ms)?;
-        let later = |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(times.saturating_add(1)));
-        Some(Self { from_ms: later(self.from_ms), until_ms: later(self.until_ms), ..self.clone() })
+        let times = now_ms
+            .checked_sub(self.until_ms)?
+            .checked_div(self.repeat_ms)?;
+        let later =
+            |ms: u64| ms.saturating_add(self.repeat_ms.saturating_mul(times.saturating_add(1)));
+        Some(Self {
+            from_ms: later(self.from_ms),
+            until_ms: later(self.until_ms),
+            ..self.clone()
+        })
     }
 
     /// Keeps so many of its nodes: the least busy of those in service that no other reservation may need at the same time.
     ///
     /// # Errors
     /// If there are too few.
-    pub fn keep_nodes(&mut self, count: usize, nodes: &[NodeView], others: &[Self]) -> Result<(), Fault> {
-        let lasts_into = |one: &Self, other: &Self| one.repeat_ms > 0 || other.from_ms < one.until_ms;
-        let rivals = others.iter().filter(|other| other.name != self.name && lasts_into(self, other) && lasts_into(other, self) && !other.maintenance);
+    pub fn keep_nodes(
+        &mut self,
+        count: usize,
+        nodes: &[NodeView],
+        others: &[Self],
+    ) -> Result<(), Fault> {
+        let lasts_into =
+            |one: &Self, other: &Self| one.repeat_ms > 0 || other.from_ms < one.until_ms;
+        let rivals = others.iter().filter(|other| {
+            other.name != self.name
+                && lasts_into(self, other)
+                && lasts_into(other, self)
+                && !other.maintenance
+        });
         let mut free = Vec::from_iter(nodes.iter().filter(|node| {
             let name = &node.spec.name;
-            node.state == NodeState::Ready && self.covers(name) && !rivals.clone().any(|other| other.covers(name))
+            node.state == NodeState::Ready
+                && self.covers(name)
+                && !rivals.clone().any(|other| other.covers(name))
         }));
         if !(1..=free.len()).contains(&count) {
             let hint = format!("at least 1; {} are in service and not reserved", free.len());
-            return Err(Fault::new("node count", format!("{count} cannot be reserved"), hint));
+            return Err(Fault::new(
+                "node count",
+                format!("{count} cannot be reserved"),
+                hint,
+            ));
         }
         free.sort_by_key(|node| (node.tasks, &node.spec.name));
-        self.nodes = free[..count].iter().map(|node| node.spec.name.clone()).collect();
+        self.nodes = free[..count]
+            .iter()
+            .map(|node| node.spec.name.clone())
+            .collect();
         Ok(())
     }
 

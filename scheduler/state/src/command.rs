@@ -525,8 +525,8 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-Command::RenewWindows => REQUESTS_SINCE,
-Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
+            Command::RenewWindows => REQUESTS_SINCE,
+            Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
             Command::MoveJobs(_) | Command::OrderNode(..) | Command::ApplyConfig(..) => {
                 REQUESTS_SINCE
             }
@@ -579,9 +579,9 @@ Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
             Command::RecordHealth { .. }
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. } => 2,
-Command::DeleteQueue { .. } | Command::ScaleJob { .. } => 3,
-Command::RecordPace { .. } | Command::RecordStraggling { .. } => 3,
-Command::RecordCopy { .. } | Command::DemotePolicy { .. } => 3,
+            Command::DeleteQueue { .. } | Command::ScaleJob { .. } => 3,
+            Command::RecordPace { .. } | Command::RecordStraggling { .. } => 3,
+            Command::RecordCopy { .. } | Command::DemotePolicy { .. } => 3,
             Command::Speculate { .. } => 3,
             Command::SetTime { .. } => 5,
         }

@@ -33,7 +33,9 @@ impl State {
             .filter_map(|queue| queue.terms.as_ref());
         terms.any(|terms| {
             terms.is_default || !terms.nodes.is_empty() || !terms.node_labels.is_empty()
-        }) || self.terms_in(DEFAULT_QUEUE).is_some_and(|(_, terms)| terms.state == berth_types::QueueState::Closed)
+        }) || self
+            .terms_in(DEFAULT_QUEUE)
+            .is_some_and(|(_, terms)| terms.state == berth_types::QueueState::Closed)
     }
 }
 
@@ -66,11 +68,20 @@ pub fn in_queue(
         .into_iter()
         .filter_map(|queue| state.terms_in(queue))
     {
-let has_limits = !terms.limits_qos.is_empty() || !terms.job_limit.is_empty() || terms.preemptible == Some(true);
-if has_limits && name != state.queue_name(&resolved) {
-let what = format!("the job counts in `{}`, so the limits of `{name}` would not hold", resolved.queue);
-faults.push(Fault::new("queue", what, "put all components into one queue"));
-}
+        let has_limits = !terms.limits_qos.is_empty()
+            || !terms.job_limit.is_empty()
+            || terms.preemptible == Some(true);
+        if has_limits && name != state.queue_name(&resolved) {
+            let what = format!(
+                "the job counts in `{}`, so the limits of `{name}` would not hold",
+                resolved.queue
+            );
+            faults.push(Fault::new(
+                "queue",
+                what,
+                "put all components into one queue",
+            ));
+        }
         faults.extend(terms.refusals(name, &resolved, &state.teams.names_above(&resolved)));
     }
     // Older masters would drop it.

@@ -11,7 +11,11 @@ use crate::{Refusal, values};
 /// A reservation without an end lasts a year, as under Slurm.
 const YEAR_MS: u64 = 365 * 86_400_000;
 /// The flags of repeating reservations, and their intervals.
-pub(crate) const REPEATS: [(&str, u64); 3] = [("HOURLY", 3_600_000), ("DAILY", 86_400_000), ("WEEKLY", 604_800_000)];
+pub(crate) const REPEATS: [(&str, u64); 3] = [
+    ("HOURLY", 3_600_000),
+    ("DAILY", 86_400_000),
+    ("WEEKLY", 604_800_000),
+];
 
 /// Keys in lower case, with their values.
 #[derive(Clone, Debug, Default)]
@@ -46,10 +50,10 @@ fn nodes(text: &str) -> Option<Vec<String>> {
 }
 
 impl Settings {
-    /// The first word may be a key without `=`, before its value or before other keys.
+    /// A key without `=` stands before its value. The first may also stand before other keys.
     ///
     /// # Errors
-    /// For another word without one.
+    /// For a later key without a value.
     pub fn of(words: &[String]) -> Result<Self, Refusal> {
         let pair = |key: &str, value: &str| (key.to_lowercase(), value.to_owned());
         let (mut all, rest) = match words {
@@ -59,9 +63,11 @@ impl Settings {
             [key, rest @ ..] if !key.contains('=') => (vec![pair(key, "")], rest),
             _ => (Vec::new(), words),
         };
-        for word in rest {
+        let mut rest = rest.iter();
+        while let Some(word) = rest.next() {
             let (key, value) = word
                 .split_once('=')
+                .or_else(|| Some((word, rest.next().filter(|value| !value.contains('='))?)))
                 .ok_or_else(|| Refusal::bare(format!("Invalid input: {word}\nRequest aborted")))?;
             all.push(match key.strip_suffix(['+', '-']) {
                 Some(bare) => pair(bare, &format!("{}{value}", &key[bare.len()..])),
@@ -212,7 +218,11 @@ impl Settings {
     ///
     /// # Errors
     /// For a key or a value that will not do, and for what a new one lacks.
-    pub fn reservation(mut self, window: &mut Window, site: &Site) -> Result<Option<usize>, Refusal> {
+    pub fn reservation(
+        mut self,
+        window: &mut Window,
+        site: &Site,
+    ) -> Result<Option<usize>, Refusal> {
         let moment = |text: &str| values::moment(text, site.now_ms, &site.zone, Nearest::Next);
         let (is_new, before_ms) = (
             window.until_ms == 0,
@@ -253,7 +263,12 @@ impl Settings {
         }
         for flag in names(&self.take("flags", 1).unwrap_or_default().to_lowercase()) {
             match flag.as_str() {
-_ if let Some((_, ms)) = REPEATS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&flag)) => window.repeat_ms = *ms,
+                _ if let Some((_, ms)) = REPEATS
+                    .iter()
+                    .find(|(name, _)| name.eq_ignore_ascii_case(&flag)) =>
+                {
+                    window.repeat_ms = *ms
+                }
                 "maint" => window.maintenance = true,
                 // What runs there goes on in any case.
                 "ignore_jobs" | "overlap" | "spec_nodes" | "static_alloc" => {}
@@ -266,6 +281,7 @@ _ if let Some((_, ms)) = REPEATS.iter().find(|(name, _)| name.eq_ignore_ascii_ca
         }
         self.finish(
             "a reservation's StartTime, EndTime, Duration, Nodes, NodeCnt, Users, Accounts and Flags",
-        )?; Ok(count)
+        )?;
+        Ok(count)
     }
 }

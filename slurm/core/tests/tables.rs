@@ -8,7 +8,7 @@ mod reports;
 
 use berth_slurm::commands::{ALL, SBATCH, SRUN};
 use berth_slurm::job::{self, Caller};
-use berth_slurm::{Refusal, script};
+use berth_slurm::{Refusal, script, values};
 use berth_types::{HeldFor, JobSpec};
 
 fn words(line: &str) -> Vec<String> {
@@ -183,4 +183,27 @@ fn the_calls_of_skypilot_dstack_and_scripts_are_read() {
     );
     assert_eq!(command, words("python -u train.py -n 2"));
     assert!(SBATCH.read(&words("--parsable")).unwrap().0.has("parsable"));
+}
+
+#[test]
+fn moments_host_lists_and_distributions_are_read_as_slurm_does() {
+    // The caller's clock shows 08:00.
+    for (text, hours) in [
+        ("noon", 4),
+        ("4:00PM", 8),
+        ("tomorrow", 16),
+        ("noon-tomorrow", 28),
+    ] {
+        let begin_ms = job_of(&format!("--begin={text}")).unwrap().starts.begin_ms;
+        assert_eq!(begin_ms, 1_800_000_000_000 + hours * 3_600_000, "{text}");
+    }
+    assert_eq!(
+        values::nodes("x,a[0-1]b[2-3]c[4]"),
+        Some(words("x a0b2c4 a1b2c4 a0b3c4 a1b3c4"))
+    );
+    assert_eq!(
+        values::distribution("*:*:*,Pack").as_deref(),
+        Some("block:cyclic:cyclic,pack")
+    );
+    assert_eq!(values::distribution("block:round"), None);
 }

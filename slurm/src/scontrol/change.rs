@@ -119,6 +119,9 @@ pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done 
                 "the components of a heterogeneous job move together: name the job without `+`, or submit it again",
             );
         }
+        if ids.contains('+') {
+            host.warn(&["the update applies to all components of the job".to_owned()]);
+        }
         if let Some(after) = &wanted.after {
             wanted.update.revision.get_or_insert_default().after =
                 Some(looked_up(host, after).await?);
@@ -178,7 +181,7 @@ async fn update_job(
 }
 
 async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> Done {
-    let names =
+    let mut names =
         values::nodes(names).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {names}")))?;
     let (state, reason) = (
         settings.take("state", 1).unwrap_or_default().to_lowercase(),
@@ -186,6 +189,7 @@ async fn update_nodes(client: &Client, names: &str, mut settings: Settings) -> D
     );
     settings.finish("a node's State and Reason; the rest is in its agent's configuration")?;
     let nodes = client.nodes().await?;
+    crate::nodes::rename(&nodes, &mut names);
     for name in &names {
         let is_quarantined = nodes.iter().any(|node| {
             node.spec.name == *name
@@ -247,10 +251,10 @@ async fn reserve(
             .into());
         }
     };
-if let Some(count) = settings.reservation(&mut window, &host.site(&Options::default(), &[]))? {
-let kept = window.keep_nodes(count, &client.nodes().await?, &all);
-kept.map_err(|fault| Refusal::new(fault.to_string()))?;
-}
+    if let Some(count) = settings.reservation(&mut window, &host.site(&Options::default(), &[]))? {
+        let kept = window.keep_nodes(count, &client.nodes().await?, &all);
+        kept.map_err(|fault| Refusal::new(fault.to_string()))?;
+    }
     if window.name.is_empty() {
         let whose = window
             .users

@@ -37,7 +37,9 @@ macro_rules! answered_as_by_slurm {
     )*};
 }
 
-answered_as_by_slurm!(changes, errors, layouts, signals, steps, variables, views);
+answered_as_by_slurm!(
+    changes, errors, layouts, options, signals, steps, variables, views
+);
 
 #[test]
 fn an_imported_site_accepts_refuses_and_holds_as_slurm_did() {
@@ -63,4 +65,9 @@ fn berth_run_and_srun_make_the_same_steps() {
         "python3",
         &["-m", "unittest", "test_product.Steps"],
     ));
+}
+
+#[test]
+fn hooks_profiles_and_scratch_space_of_a_site_count() {
+    passes(&mut python("python3", &["-m", "unittest", "test_site"]));
 }

@@ -81,20 +81,25 @@ pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Out
                     "name some, or use --all-nodes",
                 ));
             }
-            let [duration_ms, repeat_ms] = [set.duration, set.repeat.unwrap_or_default()].map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
-let mut window = Window {
+            let [duration_ms, repeat_ms] = [set.duration, set.repeat.unwrap_or_default()]
+                .map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+            let mut window = Window {
                 name: set.name,
                 from_ms: set.start,
                 until_ms: set.start.saturating_add(duration_ms),
                 nodes,
                 users: set.users,
                 accounts: set.accounts,
-                maintenance: set.maintenance, repeat_ms,
+                maintenance: set.maintenance,
+                repeat_ms,
             };
-if let Some(count) = set.count {
-let kept = window.keep_nodes(count, &client.nodes().await?, &client.reservations().await?);
-kept.map_err(|fault| Failure::usage(format!("--count: {}", fault.what), fault.hint))?;
-}
+            if let Some(count) = set.count {
+                let kept =
+                    window.keep_nodes(count, &client.nodes().await?, &client.reservations().await?);
+                kept.map_err(|fault| {
+                    Failure::usage(format!("--count: {}", fault.what), fault.hint)
+                })?;
+            }
             let text = client.set_reservation(&window).await?;
             site::about_accounts(&client, "this reservation", &window.accounts).await;
             (text, window.name)

@@ -58,14 +58,10 @@ impl Snapshot {
             Request::FindPerson { name } => {
                 Response::Certificates(self.state.certificates.of_person(name, self.state.time_ms))
             }
-            Request::GetSubscription { user } => Response::Subscription(
-                self.state
-                    .outbox
-                    .users
-                    .get(user)
-                    .cloned()
-                    .unwrap_or_default(),
-            ),
+            Request::GetSubscription { user } => {
+                let stored = self.state.outbox.users.get(user);
+                Response::Subscription(stored.cloned().unwrap_or_default())
+            }
             Request::ListMessages { after } => self.messages_after(*after),
             Request::ListImports => Response::Imports(query::imports(&self.state)),
             Request::ListUploads => Response::Uploads(query::uploads(&self.state)),

@@ -382,15 +382,28 @@ fn only_an_admin_ends_an_admins_hold() {
 fn a_second_component_gets_around_neither_the_state_nor_the_limits_of_its_queue() {
     let mut cluster = Cluster::for_all_kinds();
     cluster.configure(|config| {
-        config.queues.entry("paused".into()).or_default().terms.state = QueueState::Paused;
-        config.queues.entry("small".into()).or_default().terms.job_limit = [("nodes".into(), 1)].into();
+        config
+            .queues
+            .entry("paused".into())
+            .or_default()
+            .terms
+            .state = QueueState::Paused;
+        config
+            .queues
+            .entry("small".into())
+            .or_default()
+            .terms
+            .job_limit = [("nodes".into(), 1)].into();
     });
     let with_second_in = |queue: &str| {
         let mut script = spec("script");
         let mut second = script.groups[0].clone();
         (second.name, second.resources.milligpu) = ("second".into(), 0);
         script.groups.push(second);
-        let names = ["", queue].map(|queue| berth_types::ComponentNames { queue: queue.into(), ..Default::default() });
+        let names = ["", queue].map(|queue| berth_types::ComponentNames {
+            queue: queue.into(),
+            ..Default::default()
+        });
         Arc::make_mut(script.batch.as_mut().unwrap()).components = names.into();
         script
     };

@@ -1,5 +1,7 @@
 //! Why a command was refused.
 
+use std::slice::from_ref;
+
 use berth_types::{ApiError, Epoch, ErrorKind, Fault, Identity, JobId, MasterId, NodeId, Rank};
 use thiserror::Error;
 
@@ -252,16 +254,12 @@ impl Rejection {
         let (kind, reason, hint) = match self {
             Rejection::BadSpec(faults) => return listed("JOB_INVALID", faults),
             Rejection::BadNotify(faults) => return listed("NOTIFY_INVALID", faults),
-            Rejection::BadSecret(fault) => {
-                return ApiError::faults("SECRET_INVALID", vec![fault.clone()]);
-            }
+            Rejection::BadSecret(fault) => return listed("SECRET_INVALID", from_ref(fault)),
             Rejection::BadNode(faults) => return listed("NODE_INVALID", faults),
             Rejection::BadWindow(faults) => return listed("RESERVATION_INVALID", faults),
             Rejection::BadQueue(faults) => return listed("QUEUE_INVALID", faults),
             Rejection::BadConfig(faults) => return listed("CONFIG_INVALID", faults),
-            Rejection::TooManySubmitted(fault) => {
-                return ApiError::faults("QUEUE_REFUSES", vec![Fault::clone(fault)]);
-            }
+            Rejection::TooManySubmitted(fault) => return listed("QUEUE_REFUSES", from_ref(fault)),
             Rejection::BadPolicy(faults) => return listed("POLICY_INVALID", faults),
             Rejection::AlreadyBootstrapped => (AlreadyExists, "ALREADY_BOOTSTRAPPED", ""),
             Rejection::BadBootstrap => (InvalidArgument, "BOOTSTRAP_INVALID", ""),

@@ -81,8 +81,9 @@ fn class(spec: &JobSpec) -> impl Ord {
         .clearance
         .as_ref()
         .map(|known| (known.team, known.lost_team, known.lost_qos));
-    let queues = (spec.groups.len() > 1).then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.names_of(group).1)));
-(clearance.unwrap_or_default(), spec.qos(), queues)
+    let queues = (spec.groups.len() > 1)
+        .then(|| Vec::from_iter((0..spec.groups.len()).map(|group| spec.names_of(group).1)));
+    (clearance.unwrap_or_default(), spec.qos(), queues)
 }
 
 fn has_layout(spec: &JobSpec) -> bool {

@@ -207,12 +207,13 @@ impl State {
             }
             _ => {}
         }
-let mut queues = (0..spec.groups.len()).filter_map(|group| self.terms_in(spec.names_of(group).1));
-let (name, terms, code) = queues.find_map(|(name, terms)| match terms.state {
-QueueState::Open | QueueState::Draining => None,
-QueueState::Paused => Some((name, terms, "PartitionDown")),
-QueueState::Closed => Some((name, terms, "PartitionInactive")),
-})?;
+        let mut queues =
+            (0..spec.groups.len()).filter_map(|group| self.terms_in(spec.names_of(group).1));
+        let (name, terms, code) = queues.find_map(|(name, terms)| match terms.state {
+            QueueState::Open | QueueState::Draining => None,
+            QueueState::Paused => Some((name, terms, "PartitionDown")),
+            QueueState::Closed => Some((name, terms, "PartitionInactive")),
+        })?;
         let text = format!("queue {name} is {}", terms.state.name());
         Some((
             code,

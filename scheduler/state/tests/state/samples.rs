@@ -49,7 +49,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("MoveJobs", Command::MoveJobs(vec![(job, "shared".into())])));
     all.push(("WithdrawEviction", Command::WithdrawEviction { job, epoch }));
     all.push(("ApplyConfig", Command::ApplyConfig(site().into(), Some(7))));
-all.push(("RenewWindows", Command::RenewWindows));
+    all.push(("RenewWindows", Command::RenewWindows));
     all.extend(maintenance_commands());
     all
 }

@@ -38,9 +38,7 @@ impl RunDigest {
                 bundles.iter().for_each(|bundle| self.on_bundle(bundle));
             }
             Command::RecordTasks { node, tasks } => {
-                for (key, said) in tasks {
-                    self.on_task(u64::from(node.0), *key, said);
-                }
+                (tasks.iter()).for_each(|(key, said)| self.on_task(node.0.into(), *key, said));
             }
             Command::RejectJob { job, .. } => self.note(&[5, job.0]),
             Command::CancelJob { job, .. } => self.note(&[6, job.0]),
@@ -68,7 +66,8 @@ impl RunDigest {
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. }
             | Command::SetQueue { .. }
-            | Command::ApplyConfig(..) | Command::RenewWindows
+            | Command::ApplyConfig(..)
+            | Command::RenewWindows
             | Command::DeleteQueue { .. }
             | Command::SetWindow(_)
             | Command::DeleteWindow(_)

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use berth_types::{Fault, Window};
 
-use crate::apply::{CommandResult, Rejection};
 use crate::apply::transition::Transition;
+use crate::apply::{CommandResult, Rejection};
 
 /// Most reservations that are not over: the planner has a bit for each.
 pub const MAX_WINDOWS: usize = 64;
@@ -24,7 +24,9 @@ impl Transition<'_> {
         }
         let others = self.state.windows.values();
         let others =
-            Vec::from_iter(others.filter(|own| (own.until_ms > now || own.repeat_ms > 0) && own.name != window.name));
+            Vec::from_iter(others.filter(|own| {
+                (own.until_ms > now || own.repeat_ms > 0) && own.name != window.name
+            }));
         if others.len() >= MAX_WINDOWS {
             let what = format!("there are {MAX_WINDOWS} reservations");
             faults.push(Fault::new("name", what, "delete one first"));
@@ -44,9 +46,15 @@ impl Transition<'_> {
     }
 
     pub(in crate::apply) fn renew_windows(&mut self) -> CommandResult {
-        let renewed = self.state.windows.values().filter_map(|window| window.renewed(self.now()));
+        let renewed = self
+            .state
+            .windows
+            .values()
+            .filter_map(|window| window.renewed(self.now()));
         for window in Vec::from_iter(renewed) {
-            self.state.windows.insert(window.name.clone(), Arc::new(window));
+            self.state
+                .windows
+                .insert(window.name.clone(), Arc::new(window));
         }
         CommandResult::Done
     }

@@ -49,8 +49,12 @@ impl Transition<'_> {
             all.iter()
                 .for_each(|job| self.amend_spec(*job, |spec| amendment.apply(spec)));
             // The job could otherwise take its priority along to a queue that does not allow it.
-let mut queues = self.state.queues.values().filter_map(|queue| queue.terms.as_ref());
-if amendment.priority.is_some() && queues.any(|terms| terms.admins_raise) {
+            let mut queues = self
+                .state
+                .queues
+                .values()
+                .filter_map(|queue| queue.terms.as_ref());
+            if amendment.priority.is_some() && queues.any(|terms| terms.admins_raise) {
                 let mark = |spec: &mut JobSpec| {
                     Arc::make_mut(spec.clearance.get_or_insert_default()).is_unprivileged =
                         !update.by_admin;
