@@ -22,6 +22,7 @@ fn reserve(site: &mut Site, node: &str, in_ms: u64) {
         users: vec!["eve".into()],
         accounts: Vec::new(),
         maintenance: false,
+        repeat_ms: 0,
     };
     assert_eq!(
         site.lab.commit(Command::SetWindow(window.into())),
