@@ -22,7 +22,6 @@ use rustix::process::{Signal, getpgrp, kill_current_process_group, kill_process}
 use tokio::io::Interest;
 use tokio::net::UnixListener;
 use tokio::net::unix::pipe::Sender;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 
 use super::readers::blocked_on;
@@ -66,12 +65,16 @@ pub(crate) fn start(entry: &Entry, task_dir: &Path, env: &[(String, String)]) ->
 ///
 /// # Errors
 /// If it cannot do one of them.
+#[allow(unsafe_code)]
 pub fn listen() -> io::Result<()> {
     // It gets its name once it listens, since a socket that refuses means that the input is over.
     let new = Path::new(INPUT_SOCKET).with_extension("new");
     let _ = std::fs::remove_file(&new);
     let listener = std::os::unix::net::UnixListener::bind(&new)?;
     std::fs::rename(new, INPUT_SOCKET)?;
+    // A program that is asked to stop must not read an end because the host went first. The host inherits this from its very start.
+    // SAFETY: it installs no handler.
+    unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
     let mut host = Command::new(OWN);
     std::os::unix::process::CommandExt::arg0(&mut host, "berth-agent");
     host.arg("input").stdout(OwnedFd::from(listener));
@@ -93,8 +96,6 @@ pub fn serve() -> io::Result<()> {
     rustix::stdio::dup2_stdout(&null)?;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build()?.block_on(async {
-        // A program that is asked to stop must not read an end because this process went first.
-        let _handled = signal(SignalKind::terminate())?;
         let listener = UnixListener::from_std(listener)?;
         Host::new(Sender::from_owned_fd(pipe)?).run(listener).await;
         Ok(())
