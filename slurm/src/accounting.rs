@@ -121,7 +121,7 @@ pub(super) async fn sreport(host: &Host, words: &[String]) -> Done {
 }
 
 /// `None` if no master tells soon: `scontrol show config` works without one, and in node hooks.
-pub(super) async fn has_teams(host: &Host) -> Option<bool> {
+pub(super) async fn config_if_reachable(host: &Host) -> Option<SiteConfig> {
     let answer = tokio::time::timeout(std::time::Duration::from_secs(2), config(host)).await;
-    Some(!answer.ok()?.ok()?.teams.is_empty())
+    answer.ok()?.ok()
 }

@@ -232,7 +232,7 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
     } else if is("config", 1) {
         return Ok(scontrol::config(
             &site,
-            crate::accounting::has_teams(host).await,
+            crate::accounting::config_if_reachable(host).await.as_ref(),
         ));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
         return jobs(host, &named, is("steps", 2), options).await;

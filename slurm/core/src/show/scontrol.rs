@@ -2,7 +2,7 @@
 
 use berth_types::allotment::CLUSTER_NAME;
 use berth_types::array::MAX_ELEMENTS;
-use berth_types::{MILLI, NodeState, hostlist};
+use berth_types::{MILLI, NodeState, SiteConfig, hostlist};
 
 use super::Site;
 use super::facts::NULL;
@@ -421,26 +421,35 @@ pub fn of_nothing(entity: &str) -> Option<Result<&'static str, Refusal>> {
     }
 }
 
-/// The settings that clients look at, as Slurm would have them to behave as Berth does. What is unknown is left out.
-pub fn config(site: &Site, has_teams: Option<bool>) -> String {
+/// What masters check, in the words of `AccountingStorageEnforce`.
+fn enforced(config: &SiteConfig) -> String {
+    let (has_teams, has_qos) = (!config.teams.is_empty(), !config.qos.is_empty());
+    let budgets = config.teams.values().filter_map(|team| team.budget);
+    let are_strict = budgets.map(|budget| budget.is_strict).min() == Some(true);
+    let words = [
+        has_teams.then_some("associations"),
+        (has_teams || has_qos).then_some("limits"),
+        has_qos.then_some("qos"),
+        are_strict.then_some("safe"),
+    ];
+    let words = Vec::from_iter(words.into_iter().flatten());
+    or(words.join(","), "none")
+}
+
+/// The settings that clients look at, as Slurm would have them to behave as Berth does. What differs by node is left out, and so
+/// is what depends on an unknown `config`.
+pub fn config(site: &Site, config: Option<&SiteConfig>) -> String {
+    let enforced = config.map(enforced).unwrap_or_default();
     let (age, most) = (
         format!("{} sec", MIN_JOB_AGE_MS / 1_000),
         (MAX_ELEMENTS + 1).to_string(),
     );
     let settings = [
-        (
-            "AccountingStorageEnforce",
-            match has_teams {
-                Some(true) => "associations,limits,qos",
-                Some(false) => "none",
-                None => "",
-            },
-        ),
+        ("AccountingStorageEnforce", enforced.as_str()),
         ("AccountingStorageTRES", "cpu,mem,node,billing,gres/gpu"),
         ("AccountingStorageType", "accounting_storage/slurmdbd"),
         ("ClusterName", CLUSTER_NAME),
         ("GresTypes", "gpu"),
-        ("JobAcctGatherType", "jobacct_gather/linux"),
         ("JobRequeue", "1"),
         ("KillWait", "30 sec"),
         ("MaxArraySize", &most),
@@ -449,13 +458,10 @@ pub fn config(site: &Site, has_teams: Option<bool>) -> String {
         ("MpiDefault", "(null)"),
         ("OverTimeLimit", "0 min"),
         ("PriorityType", "priority/multifactor"),
-        ("ProctrackType", "proctrack/cgroup"),
         ("SchedulerType", "sched/backfill"),
         ("SelectType", "select/cons_tres"),
         ("SelectTypeParameters", "CR_CPU_MEMORY"),
         ("SLURM_VERSION", VERSION),
-        ("TaskPlugin", "(null)"),
-        ("TmpFS", "/tmp"),
     ];
     format!(
         "Configuration data as of {}\n{}",
