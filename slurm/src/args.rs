@@ -37,6 +37,9 @@ pub struct Import {
     /// The model in `berth nodes` that a GPU type in a limit means; repeatable
     #[arg(long, value_name = "TYPE=MODEL", value_delimiter = ',', value_parser = gpu_type)]
     pub gpu_type: Vec<(String, String)>,
+    /// Print a site file instead of `berth queue set` commands; implied by --accounts and --qos
+    #[arg(long)]
+    pub site_file: bool,
     /// Apply the result to the cluster, atomically
     #[arg(long)]
     pub apply: bool,

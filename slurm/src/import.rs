@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use berth_client::Client;
-use berth_slurm::import::{self, Imported, Node, Outcome, Request, Setting};
+use berth_slurm::import::{self, GPU_TYPE_LABEL, Imported, Node, Outcome, Request, Setting};
 use berth_types::{DEFAULT_QUEUE, SiteConfig, hostlist};
 use serde_json::json;
 
@@ -47,7 +47,22 @@ pub(crate) async fn run(context: &Context, args: Import) -> Result<u8, Failure> 
         true => Some(apply(&context.client()?, &imported).await?),
         false => None,
     };
-    context.screen.print(&view(&imported, kept.as_deref()))?;
+    context
+        .screen
+        .print(&view(&imported, kept.as_deref(), args.site_file))?;
+    let closing = imported
+        .settings
+        .iter()
+        .filter(|setting| setting.outcome == Outcome::KeptClosed);
+    let keys = Vec::from_iter(BTreeSet::from_iter(
+        closing.map(|setting| setting.key.as_str()),
+    ));
+    if !keys.is_empty() && context.screen.for_people() {
+        note(&format!(
+            "warning: Berth cannot enforce {}, so parts of the site take no jobs; see `Kept closed`",
+            keys.join(", ")
+        ));
+    }
     Ok(0)
 }
 
@@ -137,7 +152,15 @@ fn section(settings: &[&Setting]) -> String {
     .collect()
 }
 
-fn report(imported: &Imported, kept: Option<&[String]>) -> String {
+fn comment(text: &str) -> String {
+    String::from_iter(
+        text.lines()
+            .map(|line| format!("\n# {line}").trim_end().to_owned()),
+    ) + "\n"
+}
+
+/// The settings of nodes: as comments, or as TOML in a here-document, which a shell skips.
+fn agents(imported: &Imported, as_comments: bool) -> String {
     let mut alike = BTreeMap::<_, Vec<&str>>::new();
     for (name, node) in imported
         .nodes
@@ -146,14 +169,26 @@ fn report(imported: &Imported, kept: Option<&[String]>) -> String {
     {
         alike.entry(node).or_default().push(name);
     }
-    let agents = |(node, names)| {
-        format!(
+    let blocks = String::from_iter(alike.into_iter().map(|(node, names)| {
+        let text = format!(
             "For the agents of {}:\n{}",
             hostlist::fold(names),
             agent_settings(node)
-        )
-    };
-    let mut parts = Vec::from_iter(alike.into_iter().map(agents));
+        );
+        if as_comments {
+            comment(&text)
+        } else {
+            format!("\n# {text}")
+        }
+    }));
+    match as_comments {
+        true => blocks,
+        false => format!("\n: <<'# End of the agents.'{blocks}\n# End of the agents.\n"),
+    }
+}
+
+fn report(imported: &Imported, kept: Option<&[String]>) -> String {
+    let mut parts = Vec::new();
     for (heading, (_, outcome)) in HEADINGS.into_iter().zip(Outcome::ALL) {
         let settings = Vec::from_iter(
             imported
@@ -183,34 +218,52 @@ fn report(imported: &Imported, kept: Option<&[String]>) -> String {
     parts.push(format!(
         "{verdict} `-o json` lists every key with its line."
     ));
-    let comment = |part: &String| {
-        String::from_iter(
-            part.lines()
-                .map(|line| format!("\n# {line}").trim_end().to_owned()),
-        ) + "\n"
-    };
-    parts.iter().map(comment).collect()
+    parts.iter().map(|part| comment(part)).collect()
 }
 
-/// The text is a site file, with the report as comments. `kept` is `None` in a dry run.
-fn view(imported: &Imported, kept: Option<&[String]>) -> View {
+/// A shell script. Other scripts read it, so it has the headings of 0.3.0, and TOML outside of comments for the same sites.
+fn script(imported: &Imported, commands: &[String], kept: Option<&[String]>) -> String {
+    let heading = match kept {
+        Some(_) => "These queues are made",
+        None => "Queues, which --apply makes",
+    };
+    let is_plain = |node: &Node| {
+        node.rack.is_empty() && node.labels.keys().all(|label| label == GPU_TYPE_LABEL)
+    };
+    let mut text = format!("# {heading}:\n{}\n", commands.join("\n"));
+    text += &agents(imported, imported.nodes.values().all(is_plain));
+    text += &report(imported, kept);
+    if !imported.left.is_empty() {
+        text += &comment(&format!("No counterpart:\n{}", imported.left.join("\n")));
+    }
+    text
+}
+
+/// `kept` is `None` in a dry run.
+fn view(imported: &Imported, kept: Option<&[String]>, as_site_file: bool) -> View {
     let config = berth_job::site::write(&imported.config);
     let nodes = (imported.nodes.iter()).map(|(name, node)| json!({ "name": name, "rack": node.rack, "labels": node.labels, "hooks": node.hooks }));
     let settings = imported.settings.iter().map(|Setting { place, key, value, outcome, note, closes }| {
         let (outcome, _) = Outcome::ALL[*outcome as usize];
         json!({ "place": place, "key": key, "value": value, "outcome": outcome, "note": note, "closes": closes })
     });
-    let left = imported
-        .settings
-        .iter()
-        .filter(|setting| setting.outcome > Outcome::Imported);
-    let queues = imported.queue_changes();
+    let text = match imported.commands().filter(|_| !as_site_file) {
+        Some(commands) => script(imported, &commands, kept),
+        None => format!(
+            "{config}{}{}",
+            agents(imported, true),
+            report(imported, kept)
+        ),
+    };
+    // A script that makes a queue of each entry must not open the idle partitions.
+    let mut queues = imported.queue_changes();
+    queues.retain(|name, _| !imported.idle_partitions.contains(*name));
     View {
-        text: printable_lines(format!("{config}{}", report(imported, kept)).trim_end()) + "\n",
+        text: printable_lines(text.trim_end()) + "\n",
         value: json!({
             "queues": queues,
             "nodes": Vec::from_iter(nodes),
-            "left": Vec::from_iter(left.map(|setting| format!("{}: {}", line(setting), setting.note))),
+            "left": imported.left,
             "applied": kept.is_some(),
             "config": config,
             "settings": Vec::from_iter(settings),

@@ -61,7 +61,9 @@ def main(words: list[str]) -> bool:
         answers.write_text("".join(plain(under_slurm(["bash", "-c", f'{FUNCTIONS}; {switch}; bash "{SITE}/set-up.sh" && {case}']))))
     with site() as cluster:
         (cluster.dir / "slurm.conf").write_text((HERE / "slurm.conf").read_text() + (SITE / "rules.conf").read_text())
-        cluster.berth("slurm", "import", "--apply", "slurm.conf", "--accounts", SITE / "accounts.cfg", "--qos", SITE / "qos.txt")
+        load = ["slurm", "import", "slurm.conf", "--accounts", SITE / "accounts.cfg", "--qos", SITE / "qos.txt"]
+        cluster.berth(*load, "--apply")
+        cluster.berth("config", "diff", "-", "--prune", stdin=cluster.berth(*load, "--site-file"))
         told = plain(cluster.shell(case))
     recorded = answers.read_text().splitlines(keepends=True)
     difference = list(difflib.unified_diff(recorded, told, "Slurm", "Berth", n=1))

@@ -38,7 +38,7 @@ class Admins(unittest.TestCase):
         self.site.berth("queue", "set", "other", "--default", "true")
         self.site.berth("queue", "set", "main", "--quota", "2")
         conf, before = "PartitionName=main Nodes=n1 Default=YES\n", self.site.berth("config", "export")
-        (self.site.dir / "site.toml").write_text(self.load(conf))
+        (self.site.dir / "site.toml").write_text(self.load(conf, "--site-file"))
         self.site.berth("config", "check", "site.toml")
         self.assertEqual(self.site.berth("config", "export"), before)
         self.assertIn("still on the cluster: queue other", self.load(conf, "--apply"))
@@ -71,6 +71,10 @@ class Admins(unittest.TestCase):
         self.says("as bob sbatch -Q -N2 --exclusive --wrap 'sleep 600'; is 2 RUNNING; as bob sbatch -Q -q high --nice=5 --wrap true; sprio -h -o '%o %Y %Q %N'", "vision 45 50 5")
         self.says("as ada sreport -nP user top user=bob end=now+2hours format=login,account", "bob|vision")
         self.assertIn("`berth team`", self.site.shell("sacctmgr -i add user ada account=vision"))
+        settings = "scontrol show config | grep -E 'Enforce|ClusterName' | xargs; echo $PIPESTATUS"
+        self.says(settings, "AccountingStorageEnforce = associations,limits,qos ClusterName = berth", "0")
+        self.site.kill("m1")
+        self.says(settings, "ClusterName = berth", "0")
 
     def test_jobs_name_the_sites_own_gpu_type(self) -> None:
         self.load("NodeName=n3 Gres=gpu:rtx4080s:1\nPartitionName=main Nodes=ALL Default=YES\nProlog=/bin/true\n", "--apply", "--nodes", "nodes")

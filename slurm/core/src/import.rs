@@ -4,8 +4,10 @@
 
 mod accounts;
 mod cluster;
+mod commands;
 mod files;
 mod ledger;
+mod left;
 mod limits;
 mod nodes;
 mod partitions;
@@ -50,6 +52,10 @@ pub struct Imported {
     pub nodes: BTreeMap<String, Node>,
     /// Every key of the files, in the order of reading.
     pub settings: Vec<Setting>,
+    /// What is lost or kept closed, each with its file and line, without the settings of Slurm's daemons.
+    pub left: Vec<String>,
+    /// Partitions that are not `UP` in Slurm, or have no nodes.
+    pub idle_partitions: BTreeSet<String>,
     /// Whether queues have fair share, if the files say so.
     fair_share: Option<bool>,
 }
@@ -74,6 +80,7 @@ struct Importer<'a> {
     nodes: BTreeMap<String, Node>,
     /// Nodes that Slurm gives no jobs.
     closed_nodes: BTreeSet<String>,
+    idle_partitions: BTreeSet<String>,
 }
 
 /// Reads a site's files.
@@ -90,7 +97,9 @@ pub fn import(request: &Request, read: Reader<'_>) -> Result<Imported, Refusal> 
         config: SiteConfig::default(),
         nodes: BTreeMap::new(),
         closed_nodes: BTreeSet::new(),
+        idle_partitions: BTreeSet::new(),
     };
+    let lines = left::Lines::of(&files);
     importer.read_rules(&mut files)?;
     importer.add_nodes(&mut files)?;
     importer.add_all_qos(&mut files)?;
@@ -104,6 +113,8 @@ pub fn import(request: &Request, read: Reader<'_>) -> Result<Imported, Refusal> 
     Ok(Imported {
         config: importer.config,
         nodes: importer.nodes,
+        left: lines.left(&importer.idle_partitions),
+        idle_partitions: importer.idle_partitions,
         settings: importer.ledger.finish()?,
         fair_share: importer.rules.fair_share,
     })

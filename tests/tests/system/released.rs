@@ -52,3 +52,8 @@ fn jobs_in_a_backup_run_as_they_would_have() {
         check(release, &["backup"]);
     }
 }
+
+#[test]
+fn scripts_read_and_run_a_slurm_import_as_they_did() {
+    run("slurm_import.py", &[here().join("slurm-import")], &[]);
+}

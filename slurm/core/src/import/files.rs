@@ -228,7 +228,9 @@ impl Parser<'_, '_> {
                 if is_any(key, "ClusterName") {
                     self.cluster_name = Some(value.to_lowercase());
                 }
-                pairs.0.push(self.ledger.add(&place, key, value));
+                let pair = self.ledger.add(&place, key, value);
+                pair.end.get_or_init(|| format!("{file}:{}", index + 1));
+                pairs.0.push(pair);
                 rest = behind;
             }
             all.extend(Some(pairs).filter(|pairs| !pairs.0.is_empty()));

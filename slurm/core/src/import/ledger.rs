@@ -1,6 +1,6 @@
 //! The record of what becomes of each key.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -55,6 +55,8 @@ pub(super) struct Pair {
     pub(super) place: String,
     pub(super) key: String,
     pub(super) value: String,
+    /// The place where its line ends, which is later if the line is continued.
+    pub(super) end: OnceCell<String>,
     notes: RefCell<BTreeSet<(Outcome, String)>>,
     closes: RefCell<BTreeSet<String>>,
 }
@@ -71,6 +73,22 @@ impl Pair {
 
     pub(super) fn mark(&self, outcome: Outcome, note: &str) {
         self.notes.borrow_mut().insert((outcome, note.to_owned()));
+    }
+
+    pub(super) fn outcome(&self) -> Outcome {
+        (self.notes.borrow().last()).map_or(Outcome::NoEquivalent, |(outcome, _)| *outcome)
+    }
+
+    pub(super) fn end_of_line(&self) -> &str {
+        self.end.get().unwrap_or(&self.place)
+    }
+
+    /// Its value, unless that is a password.
+    pub(super) fn shown_value(&self) -> &str {
+        match self.key.to_lowercase().ends_with("pass") {
+            true => "(hidden)",
+            false => &self.value,
+        }
     }
 
     /// Marks it as imported, and returns its value.
@@ -252,18 +270,14 @@ impl<'a> Ledger<'a> {
             )));
         }
         let setting = |pair: &Rc<Pair>| {
-            let notes = pair.notes.take();
-            let outcome = notes
-                .last()
-                .map_or(Outcome::NoEquivalent, |(outcome, _)| *outcome);
+            let (outcome, notes) = (pair.outcome(), pair.notes.take());
             let notes = notes
                 .into_iter()
                 .filter(|note| note.0 == outcome && !note.1.is_empty());
-            let is_secret = pair.key.to_lowercase().ends_with("pass");
             Setting {
                 place: pair.place.clone(),
                 key: pair.key.clone(),
-                value: if is_secret { "(hidden)" } else { &pair.value }.to_owned(),
+                value: pair.shown_value().to_owned(),
                 outcome,
                 note: Vec::from_iter(notes.map(|(_, note)| note)).join("; "),
                 closes: pair.closes.take(),

@@ -115,7 +115,7 @@ impl Importer<'_> {
                 );
             }
         }
-        let nodes = &self.members(&mut pairs, sets)? - &self.closed_nodes;
+        let nodes = self.usable_nodes(name, terms.state, self.members(&mut pairs, sets)?);
         if let Some(pair) = pairs.take("MaxMemPerNode") {
             pair.import();
             match pair.parse((partition::memory, "MiB, such as 4000"))? {
@@ -142,6 +142,19 @@ impl Importer<'_> {
         }
         self.set_nodes(name, nodes, &mut terms);
         Ok(terms)
+    }
+
+    /// Also records a partition that Slurm itself does not use.
+    fn usable_nodes(
+        &mut self,
+        name: &str,
+        state: QueueState,
+        members: BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        if members.is_empty() || state != QueueState::Open {
+            self.idle_partitions.insert(name.to_owned());
+        }
+        &members - &self.closed_nodes
     }
 
     /// An empty list would mean all nodes, so a partition without nodes gets a label, like a large one.

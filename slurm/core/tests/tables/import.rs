@@ -357,3 +357,36 @@ fn errors_name_the_line_and_the_fix() {
     .unwrap_err();
     assert!(text.contains("it has no column"), "{text}");
 }
+
+#[test]
+fn each_command_has_the_restrictions_of_its_queue() {
+    for (conf, flags) in [
+        ("", "--qos '*' --state open --admins-raise true"),
+        ("State=DOWN", "--state paused"),
+        (
+            "AllowAccounts=lab",
+            "--accounts lab --qos '*' --state closed",
+        ),
+        (
+            "AllowGroups=staff MaxNodes=1",
+            "--groups staff --job-limit 'nodes=1'",
+        ),
+        ("AllowGroups=*", "--state closed"),
+        (ENFORCED, "--state closed"),
+    ] {
+        let commands = site(conf, "", "").unwrap().commands().unwrap();
+        assert!(commands[1].contains(flags), "{commands:?}");
+    }
+    assert_eq!(site(ENFORCED, "User - 'ada'", "").unwrap().commands(), None);
+}
+
+#[test]
+fn settings_of_daemons_are_left_only_if_they_restrict() {
+    let left = site(&format!("{ENFORCED}\nClusterName=c"), "", "")
+        .unwrap()
+        .left;
+    assert_eq!(
+        left,
+        ["/etc/slurm.conf:4: accountingstorageenforce=safe,qos"]
+    );
+}
