@@ -174,9 +174,9 @@ pub const SPRIO: Table = looking(
     "sprio",
     &[
         ABOUT,
-        "format,o= jobs,j=? long,l noheader,h partition,p= sort,S= user,u= weights,w",
+        "format,o= jobs,j=? long,l noheader,h norm,n partition,p= sort,S= user,u= weights,w",
     ],
-    &[LOOKING_HARMLESS, "norm,n helpformat"],
+    &[LOOKING_HARMLESS, "helpformat"],
 );
 
 /// `sshare`.

@@ -17,7 +17,7 @@ use crate::options::Options;
 pub const FIELDS: &str = include_str!("fields/job.txt");
 const STEP_FIELDS: &str = include_str!("fields/step.txt");
 const PRIORITY_FIELDS: &str = "JobArrayId i JOBID\nPartition r PARTITION\nUserName u USER\nAccount o ACCOUNT\nPriorityLong Y PRIORITY\nPriority y PRIORITY
-    Site S SITE 0\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE 0\nfairshare f FAIRSHARE 0\nJobSize J JOBSIZE 0
+    Site S SITE\nAge A AGE 0\nage a AGE 0\nAssoc B ASSOC 0\nassoc b ASSOC 0\nFairshare F FAIRSHARE N/A\nfairshare f FAIRSHARE N/A\nJobSize J JOBSIZE 0
     jobsize j JOBSIZE 0\nOfPartition P PARTITION 0\nofpartition p PARTITION 0\nQOS n QOSNAME\nOfQos Q QOS\nofqos q QOS N/A\nNice N NICE\nCluster c CLUSTER
     Tres T TRES \"\"\ntres t TRES \"\"";
 /// Slurm's `MinJobAge`: for so long a job that is over is still in the queue's list.
@@ -310,37 +310,57 @@ pub(super) fn step_fact(row: &Row<'_>, step: &StepRecord, site: &Site, name: &st
     }
 }
 
-/// The text of `sprio`. A job's priority is its own number plus that of its QOS: the policy and fair share decide among equals.
+/// A job's priority is `SITE + QOS - NICE`. Slurm's other factors are off, and fair share orders jobs without a number.
+fn priority_fact(row: &Row<'_>, site: &Site, name: &str) -> String {
+    match name {
+        "Site" => row.job.spec.own_priority().max(0).to_string(),
+        _ => row.fact(site, name),
+    }
+}
+
+/// The text of `sprio`.
 ///
 /// # Errors
 /// For a field that is none.
 pub fn priorities(rows: &[Row<'_>], options: &Options, site: &Site) -> Result<String, Refusal> {
-    let usual = match options.has("long") {
-        true => {
+    let has_qos = options.has("weights") || rows.iter().any(|row| row.job.spec.qos_priority() != 0);
+    let usual = match (options.has("long"), options.has("norm")) {
+        (true, true) => "%.15i %9r %.8u %.8o %10y %10a %10b %10f %10j %10p %10n %10q %20t",
+        (true, false) => {
             "%.15i %9r %.8u %.8o %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10n %.10Q %.11N %.20T"
         }
-        false if rows.iter().any(|row| row.job.spec.qos_priority() != 0) => {
-            "%.15i %9r %.10Y %.10S %.10Q"
-        }
-        false => "%.15i %9r %.10Y %.10S",
+        (false, true) => "%.15i %9r %10y",
+        (false, false) if has_qos => "%.15i %9r %.10Y %.10S %.10Q",
+        (false, false) => "%.15i %9r %.10Y %.10S",
     };
     let columns = format::columns(PRIORITY_FIELDS, options, usual, "job")?;
+    if options.has("weights") {
+        let weight = |_: &(), name: &str| match name {
+            "JobArrayId" => "Weights".to_owned(),
+            "Site" | "OfQos" => "1".to_owned(),
+            _ => String::new(),
+        };
+        return Ok(format::lay_out(
+            columns,
+            &[()],
+            !options.has("noheader"),
+            weight,
+        ));
+    }
     let waits = |row: &&Row<'_>| {
-        row.state() == "PENDING"
-            && row.eligible_ms().is_some_and(|ms| ms <= site.now_ms)
-            && !options.has("weights")
+        row.state() == "PENDING" && row.eligible_ms().is_some_and(|ms| ms <= site.now_ms)
     };
     let mut rows = Vec::from_iter(rows.iter().filter(waits));
     format::sort(
         &mut rows,
         PRIORITY_FIELDS,
         options.get("sort").unwrap_or("i"),
-        |row, name| row.fact(site, name),
+        |row, name| priority_fact(row, site, name),
     );
     Ok(format::lay_out(
         columns,
         &rows,
         !options.has("noheader"),
-        |row, name| row.fact(site, name),
+        |row, name| priority_fact(row, site, name),
     ))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_types::allotment::CLUSTER_NAME;
-use berth_types::{SiteConfig, TeamView};
+use berth_types::{SiteConfig, Team, TeamView};
 
 use super::teams::{Association, associations, passes};
 use super::units::or;
@@ -15,6 +15,67 @@ use crate::options::Options;
 pub const FIELDS: &str = "Account -20 Account\nUser 10 User\nRawShares 10 RawShares\nNormShares 11 NormShares\nRawUsage 11 RawUsage
     NormUsage 11 NormUsage\nEffectvUsage 13 EffectvUsage\nFairShare 10 FairShare\nLevelFS 10 LevelFS\nCluster 10 Cluster\nPartition 12 Partition
     GrpTRESMins 30 GrpTRESMins\nGrpTRESRaw 30 GrpTRESRaw\nTRESRunMins 30 TRESRunMins";
+
+/// What competes directly below a team.
+#[derive(Clone, Copy, Default)]
+struct Level {
+    weights: u64,
+    usage: u64,
+    /// Of the jobs of a parent itself, which have a weight of 1.
+    own_usage: u64,
+}
+
+/// By parent, with `""` for the top.
+fn levels<'c>(config: &'c SiteConfig, usage: &dyn Fn(&str) -> u64) -> BTreeMap<&'c str, Level> {
+    let mut levels = BTreeMap::<&str, Level>::new();
+    for (name, team) in &config.teams {
+        let level = levels.entry(&team.parent).or_default();
+        level.weights += u64::from(team.weight);
+        level.usage += usage(name);
+    }
+    for (name, level) in &mut levels {
+        level.weights += u64::from(config.teams.get(*name).is_some_and(has_members));
+        level.own_usage = usage(name).saturating_sub(level.usage);
+        level.usage += level.own_usage;
+    }
+    levels
+}
+
+fn has_members(team: &Team) -> bool {
+    team.members.len() + team.groups.len() > 0
+}
+
+/// The rank of each team with members, from 1 for the first down to 1/N: by usage for weight, from the top of the tree down.
+fn ranks<'c>(
+    config: &'c SiteConfig,
+    levels: &BTreeMap<&str, Level>,
+    usage: &dyn Fn(&str) -> u64,
+) -> BTreeMap<&'c str, f64> {
+    let served = |usage: u64, weight: u32| (u128::from(usage) << 32) / u128::from(weight.max(1));
+    let teams = config.teams.iter().filter(|(_, team)| has_members(team));
+    let mut paths = Vec::from_iter(teams.map(|(name, _)| {
+        let own = levels
+            .get(name.as_str())
+            .map(|level| served(level.own_usage, 1));
+        let above = config
+            .lineage(name)
+            .map(|(name, team)| served(usage(name), team.weight));
+        // Teams without usage are equal, whatever their depth.
+        let mut path = Vec::from_iter(
+            own.into_iter()
+                .chain(above)
+                .skip_while(|served| *served == 0),
+        );
+        path.reverse();
+        (path, name.as_str())
+    }));
+    paths.sort();
+    let ahead = |path: &Vec<u128>| paths.partition_point(|(other, _)| other < path) as f64;
+    paths
+        .iter()
+        .map(|(path, name)| (*name, 1.0 - ahead(path) / paths.len() as f64))
+        .collect()
+}
 
 /// Its text.
 ///
@@ -46,23 +107,16 @@ pub fn text(
         user => passes(&accounts, row.account) && (options.has("all") || users.contains(&user)),
     });
     let views = BTreeMap::from_iter(views.iter().map(|view| (view.name.as_str(), view)));
-    let usage = |team: &str| {
-        views
-            .get(team)
-            .map_or(0.0, |view| view.average_milligpu as f64)
-    };
-    // The weights and the usage of each team's children.
-    let mut sums = BTreeMap::<&str, (f64, f64)>::from([("", (0.0, 0.0))]);
-    for (name, team) in &config.teams {
-        let sum = sums.entry(&team.parent).or_default();
-        *sum = (sum.0 + f64::from(team.weight), sum.1 + usage(name));
-    }
+    let usage = |team: &str| views.get(team).map_or(0, |view| view.average_milligpu);
+    let levels = levels(config, &usage);
+    let ranks = ranks(config, &levels, &usage);
+    let part = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
     let value = |row: &Association<'_>, field: &str| {
         let (team, usage) = (&config.teams[row.account], usage(row.account));
-        let siblings = sums[team.parent.as_str()];
+        let siblings = levels[team.parent.as_str()];
         let (share, used) = (
-            f64::from(team.weight) / siblings.0,
-            usage / siblings.1.max(1.0),
+            part(team.weight.into(), siblings.weights),
+            part(usage, siblings.usage),
         );
         match (field, row.user, team.budget.zip(views.get(row.account))) {
             ("Account", ..) => row.indented(config, is_shown),
@@ -74,8 +128,9 @@ pub fn text(
             ("RawShares", ..) => "1".to_owned(),
             ("NormShares", "", _) => format!("{share:.6}"),
             ("RawUsage", "", _) => usage.to_string(),
-            ("NormUsage", "", _) => format!("{:.6}", usage / sums[""].1.max(1.0)),
+            ("NormUsage", "", _) => format!("{:.6}", part(usage, levels[""].usage)),
             ("EffectvUsage", "", _) => format!("{used:.6}"),
+            ("FairShare", user, _) if !user.is_empty() => format!("{:.6}", ranks[row.account]),
             ("LevelFS", "", _) => format!("{:.6}", share / used),
             ("GrpTRESMins", "", Some((budget, _))) => {
                 format!("gres/gpu={}", budget.gpu_ms / 60_000)
