@@ -45,6 +45,14 @@ impl Leader<'_> {
         let wanted = resolve::at_next_start(self.state, wanted);
         query::can_ever_fit(&self.with_full_pools(), &wanted)
             .map_err(|faults| ApiError::faults("JOB_NEVER_FITS", faults))?;
+        // A job above a lowered limit may still shrink.
+        let grows = min_workers > spec.groups[usize::from(group)].min_workers;
+        if grows
+            && self.state.teams.is_active()
+            && let Some(fault) = resolve::user_limit_fault(self.state, &wanted)
+        {
+            return Err(ApiError::faults("JOB_NEVER_FITS", vec![fault]));
+        }
         Ok(Command::ScaleJob {
             job,
             group,

@@ -412,3 +412,26 @@ fn a_second_component_gets_around_neither_the_state_nor_the_limits_of_its_queue(
     cluster.offer(with_second_in("")).unwrap();
     assert_eq!(cluster.running(), 1);
 }
+
+#[test]
+fn a_job_is_not_scaled_beyond_what_its_team_may_ever_have() {
+    let mut cluster = Cluster::with_teams("job");
+    let job = cluster.offer(spec("job")).unwrap();
+    let mut scale = |limit, workers| {
+        cluster.configure(|config| {
+            team(config, "research").limits.total = [("gpus".into(), limit)].into()
+        });
+        let request = Request::Scale {
+            job,
+            group: None,
+            min_workers: workers,
+            max_workers: workers,
+            user: "ada".into(),
+        };
+        outcome(cluster.ask(cluster.leader(), request))
+    };
+    let worker = spec("job").min_milligpu();
+    assert_refused(scale(worker, 2), "team research has a limit");
+    scale(2 * worker, 2).unwrap();
+    scale(0, 1).unwrap();
+}
