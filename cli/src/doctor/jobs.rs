@@ -86,7 +86,7 @@ impl Trials<'_> {
         let refused = |error: Error| {
             untested(
                 format!("the job was refused: {error}"),
-                "name a --queue that takes your jobs, with a time limit of 45s",
+                fix_for_refusal(&error),
             )
         };
         let (id, _) = self.client.submit_new(&spec).await.map_err(refused)?;
@@ -271,11 +271,29 @@ fn of_part(seen: &GpusSeen, is_hidden: bool) -> Diagnosis {
     }
 }
 
+fn fix_for_refusal(error: &Error) -> &'static str {
+    match error {
+        Error::Api(error) if error.fields.iter().any(|(field, ..)| field == "account") => {
+            "join a team that the --queue takes: `berth team set TEAM --add-members YOU --default-for YOU`"
+        }
+        _ => "name a --queue that takes your jobs, with a time limit of 45s",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use berth_api::diagnosis::Verdict;
 
     use super::*;
+
+    #[test]
+    fn an_admin_without_a_team_is_told_to_join_one() {
+        for (field, fix) in [("account", "join a team"), ("time_limit", "name a --queue")] {
+            let faults = vec![berth_types::Fault::new(field, "", "")];
+            let error = berth_types::ApiError::faults("JOB_INVALID", faults);
+            assert!(fix_for_refusal(&Error::Api(error.into())).starts_with(fix));
+        }
+    }
 
     #[test]
     fn a_clock_is_off_only_beyond_the_time_of_its_job() {
