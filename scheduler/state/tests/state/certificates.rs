@@ -3,7 +3,8 @@
 use berth_state::Command;
 use berth_state::State;
 use berth_state::apply::{CommandResult, MAX_LIFETIME_MS, REVOKED_FOR_MS, Rejection, apply};
-use berth_types::{Grant, Identity, JoinToken, Role};
+use berth_state::command::ServiceOrder;
+use berth_types::{AccessKey, Grant, Identity, JoinToken, Role};
 
 use crate::make;
 
@@ -164,4 +165,34 @@ fn what_can_be_nobody_is_refused() {
         CommandResult::Rejected(Rejection::MasterIrrevocable)
     );
     assert_eq!(records.state.certificates, Default::default());
+}
+
+#[test]
+fn revoking_a_user_deletes_their_api_keys_and_no_others() {
+    for (version, role, left) in [
+        (17, Role::Submitter, 0),
+        (17, Role::Admin, 0),
+        (17, Role::Viewer, 2),
+        (17, Role::Node, 2),
+        (16, Role::Submitter, 2),
+    ] {
+        let mut records = Records::new();
+        records.state.cluster_version = version;
+        for (user, name) in [("ann", "a"), ("ann", "b"), ("anna", "c")] {
+            let key = AccessKey {
+                user: user.into(),
+                name: name.into(),
+                sha256: name.repeat(64),
+                ..AccessKey::default()
+            };
+            records.carry_out(Command::Serve(ServiceOrder::ChangeKey(key)));
+        }
+        let identity = Identity {
+            role,
+            name: "ann".into(),
+        };
+        assert_eq!(records.revoke(&identity), CommandResult::Done);
+        let keys = ["ann", "anna"].map(|user| records.state.keys_of(user).count());
+        assert_eq!(keys, [left, 1], "{role:?} at version {version}");
+    }
 }
