@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use berth_api::Request;
-use berth_planner::Planner;
+use berth_planner::{LARGE_CLUSTER, Planner, Reviewer};
 use berth_types::{Budget, Period, SiteConfig, Team};
 
-use crate::busy::Busy;
+use crate::busy::{Busy, default_policy};
 
 const USERS_PER_TEAM: u64 = 10;
 const TEAMS_PER_DEPARTMENT: u64 = 25;
 const ROUNDS: u32 = 200;
+const REVIEWS: u32 = 5;
 /// Batches of submissions, and the size of each.
 const SUBMISSIONS: (u32, u32) = (200, 64);
 
@@ -39,12 +40,63 @@ fn site(teams: u64) -> SiteConfig {
     site
 }
 
-fn compare(what: &str, leaders: &mut [Busy; 2], turns: u32, step: impl Fn(&mut Busy)) {
+/// A master has its reviewer on another thread. Here it runs between rounds, and is timed on its own.
+struct Leader {
+    busy: Busy,
+    reviewer: Reviewer,
+}
+
+impl Leader {
+    /// With a node and ten waiting jobs for each team, whether or not the teams are configured.
+    fn new(teams: u64, config: SiteConfig) -> Self {
+        let mut leader = Self {
+            busy: Busy::new(teams, Planner::with_reviews(LARGE_CLUSTER)),
+            reviewer: Reviewer::new(default_policy()),
+        };
+        leader.busy.users = teams * USERS_PER_TEAM;
+        leader.apply(config);
+        leader.busy.warm_up(10 * teams as usize, |_, _| ());
+        let state = leader.busy.replica.state();
+        println!(
+            "{} teams, {} jobs running, {} waiting",
+            state.teams.config.teams.len(),
+            state.active.len(),
+            state.pending.len()
+        );
+        leader
+    }
+
+    fn apply(&mut self, config: SiteConfig) {
+        self.busy.call(Request::ApplyConfig {
+            config: config.into(),
+            revision: None,
+        });
+        self.busy.tick(20);
+    }
+
+    fn replace_job(&mut self, with_review: bool) {
+        let (busy, reviewer) = (&mut self.busy, &mut self.reviewer);
+        busy.end_one();
+        busy.submit();
+        busy.tick(25);
+        let limits = busy.limits.clone();
+        busy.round(
+            |planner, view| {
+                if with_review && let Some(request) = planner.review_request(view) {
+                    planner.heed(reviewer.review(request, &limits));
+                }
+            },
+            |_| (),
+        );
+    }
+}
+
+fn compare(what: &str, leaders: &mut [Leader; 2], turns: u32, step: impl Fn(&mut Leader)) {
     let mut times: [Vec<Duration>; 2] = Default::default();
     for _ in 0..turns {
-        for (busy, times) in leaders.iter_mut().zip(&mut times) {
+        for (leader, times) in leaders.iter_mut().zip(&mut times) {
             let began = Instant::now();
-            step(busy);
+            step(leader);
             times.push(began.elapsed());
         }
     }
@@ -56,44 +108,27 @@ fn compare(what: &str, leaders: &mut [Busy; 2], turns: u32, step: impl Fn(&mut B
     println!("{what}: median {without:.2?} without teams, {with:.2?} with them: {ratio:.2}");
 }
 
-/// With a node and ten waiting jobs for each team.
 pub(crate) fn measure(teams: u64) {
-    let mut leaders = [0, teams].map(|configured| {
-        let mut busy = Busy::new(teams, Planner::new());
-        busy.users = teams * USERS_PER_TEAM;
-        busy.call(Request::ApplyConfig {
-            config: site(configured).into(),
-            revision: None,
-        });
-        busy.tick(20);
-        busy.warm_up(10 * teams as usize, |_, _| ());
-        let state = busy.replica.state();
-        println!(
-            "{} teams, {} jobs running, {} waiting",
-            state.teams.config.teams.len(),
-            state.active.len(),
-            state.pending.len()
-        );
-        busy
+    let mut leaders = [0, teams].map(|configured| Leader::new(teams, site(configured)));
+    compare("a round with a review", &mut leaders, REVIEWS, |leader| {
+        leader.replace_job(true)
     });
     compare(
         "a job's end and the round after it",
         &mut leaders,
         ROUNDS,
-        |busy| {
-            busy.end_one();
-            busy.submit();
-            busy.tick(25);
-            busy.round(|_, _| (), |_| ());
-        },
+        |leader| leader.replace_job(false),
     );
     compare(
         &format!("{} submissions", SUBMISSIONS.1),
         &mut leaders,
         SUBMISSIONS.0,
-        |busy| {
+        |Leader { busy, .. }| {
             (0..SUBMISSIONS.1).for_each(|_| busy.submit());
             busy.tick(1);
         },
     );
+    let (config, began) = (site(teams + 1), Instant::now());
+    leaders[1].apply(config);
+    println!("adding a team: {:.2?}", began.elapsed());
 }

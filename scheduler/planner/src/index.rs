@@ -368,6 +368,6 @@ impl JobIndex {
     }
 }
 
-fn line_of(state: &State, job: &Job) -> Asked {
+pub(crate) fn line_of(state: &State, job: &Job) -> Asked {
     Asked::by(job, state.queue_of(&job.spec).cloned())
 }

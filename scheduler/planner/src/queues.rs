@@ -21,6 +21,7 @@ use berth_types::{DEFAULT_QUEUE, JobSpec, MILLI, NO_LIMIT, QueueRules, TaskPlace
 use crate::JobIndex;
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::teams::Teams;
+use crate::teams::shares::Passed;
 use berth_state::{COUNTED_MS, Job, State, held_milligpu, milligpu_of};
 
 /// A queue in a round.
@@ -50,6 +51,8 @@ struct Standing<'a> {
 pub(crate) struct Queues<'a> {
     all: Vec<Standing<'a>>,
     pub(crate) teams: Option<Teams<'a>>,
+    /// In the order of their turns.
+    pub(crate) passed: Vec<Passed<'a>>,
 }
 
 /// Index of a queue in a round.
@@ -86,6 +89,7 @@ impl<'a> Queues<'a> {
         let mut queues = Self {
             all: standing.collect(),
             teams: Teams::of(state, index.now_ms),
+            passed: Vec::new(),
         };
         queues.count_reservations(state);
         queues

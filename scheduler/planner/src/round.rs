@@ -136,7 +136,6 @@ impl<'a> Round<'a> {
             reserved: view.state.reservations.len(),
             barring: (0, Vec::new()),
             holds: Holds::default(),
-
             preemptions: Preemptions::with(view, index),
             by_priority: ByPriority::Never,
             placer: None,
@@ -335,10 +334,7 @@ impl<'a> Round<'a> {
     /// What a job asks for, on the GPU models that its limits leave it now.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
         let shape = self.requested_shape(job);
-        match self.view.state.teams.tree.models.is_empty() {
-            true => shape,
-            false => self.within_model_limits(job, shape).unwrap_or(shape),
-        }
+        self.within_model_limits(job, shape).unwrap_or(shape)
     }
 
     fn requested_shape(&mut self, job: &'a Job) -> ShapeId {

@@ -91,6 +91,27 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Starts a job at its least size on other nodes than these, if promises, holds and limits allow it.
+    pub(crate) fn start_avoiding(&mut self, job: &Job, shape: ShapeId, avoided: &[NodeId]) -> bool {
+        self.promise_deferred();
+        self.hold_ahead_of(job);
+        if !self.has_job_slot(job) || self.shapes.get(shape).least_milligpu() > self.headroom(job) {
+            return false;
+        }
+        self.search_behind_holds(job);
+        let (leeway, shape) = (self.leeway(job), self.shapes.get(shape));
+        self.capacity.set_closed(avoided, true);
+        let found = place(
+            &self.capacity,
+            shape,
+            &shape.least(),
+            leeway,
+            &mut self.checks,
+        );
+        self.capacity.set_closed(avoided, false);
+        found.is_some_and(|placed| self.emit(job, &placed, leeway, ""))
+    }
+
     fn rule_out_by_memory(&mut self, shape: ShapeId) {
         let failed = &mut self.memos[shape.index()].failed;
         if self.shapes.len() > MANY_SHAPES

@@ -5,12 +5,13 @@
 pub(crate) mod limits;
 pub(crate) mod models;
 mod reclaim;
+pub(crate) mod shares;
 
 use std::collections::BTreeMap;
 
 use berth_state::command::Bundle;
-use berth_state::teams::{Allocated, Scope, TeamNode, TeamRoom};
-use berth_state::{COUNTED_MS, Job, State};
+use berth_state::teams::{Allocated, TeamNode, TeamRoom};
+use berth_state::{Job, State};
 use berth_types::{JobSpec, MILLI, Resource, TeamId};
 
 /// All teams, with what a round has planned so far.
@@ -108,39 +109,6 @@ impl<'a> Teams<'a> {
             <= quota
                 .saturating_sub(used)
                 .saturating_add(of_model.unwrap_or(0))
-    }
-
-    /// What a team holds now and has held on average: of one model, or in all. Jobs without GPUs count a little.
-    fn usage(&self, team: TeamId, model: Option<&str>) -> u128 {
-        let (record, held) = (
-            self.state.teams.record(team),
-            self.room.held(&Scope::Team(team)),
-        );
-        let now = match model.map(Resource::Model) {
-            Some(model) => held.get(model).saturating_sub(record.leaving.get(model)),
-            None => (held.milligpu + held.jobs)
-                .saturating_sub(record.lent_milligpu + record.leaving.milligpu),
-        };
-        u128::from(record.had_by(model, self.now_ms)) + u128::from(now) * u128::from(COUNTED_MS)
-    }
-
-    /// A team's usage for its weight. Among siblings, the least goes first.
-    pub(crate) fn served(&self, team: &TeamNode, model: Option<&str>) -> u128 {
-        let of_model = Resource::each(&team.model_weights)
-            .find(|(resource, _)| Some(*resource) == model.map(Resource::Model));
-        let weight = of_model.map_or(team.weight.into(), |(_, weight)| weight);
-        (self.usage(team.id, model) << 20) / u128::from(weight.max(1))
-    }
-
-    /// The same for the jobs of a team itself, which compete with the teams below it at a weight of 1.
-    pub(crate) fn served_itself(&self, team: TeamId, model: Option<&str>) -> u128 {
-        let tree = &self.state.teams.tree;
-        let children = tree.get(team).map_or(&[][..], |team| &team.children);
-        if tree.ids.is_empty() || children.is_empty() && team != TeamId::ROOT {
-            return 0;
-        }
-        let below: u128 = children.iter().map(|child| self.usage(*child, model)).sum();
-        self.usage(team, model).saturating_sub(below) << 20
     }
 
     /// The limit that a pending job passes at its smallest size, on any nodes.

@@ -362,6 +362,25 @@ pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
         && (!has_default_time || spec.time_limit_ms == default_time_of(state, spec))
 }
 
+/// True if a resolved job has taken nothing from a queue or a reservation, and is [current](is_current). In a queue that gives its jobs
+/// nothing, renewing it would only copy it.
+pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
+    let is_plain = spec.requested.as_ref().is_some_and(|requested| {
+        spec.groups
+            .iter()
+            .zip(&requested.groups)
+            .all(|(group, requested)| {
+                group.layout.is_none()
+                    && (&group.nodes, &group.node_labels)
+                        == (&requested.nodes, &requested.node_labels)
+            })
+    });
+    is_plain
+        && spec.batch.is_none()
+        && spec.booked(|booking| &booking.reservation).is_empty()
+        && is_current(state, spec)
+}
+
 fn default_time_ms(terms: &QueueTerms) -> u64 {
     Some(terms.default_time_ms)
         .filter(|ms| *ms > 0)

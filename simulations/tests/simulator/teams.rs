@@ -28,12 +28,12 @@ product = { weight = 2 }
 search = { parent = "product", members = ["search0", "search1"] }
 ads = { parent = "product", members = ["ads0"] }
 "#;
-/// Team, users, and GPUs that it asks for on average.
-const DEMAND: [(&str, u64, u64); 4] = [
-    ("vision", 3, 90),
-    ("speech", 1, 90),
-    ("search", 2, 70),
-    ("ads", 1, 60),
+/// Team, users, GPUs that it asks for on average, and the sizes of its jobs if they are mixed.
+const DEMAND: [(&str, u64, u64, [u64; 4]); 4] = [
+    ("vision", 3, 90, [1, 4, 8, 16]),
+    ("speech", 1, 90, [2, 2, 4, 4]),
+    ("search", 2, 70, [8, 8, 8, 16]),
+    ("ads", 1, 60, [1, 1, 2, 4]),
 ];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -41,15 +41,21 @@ enum Jobs {
     WholeNodes,
     /// They name the two models in turns, and count by team and model.
     WholeNodesByModel,
+    MixedSizes,
 }
 
-fn trace() -> String {
+fn trace(kind: Jobs) -> String {
     let (mut rng, mut rows) = (ChaCha8Rng::seed_from_u64(1), Vec::new());
-    for (team, users, demand) in DEMAND {
+    for (team, users, demand, sizes) in DEMAND {
+        let sizes = if kind == Jobs::MixedSizes {
+            sizes
+        } else {
+            [8; 4]
+        };
         let mut at_s = 0;
         while at_s < MONTH_S {
             let mut draw = |below: u64| rng.next_u64() % below;
-            let (gpus, run_s) = (8, 1_800 + draw(80_000));
+            let (gpus, run_s) = (sizes[draw(4) as usize], 1_800 + draw(80_000));
             rows.push((at_s, format!("{team}{},{team},{gpus},{run_s}", draw(users))));
             at_s += gpus * run_s / demand;
         }
@@ -67,7 +73,7 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
     let folder = tempfile::tempdir().expect("a folder");
     let [cluster, jobs, _] = [
         ("c.toml", CLUSTER),
-        ("jobs.csv", &trace()),
+        ("jobs.csv", &trace(kind)),
         ("site.toml", site),
     ]
     .map(|(name, text)| {
@@ -128,26 +134,22 @@ fn assert_shares(policy: &str, means: &BTreeMap<String, f64>, shares: &[(&str, f
     );
 }
 
-#[test]
-fn each_team_gets_its_share_however_much_it_submits() {
-    for policy in ["learned", "fifo"] {
-        let means = mean_gpus(TREE, policy, Jobs::WholeNodes);
-        assert_shares(
-            policy,
-            &means,
-            &[
-                ("vision", 0.4),
-                ("speech", 0.2),
-                ("search", 0.2),
-                ("ads", 0.2),
-            ],
-        );
-        assert!(means.values().sum::<f64>() > 0.85 * 128.0, "{means:?}");
-    }
+fn assert_tree_is_fair(policy: &str, kind: Jobs) {
+    let means = mean_gpus(TREE, policy, kind);
+    assert_shares(
+        policy,
+        &means,
+        &[
+            ("vision", 0.4),
+            ("speech", 0.2),
+            ("search", 0.2),
+            ("ads", 0.2),
+        ],
+    );
+    assert!(means.values().sum::<f64>() > 0.95 * 128.0, "{means:?}");
 }
 
-#[test]
-fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_sibling() {
+fn assert_limit_and_budget(policy: &str) {
     let site = (TREE.replace(
         "weight = 3",
         "weight = 3, limit = { gpus = 60, 'gpus:h100' = 24 }",
@@ -156,30 +158,66 @@ fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_siblin
         "[\"ads0\"]",
         "[\"ads0\"], budget = { gpu_hours = 1000, period = 'week' }",
     );
-    for policy in ["learned", "fifo"] {
-        let means = mean_gpus(&site, policy, Jobs::WholeNodes);
+    let means = mean_gpus(&site, policy, Jobs::WholeNodes);
+    assert_shares(
+        policy,
+        &means,
+        &[("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)],
+    );
+    // Five weeks begin in the month, and jobs that have started finish.
+    assert!(
+        (5_000.0..8_000.0).contains(&(720.0 * means["ads"])),
+        "{means:?}"
+    );
+    assert!(
+        means["vision"] + means["speech"] > 48.0 && means["search"] > 45.0,
+        "{means:?}"
+    );
+}
+
+fn assert_models_are_fair(policy: &str) {
+    let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
+    let mut means = mean_gpus(&site, policy, Jobs::WholeNodesByModel);
+    for (model, share) in [("a100", 0.6), ("h100", 1.0 / 3.0)] {
+        for (parent, teams) in [
+            ("research", ["vision", "speech"]),
+            ("product", ["search", "ads"]),
+        ] {
+            means.insert(
+                parent.to_owned(),
+                teams
+                    .iter()
+                    .map(|team| means[&format!("{team}{model}")])
+                    .sum(),
+            );
+        }
         assert_shares(
             policy,
             &means,
-            &[("vision", 2.0 / 3.0), ("speech", 1.0 / 3.0)],
-        );
-        // Five weeks begin in the month, and jobs that have started finish.
-        assert!(
-            (5_000.0..8_000.0).contains(&(720.0 * means["ads"])),
-            "{means:?}"
-        );
-        assert!(
-            means["vision"] + means["speech"] > 48.0 && means["search"] > 45.0,
-            "{means:?}"
+            &[("research", share), ("product", 1.0 - share)],
         );
     }
 }
 
 #[test]
-fn a_low_weight_for_one_model_moves_a_team_to_the_other() {
-    let site = TREE.replace("weight = 3", "weight = { gpus = 3, 'gpus:h100' = 1 }");
-    let means = mean_gpus(&site, "learned", Jobs::WholeNodesByModel);
-    let [a100, h100] = ["a100", "h100"]
-        .map(|model| (means[&format!("vision{model}")] + means[&format!("speech{model}")]) / 64.0);
-    assert!((0.3..0.4).contains(&h100) && a100 > 0.57, "{means:?}");
+fn each_team_gets_its_share_whatever_the_sizes_of_its_jobs() {
+    assert_tree_is_fair("fifo", Jobs::MixedSizes);
+}
+
+#[test]
+fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_sibling() {
+    assert_limit_and_budget("fifo");
+}
+
+#[test]
+fn the_weights_of_a_model_divide_that_model_alone() {
+    assert_models_are_fair("fifo");
+}
+
+#[test]
+fn long_the_learned_policy_keeps_the_shares_too() {
+    assert_tree_is_fair("learned", Jobs::WholeNodes);
+    assert_tree_is_fair("learned", Jobs::MixedSizes);
+    assert_limit_and_budget("learned");
+    assert_models_are_fair("learned");
 }

@@ -314,3 +314,46 @@ fn a_paused_queue_starts_nothing_and_stops_nothing() {
         assert!(site.is_undisturbed(first) && site.runs(second));
     }
 }
+
+#[test]
+fn a_node_that_jobs_share_counts_once() {
+    for policy in policies() {
+        let mut site = Site::with_teams(policy, &[8, 2]);
+        site.set_team("research", |team| {
+            team.limits.total = Amounts::from([("nodes".to_owned(), 1)])
+        });
+        let gpus = |team, gpus: u32| {
+            move |spec: &mut JobSpec| {
+                of(team)(spec);
+                spec.groups[0].resources.milligpu = 1_000 * gpus;
+            }
+        };
+        site.start(1, gpus("vision", 4));
+        // These would fit the other node best.
+        site.start(1, gpus("speech", 2));
+        site.start(1, gpus("vision", 2));
+        site.stays_pending(1, of("vision"), "team research has a limit of 1 node");
+    }
+}
+
+#[test]
+fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
+    for policy in ["fifo", "learned"] {
+        let mut site = Site::with_teams(policy, &[2, 2, 2]);
+        let small = [(); 6].map(|()| site.start(1, of("ads")));
+        site.pass(HOUR);
+        let large = [(); 2].map(|()| {
+            site.submit(1, |spec| {
+                of("vision")(spec);
+                spec.groups[0].resources.milligpu = 2_000;
+            })
+        });
+        site.lab.end(small[0], 0);
+        site.lab.end(small[2], 0);
+        let next = site.stays_pending(1, of("ads"), "Priority");
+        site.set_team("ads", |team| team.quota = amounts("gpus", 5));
+        site.lab.end(small[1], 0);
+        site.pass(7 * MINUTE);
+        assert!(site.runs(next) && site.runs(large[0]));
+    }
+}

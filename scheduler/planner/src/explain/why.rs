@@ -219,6 +219,7 @@ impl<'a> Pending<'a> {
             return Some((WaitCode::Team(code), text, remedy.to_owned()));
         }
         let teams = Teams::of(state, self.now_ms)?;
+        let mut has_other_models = false;
         let excess = teams.least_excess(job).or_else(|| {
             // A limit of some models holds it back if it does not fit on the others.
             state.teams.tree.models.first()?;
@@ -228,15 +229,17 @@ impl<'a> Pending<'a> {
             let (full, mut limits) = teams.full_models(job, &usable, job.spec.min_milligpu());
             let shape = shapes.without_models(shape, full, &capacity.classes);
             let shape = shapes.get(shape);
+            has_other_models = shape.classes().next().is_some();
             limits
                 .pop()
                 .filter(|_| place(&capacity, shape, &shape.least(), Leeway::ALL, &mut 0).is_none())
         })?;
-        Some((
-            WaitCode::Team(excess.code()),
-            excess.text(state),
-            excess.remedy(state),
-        ))
+        let (mut text, mut remedy) = (excess.text(state), excess.remedy(state));
+        if has_other_models {
+            text += "; too few GPUs of other models are free";
+            remedy.insert_str(0, "free GPUs of another model, ");
+        }
+        Some((WaitCode::Team(excess.code()), text, remedy))
     }
 
     /// The reason, if a limit was lowered below what the job needs.

@@ -1,9 +1,11 @@
-//! Backfill delays neither a higher priority nor an overdue job of its queue and team.
+//! Backfill delays neither a higher priority nor an overdue job of its queue and team, nor a team that is [`owed`] its fair share.
 //!
 //! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
 //! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
 //!
 //! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
+
+mod owed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +36,8 @@ struct Hold<'a> {
     milligpu: u64,
     /// When the job can start, if time limits tell.
     start_ms: Option<u64>,
+    /// If it holds against other teams, instead of the job's own lane.
+    deficit: Option<Box<owed::Deficit<'a>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,6 +57,7 @@ enum Scope {
 pub(crate) struct Holds<'a> {
     all: Vec<Hold<'a>>,
     queues: BTreeMap<LaneKey<'a>, Unheld<'a>>,
+    owed: owed::Owed<'a>,
     /// The jobs of the bundle under trial, which hold nothing against each other.
     pub(crate) served: Vec<JobId>,
 }
@@ -137,8 +142,17 @@ impl<'a> Unheld<'a> {
 }
 
 impl<'a> Round<'a> {
+    /// True if `job` must not delay the job of a hold.
+    fn is_behind(&self, job: &Job, hold: &Hold<'_>) -> bool {
+        match &hold.deficit {
+            Some(deficit) => self.owes_held(job, hold.job, deficit),
+            None => precedes(self.view, hold.job, job),
+        }
+    }
+
     /// Makes the holds of all jobs that precede this one.
     pub(crate) fn hold_ahead_of(&mut self, job: &Job) {
+        self.hold_for_teams_behind(job);
         let (view, state) = (self.view, &self.view.state);
         let is_outranked = state
             .pending
@@ -178,7 +192,7 @@ impl<'a> Round<'a> {
     ) -> Option<Hold<'a>> {
         let milligpu = self.shapes.get(shape).least_milligpu();
         let kind = (shape.index(), job.spec.user.as_str());
-        if unheld.saturated.contains(&kind) || self.is_saturated(job, shape) {
+        if unheld.saturated.contains(&kind) || self.is_saturated(job, shape, false) {
             unheld.saturated.insert(kind);
             return None;
         }
@@ -190,6 +204,7 @@ impl<'a> Round<'a> {
             hosts: Vec::new(),
             milligpu,
             start_ms: None,
+            deficit: None,
         };
         if self.queues.at_user_limit(&job.spec).is_some() {
             // One is enough: it takes all that the limit leaves.
@@ -241,9 +256,10 @@ impl<'a> Round<'a> {
     }
 
     /// True if as many equal jobs have holds as limits and GPUs ever let run at once.
-    fn is_saturated(&self, job: &Job, shape: ShapeId) -> bool {
+    fn is_saturated(&self, job: &Job, shape: ShapeId, is_owed: bool) -> bool {
         let is_equal = |hold: &&Hold<'_>| {
             hold.shape == shape
+                && hold.deficit.is_some() == is_owed
                 && hold.job.spec.team() == job.spec.team()
                 && (&hold.job.spec.user, &hold.job.spec.queue) == (&job.spec.user, &job.spec.queue)
         };
@@ -267,11 +283,10 @@ impl<'a> Round<'a> {
     fn find_nodes(&mut self, hold: &mut Hold<'a>) -> Option<()> {
         let shape = hold.shape;
         let queue = self.queues.lane_of(&hold.job.spec);
-        let earlier = self
-            .holds
-            .all
-            .iter()
-            .filter(|other| self.queues.lane_of(&other.job.spec) == queue);
+        let earlier = self.holds.all.iter().filter(|other| match other.deficit {
+            Some(_) => hold.deficit.is_some(),
+            None => hold.deficit.is_none() && self.queues.lane_of(&other.job.spec) == queue,
+        });
         let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
         self.checks += taken.len() as u64;
         self.capacity.set_closed(&taken, true);
@@ -322,6 +337,7 @@ impl<'a> Round<'a> {
             let is_own = || hold.job.spec.user == job.spec.user;
             let is_in_scope = match hold.scope {
                 Scope::Nodes => true,
+                Scope::Limits if !self.shares_queue(hold, job) => false,
                 Scope::Gpus | Scope::Limits => {
                     job.spec.min_milligpu() > 0
                         || is_own() && self.queues.free_job_slots(&job.spec) < NO_LIMIT
@@ -336,7 +352,7 @@ impl<'a> Round<'a> {
             is_in_scope
                 && !ends_before
                 && !self.holds.served.contains(&hold.job.id)
-                && precedes(self.view, hold.job, job)
+                && self.is_behind(job, hold)
         };
         (0..self.holds.all.len())
             .filter(|at| binds(&self.holds.all[*at]))
@@ -388,7 +404,7 @@ impl<'a> Round<'a> {
             ends_ms
                 .zip(hold.start_ms)
                 .is_some_and(|(ends_ms, start_ms)| ends_ms > start_ms)
-                && precedes(self.view, hold.job, job)
+                && self.is_behind(job, hold)
                 && tasks
                     .iter()
                     .any(|task| hold.nodes.binary_search(&task.node).is_ok())
@@ -414,10 +430,18 @@ impl<'a> Round<'a> {
             .collect()
     }
 
+    fn shares_queue(&self, hold: &Hold<'_>, job: &Job) -> bool {
+        hold.deficit.is_none()
+            || self.queues.index_of(&hold.job.spec) == self.queues.index_of(&job.spec)
+    }
+
     /// False if all jobs that its user may still start are held for others.
     pub(crate) fn has_job_slot(&self, job: &Job) -> bool {
         let free = self.queues.free_job_slots(&job.spec);
-        let is_own = |at: &usize| self.holds.all[*at].job.spec.user == job.spec.user;
+        let is_own = |at: &usize| {
+            let hold = &self.holds.all[*at];
+            hold.job.spec.user == job.spec.user && self.shares_queue(hold, job)
+        };
         free == NO_LIMIT
             || job.attempt.is_some()
             || free.max(1) > self.holds_against(job).into_iter().filter(is_own).count() as u64
@@ -425,9 +449,13 @@ impl<'a> Round<'a> {
 
     /// What a job may still take by the limits of its queue and user, beside what is held for others.
     pub(crate) fn headroom(&self, job: &Job) -> u64 {
+        if self.queues.ceiling(&job.spec) == NO_LIMIT {
+            return NO_LIMIT;
+        }
         let against = self.holds_against(job);
         let left = |free: u64, counts: &dyn Fn(&Hold<'_>) -> bool| {
-            let holds = (against.iter().map(|at| &self.holds.all[*at])).filter(|hold| counts(hold));
+            let holds = (against.iter().map(|at| &self.holds.all[*at]))
+                .filter(|hold| counts(hold) && self.shares_queue(hold, job));
             let mut held: u64 = holds.clone().map(|hold| hold.milligpu).sum();
             let is_in_the_way = free
                 .checked_sub(job.spec.min_milligpu())
@@ -457,13 +485,19 @@ impl<'a> Round<'a> {
 
     /// Why a job waits that would fit but for these holds.
     pub(crate) fn why_held_back(&self, job: &Job, holds: &[usize]) -> Option<WaitReason> {
-        let first = self.holds.all[*holds.first()?].job;
-        let why = if first.spec.priority > job.spec.priority {
-            "has a higher priority"
+        let Hold {
+            job: first,
+            deficit,
+            ..
+        } = &self.holds.all[*holds.first()?];
+        let why = if deficit.is_some() {
+            "whose team has used less of its fair share"
+        } else if first.spec.priority > job.spec.priority {
+            "which has a higher priority"
         } else {
-            "is overdue"
+            "which is overdue"
         };
-        let text = format!("it could delay job {}, which {why}", first.label());
+        let text = format!("it could delay job {}, {why}", first.label());
         Some(WaitReason::new(WaitCode::Priority, text))
     }
 
@@ -482,7 +516,7 @@ impl<'a> Round<'a> {
                     self.view
                         .state
                         .job(start.job)
-                        .is_some_and(|job| precedes(self.view, hold.job, job))
+                        .is_some_and(|job| self.is_behind(job, hold))
                 };
                 start.job == hold.job.id || takes_nodes() && !is_bound()
             })

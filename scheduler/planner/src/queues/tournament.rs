@@ -89,7 +89,7 @@ impl<'a> Tournament<'a> {
                     .and(head.job)
                     .map_or((0, 0), |job| self.state.class_of(&job.spec)),
             ),
-            served: teams.map_or(0, |teams| teams.served_itself(team, head.models.weighted)),
+            served: teams.map_or(0, |teams| teams.served_itself(team, &head.models).total),
             turn,
             job: head.job.map(|job| job.id).unwrap_or_default(),
             lane,
@@ -106,7 +106,10 @@ impl<'a> Tournament<'a> {
             let is_usable = |model: &str| head.models.all.contains(&model);
             entry.borrows =
                 entry.borrows && !teams.covers(team, self.claimed_milligpu(head), is_usable);
-            (entry.served, entry.turn) = (teams.served(team, head.models.weighted), None);
+            (entry.served, entry.turn) = (
+                teams.rank(team, head.lane.1, &head.models, &queues.passed),
+                None,
+            );
             self.heap(team.parent).push(Reverse(entry));
         }
         Some(team.parent)

@@ -49,11 +49,12 @@ impl<'a> Round<'a> {
         let mut due = Tournament::new(&self.view.state, &self.queues, heads);
         while let Some(index) = due.take() {
             let lane = &mut lanes[index];
-            if lane
-                .peek()
-                .is_some_and(|item| !self.serve(lane, item, proposal))
-            {
+            let item = lane.peek();
+            if item.is_some_and(|item| !self.serve(lane, item, proposal)) {
                 return;
+            }
+            if let Some(job) = item.and_then(Item::job) {
+                self.on_turn_taken(job);
             }
             let head = self.next_head(lane, proposal);
             due.put_back(&self.queues, index, head);
@@ -68,13 +69,21 @@ impl<'a> Round<'a> {
             // What cannot start now, whatever is free, says nothing of when its queue is due.
             let is_over = self.is_unwanted(item, proposal)
                 || takes_part
-                    && item.job().is_none_or(|job| {
-                        self.startable(job.id).is_none() || self.is_hopeless(job)
-                    });
-            if !is_over {
+                    && item
+                        .job()
+                        .is_none_or(|job| self.startable(job.id).is_none());
+            let is_hopeless =
+                !is_over && takes_part && item.job().is_some_and(|job| self.is_hopeless(job));
+            if is_hopeless && matches!(item, Item::Rest(job) if self.needs_no_look(job)) {
+                self.plan.stats.looked_at += 1;
+                self.has_overruled |= self.starts_proposed > 0;
+                lane.advance(item, true, &mut self.preemptions.usage);
+                continue;
+            }
+            if !is_over && !is_hopeless {
                 let (state, job) = (&self.view.state, item.job());
                 let shape = job
-                    .filter(|_| !state.teams.tree.models.is_empty())
+                    .filter(|_| state.teams.is_active())
                     .map(|job| self.shape_of(job));
                 return Some(Head {
                     lane: lane.key,
@@ -89,6 +98,16 @@ impl<'a> Round<'a> {
                 return None;
             }
         }
+    }
+
+    /// True if a [hopeless](Self::is_hopeless) job gets neither a reason nor a promise, and waits for no limit.
+    fn needs_no_look(&mut self, job: &'a Job) -> bool {
+        let shape = self.shape_of(job);
+        !self.tells_why()
+            && !self.is_spent()
+            && self.memos[shape.index()].deferred
+            && self.shapes.get(shape).least_milligpu() <= self.queues.headroom(&job.spec)
+            && self.team_excess(job, shape).is_none()
     }
 
     /// A job that the policy has left out is looked at only if the policy would start another one behind it.

@@ -10,6 +10,7 @@ use berth_state::{Job, State};
 use berth_types::{JobId, MILLI, Resource, TaskPlacement, TeamId};
 
 use super::models::UsableModels;
+use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{WaitCode, WaitReason};
 use crate::index::Length;
@@ -39,7 +40,7 @@ pub(crate) fn reason(state: &State, excess: &Excess<'_>) -> WaitReason {
 impl<'a> Round<'a> {
     pub(crate) fn usable_models(&mut self, shape: ShapeId) -> UsableModels<'a> {
         let state = &self.view.state;
-        if state.teams.tree.models.is_empty() {
+        if !state.teams.is_active() {
             return UsableModels::default();
         }
         let known = self.team_memo.models.entry(shape);
@@ -54,6 +55,9 @@ impl<'a> Round<'a> {
         job: &Job,
         shape: ShapeId,
     ) -> Result<ShapeId, Excess<'a>> {
+        if self.view.state.teams.tree.models.is_empty() {
+            return Ok(shape);
+        }
         let usable = self.usable_models(shape).all;
         let Some(teams) = self.queues.teams.as_ref().filter(|_| !usable.is_empty()) else {
             return Ok(shape);
@@ -136,7 +140,9 @@ impl<'a> Round<'a> {
                 wanted,
                 ..
             } if wanted <= limit => {
-                if self.reclaim_within_team_limit(job, shape, scope, *resource) {
+                if *resource == Resource::Nodes && self.start_on_counted_nodes(job, shape, scope)
+                    || self.reclaim_within_team_limit(job, shape, scope, *resource)
+                {
                     return true;
                 }
                 self.claim(job, shape, (scope.clone(), *resource));
@@ -172,6 +178,30 @@ impl<'a> Round<'a> {
             self.turn_away(job, reason(&self.view.state, &excess));
         }
         true
+    }
+
+    /// A job at a limit of nodes may still share those that count already.
+    fn start_on_counted_nodes(&mut self, job: &'a Job, shape: ShapeId, scope: &Scope) -> bool {
+        let mut wanted = self.least_of(job, shape);
+        wanted.nodes = 0;
+        let Some(teams) = self
+            .queues
+            .teams
+            .as_ref()
+            .filter(|teams| teams.room.excess(job, &wanted).is_none())
+        else {
+            return false;
+        };
+        if self.memos[shape.index()].failed.contains(&Leeway::ALL)
+            || self.claimant_before(job, shape).is_some()
+        {
+            return false;
+        }
+        let counted = &teams.room.held(scope).hosts;
+        let nodes = self.capacity.seats.iter().map(|seat| seat.id);
+        let others = Vec::from_iter(nodes.filter(|node| !counted.contains_key(node)));
+        self.checks += others.len() as u64;
+        self.start_avoiding(job, shape, &others) || self.start_avoiding(job, shape, &[])
     }
 
     fn claim(&mut self, job: &'a Job, shape: ShapeId, limit: (Scope, Resource<'a>)) {

@@ -19,6 +19,8 @@ pub(crate) struct UsableModels<'a> {
     pub(crate) weighted: Option<&'a str>,
     /// Some models have weights, and no GPU for this job is free.
     pub(crate) are_busy: bool,
+    /// A bit for each class of nodes that suits it. Beyond 64, classes share bits.
+    pub(crate) classes: u64,
 }
 
 impl<'a> UsableModels<'a> {
@@ -39,7 +41,7 @@ impl<'a> UsableModels<'a> {
                 .filter(means_some)
                 .find(means_all))
             .map(String::as_str),
-            are_busy: false,
+            ..Self::default()
         }
     }
 
@@ -61,6 +63,15 @@ impl<'a> UsableModels<'a> {
 
     /// By the nodes that suit a shape.
     pub(crate) fn of(state: &'a State, capacity: &Capacity, shape: &Shape<'_>) -> Self {
+        let classes = shape
+            .classes()
+            .fold(0, |bits, class| bits | 1 << (class % 64));
+        if state.teams.tree.models.is_empty() {
+            return Self {
+                classes,
+                ..Self::default()
+            };
+        }
         let mut models = BTreeSet::new();
         for (_, by_class) in (shape.groups.iter().zip(&*shape.matches))
             .filter(|(group, _)| group.resources.milligpu > 0)
@@ -78,6 +89,7 @@ impl<'a> UsableModels<'a> {
         let is_whole =
             (shape.groups.iter()).any(|group| group.resources.milligpu >= berth_types::MILLI);
         Self {
+            classes,
             are_busy: is_whole
                 && !state.teams.tree.weighted_models.is_empty()
                 && shape

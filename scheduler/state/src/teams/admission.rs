@@ -276,7 +276,7 @@ impl State {
         let mut room = TeamRoom::new(self, self.time_ms);
         specs.into_iter().find_map(|spec| {
             let wanted = Allocated::submission(spec);
-            let excess = room.excess_of(spec, |resource| wanted.get(resource));
+            let excess = room.excess_of(spec, &wanted);
             room.change(spec, wanted, true);
             Some(excess?.fault(self))
         })
@@ -292,9 +292,6 @@ impl State {
             room.change_charge(job, false);
             wanted.submitted += job.array.as_ref().map_or(1, |array| u64::from(array.left));
         }
-        Some(
-            room.excess_of(moved, |resource| wanted.get(resource))?
-                .fault(self),
-        )
+        Some(room.excess_of(moved, &wanted)?.fault(self))
     }
 }

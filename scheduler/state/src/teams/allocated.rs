@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_types::limits::names_model;
-use berth_types::{GroupSpec, JobSpec, Resource, TaskPlacement};
+use berth_types::{GroupSpec, JobSpec, NodeId, Resource, TaskPlacement};
 use serde::{Deserialize, Serialize};
 
 use crate::State;
@@ -19,7 +19,7 @@ pub struct Allocated {
     pub millicpu: u64,
     /// Memory.
     pub mem_bytes: u64,
-    /// Workers.
+    /// Workers that count as a node each, since they are not in `hosts`.
     pub nodes: u64,
     /// Jobs with a placement.
     pub jobs: u64,
@@ -27,6 +27,8 @@ pub struct Allocated {
     pub submitted: u64,
     /// The GPUs of jobs with a time limit, and the sum of those GPUs times their deadlines.
     timed: (u64, u128),
+    /// Under a limit of nodes, the workers on each node. A node counts once, however many jobs share it.
+    pub hosts: BTreeMap<NodeId, u64>,
 }
 
 impl Allocated {
@@ -40,6 +42,7 @@ impl Allocated {
         jobs: 0,
         submitted: 0,
         timed: (0, 0),
+        hosts: BTreeMap::new(),
     };
 
     /// What a job needs wherever it is placed, with so many workers by group.
@@ -77,6 +80,8 @@ impl Allocated {
     ) -> Self {
         let mut sum = Self::NONE;
         let mut by_model: BTreeMap<&str, u64> = BTreeMap::new();
+        let counts_nodes =
+            state.teams.tree.counts_nodes && state.has_limit_of(spec, Resource::Nodes);
         for placement in placements {
             sum.jobs = 1;
             if let Some(group) = spec.groups.get(usize::from(placement.group)) {
@@ -84,6 +89,10 @@ impl Allocated {
                 sum.add_workers(group, 1);
                 // The spec of an orphan does not say how many GPUs each task has.
                 sum.milligpu = before + placement.milligpu();
+                if counts_nodes {
+                    sum.nodes -= 1;
+                    *sum.hosts.entry(placement.node).or_default() += 1;
+                }
             }
             if !state.teams.tree.models.is_empty()
                 && let Some(node) = state.nodes.get(&placement.node)
@@ -151,10 +160,18 @@ impl Allocated {
             Resource::Model(model) => self.models.get(model).copied().unwrap_or(0),
             Resource::Cpus => self.millicpu,
             Resource::Memory => self.mem_bytes,
-            Resource::Nodes => self.nodes,
+            Resource::Nodes => self.nodes + self.hosts.len() as u64,
             Resource::Jobs => self.jobs,
             Resource::Submitted => self.submitted,
         }
+    }
+
+    /// How many of its nodes `other` has too.
+    pub(super) fn nodes_shared_with(&self, other: &Self) -> u64 {
+        self.hosts
+            .keys()
+            .filter(|node| other.hosts.contains_key(node))
+            .count() as u64
     }
 
     /// Adds `part`, or takes it away.
@@ -175,6 +192,12 @@ impl Allocated {
             *sum = apply(*sum, part);
         }
         self.timed.1 = apply_wide(self.timed.1, part.timed.1);
+        for (node, part) in &part.hosts {
+            match apply(self.hosts.get(node).copied().unwrap_or(0), *part) {
+                0 => self.hosts.remove(node),
+                sum => self.hosts.insert(*node, sum),
+            };
+        }
         for (model, part) in &part.models {
             match apply(self.get(Resource::Model(model)), *part) {
                 0 => self.models.remove(model),

@@ -3,7 +3,7 @@
 //! A charge is worked out anew from a job's record whenever that has changed, and the sums move by the difference. Charges are stored,
 //! so a job gives back exactly what it took, even if its node has other GPUs by then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::{JobId, JobState, Period, Resource, TaskPhase, TeamId};
@@ -181,7 +181,16 @@ impl Teams {
 
     /// Books all usage up to now, before the tree or the time changes. The next [`State::update_charges`] charges the jobs anew.
     pub(crate) fn discharge_all(&mut self, now_ms: u64) {
-        for job in Vec::from_iter(self.charges.keys().copied()) {
+        self.discharge_except(&BTreeSet::new(), now_ms);
+    }
+
+    /// The same, but for the jobs of these teams.
+    pub(crate) fn discharge_except(&mut self, teams: &BTreeSet<TeamId>, now_ms: u64) {
+        let others = self
+            .charges
+            .iter()
+            .filter(|(_, charge)| !teams.contains(&charge.team));
+        for job in Vec::from_iter(others.map(|(job, _)| *job)) {
             self.discharge(job, now_ms);
             self.due.insert(job);
         }

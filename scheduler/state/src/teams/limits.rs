@@ -127,11 +127,14 @@ impl State {
     }
 
     pub(super) fn limits_submissions(&self, spec: &JobSpec) -> bool {
-        self.teams.tree.counts_submitted
-            && (self
-                .scopes(spec)
-                .flat_map(|(_, limits)| Resource::each(limits)))
-            .any(|(resource, _)| resource == Resource::Submitted)
+        self.teams.tree.counts_submitted && self.has_limit_of(spec, Resource::Submitted)
+    }
+
+    pub(super) fn has_limit_of(&self, spec: &JobSpec, resource: Resource<'_>) -> bool {
+        let mut limits = self
+            .scopes(spec)
+            .flat_map(|(_, limits)| Resource::each(limits));
+        limits.any(|(limited, _)| limited == resource)
     }
 
     /// Who may set limits for each job. As in Slurm, the first that sets one decides, so a QOS can allow more than the team does.
@@ -262,36 +265,56 @@ impl<'a> TeamRoom<'a> {
             .attempt
             .as_ref()
             .and_then(|_| self.state.teams.charges.get(&job.id));
-        self.excess_of(&job.spec, |resource| {
-            let has = charge.map_or(0, |charge| charge.running.get(resource));
-            Some(wanted.get(resource))
-                .filter(|wanted| *wanted > has)
-                .unwrap_or(0)
+        self.excess_in(&job.spec, wanted, |resource| {
+            charge.is_none_or(|charge| {
+                wanted.get(resource) > charge.running.get(resource)
+                    || resource == Resource::Nodes
+                        && wanted.nodes_shared_with(&charge.running) < wanted.hosts.len() as u64
+            })
         })
     }
 
     /// The first limit that a job passes if it takes so much more.
-    pub fn excess_of(
+    pub fn excess_of(&self, spec: &JobSpec, more: &Allocated) -> Option<Excess<'a>> {
+        self.excess_in(spec, more, |_| true)
+    }
+
+    fn excess_in(
         &self,
         spec: &JobSpec,
-        wanted: impl Fn(Resource<'_>) -> u64,
+        more: &Allocated,
+        grows: impl Fn(Resource<'_>) -> bool,
     ) -> Option<Excess<'a>> {
+        let wanted = |resource: Resource<'_>| {
+            if grows(resource) {
+                more.get(resource)
+            } else {
+                0
+            }
+        };
         let mut teams = self.state.teams.tree.lineage(spec.team());
-        (self.state.job_excess(spec, &wanted))
+        (self.state.job_excess(spec, wanted))
             .or_else(|| {
                 teams.find_map(|team| self.budget_excess(team, spec, wanted(Resource::Gpus)))
             })
-            .or_else(|| self.shared_excess(spec, &wanted))
+            .or_else(|| self.shared_excess(spec, more, &wanted))
     }
 
     fn shared_excess(
         &self,
         spec: &JobSpec,
+        more: &Allocated,
         wanted: &impl Fn(Resource<'_>) -> u64,
     ) -> Option<Excess<'a>> {
         self.state.scopes(spec).find_map(|(scope, limits)| {
             Resource::each(limits).find_map(|(resource, limit)| {
-                let wanted = Some(wanted(resource)).filter(|wanted| *wanted > 0)?;
+                let shared = match resource {
+                    Resource::Nodes => more.nodes_shared_with(self.held(&scope)),
+                    _ => 0,
+                };
+                let wanted = wanted(resource)
+                    .checked_sub(shared)
+                    .filter(|wanted| *wanted > 0)?;
                 let held = self.held(&scope).get(resource);
                 (held.saturating_add(wanted) > limit).then(|| Excess::Shared {
                     scope: scope.clone(),

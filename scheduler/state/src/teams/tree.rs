@@ -63,6 +63,8 @@ pub struct Tree {
     pub lowest_preemptible: Option<(i32, i32)>,
     /// Some limit is on unfinished jobs.
     pub(super) counts_submitted: bool,
+    /// Some limit is on nodes.
+    pub(super) counts_nodes: bool,
     pub(super) is_active: bool,
 }
 
@@ -210,8 +212,15 @@ impl Tree {
 
     fn note(&mut self, amounts: &Amounts) {
         self.models.extend(models(amounts));
-        self.counts_submitted |=
-            Resource::each(amounts).any(|(resource, _)| resource == Resource::Submitted);
+        for (resource, _) in Resource::each(amounts) {
+            self.counts_submitted |= resource == Resource::Submitted;
+            self.counts_nodes |= resource == Resource::Nodes;
+        }
+    }
+
+    /// True if both charge a job with the same, as long as its teams, QOS and queue have the same settings.
+    pub(crate) fn counts_alike(&self, other: &Self) -> bool {
+        (&self.models, self.has_quotas) == (&other.models, other.has_quotas)
     }
 
     /// One more than the largest number of a team.

@@ -2,7 +2,7 @@
 //!
 //! It counts from the jobs and from the usage report, not from the sums that the planner reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::{Plan, View, held};
 use berth_state::{Job, State, query};
@@ -79,9 +79,28 @@ fn check_start(view: &View, job: &Job, placed: &BTreeMap<JobId, Vec<TaskPlacemen
                 .iter()
                 .map(|(id, tasks)| (&state.jobs[id], tasks))
                 .filter(|(other, _)| counts(other));
-            let sum: u64 = jobs
-                .map(|(other, tasks)| amount(state, other, tasks, resource))
-                .sum();
+            let sum: u64 = if resource == Resource::Nodes {
+                let others = jobs.filter(|(other, _)| other.id != job.id);
+                let mut nodes =
+                    BTreeSet::from_iter(others.flat_map(|(_, tasks)| tasks).map(|task| task.node));
+                nodes.extend(
+                    held(job)
+                        .iter()
+                        .map(|task| task.node)
+                        .filter(|node| placed[&job.id].iter().any(|task| task.node == *node)),
+                );
+                let before = nodes.len();
+                nodes.extend(placed[&job.id].iter().map(|task| task.node));
+                // After a limit was lowered, jobs may still share the nodes that count already.
+                if nodes.len() > before {
+                    nodes.len() as u64
+                } else {
+                    0
+                }
+            } else {
+                jobs.map(|(other, tasks)| amount(state, other, tasks, resource))
+                    .sum()
+            };
             if sum > limit {
                 return Err(format!(
                     "TEAM_LIMIT: job {} takes {name} to {}",

@@ -83,7 +83,14 @@ impl World<'_> {
             .pick(&["gpus", "gpus:a100"])
             .zip(milligpu.filter(|limit| *limit < NO_LIMIT));
         let jobs = dice.chance(300).then(|| ("jobs", dice.between(1, 4)));
-        (gpus.into_iter().chain(jobs))
+        // Clients scale some jobs to one worker more.
+        let workers = self
+            .load
+            .jobs
+            .iter()
+            .map(|job| u64::from(job.spec.min_workers()) + 1);
+        let nodes = dice.chance(300).then_some("nodes").zip(workers.max());
+        (gpus.into_iter().chain(jobs).chain(nodes))
             .map(|(name, limit)| (name.to_owned(), limit))
             .collect()
     }

@@ -47,15 +47,24 @@ impl Transition<'_> {
             config.qos.len()
         );
         self.state.update_charges();
-        self.state.teams.discharge_all(self.state.time_ms);
+        let (unchanged, old_tree) = (
+            unchanged_teams(self.state, &before, &config),
+            Arc::clone(&self.state.teams.tree),
+        );
+        self.state
+            .teams
+            .discharge_except(&unchanged, self.state.time_ms);
         let queues = std::mem::take(&mut config.queues);
         let mut jobs = BTreeSet::from_iter(self.replace_queues(&before.queues, queues));
         self.state.replace_teams(config);
         let state = self.state.clone();
-        jobs.extend(self.dependants(|spec| !is_current(&state, spec)));
+        jobs.extend(
+            self.dependants(|spec| !unchanged.contains(&spec.team()) && !is_current(&state, spec)),
+        );
         drop(state);
         jobs.into_iter().for_each(|job| self.renew(job, false));
-        self.charge_anew();
+        let counts_alike = self.state.teams.tree.counts_alike(&old_tree);
+        self.charge_anew(|team| !counts_alike || !unchanged.contains(&team));
         self.event("config.applied", None, None, text);
         Ok(())
     }
@@ -110,12 +119,12 @@ impl Transition<'_> {
     pub(super) fn on_queue_changed(&mut self) {
         if self.state.keeps_requests() {
             self.state.derive_tree();
-            self.charge_anew();
+            self.charge_anew(|_| true);
         }
     }
 
     /// After a change of the configuration. What is reserved for a job that may not start any more is let go.
-    fn charge_anew(&mut self) {
+    fn charge_anew(&mut self, is_changed: impl Fn(TeamId) -> bool) {
         let now_ms = self.now();
         let State {
             teams,
@@ -128,10 +137,15 @@ impl Transition<'_> {
         if !teams.is_active() {
             teams.discharge_all(now_ms);
         } else {
-            let known = Vec::from_iter(teams.charges.keys().copied());
-            (known.iter().chain(&*active).chain(reservations.keys()))
-                .for_each(|job| teams.touch(*job));
-            jobs.keys().for_each(|job| teams.on_submitted(*job));
+            for job in jobs.values().filter(|job| is_changed(job.spec.team())) {
+                if active.contains(&job.id)
+                    || reservations.contains_key(&job.id)
+                    || teams.charges.contains_key(&job.id)
+                {
+                    teams.touch(job.id);
+                }
+                teams.on_submitted(job.id);
+            }
         }
         self.state.update_charges();
         let state = &*self.state;
@@ -147,6 +161,16 @@ impl Transition<'_> {
             self.drop_reservation(job);
         }
     }
+}
+
+/// The teams for whose jobs nothing changes. A small change then does not hold up a busy master.
+fn unchanged_teams(state: &State, before: &SiteConfig, config: &SiteConfig) -> BTreeSet<TeamId> {
+    if (&before.queues, &before.qos) != (&config.queues, &config.qos) {
+        return BTreeSet::new();
+    }
+    let teams = state.teams.tree.ids.iter();
+    let unchanged = teams.filter(|(name, _)| before.lineage(name).eq(config.lineage(name)));
+    unchanged.map(|(_, id)| *id).collect()
 }
 
 /// Teams and QOS that would be deleted under unfinished jobs.
@@ -188,7 +212,7 @@ fn deletion_faults(state: &State, config: &SiteConfig) -> Vec<Fault> {
 }
 
 impl State {
-    /// No job may be charged meanwhile.
+    /// No job of a team that changes may be charged meanwhile.
     fn replace_teams(&mut self, config: SiteConfig) {
         let teams = &mut self.teams;
         let mut new = config

@@ -6,7 +6,7 @@ use berth_types::{Fault, JobId, JobSpec, Outcome, QueueTerms};
 
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
-use crate::resolve::{renewed, resolves_alike};
+use crate::resolve::{is_plain_and_current, renewed, resolves_alike};
 use crate::{HoldCause, Job};
 
 /// Most unfinished jobs up to cluster version 16; bounds a master's memory.
@@ -88,6 +88,7 @@ impl Transition<'_> {
         if (spec.requested.is_some()
             || self.state.teams.is_active()
             || inherits && self.state.keeps_requests())
+            && (inherits || !is_plain_and_current(self.state, spec))
             && let Some(renewed) = renewed(self.state, &job, &job.spec, false)
         {
             job.spec = Arc::new(renewed);

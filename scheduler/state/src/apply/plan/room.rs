@@ -111,9 +111,7 @@ impl<'a> Room<'a> {
     ) -> Result<(), PlanFault> {
         let mut wanted = Allocated::placed(self.state, &job.spec, [placement]);
         wanted.jobs = 0;
-        let excess = self
-            .teams
-            .excess_of(&job.spec, |resource| wanted.get(resource));
+        let excess = self.teams.excess_of(&job.spec, &wanted);
         excess.map_or(Ok(()), |excess| {
             Err(PlanFault::TeamLimit(job.id, excess.code()))
         })
