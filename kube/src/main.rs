@@ -123,6 +123,7 @@ async fn serve(args: Args) -> Result<()> {
             gpu_resources: args.gpu_resource,
             device_class: args.device_class,
             driver: args.driver,
+            ..Settings::default()
         };
         loop {
             tracing::info!("waits for the lease");

@@ -211,8 +211,14 @@ impl<'v> Round<'v> {
                 && self.preemptions.ground(victim.job, job) == Some(Ground::Priority)
         };
         let mut victims: Vec<Victim<'v>> = self.victims.iter().filter(below).copied().collect();
-        victims.sort_by_key(|victim| victim.job.spec.priority);
-        let levels = victims.chunk_by(|a, b| a.job.spec.priority == b.job.spec.priority);
+        let level = |victim: &Victim<'_>| {
+            (
+                victim.job.spec.priority,
+                victim.job.spec.has_disruption_budget(),
+            )
+        };
+        victims.sort_by_key(level);
+        let levels = victims.chunk_by(|a, b| level(a) == level(b));
         let ends: Vec<usize> = levels
             .scan(0, |end, level| {
                 *end += level.len();
@@ -228,7 +234,7 @@ impl<'v> Round<'v> {
         sum_by_node(victims);
         let mut best: Option<(u64, Clearing<'v>)> = None;
         for order in self.orders {
-            victims.sort_by_key(order);
+            victims.sort_by_key(|victim| (victim.job.spec.has_disruption_budget(), order(victim)));
             let jobs: Vec<&Job> = victims.iter().map(|victim| victim.job).collect();
             let Some(clearing) = self.scratch.clear(shape, &jobs) else {
                 break;

@@ -44,7 +44,8 @@ def pod(name: str, gpus: int = 0, claim: str = "", cpu: str = "100m", script: st
 
 
 def job(template: dict, pods: int) -> dict:
-    """Its first failure ends it, and an eviction is none."""
+    """A gang. Its first failure ends it, and an eviction is none."""
+    spec = {"subdomain": name_of(template), **template["spec"]}
     return thing(
         "Job",
         name_of(template),
@@ -52,7 +53,7 @@ def job(template: dict, pods: int) -> dict:
         completions=pods,
         backoffLimit=0,
         podFailurePolicy={"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]},
-        template={"metadata": {"labels": template["metadata"]["labels"]}, "spec": template["spec"]},
+        template={"metadata": {"labels": template["metadata"]["labels"]}, "spec": spec},
     )
 
 

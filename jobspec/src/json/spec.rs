@@ -229,6 +229,7 @@ fn pods_value(pods: &berth_types::pods::Pods) -> Value {
     let members = pods
         .members
         .iter()
+        .filter(|pod| !pod.is_vacant)
         .map(|pod| json!({ "name": pod.name, "uid": pod.uid }));
     json!({ "namespace": pods.namespace, "members": Vec::from_iter(members) })
 }

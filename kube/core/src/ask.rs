@@ -51,7 +51,9 @@ fn still_waits(pod: &Pod, task: &PodTask) -> Result<(), String> {
         "is gone"
     } else if !pod.waits() {
         "is no longer pending"
-    } else if millicpu > task.millicpu || amounts.of("memory") > task.mem_bytes {
+    } else if !task.pod.is_late
+        && (millicpu > task.millicpu || amounts.of("memory") > task.mem_bytes)
+    {
         "requests more resources now"
     } else {
         return Ok(());

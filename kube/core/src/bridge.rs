@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::ask::Selector;
 use crate::explain::{Explanations, Why};
+use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror};
 use crate::read::{Kind, Name};
 use crate::write::{Outcome, Verb, Write};
@@ -42,6 +43,8 @@ pub struct Settings {
     pub device_class: String,
     /// The DRA driver that has them.
     pub driver: String,
+    /// A gang is evicted if a bound pod has run no container for so long. 0 for never.
+    pub start_timeout_ms: u64,
 }
 
 impl Default for Settings {
@@ -52,6 +55,7 @@ impl Default for Settings {
             gpu_resources: vec!["nvidia.com/gpu".into()],
             device_class: "gpu.nvidia.com".into(),
             driver: "gpu.nvidia.com".into(),
+            start_timeout_ms: 1_800_000,
         }
     }
 }
@@ -75,6 +79,19 @@ pub struct Decision {
     pub submissions: Vec<JobSpec>,
 }
 
+/// What a bridge has in view, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    /// Berth's pods that wait for a node.
+    pub pending_pods: usize,
+    /// Unfinished jobs of pods.
+    pub jobs: usize,
+    /// Placements that wait for a pod to be created.
+    pub kept_placements: usize,
+    /// Nodes that get no pods, since their kubelets have rejected one.
+    pub rejecting_nodes: usize,
+}
+
 /// A write that is not made again while its object looks the same.
 pub(crate) struct Sent {
     version: String,
@@ -87,13 +104,15 @@ pub(crate) struct Sent {
 pub(crate) struct Trouble {
     failures: u32,
     refusals: u32,
+    /// Its gang can never fit together with the pods that are yet to be created.
+    pub(crate) is_too_large: bool,
     /// The API server refuses every patch of a claim whose parameters were sent with unsorted keys.
     pub(crate) lacks_finalizer: bool,
     /// It gets no place until then.
     pub(crate) pause: Option<(u64, Why)>,
 }
 
-/// All of a bridge that decides. What it remembers only saves work.
+/// All of a bridge that decides. What it remembers only saves work, or measures a deadline.
 #[derive(Default)]
 pub struct Bridge {
     pub(crate) settings: Settings,
@@ -101,6 +120,13 @@ pub struct Bridge {
     pub(crate) mirror: Mirror,
     query: PodQuery,
     pub(crate) jobs: BTreeMap<JobId, Arc<PodJob>>,
+    /// See [`PodWork::knows_workloads`].
+    pub(crate) knows_workloads: bool,
+    /// Jobs by namespace and workload.
+    pub(crate) workloads: Index<Name, JobId>,
+    /// By the UID that a task has: since when its placement is kept for another pod. `None` once it is given up.
+    pub(crate) kept_ms: BTreeMap<String, Option<u64>>,
+    pub(crate) kubelets: Kubelets,
     /// Job and rank by UID.
     ranks: BTreeMap<String, (JobId, usize)>,
     pub(crate) agents: BTreeMap<String, PodNode>,
@@ -157,6 +183,20 @@ impl Bridge {
         self.query
     }
 
+    /// As of the last decision.
+    pub fn counts(&self) -> Counts {
+        Counts {
+            pending_pods: self.mirror.waiting.len(),
+            jobs: self.jobs.len(),
+            kept_placements: self.kept_ms.values().flatten().count(),
+            rejecting_nodes: self
+                .agents
+                .keys()
+                .filter_map(|node| self.rejection(node))
+                .count(),
+        }
+    }
+
     /// The last decision was not carried out.
     pub fn look_again(&mut self) {
         self.query = PodQuery::default();
@@ -179,6 +219,9 @@ impl Bridge {
                 .jobs
                 .extend(self.ranks.get(&uid).map(|own| own.0));
             mirror.due.claims.extend(mirror.held.of(&uid).cloned());
+        }
+        if take(&mut mirror.due.all_jobs) {
+            mirror.due.jobs.extend(self.jobs.keys());
         }
         if take(&mut mirror.due.volumes) {
             mirror.due.jobs.append(&mut self.lack_volumes);
@@ -212,6 +255,7 @@ impl Bridge {
         let why = Why::of_refusal(spec, error);
         for pod in spec.pods.iter().flat_map(|pods| &pods.members) {
             let trouble = self.troubles.entry(pod.uid.clone()).or_default();
+            trouble.is_too_large |= error.reason == "JOB_NEVER_FITS";
             trouble.pause = Some((self.sweep_ms + PAUSE_MS, why.clone()));
         }
     }
@@ -282,6 +326,8 @@ impl Bridge {
             changed_after: work.version,
             reasons_from: work.more_reasons,
         };
+        self.mirror.due.all_nodes |= self.knows_workloads != work.knows_workloads;
+        self.knows_workloads = work.knows_workloads;
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
         let mut jobs = BTreeMap::from_iter(work.jobs.into_iter().map(|job| (job.id, job)));
         if work.is_whole {
@@ -314,9 +360,10 @@ impl Bridge {
                 &task.pod.uid,
                 job.as_ref().and_then(|job| job.tasks.get(rank)),
             );
-            if now.is_none_or(|now| now.node != task.node || now.has_ended) {
+            if now.is_none_or(|now| now.node != task.node || now.pod.uid != *uid || now.has_ended) {
                 self.seated.set(&task.node, uid, false);
                 self.tried.remove(uid);
+                self.kept_ms.remove(uid);
                 self.mirror.due.nodes.insert(task.node.clone());
             }
             if self.ranks.get(uid) == Some(&(id, rank)) {
@@ -324,7 +371,17 @@ impl Bridge {
             }
             self.mirror.due.pods.insert(uid.clone());
         }
+        self.workloads.set(
+            &(before.namespace.clone(), before.workload.clone()),
+            &id,
+            false,
+        );
         let Some(job) = job else { return };
+        self.workloads.set(
+            &(job.namespace.clone(), job.workload.clone()),
+            &id,
+            !job.workload.is_empty(),
+        );
         for (rank, task) in job.tasks.iter().enumerate() {
             self.ranks.insert(task.pod.uid.clone(), (id, rank));
             self.mirror.due.pods.insert(task.pod.uid.clone());
@@ -333,6 +390,7 @@ impl Bridge {
     }
 
     fn sweep(&mut self) {
+        self.sweep_kubelets();
         let (now_ms, mirror) = (self.now_ms, &mut self.mirror);
         self.sweep_ms = now_ms + SWEEP_MS + self.jobs.len() as u64 / 10;
         self.query.reasons_from = (self.query.reasons_from).or(self.jobs.keys().next().copied());
@@ -380,6 +438,12 @@ impl Bridge {
     pub(crate) fn place_of(&self, uid: &str) -> Option<(&Arc<PodJob>, &PodTask)> {
         self.task_of(uid)
             .filter(|(_, task)| !task.node.is_empty() && !task.has_ended)
+            .filter(|_| {
+                self.mirror
+                    .pods
+                    .get(uid)
+                    .is_none_or(|pod| !self.is_stuck(pod))
+            })
     }
 
     /// What was last done with this version of an object, if no watch has shown it yet.
@@ -436,6 +500,7 @@ pub fn forget(work: &PodWork) -> Vec<PodReport> {
         report
             .tasks
             .extend((0..own.tasks.len() as u32).map(Rank).map(|rank| PodNews {
+                uid: String::new(),
                 key: TaskKey { job, epoch, rank },
                 step: PodStep::Left,
                 at_ms: None,
@@ -461,12 +526,20 @@ fn in_parts(whole: PodReport) -> Vec<PodReport> {
     let (mut parts, mut left) = (Vec::new(), 0);
     for node in whole.kubelets {
         let selectors = node.1.as_ref().map_or(0, |own| own.selectors.len());
-        room(&mut parts, &mut left, 500 + 10 * selectors)
+        room(&mut parts, &mut left, 1_200 + 10 * selectors)
             .kubelets
             .push(node);
     }
     for stop in whole.stops {
         room(&mut parts, &mut left, 500).stops.push(stop);
+    }
+    for takeover in whole.takeovers {
+        room(&mut parts, &mut left, 600).takeovers.push(takeover);
+    }
+    for (job, is_protected) in whole.protected {
+        room(&mut parts, &mut left, 20)
+            .protected
+            .insert(job, is_protected);
     }
     for news in whole.tasks {
         room(&mut parts, &mut left, 500).tasks.push(news);

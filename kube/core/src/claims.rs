@@ -186,8 +186,9 @@ impl Bridge {
         };
         let place = self.place_of(&pod.uid);
         let is_ours = pod.member.is_some() || place.is_some() || claim.made_for.is_some();
-        let is_let_go =
-            place.is_none_or(|(job, _)| job.stop.is_some() && marked(pod, job).is_some());
+        let is_let_go = place.is_none_or(|(job, task)| {
+            (job.stop.is_some() || task.pod.is_late) && marked(pod, job).is_some()
+        });
         if !is_ours || !(pod.end.is_some() || (pod.node.is_empty() && is_let_go)) {
             return;
         }

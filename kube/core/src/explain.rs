@@ -86,7 +86,10 @@ impl Why {
 impl Bridge {
     pub(crate) fn explain(&mut self, pod: &Arc<Pod>, why: &Why) {
         let own = &mut self.explanations;
-        if !own.are_due || (pod.told.0 == why.reason && pod.told.1 == why.text) {
+        if !own.are_due
+            || pod.uid.is_empty()
+            || (pod.told.0 == why.reason && pod.told.1 == why.text)
+        {
             return;
         }
         if own

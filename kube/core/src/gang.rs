@@ -1,7 +1,7 @@
 //! Which waiting pods become one job.
 //!
-//! A gang's job has as many pods as the gang lacks to its least size: all at first, later those that replace others. Pods beyond
-//! that size are a job each, and so are those that join a running Job whose pods cannot find each other.
+//! A gang's first job has its least size, with the pods that are yet to be created. Later pods [take over](crate::takeover) its
+//! placements. If there is none for them, those that the gang lacks are a second job, and those beyond its size are a job each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,15 +10,18 @@ use berth_types::JobId;
 use berth_types::pods::{MAX_PODS, PodJob, PodStep, StopKind};
 
 use crate::Bridge;
+use crate::ask::Ask;
 use crate::explain::Why;
 use crate::read::Kind;
 use crate::read::pod::Pod;
-use crate::read::workload::{GangId, Member};
+use crate::read::workload::{GangId, GangKey, Member};
 
 /// A gang that has begun waits so long for pods that it lacks to appear. It may have been scaled down.
 const PATIENCE_MS: u64 = 60_000;
 /// A gang holds its GPUs so long while a replacement finds no room. Two such halves might wait for each other.
 const HALF_MS: u64 = 300_000;
+/// A pod waits so long for a watch to show its Kubeflow job or Ray cluster. The bridge may have no right to read those.
+const OWNER_MS: u64 = 30_000;
 
 /// The pods of one stage of a gang, by how far they are.
 #[derive(Default)]
@@ -31,10 +34,19 @@ struct Census {
     present: u64,
     /// When the newest of its pods was made.
     newest_ms: u64,
-    /// Its pods need each other. Those of a plain Job may not.
+    /// Its pods need each other. Those of a Ray cluster only start together.
     is_coupled: bool,
     /// A job whose pods are about to be deleted.
     evicted: Option<JobId>,
+    /// Empty if the masters keep no placements for later pods.
+    workload: String,
+    /// Those that are yet to be created.
+    expected: Vec<(Arc<Pod>, Ask)>,
+}
+
+/// False for a pod that can run without the others.
+fn is_coupled(pod: &Pod) -> bool {
+    pod.wish.within.is_some() || pod.member.as_ref().is_some_and(|member| member.is_coupled)
 }
 
 impl Bridge {
@@ -46,7 +58,11 @@ impl Bridge {
             .of(id)
             .filter_map(|uid| self.mirror.pods.get(uid));
         for pod in Vec::from_iter(pods.cloned()) {
-            match pod.member.as_ref().map(|member| self.stage_of(member)) {
+            match pod
+                .member
+                .as_ref()
+                .map(|member| self.stage_of(&pod, member))
+            {
                 Some(Ok((stage, size))) => {
                     let (least, pods) = stages.entry(stage).or_default();
                     if pod.end.is_none() && !pod.is_deleting {
@@ -60,31 +76,80 @@ impl Bridge {
                 _ => {}
             }
         }
-        for (size, pods) in stages.into_values() {
-            let census = self.census(id, pods);
-            match size.saturating_sub(census.present) {
-                lacking if lacking > 0 && size > 1 => self.complete(id, census, lacking as usize),
-                _ => census
-                    .free
-                    .into_iter()
-                    .for_each(|pod| self.gather(id, vec![pod], 1, false)),
+        for (stage, (size, pods)) in stages {
+            self.review_stage(id, &stage, size, &pods);
+        }
+    }
+
+    fn review_stage(&mut self, id: &GangId, stage: &str, size: u64, pods: &[Arc<Pod>]) {
+        let (key, mut census) = (GangKey::of(id, stage), self.census(id, pods));
+        let mut kept = Vec::new();
+        if self.knows_workloads && (size > 1 || id.kind != Kind::Pod) {
+            census.workload = key.text();
+            kept = self.take_over(&id.namespace, &census.workload, &mut census.free);
+            census.present += kept.len() as u64;
+        }
+        let mut lacking = size.saturating_sub(census.present);
+        let owner = self.owner(id.kind, &id.namespace, &id.name);
+        let is_too_large = |pod: &Arc<Pod>| {
+            self.troubles
+                .get(&pod.uid)
+                .is_some_and(|trouble| trouble.is_too_large)
+        };
+        let goes_in_turns =
+            owner.is_some_and(|owner| owner.may_be_sequence) && pods.iter().any(is_too_large);
+        let has_pod = |role: &String| {
+            kept.contains(role)
+                || pods.iter().any(|pod| {
+                    pod.role() == role
+                        && (pod.is_alive() || census.present > 0 && pod.end.is_some())
+                })
+        };
+        let roles = owner.into_iter().flat_map(|owner| owner.roles_in(stage));
+        let late = roles.filter(|(name, role)| role.late.is_some() && !has_pod(name));
+        for (role, count) in
+            Vec::from_iter(late.map(|(name, role)| (name.clone(), role.count.min(size))))
+        {
+            if census.present > 0 || !self.knows_workloads || goes_in_turns {
+                lacking = lacking.saturating_sub(count);
+            } else if census.queued.is_empty() && !census.free.is_empty() {
+                match self.expected(&key, &role, &census.free) {
+                    Ok(pod) => census
+                        .expected
+                        .extend(std::iter::repeat_n(pod, count as usize)),
+                    Err(why) => return census.free.iter().for_each(|pod| self.explain(pod, &why)),
+                }
             }
+        }
+        match lacking > 0 && size > 1 {
+            true => self.complete(id, census, lacking as usize),
+            false => self.one_by_one(id, census.free, false),
+        }
+    }
+
+    fn one_by_one(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, completes: bool) {
+        for pod in pods {
+            self.gather(
+                id,
+                Census {
+                    free: vec![pod],
+                    ..Census::default()
+                },
+                1,
+                completes,
+            );
         }
     }
 
     /// With whom a pod starts, and how many they must be.
-    fn stage_of(&self, member: &Member) -> Result<(String, u64), Why> {
+    fn stage_of(&self, pod: &Pod, member: &Member) -> Result<(String, u64), Why> {
         let GangId {
             kind,
             namespace,
             name,
             ..
         } = &member.gang;
-        let find = |kind, name: &String| {
-            self.mirror
-                .workloads
-                .get(&(kind, (namespace.clone(), name.clone())))
-        };
+        let find = |kind, name: &String| self.owner(kind, namespace, name);
         let group = member
             .group
             .as_ref()
@@ -94,9 +159,23 @@ impl Bridge {
                 "its PodGroup has {field}, which is not supported: drop it. The annotation berth/within keeps a gang together"
             )));
         }
+        if let Some(fault) = find(*kind, name).and_then(|owner| owner.unsupported) {
+            return Err(Why::unsupported(format!(
+                "its owner {name} has {fault}: correct it"
+            )));
+        }
         let (stage, size) = match find(*kind, name).or(group) {
+            _ if !is_coupled(pod) => (String::new(), 1),
+            None if matches!(kind.resource().0, "kubeflow.org" | "ray.io")
+                && pod.wish.created_ms + OWNER_MS <= self.now_ms =>
+            {
+                (String::new(), 1)
+            }
             Some(own) if own.takes_turns && !member.is_forced => (String::new(), 1),
-            Some(own) if let Some(stage) = own.stages.get(&member.role) => stage.clone(),
+            Some(own) if let Some(role) = own.roles.get(&member.role) => (
+                role.stage.clone(),
+                member.size.or(own.size_of(&role.stage)).unwrap_or(1),
+            ),
             Some(own) if own.leads_apart => {
                 let workers = member.size.filter(|_| member.role == "worker");
                 (
@@ -127,13 +206,14 @@ impl Bridge {
         }
     }
 
-    fn census(&self, id: &GangId, pods: Vec<Arc<Pod>>) -> Census {
+    fn census(&self, id: &GangId, pods: &[Arc<Pod>]) -> Census {
+        let owner = self.owner(id.kind, &id.namespace, &id.name);
         let mut census = Census::default();
         let live = pods
             .iter()
             .filter(|pod| pod.end.is_none() && !pod.is_deleting);
         for pod in live.clone() {
-            census.is_coupled |= pod.member.as_ref().is_some_and(|own| own.is_coupled);
+            census.is_coupled |= is_coupled(pod) && owner.is_none_or(|owner| !owner.is_elastic);
             census.newest_ms = census.newest_ms.max(pod.wish.created_ms);
             match self.task_of(&pod.uid) {
                 None if pod.waits() => census.free.push(Arc::clone(pod)),
@@ -171,12 +251,28 @@ impl Bridge {
         census
             .free
             .sort_by_cached_key(|pod| (pod.wish.created_ms, pod.name.len(), pod.name.clone()));
+        if let Some(owner) = owner.filter(|owner| !owner.roles.is_empty()) {
+            // Surplus workers must not take the place of the master.
+            let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+            let surplus = Vec::from_iter(census.free.extract_if(.., |pod| {
+                let count = counts.entry(pod.role().into()).or_default();
+                *count += 1;
+                owner
+                    .roles
+                    .get(pod.role())
+                    .is_some_and(|role| *count > role.count)
+            }));
+            census.free.extend(surplus);
+        }
         census
     }
 
     /// A gang lacks so many pods.
     fn complete(&mut self, id: &GangId, census: Census, mut lacking: usize) {
-        if let Some(evicted) = census.evicted.filter(|_| !census.placed.is_empty()) {
+        if let Some(evicted) = census
+            .evicted
+            .filter(|_| census.is_coupled && !census.placed.is_empty())
+        {
             for job in census.placed.values() {
                 self.stop(
                     job,
@@ -188,9 +284,7 @@ impl Bridge {
         }
         // Or one that was scaled beyond what is free would wait for its own pods to end.
         if census.present > 0 && !census.is_coupled {
-            let completes = !census.placed.is_empty();
-            let pods = census.free.into_iter();
-            return pods.for_each(|pod| self.gather(id, vec![pod], 1, completes));
+            return self.one_by_one(id, census.free, !census.placed.is_empty());
         }
         if census.present > 0 && self.now_ms >= census.newest_ms + PATIENCE_MS {
             let queued = census.queued.values().map(|job| job.tasks.len());
@@ -225,17 +319,18 @@ impl Bridge {
             ));
             census.free.iter().for_each(|pod| self.explain(pod, &why));
         } else if census.queued.is_empty() {
-            self.gather(id, census.free, lacking, !census.placed.is_empty());
+            let completes = !census.placed.is_empty();
+            self.gather(id, census, lacking, completes);
         }
     }
 
     /// Makes one job of the first `count` of these pods that can have a place.
-    fn gather(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, count: usize, completes: bool) {
-        if pods.len() < count && !self.explanations.are_due {
+    fn gather(&mut self, id: &GangId, census: Census, count: usize, completes: bool) {
+        if census.free.len() + census.expected.len() < count && !self.explanations.are_due {
             return;
         }
         let (mut ready, mut fault) = (Vec::new(), None);
-        for pod in pods {
+        for pod in census.free {
             // A new job must not take over a claim that is about to be freed.
             let releasing = self.release_mark(&pod).map(Why::waiting);
             match releasing.map_or_else(|| self.ask(&pod), Err) {
@@ -248,6 +343,9 @@ impl Bridge {
                 }
             }
         }
+        if !ready.is_empty() {
+            ready.extend(census.expected);
+        }
         let short = || {
             format!(
                 "its gang {} starts with {count} pods at once, and has {} that wait for Berth. If no more will come, as under a ResourceQuota or with a launcher that waits for its workers, lower its size, or give the pods the annotation berth/gang: \"false\"",
@@ -257,7 +355,7 @@ impl Bridge {
         };
         let why = match ready
             .get(..count)
-            .map(|pods| self.submit(id, pods, completes))
+            .map(|pods| self.submit(id, pods, completes, &census.workload))
         {
             Some(Ok(())) => return,
             Some(Err(why)) => why,

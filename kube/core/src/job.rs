@@ -26,7 +26,7 @@ const CROWDED_MS: u64 = 30_000;
 pub(crate) type Seat<'j> = (&'j PodTask, &'j Arc<Pod>);
 
 /// What an unbound pod is told before its place is given up. No bridge binds it there from then on.
-fn mark(job: &PodJob, why: &str) -> String {
+pub(crate) fn mark(job: &PodJob, why: &str) -> String {
     format!(
         "job {} gives up the places of attempt {}: {why}",
         job.id, job.epoch
@@ -36,6 +36,10 @@ fn mark(job: &PodJob, why: &str) -> String {
 /// The reason of a pod's [`mark`], if it has one.
 pub(crate) fn marked<'p>(pod: &'p Pod, job: &PodJob) -> Option<&'p str> {
     pod.told.1.strip_prefix(&mark(job, ""))
+}
+
+fn is_unbound((task, pod): &Seat) -> bool {
+    !task.has_ended && pod.node.is_empty() && pod.end.is_none()
 }
 
 impl Bridge {
@@ -49,67 +53,104 @@ impl Bridge {
         };
         let seats = Vec::from_iter(job.tasks.iter().zip(&pods));
         if job.tasks.iter().all(|task| task.node.is_empty()) {
-            return match seats
-                .iter()
-                .try_for_each(|(task, pod)| self.still_asks(pod, task))
-            {
+            let mut real = seats.iter().filter(|(task, _)| !task.pod.is_vacant);
+            let asks = real.try_for_each(|(task, pod)| self.still_asks(pod, task));
+            return match asks.and_then(|()| self.still_expects(&job, &pods)) {
                 Ok(()) => self.explain_job(&job, &pods),
                 Err(why) => self.stop(&job, StopKind::Withdraw, why),
             };
         }
-        let is_unbound =
-            |(task, pod): &Seat| !task.has_ended && pod.node.is_empty() && pod.end.is_none();
-        if job.stop.is_none() && seats.iter().any(is_unbound) {
-            if let Some(why) = pods.iter().find_map(|pod| marked(pod, &job)) {
-                return self.stop(&job, StopKind::Retry, why.into());
-            }
-
-            let is_open = |(task, pod): &&Seat| {
-                !task.runs && !task.has_ended && pod.bound_for != Some((id, job.epoch))
-            };
-            if let Err(why) =
-                self.start(&job, &Vec::from_iter(seats.iter().filter(is_open).copied()))
-            {
-                // This fails if the watches are behind, and another bridge has bound the gang.
-                for (_, pod) in seats.into_iter().filter(is_unbound) {
-                    self.send(Write::unscheduled(
-                        pod,
-                        WAITING,
-                        &mark(&job, &why),
-                        self.now_ms,
-                    ));
-                }
-                return;
-            }
+        if job.stop.is_none() && !self.start_gang(&job, &seats) {
+            return;
         }
-        for (rank, seat) in (0..)
-            .map(Rank)
-            .zip(seats)
-            .filter(|(_, seat)| !seat.0.has_ended)
-        {
-            if let Some(End {
-                step,
-                at_ms,
-                reason,
-            }) = self.follow(&job, seat)
+        self.review_budgets(&job, &pods);
+        let live = seats
+            .into_iter()
+            .enumerate()
+            .filter(|(_, seat)| !seat.0.has_ended);
+        let alive = live.clone().filter(|(_, seat)| seat.1.is_alive()).count() as u64;
+        for (rank, seat @ (task, pod)) in live {
+            if task.pod.is_late && job.stop.is_none() && is_unbound(&seat) {
+                self.start_late(&job, rank, seat);
+            }
+            self.watch_kubelet(&job, seat);
+            if let Some(end) = self.follow(&job, seat)
+                && (pod.end.is_none() || !self.keeps(&job, task, end.step, alive))
             {
-                let key = TaskKey {
-                    job: id,
-                    epoch: job.epoch,
-                    rank,
-                };
                 self.report.tasks.push(PodNews {
-                    key,
-                    step,
-                    at_ms,
-                    reason,
+                    key: TaskKey {
+                        job: id,
+                        epoch: job.epoch,
+                        rank: Rank(rank as u32),
+                    },
+                    step: end.step,
+                    at_ms: end
+                        .at_ms
+                        .filter(|_| !self.kept_ms.contains_key(&task.pod.uid)),
+                    reason: end.reason,
+                    uid: if job.workload.is_empty() {
+                        String::new()
+                    } else {
+                        task.pod.uid.clone()
+                    },
                 });
             }
         }
     }
 
+    /// The next step for the pods that a job was submitted with. False if it gives up its places.
+    fn start_gang(&mut self, job: &PodJob, seats: &[Seat]) -> bool {
+        let seats = seats
+            .iter()
+            .copied()
+            .filter(|(task, _)| !task.pod.is_late && !task.pod.is_vacant);
+        if !seats.clone().any(|seat| is_unbound(&seat)) {
+            return true;
+        }
+        if let Some(why) = seats.clone().find_map(|(_, pod)| marked(pod, job)) {
+            self.stop(job, StopKind::Retry, why.into());
+            return false;
+        }
+        let is_open = |(task, pod): &Seat| {
+            !task.runs && !task.has_ended && pod.bound_for != Some((job.id, job.epoch))
+        };
+        let Err(why) = self.start(job, &Vec::from_iter(seats.clone().filter(is_open))) else {
+            return true;
+        };
+        // This fails if the watches are behind, and another bridge has bound the gang.
+        for (_, pod) in seats.filter(is_unbound) {
+            self.send(Write::unscheduled(
+                pod,
+                WAITING,
+                &mark(job, &why),
+                self.now_ms,
+            ));
+        }
+        false
+    }
+
+    fn review_budgets(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
+        let budgets = self
+            .mirror
+            .budgets
+            .range((job.namespace.clone(), String::new())..);
+        let mut own = budgets.take_while(|((namespace, _), _)| *namespace == job.namespace);
+        let is_protected =
+            own.any(|(_, selector)| pods.iter().any(|pod| pod.load.has_labels(selector)));
+        if self.knows_workloads && is_protected != job.is_protected {
+            self.report.protected.insert(job.id, is_protected);
+        }
+    }
+
     /// That a watch has not shown a pod does not say that it is gone.
     fn pod_of(&mut self, job: &PodJob, task: &PodTask) -> Option<Arc<Pod>> {
+        if task.pod.is_vacant {
+            return Some(Arc::new(Pod {
+                name: task.pod.name.clone(),
+                end: Some(End::DELETED),
+                ..Pod::default()
+            }));
+        }
         let (uid, pods) = (&task.pod.uid, &self.mirror.pods);
         let pod = pods
             .get(uid)
@@ -128,7 +169,7 @@ impl Bridge {
     }
 
     /// The next step towards binding all of these. An error if their places will not do.
-    fn start(&mut self, job: &PodJob, seats: &[Seat]) -> Result<(), String> {
+    pub(crate) fn start(&mut self, job: &PodJob, seats: &[Seat]) -> Result<(), String> {
         let mut by_node: BTreeMap<&String, (Vec<Seat>, Vec<Selector>)> = BTreeMap::new();
         for (task, pod) in seats {
             let name = (pod.namespace.clone(), pod.name.clone());
@@ -157,7 +198,7 @@ impl Bridge {
                 self.send(write);
             }
             // An admission policy might refuse one pod of a gang.
-            if job.tasks.len() > 1 && !self.tried.contains(&pod.uid) {
+            if job.tasks.len() > 1 && !task.pod.is_late && !self.tried.contains(&pod.uid) {
                 is_ready = false;
                 self.send(Write {
                     verb: Verb::TryBind,
@@ -190,7 +231,7 @@ impl Bridge {
         let is_other = |pod: &Pod| seats.iter().all(|(_, own)| own.uid != pod.uid);
         let (mut now, mut later) = (
             site.load(is_other),
-            site.load(|pod| is_other(pod) && !pod.is_deleting),
+            site.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod))),
         );
         let mut fits = true;
         for (at, (task, pod)) in seats.iter().enumerate() {
@@ -244,6 +285,10 @@ impl Bridge {
             (Some(_), _) => End::DELETED,
             // Somebody else has bound it, so it counts as any other pod.
             (None, _) if !is_bound && !pod.node.is_empty() => return Some(End::DELETED),
+            (None, _) if self.is_stuck(pod) => {
+                self.mirror.due.nodes.insert(task.node.clone());
+                return Some(End::DELETED);
+            }
             (None, Some(why)) if is_bound => {
                 self.evict(
                     pod,

@@ -14,13 +14,15 @@ mod claims;
 mod explain;
 mod gang;
 mod job;
+mod kubelets;
 mod mirror;
 mod read;
 mod site;
 mod spec;
+mod takeover;
 mod volumes;
 mod write;
 
-pub use bridge::{Bridge, Decision, Settings, forget};
+pub use bridge::{Bridge, Counts, Decision, Settings, forget};
 pub use read::Kind;
 pub use write::{Outcome, Verb, Write};

@@ -9,9 +9,11 @@ use serde_json::Value;
 use crate::Settings;
 use crate::read::claim::{Claim, DeviceClass};
 use crate::read::node::{Device, DeviceId, Node};
+use crate::read::owner::Workload;
 use crate::read::pod::{End, Pod};
+use crate::read::rules::Terms;
 use crate::read::volume::{StorageClass, Volume, VolumeClaim};
-use crate::read::workload::{GangId, Workload};
+use crate::read::workload::GangId;
 use crate::read::{Kind, Name, text};
 use crate::volumes::Volumes;
 
@@ -51,6 +53,7 @@ pub(crate) struct Due {
     pub(crate) claims: BTreeSet<Name>,
     pub(crate) nodes: BTreeSet<String>,
     pub(crate) all_nodes: bool,
+    pub(crate) all_jobs: bool,
     /// Placed jobs that lack some.
     pub(crate) volumes: bool,
 }
@@ -79,6 +82,8 @@ pub(crate) struct Mirror {
     pub(crate) allocated: Index<DeviceId, Name>,
     pub(crate) volumes: Volumes,
     pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
+    /// The selectors of PodDisruptionBudgets.
+    pub(crate) budgets: BTreeMap<Name, Terms>,
     /// Everything, and whether the list that is under way has had it.
     listed: BTreeMap<(Kind, Name), bool>,
     pub(crate) due: Due,
@@ -171,11 +176,21 @@ impl Mirror {
             Kind::DeviceClass => {
                 (self.class, self.due.all_nodes) = (object.map(DeviceClass::read), true)
             }
+            Kind::DisruptionBudget => self.set_budget(name, object),
             _ => self.set_workload(
                 (kind, name),
                 object.map(|own| Workload::read(kind, own, settings)),
             ),
         }
+    }
+
+    fn set_budget(&mut self, name: Name, budget: Option<&Value>) {
+        let selector = budget
+            .map(|budget| &budget["spec"]["selector"])
+            .filter(|selector| selector.is_object())
+            .map(Terms::of_labels);
+        self.due.all_jobs |= self.budgets.get(&name) != selector.as_ref();
+        put(&mut self.budgets, name, selector);
     }
 
     fn set_workload(&mut self, key: (Kind, Name), workload: Option<Workload>) {
@@ -188,6 +203,7 @@ impl Mirror {
             namespace,
             name,
             part: String::new(),
+            restart: String::new(),
         };
         let is_own = |own: &&GangId| {
             (own.kind, &own.namespace, &own.name) == (kind, &first.namespace, &first.name)

@@ -187,6 +187,11 @@ impl Site<'_> {
     /// Why it will not do, whichever of Berth's pods leave.
     pub(crate) fn mismatch(&self, selector: &Selector) -> Option<String> {
         (selector.rules.mismatch(self.node))
+            .or_else(|| {
+                self.bridge
+                    .rejection(&self.node.name)
+                    .map(|_| "its kubelet has rejected a pod lately".into())
+            })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))
             .or_else(|| (self.bridge.mirror.volumes).lacks(&selector.wants, self.node))
@@ -308,7 +313,16 @@ impl Site<'_> {
                 self.left(name, &self.others)
             }
         };
+        let is_known = self.bridge.knows_workloads;
         Kubelet {
+            is_cordoned: is_known && self.node.is_cordoned,
+            rejection: self
+                .bridge
+                .rejection(&self.node.name)
+                .filter(|_| is_known)
+                .unwrap_or_default()
+                .into(),
+            topology: Default::default(),
             cluster: self.bridge.settings.cluster.clone(),
             millicpu: left("cpu").try_into().unwrap_or(u32::MAX),
             mem_bytes: left("memory"),

@@ -61,6 +61,7 @@ impl Bridge {
         id: &GangId,
         pods: &[(Arc<Pod>, Ask)],
         completes_gang: bool,
+        workload: &str,
     ) -> Result<(), Why> {
         if pods
             .first()
@@ -70,12 +71,20 @@ impl Bridge {
             return Ok(());
         }
         let groups = groups_of(pods)?;
-        let members = groups.iter().flat_map(|(ask, pods)| {
-            pods.iter().map(|pod| PodRef {
-                name: pod.name.clone(),
-                uid: pod.uid.clone(),
-                selector: ask.selector,
-            })
+        let members = groups
+            .iter()
+            .flat_map(|(ask, pods)| pods.iter().map(move |pod| (ask, pod)));
+        let members = members.enumerate().map(|(rank, (ask, pod))| PodRef {
+            name: pod.name.clone(),
+            uid: if pod.uid.is_empty() {
+                format!("{}/{rank}", pods[0].0.uid)
+            } else {
+                pod.uid.clone()
+            },
+            selector: ask.selector,
+            role: if workload.is_empty() { "" } else { pod.role() }.into(),
+            is_vacant: pod.uid.is_empty(),
+            is_late: false,
         });
         let wishes = || pods.iter().map(|(pod, _)| &pod.wish);
         let all = Pods {
@@ -84,6 +93,8 @@ impl Bridge {
             members: members.collect(),
             never_preempts: wishes().any(|own| own.never_preempts),
             completes_gang,
+            workload: workload.into(),
+            is_protected: false,
         };
         let spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),

@@ -21,6 +21,8 @@ const MOST_DOUBLINGS: usize = 4;
 /// A rank holds for so long, or for this part of the attempt's age: forecasts change with the logarithm of the age.
 const RANK_HOLDS_MS: u64 = 300_000;
 const RANK_HOLDS_PART: u64 = 5;
+/// More than any urgency, so that pods under a disruption budget go last within their priority.
+const BUDGET_URGENCY: f64 = 1e6;
 
 /// Priority, urgency in millionths, and job.
 type Rank = (i32, i64, JobId);
@@ -130,7 +132,14 @@ impl Victims {
                     self.lane_of(view, job),
                     (
                         job.spec.priority,
-                        millionths(ranking.urgency(job).sum()),
+                        millionths(
+                            ranking.urgency(job).sum()
+                                + if job.spec.has_disruption_budget() {
+                                    BUDGET_URGENCY
+                                } else {
+                                    0.0
+                                },
+                        ),
                         id,
                     ),
                 );

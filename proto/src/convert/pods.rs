@@ -3,7 +3,7 @@
 use berth_api::{Request, Response};
 use berth_types::pods::{
     Kubelet, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef, PodReport, PodStep, PodStop,
-    PodTask, PodWork, Pods, StopKind,
+    PodTakeover, PodTask, PodWork, Pods, StopKind,
 };
 use berth_types::{ApiError, Epoch, JobId};
 
@@ -15,7 +15,10 @@ use crate::v1::pod_stop::Kind;
 alike!(PodRef {
     name,
     uid,
-    selector
+    selector,
+    role,
+    is_vacant,
+    is_late
 });
 alike!(PodGpu {
     uuid,
@@ -39,6 +42,8 @@ impl From<Pods> for v1::PodSet {
             members: each(p.members),
             never_preempts: p.never_preempts,
             completes_gang: p.completes_gang,
+            workload: p.workload,
+            is_protected: p.is_protected,
         }
     }
 }
@@ -51,6 +56,8 @@ impl From<v1::PodSet> for Pods {
             members: each(p.members),
             never_preempts: p.never_preempts,
             completes_gang: p.completes_gang,
+            workload: p.workload,
+            is_protected: p.is_protected,
         }
     }
 }
@@ -64,6 +71,9 @@ impl From<Kubelet> for v1::Kubelet {
             picks_gpus: k.picks_gpus,
             taken_gpus: each(k.taken_gpus),
             selectors: k.selectors,
+            is_cordoned: k.is_cordoned,
+            rejection: k.rejection,
+            topology: k.topology.into_iter().collect(),
         }
     }
 }
@@ -79,6 +89,9 @@ impl TryFrom<v1::Kubelet> for Kubelet {
             picks_gpus: k.picks_gpus,
             taken_gpus: gpus_from(&k.taken_gpus, "taken_gpus")?,
             selectors: k.selectors,
+            is_cordoned: k.is_cordoned,
+            rejection: k.rejection,
+            topology: k.topology.into_iter().collect(),
         })
     }
 }
@@ -129,6 +142,7 @@ impl From<&PodNews> for v1::PodNews {
             },
             at_ms: n.at_ms,
             reason: n.reason.clone(),
+            uid: n.uid.clone(),
         }
     }
 }
@@ -146,6 +160,32 @@ impl TryFrom<v1::PodNews> for PodNews {
             step,
             at_ms: n.at_ms,
             reason: n.reason,
+            uid: n.uid,
+        })
+    }
+}
+
+impl From<&PodTakeover> for v1::PodTakeover {
+    fn from(t: &PodTakeover) -> Self {
+        Self {
+            key: Some((&t.key).into()),
+            before: t.before.clone(),
+            pod: Some(t.pod.clone().into()),
+        }
+    }
+}
+
+impl TryFrom<v1::PodTakeover> for PodTakeover {
+    type Error = DecodeError;
+
+    fn try_from(t: v1::PodTakeover) -> Result<Self, DecodeError> {
+        let pod = t.pod.map(PodRef::from).filter(PodRef::is_valid);
+        Ok(Self {
+            key: required(t.key, "key")?,
+            before: t.before,
+            pod: pod.ok_or_else(|| {
+                DecodeError::new("pod", "incomplete", "give its name, uid and selector")
+            })?,
         })
     }
 }
@@ -161,6 +201,8 @@ impl From<&PodReport> for v1::PodReport {
             nodes: nodes.collect(),
             stops: wire(&r.stops),
             tasks: wire(&r.tasks),
+            takeovers: wire(&r.takeovers),
+            protected: r.protected.iter().map(|(job, is)| (job.0, *is)).collect(),
         }
     }
 }
@@ -175,6 +217,12 @@ impl TryFrom<v1::PodReport> for Request {
             kubelets: kubelets.collect::<Result<_, DecodeError>>()?,
             stops: list(r.stops, "stops")?,
             tasks: list(r.tasks, "tasks")?,
+            takeovers: list(r.takeovers, "takeovers")?,
+            protected: r
+                .protected
+                .into_iter()
+                .map(|(job, is)| (JobId(job), is))
+                .collect(),
         })))
     }
 }
@@ -219,6 +267,8 @@ impl From<PodJob> for v1::PodJob {
             stop: j.stop,
             is_disrupted: j.is_disrupted,
             is_evicted: j.is_evicted,
+            workload: j.workload,
+            is_protected: j.is_protected,
         }
     }
 }
@@ -252,6 +302,8 @@ impl TryFrom<v1::PodJob> for PodJob {
             stop: j.stop,
             is_disrupted: j.is_disrupted,
             is_evicted: j.is_evicted,
+            workload: j.workload,
+            is_protected: j.is_protected,
         })
     }
 }
@@ -264,6 +316,7 @@ impl From<PodNode> for v1::PodNode {
             declares_gpus: n.declares_gpus,
             has_plain_jobs: n.has_plain_jobs,
             is_lost: n.is_lost,
+            is_closed: n.is_closed,
             kubelet: n.kubelet.map(Into::into),
         }
     }
@@ -279,6 +332,7 @@ impl TryFrom<v1::PodNode> for PodNode {
             declares_gpus: n.declares_gpus,
             has_plain_jobs: n.has_plain_jobs,
             is_lost: n.is_lost,
+            is_closed: n.is_closed,
             kubelet: optional(n.kubelet, "kubelet")?,
         })
     }
@@ -295,6 +349,7 @@ impl TryFrom<Response> for v1::PodWork {
         Ok(Self {
             version: w.version,
             is_whole: w.is_whole,
+            knows_workloads: w.knows_workloads,
             jobs: each(w.jobs),
             ended: w.ended.iter().map(|job| job.0).collect(),
             nodes: each(w.nodes),
@@ -312,6 +367,7 @@ impl TryFrom<v1::PodWork> for PodWork {
         Ok(Self {
             version: w.version,
             is_whole: w.is_whole,
+            knows_workloads: w.knows_workloads,
             jobs: list(w.jobs, "jobs")?,
             ended: w.ended.into_iter().map(JobId).collect(),
             nodes: list(w.nodes, "nodes")?,

@@ -2,13 +2,13 @@
 //!
 //! No agent starts such a task. It holds its place until a bridge has seen its pod end, whatever becomes of the node's agent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
 use crate::node::MAX_GPUS;
-use crate::{Epoch, Fault, JobId, JobSpec, LostNodeRule, MILLI, RestartSpec, TaskKey};
+use crate::{Epoch, Fault, JobId, JobSpec, Layer, LostNodeRule, MILLI, RestartSpec, TaskKey};
 
 /// Most pods of one job.
 pub const MAX_PODS: usize = 4_096;
@@ -16,6 +16,8 @@ pub const MAX_PODS: usize = 4_096;
 pub const MAX_SELECTORS: usize = 4_096;
 /// Kubernetes' own limit.
 const MAX_NAME_BYTES: usize = 253;
+/// Of a workload's name, and of a rejection.
+const MAX_TEXT_BYTES: usize = 1_024;
 
 /// The pods of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,12 @@ pub struct Pods {
     pub never_preempts: bool,
     /// The rest of their gang holds GPUs and waits for them. The leader raises their priority by one, for which it evicts no pod.
     pub completes_gang: bool,
+    /// Names the gang whose later pods may take over its placements. Empty if none may.
+    #[serde(default)]
+    pub workload: String,
+    /// A disruption budget covers one of them, so other jobs are preempted first.
+    #[serde(default)]
+    pub is_protected: bool,
 }
 
 /// One pod.
@@ -41,6 +49,15 @@ pub struct PodRef {
     pub uid: String,
     /// Stands for all that it demands of a node and only a bridge can judge. The same in a group, and never 0.
     pub selector: u64,
+    /// In its workload, such as `launcher`.
+    #[serde(default)]
+    pub role: String,
+    /// No pod holds this placement. The name and the UID are placeholders.
+    #[serde(default)]
+    pub is_vacant: bool,
+    /// It has taken over a placement of the current attempt.
+    #[serde(default)]
+    pub is_late: bool,
 }
 
 /// What Kubernetes says of a node.
@@ -58,6 +75,15 @@ pub struct Kubelet {
     pub taken_gpus: Vec<u16>,
     /// The [selectors](PodRef::selector) that the node matches, ascending.
     pub selectors: Vec<u64>,
+    /// The node takes no new work of any kind.
+    #[serde(default)]
+    pub is_cordoned: bool,
+    /// Why the kubelet has rejected a pod, while the node gets no pods for that.
+    #[serde(default)]
+    pub rejection: String,
+    /// Its domains by layer (nvlink, rack, pod, spine), which count where its agent names none.
+    #[serde(default)]
+    pub topology: BTreeMap<String, String>,
 }
 
 /// What a bridge has seen. Repeating it changes nothing.
@@ -69,6 +95,23 @@ pub struct PodReport {
     pub stops: Vec<PodStop>,
     /// News of pods that have places.
     pub tasks: Vec<PodNews>,
+    /// Carried out between `stops` and `tasks`.
+    #[serde(default)]
+    pub takeovers: Vec<PodTakeover>,
+    /// By job: whether a disruption budget covers one of its pods.
+    #[serde(default)]
+    pub protected: BTreeMap<JobId, bool>,
+}
+
+/// A task gets another pod, and keeps its placement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodTakeover {
+    /// The task.
+    pub key: TaskKey,
+    /// The UID that it has now. Nothing happens if it has another.
+    pub before: String,
+    /// The task's selector and role stay as they are.
+    pub pod: PodRef,
 }
 
 /// A job cannot go on as it is.
@@ -106,6 +149,9 @@ pub struct PodNews {
     pub at_ms: Option<u64>,
     /// Of its end, for people.
     pub reason: String,
+    /// If it is not empty, the news counts only while this pod has the task.
+    #[serde(default)]
+    pub uid: String,
 }
 
 /// Written to the log: the list is append-only.
@@ -145,6 +191,9 @@ pub struct PodWork {
     pub reasons: Vec<(JobId, String, String)>,
     /// Where the next page of them begins.
     pub more_reasons: Option<JobId>,
+    /// The cluster version allows workloads, takeovers, cordons, topology and disruption budgets.
+    #[serde(default)]
+    pub knows_workloads: bool,
 }
 
 /// A job as a bridge needs it.
@@ -166,6 +215,12 @@ pub struct PodJob {
     pub is_disrupted: bool,
     /// And it is for good.
     pub is_evicted: bool,
+    /// As it was submitted.
+    #[serde(default)]
+    pub workload: String,
+    /// As last reported.
+    #[serde(default)]
+    pub is_protected: bool,
 }
 
 /// A pod and its place.
@@ -202,6 +257,9 @@ pub struct PodNode {
     pub is_lost: bool,
     /// As last reported.
     pub kubelet: Option<Kubelet>,
+    /// It takes no new tasks.
+    #[serde(default)]
+    pub is_closed: bool,
 }
 
 /// One of its GPUs.
@@ -215,7 +273,40 @@ pub struct PodGpu {
     pub is_out: bool,
 }
 
+impl PodRef {
+    /// True if it has a name, a UID and a selector, and nothing is too long.
+    pub fn is_valid(&self) -> bool {
+        let is_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
+        is_name(&self.name)
+            && is_name(&self.uid)
+            && self.selector != 0
+            && self.role.len() <= MAX_NAME_BYTES
+    }
+}
+
+impl PodReport {
+    /// True if it says something that needs [`PodWork::knows_workloads`].
+    pub fn needs_workloads(&self) -> bool {
+        let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
+        !self.takeovers.is_empty()
+            || !self.protected.is_empty()
+            || self.tasks.iter().any(|news| !news.uid.is_empty())
+            || kubelets.any(|kubelet| {
+                kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
+            })
+    }
+}
+
 impl Pods {
+    pub(crate) fn needs_workloads(&self) -> bool {
+        !self.workload.is_empty()
+            || self.is_protected
+            || self
+                .members
+                .iter()
+                .any(|pod| !pod.role.is_empty() || pod.is_vacant || pod.is_late)
+    }
+
     /// The user of their job. No certificate can have such a name.
     pub fn user(&self) -> String {
         format!("kube:{}", self.namespace)
@@ -246,9 +337,13 @@ impl Pods {
         if count > MAX_PODS {
             return fault(format!("{count} in one job"), format!("at most {MAX_PODS}"));
         }
-        let is_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
-        let sound = (self.members.iter())
-            .filter(|pod| is_name(&pod.name) && is_name(&pod.uid) && pod.selector != 0);
+        if self.workload.len() > MAX_TEXT_BYTES {
+            fault(
+                "the name of their workload is too long".into(),
+                format!("at most {MAX_TEXT_BYTES} bytes"),
+            );
+        }
+        let sound = self.members.iter().filter(|pod| pod.is_valid());
         let distinct = BTreeSet::from_iter(sound.map(|pod| &pod.uid)).len();
         let is_rigid = spec.groups.iter().all(|group| {
             let is_whole = group.resources.milligpu.is_multiple_of(MILLI);
@@ -297,6 +392,24 @@ impl Kubelet {
                 hint,
             ));
         }
+        if self.rejection.len() > MAX_TEXT_BYTES {
+            faults.push(Fault::new(
+                "kubelet.rejection",
+                "too long",
+                format!("at most {MAX_TEXT_BYTES} bytes"),
+            ));
+        }
+        if self.topology.iter().any(|(name, domain)| {
+            Layer::ALL.iter().all(|layer| layer.name() != name) || domain.len() > MAX_NAME_BYTES
+        }) {
+            let hint =
+                format!("nvlink, rack, pod or spine, with at most {MAX_NAME_BYTES} bytes each");
+            faults.push(Fault::new(
+                "kubelet.topology",
+                "an unknown layer, or too long a domain",
+                hint,
+            ));
+        }
         if self.taken_gpus.len() > MAX_GPUS {
             faults.push(Fault::new(
                 "kubelet.taken_gpus",
@@ -305,5 +418,12 @@ impl Kubelet {
             ));
         }
         faults
+    }
+}
+
+impl JobSpec {
+    /// See [`Pods::is_protected`].
+    pub fn has_disruption_budget(&self) -> bool {
+        self.pods.as_ref().is_some_and(|pods| pods.is_protected)
     }
 }

@@ -76,6 +76,10 @@ impl JobSpec {
         if self.has_roles()
             || self.restart.change_gpu_type
             || is_limited
+            || self
+                .pods
+                .as_ref()
+                .is_some_and(|pods| pods.needs_workloads())
             || self.clearance.is_some()
         {
             return REQUESTS_SINCE;

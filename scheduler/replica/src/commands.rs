@@ -65,8 +65,8 @@ pub(super) fn response_to(
                 && let Some(node) = state.node_named(name) =>
         {
             let done = done_text(request);
-            Response::Done(match &node.drain {
-                Some(drain) => format!("node {name} stays drained: {}", drain.reason),
+            Response::Done(match node.drain_reason() {
+                Some(reason) => format!("node {name} stays drained: {reason}"),
                 None if node.lost => format!("{done}, but is lost"),
                 None if node.resting => {
                     format!("{done}, but is quarantined: see `berth node {name}`")

@@ -526,6 +526,7 @@ impl Command {
         match self {
             Command::Bootstrap { .. } => 0,
             Command::RenewWindows => REQUESTS_SINCE,
+            Command::RecordPods(report) if report.needs_workloads() => REQUESTS_SINCE,
             Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
             Command::MoveJobs(_) | Command::OrderNode(..) | Command::ApplyConfig(..) => {
                 REQUESTS_SINCE

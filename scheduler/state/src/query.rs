@@ -236,15 +236,15 @@ pub fn final_state(outcome: Outcome) -> JobState {
 /// Why a node takes no work; empty if it does.
 pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
     let machine = || Some(state.health.get(&node.id)?.machine.why_now(state.time_ms));
-    match (node.lost, &node.drain) {
+    match (node.lost, node.drain_reason()) {
         (true, _) if state.certificates.has_expired(node.name(), state.time_ms) => {
             format!("{CERTIFICATE_EXPIRED}; {}", node.reason)
         }
-        (true, Some(drain)) if !drain.reason.is_empty() => {
-            format!("{}; drained: {}", node.reason, drain.reason)
+        (true, Some(drain)) if !drain.is_empty() => {
+            format!("{}; drained: {drain}", node.reason)
         }
         (true, _) => node.reason.clone(),
-        (false, Some(drain)) => drain.reason.clone(),
+        (false, Some(drain)) => drain.to_owned(),
         (false, None) if node.resting => machine().unwrap_or_default(),
         (false, None) if !connected => node.reason.clone(),
         (false, None) => String::new(),

@@ -6,15 +6,19 @@ use berth_pods::{Kind, Outcome, Settings, Verb, Write};
 use berth_types::NodeSpec;
 use serde_json::{Value, json};
 
-const TIME: &str = "2027-01-15T08:00:00Z";
+/// When grace periods end: after the run, so that no pod counts as stuck.
+const TIME: &str = "2027-01-16T08:00:00Z";
 /// Ranks wait so long for one that is missing, and then fail.
 const TIMEOUT_MS: u64 = 20_000;
 const GROUP: &str = "kueue.x-k8s.io/pod-group-name";
+const ROLE: &str = "jobset.sigs.k8s.io/replicatedjob-name";
 
 /// Pods with a GPU each, which get on only while all of them run.
 pub(crate) struct Gang {
     pub(crate) namespace: &'static str,
     pub(crate) size: usize,
+    /// A JobSet, whose last pod is created once the others run.
+    pub(crate) has_launcher: bool,
     pub(crate) from_ms: u64,
     pub(crate) left_ms: u64,
     pub(crate) waited_ms: u64,
@@ -143,6 +147,39 @@ impl Kubernetes {
         Some((text(&result["pool"]), text(&result["device"]).parse().ok()?))
     }
 
+    /// For a gang that has these pods, each with whether it runs.
+    fn add_pod(&mut self, number: usize, group: &str, pods: &[(String, bool)]) {
+        let Gang {
+            namespace,
+            size,
+            has_launcher,
+            ..
+        } = self.gangs[number];
+        let mut labels =
+            json!({ GROUP: group, "kueue.x-k8s.io/pod-group-total-count": size.to_string() });
+        let container = json!({ "name": "c", "image": "simulated", "resources": { "requests": { "nvidia.com/gpu": "1" } } });
+        let spec = json!({ "schedulerName": "berth", "containers": [container] });
+        if has_launcher {
+            let is_worker = |(name, _): &&(String, bool)| {
+                self.objects[&(Kind::Pod, name.clone())]["metadata"]["labels"][ROLE] == "worker"
+            };
+            labels[ROLE] = match pods.iter().filter(is_worker).count() + 1 < size {
+                true => "worker".into(),
+                false if pods.iter().all(|(_, runs)| *runs) => "launcher".into(),
+                false => return,
+            };
+            labels["jobset.sigs.k8s.io/jobset-name"] = group.into();
+            let template = json!({ "spec": { "template": { "spec": spec } } });
+            let jobs = json!([
+                { "name": "worker", "replicas": size - 1, "template": template },
+                { "name": "launcher", "dependsOn": [{ "name": "worker", "status": "Ready" }], "template": template },
+            ]);
+            self.patch(Kind::JobSet, group, &json!({ "metadata": { "namespace": namespace }, "spec": { "replicatedJobs": jobs } }));
+        }
+        let pod = json!({ "metadata": { "namespace": namespace, "labels": labels }, "spec": spec });
+        self.patch(Kind::Pod, &format!("pod-{}", self.log.len()), &pod);
+    }
+
     /// Replaces pods, ends gangs whose work is done, and collects claims without a pod.
     pub(crate) fn control(&mut self, now_ms: u64, step_ms: u64) {
         for number in 0..self.gangs.len() {
@@ -150,6 +187,7 @@ impl Kubernetes {
             let own = self.all(Kind::Pod).filter(|(_, pod)| {
                 pod["metadata"]["labels"][GROUP] == group
                     && pod["metadata"]["deletionTimestamp"].is_null()
+                    && pod["status"]["phase"] != "Failed"
             });
             let pods = Vec::from_iter(
                 own.map(|(name, pod)| (name.clone(), pod["status"]["phase"] == "Running")),
@@ -168,17 +206,15 @@ impl Kubernetes {
                 pods.iter()
                     .for_each(|(name, _)| self.delete(Kind::Pod, name));
             } else if pods.len() < gang.size {
-                let labels = json!({ GROUP: group, "kueue.x-k8s.io/pod-group-total-count": gang.size.to_string() });
-                let container = json!({ "name": "c", "image": "simulated", "resources": { "requests": { "nvidia.com/gpu": "1" } } });
-                let pod = json!({
-                    "metadata": { "namespace": gang.namespace, "labels": labels },
-                    "spec": { "schedulerName": "berth", "containers": [container] },
-                });
-                self.patch(Kind::Pod, &format!("pod-{}", self.log.len()), &pod);
+                self.add_pod(number, &group, &pods);
             } else if running == gang.size {
                 gang.left_ms = gang.left_ms.saturating_sub(step_ms);
                 gang.is_done = gang.left_ms == 0;
-                for (name, _) in if gang.is_done { pods } else { Vec::new() } {
+                if !gang.is_done {
+                    continue;
+                }
+                self.remove(Kind::JobSet, &group);
+                for (name, _) in pods {
                     self.patch(
                         Kind::Pod,
                         &name,

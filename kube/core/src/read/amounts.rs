@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::rules::{Looks, Shunned};
+use super::rules::{Looks, Shunned, Terms};
 use super::{find, items, text};
 
 /// Resources by name; CPUs in thousandths.
@@ -161,6 +161,12 @@ impl Load {
             Some(port) => Some(Clash::Port(port.number)),
             None => self.shuns_any(others).then_some(Clash::AntiAffinity),
         }
+    }
+
+    pub(crate) fn has_labels(&self, selector: &Terms) -> bool {
+        self.looks
+            .iter()
+            .any(|pod| selector.hold(None, &pod.labels))
     }
 
     pub(crate) fn shuns_any(&self, others: &Self) -> bool {

@@ -3,6 +3,7 @@
 pub(crate) mod amounts;
 pub(crate) mod claim;
 pub(crate) mod node;
+pub(crate) mod owner;
 pub(crate) mod pod;
 pub(crate) mod rules;
 pub(crate) mod volume;
@@ -33,11 +34,19 @@ pub enum Kind {
     PodGroup,
     Coscheduling,
     Volcano,
+    PyTorchJob,
+    TfJob,
+    MpiJob,
+    JaxJob,
+    XgboostJob,
+    PaddleJob,
+    RayCluster,
+    DisruptionBudget,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 14] = [
+    pub const ALL: [Kind; 22] = [
         Kind::Pod,
         Kind::Node,
         Kind::Volume,
@@ -52,6 +61,14 @@ impl Kind {
         Kind::PodGroup,
         Kind::Coscheduling,
         Kind::Volcano,
+        Kind::PyTorchJob,
+        Kind::TfJob,
+        Kind::MpiJob,
+        Kind::JaxJob,
+        Kind::XgboostJob,
+        Kind::PaddleJob,
+        Kind::RayCluster,
+        Kind::DisruptionBudget,
     ];
 
     /// Its API group, its plural, and the version that is read if only one is.
@@ -71,6 +88,14 @@ impl Kind {
             Kind::PodGroup => ("scheduling.k8s.io", "podgroups", None),
             Kind::Coscheduling => ("scheduling.x-k8s.io", "podgroups", None),
             Kind::Volcano => ("scheduling.volcano.sh", "podgroups", None),
+            Kind::PyTorchJob => ("kubeflow.org", "pytorchjobs", None),
+            Kind::TfJob => ("kubeflow.org", "tfjobs", None),
+            Kind::MpiJob => ("kubeflow.org", "mpijobs", None),
+            Kind::JaxJob => ("kubeflow.org", "jaxjobs", None),
+            Kind::XgboostJob => ("kubeflow.org", "xgboostjobs", None),
+            Kind::PaddleJob => ("kubeflow.org", "paddlejobs", None),
+            Kind::RayCluster => ("ray.io", "rayclusters", None),
+            Kind::DisruptionBudget => ("policy", "poddisruptionbudgets", None),
         }
     }
 }

@@ -14,6 +14,7 @@ pub(crate) struct Node {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) taints: Vec<Taint>,
     pub(crate) is_ready: bool,
+    pub(crate) is_cordoned: bool,
     pub(crate) allocatable: Amounts,
     /// Those of a device plugin, healthy or not.
     pub(crate) plugin_gpus: u64,
@@ -42,6 +43,7 @@ impl Node {
             labels: texts(&node["metadata"]["labels"]),
             taints: Taint::all_of(&node["spec"]),
             is_ready: find(&status["conditions"], "type", "Ready")["status"] == "True",
+            is_cordoned: node["spec"]["unschedulable"] == true,
             allocatable: Amounts::read(&status["allocatable"]),
             plugin_gpus: Amounts::read(&status["capacity"]).sum(&settings.gpu_resources),
         }

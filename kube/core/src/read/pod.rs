@@ -28,7 +28,10 @@ pub(crate) struct Pod {
     /// For which attempt Berth has bound it.
     pub(crate) bound_for: Option<(JobId, Epoch)>,
     pub(crate) is_deleting: bool,
+    pub(crate) grace_ends_ms: Option<u64>,
     pub(crate) runs: bool,
+    /// What it waits for, while it is bound and none of its containers runs.
+    pub(crate) stall: Option<String>,
     /// Once nothing of it can run any more.
     pub(crate) end: Option<End>,
     pub(crate) load: Load,
@@ -48,6 +51,8 @@ pub(crate) struct End {
     pub(crate) step: PodStep,
     pub(crate) at_ms: Option<u64>,
     pub(crate) reason: String,
+    /// Its kubelet has not admitted it, for a fault of the node.
+    pub(crate) is_rejection: bool,
 }
 
 /// A container that asks for GPUs by number.
@@ -85,6 +90,7 @@ impl End {
         step: PodStep::Left,
         at_ms: None,
         reason: String::new(),
+        is_rejection: false,
     };
 
     fn read(pod: &Value) -> Option<Self> {
@@ -131,8 +137,34 @@ impl End {
             step,
             at_ms,
             reason,
+            is_rejection: is_node_fault(&text(&status["reason"])),
         })
     }
+}
+
+/// Other reasons for a rejection, such as a forbidden sysctl, would hold on every node.
+fn is_node_fault(reason: &str) -> bool {
+    reason.starts_with("OutOf")
+        || [
+            "UnexpectedAdmissionError",
+            "TopologyAffinityError",
+            "NodeAffinity",
+            "NodePorts",
+            "NodeShutdown",
+        ]
+        .contains(&reason)
+}
+
+fn stall(pod: &Value) -> Option<String> {
+    let is_pending = pod["status"]["phase"] != "Running" && pod["spec"]["nodeName"].is_string();
+    (is_pending && statuses(pod).all(|own| own["state"]["running"].is_null())).then(|| {
+        let mut reasons =
+            statuses(pod).filter_map(|own| own["state"]["waiting"]["reason"].as_str());
+        reasons
+            .find(|reason| *reason != "PodInitializing")
+            .unwrap_or("Pending")
+            .to_owned()
+    })
 }
 
 /// What would be placed wrongly without a word.
@@ -292,6 +324,8 @@ impl Pod {
             node,
             is_deleting: !meta["deletionTimestamp"].is_null(),
             runs: status["phase"] == "Running",
+            grace_ends_ms: time_ms(&meta["deletionTimestamp"]),
+            stall: stall(pod),
             end: End::read(pod),
             load: Load::of_pod(pod),
             is_mapped: !status["extendedResourceClaimStatus"].is_null(),
@@ -310,6 +344,14 @@ impl Pod {
             );
         }
         own
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        self.end.is_none() && !self.is_deleting
+    }
+
+    pub(crate) fn role(&self) -> &str {
+        self.member.as_ref().map_or("", |member| &member.role)
     }
 
     /// True if it is Berth's, and asks for a node.

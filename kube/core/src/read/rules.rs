@@ -57,7 +57,7 @@ pub(crate) struct Shunned {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Looks {
     namespace: String,
-    labels: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
 }
 
 impl Looks {
@@ -176,7 +176,7 @@ impl Terms {
     }
 
     /// A selector of labels.
-    pub(super) fn of_labels(selector: &Value) -> Self {
+    pub(crate) fn of_labels(selector: &Value) -> Self {
         let equal = texts(&selector["matchLabels"])
             .into_iter()
             .map(|(key, value)| Requirement {
@@ -250,6 +250,12 @@ impl Rules {
                 .collect(),
             volumes: Vec::new(),
         }
+    }
+
+    pub(crate) fn tolerate_like(&mut self, other: &Self) {
+        self.tolerations
+            .retain(|own| !other.tolerations.contains(own));
+        self.tolerations.extend_from_slice(&other.tolerations);
     }
 
     /// Why a node will not do.

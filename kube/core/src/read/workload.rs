@@ -1,11 +1,8 @@
-//! Which pods belong together, and how many of them must start at once, as each kind of controller says it.
-
-use std::collections::BTreeMap;
+//! Which pods belong together, as each kind of controller says it.
 
 use serde_json::Value;
 
 use super::{Kind, find, items, text};
-use crate::Settings;
 
 const SET: &str = "jobset.sigs.k8s.io";
 const LWS: &str = "leaderworkerset.sigs.k8s.io";
@@ -47,12 +44,56 @@ pub(crate) struct GangId {
     pub(crate) name: String,
     /// Tells apart the gangs of one object, and objects of one name.
     pub(crate) part: String,
+    /// Changes when the controller replaces all pods.
+    pub(crate) restart: String,
+}
+
+/// What the masters keep of a [`GangId`] and its stage, as a job's `workload`.
+pub(crate) struct GangKey<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) name: &'a str,
+    pub(crate) part: &'a str,
+    pub(crate) stage: &'a str,
+}
+
+impl<'a> GangKey<'a> {
+    pub(crate) fn of(id: &'a GangId, stage: &'a str) -> Self {
+        Self {
+            kind: id.kind,
+            name: &id.name,
+            part: &id.part,
+            stage,
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let (api, plural, _) = self.kind.resource();
+        let mut text = [api, plural, self.name, self.part, self.stage].join("/");
+        berth_types::host::shorten(&mut text, 1_000);
+        text
+    }
+
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
+        let mut words = text.splitn(5, '/');
+        Some(Self {
+            kind: kind_of(words.next()?, words.next()?)?,
+            name: words.next()?,
+            part: words.next()?,
+            stage: words.next()?,
+        })
+    }
+}
+
+fn kind_of(api: &str, plural: &str) -> Option<Kind> {
+    Kind::ALL
+        .into_iter()
+        .find(|kind| (kind.resource().0, kind.resource().1) == (api, plural))
 }
 
 /// What a pod says of its gang.
 pub(crate) struct Member {
     pub(crate) gang: GangId,
-    /// Its replicated job, or whether it leads.
+    /// Its replicated job, replica type or worker group, or whether it leads.
     pub(crate) role: String,
     /// Counts if there is no object that says.
     pub(crate) size: Option<u64>,
@@ -60,21 +101,8 @@ pub(crate) struct Member {
     pub(crate) group: Option<(Kind, String)>,
     /// The annotation `berth/gang` is true.
     pub(crate) is_forced: bool,
-    /// False for a Job whose pods have no names by which to find each other.
+    /// False for a Job whose pods show no sign of working together.
     pub(crate) is_coupled: bool,
-}
-
-/// What a controller's object says of its pods.
-#[derive(Default, PartialEq, Eq)]
-pub(crate) struct Workload {
-    pub(crate) size: Option<u64>,
-    /// Pods that appear only once others run cannot start with them. By role: the stage, and its size.
-    pub(crate) stages: BTreeMap<String, (String, u64)>,
-    /// The same of the leader and the workers of a LeaderWorkerSet.
-    pub(crate) leads_apart: bool,
-    /// A Job whose pods take turns, and so cannot depend on each other.
-    pub(crate) takes_turns: bool,
-    pub(crate) unsupported: Option<&'static str>,
 }
 
 /// A label or an annotation.
@@ -103,6 +131,54 @@ fn group_of(pod: &Value) -> Option<(Kind, String)> {
         .or_else(|| others.find_map(|(kind, key)| Some((kind, said(pod, key)?))))
 }
 
+/// The kind and name of the Kubeflow job or Ray cluster that a pod belongs to, and its role there.
+fn operator_of(pod: &Value, owner: &Value) -> Option<(Kind, String, String)> {
+    let kubeflow = |key: &str| said(pod, &format!("training.kubeflow.org/{key}"));
+    // Its launcher belongs to a Job.
+    if kubeflow("operator-name").is_some_and(|name| name == "mpi-operator") {
+        return Some((Kind::MpiJob, kubeflow("job-name")?, kubeflow("job-role")?));
+    }
+    let (api, _) = owner["apiVersion"].as_str()?.split_once('/')?;
+    let role = match api {
+        "kubeflow.org" => kubeflow("replica-type")?.to_lowercase(),
+        "ray.io" => said(pod, "ray.io/group")?,
+        _ => return None,
+    };
+    Some((
+        kind_of(api, &(text(&owner["kind"]).to_lowercase() + "s"))?,
+        text(&owner["name"]),
+        role,
+    ))
+}
+
+/// True if a pod has a name by which others find it, or is told where to meet them.
+fn has_peers(pod: &Value) -> bool {
+    const SIGNS: [&str; 7] = [
+        "master_addr",
+        "world_size",
+        "nnodes",
+        "rdzv",
+        "node_rank",
+        "machine_rank",
+        "coordinator_address",
+    ];
+    let mut words = items(&pod["spec"]["containers"])
+        .iter()
+        .flat_map(|container| {
+            let variables = items(&container["env"])
+                .iter()
+                .map(|variable| &variable["name"]);
+            variables
+                .chain(items(&container["command"]))
+                .chain(items(&container["args"]))
+        });
+    pod["spec"]["subdomain"].is_string()
+        || words.any(|word| {
+            let word = text(word).to_lowercase().replace('-', "_");
+            SIGNS.iter().any(|sign| word.contains(sign))
+        })
+}
+
 impl Member {
     pub(super) fn read(pod: &Value, is_gang: Option<bool>) -> Result<Self, String> {
         let owner = find(&pod["metadata"]["ownerReferences"], "controller", true);
@@ -120,11 +196,7 @@ impl Member {
             return Ok(Self::alone(pod));
         } else if !set("jobset-name").is_empty() {
             role = set("replicatedjob-name");
-            (
-                Kind::JobSet,
-                set("jobset-name"),
-                set("jobset-uid") + &set("restart-attempt"),
-            )
+            (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
         } else if !lws("name").is_empty() {
             role = if lws("worker-index") == "0" {
                 "leader"
@@ -133,13 +205,15 @@ impl Member {
             }
             .into();
             size = size_in(pod, &format!("{LWS}/size"))?;
-            let part = lws("group-index") + "/" + &lws("template-revision-hash");
-            (Kind::LeaderWorkerSet, lws("name"), part)
+            (Kind::LeaderWorkerSet, lws("name"), lws("group-index"))
         } else if let Some((kind, name)) = group.clone() {
             (kind, name, String::new())
         } else if let Some((name, key)) = counted {
             size = size_in(pod, key)?;
             (Kind::Pod, name, String::new())
+        } else if let Some((kind, name, own)) = operator_of(pod, owner) {
+            role = own;
+            (kind, name, String::new())
         } else if owner["kind"] == "Job" && owner["apiVersion"] == "batch/v1" {
             (Kind::Job, text(&owner["name"]), text(&owner["uid"]))
         } else if let Some(key) = UNREAD.into_iter().find(|key| said(pod, key).is_some()) {
@@ -157,14 +231,13 @@ impl Member {
                 namespace,
                 name,
                 part,
+                restart: set("restart-attempt") + &lws("template-revision-hash"),
             },
             role,
             size,
             group,
             is_forced: is_gang == Some(true),
-            is_coupled: kind != Kind::Job
-                || is_gang == Some(true)
-                || pod["spec"]["subdomain"].is_string(),
+            is_coupled: kind != Kind::Job || is_gang == Some(true) || has_peers(pod),
         })
     }
 
@@ -183,6 +256,7 @@ impl Member {
                 namespace: text(&meta["namespace"]),
                 name: name.strip_suffix(&hash).unwrap_or(name).into(),
                 part: text(&meta["uid"]),
+                restart: String::new(),
             },
             role: String::new(),
             size: Some(1),
@@ -190,97 +264,5 @@ impl Member {
             is_forced: false,
             is_coupled: false,
         }
-    }
-}
-
-/// How many pods a Job runs at a time, once so many completions are done with.
-fn at_once(spec: &Value, done: u64) -> u64 {
-    let most = spec["parallelism"].as_u64().unwrap_or(1);
-    match spec["completions"].as_u64() {
-        Some(all) => most.min(all.saturating_sub(done)),
-        // No pod is made after the first success.
-        None if done > 0 => 1,
-        None => most,
-    }
-}
-
-/// Of a list such as `1,3-5`.
-fn count_indices(list: &str) -> u64 {
-    let length = |range: &str| {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        (u64::from(last.parse::<u32>().ok()?) + 1).checked_sub(first.parse().ok()?)
-    };
-    list.split(',').filter_map(length).sum()
-}
-
-fn opts_out(template: &Value) -> bool {
-    text(&template["metadata"]["annotations"]["berth/gang"])
-        .trim()
-        .eq_ignore_ascii_case("false")
-}
-
-fn stages_of_set(spec: &Value, settings: &Settings) -> BTreeMap<String, (String, u64)> {
-    let is_ours = |job: &Value| settings.schedules(&job["template"]["spec"]["template"]["spec"]);
-    let all = items(&spec["replicatedJobs"]);
-    // If no template names the scheduler, a webhook does.
-    let jobs = all
-        .iter()
-        .filter(|job| is_ours(job) || !all.iter().any(is_ours));
-    let jobs = jobs.filter(|job| !opts_out(&job["template"]["spec"]["template"]));
-    let stage = |job: &Value| match spec["startupPolicy"]["startupPolicyOrder"] == "InOrder" {
-        true => text(&job["name"]),
-        false => items(&job["dependsOn"])
-            .iter()
-            .map(Value::to_string)
-            .collect(),
-    };
-    let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
-    for job in jobs.clone() {
-        let pods = at_once(&job["template"]["spec"], 0)
-            .saturating_mul(job["replicas"].as_u64().unwrap_or(1));
-        let size = sizes.entry(stage(job)).or_default();
-        *size = size.saturating_add(pods);
-    }
-    jobs.map(|job| (text(&job["name"]), (stage(job), sizes[&stage(job)])))
-        .collect()
-}
-
-impl Workload {
-    pub(crate) fn read(kind: Kind, object: &Value, settings: &Settings) -> Self {
-        let (spec, status, mut own) = (&object["spec"], &object["status"], Self::default());
-        match kind {
-            Kind::Job => {
-                let done = status["succeeded"].as_u64().unwrap_or(0)
-                    + count_indices(&text(&status["failedIndexes"]));
-                own.size = Some(at_once(spec, done));
-                own.takes_turns = spec["completions"].as_u64() > Some(at_once(spec, 0));
-            }
-            Kind::JobSet => (own.size, own.stages) = (Some(1), stages_of_set(spec, settings)),
-            Kind::LeaderWorkerSet => {
-                let both = &spec["leaderWorkerTemplate"];
-                let [leader, worker] = ["leaderTemplate", "workerTemplate"].map(|key| {
-                    both.get(key)
-                        .map(|own| settings.schedules(&own["spec"]) && !opts_out(own))
-                });
-                own.leads_apart = (leader.is_some() && leader != worker)
-                    || spec["startupPolicy"] == "LeaderReady";
-            }
-            _ => {
-                let least = spec["minMember"]
-                    .as_u64()
-                    .or(spec["schedulingPolicy"]["gang"]["minCount"].as_u64());
-                own.size = Some(least.unwrap_or(1));
-                let unchecked = [
-                    "schedulingConstraints",
-                    "resourceClaims",
-                    "parentCompositePodGroupName",
-                    "networkTopology",
-                ];
-                own.unsupported = unchecked
-                    .into_iter()
-                    .find(|key| !spec[key].is_null() && spec[key]["mode"] != "soft");
-            }
-        }
-        own
     }
 }

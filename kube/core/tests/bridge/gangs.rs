@@ -25,7 +25,9 @@ fn running() -> Value {
 #[test]
 #[rustfmt::skip]
 fn each_controller_says_how_many_of_three_pods_start_at_once() {
-    let of_job = json!({ "metadata": { "ownerReferences": [{ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true }] } });
+    let plain = json!({ "metadata": { "ownerReferences": [{ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "controller": true }] } });
+    let of_job = with(plain.clone(), &json!({ "spec": { "subdomain": "w" } }));
+    let torchrun = with(plain.clone(), &json!({ "spec": { "containers": [{ "image": "i", "args": ["--rdzv-endpoint=w"] }] } }));
     let says = |word| with(of_job.clone(), &json!({ "metadata": { "annotations": { "berth/gang": word } } }));
     let of_set = labels(json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" }));
     let set = |after| json!({ "replicatedJobs": [{ "name": "node", "replicas": 3 }, { "name": "launcher", "dependsOn": after }] });
@@ -33,6 +35,8 @@ fn each_controller_says_how_many_of_three_pods_start_at_once() {
     let of_group = json!({ "spec": { "schedulingGroup": { "podGroupName": "w" } } });
     let of_kueue = labels(json!({ "kueue.x-k8s.io/pod-group-name": "w", "kueue.x-k8s.io/pod-group-total-count": "3" }));
     for (kind, spec, pod, expected) in [
+        (Kind::Job, json!({ "parallelism": 3 }), plain, vec![1; 3]),
+        (Kind::Job, json!({ "parallelism": 3 }), torchrun, vec![3]),
         (Kind::Job, json!({ "parallelism": 3 }), of_job.clone(), vec![3]),
         (Kind::Job, json!({ "parallelism": 4 }), of_job.clone(), vec![]),
         (Kind::Job, json!({ "parallelism": 9, "completions": 3 }), of_job.clone(), vec![3]),
@@ -42,7 +46,7 @@ fn each_controller_says_how_many_of_three_pods_start_at_once() {
         (Kind::JobSet, set(json!([])), of_set.clone(), vec![]),
         (Kind::JobSet, set(json!([{ "name": "node", "status": "Ready" }])), of_set, vec![3]),
         (Kind::LeaderWorkerSet, json!({}), of_lws.clone(), vec![]),
-        (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), of_lws, vec![3]),
+        (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), of_lws, vec![]),
         (Kind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), of_group.clone(), vec![3]),
         (Kind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), of_group.clone(), vec![1; 3]),
         (Kind::PodGroup, json!({ "schedulingConstraints": { "topology": [] } }), of_group, vec![]),

@@ -64,6 +64,7 @@ pub(crate) fn job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
         cluster: pods.cluster.clone(),
         namespace: pods.namespace.clone(),
         tasks: tasks.collect(),
+        workload: pods.workload.clone(),
         ..PodJob::default()
     }
 }
@@ -124,9 +125,9 @@ impl Lab {
     /// With a sweep.
     pub(crate) fn decide(&mut self) -> Decision {
         self.now_ms += 3_000;
-        let decision = self
-            .bridge
-            .decide(self.now_ms, std::mem::take(&mut self.work));
+        let work = std::mem::take(&mut self.work);
+        self.work.knows_workloads = work.knows_workloads;
+        let decision = self.bridge.decide(self.now_ms, work);
         for spec in &decision.submissions {
             assert_eq!(spec.faults(), []);
         }

@@ -5,3 +5,4 @@ mod lab;
 mod nodes;
 mod places;
 mod volumes;
+mod workloads;

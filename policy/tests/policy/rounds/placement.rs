@@ -396,6 +396,7 @@ fn of_kind(kind: &str) -> JobSpec {
                 name: "p".into(),
                 uid: "u".into(),
                 selector: 7,
+                ..PodRef::default()
             }];
             let pods = Pods {
                 cluster: "c".into(),

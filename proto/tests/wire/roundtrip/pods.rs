@@ -13,9 +13,14 @@ pub(super) fn pods() -> Pods {
             name: "p".into(),
             uid: "u".into(),
             selector: u64::MAX,
+            role: "launcher".into(),
+            is_vacant: true,
+            is_late: false,
         }],
         never_preempts: true,
         completes_gang: false,
+        workload: "w".into(),
+        is_protected: true,
     }
 }
 
@@ -27,6 +32,9 @@ fn kubelet() -> Option<Kubelet> {
         picks_gpus: true,
         taken_gpus: vec![3],
         selectors: vec![4],
+        is_cordoned: true,
+        rejection: "r".into(),
+        topology: [("rack".into(), "a".into())].into(),
     })
 }
 
@@ -40,6 +48,12 @@ fn what_a_bridge_tells() {
         PodStep::Left,
     ];
     let report = PodReport {
+        takeovers: vec![PodTakeover {
+            key: TaskKey::default(),
+            before: "b".into(),
+            pod: pods().members.remove(0),
+        }],
+        protected: [(JobId(3), true)].into(),
         kubelets: vec![("n1".into(), kubelet()), ("n2".into(), None)],
         stops: stops
             .map(|kind| PodStop {
@@ -55,6 +69,7 @@ fn what_a_bridge_tells() {
                 step,
                 at_ms: Some(5),
                 reason: "how".into(),
+                uid: "u".into(),
             })
             .into(),
     };
@@ -91,6 +106,7 @@ fn what_it_is_told() {
     let work = PodWork {
         version: 1,
         is_whole: true,
+        knows_workloads: true,
         jobs: vec![PodJob {
             id: JobId(2),
             epoch: Epoch(3),
@@ -100,6 +116,8 @@ fn what_it_is_told() {
             stop: Some(String::new()),
             is_disrupted: true,
             is_evicted: false,
+            workload: "w".into(),
+            is_protected: true,
         }],
         ended: vec![JobId(4)],
         nodes: vec![PodNode {
@@ -108,6 +126,7 @@ fn what_it_is_told() {
             declares_gpus: true,
             has_plain_jobs: false,
             is_lost: true,
+            is_closed: true,
             kubelet: kubelet(),
         }],
         reasons: vec![(JobId(5), "Resources".into(), "full".into())],

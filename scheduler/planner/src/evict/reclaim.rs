@@ -196,7 +196,12 @@ impl<'a> Round<'a> {
             may_lose && self.preemptions.ground(victim, job) == Some(Ground::Priority)
         });
         victims.sort_by_cached_key(|victim| {
-            (victim.spec.priority, lost_gpu_ms(victim, view), victim.id)
+            (
+                victim.spec.priority,
+                victim.spec.has_disruption_budget(),
+                lost_gpu_ms(victim, view),
+                victim.id,
+            )
         });
         victims.truncate(MAX_BORROWERS);
         victims
@@ -336,8 +341,14 @@ impl<'a> Round<'a> {
             .filter(|job| is_evictable(state, job) && !is_protected(self.view, job))
             .collect();
         // An eviction ends a job that runs once, so those go last.
-        borrowers
-            .sort_by_cached_key(|job| (job.spec.runs_once(), lost_gpu_ms(job, self.view), job.id));
+        borrowers.sort_by_cached_key(|job| {
+            (
+                job.spec.runs_once(),
+                job.spec.has_disruption_budget(),
+                lost_gpu_ms(job, self.view),
+                job.id,
+            )
+        });
         borrowers
     }
 }

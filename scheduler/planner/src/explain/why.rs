@@ -362,7 +362,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
     /// Such as `n3 (GPU 2 quarantined: XID 79 (fell off the bus))`.
     fn why_away(&self, node: &Node) -> String {
         let name = &node.spec.name;
-        let drain = node.drain.as_ref().map(|drain| drain.reason.as_str());
+        let drain = node.drain_reason();
         match node.state() {
             NodeState::Lost => return format!("{name} (lost)"),
             NodeState::Draining => {

@@ -312,6 +312,7 @@ impl<'a> Round<'a> {
                 (
                     job.spec.runs_once(),
                     state.class_of(&job.spec),
+                    job.spec.has_disruption_budget(),
                     lost_gpu_ms(job, view),
                     job.id,
                 )

@@ -60,6 +60,7 @@ pub(crate) fn spec(kind: &str) -> JobSpec {
                 name: "p".into(),
                 uid: "u".into(),
                 selector: 7,
+                ..PodRef::default()
             }];
             let pods = Pods {
                 cluster: "c".into(),
@@ -306,6 +307,7 @@ fn try_cell(kind: &str, state: JobState, (name, request, has_effect): &Operation
     let id = cluster.submit(cluster.leader(), spec(kind));
     if kind == "pods" && state == JobState::Running {
         let news = PodNews {
+            uid: String::new(),
             key: key(id, 1, 0),
             step: PodStep::Runs,
             at_ms: None,

@@ -10,6 +10,7 @@ use crate::{Job, Node, State};
 pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
     let mut work = PodWork {
         is_whole: before.is_none(),
+        knows_workloads: state.keeps_requests(),
         ..PodWork::default()
     };
     let empty = State::default();
@@ -80,6 +81,8 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
         stop: end.map(|end| super::reason::of_stop(state, end).1),
         is_disrupted: is_evicted || matches!(end, Some(NotStarted { .. })),
         is_evicted,
+        workload: pods.workload.clone(),
+        is_protected: pods.is_protected,
     })
 }
 
@@ -98,6 +101,7 @@ fn node_of(state: &State, node: &Node) -> PodNode {
         declares_gpus: node.spec.simulated_gpus,
         has_plain_jobs: jobs.any(|job| job.spec.pods.is_none() && job.spec.min_milligpu() > 0),
         is_lost: node.lost,
+        is_closed: !node.is_schedulable(),
         kubelet: node.kubelet.as_deref().cloned(),
     }
 }

@@ -162,9 +162,22 @@ impl Node {
         &self.spec.name
     }
 
+    /// True while Kubernetes has it cordoned.
+    pub fn is_cordoned(&self) -> bool {
+        self.kubelet
+            .as_ref()
+            .is_some_and(|kubelet| kubelet.is_cordoned)
+    }
+
+    /// Why it is drained, by Berth or by Kubernetes.
+    pub fn drain_reason(&self) -> Option<&str> {
+        let own = self.drain.as_ref().map(|drain| drain.reason.as_str());
+        own.or_else(|| self.is_cordoned().then_some("cordoned in Kubernetes"))
+    }
+
     /// Whether it can be used.
     pub fn state(&self) -> NodeState {
-        match (self.lost, &self.drain) {
+        match (self.lost, self.drain_reason()) {
             (true, _) => NodeState::Lost,
             (false, Some(_)) => NodeState::Draining,
             (false, None) => NodeState::Ready,

@@ -29,6 +29,7 @@ fn submit(key: u64, change: fn(&mut JobSpec)) -> Command {
         name: "p".into(),
         uid: "u".into(),
         selector: 7,
+        ..PodRef::default()
     }];
     let pods = Pods {
         cluster: "c".into(),
@@ -86,6 +87,7 @@ fn news(step: PodStep) -> Command {
     };
     report(|report| {
         report.tasks.push(PodNews {
+            uid: String::new(),
             key,
             step,
             at_ms: None,
@@ -250,4 +252,64 @@ fn a_bridge_is_told_what_has_changed() {
         (work.ended, work.nodes[0].gpus[0].is_used),
         (vec![JOB], false)
     );
+}
+
+fn takeover(before: &str, uid: &str) -> Command {
+    let key = TaskKey {
+        job: JOB,
+        epoch: Epoch(1),
+        rank: Rank(0),
+    };
+    let pod = PodRef {
+        name: uid.into(),
+        uid: uid.into(),
+        selector: 9,
+        ..PodRef::default()
+    };
+    report(|report| {
+        report.takeovers.push(PodTakeover {
+            key,
+            before: before.into(),
+            pod,
+        })
+    })
+}
+
+#[test]
+fn a_pod_that_takes_over_is_safe_from_stale_reports() {
+    let end_of = |uid: &str| {
+        let Command::RecordPods(mut report) = news(PodStep::Exited(1)) else {
+            panic!("it is a report")
+        };
+        report.tasks[0].uid = uid.into();
+        Command::RecordPods(report)
+    };
+    let state = placed([takeover("u", "v"), takeover("u", "w"), end_of("u")]);
+    let task = query::pod_work(&state, None).jobs[0].tasks[0].clone();
+    assert_eq!(
+        (&*task.pod.uid, task.pod.selector, task.has_ended),
+        ("v", 7, false)
+    );
+    assert!(placed([takeover("u", "v"), end_of("v")]).jobs.is_empty());
+    assert!(takeover("u", "v").since() > RELEASE_0_3);
+}
+
+#[test]
+fn a_cordon_and_the_topology_last_across_a_registration_until_they_are_gone() {
+    let changed = || {
+        kubelet(|own| {
+            own.is_cordoned = true;
+            own.topology.insert("nvlink".into(), "x".into());
+        })
+    };
+    let state = then([changed(), register(2)]);
+    let node = &state.nodes[&NODE];
+    assert!(!node.is_schedulable() && node.spec.labels["nvlink"] == "x");
+    assert_eq!(
+        query::node_reason(&state, node, true),
+        "cordoned in Kubernetes"
+    );
+    let state = then([changed(), kubelet(|_| {})]);
+    let node = &state.nodes[&NODE];
+    assert!(node.is_schedulable() && !node.spec.labels.contains_key("nvlink"));
 }

@@ -1,11 +1,11 @@
 //! Pods beside the plain jobs. Two bridges work at once, without a lease: their watches lag and expire, their writes come late or
-//! get no answer, and they are killed.
+//! get no answer, and they are killed. Pods come late and fail, and kubelets reject them or never start them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use berth_api::{Request, Response};
-use berth_pods::{Bridge, Kind, Outcome, Verb, Write};
+use berth_pods::{Bridge, Kind, Outcome, Settings, Verb, Write};
 use berth_types::{AttemptEnd, AttemptPhase, ErrorKind};
 use serde_json::json;
 
@@ -19,6 +19,7 @@ use crate::report::Violation;
 use crate::workload::QUEUES;
 
 const GANGS: usize = 6;
+const START_TIMEOUT_MS: u64 = 8_000;
 
 #[derive(Default)]
 struct Process {
@@ -64,6 +65,19 @@ impl Pods {
 }
 
 impl Process {
+    fn new(client: usize, life: u64) -> Self {
+        let settings = Settings {
+            start_timeout_ms: START_TIMEOUT_MS,
+            ..Settings::default()
+        };
+        Self {
+            client,
+            life,
+            bridge: Bridge::new(settings),
+            ..Self::default()
+        }
+    }
+
     fn watch(&mut self, kubernetes: &Kubernetes, most: usize) {
         let Some(watched) = &mut self.watched else {
             for kind in Kind::ALL {
@@ -107,9 +121,11 @@ impl World<'_> {
                 .filter(|job| job.spec.queue == namespace);
             let largest = plain.map(|job| job.spec.min_milligpu() / 1_000).max();
             let most = gpus.min(largest.unwrap_or(0) as usize).min(3);
+            let size = 1 + dice.index(most.max(1));
             own.gangs.extend((most > 0).then(|| Gang {
                 namespace,
-                size: 1 + dice.index(most),
+                size,
+                has_launcher: size > 1 && dice.chance(500),
                 from_ms: dice.between(0, self.options.safety_ms),
                 left_ms: dice.between(500, 8_000),
                 waited_ms: 0,
@@ -123,10 +139,7 @@ impl World<'_> {
                 think_ms,
                 ..Client::default()
             });
-            self.pods.bridges.push(Process {
-                client,
-                ..Process::default()
-            });
+            self.pods.bridges.push(Process::new(client, 0));
         }
     }
 
@@ -145,11 +158,7 @@ impl World<'_> {
         let (own, dice) = (&mut self.pods.bridges[number], &mut self.fates.client);
         let mut fault = |per_mille| !is_healed && dice.chance(per_mille);
         if fault(15) {
-            *own = Process {
-                client,
-                life: own.life + 1,
-                ..Process::default()
-            };
+            *own = Process::new(client, own.life + 1);
         }
         if !matches!(own.calls.front(), Some(Request::ReportPods(_))) {
             let timed = own.writes.drain(..).map(|write| {
@@ -337,7 +346,7 @@ impl World<'_> {
         let (own, mut used) = (&mut self.pods.kubernetes, BTreeSet::new());
         let live = own
             .all(Kind::Pod)
-            .filter(|(_, pod)| pod["status"]["phase"] != "Succeeded");
+            .filter(|(_, pod)| !["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"])));
         for (name, pod) in Vec::from_iter(live.map(|(name, pod)| (name.clone(), pod.clone()))) {
             let node = text(&pod["spec"]["nodeName"]);
             let Some(machine) = self.machines.iter().find(|own| own.full_spec.name == node) else {
@@ -366,13 +375,19 @@ impl World<'_> {
                 Violation::unless(is_own, "a pod has its GPU to itself", || {
                     format!("{pod} has {gpu:?}")
                 })?;
-                if !runs {
-                    own.patch(
-                        Kind::Pod,
-                        &name,
-                        &json!({ "status": { "phase": "Running" } }),
-                    );
-                }
+                let mut fault =
+                    |per_mille| self.healing.is_none() && self.fates.client.chance(per_mille);
+                let status = match runs {
+                    true if fault(10) => json!({ "phase": "Failed" }),
+                    // An image that never comes.
+                    _ if runs || pod["status"]["phase"] == "Pending" => continue,
+                    _ if fault(30) => json!({ "phase": "Pending" }),
+                    _ if fault(40) => {
+                        json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" })
+                    }
+                    _ => json!({ "phase": "Running" }),
+                };
+                own.patch(Kind::Pod, &name, &json!({ "status": status }));
             }
         }
         Ok(())

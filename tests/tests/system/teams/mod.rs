@@ -241,6 +241,7 @@ async fn pods_need_a_team_for_their_namespace_and_pass_the_hook() {
         name: "p".into(),
         uid: "u".into(),
         selector: 1,
+        ..PodRef::default()
     };
     let mut spec = Pods {
         cluster: "k".into(),

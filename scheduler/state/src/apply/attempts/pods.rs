@@ -1,7 +1,14 @@
 //! What a bridge says of pods. It has no say over other jobs.
 
-use berth_types::pods::{PodNews, PodReport, PodStep, PodStop, StopKind};
-use berth_types::{AttemptEnd, AttemptPhase, JobId, Outcome, TaskExit, TaskInventory, TaskPhase};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::pods::{
+    PodNews, PodRef, PodReport, PodStep, PodStop, PodTakeover, Pods, StopKind,
+};
+use berth_types::{
+    AttemptEnd, AttemptPhase, JobId, NodeId, Outcome, TaskExit, TaskInventory, TaskKey, TaskPhase,
+};
 
 use crate::Job;
 use crate::apply::Rejection;
@@ -24,6 +31,13 @@ impl Transition<'_> {
         for stop in &report.stops {
             self.stop_pods(stop);
         }
+        report
+            .takeovers
+            .iter()
+            .for_each(|takeover| self.take_over_task(takeover));
+        for (job, is_protected) in &report.protected {
+            self.amend_pods(*job, |pods| pods.is_protected = *is_protected);
+        }
         // Workers may be deleted because their launcher has ended.
         let (left, others): (Vec<_>, Vec<_>) = report
             .tasks
@@ -38,6 +52,58 @@ impl Transition<'_> {
     fn job_of_pods(&self, id: JobId) -> Option<&Job> {
         let job = self.state.job(id)?;
         job.spec.pods.is_some().then_some(job)
+    }
+
+    /// The node and the pod of a task that holds its placement.
+    fn live_pod(&self, key: TaskKey) -> Option<(NodeId, &PodRef)> {
+        let (job, rank) = (self.state.job(key.job)?, key.rank.0 as usize);
+        let task = job
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.epoch == key.epoch)?
+            .tasks
+            .get(rank)?;
+        let pod = job.spec.pods.as_ref()?.members.get(rank)?;
+        (!matches!(task.phase, TaskPhase::Ended { .. })).then_some((task.placement.node, pod))
+    }
+
+    fn amend_pods(&mut self, id: JobId, change: impl Fn(&mut Pods)) {
+        if self.job_of_pods(id).is_some() {
+            self.amend_spec(id, |spec| {
+                spec.pods.iter_mut().map(Arc::make_mut).for_each(&change)
+            });
+        }
+    }
+
+    fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
+        let is_free = pod.is_valid() && !self.state.pods.contains_key(&pod.uid);
+        let Some((node, old)) = self
+            .live_pod(*key)
+            .filter(|(_, old)| is_free && old.uid == *before)
+        else {
+            return;
+        };
+        let text = match (pod.is_vacant, old.is_vacant) {
+            (true, _) => format!("lets pod {} go without starting it", old.name),
+            (false, true) => format!("gives pod {} the placement that was kept", pod.name),
+            (false, false) => format!("gives pod {} the placement of pod {}", pod.name, old.name),
+        };
+        let pod = PodRef {
+            selector: old.selector,
+            role: old.role.clone(),
+            is_late: true,
+            ..pod.clone()
+        };
+        self.state.pods.remove(before);
+        self.state.pods.insert(pod.uid.clone(), key.job);
+        self.amend_pods(key.job, |pods| {
+            pods.members[key.rank.0 as usize].clone_from(&pod)
+        });
+        self.job_event(
+            "job.replaced",
+            key.job,
+            &format!("{text} on node {}", self.node_name(node)),
+        );
     }
 
     fn stop_pods(&mut self, stop: &PodStop) {
@@ -63,15 +129,12 @@ impl Transition<'_> {
 
     fn record_pod(&mut self, news: &PodNews) {
         let (key, at_ms) = (news.key, news.at_ms.unwrap_or(self.now()));
-        let attempt = self
-            .job_of_pods(key.job)
-            .and_then(|job| job.attempt.as_ref());
-        let attempt = attempt.filter(|attempt| attempt.epoch == key.epoch);
-        let task = attempt.and_then(|attempt| attempt.tasks.get(key.rank.0 as usize));
-        let Some(task) = task.filter(|task| !matches!(task.phase, TaskPhase::Ended { .. })) else {
+        let Some((node, _)) = self
+            .live_pod(key)
+            .filter(|(_, pod)| news.uid.is_empty() || pod.uid == news.uid)
+        else {
             return;
         };
-        let node = task.placement.node;
         match news.step {
             PodStep::Runs => {
                 self.record_task(node, key, &TaskInventory::Running { since_ms: at_ms });
@@ -98,16 +161,14 @@ impl Transition<'_> {
     }
 }
 
-/// True if all pods of one group have exited 0.
+/// True if all pods of one role in a group have exited 0.
 fn has_done_group(job: &Job) -> bool {
-    let mut tasks = job.attempt.as_ref().map_or(&[][..], |own| &own.tasks);
-    let mut groups = job
-        .spec
-        .groups
-        .iter()
-        .filter_map(|group| tasks.split_off(..group.min_workers as usize));
-    groups.any(|own| {
-        own.iter()
-            .all(|task| matches!(task.phase, TaskPhase::Ended { code: 0, .. }))
-    })
+    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let mut are_done = BTreeMap::new();
+    for (task, pod) in tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members)) {
+        *are_done
+            .entry((task.placement.group, &pod.role))
+            .or_insert(true) &= matches!(task.phase, TaskPhase::Ended { code: 0, .. });
+    }
+    are_done.into_values().any(|is_done| is_done)
 }

@@ -368,9 +368,18 @@ impl Transition<'_> {
     /// The attempt's end, for people.
     pub(super) fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
         let pods = self.state.job(id).filter(|job| job.spec.pods.is_some());
+        let has_parts = |job: &Arc<Job>| {
+            job.spec.groups.len() > 1
+                || job
+                    .spec
+                    .pods
+                    .iter()
+                    .flat_map(|pods| &pods.members)
+                    .any(|pod| !pod.role.is_empty())
+        };
         match end {
             AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
-            AttemptEnd::Completed if pods.is_some_and(|job| job.spec.groups.len() > 1) => {
+            AttemptEnd::Completed if pods.is_some_and(has_parts) => {
                 "a group of its pods exited 0, and none failed".to_owned()
             }
             AttemptEnd::Completed => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_types::pods::Kubelet;
-use berth_types::{JobId, NodeId, NodeSpec, TaskPlacement};
+use berth_types::{JobId, Layer, NodeId, NodeSpec, TaskPlacement};
 
 use crate::apply::transition::Transition;
 
@@ -23,6 +23,24 @@ impl Transition<'_> {
             Some(false) => "takes pods and plain jobs",
             None => "takes no more pods",
         };
+        let [was_cordoned, is_cordoned] =
+            [before, kubelet].map(|own| own.is_some_and(|own| own.is_cordoned));
+        if was_cordoned != is_cordoned {
+            let text = if is_cordoned {
+                "is cordoned in Kubernetes"
+            } else {
+                "is no longer cordoned"
+            };
+            self.node_event("node.changed", id, text);
+        }
+        let [old, new] = [before, kubelet].map(|own| own.map_or("", |own| &own.rejection));
+        if new != old && !new.is_empty() {
+            self.node_event(
+                "node.changed",
+                id,
+                &format!("gets no pods for a while, since its kubelet has rejected {new}"),
+            );
+        }
         if words(before) != words(kubelet) {
             self.node_event("node.changed", id, words(kubelet));
         }
@@ -34,7 +52,8 @@ impl Transition<'_> {
             let node = state.nodes.get(&id).filter(|_| place.node == id)?;
             let group = state.job(*job)?.spec.groups.get(usize::from(place.group))?;
             Some(
-                node.spec.admission.refusal(&group.needs).is_some()
+                node.is_cordoned()
+                    || node.spec.admission.refusal(&group.needs).is_some()
                     || place.gpus.iter().any(|share| node.is_blocked(share.gpu)),
             )
         };
@@ -64,6 +83,17 @@ impl Transition<'_> {
                 (spec.mem_bytes).min(own.mem_bytes.max(node.used_mem_bytes.min(before.mem_bytes)));
             spec.admission.only_pods = own.picks_gpus;
             spec.admission.pod_selectors.clone_from(&own.selectors);
+            for layer in Layer::ALL
+                .into_iter()
+                .filter(|layer| offer.domain(*layer).is_none())
+            {
+                match own.topology.get(layer.name()).cloned() {
+                    Some(domain) if layer == Layer::Rack => spec.rack = domain,
+                    domain => spec
+                        .labels
+                        .extend(domain.map(|domain| (layer.name().to_owned(), domain))),
+                }
+            }
         }
         if spec == *before {
             return;

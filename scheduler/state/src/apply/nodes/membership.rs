@@ -197,7 +197,8 @@ impl Transition<'_> {
         node.reason = short(reason);
         let jobs: Vec<JobId> = node.jobs.keys().copied().collect();
         // An operator may switch a drained node off as often as they like.
-        let is_planned = node.drain.is_some() && self.state.cluster_version >= REQUESTS_SINCE;
+        let is_planned =
+            node.drain_reason().is_some() && self.state.cluster_version >= REQUESTS_SINCE;
         self.touched.insert(id);
         let with = match jobs.len() {
             0 => String::new(),

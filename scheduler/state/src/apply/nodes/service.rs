@@ -27,7 +27,7 @@ impl Transition<'_> {
     /// Something happened that ends what runs on a node.
     pub(in crate::apply) fn note_breakdown(&mut self, node: NodeId) {
         let known = self.state.nodes.get(&node);
-        let is_planned = known.is_some_and(|known| known.drain.is_some());
+        let is_planned = known.is_some_and(|known| known.drain_reason().is_some());
         if !is_planned {
             self.count(node, |service| {
                 service.failures = service.failures.saturating_add(1);

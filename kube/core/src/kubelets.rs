@@ -1,0 +1,103 @@
+//! Kubelets that reject a pod, never start it, or never end it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use berth_types::pods::{PodJob, StopKind};
+
+use crate::Bridge;
+use crate::job::Seat;
+use crate::read::pod::Pod;
+
+/// A node gets no pods for so long after its first rejection, and twice as long after each further one.
+const AVOIDED_MS: u64 = 30_000;
+const MAX_DOUBLINGS: u32 = 5;
+/// After a start that has timed out, the next pod comes only once the gang is gone.
+const TIMEOUT_DOUBLINGS: u32 = 3;
+const FORGIVEN_MS: u64 = 3_600_000;
+/// Beyond a pod's grace period.
+const TERMINATION_MS: u64 = 300_000;
+
+#[derive(Default)]
+struct Rejections {
+    count: u32,
+    until_ms: u64,
+    /// The last pod's UID, and the reason.
+    last: (String, String),
+}
+
+#[derive(Default)]
+pub(crate) struct Kubelets {
+    /// By node.
+    rejections: BTreeMap<String, Rejections>,
+    /// By UID: since when a bound pod was seen without a running container.
+    stalled_ms: BTreeMap<String, u64>,
+}
+
+impl Bridge {
+    /// The pod that a node has rejected and why, while it is avoided for that.
+    pub(crate) fn rejection(&self, node: &str) -> Option<&str> {
+        let known = self.kubelets.rejections.get(node)?;
+        (self.now_ms < known.until_ms).then_some(&known.last.1)
+    }
+
+    /// True if a pod should long be gone. It then counts like another scheduler's, and nobody waits for it.
+    pub(crate) fn is_stuck(&self, pod: &Pod) -> bool {
+        pod.end.is_none()
+            && pod
+                .grace_ends_ms
+                .is_some_and(|ms| ms + TERMINATION_MS <= self.now_ms)
+    }
+
+    /// Looks at what its kubelet has done with a bound pod.
+    pub(crate) fn watch_kubelet(&mut self, job: &PodJob, (task, pod): Seat) {
+        if let Some(end) = pod.end.as_ref().filter(|end| end.is_rejection) {
+            self.count_against((task, pod), &end.reason, 0);
+        }
+        let timeout_ms = self.settings.start_timeout_ms;
+        let is_awaited = job.stop.is_none() && pod.is_alive() && timeout_ms > 0;
+        let Some(state) = pod.stall.as_ref().filter(|_| is_awaited) else {
+            self.kubelets.stalled_ms.remove(&pod.uid);
+            return;
+        };
+        let since_ms = *self
+            .kubelets
+            .stalled_ms
+            .entry(pod.uid.clone())
+            .or_insert(self.now_ms);
+        if self.now_ms - since_ms >= timeout_ms {
+            let timeout = humantime::format_duration(Duration::from_millis(timeout_ms));
+            let why = format!(
+                "pod {}: not started within {timeout} ({state:.60})",
+                pod.name
+            );
+            self.count_against((task, pod), &why, TIMEOUT_DOUBLINGS);
+            self.stop(job, StopKind::Evict, why);
+        }
+    }
+
+    fn count_against(&mut self, (task, pod): Seat, why: &str, least_doublings: u32) {
+        let known = self
+            .kubelets
+            .rejections
+            .entry(task.node.clone())
+            .or_default();
+        // Pods that were bound together count once.
+        if known.until_ms <= self.now_ms && known.last.0 != pod.uid {
+            known.until_ms =
+                self.now_ms + (AVOIDED_MS << known.count.clamp(least_doublings, MAX_DOUBLINGS));
+            (known.count, known.last) = (known.count + 1, (pod.uid.clone(), why.to_owned()));
+            self.mirror.due.nodes.insert(task.node.clone());
+        }
+    }
+
+    pub(crate) fn sweep_kubelets(&mut self) {
+        let Kubelets {
+            rejections,
+            stalled_ms,
+        } = &mut self.kubelets;
+        self.mirror.due.nodes.extend(rejections.keys().cloned());
+        rejections.retain(|_, known| self.now_ms < known.until_ms + FORGIVEN_MS);
+        stalled_ms.retain(|uid, _| self.mirror.pods.contains_key(uid));
+    }
+}

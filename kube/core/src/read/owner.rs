@@ -1,0 +1,398 @@
+//! What the object that owns or groups pods declares: how many start together, and which of them come later.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Kind;
+use crate::Settings;
+
+/// What a controller's object says of its pods.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct Workload {
+    /// For pods without a role here.
+    pub(crate) size: Option<u64>,
+    pub(crate) roles: BTreeMap<String, Role>,
+    /// So many pods are enough, whatever the roles add up to.
+    enough: Option<u64>,
+    /// Only the leader or only the workers of a LeaderWorkerSet are Berth's.
+    pub(crate) leads_apart: bool,
+    /// How many groups a LeaderWorkerSet has.
+    pub(crate) groups: Option<u64>,
+    /// A Job whose pods take turns, and so cannot depend on each other.
+    pub(crate) takes_turns: bool,
+    /// Once it runs, it continues with the pods that it has.
+    pub(crate) is_elastic: bool,
+    /// A role may have ended before the next one begins.
+    pub(crate) may_be_sequence: bool,
+    /// Finished, suspended or being deleted: no more pods will come.
+    pub(crate) is_over: bool,
+    pub(crate) unsupported: Option<&'static str>,
+}
+
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct Role {
+    /// Roles of one stage run at the same time.
+    pub(crate) stage: String,
+    pub(crate) count: u64,
+    /// The template of pods that are created only once others of the stage run.
+    pub(crate) late: Option<Value>,
+}
+
+/// Structs for parts of Kubernetes' objects, in which any field may be absent.
+macro_rules! objects {
+    ($($item:item)*) => {
+        $(#[derive(Default, Deserialize)] #[serde(default, rename_all = "camelCase")] $item)*
+    };
+}
+
+objects! {
+    struct Object<S: Default> { metadata: Metadata, spec: S, status: Status }
+    struct Metadata { deletion_timestamp: Option<String>, annotations: BTreeMap<String, String> }
+    struct Status { conditions: Option<Vec<Condition>>, succeeded: u64, failed_indexes: String }
+    struct Condition { r#type: String, status: String }
+
+    struct Job { parallelism: Option<u64>, completions: Option<u64>, suspend: bool, template: Value }
+    struct JobSet { replicated_jobs: Vec<ReplicatedJob>, startup_policy: StartupPolicy, suspend: bool }
+    struct StartupPolicy { startup_policy_order: String }
+    struct ReplicatedJob { name: String, replicas: Option<u64>, depends_on: Vec<Dependency>, template: Object<Job> }
+    struct Dependency { name: String, status: String }
+
+    struct LeaderWorkerSet { replicas: Option<u64>, startup_policy: String, leader_worker_template: GroupTemplate }
+    struct GroupTemplate { size: Option<u64>, leader_template: Option<Value>, worker_template: Value }
+
+    struct TrainingJob {
+        #[serde(alias = "pytorchReplicaSpecs", alias = "tfReplicaSpecs", alias = "mpiReplicaSpecs")]
+        #[serde(alias = "jaxReplicaSpecs", alias = "xgbReplicaSpecs", alias = "paddleReplicaSpecs")]
+        replica_specs: BTreeMap<String, Replicas>,
+        elastic_policy: Option<Replicas>,
+        run_policy: RunPolicy,
+    }
+    struct RunPolicy { suspend: bool, scheduling_policy: SchedulingPolicy }
+    struct SchedulingPolicy { min_available: Option<u64>, gang: Gang }
+    struct Gang { min_count: Option<u64> }
+
+    struct RayCluster { head_group_spec: Replicas, worker_group_specs: Vec<Replicas>, enable_in_tree_autoscaling: bool, suspend: bool }
+    struct Replicas {
+        group_name: String,
+        replicas: Option<u64>,
+        min_replicas: Option<u64>,
+        max_replicas: Option<u64>,
+        num_of_hosts: Option<u64>,
+        suspend: bool,
+        template: Value,
+    }
+
+    struct PodGroup {
+        min_member: Option<u64>,
+        scheduling_policy: SchedulingPolicy,
+        #[serde(flatten)]
+        others: BTreeMap<String, Value>,
+    }
+}
+
+impl Job {
+    /// How many pods it runs at a time, once so many completions are done with.
+    fn at_once(&self, done: u64) -> u64 {
+        let most = self.parallelism.unwrap_or(1);
+        match self.completions {
+            Some(all) => most.min(all.saturating_sub(done)),
+            // No pod is made after the first success.
+            None if done > 0 => 1,
+            None => most,
+        }
+    }
+}
+
+/// Of a list such as `1,3-5`.
+fn count_indices(list: &str) -> u64 {
+    let length = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        (u64::from(last.parse::<u32>().ok()?) + 1).checked_sub(first.parse().ok()?)
+    };
+    list.split(',').filter_map(length).sum()
+}
+
+/// The parts whose pods are in Berth's gang. If no template names the scheduler, a webhook does.
+fn in_gang<T>(mut parts: Vec<T>, template: fn(&T) -> &Value, settings: &Settings) -> Vec<T> {
+    let is_ours = |part: &T| settings.schedules(&template(part)["spec"]);
+    let is_named = parts.iter().any(is_ours);
+    parts.retain(|part| {
+        let gang = template(part)["metadata"]["annotations"]["berth/gang"].as_str();
+        (is_ours(part) || !is_named)
+            && gang.is_none_or(|word| !word.trim().eq_ignore_ascii_case("false"))
+    });
+    parts
+}
+
+fn of_job(Object { spec, status, .. }: Object<Job>) -> Workload {
+    Workload {
+        size: Some(spec.at_once(status.succeeded + count_indices(&status.failed_indexes))),
+        takes_turns: spec.completions > Some(spec.at_once(0)),
+        is_over: spec.suspend,
+        ..Workload::default()
+    }
+}
+
+/// A role that waits for another to be ready joins its stage. One that waits for completion begins a stage, so no GPU waits for a download.
+fn of_job_set(set: JobSet, settings: &Settings) -> Workload {
+    let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
+    let mut roles: BTreeMap<String, Role> = BTreeMap::new();
+    for job in in_gang(
+        set.replicated_jobs,
+        |job| &job.template.spec.template,
+        settings,
+    ) {
+        let mut ready = job
+            .depends_on
+            .iter()
+            .filter(|other| other.status == "Ready");
+        let beside = ready
+            .find_map(|other| roles.get(&other.name))
+            .or(roles.values().next().filter(|_| is_in_order));
+        let awaited = Vec::from_iter(job.depends_on.iter().map(|other| other.name.as_str()));
+        let role = Role {
+            stage: beside.map_or_else(|| awaited.join(","), |other| other.stage.clone()),
+            count: job
+                .template
+                .spec
+                .at_once(0)
+                .saturating_mul(job.replicas.unwrap_or(1)),
+            late: beside.map(|_| job.template.spec.template),
+        };
+        roles.insert(job.name, role);
+    }
+    Workload {
+        size: Some(1),
+        roles,
+        may_be_sequence: is_in_order,
+        is_over: set.suspend,
+        ..Workload::default()
+    }
+}
+
+fn of_leader_worker_set(
+    Object { metadata, spec, .. }: Object<LeaderWorkerSet>,
+    settings: &Settings,
+) -> Workload {
+    let GroupTemplate {
+        size,
+        leader_template,
+        worker_template,
+    } = spec.leader_worker_template;
+    let both = vec![
+        leader_template.as_ref().unwrap_or(&worker_template),
+        &worker_template,
+    ];
+    let mut workload = Workload {
+        leads_apart: in_gang(both, |template| *template, settings).len() == 1,
+        groups: spec.replicas,
+        ..Workload::default()
+    };
+    // With an exclusive topology, the controller copies the domain of the leader's node into the workers.
+    let are_late = spec.startup_policy == "LeaderReady"
+        || metadata
+            .annotations
+            .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
+    if are_late && !workload.leads_apart {
+        let workers = size.unwrap_or(1).saturating_sub(1);
+        for (name, count, late) in [
+            ("leader", 1, None),
+            ("worker", workers, Some(worker_template)),
+        ] {
+            workload.roles.insert(
+                name.into(),
+                Role {
+                    count,
+                    late,
+                    ..Role::default()
+                },
+            );
+        }
+    }
+    workload
+}
+
+fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
+    let parts = in_gang(
+        Vec::from_iter(job.replica_specs),
+        |(_, part)| &part.template,
+        settings,
+    );
+    let least = job.elastic_policy.and_then(|policy| policy.min_replicas);
+    let roles = parts.into_iter().map(|(name, part)| {
+        let name = name.to_lowercase();
+        let role = Role {
+            count: part.replicas.unwrap_or(1).min(least.unwrap_or(u64::MAX)),
+            // Whether it waits for the workers depends on the operator and its settings.
+            late: (name == "launcher").then_some(part.template),
+            ..Role::default()
+        };
+        (name, role)
+    });
+    Workload {
+        size: Some(1),
+        roles: roles.collect(),
+        enough: job.run_policy.scheduling_policy.min_available,
+        is_over: job.run_policy.suspend,
+        ..Workload::default()
+    }
+}
+
+fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
+    let mut groups = ray.worker_group_specs;
+    groups.push(Replicas {
+        group_name: "headgroup".into(),
+        min_replicas: Some(1),
+        ..ray.head_group_spec
+    });
+    let roles = in_gang(groups, |group| &group.template, settings)
+        .into_iter()
+        .map(|group| {
+            let wanted = group
+                .replicas
+                .filter(|_| !ray.enable_in_tree_autoscaling)
+                .max(group.min_replicas);
+            let replicas = wanted
+                .filter(|_| !group.suspend)
+                .unwrap_or(0)
+                .min(group.max_replicas.unwrap_or(u64::MAX));
+            let count = replicas.saturating_mul(group.num_of_hosts.unwrap_or(1).max(1));
+            (
+                group.group_name,
+                Role {
+                    count,
+                    ..Role::default()
+                },
+            )
+        });
+    Workload {
+        size: Some(1),
+        roles: roles.collect(),
+        is_elastic: true,
+        is_over: ray.suspend,
+        ..Workload::default()
+    }
+}
+
+fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
+    let unchecked = [
+        "schedulingConstraints",
+        "resourceClaims",
+        "parentCompositePodGroupName",
+        "networkTopology",
+    ];
+    let is_required = |key: &&str| {
+        spec.others
+            .get(*key)
+            .is_some_and(|field| !field.is_null() && field["mode"] != "soft")
+    };
+    Workload {
+        size: Some(
+            spec.min_member
+                .or(spec.scheduling_policy.gang.min_count)
+                .unwrap_or(1),
+        ),
+        unsupported: unchecked.into_iter().find(is_required),
+        ..Workload::default()
+    }
+}
+
+fn read_as<'v, S: Default + Deserialize<'v>>(
+    object: &'v Value,
+    read: impl FnOnce(Object<S>) -> Workload,
+) -> Workload {
+    const ENDS: [&str; 6] = [
+        "Complete",
+        "Completed",
+        "Succeeded",
+        "SuccessCriteriaMet",
+        "Failed",
+        "FailureTarget",
+    ];
+    let Ok(object) = Object::<S>::deserialize(object) else {
+        return Workload {
+            unsupported: Some("a negative number or a value of the wrong type"),
+            ..Workload::default()
+        };
+    };
+    let mut conditions = object.status.conditions.iter().flatten();
+    let is_over = object.metadata.deletion_timestamp.is_some()
+        || conditions.any(|condition| {
+            condition.status == "True" && ENDS.contains(&condition.r#type.as_str())
+        });
+    let mut workload = read(object);
+    workload.is_over |= is_over;
+    workload
+}
+
+impl Workload {
+    pub(crate) fn read(kind: Kind, object: &Value, settings: &Settings) -> Self {
+        match kind {
+            Kind::Job => read_as(object, of_job),
+            Kind::JobSet => read_as(object, |set| of_job_set(set.spec, settings)),
+            Kind::LeaderWorkerSet => read_as(object, |set| of_leader_worker_set(set, settings)),
+            Kind::RayCluster => read_as(object, |ray| of_ray_cluster(ray.spec, settings)),
+            Kind::PodGroup | Kind::Coscheduling | Kind::Volcano => read_as(object, of_pod_group),
+            _ => read_as(object, |job| of_training_job(job.spec, settings)),
+        }
+    }
+
+    pub(crate) fn roles_in(&self, stage: &str) -> impl Iterator<Item = (&String, &Role)> {
+        self.roles
+            .iter()
+            .filter(move |(_, role)| role.stage == stage)
+    }
+
+    /// How many pods of a stage start together, if it says.
+    pub(crate) fn size_of(&self, stage: &str) -> Option<u64> {
+        let all = self
+            .roles_in(stage)
+            .map(|(_, role)| role.count)
+            .reduce(u64::saturating_add);
+        all.map(|all| all.min(self.enough.unwrap_or(all)))
+            .or(self.size)
+    }
+}
+
+/// A template with the requests that the API server would give its pods. Claims are left out, since they are made for each pod.
+pub(crate) fn pod_from(template: &Value) -> Option<Value> {
+    let mut spec = template["spec"].as_object()?.clone();
+    for (key, list) in &mut spec {
+        let Some(list) = list.as_array_mut() else {
+            continue;
+        };
+        match key.as_str() {
+            "resourceClaims" | "schedulingGates" => list.clear(),
+            "volumes" => list.retain(|volume| volume["ephemeral"].is_null()),
+            "containers" | "initContainers" => {
+                for container in list.iter_mut().filter(|container| container.is_object()) {
+                    let amounts = ["limits", "requests"]
+                        .into_iter()
+                        .filter_map(|key| container["resources"][key].as_object())
+                        .flatten();
+                    let requests = Value::from_iter(amounts.map(|(name, amount)| {
+                        (
+                            name,
+                            amount
+                                .as_str()
+                                .map_or_else(|| amount.to_string(), String::from),
+                        )
+                    }));
+                    container["resources"] = Value::from_iter([("requests", requests)]);
+                }
+            }
+            _ => {}
+        }
+    }
+    let mut metadata = template["metadata"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    metadata.retain(|key, _| key == "labels" || key == "annotations");
+    if let Some(Value::Object(annotations)) = metadata.get_mut("annotations") {
+        annotations.remove("berth/gang");
+    }
+    Some(Value::from_iter([("metadata", metadata), ("spec", spec)]))
+}

@@ -1,0 +1,329 @@
+//! A gang's placements outlive its pods: they are kept for pods that are yet to be created, and for replacements.
+//!
+//! ```text
+//! vacant, or its pod has failed --a pod of that role fits--> taken over --> bound by itself
+//!    |                                                          `--cannot be bound--> marked, and let go
+//!    `--no pod will come, the node will not do, or the time is up--> the task ends <------'
+//! ```
+//!
+//! A pod that finds no placement kept for it becomes a job of its own.
+
+use std::sync::Arc;
+
+use berth_types::pods::{PodJob, PodRef, PodStep, PodTakeover, PodTask};
+use berth_types::{JobId, Rank, TaskKey};
+
+use crate::Bridge;
+use crate::ask::Ask;
+use crate::explain::{WAITING, Why};
+use crate::job::{Seat, mark, marked};
+use crate::read::Kind;
+use crate::read::owner::{Workload, pod_from};
+use crate::read::pod::Pod;
+use crate::read::workload::GangKey;
+use crate::write::Write;
+
+/// For a replacement, or for the restart of a whole gang.
+const REPLACEMENT_MS: u64 = 120_000;
+/// The Job controller backs off for up to ten minutes.
+const BACK_OFF_MS: u64 = 660_000;
+/// For a pod that is created once others are ready.
+const READINESS_MS: u64 = 1_800_000;
+
+/// What stays in a job of a pod that it has let go.
+fn left_uid(pod: &Pod) -> String {
+    format!("{}/left", pod.uid)
+}
+
+impl Bridge {
+    pub(crate) fn owner(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Workload> {
+        self.mirror
+            .workloads
+            .get(&(kind, (namespace.into(), name.into())))
+    }
+
+    /// A pod without a UID that stands for those of a role that are yet to be created, and what it asks for.
+    pub(crate) fn expected(
+        &mut self,
+        key: &GangKey<'_>,
+        role: &str,
+        present: &[Arc<Pod>],
+    ) -> Result<(Arc<Pod>, Ask), Why> {
+        let unknown = || {
+            Why::waiting(format!(
+                "{} has no pod template for its role {role}",
+                key.name
+            ))
+        };
+        let real = present.iter().filter(|pod| !pod.uid.is_empty());
+        let sibling = real
+            .min_by_key(|pod| (pod.claim_names().next().is_none(), &pod.uid))
+            .ok_or_else(unknown)?;
+        let owner = self.owner(key.kind, &sibling.namespace, key.name);
+        let template = owner
+            .and_then(|owner| owner.roles.get(role)?.late.as_ref())
+            .ok_or_else(unknown)?;
+        let has_claims = !crate::read::items(&template["spec"]["resourceClaims"]).is_empty();
+        let mut object = pod_from(template).ok_or_else(unknown)?;
+        object["metadata"]["namespace"] = sibling.namespace.as_str().into();
+        object["metadata"]["name"] = format!("{role}-not-yet-created").into();
+        object["spec"]["schedulerName"] = self.settings.scheduler_names.first().cloned().into();
+        let mut pod = Pod::read(&object, &self.settings);
+        pod.member
+            .iter_mut()
+            .for_each(|member| member.role = role.into());
+        pod.wish.priority = sibling.wish.priority;
+        if !pod.wish.gpu_users.is_empty() {
+            // Admission plugins add tolerations to pods with GPUs.
+            pod.wish.rules.tolerate_like(&sibling.wish.rules);
+        }
+        let mut ask = self.ask(&pod).map_err(|why| {
+            Why::waiting(format!(
+                "the role {role} of its gang cannot start: {}",
+                why.text
+            ))
+        })?;
+        // Its claims do not exist yet, and are taken to be like those of the others.
+        if has_claims && !sibling.wish.claims.is_empty() {
+            let like = self.ask(sibling)?;
+            ask.selector = like.selector;
+            ask.gpus = if ask.gpus == 0 && sibling.wish.gpu_users.is_empty() {
+                like.gpus
+            } else {
+                ask.gpus
+            };
+        }
+        Ok((Arc::new(pod), ask))
+    }
+
+    /// An error unless the pods that a waiting job expects would still ask for the same.
+    pub(crate) fn still_expects(&mut self, job: &PodJob, pods: &[Arc<Pod>]) -> Result<(), String> {
+        let mut vacant = Vec::from_iter(
+            job.tasks
+                .iter()
+                .map(|task| &task.pod)
+                .filter(|pod| pod.is_vacant),
+        );
+        vacant.dedup_by_key(|pod| &pod.role);
+        vacant.into_iter().try_for_each(|pod| {
+            let key = GangKey::parse(&job.workload).ok_or("its workload is of an unknown kind")?;
+            let (_, ask) = self
+                .expected(&key, &pod.role, pods)
+                .map_err(|why| why.text)?;
+            (ask.selector == pod.selector)
+                .then_some(())
+                .ok_or_else(|| format!("the role {} asks for something else now", pod.role))
+        })
+    }
+
+    /// For how long a task without a pod waits for one, while so many pods of its job are alive.
+    fn patience_ms(&self, job: &PodJob, task: &PodTask, alive: u64) -> Option<u64> {
+        let key = GangKey::parse(&job.workload)?;
+        if matches!(
+            key.kind,
+            Kind::Pod | Kind::PodGroup | Kind::Coscheduling | Kind::Volcano
+        ) {
+            // A group does not say whether pods will come.
+            return (alive > 0).then_some(REPLACEMENT_MS);
+        }
+        let owner = self.owner(key.kind, &job.namespace, key.name)?;
+        let is_scaled_down = owner.size_of(key.stage).is_some_and(|size| size <= alive)
+            || owner
+                .groups
+                .zip(key.part.parse::<u64>().ok())
+                .is_some_and(|(groups, index)| index >= groups);
+        (!owner.is_over && !is_scaled_down).then_some(match key.kind {
+            _ if alive == 0 => REPLACEMENT_MS,
+            _ if task.pod.is_vacant => READINESS_MS,
+            Kind::Job | Kind::JobSet | Kind::MpiJob => BACK_OFF_MS,
+            _ => REPLACEMENT_MS,
+        })
+    }
+
+    /// True if another pod could start in a task's placement.
+    fn is_reusable(&self, task: &PodTask) -> bool {
+        let is_open = self
+            .agents
+            .get(&task.node)
+            .is_some_and(|agent| !agent.is_closed)
+            && self
+                .mirror
+                .nodes
+                .get(&task.node)
+                .is_some_and(|node| node.is_ready && !node.is_cordoned);
+        let is_let_go = task.pod.is_vacant && task.pod.is_late;
+        is_open && !is_let_go && !task.has_ended && self.rejection(&task.node).is_none()
+    }
+
+    /// True while a task whose pod has ended so keeps its placement.
+    pub(crate) fn keeps(
+        &mut self,
+        job: &PodJob,
+        task: &PodTask,
+        step: PodStep,
+        alive: u64,
+    ) -> bool {
+        let may_keep = job.stop.is_none() && !matches!(step, PodStep::Runs | PodStep::Exited(0));
+        let patience_ms = may_keep
+            .then(|| self.patience_ms(job, task, alive))
+            .flatten();
+        patience_ms
+            .filter(|_| self.is_reusable(task))
+            .is_some_and(|patience_ms| {
+                let since_ms = self
+                    .kept_ms
+                    .entry(task.pod.uid.clone())
+                    .or_insert(Some(self.now_ms));
+                since_ms.is_some_and(|since_ms| self.now_ms < since_ms + patience_ms)
+            })
+    }
+
+    /// The tasks of a workload's jobs that have no pod or are losing it, each with whether it can be taken over now.
+    fn openings(&self, namespace: &str, workload: &str) -> Vec<(Arc<PodJob>, usize, bool)> {
+        let ids = self.workloads.of(&(namespace.into(), workload.into()));
+        let mut openings = Vec::new();
+        for job in ids
+            .filter_map(|id| self.jobs.get(id))
+            .filter(|job| job.stop.is_none())
+        {
+            let pod = |task: &PodTask| self.mirror.pods.get(&task.pod.uid);
+            let mut first = job
+                .tasks
+                .iter()
+                .filter(|task| !task.pod.is_late && !task.pod.is_vacant && !task.has_ended);
+            let has_begun = first.all(|task| pod(task).is_some_and(|pod| !pod.waits()));
+            for (rank, task) in job.tasks.iter().enumerate() {
+                let is_free = match pod(task) {
+                    Some(pod)
+                        if pod
+                            .end
+                            .as_ref()
+                            .map_or(!pod.is_deleting, |end| end.step == PodStep::Exited(0)) =>
+                    {
+                        continue;
+                    }
+                    Some(pod) => pod.end.is_some() && self.has_no_claims(pod),
+                    None => task.pod.is_vacant,
+                };
+                if self.is_reusable(task) && self.kept_ms.get(&task.pod.uid) != Some(&None) {
+                    openings.push((Arc::clone(job), rank, is_free && has_begun));
+                }
+            }
+        }
+        openings
+    }
+
+    /// Takes the pods for which a placement is kept out of `free`. Returns the roles of all such placements, taken or not.
+    pub(crate) fn take_over(
+        &mut self,
+        namespace: &str,
+        workload: &str,
+        free: &mut Vec<Arc<Pod>>,
+    ) -> Vec<String> {
+        let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
+        let mut unmatched = Vec::new();
+        for pod in std::mem::take(free) {
+            let asked =
+                (!openings.is_empty() && self.release_mark(&pod).is_none()).then(|| self.ask(&pod));
+            let Some(Ok(ask)) = asked else {
+                free.push(pod);
+                continue;
+            };
+            let mut order = Vec::from_iter((0..openings.len()).filter(|at| {
+                let task = &openings[*at].0.tasks[openings[*at].1];
+                task.pod.role == pod.role() && task.gpus.len() == ask.gpus as usize
+            }));
+            order.sort_by_key(|at| {
+                let (job, rank, is_free) = &openings[*at];
+                (
+                    job.tasks[*rank].millicpu.abs_diff(ask.millicpu),
+                    job.tasks[*rank].pod.name != pod.name,
+                    !is_free,
+                )
+            });
+            let Some(at) = order
+                .into_iter()
+                .find(|at| self.suits(&openings[*at].0, openings[*at].1, &pod, ask))
+            else {
+                unmatched.push(pod.role().to_owned());
+                free.push(pod);
+                continue;
+            };
+            let (job, rank, is_free) = openings.remove(at);
+            roles.push(pod.role().to_owned());
+            if is_free {
+                self.hand_over(&job, rank, &pod, false);
+            } else {
+                let why = format!(
+                    "job {} keeps a placement for it on {}, which is not free yet",
+                    job.id, job.tasks[rank].node
+                );
+                self.explain(&pod, &Why::waiting(why));
+            }
+        }
+        for (job, rank, _) in openings {
+            let task = &job.tasks[rank];
+            match unmatched.iter().position(|role| *role == task.pod.role) {
+                Some(at) => {
+                    unmatched.swap_remove(at);
+                    self.give_up(job.id, task);
+                }
+                None => roles.push(task.pod.role.clone()),
+            }
+        }
+        roles
+    }
+
+    fn give_up(&mut self, job: JobId, task: &PodTask) {
+        self.kept_ms.insert(task.pod.uid.clone(), None);
+        self.mirror.due.jobs.insert(job);
+    }
+
+    /// Webhooks add sidecars to a template, so a pod may be larger than its placement. Its kubelet's room is checked before it is bound.
+    fn suits(&self, job: &PodJob, rank: usize, pod: &Pod, ask: Ask) -> bool {
+        let (site, left) = (self.site(&job.tasks[rank].node), left_uid(pod));
+        site.zip(self.selectors.get(&ask.selector))
+            .is_some_and(|(site, (selector, _))| site.mismatch(selector).is_none())
+            && job.tasks.iter().all(|task| task.pod.uid != left)
+    }
+
+    fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, is_let_go: bool) {
+        let before = &job.tasks[rank].pod;
+        self.report.takeovers.push(PodTakeover {
+            key: TaskKey {
+                job: job.id,
+                epoch: job.epoch,
+                rank: Rank(rank as u32),
+            },
+            before: before.uid.clone(),
+            pod: PodRef {
+                name: pod.name.clone(),
+                uid: if is_let_go {
+                    left_uid(pod)
+                } else {
+                    pod.uid.clone()
+                },
+                is_vacant: is_let_go,
+                is_late: true,
+                ..before.clone()
+            },
+        });
+    }
+
+    /// The next step for an unbound pod that has taken over a placement.
+    pub(crate) fn start_late(&mut self, job: &PodJob, rank: usize, seat: Seat) {
+        let pod = seat.1;
+        if marked(pod, job).is_some() {
+            if self.has_no_claims(pod) {
+                self.hand_over(job, rank, pod, true);
+            }
+        } else if let Err(why) = self.start(job, &[seat]) {
+            self.send(Write::unscheduled(
+                pod,
+                WAITING,
+                &mark(job, &why),
+                self.now_ms,
+            ));
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! A workload keeps its placements for later pods, and no kubelet is waited for without end.
+
+use berth_pods::{Decision, Kind, Verb};
+use berth_types::pods::{PodJob, PodReport, PodStep, StopKind};
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, verbs, with};
+
+fn lab() -> Lab {
+    let mut lab = Lab::new();
+    lab.work.knows_workloads = true;
+    lab
+}
+
+fn report(decision: Decision) -> PodReport {
+    decision.reports.into_iter().next().unwrap_or_default()
+}
+
+fn owned(api: &str, kind: &str, labels: Value) -> Value {
+    let owner = json!({ "apiVersion": api, "kind": kind, "name": "w", "controller": true });
+    json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
+}
+
+fn member() -> Value {
+    owned("batch/v1", "Job", json!({ "app": "w" }))
+}
+
+fn bound(status: Value) -> Value {
+    with(
+        member(),
+        &json!({ "spec": { "nodeName": "n1" }, "status": status }),
+    )
+}
+
+/// A Job whose pod `a` runs, and whose pod `b` is as given.
+fn gang_with(b: Value) -> (Lab, PodJob) {
+    let mut lab = lab();
+    lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 2 } }));
+    ["a", "b"].iter().for_each(|name| lab.pod(name, member()));
+    lab.accept(1, true);
+    lab.work.jobs[0].tasks[0].runs = true;
+    lab.pod("a", bound(json!({ "phase": "Running" })));
+    lab.pod("b", b);
+    let job = lab.work.jobs[0].clone();
+    (lab, job)
+}
+
+/// Has the masters carry out the next takeover.
+fn take_over(lab: &mut Lab, job: &mut PodJob) {
+    let decision = lab.decide();
+    assert_eq!(decision.submissions, []);
+    job.tasks[1].pod = report(decision).takeovers.remove(0).pod;
+    lab.work.jobs.push(job.clone());
+}
+
+#[test]
+#[rustfmt::skip]
+fn all_that_an_owner_declares_is_admitted_at_once() {
+    let template = json!({ "spec": { "containers": [{ "name": "c", "image": "i", "resources": { "limits": { "nvidia.com/gpu": 2 } } }] } });
+    let set = |status| json!({ "replicatedJobs": [
+        { "name": "node", "replicas": 2 },
+        { "name": "launcher", "dependsOn": [{ "name": "node", "status": status }], "template": { "spec": { "template": template } } },
+    ] });
+    let of_set = |role| owned("batch/v1", "Job", json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": role }));
+    let leader = json!({ "leaderworkerset.sigs.k8s.io/name": "w", "leaderworkerset.sigs.k8s.io/size": "3", "leaderworkerset.sigs.k8s.io/worker-index": "0" });
+    let torch = |role| owned("kubeflow.org/v1", "PyTorchJob", json!({ "training.kubeflow.org/replica-type": role }));
+    let replicas = json!({ "pytorchReplicaSpecs": { "Master": {}, "Worker": { "replicas": 2 } } });
+    let mpi = json!({ "training.kubeflow.org/operator-name": "mpi-operator", "training.kubeflow.org/job-name": "w", "training.kubeflow.org/job-role": "worker" });
+    let ray = |group| owned("ray.io/v1", "RayCluster", json!({ "ray.io/group": group }));
+    let rays = |scales| json!({ "enableInTreeAutoscaling": scales, "workerGroupSpecs": [{ "groupName": "g", "replicas": 2, "minReplicas": 1 }] });
+    for (kind, spec, pods, roles, gpus) in [
+        (Kind::JobSet, set("Ready"), vec![of_set("node"); 2], "node node launcher", 2),
+        (Kind::JobSet, set("Complete"), vec![of_set("node"); 2], "node node", 0),
+        (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": template } }), vec![owned("apps/v1", "StatefulSet", leader)], "leader worker worker", 4),
+        (Kind::PyTorchJob, replicas.clone(), vec![torch("worker"); 2], "", 0),
+        (Kind::PyTorchJob, replicas.clone(), ["worker", "worker", "master"].map(torch).into(), "worker worker master", 0),
+        (Kind::PyTorchJob, with(replicas, &json!({ "elasticPolicy": { "minReplicas": 1 } })), ["worker", "worker", "master"].map(torch).into(), "worker master", 0),
+        (Kind::MpiJob, json!({ "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": {} } }), vec![owned("kubeflow.org/v2beta1", "MPIJob", mpi)], "worker launcher", 2),
+        (Kind::RayCluster, rays(false), ["g", "g", "headgroup"].map(ray).into(), "g g headgroup", 0),
+        (Kind::RayCluster, rays(true), ["g", "g", "headgroup"].map(ray).into(), "g headgroup", 0),
+    ] {
+        let mut lab = lab();
+        lab.put(kind, "w", json!({ "spec": spec }));
+        pods.into_iter().enumerate().for_each(|(number, pod)| lab.pod(&format!("p{number}"), pod));
+        let mut jobs = lab.decide().submissions;
+        assert!(jobs.len() <= 1, "{spec}");
+        let job = jobs.pop().unwrap_or_default();
+        let members = job.pods.iter().flat_map(|pods| &pods.members).map(|pod| pod.role.as_str());
+        assert_eq!((&*Vec::from_iter(members).join(" "), job.min_milligpu()), (roles, 1_000 * gpus), "{spec}");
+        if job.pods.is_some() {
+            lab.accept(1, false);
+            assert_eq!(report(lab.decide()).stops, [], "{spec}");
+        }
+    }
+}
+
+#[test]
+fn a_replacement_gets_the_placement_of_the_failed_pod() {
+    let (mut lab, mut job) = gang_with(bound(json!({ "phase": "Failed" })));
+    assert_eq!(report(lab.decide()).tasks, []);
+    lab.now_ms += 600_000;
+    lab.pod("c", member());
+    take_over(&mut lab, &mut job);
+    assert_eq!(verbs(&lab.decide()), [(Verb::Bind, "c")]);
+}
+
+#[test]
+fn a_replacement_waits_for_a_pod_that_is_still_terminating() {
+    let deleted = json!({ "metadata": { "deletionTimestamp": "1970-01-01T00:00:30Z" } });
+    let (mut lab, _) = gang_with(with(bound(json!({})), &deleted));
+    lab.pod("c", member());
+    let decision = lab.decide();
+    assert!(decision.submissions.is_empty());
+    let before = report(decision);
+    assert!(before.takeovers.is_empty() && before.tasks.is_empty());
+    lab.now_ms += 330_000;
+    let after = report(lab.decide());
+    let kubelet = after.kubelets[0].1.as_ref().unwrap();
+    assert_eq!(
+        (after.tasks[0].step, kubelet.millicpu),
+        (PodStep::Left, 7_000)
+    );
+}
+
+#[test]
+fn a_placement_is_freed_once_no_pod_can_take_it() {
+    let changes: [fn(&mut Lab); 6] = [
+        |lab| lab.now_ms += 660_000,
+        |lab| lab.node(json!({ "spec": { "unschedulable": true } })),
+        |lab| lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 1 } })),
+        |lab| {
+            lab.put(
+                Kind::Job,
+                "w",
+                json!({ "spec": { "parallelism": 2, "suspend": true } }),
+            )
+        },
+        |lab| {
+            lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 2 }, "status": { "conditions": [{ "type": "Failed", "status": "True" }] } }))
+        },
+        |lab| {
+            lab.pod(
+                "c",
+                with(
+                    member(),
+                    &json!({ "spec": { "nodeSelector": { "zone": "b" } } }),
+                ),
+            );
+            assert_eq!(lab.decide().submissions.len(), 1);
+        },
+    ];
+    for change in changes {
+        let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
+        lab.decide();
+        change(&mut lab);
+        assert_eq!(report(lab.decide()).tasks[0].uid, "b");
+    }
+}
+
+#[test]
+fn a_replacement_that_cannot_be_bound_is_let_go_and_the_rest_runs_on() {
+    let (mut lab, mut job) = gang_with(bound(json!({ "phase": "Failed" })));
+    lab.pod("c", member());
+    take_over(&mut lab, &mut job);
+    lab.node(json!({ "spec": { "taints": [{ "key": "k", "effect": "NoSchedule" }] } }));
+    let mark = lab.decide().writes.remove(0).body;
+    lab.pod("c", with(member(), &mark));
+    take_over(&mut lab, &mut job);
+    let decision = lab.decide();
+    assert!(
+        decision.submissions[0]
+            .pods
+            .as_ref()
+            .unwrap()
+            .completes_gang
+    );
+    let report = report(decision);
+    assert_eq!((report.tasks.len(), report.stops.len()), (1, 0));
+}
+
+#[test]
+fn a_node_that_rejects_a_pod_gets_none_for_a_while() {
+    let takes_pods = |lab: &mut Lab| {
+        !report(lab.decide())
+            .kubelets
+            .remove(0)
+            .1
+            .unwrap()
+            .selectors
+            .is_empty()
+    };
+    let (mut lab, _) = gang_with(bound(
+        json!({ "phase": "Failed", "reason": "SysctlForbidden" }),
+    ));
+    assert!(takes_pods(&mut lab));
+    let (mut lab, _) = gang_with(bound(
+        json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError" }),
+    ));
+    assert!(!takes_pods(&mut lab));
+    lab.now_ms += 30_000;
+    assert!(takes_pods(&mut lab));
+}
+
+#[test]
+fn a_gang_leaves_if_a_pod_never_starts_but_not_while_an_init_container_works() {
+    for (state, stops) in [
+        (
+            json!({ "waiting": { "reason": "ImagePullBackOff" } }),
+            vec![StopKind::Evict],
+        ),
+        (json!({ "running": {} }), vec![]),
+    ] {
+        let (mut lab, _) = gang_with(bound(
+            json!({ "phase": "Pending", "initContainerStatuses": [{ "state": state }] }),
+        ));
+        assert_eq!(report(lab.decide()).stops, []);
+        lab.now_ms += 1_800_000;
+        assert_eq!(
+            Vec::from_iter(report(lab.decide()).stops.iter().map(|stop| stop.kind)),
+            stops
+        );
+    }
+}
+
+#[test]
+fn masters_that_know_budgets_are_told_whom_they_cover() {
+    for (app, is_known, count) in [("w", true, 1), ("other", true, 0), ("w", false, 0)] {
+        let (mut lab, _) = gang_with(bound(json!({})));
+        lab.work.knows_workloads = is_known;
+        lab.put(
+            Kind::DisruptionBudget,
+            "b",
+            json!({ "spec": { "selector": { "matchLabels": { "app": app } } } }),
+        );
+        assert_eq!(report(lab.decide()).protected.len(), count);
+    }
+}
