@@ -29,4 +29,5 @@ say "sacct -P -j 2,3 -o jobid,state,exitcode"
 sbatch -Q -a 0-5%2 -w n1 --wrap 'sleep 300'; await "[ \$(squeue -h -t R | wc -l) = 2 ]"; is 6_1 RUNNING; await "squeue -h -o %r | grep JobArray"
 say squeue; say squeue -r; say "sacct -XP -j 6 -o jobid,state"
 scancel 6_1 '6_[2-3]'; is 6_4 RUNNING; await "! squeue -h -t CG | grep ."
-say squeue -r; scancel 6
+# Slurm's order of these varies between runs.
+lines squeue -r; scancel 6
