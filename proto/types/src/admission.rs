@@ -53,6 +53,9 @@ pub struct Needs {
     pub outside_queue: bool,
 }
 
+/// The only user of an agent that runs in a pod. No account has such a name, so masters of any release send it no job.
+pub const ONLY_PODS: &str = "(pods)";
+
 impl Admission {
     /// True if both take the same jobs, pods apart.
     pub fn is_like(&self, other: &Self) -> bool {
@@ -71,6 +74,8 @@ impl Admission {
                 .binary_search(&needs.pod_selector)
                 .is_err();
             is_out.then_some("ruled out for its pods, as `kubectl describe pod` tells")
+        } else if self.users == [ONLY_PODS] {
+            Some("it takes only pods, since its agent runs in a pod")
         } else if self.only_pods {
             Some("it takes pods alone, since a device plugin hands out its GPUs")
         } else if !self.users.is_empty() && !self.users.contains(&needs.user) {

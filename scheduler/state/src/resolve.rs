@@ -252,7 +252,7 @@ fn named<'a>(state: &'a State, spec: &JobSpec, queue: &'a str) -> Result<&'a str
     let must_exist = match JobKind::of(spec) {
         JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Service => true,
         // Their queue is their namespace unless they name one.
-        JobKind::Pods => false,
+        JobKind::Pods => (spec.pods.as_ref()).is_some_and(|pods| pods.namespace != queue),
     };
     // Until an operator makes partitions, any name will do. From then on, an unknown one would give a job every node.
     if must_exist && !state.queues.contains_key(queue) && state.has_partitions() {

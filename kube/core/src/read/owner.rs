@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Kind;
+use super::workload::is_exclusive;
 use crate::Settings;
 
 /// What a controller's object says of its pods.
@@ -126,11 +127,41 @@ fn in_gang<T>(mut parts: Vec<T>, template: fn(&T) -> &Value, settings: &Settings
     parts
 }
 
-fn of_job(Object { spec, status, .. }: Object<Job>) -> Workload {
+fn leader_and_workers(size: u64, template: Value) -> BTreeMap<String, Role> {
+    let roles = [
+        ("leader", 1, None),
+        ("worker", size.saturating_sub(1), Some(template)),
+    ];
+    roles
+        .map(|(name, count, late)| {
+            (
+                name.into(),
+                Role {
+                    count,
+                    late,
+                    ..Role::default()
+                },
+            )
+        })
+        .into()
+}
+
+fn of_job(
+    Object {
+        metadata,
+        spec,
+        status,
+    }: Object<Job>,
+) -> Workload {
+    let size = spec.at_once(status.succeeded + count_indices(&status.failed_indexes));
     Workload {
-        size: Some(spec.at_once(status.succeeded + count_indices(&status.failed_indexes))),
+        size: Some(size),
         takes_turns: spec.completions > Some(spec.at_once(0)),
         is_over: spec.suspend,
+        roles: match is_exclusive(|key| metadata.annotations.contains_key(key)) {
+            true => leader_and_workers(size, spec.template),
+            false => BTreeMap::new(),
+        },
         ..Workload::default()
     }
 }
@@ -196,20 +227,7 @@ fn of_leader_worker_set(
             .annotations
             .contains_key("leaderworkerset.sigs.k8s.io/exclusive-topology");
     if are_late && !workload.leads_apart {
-        let workers = size.unwrap_or(1).saturating_sub(1);
-        for (name, count, late) in [
-            ("leader", 1, None),
-            ("worker", workers, Some(worker_template)),
-        ] {
-            workload.roles.insert(
-                name.into(),
-                Role {
-                    count,
-                    late,
-                    ..Role::default()
-                },
-            );
-        }
+        workload.roles = leader_and_workers(size.unwrap_or(1), worker_template);
     }
     workload
 }

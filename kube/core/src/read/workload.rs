@@ -123,6 +123,16 @@ fn size_in(pod: &Value, key: &str) -> Result<Option<u64>, String> {
         .map_err(|_| format!("{key} is `{word:.60}`: give the number of the group's pods"))
 }
 
+/// Each Job of such a JobSet has a domain to itself. Its other pods are created once the first is bound, unless nodes were labelled for it.
+pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
+    has_annotation("alpha.jobset.sigs.k8s.io/exclusive-topology")
+        && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
+}
+
+fn role_of(index: &str) -> String {
+    if index == "0" { "leader" } else { "worker" }.into()
+}
+
 /// The PodGroup that a pod names.
 fn group_of(pod: &Value) -> Option<(Kind, String)> {
     let own = pod["spec"]["schedulingGroup"]["podGroupName"].as_str();
@@ -194,16 +204,14 @@ impl Member {
         let (group, mut role, mut size) = (group_of(pod), String::new(), None);
         let (kind, name, part) = if is_gang == Some(false) {
             return Ok(Self::alone(pod));
+        } else if is_exclusive(|key| said(pod, key).is_some()) && owner["kind"] == "Job" {
+            role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
+            (Kind::Job, text(&owner["name"]), text(&owner["uid"]))
         } else if !set("jobset-name").is_empty() {
             role = set("replicatedjob-name");
             (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
         } else if !lws("name").is_empty() {
-            role = if lws("worker-index") == "0" {
-                "leader"
-            } else {
-                "worker"
-            }
-            .into();
+            role = role_of(&lws("worker-index"));
             size = size_in(pod, &format!("{LWS}/size"))?;
             (Kind::LeaderWorkerSet, lws("name"), lws("group-index"))
         } else if let Some((kind, name)) = group.clone() {

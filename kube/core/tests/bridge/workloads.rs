@@ -235,3 +235,21 @@ fn masters_that_know_budgets_are_told_whom_they_cover() {
         assert_eq!(report(lab.decide()).protected.len(), count);
     }
 }
+
+#[test]
+fn the_first_pod_of_an_exclusive_job_stands_for_all() {
+    let mut lab = lab();
+    let notes = json!({ "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone", "batch.kubernetes.io/job-completion-index": "0" });
+    let notes = json!({ "metadata": { "annotations": notes } });
+    let template = json!({ "spec": { "containers": [{ "image": "i" }] } });
+    lab.put(
+        Kind::Job,
+        "w",
+        with(
+            json!({ "spec": { "parallelism": 3, "template": template } }),
+            &notes,
+        ),
+    );
+    lab.pod("a", with(member(), &notes));
+    assert_eq!(lab.decide().submissions[0].min_workers(), 3);
+}
