@@ -44,6 +44,7 @@ class Site(unittest.TestCase):
         run("berth", "init", self.home / "tls", env=cluster.env)
         cluster.env["BERTH_TLS_DIR"] = str(self.home / "tls/admin")
         cluster.start_masters({"tls_dir": self.home / "tls"})
+        cluster.env["SLURM_CONF"] = "/site/slurm.conf"
         hooks = {"prolog": hook, "epilog": hook, "run_as": "agent"}
         cluster.start_nodes(1, cpus=4, gpus=[{"model": "a100", "memory": "16GiB"}], tls_dir=self.join("node", "n1"), hooks=hooks)
         cluster.env["BERTH_TLS_DIR"] = str(self.join("submitter", getpass.getuser()))
@@ -57,6 +58,7 @@ class Site(unittest.TestCase):
             expected = {f"SLURM_JOB_{key}": value for key, value in {**of_job, **more}.items()}
             expected.update(SLURM_SCRIPT_CONTEXT=f"{name}_slurmd", JOBS=f"1:RUNNING 2:{state}", JobState=state, WorkDir="(null)", CANCEL="1")
             self.assertEqual({key: told.get(key) for key in expected}, expected)
+            self.assertEqual(told["SLURM_CONF"], "/site/slurm.conf")
             self.assertEqual(int(told["SLURM_JOB_END_TIME"]) - int(told["SLURM_JOB_START_TIME"]), 300)
 
     def test_a_script_gets_the_login_environment_beneath_its_own(self) -> None:

@@ -1,7 +1,7 @@
 //! The agent and its machine: GPUs, the health check, reboots and the shutdown.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_agent_core::Input;
@@ -24,6 +24,8 @@ use crate::shutdown;
 /// A new process tries the driver so often, also if no task fails.
 const CHECK_DRIVER_EVERY: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+const SLURM_CONF: &str = "SLURM_CONF";
+const USUAL_SLURM_CONF: &str = "/etc/slurm/slurm.conf";
 
 /// What the agent keeps for this.
 #[derive(Debug)]
@@ -55,7 +57,7 @@ impl Machine {
     }
 }
 
-/// The configured masters, and the node's certificate.
+/// The configured masters, the node's certificate, and the site's `slurm.conf` if it has kept one.
 pub(super) fn hook_access(config: &crate::config::Config) -> BTreeMap<String, String> {
     let mut env = BTreeMap::from([(NODE_MASTERS.to_owned(), config.masters.join(","))]);
     let dir = config
@@ -63,6 +65,13 @@ pub(super) fn hook_access(config: &crate::config::Config) -> BTreeMap<String, St
         .as_ref()
         .and_then(|dir| std::path::absolute(dir).ok());
     env.extend(dir.map(|dir| (NODE_TLS_DIR.to_owned(), dir.display().to_string())));
+    let usual = || {
+        Path::new(USUAL_SLURM_CONF)
+            .is_file()
+            .then(|| USUAL_SLURM_CONF.to_owned())
+    };
+    let file = std::env::var(SLURM_CONF).ok().or_else(usual);
+    env.extend(file.map(|file| (SLURM_CONF.to_owned(), file)));
     env
 }
 
@@ -124,6 +133,7 @@ impl Agent {
         let settings = probes::Settings {
             program: self.program.clone(),
             library: telemetry.library,
+            host_root: telemetry.host_root,
             sysfs,
             tasks_dir: self.layout.tasks(),
             interval: telemetry.interval,
