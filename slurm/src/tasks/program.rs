@@ -8,6 +8,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use berth_host::terminal;
 use berth_proto::step::CHUNK_BYTES;
@@ -26,6 +27,8 @@ use crate::step::streams::create;
 
 const TASK_PID: &str = "SLURM_TASK_PID";
 const CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
+/// Slurm's time for a `--task-epilog`.
+const EPILOG_LIMIT: Duration = Duration::from_secs(5);
 /// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
 const LATE: (Timespec, u32) = (
     Timespec {
@@ -143,11 +146,32 @@ fn start<'a>(
     );
     std::thread::spawn(move || {
         let exit = see_through(child, rank, outputs, &is_over);
-        // Its code changes nothing, as under Slurm.
-        let _ = epilog.map(|mut epilog| epilog.status());
+        // The task's exit code stays, as under Slurm.
+        if let Some(Err(why)) = epilog.map(run_epilog) {
+            crate::console::note(&format!("srun: error: TaskEpilog failed {why}"));
+        }
         events.send(Event::Exited(rank, exit))
     });
     Ok(program)
+}
+
+/// Its children end with the step.
+fn run_epilog(mut command: Command) -> Result<(), String> {
+    let failed = |error| format!("to run: {error}");
+    let (mut child, began) = (command.spawn().map_err(failed)?, Instant::now());
+    let mut killed = String::new();
+    while child.try_wait().map_err(failed)?.is_none() {
+        if began.elapsed() >= EPILOG_LIMIT {
+            child.kill().map_err(failed)?;
+            killed = format!(", killed after {} s", EPILOG_LIMIT.as_secs());
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    match child.wait().map_err(failed)?.into_raw() {
+        0 => Ok(()),
+        status => Err(format!("status={status}{killed}")),
+    }
 }
 
 /// A task whose prolog fails does not start.
