@@ -269,6 +269,24 @@ fn announcement(named: &Named, number: u8, to: Recipients) -> String {
     }
 }
 
+/// Gives a job that has just started time for its steps, and warns if it runs none.
+async fn await_steps(
+    host: &Host,
+    client: &Client,
+    id: JobId,
+    options: &Options,
+) -> Result<(), Error> {
+    let mut job = client.job(id).await?;
+    if let Some(ms) = berth_slurm::signal::delay_ms(&job, crate::show::time::now_ms()) {
+        tokio::time::sleep(std::time::Duration::from_millis(ms)).await;
+        job = client.job(id).await?;
+    }
+    if !options.has("quiet") {
+        host.warn(berth_slurm::signal::warning(&job).as_slice());
+    }
+    Ok(())
+}
+
 async fn act(
     host: &Host,
     client: &Client,
@@ -290,6 +308,9 @@ async fn act(
     }
     if number != KILL || named.step.is_some() {
         for job in jobs_of(host, client, named).await? {
+            if to == Recipients::Steps {
+                await_steps(host, client, job, options).await?;
+            }
             client
                 .change(job, Change::Signal(Signal::new(number, to)), &user)
                 .await?;

@@ -19,6 +19,7 @@ pub mod refusals;
 pub mod script;
 pub mod settings;
 pub mod show;
+pub mod signal;
 pub mod step;
 pub mod values;
 pub mod verbose;
