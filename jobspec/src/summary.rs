@@ -99,7 +99,10 @@ pub fn milligpu(job: &JobView) -> u64 {
         }
         None => {
             let groups = job.spec.groups.iter();
-            let each = groups.map(|g| u64::from(g.min_workers) * u64::from(g.resources.milligpu));
+            let each = groups.map(|g| {
+                u64::from(job.spec.gpus_of(g, g.min_workers))
+                    * u64::from(g.resources.milligpu.min(berth_types::MILLI))
+            });
             let service = job.service.as_ref().filter(|_| !job.state.is_final());
             each.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)
         }

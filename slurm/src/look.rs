@@ -307,6 +307,7 @@ pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
         selection.users.push(site.user.clone());
     }
     let (since_ms, _) = show::sacct::window(&selection, &options, &site)?;
+    host.warn(show::sacct::window_warning(&selection, &options).as_slice());
     let jobs = jobs(host, &selection, Some(since_ms), Detail::Steps).await?;
     let site = host.site(&options, &jobs);
     let rows = show::sacct::selected(
@@ -342,6 +343,7 @@ pub(super) async fn sstat(host: &Host, words: &[String]) -> Done {
     if selection.named.is_empty() {
         return refuse("You didn't give me any jobs to stat.");
     }
+    host.warn(show::sacct::usage_warning(&options).as_slice());
     let jobs = jobs(host, &selection, None, Detail::Steps).await?;
     print(&show::sacct::running(
         &rows(&jobs, false),

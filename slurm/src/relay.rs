@@ -160,6 +160,14 @@ impl<'a> Step<'a> {
                 time_limit_ms,
                 ..Spec::default()
             },
+            gpus_on: Some(Box::new({
+                let parts = parts.clone();
+                move |workers| {
+                    step::seats_on(&parts, workers)
+                        .map(|seat| seat.gpus)
+                        .collect()
+                }
+            })),
             placer: Box::new(move |busy| step::choose_all(&parts, busy)),
             wanted: wanted.collect(),
             record: StepRecord {
@@ -188,9 +196,9 @@ impl<'a> Step<'a> {
         let mut plan = self.plan(&tasks, variables)?;
         (plan.key, plan.step) = (placed.key, placed.number);
         let mut planned = vec![Vec::new(); hosts.len()];
-        let seats = Vec::from_iter(self.seats());
+        let seats = Vec::from_iter(step::seats_on(&self.parts, &placed.workers));
         for (rank, task) in (0..).zip(&tasks) {
-            planned[task.node].push(self.planned(rank, task, seats[task.node]));
+            planned[task.node].push(self.planned(rank, task, &seats[task.node]));
         }
         let begin = Begin {
             command: vec![TASKS_COMMAND.to_owned()],
@@ -230,7 +238,8 @@ impl<'a> Step<'a> {
             gpus.iter()
                 .fold(0u128, |mask, gpu| mask | 1u128.unbounded_shl(*gpu))
         };
-        for (node, (worker, seat)) in placed.workers.iter().zip(self.seats()).enumerate() {
+        let seats = step::seats_on(&self.parts, &placed.workers);
+        for (node, (worker, seat)) in placed.workers.iter().zip(seats).enumerate() {
             let here = || (0u32..).zip(tasks).filter(|(_, task)| task.node == node);
             if self.options.verbosity() > 0 {
                 let ranks = berth_types::Indices::of_numbers(here().map(|(rank, _)| rank));
@@ -295,6 +304,7 @@ impl<'a> Step<'a> {
                 node_rank: 0,
                 node: "",
             },
+            workers,
             hosts: &self.hosts(workers),
             names: &Vec::from_iter(
                 workers

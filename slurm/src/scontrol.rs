@@ -10,7 +10,7 @@ use std::path::Path;
 use berth_slurm::commands::SCONTROL;
 use berth_slurm::options::Options;
 use berth_slurm::settings::abbreviates;
-use berth_slurm::show::rows::rows;
+use berth_slurm::show::rows::{Row, rows};
 use berth_slurm::show::select::Selection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
@@ -139,12 +139,8 @@ async fn carry_out(host: &Host, word: &str, rest: &[String], options: &Options) 
         () if is("show", 2) => print(&show(host, rest, options).await?).map(|()| 0),
         () if is("version", 4) => print(&format!("slurm {VERSION}\n")).map(|()| 0),
         () if is("ping", 3) => ping(host, options).await,
-        () if is("requeue", 3) => {
-            change::each(host, rest, berth_client::change::requeue(false)).await
-        }
-        () if is("requeuehold", 8) => {
-            change::each(host, rest, berth_client::change::requeue(true)).await
-        }
+        () if is("requeue", 3) => change::requeue(host, rest, false).await,
+        () if is("requeuehold", 8) => change::requeue(host, rest, true).await,
         () if is("uhold", 2) || is("holdu", 5) => {
             change::each(host, rest, berth_client::change::hold_for_owner()).await
         }
@@ -306,12 +302,18 @@ async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<
     )
     .await?;
     let site = host.site(options, &jobs);
+    let names_elements = selection.named.iter().any(|named| named.elements.is_some());
     let rows = Vec::from_iter(
         rows(&jobs, false)
             .into_iter()
             // Slurm keeps no record of elements that were cancelled while others still wait.
             .filter(|row| !row.is_given_up || row.job.state != JobState::Pending)
-            .filter_map(|row| selection.narrowed(row, "", &site)),
+            .filter_map(|row| selection.narrowed(row, "", &site))
+            // A caller who acts on the id of one element must not reach the whole array.
+            .map(|row| Row {
+                is_last: row.is_last && (row.is_over() || !names_elements),
+                ..row
+            }),
     );
     Ok(match () {
         () if rows.is_empty() && !named.is_empty() => return Err(unknown().into()),

@@ -201,6 +201,10 @@ async fn alone(host: &Host, mut said: Vec<Said>) -> Done<StepExit> {
         .filter(|(options, _)| options.has("exclusive"))
     {
         *options = std::mem::take(options).with("whole", "");
+        // It only selects the nodes, and the step sees all their GPUs.
+        if options.has("gpus-per-socket") {
+            *options = std::mem::take(options).with("gpus-per-socket", "0");
+        }
     }
     // The time limit is the job's.
     said[0].0 = std::mem::take(&mut said[0].0).with("time", "0");

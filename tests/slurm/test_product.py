@@ -43,9 +43,24 @@ class Scripts(Case):
         self.says(r"printf '#!/bin/sh\n#PBS -l place=scatter\n' > job; sbatch job; sbatch --ignore-pbs --parsable job", refusal, "1")
 
     def test_an_option_without_its_effect_gives_a_warning(self) -> None:
-        script = "{ sbatch -QH --gpu-freq=low -N2 -G5 --wrap true; salloc -Q srun --begin=now+60 true; } 2>&1 | cut -d: -f3"
-        warnings = [" --gpu-freq is ignored", " the job holds 6 GPUs instead of 5", " --begin is ignored"]
+        script = "{ sbatch -QH --gpu-freq=low -N2 -G1 --wrap true; salloc -Q srun --begin=now+60 true; } 2>&1 | cut -d: -f3"
+        warnings = [" --gpu-freq is ignored", " the job holds 2 GPUs instead of 1", " --begin is ignored"]
         self.says(f"{script}; sbatch -H --parsable --no-kill --wrap true 2>&1 | cat", *warnings, "3")
+
+    def test_steps_see_the_gpus_that_each_node_holds(self) -> None:
+        steps = "srun printenv SLURM_GPUS_ON_NODE | sort; srun -N1 -w n2 printenv SLURM_GPUS_ON_NODE; berth run -n2 true"
+        script = f"sbatch -QW -N2 -G5 -o out --wrap '{steps}'; xargs < out; sacct -nP -j 1 -o alloctres | grep -o 'gpu=.' | xargs"
+        self.says(script, "2 3 2", "gpu=5 gpu=3 gpu=5 gpu=2 gpu=4")
+        self.says("srun -Q --exclusive --gpus-per-socket=1 --sockets-per-node=1 printenv SLURM_GPUS_ON_NODE", "4")
+
+    def test_a_task_epilog_is_killed(self) -> None:
+        script = r"printf '#!/bin/sh\nsleep 600\n' > slow; chmod +x slow; srun -Q --task-epilog=./slow true; echo $?"
+        self.says(script, "srun: error: TaskEpilog failed status=9, killed after 5 s", "0")
+
+    def test_a_requeue_tells_which_elements_it_skips(self) -> None:
+        array = "sbatch -QH -a 0-1 --wrap true; scontrol release 1_0; is 1_0 COMPLETED"
+        requeues = "{ scontrol requeue incomplete 1 && scontrol requeue 1; } 2>&1 | cut -d';' -f1 | xargs"
+        self.says(f"{array}; {requeues}", "scontrol: warning: the ended elements of job 1 (1) are not requeued")
 
     def test_a_job_starts_in_the_first_of_its_partitions_that_has_room(self) -> None:
         queues = "berth queue set batch --nodes n1; berth queue set gpu --nodes n2; sbatch --exclusive --wrap 'sleep 600'; is 1 RUNNING"

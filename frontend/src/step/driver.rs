@@ -35,11 +35,16 @@ pub struct Order {
     pub placer: Placer,
     /// The resources and the image of each host.
     pub wanted: Vec<StepOf>,
+    /// Replaces the numbers of GPUs in `wanted` and `record` once workers are chosen.
+    pub gpus_on: Option<GpusOn>,
     /// Without key and workers.
     pub record: StepRecord,
     /// The number that it runs under if masters refuse to record it. Without one it does not run then.
     pub unrecorded: Option<u32>,
 }
+
+/// The GPUs of each host of a step beside these workers.
+pub type GpusOn = Box<dyn Fn(&[u32]) -> Vec<u32>>;
 
 /// A step that has its hosts and its record.
 pub struct Placed {
@@ -106,6 +111,7 @@ struct Driver<'a, F> {
     front_end: &'a mut F,
     spec: Spec,
     wanted: Vec<StepOf>,
+    gpus_on: Option<GpusOn>,
     record: StepRecord,
     unrecorded: Option<u32>,
     guard: Guard,
@@ -154,6 +160,7 @@ pub async fn run(
             ..Guarded::default()
         },
         wanted: order.wanted,
+        gpus_on: order.gpus_on,
         record: order.record,
         unrecorded: order.unrecorded,
         handles: Vec::new(),
@@ -258,6 +265,12 @@ impl<'a, F: FrontEnd> Driver<'a, F> {
     }
 
     fn open(&mut self, workers: Vec<u32>) {
+        if let Some(gpus) = self.gpus_on.as_ref().map(|gpus_on| gpus_on(&workers)) {
+            self.record.gpus = gpus.iter().sum();
+            for (wanted, gpus) in self.wanted.iter_mut().zip(gpus) {
+                wanted.gpus = wanted.gpus.and(Some(gpus));
+            }
+        }
         self.guarded.hosts = workers
             .into_iter()
             .map(|worker| (worker, new_step_id()))

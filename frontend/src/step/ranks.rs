@@ -140,6 +140,7 @@ impl Step {
                 ..Spec::default()
             },
             placer: Box::new(move |busy| step.seats(busy)),
+            gpus_on: None,
             record: StepRecord {
                 epoch: Epoch(self.attempt),
                 name: program.unwrap_or_default().to_owned(),

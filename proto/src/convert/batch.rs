@@ -119,6 +119,7 @@ impl From<&Batch> for v1::Batch {
             input: b.input.clone(),
             deadline_ms: b.deadline_ms,
             min_time_ms: b.min_time_ms,
+            exact_gpus: b.exact_gpus,
             options: b.options.iter().cloned().map(Into::into).collect(),
         }
     }
@@ -149,6 +150,7 @@ impl TryFrom<v1::Batch> for Batch {
             input: b.input,
             deadline_ms: b.deadline_ms,
             min_time_ms: b.min_time_ms,
+            exact_gpus: b.exact_gpus,
             options: b.options.into_iter().map(Into::into).collect(),
         })
     }

@@ -174,6 +174,7 @@ impl From<&JobView> for v1::Job {
             replica_of: j.replica_of.map(|job| job.0),
             lent_milligpu: j.lent_milligpu,
             position: j.position,
+            unblocked_ms: j.unblocked_ms,
             steps: wire(&j.steps),
             cancelled_by: j.cancelled_by.clone(),
             figures: (j.figures.iter())
@@ -255,6 +256,7 @@ impl TryFrom<v1::Job> for JobView {
             replica_of: j.replica_of.map(JobId),
             lent_milligpu: j.lent_milligpu,
             position: j.position,
+            unblocked_ms: j.unblocked_ms,
             steps: j.steps.into_iter().map(Into::into).collect(),
             cancelled_by: j.cancelled_by,
             figures: (j.figures.into_iter())

@@ -22,8 +22,10 @@ pub struct Component {
     pub first_rank: u32,
     /// What others call its nodes, by rank.
     pub hosts: Vec<String>,
-    /// What it has on each.
+    /// What it has on the fullest. Only GPUs differ between them.
     pub share: NodeShare,
+    /// The GPUs on each, if they differ.
+    pub uneven_gpus: Option<Vec<u32>>,
 }
 
 impl Component {
@@ -35,6 +37,7 @@ impl Component {
             let hosts = hosts.by_ref().take(*size as usize).collect();
             Self {
                 index,
+                uneven_gpus: spec.uneven_gpus(group),
                 ..Self::of(group, next - size, hosts)
             }
         };
@@ -50,6 +53,7 @@ impl Component {
     pub fn of(group: &GroupSpec, first_rank: u32, hosts: Vec<String>) -> Self {
         Self {
             index: 0,
+            uneven_gpus: None,
             layout: group.layout.as_deref().cloned().unwrap_or_default(),
             first_rank,
             hosts,

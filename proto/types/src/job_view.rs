@@ -193,6 +193,9 @@ pub struct JobView {
     /// Its position in the planner's order, from 1, if it is among the first jobs that wait for resources.
     #[serde(default)]
     pub position: Option<u32>,
+    /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
+    #[serde(default)]
+    pub unblocked_ms: u64,
 }
 
 impl JobView {
@@ -229,6 +232,7 @@ impl JobView {
             steps: Vec::new(),
             cancelled_by: String::new(),
             position: None,
+            unblocked_ms: 0,
         }
     }
 }

@@ -106,16 +106,32 @@ impl Layout {
     pub fn share(&self, nodes: u32) -> NodeShare {
         let nodes = nodes.max(1);
         let tasks = self.tasks_on(nodes).map_or(1, |all| all.div_ceil(nodes));
-        let for_tasks = match self.tasks_per_gpu {
-            0 => self.gpus_per_task.saturating_mul(tasks),
-            each => tasks.div_ceil(each),
-        };
-        let gpus = (self.gpus_per_node.max(self.gpus.div_ceil(nodes))).max(for_tasks);
+        let gpus = self.gpus_for(tasks).max(self.gpus.div_ceil(nodes));
         let counted = if self.overcommit { 1 } else { tasks };
         let cpus = (counted.saturating_mul(self.cpus_per_task.max(1)))
             .max(self.cpus_per_gpu.saturating_mul(gpus))
             .max(self.cpus_per_node);
         self.with_memory(cpus, gpus)
+    }
+
+    /// The GPUs that a node with so many tasks needs, whatever the total is.
+    fn gpus_for(&self, tasks: u32) -> u32 {
+        self.gpus_per_node.max(match self.tasks_per_gpu {
+            0 => self.gpus_per_task.saturating_mul(tasks),
+            each => tasks.div_ceil(each),
+        })
+    }
+
+    /// The GPUs that each of so many nodes needs, fullest first. If one needs any, all have one.
+    pub fn gpus_by_node(&self, nodes: u32) -> Vec<u32> {
+        let tasks = spread(self.tasks_on(nodes).unwrap_or(nodes), nodes);
+        let mut all = Vec::from_iter(tasks.map(|tasks| self.gpus_for(tasks.max(1))));
+        if all.iter().copied().fold(0, u32::saturating_add) < self.gpus {
+            for (gpus, of_total) in all.iter_mut().zip(spread(self.gpus, nodes)) {
+                *gpus = of_total.max(*gpus).max(1);
+            }
+        }
+        all
     }
 
     /// With the memory that goes with so many CPUs and GPUs.

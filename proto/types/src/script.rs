@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
-use crate::{Epoch, Fault, HostUsage, JobId, JobSpec, SecretValue};
+use crate::{Epoch, Fault, GroupSpec, HostUsage, JobId, JobSpec, SecretValue};
 
 /// Most bytes of a script and its environment together: half of what a log entry holds, less the rest of a job.
 pub const MAX_PARCEL_BYTES: usize = 448 << 10;
@@ -76,6 +76,9 @@ pub struct Batch {
     /// Options that no other field records. They are only shown.
     #[serde(default)]
     pub options: Vec<RecordedOption>,
+    /// Where a layout's GPUs do not divide evenly, its later nodes hold fewer: see [`JobSpec::uneven_gpus`].
+    #[serde(default)]
+    pub exact_gpus: bool,
 }
 
 /// An option of a submission, such as `--gpu-bind`.
@@ -368,6 +371,30 @@ impl JobSpec {
     /// True if its nodes are held for this.
     pub fn is_held_for(&self, what: HeldFor) -> bool {
         (self.batch.as_ref()).is_some_and(|batch| batch.held_for == what)
+    }
+
+    /// The GPUs that each worker of one of its groups holds, fullest first, if some hold fewer than the group's resources say.
+    ///
+    /// Plans place equal workers. The surplus is left free when the attempt starts.
+    pub fn uneven_gpus(&self, group: &GroupSpec) -> Option<Vec<u32>> {
+        self.batch.as_ref().filter(|batch| batch.exact_gpus)?;
+        let layout = group
+            .layout
+            .as_ref()
+            .filter(|layout| !layout.whole_nodes && !layout.is_per_node())?;
+        let (gpus, most) = (
+            layout.gpus_by_node(group.min_workers),
+            group.resources.devices(),
+        );
+        (gpus.first() == Some(&most) && gpus.last() != Some(&most)).then_some(gpus)
+    }
+
+    /// All GPUs that so many workers of one of its groups hold.
+    pub fn gpus_of(&self, group: &GroupSpec, workers: u32) -> u32 {
+        match self.uneven_gpus(group) {
+            Some(gpus) => gpus.into_iter().fold(0, u32::saturating_add),
+            None => group.resources.devices().saturating_mul(workers),
+        }
     }
 
     /// The latest start from which a job with a deadline can still meet it.

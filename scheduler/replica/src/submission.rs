@@ -147,6 +147,8 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
         // Older masters would drop these, and without a deadline they are only shown.
         let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
         (batch.min_time_ms, batch.options) = (0, Vec::new());
+        // They would also give every node the same GPUs.
+        batch.exact_gpus = false;
     }
     if spec.pods.as_ref().is_some_and(|pods| pods.completes_gang) {
         Arc::make_mut(&mut spec).priority = spec.priority.saturating_add(1);

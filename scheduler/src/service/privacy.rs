@@ -261,6 +261,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
                 held_for: own.held_for,
                 deadline_ms: own.deadline_ms,
                 min_time_ms: own.min_time_ms,
+                exact_gpus: own.exact_gpus,
                 components: own.components.clone(),
                 ..Default::default()
             })

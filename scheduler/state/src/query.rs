@@ -88,6 +88,7 @@ pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobVi
         expected: None,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
+        unblocked_ms: job.unblocked_ms,
         position: None,
     }
 }
@@ -219,6 +220,7 @@ pub fn finished_view(finished: &FinishedJob) -> JobView {
         lent_milligpu: 0,
         steps: job.steps().cloned().collect(),
         cancelled_by: cancelled_by(job),
+        unblocked_ms: job.unblocked_ms,
         position: None,
     }
 }

@@ -1,7 +1,7 @@
 //! Warnings about options that do not have Slurm's effect, where that can change a result.
 
-use berth_types::JobSpec;
 use berth_types::allotment::CLUSTER_NAME;
+use berth_types::{HeldFor, JobSpec};
 
 use crate::options::Options;
 use crate::values;
@@ -98,6 +98,19 @@ pub fn of_component(first: &Options, later: &Options) -> Vec<String> {
         .collect()
 }
 
+/// For a job with several components, whose script or caller may count on an id for each.
+pub(crate) fn of_heterogeneous(spec: &JobSpec, options: &Options) -> Option<String> {
+    let text = match spec.array {
+        _ if spec.groups.len() < 2 => return None,
+        Some(_) => {
+            "Slurm rejects an array of heterogeneous jobs; here each element has all components"
+        }
+        None if options.has("quiet") || spec.is_held_for(HeldFor::Step) => return None,
+        None => "the components share one job id and end together: name one as ID+OFFSET",
+    };
+    Some(text.to_owned())
+}
+
 /// True if [`of_gpus`] may have something to say once masters have laid the job out.
 pub fn may_round_gpus(spec: &JobSpec) -> bool {
     let mut layouts = spec
@@ -120,9 +133,15 @@ pub fn of_gpus(spec: &JobSpec) -> Vec<String> {
             layout.gpus,
             layout.gpus_per_node.saturating_mul(nodes),
             layout.gpus_per_task.saturating_mul(tasks),
+            tasks
+                .checked_div(layout.tasks_per_gpu)
+                .map_or(0, |_| tasks.div_ceil(layout.tasks_per_gpu)),
         ];
-        let held = each.saturating_mul(nodes);
-        let asked = totals.into_iter().find(|total| (1..held).contains(total))?;
+        let (held, if_even) = (spec.gpus_of(group, nodes), each.saturating_mul(nodes));
+        let Some(asked) = totals.into_iter().find(|total| (1..held).contains(total)) else {
+            let is_by_gpu = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
+            return (held < if_even && is_by_gpu).then(|| format!("the job holds {held} GPUs, but CPUs and memory for {if_even}: each node gives those of the fullest"));
+        };
         Some(format!(
             "the job holds {held} GPUs instead of {asked}: each node gives the most that any option or node needs"
         ))

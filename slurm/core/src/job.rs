@@ -130,18 +130,21 @@ pub fn ask(
         components: component_names(components),
         input: input(options, held_for),
         options: recorded(components),
+        exact_gpus: components.iter().all(crate::step::is_spread),
         ..deadline(&spec, options, caller)?
     }));
+    caveats.extend(crate::ignored::of_heterogeneous(&spec, options));
     Ok(Asked {
-        has_tmp: spec
-            .groups
-            .iter()
-            .any(|group| !group.resources.counted.is_empty()),
+        has_tmp: spec.groups.iter().any(has_scratch),
         spec,
         after,
         warnings,
         caveats,
     })
+}
+
+fn has_scratch(group: &GroupSpec) -> bool {
+    !group.resources.counted.is_empty()
 }
 
 fn name<'a>(options: &'a Options, command: &'a [String]) -> &'a str {

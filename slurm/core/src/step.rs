@@ -2,9 +2,9 @@
 
 mod tasks;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::allotment::Component;
+use berth_types::allotment::{Component, runs};
 use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
 use berth_types::{JobId, Layout};
 
@@ -19,6 +19,8 @@ pub struct Part {
     pub workers: Vec<u32>,
     /// So many of the first it must have.
     pub pinned: usize,
+    /// The job's GPUs by worker, if they differ.
+    pub uneven_gpus: BTreeMap<u32, u32>,
     /// What it has on each of its nodes.
     pub seats: Vec<Seat>,
     /// The index in `seats` of each task.
@@ -40,8 +42,10 @@ pub struct Seat {
     pub cpus: u32,
     /// The job's.
     pub of_cpus: u32,
-    /// The GPUs that it sees.
+    /// The GPUs that it sees, if the job has so many there.
     pub gpus: u32,
+    /// The GPUs that it asks for.
+    pub min_gpus: u32,
     /// No other step may have its CPUs.
     pub keeps_cpus: bool,
     /// Nor its GPUs.
@@ -80,6 +84,17 @@ pub fn choose_all(parts: &[Part], busy: &BTreeSet<u32>) -> Option<Vec<u32>> {
     Some(all)
 }
 
+/// The seats of all parts, with the GPUs that they have on these workers.
+pub fn seats_on(parts: &[Part], workers: &[u32]) -> impl Iterator<Item = Seat> {
+    let seats = parts
+        .iter()
+        .flat_map(|part| part.seats.iter().map(move |seat| (part, seat)));
+    seats.zip(workers).map(|((part, seat), worker)| Seat {
+        gpus: part.gpus_on(seat, *worker),
+        ..*seat
+    })
+}
+
 /// The options of one of several programs in one component, which must leave nodes for the others.
 ///
 /// # Errors
@@ -111,7 +126,16 @@ impl Part {
         if !is_arbitrary(&self.options) {
             chosen.sort_unstable();
         }
-        Some(chosen)
+        let mut seats = self.seats.iter().zip(&chosen);
+        seats
+            .all(|(seat, worker)| self.gpus_on(seat, *worker) >= seat.min_gpus)
+            .then_some(chosen)
+    }
+
+    fn gpus_on(&self, seat: &Seat, worker: u32) -> u32 {
+        self.uneven_gpus
+            .get(&worker)
+            .map_or(seat.gpus, |held| seat.gpus.min(*held))
     }
 }
 
@@ -190,7 +214,24 @@ impl Wish<'_> {
             .collect::<Result<_, _>>()?;
         part.options = options;
         part.warnings.extend(tasks::unbound(&part));
-        Ok(part)
+        self.within_uneven_gpus(part)
+    }
+
+    /// Refuses a step that would wait for ever for GPUs that only fuller nodes have.
+    fn within_uneven_gpus(&self, mut part: Part) -> Result<Part, Refusal> {
+        let Some(gpus) = &self.component.uneven_gpus else {
+            return Ok(part);
+        };
+        part.uneven_gpus = (self.component.first_rank..)
+            .zip(gpus.iter().copied())
+            .collect();
+        match part.choose(&BTreeSet::new()) {
+            Some(_) => Ok(part),
+            None => Err(self.unable(&format!(
+                "Invalid generic resource (gres) specification: the job's nodes have {} GPUs",
+                runs(gpus.iter().copied())
+            ))),
+        }
     }
 
     /// How a total of `--gpus` is spread: the step's, or the job's for a step on all its nodes. Zeros if there is none.
@@ -206,6 +247,7 @@ impl Wish<'_> {
             && job.gpus_per_node == 0
             && !self.said.has("gres");
         let total = match own.gpus {
+            total if self.component.uneven_gpus.is_some() && (by_task || total == 0) => 0,
             0 if is_as_job && !by_task => job.gpus,
             total if by_task => total.div_ceil(nodes).saturating_mul(nodes),
             total => total,
@@ -284,13 +326,17 @@ impl Wish<'_> {
         warnings: &mut Vec<String>,
     ) -> u32 {
         let share = self.component.share;
+        let gpus = match &self.component.uneven_gpus {
+            Some(gpus) => gpus.iter().take(*nodes as usize).sum(),
+            None => share.gpus * *nodes,
+        };
         let by_node = asked.tasks_per_node.saturating_mul(*nodes);
         let tasks = [
             own.tasks,
             if own.nodes > 0 { by_node } else { 0 },
             asked.tasks,
             by_node,
-            asked.tasks_per_gpu.saturating_mul(share.gpus * *nodes),
+            asked.tasks_per_gpu.saturating_mul(gpus),
             share.cpus.checked_div(own.cpus_per_task).unwrap_or(0) * *nodes,
         ];
         let tasks = tasks.into_iter().find(|tasks| *tasks > 0).unwrap_or(*nodes);
@@ -369,6 +415,7 @@ impl Wish<'_> {
             of_mem_bytes: share.mem_bytes,
             of_cpus: share.cpus,
             gpus: gpus.unwrap_or(share.gpus),
+            min_gpus: gpus.unwrap_or(0),
             keeps_cpus: !overlaps,
             keeps_gpus: !overlaps && (gpus.is_some() || job_names_gpus),
         })
@@ -391,6 +438,17 @@ pub(crate) fn is_arbitrary(options: &Options) -> bool {
     options
         .get("distribution")
         .is_some_and(|kind| kind.starts_with("arbitrary"))
+}
+
+fn is_packed(distribution: &str) -> bool {
+    distribution
+        .split(',')
+        .any(|word| word.eq_ignore_ascii_case("pack"))
+}
+
+/// True if tasks are spread as evenly as possible, which is how masters divide GPUs.
+pub(crate) fn is_spread(options: &Options) -> bool {
+    !is_arbitrary(options) && !options.get("distribution").is_some_and(is_packed)
 }
 
 /// Refuses values that no step could follow, before a job waits for its nodes.
@@ -432,10 +490,7 @@ pub(crate) fn check(options: &Options) -> Result<(), Refusal> {
 /// The node of each task. A node has `room` for so many.
 fn order((tasks, nodes, room): (u32, u32, u32), distribution: &str) -> Result<Vec<usize>, Refusal> {
     let mut left = Vec::from_iter(spread(tasks, nodes));
-    if distribution
-        .split(',')
-        .any(|word| word.eq_ignore_ascii_case("pack"))
-    {
+    if is_packed(distribution) {
         let (mut rest, room) = (tasks, room.max(tasks.div_ceil(nodes)));
         for (here, later_nodes) in left.iter_mut().zip((0..nodes).rev()) {
             *here = room.min(rest - later_nodes);

@@ -3,6 +3,8 @@
 
 #[path = "tables/import.rs"]
 mod import;
+#[path = "tables/jobs.rs"]
+mod jobs;
 #[path = "tables/reports.rs"]
 mod reports;
 
@@ -16,6 +18,10 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn job_of(lines: &str) -> Result<JobSpec, Refusal> {
+    Ok(asked(lines)?.spec)
+}
+
+fn asked(lines: &str) -> Result<job::Asked, Refusal> {
     let caller = Caller {
         user: "ada".into(),
         host: "login".into(),
@@ -32,14 +38,13 @@ fn job_of(lines: &str) -> Result<JobSpec, Refusal> {
         )
         .as_bytes(),
     )?;
-    Ok(job::ask(
+    job::ask(
         job::usual(),
         HeldFor::Script,
         &head.components,
         &words("train.sh"),
         &caller,
-    )?
-    .spec)
+    )
 }
 
 #[test]

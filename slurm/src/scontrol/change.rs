@@ -9,7 +9,7 @@ use berth_slurm::show::select::Selection;
 use berth_slurm::values::{self, Named};
 use berth_slurm::{Refusal, refusals};
 use berth_types::{
-    Conditions, Dependency, HealthStage, JobId, NewTimeLimit, NodeState, NodeView, Window,
+    Conditions, Dependency, HealthStage, JobId, JobState, NewTimeLimit, NodeState, NodeView, Window,
 };
 
 use super::super::host::Host;
@@ -62,19 +62,60 @@ async fn for_named(
     Ok(code)
 }
 
-/// The jobs are named by their ids, or as `JobName=NAME`.
+/// Holds or releases jobs.
 pub(super) async fn each(host: &Host, words: &[String], change: Change) -> Done {
     let user = host.context.user();
     let act = async |client: &Client, job| match client.change(job, change.clone(), &user).await {
         Err(Error::Api(error)) if error.reason == "JOB_NOT_HELD" => Ok(()),
-        Err(Error::Api(error))
-            if error.reason == "JOB_FINISHED" && matches!(change, Change::Requeue(_)) =>
-        {
-            host.error("a job's script is dropped when it ends: submit it again, with --array=INDICES for elements");
-            Err(Error::Api(error))
-        }
         done => done.map(drop),
     };
+    for_words(host, words, act).await
+}
+
+/// `requeue` and `requeuehold`. With `Incomplete`, jobs and elements that have succeeded are not meant.
+pub(super) async fn requeue(host: &Host, words: &[String], hold: bool) -> Done {
+    const DROPPED: &str = "a job's script is dropped when it ends: submit it again, with --array=INDICES for elements";
+    if words
+        .iter()
+        .any(|word| word.to_lowercase().starts_with("state="))
+    {
+        return refuse("Berth has no State=SpecialExit: use `scontrol requeuehold` alone");
+    }
+    let skips_completed = words
+        .first()
+        .is_some_and(|word| abbreviates(word, "incomplete", 3));
+    let user = host.context.user();
+    let act = async |client: &Client, id| {
+        // Before the change, which may stop the caller.
+        let job = client.job(id).await?;
+        if skips_completed && job.state == JobState::Completed {
+            return Ok(());
+        }
+        let ended = job.array.map_or(0, |array| {
+            let completed = if skips_completed { 0 } else { array.completed };
+            completed + array.failed + array.cancelled + array.timed_out
+        });
+        if job.state.is_final() {
+            host.error(DROPPED);
+        } else if ended > 0 {
+            host.warn(&[format!(
+                "the ended elements of job {id} ({ended}) are not requeued; {DROPPED}"
+            )]);
+        }
+        client
+            .change(id, berth_client::change::requeue(hold), &user)
+            .await
+            .map(drop)
+    };
+    for_words(host, &words[usize::from(skips_completed)..], act).await
+}
+
+/// The jobs are named by their ids, or as `JobName=NAME`.
+async fn for_words(
+    host: &Host,
+    words: &[String],
+    act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
+) -> Done {
     let pairs = Vec::from_iter(
         words
             .iter()

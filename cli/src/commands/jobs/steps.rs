@@ -146,6 +146,12 @@ fn check_flags(args: &Run) -> Result<(), Failure> {
 fn share(spec: &JobSpec, args: &Run, each: u32) -> Result<Share, Failure> {
     let resources = spec.groups.first().map(|group| &group.resources);
     let of_gpus = resources.map_or(0, |r| if r.milligpu == 0 { 0 } else { r.devices() });
+    // Ranks are equal, so the worker with the fewest GPUs decides.
+    let fewest = spec
+        .groups
+        .first()
+        .and_then(|group| spec.uneven_gpus(group)?.pop());
+    let of_gpus = fewest.unwrap_or(of_gpus);
     // How many CPUs come with its GPUs depends on the node, so those are not counted.
     let counted = resources.filter(|r| !r.cpus_by_gpus);
     let of_millicpu = counted.map_or(0, |r| r.millicpu);

@@ -38,6 +38,7 @@ pub(super) fn batch() -> Arc<Batch> {
         input: "in-%a".into(),
         deadline_ms: 9,
         min_time_ms: 8,
+        exact_gpus: true,
         options: vec![berth_types::script::RecordedOption {
             component: 1,
             name: "gpu-bind".into(),
@@ -204,4 +205,18 @@ fn a_reservation_comes_back_whole() {
         repeat_ms: 3,
     };
     assert_eq!(Window::from(v1::Reservation::from(window.clone())), window);
+}
+
+pub(super) fn array_view() -> berth_types::ArrayView {
+    berth_types::ArrayView {
+        pending: 1,
+        running: 2,
+        completed: 3,
+        failed: 4,
+        cancelled: 5,
+        timed_out: 6,
+        limit: 7,
+        jobs: 8,
+        skipped: "3-4".parse().expect("indices"),
+    }
 }

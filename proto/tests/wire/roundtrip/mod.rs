@@ -20,16 +20,16 @@ use berth_agent_protocol::{
 use berth_api::{MasterView, NodeCounts, Request, StatusView, WhyView};
 use berth_proto::{DecodeError, v1};
 use berth_types::{
-    ArraySpec, ArrayView, Attempt, AttemptEnd, AttemptPhase, Axis, BatchReport, Canary,
-    CheckpointHolder, CheckpointPlaces, CheckpointRecord, CheckpointSpec, CopyOrder, CopyStore,
-    Dependency, Element, Epoch, Event, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo,
-    GpuShare, GroupSpec, HealthCheck, HealthNote, HealthStage, HealthView, Hook, HostLoad,
-    HostReport, Identity, Isolation, IsolationKind, JobFilter, JobId, JobSpec, JobState, JobView,
-    LimitSignal, LostNodeRule, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState,
-    NodeView, Outcome, PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature,
-    PolicyMode, PolicyStage, PolicyTally, PolicyView, Progress, QueueChange, QueueRules, QueueView,
-    Rank, Resources, RestartSpec, Role, Shares, StartRules, StepTimes, TaskExit, TaskInventory,
-    TaskKey, TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, Unmet, When, Within,
+    ArraySpec, Attempt, AttemptEnd, AttemptPhase, Axis, BatchReport, Canary, CheckpointHolder,
+    CheckpointPlaces, CheckpointRecord, CheckpointSpec, CopyOrder, CopyStore, Dependency, Element,
+    Epoch, Event, GpuBinding, GpuCondition, GpuDigest, GpuEvent, GpuInfo, GpuShare, GroupSpec,
+    HealthCheck, HealthNote, HealthStage, HealthView, Hook, HostLoad, HostReport, Identity,
+    Isolation, IsolationKind, JobFilter, JobId, JobSpec, JobState, JobView, LimitSignal,
+    LostNodeRule, MasterId, MasterInfo, NO_LIMIT, NodeId, NodeSpec, NodeState, NodeView, Outcome,
+    PastAttempt, PolicyArtifact, PolicyChange, PolicyExplanation, PolicyFeature, PolicyMode,
+    PolicyStage, PolicyTally, PolicyView, Progress, QueueChange, QueueRules, QueueView, Rank,
+    Resources, RestartSpec, Role, Shares, StartRules, StepTimes, TaskExit, TaskInventory, TaskKey,
+    TaskPhase, TaskPlacement, TaskProgress, TaskRecord, TaskRules, Unmet, When, Within,
 };
 use prost::Message;
 
@@ -310,17 +310,7 @@ fn job(state: JobState) -> JobView {
         node_names: [(NodeId(9), "n9".to_owned())].into(),
         at_stake_ms: Some(0),
         saves_first: true,
-        array: Some(ArrayView {
-            pending: 1,
-            running: 2,
-            completed: 3,
-            failed: 4,
-            cancelled: 5,
-            timed_out: 6,
-            limit: 7,
-            jobs: 8,
-            skipped: "3-4".parse().expect("indices"),
-        }),
+        array: Some(batch::array_view()),
         element: Some(element()),
         waits_for: after(),
         service: Some(service::view().into()),
@@ -329,6 +319,7 @@ fn job(state: JobState) -> JobView {
         expected: None,
         lent_milligpu: 2_000,
         position: Some(3),
+        unblocked_ms: 4,
         steps: batch::steps(),
         cancelled_by: "ada".into(),
     }

@@ -382,6 +382,48 @@ fn an_exclusive_script_is_sized_for_the_node_that_replaces_its_own() {
 }
 
 #[test]
+fn gpus_that_do_not_divide_evenly_leave_the_rest_to_others() {
+    // Older clients do not ask for it.
+    for (exact_gpus, held, other_place) in [(true, 3, "default/n2"), (false, 4, "")] {
+        let mut cluster = Cluster::for_all_kinds();
+        let mut script = spec("script");
+        Arc::make_mut(script.batch.as_mut().unwrap()).exact_gpus = exact_gpus;
+        script.groups[0].layout = Some(Arc::new(Layout {
+            gpus: 3,
+            ..Layout::default()
+        }));
+        let job = cluster.start(script);
+        let other = cluster.start(spec("job"));
+        assert_eq!(
+            cluster.job(job).attempt.as_ref().unwrap().gpus().len(),
+            held
+        );
+        assert_eq!(cluster.places(other), other_place);
+        assert_eq!(cluster.state().check(), Ok(()));
+    }
+}
+
+#[test]
+fn a_job_records_the_end_of_its_hold_and_of_its_dependency() {
+    let mut cluster = Cluster::for_all_kinds();
+    let first = cluster.start(spec("job"));
+    let mut script = spec("script");
+    script.starts.held = true;
+    script.starts.after = vec![berth_types::Dependency {
+        job: first,
+        when: berth_types::When::Any,
+    }];
+    let job = cluster.start(script);
+    assert_eq!(cluster.job(job).unblocked_ms, 0);
+    assert!(cluster.try_change(job, JobChange::Release));
+    let released_ms = cluster.job(job).unblocked_ms;
+    assert!(released_ms > cluster.job(job).submitted_ms);
+    cluster.obey(2);
+    cluster.end(first);
+    assert!(cluster.job(job).unblocked_ms > released_ms);
+}
+
+#[test]
 fn a_job_follows_its_reservation_to_other_nodes() {
     let mut cluster = Cluster::for_all_kinds();
     let from_ms = cluster.now_ms + 5_000;

@@ -51,7 +51,8 @@ impl Transition<'_> {
         for start in &bundle.starts {
             if bundle.evictions.is_empty() {
                 self.drop_reservation(start.job);
-                self.start(start);
+                let trimmed = without_surplus(self.state, start);
+                self.start(trimmed.as_ref().unwrap_or(start));
             } else {
                 self.reserve(start, &bundle.evictions);
             }
@@ -61,6 +62,24 @@ impl Transition<'_> {
         }
         Ok(())
     }
+}
+
+/// A start with only the GPUs that each worker holds, if [those differ](JobSpec::uneven_gpus).
+fn without_surplus(state: &State, start: &Start) -> Option<Start> {
+    let (spec, mut trimmed) = (&state.job(start.job)?.spec, None);
+    for (index, group) in (0..).zip(&spec.groups) {
+        let Some(gpus) = spec.uneven_gpus(group) else {
+            continue;
+        };
+        let all = trimmed
+            .get_or_insert_with(|| start.clone())
+            .placements
+            .iter_mut();
+        for (placement, gpus) in all.filter(|placement| placement.group == index).zip(gpus) {
+            placement.gpus.truncate(gpus as usize);
+        }
+    }
+    trimmed
 }
 
 fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {

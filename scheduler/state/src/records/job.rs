@@ -117,6 +117,9 @@ pub struct Job {
     /// The checked tasks of the current attempt's roles: why each is not ready yet, or `None` once it has been.
     #[serde(default)]
     pub readiness: BTreeMap<Rank, Option<String>>,
+    /// When a hold or a dependency last stopped blocking its first start; 0 if none has.
+    #[serde(default)]
+    pub unblocked_ms: u64,
 }
 
 /// How many tasks of an attempt are how far.
@@ -258,6 +261,7 @@ impl Job {
             saving: None,
             delay: super::Delay::default(),
             readiness: BTreeMap::new(),
+            unblocked_ms: 0,
         }
     }
 

@@ -81,9 +81,10 @@ impl State {
     }
 }
 
-/// True for one gang of a fixed size.
+/// True for one gang of a fixed size, with equal workers.
 fn has_whole_gpus(spec: &JobSpec) -> bool {
     matches!(spec.groups.as_slice(), [group] if group.resources.milligpu >= MILLI
         && group.min_workers == group.max_workers
+        && spec.uneven_gpus(group).is_none()
         && (group.gang || group.max_workers == 1))
 }

@@ -54,7 +54,7 @@ impl Shift {
 
 /// Every moment that is recorded of a job.
 fn moments(job: &mut Job) -> Vec<&mut u64> {
-    let mut all = vec![&mut job.submitted_ms];
+    let mut all = vec![&mut job.submitted_ms, &mut job.unblocked_ms];
     all.extend(&mut job.first_started_ms);
     all.extend(
         job.past

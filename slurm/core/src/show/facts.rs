@@ -35,7 +35,7 @@ impl Row<'_> {
                 ),
                 gpus: sum
                     .gpus
-                    .saturating_add(group.resources.devices().saturating_mul(workers)),
+                    .saturating_add(self.job.spec.gpus_of(group, workers)),
                 mem_bytes: sum
                     .mem_bytes
                     .saturating_add(group.resources.mem_bytes.saturating_mul(workers.into())),
@@ -100,8 +100,13 @@ impl Row<'_> {
     }
 
     pub(super) fn eligible_ms(&self) -> Option<u64> {
-        let waits = self.is_held() || self.job.reason.starts_with("Dependency");
-        Some(self.job.submitted_ms.max(self.job.spec.starts.begin_ms)).filter(|_| !waits)
+        let job = self.job;
+        let is_blocked = self.is_held() || job.reason.starts_with("Dependency");
+        let ms = job
+            .submitted_ms
+            .max(job.spec.starts.begin_ms)
+            .max(job.unblocked_ms);
+        (!is_blocked).then_some(ms)
     }
 
     /// Slurm's begin at 1, and 0 means held.
@@ -253,7 +258,7 @@ impl Row<'_> {
             "JobId" => job.id.to_string(),
             "ArrayJobId" => self.array_id().unwrap_or(job.id).to_string(),
             "ArrayTaskId" => self.tasks().unwrap_or_default(),
-            "HetJobId" => self
+            "HetJobId" | "HetJobIdSet" => self
                 .component
                 .map(|_| job.id.to_string())
                 .unwrap_or_default(),

@@ -191,7 +191,7 @@ impl<'a> Row<'a> {
             .or(self.rest.as_ref().map(|_| self.job.id))
     }
 
-    /// The id in `sacct`. Slurm's last element has that of its array, and clients look for it there.
+    /// The id in `sacct` and `scontrol show job`. Slurm's last element has that of its array, and clients look for it there.
     pub(super) fn recorded_id(&self) -> JobId {
         self.array_id()
             .filter(|_| self.is_last)

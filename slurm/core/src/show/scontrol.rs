@@ -16,6 +16,7 @@ use crate::options::Options;
 use crate::{Refusal, VERSION, partition};
 
 const JOB: &str = "JobId={JobId} {Belongs}JobName={Name}
+?HetJobIdSet={?HetJobIdSet}
 UserId={UserName}({UserId}) GroupId={GroupName}({GroupId}) MCS_label=N/A
 Priority={PriorityLong} Nice={Nice} Account={Account} QOS={QOS}{Key}
 JobState={State} Reason={Reason} Dependency={Dependency}
@@ -136,7 +137,7 @@ fn job_value(row: &Row<'_>, name: &str, details: bool, site: &Site) -> String {
             (None, _, Some(at)) => format!("HetJobId={} HetJobOffset={at} ", row.job.id),
             _ => String::new(),
         },
-        "JobId" if row.is_over() => row.recorded_id().to_string(),
+        "JobId" => row.recorded_id().to_string(),
         "Key" => Some(row.bare(site, "WCKey"))
             .filter(|key| !key.is_empty())
             .map(|key| format!(" WCKey={key}"))

@@ -41,7 +41,9 @@ pub enum Output {
 pub struct Facts<'a> {
     /// For the names of files, with the step's number.
     pub job: Placeholders<'a>,
-    /// Its nodes, over all parts.
+    /// Its workers, over all parts.
+    pub workers: &'a [u32],
+    /// Their nodes.
     pub hosts: &'a [String],
     /// Their names, where `hosts` has addresses.
     pub names: &'a [String],
@@ -109,6 +111,7 @@ pub fn variables(parts: &[Part], facts: &Facts<'_>) -> Env {
 /// If a binding or the name of a file cannot be read.
 pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
     let (mut all, mut first_node) = (Vec::new(), 0);
+    let seats = Vec::from_iter(super::seats_on(parts, facts.workers));
     for part in parts {
         let mut ranks = vec![Vec::new(); part.seats.len()];
         for (rank, seat) in (all.len()..).zip(&part.order) {
@@ -120,7 +123,7 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
             let (rank, node, seat, local) = (
                 count(all.len()),
                 first_node + index,
-                part.seats[index],
+                seats[first_node + index],
                 next[index],
             );
             next[index] += 1;

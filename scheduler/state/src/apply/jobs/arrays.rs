@@ -126,6 +126,7 @@ impl Transition<'_> {
             index,
         });
         job.not_before_ms = array.not_before_ms;
+        job.unblocked_ms = array.unblocked_ms;
         let whole = array.spec.array.as_ref();
         let whole = whole.filter(|own| progress.has_values && !own.axes.is_empty());
         job.parameters = whole.map(|own| Arc::new(own.values(index)));

@@ -131,6 +131,9 @@ impl Transition<'_> {
         if delay_ms > 0 {
             self.delay(id, &met, (one_of, delay_ms));
         }
+        if left.is_empty() && !met.is_empty() {
+            self.note_unblocked(id);
+        }
         self.state.set_waits_for(id, left);
         let job = self.state.jobs.get(&id);
         if job.is_some_and(|job| job.array.is_some()) {
@@ -139,6 +142,16 @@ impl Transition<'_> {
             self.look_at_service(id);
         } else if job.is_some_and(|job| job.is_pending()) {
             self.state.join_pending(id);
+        }
+    }
+
+    /// Accounting counts a job as eligible from the end of its last hold or dependency.
+    pub(super) fn note_unblocked(&mut self, id: JobId) {
+        let now_ms = self.now();
+        if self.state.keeps_requests()
+            && let Some(job) = self.state.job_mut(id).filter(|job| job.epoch.0 == 0)
+        {
+            job.unblocked_ms = now_ms;
         }
     }
 

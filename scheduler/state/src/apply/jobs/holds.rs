@@ -134,6 +134,9 @@ impl Transition<'_> {
         };
         let cause = job.hold.take().map(|hold| hold.cause);
         (job.short_runs, job.requeues) = (0, 0);
+        if cause.is_some() {
+            self.note_unblocked(id);
+        }
         if cause == Some(HoldCause::Unmet) {
             self.state.set_waits_for(id, Vec::new());
         }

@@ -210,6 +210,13 @@ impl Transition<'_> {
         }
 
         if let Some(after) = &revision.after {
+            if self
+                .state
+                .job(id)
+                .is_some_and(|job| !job.waits_for.is_empty())
+            {
+                self.note_unblocked(id);
+            }
             self.state.set_waits_for(id, after.jobs.clone());
         }
         self.consider(id);

@@ -1,0 +1,203 @@
+//! Accepted jobs: their GPUs, steps, signals and records.
+
+use std::collections::BTreeSet;
+
+use berth_slurm::commands::{SACCT, SRUN};
+use berth_slurm::options::Options;
+use berth_slurm::show::rows::rows;
+use berth_slurm::show::select::Selection;
+use berth_slurm::show::{Site, sacct, scontrol};
+use berth_slurm::{ignored, signal, step};
+use berth_types::allotment::Component;
+use berth_types::{
+    ArrayView, Attempt, AttemptPhase, Element, Epoch, JobId, JobSpec, JobState, JobView, MILLI,
+    StepRecord,
+};
+
+use super::{asked, job_of, words};
+
+/// 08:00.
+const NOW_MS: u64 = 1_800_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
+fn site() -> Site {
+    Site {
+        now_ms: NOW_MS,
+        zone: jiff::tz::TimeZone::UTC,
+        time_format: String::new(),
+        user: "ada".into(),
+        accounts: Default::default(),
+        keeps_units: false,
+    }
+}
+
+fn on_two_nodes(line: &str) -> JobSpec {
+    let mut spec = job_of(&format!("-N2 {line}")).unwrap();
+    let group = &mut spec.groups[0];
+    let share = group.layout.as_ref().unwrap().share(2);
+    (group.min_workers, group.max_workers) = (2, 2);
+    group.resources.milligpu = share.gpus * MILLI;
+    group.resources.millicpu = share.cpus * MILLI;
+    spec
+}
+
+fn pending(lines: &str) -> JobView {
+    JobView::new(JobId(7), job_of(lines).unwrap().into())
+}
+
+fn running(started_ms: u64) -> JobView {
+    let attempt = Attempt {
+        epoch: Epoch(1),
+        phase: AttemptPhase::Running,
+        tasks: Vec::new(),
+        master_port: 0,
+        started_ms,
+        resumed_step: None,
+        placed_because: String::new(),
+        ports: Vec::new(),
+        usage: None,
+        beside: None,
+        generation: None,
+    };
+    JobView {
+        state: JobState::Running,
+        started_ms: Some(started_ms),
+        attempt: Some(attempt),
+        ..pending("-n1")
+    }
+}
+
+#[test]
+fn a_job_holds_the_gpus_that_it_asks_for_or_gets_a_warning() {
+    for (line, gpus, warnings) in [
+        ("-G5", 5, 0),
+        ("-n3 --gpus-per-task=2", 6, 0),
+        ("-G6 --gpus-per-task=2", 6, 0),
+        ("-n5 --ntasks-per-gpu=2", 3, 0),
+        ("-n6 --ntasks-per-gpu=2", 4, 1),
+        ("-G5 --mem-per-gpu=1G", 5, 1),
+        ("-G5 -m block,pack", 6, 1),
+        ("-G1", 2, 1),
+    ] {
+        let spec = on_two_nodes(line);
+        assert_eq!(spec.gpus_of(&spec.groups[0], 2), gpus, "{line}");
+        assert_eq!(ignored::of_gpus(&spec).len(), warnings, "{line}");
+    }
+}
+
+#[test]
+fn a_step_takes_no_more_gpus_than_its_node_holds() {
+    let names = words("n1 n2");
+    let components = Component::all(&on_two_nodes("-G5 -n6"), &[2], names.iter().cloned());
+    for (line, busy, expected) in [
+        ("", None, "[3, 2]"),
+        ("-G5 -n5 --gpus-per-task=1", None, "[3, 2]"),
+        ("--ntasks-per-gpu=1", None, "[3, 2]"),
+        ("-N1", Some(0), "[2]"),
+        ("-N1 -G3", Some(0), "waits"),
+        ("-w n2 -G3", None, "refused"),
+        ("--gpus-per-node=3", None, "refused"),
+    ] {
+        let wish = step::Wish {
+            job: JobId(7),
+            component: &components[0],
+            names: &names,
+            said: &SRUN.read(&words(line)).unwrap().0,
+            inherited: &Options::default(),
+        };
+        let gpus = |part: step::Part| {
+            let workers = part.choose(&BTreeSet::from_iter(busy))?;
+            Some(Vec::from_iter(
+                step::seats_on(&[part], &workers).map(|seat| seat.gpus),
+            ))
+        };
+        let found = match wish.part(words("true")).map(gpus) {
+            Ok(Some(gpus)) => format!("{gpus:?}"),
+            Ok(None) => "waits".to_owned(),
+            Err(_) => "refused".to_owned(),
+        };
+        assert_eq!(found, expected, "{line}");
+    }
+}
+
+#[test]
+fn sacct_counts_a_job_from_when_it_was_eligible() {
+    // Submitted at 02:00, released at 04:00 and started at 06:00.
+    let jobs = [JobView {
+        submitted_ms: NOW_MS - 6 * HOUR_MS,
+        unblocked_ms: NOW_MS - 4 * HOUR_MS,
+        ..running(NOW_MS - 2 * HOUR_MS)
+    }];
+    for (line, count, warns) in [
+        ("-E 03:00", Some(0), false),
+        ("-E 03:00 -j 7", Some(1), false),
+        ("-E 05:00", Some(1), false),
+        ("-s PD", Some(0), false),
+        ("-s PD -j 7", Some(1), false),
+        ("-s PD -j 7 -S 03:00", Some(0), false),
+        ("-s PD -S 05:00", Some(1), false),
+        ("-s PD -S 06:00", Some(0), false),
+        ("-s R -S 05:00", Some(0), false),
+        ("-s R -S 05:00 -E now", Some(1), false),
+        ("-s R,F -S 05:00", Some(1), true),
+        ("-s R -E 07:00", None, false),
+    ] {
+        let (options, _) = SACCT.read(&words(line)).unwrap();
+        let named = options.get("jobs").unwrap_or_default();
+        let selection = Selection::of(&options, named, &site()).unwrap();
+        let found = sacct::selected(rows(&jobs, false), &selection, &options, &site());
+        assert_eq!(found.ok().map(|rows| rows.len()), count, "{line}");
+        assert_eq!(sacct::window_warning(&selection, &options).is_some(), warns);
+    }
+}
+
+#[test]
+fn sstat_warns_only_about_usage() {
+    let warning = |fields| sacct::usage_warning(&Options::default().with("format", fields));
+    assert!(warning("JobID,MaxRSS").is_some() && warning("JobID,NTasks").is_none());
+}
+
+#[test]
+fn a_signal_waits_for_the_first_step_of_a_new_job() {
+    let mut job = running(NOW_MS);
+    assert_eq!(signal::delay_ms(&job, NOW_MS + 2_000), Some(3_000));
+    assert_eq!(signal::delay_ms(&job, NOW_MS - HOUR_MS), Some(5_000));
+    assert_eq!(signal::delay_ms(&job, NOW_MS + HOUR_MS), None);
+    assert!(signal::warning(&job).is_some());
+    job.steps.push(StepRecord {
+        epoch: Epoch(1),
+        started_ms: NOW_MS,
+        ..StepRecord::default()
+    });
+    assert_eq!(signal::delay_ms(&job, NOW_MS + 2_000), None);
+    assert_eq!(signal::warning(&job), None);
+}
+
+#[test]
+fn the_last_element_has_the_id_of_its_array() {
+    let (mut array, mut last) = (pending("-a 3"), running(NOW_MS));
+    array.array = Some(ArrayView::default());
+    last.id = JobId(8);
+    last.element = Some(Element {
+        array: array.id,
+        index: 3,
+    });
+    let text = scontrol::jobs(&rows(&[array, last], false), &Options::default(), &site());
+    assert!(
+        text.starts_with("JobId=7 ArrayJobId=7 ArrayTaskId=3 "),
+        "{text}"
+    );
+}
+
+#[test]
+fn heterogeneous_jobs_say_that_they_have_one_id() {
+    let lines = "-n1\nhetjob\n-n2";
+    assert!(asked(lines).unwrap().caveats[0].contains("share one job id"));
+    assert!(asked(&format!("-a 0-1 {lines}")).unwrap().caveats[0].contains("array"));
+    let text = scontrol::jobs(
+        &rows(&[pending(lines)], false),
+        &Options::default(),
+        &site(),
+    );
+    assert_eq!(text.matches("HetJobIdSet=7\n").count(), 2);
+}
