@@ -67,7 +67,7 @@ impl Writer {
             }
             outcome => tracing::debug!(?verb, ?kind, namespace, name, ?outcome),
         }
-        if let Some(event) = write.event.take().filter(|_| outcome == Outcome::Done) {
+        for event in write.events.drain(..).filter(|_| outcome == Outcome::Done) {
             tokio::spawn(Arc::clone(&self).tell(namespace.clone(), event));
         }
         (write, outcome)

@@ -120,15 +120,51 @@ class Placement(Scenario):
         self.kubelets.finish(self.pod("b"))
         self.assertEqual(self.runs("c"), node_of(self.pod("b")))
 
+    def test_replicas_are_spread_and_followed(self) -> None:
+        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}}
+        spread = [{**peers, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]
+        self.create(*(pod(name, labels={"app": "web", "is": name}, topologySpreadConstraints=spread) for name in "ab"))
+        self.assertCountEqual([self.runs("a"), self.runs("b")], ["east", "west"])
+        near = {**peers, "labelSelector": {"matchLabels": {"is": "b"}}}
+        self.create(pod("c", affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [near]}}))
+        self.assertEqual(self.runs("c"), self.runs("b"))
+
+    def test_a_gang_is_spread_over_zones(self) -> None:
+        gang = {"kueue.x-k8s.io/pod-group-name": "g", "kueue.x-k8s.io/pod-group-total-count": "4"}
+        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": gang}}
+        spread = [{**peers, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]
+        self.create(*(pod(name, labels=gang, topologySpreadConstraints=spread) for name in "abcd"))
+        self.assertCountEqual(map(self.runs, "abcd"), ["east", "west"] * 2)
+
+    def test_a_channel_goes_to_one_pod_at_a_time(self) -> None:
+        driver = "channels.example.org"
+        self.create(thing("DeviceClass", driver, selectors=[{"cel": {"expression": f"device.driver == '{driver}'"}}]))
+        self.create(claim_template("channel", 1, deviceClassName=driver))
+        for host in ("east", "plugin"):
+            pool, listed = {"name": host, "generation": 1, "resourceSliceCount": 1}, [{"name": "channel-0"}]
+            self.create(thing("ResourceSlice", f"{host}-c", driver=driver, nodeName=host, pool=pool, devices=listed))
+            self.create(on(host, host, gpus=1, claim="channel"))
+            self.runs(host)
+        self.create(on("plugin", "next", gpus=1, claim="channel"))
+        self.waits("next", "not enough free devices")
+        self.kubelets.finish(self.pod("plugin"))
+        self.runs("next")
+
+    def test_a_pod_names_its_queue_and_is_told_what_has_no_effect(self) -> None:
+        self.cluster.berth("queue", "set", "named", "--limit=1")
+        self.create(pod("a", labels={"berth/queue": "named", "kai.scheduler/queue": "other"}))
+        self.assertEqual(self.cluster.json("job", self.job_of("a"))["queue"], "named")
+        words = "no effect in Berth: kai.scheduler/queue"
+        self.until("it is told", lambda: words in self.plane.kubectl("describe", "pod", "a", "-n", self.namespace))
+
     def test_what_is_not_checked_is_refused(self) -> None:
-        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "a"}}}
+        peers = {"topologyKey": "zone", "labelSelector": {}, "namespaceSelector": {"matchLabels": {"team": "a"}}}
         self.create(
             pod("affinity", affinity={"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [peers]}}),
-            pod("spread", topologySpreadConstraints=[{**peers, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]),
-            claim_template("picky", 1, selectors=[{"cel": {"expression": "device.driver != ''"}}]),
+            claim_template("picky", 1, selectors=[{"cel": {"expression": "device.driver.size() > 1"}}]),
             pod("selector", claim="picky"),
         )
-        for name, words in {"affinity": "affinity", "spread": "DoNotSchedule", "selector": "selectors"}.items():
+        for name, words in {"affinity": "list the namespaces", "selector": "cannot evaluate at `size`"}.items():
             told = self.waits(name, words)
             self.assertEqual(told["reason"], "Unsupported")
             self.describes(name, told["message"])

@@ -1,5 +1,7 @@
 //! What a waiting pod asks for, with its claims and volumes; or why it cannot have a place yet.
 
+use std::sync::Arc;
+
 use berth_types::node::MAX_GPUS;
 use berth_types::pods::{MAX_SELECTORS, PodTask};
 use serde::Serialize;
@@ -7,8 +9,11 @@ use sha2::{Digest, Sha256};
 
 use crate::Bridge;
 use crate::claims::mapping;
+use crate::domains::Ties;
 use crate::explain::Why;
 use crate::read::amounts::Load;
+use crate::read::claim::Request;
+use crate::read::hints::Accounting;
 use crate::read::pod::Pod;
 use crate::read::rules::Rules;
 use crate::read::volume::Want;
@@ -33,6 +38,19 @@ pub(crate) struct Selector {
     pub(crate) load: Load,
     /// Of its claims that wait for a node.
     pub(crate) wants: Vec<Want>,
+    /// Its claims that ask for more than a number of GPUs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) devices: Vec<Arc<[Request]>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) ties: Ties,
+    /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
+    #[serde(skip_serializing_if = "is_default")]
+    accounting: Accounting,
+}
+
+/// Unused fields stay out of the hash, so that pending jobs survive an upgrade of the bridge.
+fn is_default<T: Default + PartialEq>(field: &T) -> bool {
+    *field == T::default()
 }
 
 /// Equal for the pods of one group.
@@ -67,12 +85,26 @@ impl Bridge {
         if let Some(why) = &pod.wish.refusal {
             return Err(Why::unsupported(why.clone()));
         }
-        let ((gpus, count), mut coming) = (self.gpus_of(pod)?, None);
+        let claims = pod
+            .wish
+            .claims
+            .iter()
+            .map(|claim| self.requests_of(pod, claim));
+        let mut devices: Vec<_> = claims.collect::<Result<_, _>>()?;
+        let ((gpus, count), mut coming) = (self.gpus_of(pod, &devices)?, None);
+        devices.retain(|requests| {
+            requests
+                .iter()
+                .any(|request| !request.is_gpu || !request.filters.is_empty())
+        });
         let mut selector = Selector {
             rules: pod.wish.rules.clone(),
             gpus,
             load: pod.load.clone(),
             wants: Vec::new(),
+            devices,
+            ties: self.ties_of(pod, count),
+            accounting: self.accounting(pod),
         };
         for need in self.mirror.volumes.needs(pod)? {
             match need {
@@ -94,16 +126,28 @@ impl Bridge {
         Ok((selector, count, coming))
     }
 
+    pub(crate) fn accounting(&self, pod: &Pod) -> Accounting {
+        std::array::from_fn(|at| {
+            self.mirror
+                .hints_of(pod)
+                .find_map(|hints| hints.accounting[at].clone())
+        })
+    }
+
+    pub(crate) fn hash(&self, selector: &Selector) -> u64 {
+        let bytes = serde_json::to_vec(&(&self.settings.cluster, selector)).expect("plain data");
+        Sha256::digest(bytes)[..8]
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+            | 1
+    }
+
     pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
         let (selector, count, coming) = self.selector_of(pod)?;
         if let Some(why) = coming {
             return Err(Why::waiting(why));
         }
-        let bytes = serde_json::to_vec(&(&self.settings.cluster, &selector)).expect("plain data");
-        let hash = Sha256::digest(bytes)[..8]
-            .iter()
-            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-            | 1;
+        let hash = self.hash(&selector);
         if !self.selectors.contains_key(&hash) {
             if self.selectors.len() >= MAX_SELECTORS {
                 return Err(Why::waiting(format!(
@@ -111,6 +155,9 @@ impl Bridge {
                 )));
             }
             self.mirror.due.all_nodes = true;
+            if selector.has_ties() {
+                self.views.insert(hash, self.view(&selector, &[]));
+            }
         }
         self.selectors.insert(hash, (selector, self.now_ms));
         Ok(Ask {
@@ -139,11 +186,14 @@ impl Bridge {
         Ok(self.selector_of(pod).map_err(about)?.0)
     }
 
-    fn gpus_of(&self, pod: &Pod) -> Result<(Gpus, u32), Why> {
-        let (users, mut count) = (
-            &pod.wish.gpu_users,
-            pod.load.amounts.sum(&self.settings.gpu_resources),
-        );
+    fn gpus_of(&self, pod: &Pod, claims: &[Arc<[Request]>]) -> Result<(Gpus, u32), Why> {
+        let requests = claims.iter().flat_map(|requests| requests.iter());
+        let claimed = requests
+            .filter(|request| request.is_gpu)
+            .filter_map(|request| request.count)
+            .fold(0, u64::saturating_add);
+        let count = claimed.saturating_add(pod.load.amounts.sum(&self.settings.gpu_resources));
+        let users = &pod.wish.gpu_users;
         let mut names = pod.load.amounts.0.keys();
         if let Some(name) = names.find(|own| own.starts_with("deviceclass.resource.kubernetes.io/"))
         {
@@ -151,25 +201,16 @@ impl Bridge {
                 "{name} is not supported: ask by a ResourceClaimTemplate"
             )));
         }
-        for claim in &pod.wish.claims {
-            let unmade = |template| {
-                Why::waiting(format!(
-                    "no claim was made from the ResourceClaimTemplate {template} yet: does it exist?"
-                ))
-            };
-            count = count.saturating_add(self.claimed(pod, claim.as_ref().map_err(unmade)?)?);
-        }
         let gpus = match users.first() {
             _ if count > MAX_GPUS as u64 => {
                 return Err(Why::unsupported(format!(
                     "{count} GPUs in one pod: at most {MAX_GPUS}"
                 )));
             }
-            None if pod.wish.claims.is_empty() => Gpus::None,
+            None if claimed == 0 => Gpus::None,
             None => Gpus::Claimed,
             Some(first)
-                if pod.wish.claims.is_empty()
-                    && users.iter().all(|own| own.resource == first.resource) =>
+                if claimed == 0 && users.iter().all(|own| own.resource == first.resource) =>
             {
                 let lasting = users.iter().filter(|own| own.lasts).map(|own| own.count);
                 Gpus::Counted(
@@ -187,32 +228,59 @@ impl Bridge {
         Ok((gpus, count as u32))
     }
 
-    fn claimed(&self, pod: &Pod, name: &str) -> Result<u64, Why> {
-        let (claim, class) = (
-            self.mirror
+    /// The requests of a claim, which is given by its name or by its template.
+    fn requests_of(
+        &self,
+        pod: &Pod,
+        claim: &Result<String, String>,
+    ) -> Result<Arc<[Request]>, Why> {
+        let (Ok(name) | Err(name)) = claim;
+        let key = (pod.namespace.clone(), name.clone());
+        let requests = if claim.is_ok() {
+            let claim = self
+                .mirror
                 .claims
-                .get(&(pod.namespace.clone(), name.into())),
-            &self.settings.device_class,
-        );
-        let claim = claim.filter(|own| !own.is_deleting);
-        let claim = claim
-            .ok_or_else(|| Why::waiting(format!("the ResourceClaim {name} does not exist")))?;
-        let requests = claim.requests.as_ref().map_err(|what| {
-            Why::unsupported(format!("the ResourceClaim {name} has {what}, which is not supported: Berth allocates a count of the class {class} alone. Choose models by nodeSelector, and leave other devices to kube-scheduler"))
-        })?;
-        if self.mirror.class.is_none() {
+                .get(&key)
+                .filter(|claim| !claim.is_deleting);
+            let claim = claim
+                .ok_or_else(|| Why::waiting(format!("the ResourceClaim {name} does not exist")))?;
+            if claim.devices.is_some() && claim.holder() != Some(&pod.uid) {
+                return Err(Why::waiting(format!(
+                    "the ResourceClaim {name} is in use, and Berth gives a claim to one pod at a time: a ResourceClaimTemplate gives each its own"
+                )));
+            }
+            &claim.requests
+        } else if let Some(template) = self
+            .mirror
+            .claim_templates
+            .get(&key)
+            .filter(|_| pod.uid.is_empty())
+        {
+            template
+        } else {
             return Err(Why::waiting(format!(
-                "the DeviceClass {class} does not exist"
+                "no claim was made from the ResourceClaimTemplate {name} yet: does it exist?"
             )));
+        };
+        let unsupported = |kind: &str, name: &str, what: &str| {
+            Why::unsupported(format!(
+                "the {kind} {name} is not supported, since it has {what}"
+            ))
+        };
+        let requests = requests
+            .as_ref()
+            .map_err(|what| unsupported("ResourceClaim", name, what))?;
+        for Request { class, is_gpu, .. } in requests.iter() {
+            match self.mirror.classes.get(class).map(|class| &class.filters) {
+                None => {
+                    return Err(Why::waiting(format!(
+                        "the DeviceClass {class} does not exist"
+                    )));
+                }
+                Some(Err(what)) if !is_gpu => return Err(unsupported("DeviceClass", class, what)),
+                Some(_) => {}
+            }
         }
-        if claim.devices.is_some() && claim.holder() != Some(&pod.uid) {
-            return Err(Why::waiting(format!(
-                "the ResourceClaim {name} is in use, and Berth gives a claim to one pod at a time: a ResourceClaimTemplate gives each its own"
-            )));
-        }
-        Ok(requests
-            .iter()
-            .map(|own| own.1)
-            .fold(0, u64::saturating_add))
+        Ok(Arc::clone(requests))
     }
 }

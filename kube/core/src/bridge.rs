@@ -7,14 +7,18 @@ use std::sync::Arc;
 use berth_types::pods::{
     PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork, StopKind,
 };
-use berth_types::{ApiError, JobId, JobSpec, Rank, TaskKey};
+use berth_types::{ApiError, JobId, JobSpec, Layer, Rank, TaskKey};
 use serde_json::Value;
 
 use crate::ask::Selector;
+use crate::devices::Chosen;
+use crate::domains::View;
 use crate::explain::{Explanations, Why};
 use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror};
+use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::{Kind, Name};
+use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
 
 /// Between two sweeps, and a millisecond more for every ten jobs.
@@ -43,6 +47,10 @@ pub struct Settings {
     pub device_class: String,
     /// The DRA driver that has them.
     pub driver: String,
+    /// Node labels that name domains. For each layer, the first that a node has counts.
+    pub topology_labels: Vec<(Layer, String)>,
+    /// Labels or annotations that name a pod's queue if it has no `berth/queue`.
+    pub queue_labels: Vec<String>,
     /// A gang is evicted if a bound pod has run no container for so long. 0 for never.
     pub start_timeout_ms: u64,
 }
@@ -55,6 +63,10 @@ impl Default for Settings {
             gpu_resources: vec!["nvidia.com/gpu".into()],
             device_class: "gpu.nvidia.com".into(),
             driver: "gpu.nvidia.com".into(),
+            topology_labels: TOPOLOGY_LABELS
+                .map(|(layer, label)| (layer, label.into()))
+                .into(),
+            queue_labels: Vec::new(),
             start_timeout_ms: 1_800_000,
         }
     }
@@ -132,6 +144,13 @@ pub struct Bridge {
     pub(crate) agents: BTreeMap<String, PodNode>,
     /// With the time of their last use.
     pub(crate) selectors: BTreeMap<u64, (Selector, u64)>,
+    /// By selector, for those that depend on other pods.
+    pub(crate) views: BTreeMap<u64, View>,
+    /// By selector, for those of steered jobs.
+    pub(crate) routes: BTreeMap<u64, Route>,
+    /// Jobs that were once placed against their ties.
+    pub(crate) strayed: BTreeSet<JobId>,
+    pub(crate) chosen: Chosen,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
     pub(crate) seated: Index<String>,
     /// By node: selectors that found no room beside Berth's other pods, and until when they keep off it at least.
@@ -226,9 +245,11 @@ impl Bridge {
         if take(&mut mirror.due.volumes) {
             mirror.due.jobs.append(&mut self.lack_volumes);
         }
-        take(&mut self.mirror.due.jobs)
-            .iter()
-            .for_each(|id| self.review_job(*id));
+        self.review_views();
+        for id in take(&mut self.mirror.due.jobs) {
+            self.review_job(id);
+            self.review_steering(id);
+        }
         take(&mut self.mirror.due.gangs)
             .iter()
             .for_each(|id| self.review_gang(id));
@@ -363,6 +384,9 @@ impl Bridge {
             if now.is_none_or(|now| now.node != task.node || now.pod.uid != *uid || now.has_ended) {
                 self.seated.set(&task.node, uid, false);
                 self.tried.remove(uid);
+                self.chosen
+                    .get_mut(&task.node)
+                    .and_then(|pods| pods.remove(uid));
                 self.kept_ms.remove(uid);
                 self.mirror.due.nodes.insert(task.node.clone());
             }
@@ -376,6 +400,10 @@ impl Bridge {
             &id,
             false,
         );
+        let waits = |job: &PodJob| job.tasks.iter().all(|task| task.node.is_empty());
+        if waits(&before) && !job.as_ref().is_some_and(waits) {
+            self.end_steering(job.as_ref().unwrap_or(&before));
+        }
         let Some(job) = job else { return };
         self.workloads.set(
             &(job.namespace.clone(), job.workload.clone()),
@@ -425,6 +453,8 @@ impl Bridge {
             .selectors
             .extract_if(.., |_, own| own.1 + SELECTOR_MS <= now_ms);
         mirror.due.all_nodes |= unused.count() > 0;
+        self.routes.retain(|id, _| self.selectors.contains_key(id));
+        self.strayed.retain(|id| self.jobs.contains_key(id));
     }
 
     /// The unfinished job of a pod, and its task there.
@@ -452,7 +482,7 @@ impl Bridge {
         (sent.version == version).then_some(sent.verb)
     }
 
-    pub(crate) fn send(&mut self, write: Write) {
+    pub(crate) fn send(&mut self, mut write: Write) {
         let key = (write.kind, write.name.clone(), write.can_wait);
         if self
             .sent
@@ -467,6 +497,7 @@ impl Bridge {
                     until_ms: u64::MAX,
                 },
             );
+            self.warn_of_ignored(&mut write);
             self.writes.push(write);
         }
     }

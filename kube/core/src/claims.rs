@@ -1,13 +1,13 @@
-//! Under DRA a pod's claims are allocated to the GPUs of its task, and freed before that task ends.
+//! Under DRA a pod's claims are allocated to the GPUs of its task and to [other devices](crate::devices), and freed before that task ends.
 
 use berth_types::pods::PodTask;
 use serde_json::{Value, json};
 
 use crate::Bridge;
+use crate::devices::Picks;
 use crate::explain::WAITING;
 use crate::job::marked;
 use crate::read::claim::{Claim, own_name};
-use crate::read::node::DeviceId;
 use crate::read::pod::Pod;
 use crate::read::{Kind, Name};
 use crate::write::{Verb, Write};
@@ -41,12 +41,12 @@ fn change(verb: Verb, (name, claim): (&Name, &Claim), uid: &str, mut body: Value
 }
 
 impl Bridge {
-    /// The next writes that give a pod the GPUs of its task; none once it has them.
-    pub(crate) fn claim_gpus(&self, pod: &Pod, task: &PodTask) -> Result<Vec<Write>, String> {
+    /// The next writes that give a pod the GPUs of its task and its other devices; none once it has them.
+    pub(crate) fn claim_devices(&self, pod: &Pod, task: &PodTask) -> Result<Vec<Write>, String> {
         let (agent, mut writes) = (self.agents.get(&task.node), Vec::new());
         let site = pod.claim_names().next().and_then(|_| self.site(&task.node));
-        let site = site.filter(|site| !site.has_plugin);
-        let needs_mapping = site.is_some() && !pod.wish.gpu_users.is_empty();
+        let needs_mapping =
+            site.as_ref().is_some_and(|site| !site.has_plugin) && !pod.wish.gpu_users.is_empty();
         if pod.is_mapped != needs_mapping {
             let status = needs_mapping.then(|| json!({ "resourceClaimName": own_name(&pod.uid), "requestMappings": mapping(pod) }));
             writes.push(Write::status(
@@ -58,7 +58,7 @@ impl Bridge {
             return Ok(writes);
         };
         let trouble = self.troubles.get(&pod.uid);
-        let protects = !needs_mapping && trouble.is_none_or(|own| !own.lacks_finalizer);
+        let protects = trouble.is_none_or(|own| !own.lacks_finalizer);
         let mut devices = task.gpus.iter().map(|gpu| {
             let is_out = agent
                 .and_then(|own| own.gpus.get(usize::from(*gpu)))
@@ -69,30 +69,37 @@ impl Bridge {
                 .map(|own| own.id.clone())
                 .ok_or_else(|| format!("GPU {gpu} of node {} is unavailable", task.node))
         });
-        for name in pod.claim_names() {
+        let is_needed = |name: &Name| needs_mapping || name.1 != own_name(&pod.uid);
+        for name in pod.claim_names().filter(is_needed) {
             let Some(claim) = self.mirror.claims.get(&name) else {
                 writes.extend(needs_mapping.then(|| self.make_claim(pod, name)));
                 continue;
             };
-            let requests = claim.requests.iter().flatten();
-            let names = requests.flat_map(|(request, count)| (0..*count).map(move |_| request));
-            let results = names.map(|request| {
-                Ok((
-                    request,
-                    devices
+            let (requests, mut results) = (claim.supported_requests(), Picks::new());
+            for request in requests.iter().filter(|request| request.is_gpu) {
+                for _ in 0..request.count.unwrap_or(0) {
+                    let gpu = devices
                         .next()
-                        .ok_or("a ResourceClaim requests more GPUs than were allocated")??,
-                ))
-            });
-            let results: Vec<(&String, DeviceId)> = results.collect::<Result<_, String>>()?;
+                        .ok_or("a ResourceClaim requests more GPUs than were allocated")?;
+                    results.push((request.name.clone(), gpu?));
+                }
+            }
             match &claim.devices {
-                Some(own) if own.iter().eq(results.iter().map(|own| &own.1)) => {}
+                Some(held)
+                    if held
+                        .iter()
+                        .take(results.len())
+                        .eq(results.iter().map(|gpu| &gpu.1)) => {}
                 Some(_) => return Err(format!("the ResourceClaim {} has other GPUs", name.1)),
-                None if protects && !claim.finalizers.iter().any(|own| own == FINALIZER) => {
+                None if protects
+                    && claim.made_for.is_none()
+                    && !claim.finalizers.iter().any(|own| own == FINALIZER) =>
+                {
                     let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
                     writes.push(change(Verb::Patch, (&name, claim), &pod.uid, body));
                 }
                 None => {
+                    results.extend(self.picks(pod, &task.node, &name, requests)?);
                     let body = json!({ "status": {
                         "allocation": self.allocation(claim, &results, &task.node),
                         "reservedFor": [{ "resource": "pods", "name": pod.name, "uid": pod.uid }],
@@ -123,22 +130,26 @@ impl Bridge {
         Write::new(Verb::Create, (Kind::Claim, name), (&pod.uid, ""), body)
     }
 
-    fn allocation(&self, claim: &Claim, results: &[(&String, DeviceId)], node: &str) -> Value {
-        let results = results.iter().map(|(request, (pool, device))| {
-            json!({ "request": request, "driver": self.settings.driver, "pool": pool, "device": device })
+    fn allocation(&self, claim: &Claim, results: &Picks, node: &str) -> Value {
+        let results = results.iter().map(|(request, id)| {
+            json!({ "request": request, "driver": id.driver, "pool": id.pool, "device": id.name })
         });
-        let of_class = self
-            .mirror
-            .class
-            .iter()
-            .flat_map(|own| &own.config)
-            .map(|own| (own, "FromClass"));
-        let config = of_class
-            .chain(claim.config.iter().map(|own| (own, "FromClaim")))
-            .map(|(own, source)| {
-                let mut own = own.clone();
-                own["source"] = source.into();
-                own
+        let of_classes = claim.supported_requests().iter().flat_map(|request| {
+            let class = self.mirror.classes.get(&request.class);
+            class
+                .into_iter()
+                .flat_map(|class| &class.config)
+                .map(|entry| (entry, Some(&request.name)))
+        });
+        let config = of_classes
+            .chain(claim.config.iter().map(|entry| (entry, None)))
+            .map(|(entry, request)| {
+                let mut entry = entry.clone();
+                entry["source"] = request.map_or("FromClaim", |_| "FromClass").into();
+                if let Some(name) = request {
+                    entry["requests"] = json!([name]);
+                }
+                entry
             });
         let here = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         json!({

@@ -1,6 +1,6 @@
 //! Why a pod waits, as `kubectl describe pod` shows it. Told at sweeps, so that most pods are bound before anything is written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::pods::PodJob;
@@ -8,7 +8,7 @@ use berth_types::{ApiError, JobId, JobSpec};
 
 use crate::Bridge;
 use crate::read::pod::Pod;
-use crate::write::Write;
+use crate::write::{Verb, Write};
 
 pub(crate) const WAITING: &str = "Waiting";
 /// Autoscalers add nodes for this reason, so a quota is never told by it.
@@ -44,6 +44,13 @@ impl Why {
         }
     }
 
+    pub(crate) fn unschedulable(text: String) -> Self {
+        Self {
+            reason: UNSCHEDULABLE,
+            text,
+        }
+    }
+
     pub(crate) fn unsupported(text: String) -> Self {
         Self {
             reason: "Unsupported",
@@ -60,6 +67,13 @@ impl Why {
             false => error.message.clone(),
         };
         let mut text = format!("Berth refuses it: {what}");
+        if error
+            .fields
+            .iter()
+            .any(|(field, ..)| ["queue", "account", "qos"].contains(&field.as_str()))
+        {
+            text += ". A pod chooses with the labels berth/queue, berth/team and berth/qos";
+        }
         if never_fits && spec.min_workers() > 1 {
             text += &format!(
                 ". Its {} pods start together, unless they have the annotation berth/gang: \"false\"",
@@ -133,7 +147,41 @@ impl Bridge {
         }
     }
 
-    fn nodes_for(&mut self, id: u64) -> (bool, String) {
+    /// Adds an event about all that a pod asks for in vain, to its binding and to the first reason that it is told.
+    pub(crate) fn warn_of_ignored(&self, write: &mut Write) {
+        let is_due =
+            |pod: &&Arc<Pod>| write.verb == Verb::Bind || (write.can_wait && pod.told.0.is_empty());
+        let Some(pod) = self.mirror.pods.get(&write.pod).filter(is_due) else {
+            return;
+        };
+        let ([queue, ..], mut ignored) = (self.accounting(pod), BTreeSet::new());
+        let queue = queue.as_ref().unwrap_or(&pod.namespace);
+        for hints in self.mirror.hints_of(pod) {
+            ignored.extend(hints.ignored.iter().cloned());
+            for (key, _) in hints.other_queues.iter().filter(|(_, name)| name != queue) {
+                ignored.insert(format!(
+                    "{key} (the queue is {queue}; berth/queue names another)"
+                ));
+            }
+        }
+        let claims = pod
+            .claim_names()
+            .filter_map(|name| self.mirror.claims.get(&name));
+        if claims
+            .flat_map(|claim| claim.supported_requests())
+            .any(|request| request.has_tolerations)
+        {
+            ignored
+                .insert("tolerations in a ResourceClaim (no tainted device is allocated)".into());
+        }
+        if !ignored.is_empty() {
+            let mut message = format!("no effect in Berth: {}", Vec::from_iter(ignored).join("; "));
+            berth_types::host::shorten(&mut message, 1_000);
+            write.add_event("NoEffect", &message, self.now_ms);
+        }
+    }
+
+    pub(crate) fn nodes_for(&mut self, id: u64) -> (bool, String) {
         if let Some(known) = self.explanations.nodes.get(&id) {
             return known.clone();
         }

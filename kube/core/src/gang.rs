@@ -46,7 +46,7 @@ struct Census {
 
 /// False for a pod that can run without the others.
 fn is_coupled(pod: &Pod) -> bool {
-    pod.wish.within.is_some() || pod.member.as_ref().is_some_and(|member| member.is_coupled)
+    pod.member.as_ref().is_some_and(|member| member.is_coupled)
 }
 
 impl Bridge {

@@ -179,6 +179,9 @@ impl Bridge {
                 seats.push((task, pod));
             }
         }
+        let open = Vec::from_iter(by_node.values().flat_map(|(seats, _)| seats).copied());
+        self.check_ties(job, &open)
+            .inspect_err(|_| _ = self.strayed.insert(job.id))?;
         let (mut is_ready, mut fault) = (true, None);
         // All nodes, so that the next attempt avoids all that will not do.
         for (node, (seats, demands)) in &by_node {
@@ -190,10 +193,10 @@ impl Bridge {
         if !is_ready || fault.is_some() {
             return fault.map_or(Ok(()), Err);
         }
-        let seats = Vec::from_iter(by_node.into_values().flat_map(|own| own.0));
-        is_ready = self.provide(job, &seats)?;
-        for (task, pod) in &seats {
-            for write in self.claim_gpus(pod, task)? {
+        self.choose_devices(&open)?;
+        is_ready = self.provide(job, &open)?;
+        for (task, pod) in &open {
+            for write in self.claim_devices(pod, task)? {
                 is_ready = false;
                 self.send(write);
             }
@@ -206,7 +209,7 @@ impl Bridge {
                 });
             }
         }
-        for (task, pod) in seats.iter().filter(|_| is_ready) {
+        for (task, pod) in open.iter().filter(|_| is_ready) {
             let write = Write::bind(pod, job, task, pod.is_mapped || !pod.wish.claims.is_empty());
             let message = match job.tasks.len() {
                 1 => format!("bound to {} by itself, as job {}", task.node, job.id),
@@ -310,7 +313,10 @@ impl Bridge {
             (None, None) => {
                 if is_bound && !pod.runs && !pod.is_deleting {
                     // A late write of an earlier attempt may have freed its claims.
-                    let writes = self.claim_gpus(pod, task).unwrap_or_default().into_iter();
+                    let writes = self
+                        .claim_devices(pod, task)
+                        .unwrap_or_default()
+                        .into_iter();
                     writes
                         .filter(|own| own.kind == Kind::Claim)
                         .for_each(|own| self.send(own));

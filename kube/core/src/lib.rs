@@ -4,13 +4,15 @@
 //! pod's version fails once its place is given up, since the pod is written to before that. So nothing rests on the lease, on a
 //! clock, or on a bridge's memory.
 //!
-//! PURE. Must not know: HTTP, gRPC, where a job fits, whose turn it is.
+//! PURE. Must not know: HTTP, gRPC, whose turn it is. Only `steer` estimates where a job fits.
 //!
 //! Start reading at `bridge`; `gang` makes jobs, `job` carries them out, and `site` describes nodes.
 
 mod ask;
 mod bridge;
 mod claims;
+mod devices;
+mod domains;
 mod explain;
 mod gang;
 mod job;
@@ -19,6 +21,7 @@ mod mirror;
 mod read;
 mod site;
 mod spec;
+mod steer;
 mod takeover;
 mod volumes;
 mod write;

@@ -7,7 +7,9 @@ use berth_types::JobId;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::read::claim::{Claim, DeviceClass};
+use crate::read::affinity::Term;
+use crate::read::claim::{Claim, DeviceClass, Requests, read_template};
+use crate::read::hints::Hints;
 use crate::read::node::{Device, DeviceId, Node};
 use crate::read::owner::Workload;
 use crate::read::pod::{End, Pod};
@@ -39,6 +41,10 @@ impl<K: Ord + Clone, V: Ord + Clone> Index<K, V> {
         }
     }
 
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.0.keys()
+    }
+
     pub(crate) fn of(&self, key: &K) -> impl Iterator<Item = &V> + use<'_, K, V> {
         self.0.get(key).into_iter().flatten()
     }
@@ -53,6 +59,9 @@ pub(crate) struct Due {
     pub(crate) claims: BTreeSet<Name>,
     pub(crate) nodes: BTreeSet<String>,
     pub(crate) all_nodes: bool,
+    /// Pods that have come to a node or left it, or whose labels have changed there.
+    pub(crate) moved: Vec<Arc<Pod>>,
+    pub(crate) all_views: bool,
     pub(crate) all_jobs: bool,
     /// Placed jobs that lack some.
     pub(crate) volumes: bool,
@@ -66,6 +75,14 @@ pub(crate) struct Mirror {
     pub(crate) gone: BTreeSet<String>,
     pub(crate) waiting: BTreeSet<String>,
     pub(crate) gangs: Index<GangId>,
+    /// The pods that [have ties](Pod::has_ties), by gang.
+    pub(crate) tied: Index<GangId>,
+    /// Bound pods by their anti-affinity terms.
+    pub(crate) repelling: Index<Term>,
+    /// Bound and pending pods by their anti-affinity terms.
+    pub(crate) may_repel: Index<Term>,
+    /// The hints of objects that own or group pods.
+    hints: BTreeMap<(Kind, Name), Hints>,
     /// Pods that are not over, by node.
     pub(crate) bound: Index<String>,
     pub(crate) nodes: BTreeMap<String, Node>,
@@ -73,7 +90,8 @@ pub(crate) struct Mirror {
     pub(crate) slices: BTreeMap<String, (String, Vec<Device>)>,
     pub(crate) slices_of: Index<String>,
     slices_in_pool: Index<String>,
-    pub(crate) class: Option<DeviceClass>,
+    pub(crate) classes: BTreeMap<String, DeviceClass>,
+    pub(crate) claim_templates: BTreeMap<Name, Requests>,
     pub(crate) claims: BTreeMap<Name, Claim>,
     /// Pods by the claims that they name.
     claimants: Index<Name>,
@@ -131,14 +149,7 @@ impl Mirror {
                 Some(pod) => self.set_pod(Pod::read(pod, settings)),
                 None => self.bury(name.1),
             },
-            Kind::Node => {
-                self.due.nodes.insert(name.1.clone());
-                put(
-                    &mut self.nodes,
-                    name.1,
-                    object.map(|own| Node::read(own, settings)),
-                );
-            }
+            Kind::Node => self.set_node(name.1, object.map(|node| Node::read(node, settings))),
             Kind::Volume => {
                 let volume = object.map(Volume::read);
                 (self.volumes).set_volume(name.1, volume, &self.nodes, &mut self.due);
@@ -160,28 +171,51 @@ impl Mirror {
                 );
                 self.index_claim(&name, true);
             }
+            Kind::ClaimTemplate => put(
+                &mut self.claim_templates,
+                name,
+                object.map(|template| read_template(template, settings)),
+            ),
             Kind::Slice => {
-                let spec = object
-                    .map(|own| &own["spec"])
-                    .filter(|spec| spec["driver"] == settings.driver);
+                let slice = object.map(|slice| Device::all_of(slice, settings));
                 self.index_slice(&name.1, false);
-                put(
-                    &mut self.slices,
-                    name.1.clone(),
-                    spec.map(|own| (text(&own["nodeName"]), Device::all_of(own))),
-                );
+                put(&mut self.slices, name.1.clone(), slice);
                 self.index_slice(&name.1, true);
             }
-            Kind::DeviceClass if name.1 != settings.device_class => {}
             Kind::DeviceClass => {
-                (self.class, self.due.all_nodes) = (object.map(DeviceClass::read), true)
+                put(&mut self.classes, name.1, object.map(DeviceClass::read));
+                self.due.all_nodes = true;
             }
             Kind::DisruptionBudget => self.set_budget(name, object),
-            _ => self.set_workload(
-                (kind, name),
-                object.map(|own| Workload::read(kind, own, settings)),
-            ),
+            _ => {
+                let hints = object.and_then(|owner| Hints::of_owner(owner, settings));
+                put(&mut self.hints, (kind, name.clone()), hints);
+                self.set_workload(
+                    (kind, name),
+                    object.map(|owner| Workload::read(kind, owner, settings)),
+                );
+            }
         }
+    }
+
+    fn set_node(&mut self, name: String, node: Option<Node>) {
+        let [before, now] = [self.nodes.get(&name), node.as_ref()]
+            .map(|node| node.map(|node| (&node.labels, &node.taints)));
+        self.due.all_views |= before != now;
+        self.due.nodes.insert(name.clone());
+        put(&mut self.nodes, name, node);
+    }
+
+    /// The hints of a pod, then those of its owner and its PodGroup.
+    pub(crate) fn hints_of<'m>(&'m self, pod: &'m Pod) -> impl Iterator<Item = &'m Hints> {
+        let member = pod.member.iter().filter(|_| !self.hints.is_empty());
+        let owners = member.flat_map(|member| {
+            std::iter::once((member.gang.kind, member.gang.name.clone()))
+                .chain(member.group.clone())
+        });
+        let inherited = owners
+            .filter_map(|(kind, name)| self.hints.get(&(kind, (pod.namespace.clone(), name))));
+        std::iter::once(&pod.wish.hints).chain(inherited)
     }
 
     fn set_budget(&mut self, name: Name, budget: Option<&Value>) {
@@ -220,13 +254,25 @@ impl Mirror {
     }
 
     fn set_pod(&mut self, mut pod: Pod) {
-        if let Some(before) = self.pods.remove(&pod.uid) {
-            self.index_pod(&before, false);
+        let is_together = self.hints_of(&pod).any(|hints| !hints.together.is_empty());
+        if let Some(member) = &mut pod.member {
+            member.is_coupled |= is_together;
+        }
+        let before = self.pods.remove(&pod.uid);
+        if let Some(before) = &before {
+            self.index_pod(before, false);
             // A deletion afterwards does not change how it has ended.
             pod.end = before.end.clone().or(pod.end);
         }
         self.index_pod(&pod, true);
-        self.pods.insert(pod.uid.clone(), Arc::new(pod));
+        let pod = Arc::new(pod);
+        let both = [before.as_ref(), Some(&pod)]
+            .map(|pod| pod.filter(|pod| !pod.node.is_empty() && pod.end.is_none()));
+        let [old, new] = both.map(|pod| pod.map(|pod| (pod.is_deleting, pod.load.looks())));
+        if old != new {
+            self.due.moved.extend(both.into_iter().flatten().cloned());
+        }
+        self.pods.insert(pod.uid.clone(), pod);
     }
 
     /// A pod is known not to exist.
@@ -254,7 +300,14 @@ impl Mirror {
             self.bound.set(&pod.node, &pod.uid, is_in);
             self.due.nodes.insert(pod.node.clone());
         }
+        for term in pod.affinity.apart.iter().filter(|_| pod.end.is_none()) {
+            self.may_repel.set(term, &pod.uid, is_in);
+            self.repelling
+                .set(term, &pod.uid, is_in && !pod.node.is_empty());
+        }
         if let Some(member) = &pod.member {
+            self.tied
+                .set(&member.gang, &pod.uid, is_in && pod.has_ties());
             self.gangs.set(&member.gang, &pod.uid, is_in);
             self.due.gangs.insert(member.gang.clone());
         }
@@ -281,7 +334,7 @@ impl Mirror {
             self.allocated.set(device, name, is_in);
             let slices = self
                 .slices_in_pool
-                .of(&device.0)
+                .of(&device.pool)
                 .filter_map(|own| self.slices.get(own));
             self.due.nodes.extend(slices.map(|(node, _)| node.clone()));
         }
@@ -292,7 +345,7 @@ impl Mirror {
             self.slices_of.set(node, name, is_in);
             self.due.nodes.insert(node.clone());
             if let Some(device) = devices.first() {
-                self.slices_in_pool.set(&device.id.0, name, is_in);
+                self.slices_in_pool.set(&device.id.pool, name, is_in);
             }
         }
     }

@@ -9,6 +9,7 @@ use crate::ask::{Gpus, Selector};
 use crate::read::amounts::{Clash, Load};
 use crate::read::node::{Device, Node};
 use crate::read::pod::Pod;
+use crate::steer::Room;
 
 const SHUNNED: &str = "it has a pod that podAntiAffinity rules out";
 
@@ -20,6 +21,8 @@ pub(crate) struct Site<'b> {
     pub(crate) has_plugin: bool,
     /// Of the pods that Berth has not placed.
     others: Load,
+    /// MIG devices, and GPUs as virtual machines get them.
+    parts: Vec<&'b Device>,
     /// By the index of the GPU.
     pub(crate) devices: Vec<Option<&'b Device>>,
 }
@@ -48,13 +51,17 @@ impl Bridge {
                 }
             }
         }
+        let mut parts = self.published(name);
+        let devices = Self::devices_of(agent, &parts);
+        parts.retain(|device| !device.is_whole && device.id.driver == self.settings.driver);
         Some(Site {
             bridge: self,
             node,
             agent,
             has_plugin,
             others,
-            devices: self.devices_of(agent),
+            parts,
+            devices,
         })
     }
 
@@ -65,23 +72,42 @@ impl Bridge {
             .filter_map(|uid| Some(&**self.mirror.pods.get(uid)?))
     }
 
-    fn published(&self, node: &String) -> impl Iterator<Item = &Device> + use<'_> {
-        let slices = self
-            .mirror
-            .slices_of
-            .of(node)
-            .filter_map(|own| self.mirror.slices.get(own));
-        slices.flat_map(|(_, devices)| devices)
+    /// A node's devices, from the newest generation of each pool.
+    pub(crate) fn published(&self, node: &String) -> Vec<&Device> {
+        let slices = || {
+            self.mirror
+                .slices_of
+                .of(node)
+                .filter_map(|name| Some(&self.mirror.slices.get(name)?.1))
+        };
+        let is_newest = |device: &Device| {
+            slices().filter_map(|devices| devices.first()).all(|other| {
+                other.generation <= device.generation
+                    || (&other.id.driver, &other.id.pool) != (&device.id.driver, &device.id.pool)
+            })
+        };
+        slices()
+            .filter(|devices| devices.first().is_some_and(is_newest))
+            .flatten()
+            .collect()
     }
 
-    fn devices_of(&self, agent: &PodNode) -> Vec<Option<&Device>> {
-        let all = Vec::from_iter(self.published(&agent.name).filter(|own| own.is_whole));
-        let is_newest = |own: &&Device| {
-            all.iter()
-                .all(|other| other.id.0 != own.id.0 || other.generation <= own.generation)
-        };
-        let mut newest = Vec::from_iter(all.iter().copied().filter(is_newest));
-        newest.sort_by_key(|own| (own.id.1.len(), &own.id.1));
+    pub(crate) fn is_claimed_by_others(&self, device: &Device) -> bool {
+        let mut claims = self
+            .mirror
+            .allocated
+            .of(&device.id)
+            .filter_map(|name| self.mirror.claims.get(name));
+        claims.any(|claim| {
+            claim
+                .holder()
+                .is_none_or(|uid| self.place_of(uid).is_none())
+        })
+    }
+
+    fn devices_of<'b>(agent: &PodNode, published: &[&'b Device]) -> Vec<Option<&'b Device>> {
+        let mut newest = Vec::from_iter(published.iter().copied().filter(|device| device.is_whole));
+        newest.sort_by_key(|gpu| (gpu.id.name.len(), &gpu.id.name));
         // With one missing, the order would say nothing.
         if agent.declares_gpus && newest.len() == agent.gpus.len() {
             return newest.into_iter().map(Some).collect();
@@ -100,9 +126,10 @@ impl Bridge {
         if let Some(site) = self.site(name).filter(|_| !crowded.is_empty()) {
             let all = site.load(|_| true);
             let lacks = |id: &u64| {
-                self.selectors
-                    .get(id)
-                    .and_then(|own| site.lacks(&own.0.load, &all))
+                self.selectors.get(id).and_then(|own| {
+                    site.lacks(&own.0.load, &all)
+                        .or_else(|| site.lacks_devices(&own.0, true))
+                })
             };
             crowded.retain(|id, until_ms| self.now_ms < *until_ms || lacks(id).is_some());
             self.crowded.insert(name.clone(), crowded);
@@ -178,10 +205,45 @@ impl Site<'_> {
     /// How many such pods it holds, CPUs, memory and GPUs apart.
     pub(crate) fn holds(&self, selector: &Selector) -> u64 {
         let amounts = selector.load.amounts.0.iter();
-        amounts
+        let most = amounts
             .map(|(name, amount)| self.left(name, &self.others) / amount)
             .min()
-            .unwrap_or(u64::MAX)
+            .unwrap_or(u64::MAX);
+        if selector
+            .devices
+            .iter()
+            .flat_map(|requests| requests.iter())
+            .all(|request| request.is_gpu)
+        {
+            return most;
+        }
+        let mut stock = self.bridge.stock(&self.node.name, false);
+        (0..most)
+            .take_while(|_| stock.lacks(&selector.devices).is_none())
+            .count() as u64
+    }
+
+    /// What is free now, and what would be without Berth's jobs. The CPUs and memory of plain jobs are not known here.
+    pub(crate) fn room(&self) -> [Room; 2] {
+        let taken = self.taken_gpus();
+        let usable = (0..)
+            .zip(&self.agent.gpus)
+            .filter(|(index, gpu)| !gpu.is_out && !taken.contains(index));
+        let free = usable.clone().filter(|(_, gpu)| !gpu.is_used).count();
+        [(free, &self.load(|_| true)), (usable.count(), &self.others)].map(|(gpus, load)| {
+            [
+                gpus as u64,
+                self.left("cpu", load),
+                self.left("memory", load),
+            ]
+        })
+    }
+
+    fn lacks_devices(&self, selector: &Selector, is_current: bool) -> Option<String> {
+        selector.devices.first()?;
+        self.bridge
+            .stock(&self.node.name, is_current)
+            .lacks(&selector.devices)
     }
 
     /// Why it will not do, whichever of Berth's pods leave.
@@ -194,11 +256,24 @@ impl Site<'_> {
             })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))
+            .or_else(|| self.lacks_devices(selector, false))
             .or_else(|| (self.bridge.mirror.volumes).lacks(&selector.wants, self.node))
     }
 
-    /// The same, or why it will not do for now.
+    /// Why it does not match a selector now.
     pub(crate) fn refusal(&self, id: u64, selector: &Selector) -> Option<String> {
+        self.refusal_here(id, selector).or_else(|| {
+            if let Some(route) = self.bridge.routes.get(&id) {
+                let why = "not among the nodes chosen for the gang's topology";
+                return (!route.nodes.contains(&self.node.name)).then(|| why.into());
+            }
+            let (what, key) = self.bridge.views.get(&id)?.breach(selector, self.node)?;
+            Some(format!("{what}{key}"))
+        })
+    }
+
+    /// Why it will not do for now, whatever runs on other nodes.
+    pub(crate) fn refusal_here(&self, id: u64, selector: &Selector) -> Option<String> {
         // Ports and amounts are left to an attempt, since those who hold them may be evicted for GPUs.
         let shunned = || {
             selector.load.shuns.first()?;
@@ -208,12 +283,19 @@ impl Site<'_> {
         self.mismatch(selector).or_else(shunned).or_else(|| {
             self.bridge.crowded.get(&self.node.name)?.get(&id)?;
             self.lacks(&selector.load, &self.load(|_| true))
+                .or_else(|| self.lacks_devices(selector, true))
                 .or(Some("no room for the gang's pods a moment ago".into()))
         })
     }
 
     fn lacks_gpus(&self, gpus: &Gpus) -> Option<String> {
-        let (class, own) = (self.bridge.mirror.class.as_ref(), &self.agent.gpus);
+        let (class, own) = (
+            self.bridge
+                .mirror
+                .classes
+                .get(&self.bridge.settings.device_class),
+            &self.agent.gpus,
+        );
         let has_devices = self.devices.iter().any(Option::is_some);
         Some(match (gpus, self.has_plugin) {
             (Gpus::None, _) => return None,
@@ -223,7 +305,7 @@ impl Site<'_> {
                 format!("no {name}")
             }
             (_, true) if self.node.plugin_gpus > own.len() as u64 => {
-                "its device plugin counts more GPUs than its agent".into()
+                "its device plugin counts more GPUs than its agent, as with time-slicing, which is not supported".into()
             }
             (_, true) if own.iter().any(|gpu| gpu.is_out) => {
                 "a GPU is out of service, and the device plugin might pick it".into()
@@ -251,23 +333,14 @@ impl Site<'_> {
         let device = self.devices.get(usize::from(gpu)).copied().flatten();
         device.is_none_or(|own| {
             let parts = self
-                .bridge
-                .published(&self.node.name)
-                .filter(|part| !part.is_whole && part.uuid == own.uuid);
-            own.is_withheld || parts.chain([own]).any(|one| self.is_claimed_by_others(one))
-        })
-    }
-
-    fn is_claimed_by_others(&self, device: &Device) -> bool {
-        let mirror = &self.bridge.mirror;
-        let mut claims = mirror
-            .allocated
-            .of(&device.id)
-            .filter_map(|name| mirror.claims.get(name));
-        claims.any(|claim| {
-            claim
-                .holder()
-                .is_none_or(|uid| self.bridge.place_of(uid).is_none())
+                .parts
+                .iter()
+                .copied()
+                .filter(|part| part.uuid == own.uuid);
+            own.is_withheld
+                || parts
+                    .chain([own])
+                    .any(|one| self.bridge.is_claimed_by_others(one))
         })
     }
 
@@ -294,7 +367,13 @@ impl Site<'_> {
         } else {
             // Without a driver they are all for plain jobs.
             let has_devices = self.devices.iter().any(Option::is_some);
-            gpus.retain(|gpu| has_devices && self.is_taken(*gpu));
+            let is_split = |gpu: u16| {
+                self.parts.iter().any(|part| {
+                    part.uuid
+                        .eq_ignore_ascii_case(&self.agent.gpus[usize::from(gpu)].uuid)
+                })
+            };
+            gpus.retain(|gpu| (has_devices || is_split(*gpu)) && self.is_taken(*gpu));
         }
         gpus
     }
@@ -322,7 +401,11 @@ impl Site<'_> {
                 .filter(|_| is_known)
                 .unwrap_or_default()
                 .into(),
-            topology: Default::default(),
+            topology: if is_known {
+                self.node.topology.clone()
+            } else {
+                Default::default()
+            },
             cluster: self.bridge.settings.cluster.clone(),
             millicpu: left("cpu").try_into().unwrap_or(u32::MAX),
             mem_bytes: left("memory"),

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_NAME_LEN};
 use berth_types::pods::{PodRef, Pods};
-use berth_types::{GroupSpec, JobSpec, MILLI, Resources};
+use berth_types::{Booking, GroupSpec, JobSpec, MILLI, Resources};
 
 use crate::Bridge;
 use crate::ask::Ask;
 use crate::explain::Why;
+use crate::read::hints::{ACCOUNTING, Accounting};
 use crate::read::pod::Pod;
 use crate::read::workload::GangId;
+use crate::steer::Steering;
 
 /// So many nodes tell how many pods one holds.
 const SAMPLE: usize = 16;
@@ -71,6 +73,9 @@ impl Bridge {
             return Ok(());
         }
         let groups = groups_of(pods)?;
+        let [queue, team, qos] = self.common_accounting(pods)?;
+        let sizes = groups.iter().map(|(ask, pods)| (*ask, pods.len() as u64));
+        let steering = self.steer(&Vec::from_iter(sizes), false)?;
         let members = groups
             .iter()
             .flat_map(|(ask, pods)| pods.iter().map(move |pod| (ask, pod)));
@@ -98,9 +103,17 @@ impl Bridge {
         };
         let spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),
+            queue: queue.unwrap_or_else(|| id.namespace.clone()),
+            booking: (team.is_some() || qos.is_some()).then(|| {
+                Arc::new(Booking {
+                    account: team.unwrap_or_default(),
+                    qos: qos.unwrap_or_default(),
+                    ..Booking::default()
+                })
+            }),
             priority: wishes().map(|own| own.priority).max().unwrap_or(0),
             groups: (groups.iter().enumerate())
-                .map(|(number, (ask, pods))| self.group(number, *ask, pods))
+                .map(|(number, (ask, pods))| self.group(number, *ask, pods, &steering))
                 .collect(),
             expected_ms: wishes().map(|own| own.expected_ms).max().unwrap_or(0),
             grace_ms: wishes()
@@ -114,7 +127,24 @@ impl Bridge {
         Ok(())
     }
 
-    /// Replicas that shun each other, or need a free volume each, go one by one. The masters would put them on one node, and back
+    fn common_accounting(&self, pods: &[(Arc<Pod>, Ask)]) -> Result<Accounting, Why> {
+        let mut common = Accounting::default();
+        let named = pods
+            .iter()
+            .flat_map(|(pod, _)| self.accounting(pod).into_iter().enumerate());
+        for (at, name) in named.filter_map(|(at, name)| Some((at, name?))) {
+            let first = common[at].get_or_insert_with(|| name.clone());
+            if *first != name {
+                return Err(Why::unsupported(format!(
+                    "{} is both `{first:.60}` and `{name:.60}` in its gang: give all pods the same",
+                    ACCOUNTING[at]
+                )));
+            }
+        }
+        Ok(common)
+    }
+
+    /// Replicas that shun each other, are spread, or need a free volume each, go one by one. The masters would put them on one node, and back
     /// off after each attempt.
     fn is_early(&mut self, pod: &Pod, ask: &Ask) -> bool {
         let mut wants = self
@@ -123,6 +153,10 @@ impl Bridge {
             .into_iter()
             .flat_map(|own| &own.0.wants);
         if !pod.load.shuns_any(&pod.load)
+            && !pod
+                .affinity
+                .scattering()
+                .any(|term| term.means(pod.load.looks()))
             && wants.all(|want| self.mirror.volumes.makes(want).is_some())
         {
             return false;
@@ -139,18 +173,26 @@ impl Bridge {
         }
     }
 
-    fn group(&self, number: usize, ask: Ask, pods: &[&Pod]) -> GroupSpec {
+    fn group(&self, number: usize, ask: Ask, pods: &[&Pod], steering: &Steering) -> GroupSpec {
         let workers = pods.len() as u32;
         let per_node = Some(ask)
             .filter(|_| workers > 1)
             .and_then(|ask| self.most_on_a_node(ask, pods));
+        let per_node = per_node
+            .into_iter()
+            .chain(steering.per_node.get(&ask.selector).copied())
+            .min();
         GroupSpec {
             name: format!("pods-{number}"),
             // Nobody runs it. It tells people and the policy what the program is.
             command: vec![pods[0].wish.image.clone()],
             min_workers: workers,
             max_workers: workers,
-            within: pods.iter().filter_map(|pod| pod.wish.within).min(),
+            within: pods
+                .iter()
+                .filter_map(|pod| pod.wish.within)
+                .chain(steering.within)
+                .min(),
             resources: Resources {
                 milligpu: ask.gpus * MILLI,
                 millicpu: ask.millicpu,

@@ -18,7 +18,7 @@ use crate::ask::Ask;
 use crate::explain::{WAITING, Why};
 use crate::job::{Seat, mark, marked};
 use crate::read::Kind;
-use crate::read::owner::{Workload, pod_from};
+use crate::read::owner::Workload;
 use crate::read::pod::Pod;
 use crate::read::workload::GangKey;
 use crate::write::Write;
@@ -63,36 +63,10 @@ impl Bridge {
         let template = owner
             .and_then(|owner| owner.roles.get(role)?.late.as_ref())
             .ok_or_else(unknown)?;
-        let has_claims = !crate::read::items(&template["spec"]["resourceClaims"]).is_empty();
-        let mut object = pod_from(template).ok_or_else(unknown)?;
-        object["metadata"]["namespace"] = sibling.namespace.as_str().into();
-        object["metadata"]["name"] = format!("{role}-not-yet-created").into();
-        object["spec"]["schedulerName"] = self.settings.scheduler_names.first().cloned().into();
-        let mut pod = Pod::read(&object, &self.settings);
-        pod.member
-            .iter_mut()
-            .for_each(|member| member.role = role.into());
-        pod.wish.priority = sibling.wish.priority;
-        if !pod.wish.gpu_users.is_empty() {
-            // Admission plugins add tolerations to pods with GPUs.
-            pod.wish.rules.tolerate_like(&sibling.wish.rules);
-        }
-        let mut ask = self.ask(&pod).map_err(|why| {
-            Why::waiting(format!(
-                "the role {role} of its gang cannot start: {}",
-                why.text
-            ))
-        })?;
-        // Its claims do not exist yet, and are taken to be like those of the others.
-        if has_claims && !sibling.wish.claims.is_empty() {
-            let like = self.ask(sibling)?;
-            ask.selector = like.selector;
-            ask.gpus = if ask.gpus == 0 && sibling.wish.gpu_users.is_empty() {
-                like.gpus
-            } else {
-                ask.gpus
-            };
-        }
+        let about =
+            |why: String| Why::waiting(format!("the role {role} of its gang cannot start: {why}"));
+        let pod = Pod::expected(template, role, sibling, &self.settings).map_err(about)?;
+        let ask = self.ask(&pod).map_err(|why| about(why.text))?;
         Ok((Arc::new(pod), ask))
     }
 

@@ -39,7 +39,7 @@ pub struct Write {
     /// The UID of the pod that it is for.
     pub pod: String,
     /// To be created if the call succeeds.
-    pub event: Option<Value>,
+    pub events: Vec<Value>,
     /// It only tells people something, so other calls go first.
     pub can_wait: bool,
     /// Of the object, as it was seen.
@@ -82,7 +82,7 @@ impl Write {
             name,
             body,
             pod: pod.into(),
-            event: None,
+            events: Vec::new(),
             can_wait: false,
             version: version.into(),
         }
@@ -132,9 +132,10 @@ impl Write {
         )
     }
 
-    pub(crate) fn bind(pod: &Pod, job: &PodJob, task: &PodTask, knows_gpus: bool) -> Self {
+    pub(crate) fn bind(pod: &Pod, job: &PodJob, task: &PodTask, has_claims: bool) -> Self {
         let mut notes = json!({ JOB: job.id.to_string(), ATTEMPT: job.epoch.to_string() });
-        if knows_gpus {
+        // A device plugin picks the GPUs of a pod whose claims are for other devices.
+        if has_claims && !task.gpus.is_empty() && (pod.is_mapped || pod.wish.gpu_users.is_empty()) {
             notes[GPUS] = Vec::from_iter(task.gpus.iter().map(u16::to_string))
                 .join(",")
                 .into();
@@ -149,8 +150,13 @@ impl Write {
     }
 
     pub(crate) fn with_event(mut self, reason: &str, message: &str, now_ms: u64) -> Self {
+        self.add_event(reason, message, now_ms);
+        self
+    }
+
+    pub(crate) fn add_event(&mut self, reason: &str, message: &str, now_ms: u64) {
         let (namespace, name) = &self.name;
-        self.event = Some(json!({
+        self.events.push(json!({
             "apiVersion": "v1",
             "kind": "Event",
             "metadata": { "generateName": "berth-" },
@@ -163,6 +169,5 @@ impl Write {
             "lastTimestamp": stamp(now_ms),
             "count": 1,
         }));
-        self
     }
 }

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::rules::{Looks, Shunned, Terms};
-use super::{find, items, text};
+use super::affinity::{Affinity, Looks, Term};
+use super::api;
+use super::node::HOSTNAME;
+use super::rules::Terms;
 
 /// Resources by name; CPUs in thousandths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -27,7 +29,7 @@ pub(crate) struct Port {
 pub(crate) struct Load {
     pub(crate) amounts: Amounts,
     ports: Vec<Port>,
-    pub(crate) shuns: Vec<Shunned>,
+    pub(crate) shuns: Vec<Term>,
     /// No part of what a pod demands, or each of a StatefulSet would have a shape of its own.
     #[serde(skip)]
     looks: Vec<Arc<Looks>>,
@@ -40,7 +42,7 @@ pub(crate) enum Clash {
 }
 
 /// A quantity times 10^`scale`, rounded up.
-fn quantity(text: &str, scale: i32) -> Option<u64> {
+pub(super) fn quantity(text: &str, scale: i32) -> Option<u64> {
     let end = text.find(|c: char| c.is_ascii_alphabetic());
     let (number, suffix) = text.split_at(end.unwrap_or(text.len()));
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -70,9 +72,22 @@ fn quantity(text: &str, scale: i32) -> Option<u64> {
 }
 
 impl Amounts {
-    pub(crate) fn read(list: &Value) -> Self {
-        let pairs = list.as_object().into_iter().flatten().map(|(name, value)| {
-            let amount = quantity(&text(value), if name == "cpu" { 3 } else { 0 });
+    /// A limit stands for a missing request, as the API server has it. Pod templates lack that default.
+    pub(super) fn requested(resources: &api::Resources) -> Self {
+        let limits = resources
+            .limits
+            .iter()
+            .filter(|(name, _)| !resources.requests.contains_key(*name));
+        Self::read(resources.requests.iter().chain(limits))
+    }
+
+    pub(super) fn read<'v>(list: impl IntoIterator<Item = (&'v String, &'v Value)>) -> Self {
+        let pairs = list.into_iter().map(|(name, value)| {
+            let scale = if name == "cpu" { 3 } else { 0 };
+            let amount = match value {
+                Value::String(text) => quantity(text, scale),
+                number => quantity(&number.to_string(), scale),
+            };
             (name.clone(), amount.unwrap_or(u64::MAX))
         });
         Self(pairs.filter(|(_, amount)| *amount > 0).collect())
@@ -99,53 +114,62 @@ impl Amounts {
     }
 }
 
-/// Each container in the order of its start, and whether it runs beside those that follow.
-pub(super) fn containers(spec: &Value) -> impl Iterator<Item = (&Value, bool)> {
-    let first = items(&spec["initContainers"])
-        .iter()
-        .map(|own| (own, own["restartPolicy"] == "Always"));
-    first.chain(items(&spec["containers"]).iter().map(|own| (own, true)))
-}
-
-pub(super) fn statuses(pod: &Value) -> impl Iterator<Item = &Value> + Clone {
-    ["containerStatuses", "initContainerStatuses"]
-        .into_iter()
-        .flat_map(|key| items(&pod["status"][key]))
-}
-
 impl Load {
-    pub(super) fn of_pod(pod: &Value) -> Self {
-        let (spec, mut load, mut peak) = (&pod["spec"], Self::default(), Amounts::default());
-        let resize = find(&pod["status"]["conditions"], "type", "PodResizePending");
-        for (container, lasts) in containers(spec) {
-            let mut own = Amounts::read(&container["resources"]["requests"]);
+    pub(super) fn of_pod(pod: &api::Pod, affinity: &Affinity) -> Self {
+        let (spec, mut load, mut peak) = (&pod.spec, Self::default(), Amounts::default());
+        let resize = api::condition(&pod.status.conditions, "PodResizePending");
+        for (container, lasts) in spec.all_containers() {
+            let mut own = Amounts::requested(&container.resources);
             // One that is being resized may still have more.
-            let status = statuses(pod)
-                .find(|own| own["name"] == container["name"])
-                .unwrap_or(&Value::Null);
-            if resize["reason"] == "Infeasible" && status.is_object() {
-                own.0.retain(|name, _| name != "cpu" && name != "memory");
+            if let Some(status) = pod
+                .status
+                .containers()
+                .find(|status| status.name == container.name)
+            {
+                if resize.is_some_and(|resize| resize.reason == "Infeasible") {
+                    own.0.retain(|name, _| name != "cpu" && name != "memory");
+                }
+                own.join(&Amounts::read(&status.allocated_resources), u64::max);
+                own.join(&Amounts::read(&status.resources.requests), u64::max);
             }
-            own.join(&Amounts::read(&status["allocatedResources"]), u64::max);
-            own.join(&Amounts::read(&status["resources"]["requests"]), u64::max);
             own.join(&load.amounts, u64::saturating_add);
             peak.join(&own, u64::max);
             if lasts {
                 load.amounts = own;
-                load.ports
-                    .extend(items(&container["ports"]).iter().filter_map(Port::read));
+                load.ports.extend(
+                    container
+                        .ports
+                        .iter()
+                        .filter_map(|port| Port::read(port, spec.host_network)),
+                );
             }
         }
-        peak.0
-            .extend(Amounts::read(&spec["resources"]["requests"]).0);
-        peak.join(&Amounts::read(&spec["overhead"]), u64::saturating_add);
+        peak.0.extend(Amounts::read(&spec.resources.requests).0);
+        peak.join(&Amounts::read(&spec.overhead), u64::saturating_add);
         peak.0.insert("pods".into(), 1);
         Self {
             amounts: peak,
-            shuns: Shunned::all_of(pod).flatten().collect(),
-            looks: vec![Arc::new(Looks::read(&pod["metadata"]))],
+            shuns: affinity
+                .apart
+                .iter()
+                .filter(|term| term.key == HOSTNAME)
+                .cloned()
+                .collect(),
+            looks: vec![Arc::new(Looks {
+                namespace: pod.metadata.namespace.clone(),
+                labels: pod.metadata.labels.clone(),
+            })],
             ..load
         }
+    }
+
+    /// The namespace and labels of the one pod whose load this is.
+    pub(crate) fn looks(&self) -> &Looks {
+        static NONE: Looks = Looks {
+            namespace: String::new(),
+            labels: BTreeMap::new(),
+        };
+        self.looks.first().map_or(&NONE, |looks| looks)
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
@@ -175,11 +199,16 @@ impl Load {
 }
 
 impl Port {
-    fn read(port: &Value) -> Option<Self> {
-        Some(Self {
-            number: port["hostPort"].as_u64().filter(|number| *number > 0)?,
-            protocol: text(&port["protocol"]),
-            address: Some(text(&port["hostIP"]))
+    fn read(port: &api::Port, is_on_host: bool) -> Option<Self> {
+        let number = if is_on_host && port.host_port == 0 {
+            port.container_port
+        } else {
+            port.host_port
+        };
+        (number > 0).then(|| Self {
+            number,
+            protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
+            address: Some(port.host_ip.clone())
                 .filter(|own| own != "0.0.0.0")
                 .unwrap_or_default(),
         })

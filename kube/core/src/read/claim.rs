@@ -1,9 +1,13 @@
-//! Claims of devices.
+//! Claims of devices, their templates and their classes.
 
+use std::sync::Arc;
+
+use serde::Serialize;
 use serde_json::Value;
 
+use super::api;
+use super::cel::Filter;
 use super::node::DeviceId;
-use super::{items, text};
 use crate::Settings;
 
 /// The claim that the bridge makes for a pod which asks for GPUs by number.
@@ -11,17 +15,33 @@ pub(crate) fn own_name(uid: &str) -> String {
     format!("berth-{uid}")
 }
 
+#[derive(Serialize)]
+pub(crate) struct Request {
+    pub(crate) name: String,
+    pub(crate) class: String,
+    /// True for whole GPUs, which the masters choose. The bridge chooses all other devices.
+    pub(crate) is_gpu: bool,
+    pub(crate) filters: Vec<Filter>,
+    /// `None` for all matching devices of the node.
+    pub(crate) count: Option<u64>,
+    /// The path of the attribute in which the devices of all such requests of the claim agree.
+    pub(crate) shared_attribute: Option<String>,
+    pub(crate) has_tolerations: bool,
+}
+
+/// The requests of one claim, or what of them is not supported, with advice.
+pub(crate) type Requests = Result<Arc<[Request]>, String>;
+
 pub(crate) struct Claim {
     pub(crate) version: String,
     pub(crate) finalizers: Vec<String>,
     pub(crate) is_deleting: bool,
     /// The pod for which the bridge has made it.
     pub(crate) made_for: Option<String>,
-    /// Name and number of GPUs of each request, or what of it is not supported.
-    pub(crate) requests: Result<Vec<(String, u64)>, String>,
+    pub(crate) requests: Requests,
     /// For the driver.
     pub(crate) config: Vec<Value>,
-    /// Its GPUs, once it is allocated.
+    /// `None` until it is allocated.
     pub(crate) devices: Option<Vec<DeviceId>>,
     /// UIDs of those for whom it is reserved.
     pub(crate) users: Vec<String>,
@@ -30,53 +50,124 @@ pub(crate) struct Claim {
 pub(crate) struct DeviceClass {
     /// The extended resource that it stands for, if any.
     pub(crate) resource: String,
+    pub(crate) filters: Result<Vec<Filter>, String>,
     pub(crate) config: Vec<Value>,
 }
 
-fn requests(devices: &Value, class: &str) -> Result<Vec<(String, u64)>, String> {
-    let one = |request: &Value| {
-        let own = &request["exactly"];
-        let unsupported = [
-            (own.is_null(), "firstAvailable"),
-            (
-                own["deviceClassName"] != class,
-                &format!("the device class {}", text(&own["deviceClassName"])),
-            ),
-            (!items(&own["selectors"]).is_empty(), "selectors"),
-            (!items(&devices["constraints"]).is_empty(), "constraints"),
-            (own["allocationMode"] == "All", "allocationMode All"),
-            (own["adminAccess"] == true, "adminAccess"),
-            (!own["capacity"].is_null(), "capacity"),
-        ];
-        match unsupported.iter().find(|(is_there, _)| *is_there) {
-            Some((_, what)) => Err((*what).to_owned()),
-            None => Ok((text(&request["name"]), own["count"].as_u64().unwrap_or(1))),
+fn filters(selectors: &[api::DeviceSelector]) -> Result<Vec<Filter>, String> {
+    selectors
+        .iter()
+        .map(|selector| Filter::parse(&selector.cel.expression))
+        .collect()
+}
+
+fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
+    let constraint = match &claim.constraints[..] {
+        [] => None,
+        [
+            api::Constraint {
+                requests,
+                match_attribute: Some(attribute),
+            },
+        ] => Some((requests, attribute)),
+        _ => {
+            return Err(
+                "constraints other than one matchAttribute: drop them, or split the claim".into(),
+            );
         }
     };
-    items(&devices["requests"]).iter().map(one).collect()
+    let read = |request: &api::Request| {
+        let exact = request
+            .exactly
+            .as_ref()
+            .ok_or("firstAvailable: request one of the alternatives with `exactly`")?;
+        let is_gpu = exact.device_class_name == settings.device_class;
+        let takes_all = exact.allocation_mode == "All";
+        let constraint =
+            constraint.filter(|(names, _)| names.is_empty() || names.contains(&request.name));
+        let unsupported = [
+            (
+                is_gpu && takes_all,
+                "allocationMode All for GPUs: give their count",
+            ),
+            (
+                is_gpu && constraint.is_some(),
+                "a constraint on GPUs: drop it, or list only the other requests in it",
+            ),
+            (
+                exact.admin_access,
+                "adminAccess: remove schedulerName, since such a pod takes no device from others",
+            ),
+            (
+                exact.capacity.is_some(),
+                "a capacity request: drop it, and request a whole device",
+            ),
+        ];
+        if let Some((_, what)) = unsupported.into_iter().find(|(is_there, _)| *is_there) {
+            return Err(what.to_owned());
+        }
+        Ok(Request {
+            name: request.name.clone(),
+            class: exact.device_class_name.clone(),
+            is_gpu,
+            filters: filters(&exact.selectors)?,
+            count: (!takes_all).then(|| exact.count.unwrap_or(1)),
+            shared_attribute: constraint.map(|(_, attribute)| format!("attributes/{attribute}")),
+            has_tolerations: !exact.tolerations.is_empty(),
+        })
+    };
+    claim.requests.iter().map(read).collect()
+}
+
+pub(crate) fn read_template(template: &Value, settings: &Settings) -> Requests {
+    requests(
+        &api::parse::<api::ClaimTemplate>(template).spec.spec.devices,
+        settings,
+    )
 }
 
 impl Claim {
     pub(crate) fn read(claim: &Value, settings: &Settings) -> Self {
-        let (meta, allocation) = (&claim["metadata"], &claim["status"]["allocation"]);
-        let results = items(&allocation["devices"]["results"]).iter();
-        let gpus =
-            results.filter(|own| own["driver"] == settings.driver && own["adminAccess"] != true);
-        let gpus = gpus.map(|own| (text(&own["pool"]), text(&own["device"])));
+        let api::Claim {
+            metadata,
+            spec,
+            status,
+        } = api::parse(claim);
+        let devices = status.allocation.map(|allocation| {
+            let held = allocation
+                .devices
+                .results
+                .into_iter()
+                .filter(|result| !result.admin_access);
+            held.map(|result| DeviceId {
+                name: result.device,
+                pool: result.pool,
+                driver: result.driver,
+            })
+            .collect()
+        });
+        let owner = metadata.owner_references.into_iter().next();
         Self {
-            version: text(&meta["resourceVersion"]),
-            finalizers: items(&meta["finalizers"]).iter().map(text).collect(),
-            is_deleting: !meta["deletionTimestamp"].is_null(),
-            made_for: Some(text(&meta["ownerReferences"][0]["uid"]))
-                .filter(|uid| meta["name"] == own_name(uid)),
-            requests: requests(&claim["spec"]["devices"], &settings.device_class),
-            config: items(&claim["spec"]["devices"]["config"]).to_vec(),
-            devices: allocation.is_object().then(|| gpus.collect()),
-            users: items(&claim["status"]["reservedFor"])
-                .iter()
-                .map(|own| text(&own["uid"]))
+            version: metadata.resource_version,
+            finalizers: metadata.finalizers,
+            is_deleting: metadata.deletion_timestamp.is_some(),
+            made_for: owner
+                .map(|owner| owner.uid)
+                .filter(|uid| metadata.name == own_name(uid)),
+            requests: requests(&spec.devices, settings),
+            config: spec.devices.config,
+            devices,
+            users: status
+                .reserved_for
+                .into_iter()
+                .map(|user| user.uid)
                 .collect(),
         }
+    }
+
+    /// Empty if one of them is not supported.
+    pub(crate) fn supported_requests(&self) -> &[Request] {
+        self.requests.as_deref().unwrap_or_default()
     }
 
     /// The one pod that it is for.
@@ -89,9 +180,11 @@ impl Claim {
 
 impl DeviceClass {
     pub(crate) fn read(class: &Value) -> Self {
+        let api::DeviceClass { spec } = api::parse(class);
         Self {
-            resource: text(&class["spec"]["extendedResourceName"]),
-            config: items(&class["spec"]["config"]).to_vec(),
+            resource: spec.extended_resource_name,
+            filters: filters(&spec.selectors),
+            config: spec.config,
         }
     }
 }

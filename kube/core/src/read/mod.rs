@@ -1,15 +1,17 @@
 //! From Kubernetes' JSON to the little that matters here. The API server has validated it, so what is absent is empty.
 
+pub(crate) mod affinity;
 pub(crate) mod amounts;
+mod api;
+pub(crate) mod cel;
 pub(crate) mod claim;
+pub(crate) mod hints;
 pub(crate) mod node;
 pub(crate) mod owner;
 pub(crate) mod pod;
 pub(crate) mod rules;
 pub(crate) mod volume;
 pub(crate) mod workload;
-
-use std::collections::BTreeMap;
 
 use serde_json::Value;
 
@@ -42,11 +44,12 @@ pub enum Kind {
     PaddleJob,
     RayCluster,
     DisruptionBudget,
+    ClaimTemplate,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 22] = [
+    pub const ALL: [Kind; 23] = [
         Kind::Pod,
         Kind::Node,
         Kind::Volume,
@@ -69,6 +72,7 @@ impl Kind {
         Kind::PaddleJob,
         Kind::RayCluster,
         Kind::DisruptionBudget,
+        Kind::ClaimTemplate,
     ];
 
     /// Its API group, its plural, and the version that is read if only one is.
@@ -80,6 +84,7 @@ impl Kind {
             Kind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),
             Kind::StorageClass => ("storage.k8s.io", "storageclasses", Some("v1")),
             Kind::Claim => ("resource.k8s.io", "resourceclaims", Some("v1")),
+            Kind::ClaimTemplate => ("resource.k8s.io", "resourceclaimtemplates", Some("v1")),
             Kind::Slice => ("resource.k8s.io", "resourceslices", Some("v1")),
             Kind::DeviceClass => ("resource.k8s.io", "deviceclasses", Some("v1")),
             Kind::Job => ("batch", "jobs", Some("v1")),
@@ -104,29 +109,9 @@ pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn texts(value: &Value) -> BTreeMap<String, String> {
-    let pairs = value.as_object().into_iter().flatten();
-    pairs
-        .map(|(key, value)| (key.clone(), text(value)))
-        .collect()
-}
-
-fn time_ms(value: &Value) -> Option<u64> {
-    let time: jiff::Timestamp = value.as_str()?.parse().ok()?;
+fn time_ms(stamp: &Option<String>) -> Option<u64> {
+    let time: jiff::Timestamp = stamp.as_ref()?.parse().ok()?;
     u64::try_from(time.as_millisecond())
         .ok()
         .filter(|ms| *ms > 0)
-}
-
-/// The first of a list whose `key` is this; null if there is none.
-fn find<'v>(list: &'v Value, key: &str, wanted: impl Into<Value>) -> &'v Value {
-    let wanted = wanted.into();
-    items(list)
-        .iter()
-        .find(|item| item[key] == wanted)
-        .unwrap_or(&Value::Null)
 }

@@ -4,13 +4,17 @@ use std::collections::BTreeMap;
 
 use berth_types::pods::PodStep;
 use berth_types::{Epoch, JobId, Within};
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::amounts::{Amounts, Load, containers, statuses};
+use super::affinity::{Affinity, selects_namespaces};
+use super::amounts::{Amounts, Load};
 use super::claim::own_name;
-use super::rules::{HOSTNAME, REQUIRED, Rules, Shunned};
-use super::workload::Member;
-use super::{Name, find, items, text, texts, time_ms};
+use super::hints::{ACCOUNTING, Hints, Together};
+use super::node::WITHIN;
+use super::rules::Rules;
+use super::workload::{GangId, Member};
+use super::{Kind, Name, api, time_ms};
 use crate::Settings;
 
 pub(crate) const JOB: &str = "berth/job";
@@ -35,6 +39,7 @@ pub(crate) struct Pod {
     /// Once nothing of it can run any more.
     pub(crate) end: Option<End>,
     pub(crate) load: Load,
+    pub(crate) affinity: Affinity,
     /// Its status says that a claim stands for the GPUs that it asks for by number.
     pub(crate) is_mapped: bool,
     /// If it is Berth's to schedule.
@@ -78,6 +83,7 @@ pub(crate) struct Wish {
     pub(crate) is_gated: bool,
     pub(crate) refusal: Option<String>,
     pub(crate) rules: Rules,
+    pub(crate) hints: Hints,
     /// By name; true for that of an ephemeral volume.
     pub(crate) volume_claims: BTreeMap<String, bool>,
     /// Each by name, or by its template until it is made.
@@ -93,51 +99,51 @@ impl End {
         is_rejection: false,
     };
 
-    fn read(pod: &Value) -> Option<Self> {
-        let (meta, status) = (&pod["metadata"], &pod["status"]);
-        let grace_ms = meta["deletionGracePeriodSeconds"]
-            .as_u64()
-            .unwrap_or(0)
-            .saturating_mul(1_000);
-        let deleted_ms = time_ms(&meta["deletionTimestamp"]).map(|ms| ms.saturating_sub(grace_ms));
-        if status["phase"] != "Succeeded" && status["phase"] != "Failed" {
+    fn read(
+        api::Pod {
+            metadata,
+            spec,
+            status,
+        }: &api::Pod,
+    ) -> Option<Self> {
+        let grace_ms = millis(metadata.deletion_grace_period_seconds);
+        let deleted_ms =
+            time_ms(&metadata.deletion_timestamp).map(|ms| ms.saturating_sub(grace_ms));
+        if status.phase != "Succeeded" && status.phase != "Failed" {
             // The API server binds no pod that is being deleted.
-            return (deleted_ms.is_some() && pod["spec"]["nodeName"].is_null())
-                .then_some(Self::DELETED);
+            return (deleted_ms.is_some() && spec.node_name.is_empty()).then_some(Self::DELETED);
         }
-        let mut ends = statuses(pod).map(|own| &own["state"]["terminated"]);
+        let mut ends = status
+            .containers()
+            .map(|container| &container.state.terminated);
         // Kubernetes tells whole seconds.
         let at_ms = ends
             .clone()
-            .filter_map(|own| time_ms(&own["finishedAt"]))
+            .filter_map(|end| time_ms(&end.finished_at))
             .max()
             .map(|ms| ms + 999);
-        let failed = ends
-            .find(|own| own["exitCode"].as_i64().is_some_and(|code| code != 0))
-            .unwrap_or(&Value::Null);
+        let failed = ends.find(|end| end.exit_code != 0);
         let step = if deleted_ms.is_some_and(|ms| at_ms.is_none_or(|at_ms| ms <= at_ms)) {
             PodStep::Left
-        } else if status["phase"] == "Succeeded" {
+        } else if status.phase == "Succeeded" {
             PodStep::Exited(0)
         } else {
-            PodStep::Exited(failed["exitCode"].as_i64().map_or(-1, |code| code as i32))
+            PodStep::Exited(failed.map_or(-1, |end| end.exit_code))
         };
-        let words = [
-            &meta["name"],
-            &status["reason"],
-            &status["message"],
-            &failed["reason"],
+        let mut words = vec![
+            &*metadata.name,
+            &status.reason,
+            &status.message,
+            failed.map_or("", |end| &end.reason),
         ];
-        let mut reason = format!(
-            "pod {}",
-            Vec::from_iter(words.into_iter().filter_map(Value::as_str)).join(": ")
-        );
+        words.retain(|word| !word.is_empty());
+        let mut reason = format!("pod {}", words.join(": "));
         berth_types::host::shorten(&mut reason, 400);
         Some(Self {
             step,
             at_ms,
             reason,
-            is_rejection: is_node_fault(&text(&status["reason"])),
+            is_rejection: is_node_fault(&status.reason),
         })
     }
 }
@@ -155,103 +161,97 @@ fn is_node_fault(reason: &str) -> bool {
         .contains(&reason)
 }
 
-fn stall(pod: &Value) -> Option<String> {
-    let is_pending = pod["status"]["phase"] != "Running" && pod["spec"]["nodeName"].is_string();
-    (is_pending && statuses(pod).all(|own| own["state"]["running"].is_null())).then(|| {
-        let mut reasons =
-            statuses(pod).filter_map(|own| own["state"]["waiting"]["reason"].as_str());
+fn millis(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000)
+}
+
+fn stall(pod: &api::Pod) -> Option<String> {
+    let is_pending = pod.status.phase != "Running" && !pod.spec.node_name.is_empty();
+    let states = pod.status.containers().map(|container| &container.state);
+    (is_pending && states.clone().all(|state| state.running.is_none())).then(|| {
+        let mut reasons = states.map(|state| state.waiting.reason.as_str());
         reasons
-            .find(|reason| *reason != "PodInitializing")
+            .find(|reason| !["", "PodInitializing"].contains(reason))
             .unwrap_or("Pending")
             .to_owned()
     })
 }
 
-/// What would be placed wrongly without a word.
-fn unchecked(pod: &Value) -> Option<String> {
-    let (spec, notes) = (&pod["spec"], &pod["metadata"]["annotations"]);
+/// What a pod requires and Berth cannot give it.
+fn unsupported(pod: &api::Pod) -> Option<String> {
     // KAI-Scheduler's. Such a pod requests no GPU.
     if let Some(key) = ["gpu-fraction", "gpu-memory"]
         .into_iter()
-        .find(|key| notes[key].is_string())
+        .find(|key| pod.metadata.annotations.contains_key(*key))
     {
         return Some(format!(
             "the annotation {key} is not supported: drop it, and ask for a whole GPU in resources.limits"
         ));
     }
-    if !items(&spec["affinity"]["podAffinity"][REQUIRED]).is_empty() {
-        return Some("a required affinity.podAffinity is not supported: drop it, or make it a preferred one. The annotation berth/within keeps a gang together".into());
+    let affinity = &pod.spec.affinity;
+    let mut terms = affinity
+        .pod_affinity
+        .required
+        .iter()
+        .chain(&affinity.pod_anti_affinity.required);
+    if terms.any(selects_namespaces) {
+        return Some("a namespaceSelector with labels is not supported in podAffinity and podAntiAffinity: list the namespaces instead".into());
     }
-    if Shunned::all_of(pod).any(|own| own.is_none()) {
-        return Some(format!(
-            "a required affinity.podAntiAffinity is supported only by {HOSTNAME}, and without labels of namespaces: make it a preferred one"
-        ));
-    }
-    if !spec["workloadRef"].is_null() {
-        return Some("workloadRef is not supported: name a PodGroup".into());
-    }
-    let spread = find(
-        &spec["topologySpreadConstraints"],
-        "whenUnsatisfiable",
-        "DoNotSchedule",
-    );
-    (!spread.is_null()).then(|| "topologySpreadConstraints with DoNotSchedule are not supported: drop them, or say ScheduleAnyway".into())
+    pod.spec
+        .workload_ref
+        .map(|_| "workloadRef is not supported: drop it, and name a PodGroup".into())
 }
 
 impl Wish {
-    fn read(pod: &Value, settings: &Settings) -> Self {
-        let (meta, spec) = (&pod["metadata"], &pod["spec"]);
-        let volume = |own: &Value| match own["ephemeral"].is_null() {
-            true => own["persistentVolumeClaim"]["claimName"]
-                .as_str()
-                .map(|name| (name.into(), false)),
-            false => Some((
-                format!("{}-{}", text(&meta["name"]), text(&own["name"])),
-                true,
+    fn read(pod: &api::Pod, settings: &Settings) -> Self {
+        let (meta, spec) = (&pod.metadata, &pod.spec);
+        let volume = |volume: &api::PodVolume| match volume.ephemeral {
+            None => Some((
+                volume.persistent_volume_claim.as_ref()?.claim_name.clone(),
+                false,
             )),
+            Some(_) => Some((format!("{}-{}", meta.name, volume.name), true)),
         };
-        let mut claims = Vec::from_iter(items(&spec["resourceClaims"]).iter().filter_map(|own| {
-            let made = find(
-                &pod["status"]["resourceClaimStatuses"],
-                "name",
-                text(&own["name"]),
-            );
-            match own["resourceClaimName"]
-                .as_str()
-                .or(made["resourceClaimName"].as_str())
-            {
-                Some(name) => Some(Ok(name.to_owned())),
-                None => made
-                    .is_null()
-                    .then(|| Err(text(&own["resourceClaimTemplateName"]))),
+        let mut claims = Vec::from_iter(spec.resource_claims.iter().filter_map(|claim| {
+            let made = pod
+                .status
+                .resource_claim_statuses
+                .iter()
+                .find(|made| made.name == claim.name);
+            match (&claim.resource_claim_name, made) {
+                (Some(name), _) => Some(Ok(name.clone())),
+                (None, Some(made)) => made.resource_claim_name.clone().map(Ok),
+                (None, None) => Some(Err(claim.resource_claim_template_name.clone())),
             }
         }));
         claims.sort();
-        claims.dedup();
-        let gpu_users = containers(spec).flat_map(|(own, lasts)| {
-            let all = Amounts::read(&own["resources"]["requests"]).0.into_iter();
+        claims.dedup_by(|claim, other| claim.is_ok() && claim == other);
+        let gpu_users = spec.all_containers().flat_map(|(container, lasts)| {
+            let all = Amounts::requested(&container.resources).0.into_iter();
             let gpus = all.filter(|(name, _)| settings.gpu_resources.contains(name));
             gpus.map(move |(resource, count)| GpuUser {
-                container: text(&own["name"]),
+                container: container.name.clone(),
                 resource,
                 count,
                 lasts,
             })
         });
         Self {
-            created_ms: time_ms(&meta["creationTimestamp"]).unwrap_or(0),
-            owner: text(&find(&meta["ownerReferences"], "controller", true)["uid"]),
-            image: text(&spec["containers"][0]["image"]),
-            priority: spec["priority"].as_i64().unwrap_or(0) as i32,
-            never_preempts: spec["preemptionPolicy"] == "Never",
-            grace_ms: spec["terminationGracePeriodSeconds"]
-                .as_u64()
-                .unwrap_or(0)
-                .saturating_mul(1_000),
-            is_gated: !items(&spec["schedulingGates"]).is_empty(),
-            refusal: unchecked(pod),
+            created_ms: time_ms(&meta.creation_timestamp).unwrap_or(0),
+            owner: meta.controller().uid.clone(),
+            image: spec
+                .containers
+                .first()
+                .map(|main| main.image.clone())
+                .unwrap_or_default(),
+            priority: spec.priority,
+            never_preempts: spec.preemption_policy == "Never",
+            grace_ms: millis(spec.termination_grace_period_seconds),
+            is_gated: !spec.scheduling_gates.is_empty(),
+            refusal: unsupported(pod),
             rules: Rules::read(spec),
-            volume_claims: items(&spec["volumes"]).iter().filter_map(volume).collect(),
+            hints: Hints::of_pod(pod, settings),
+            volume_claims: spec.volumes.iter().filter_map(volume).collect(),
             claims,
             gpu_users: gpu_users.collect(),
             ..Self::default()
@@ -259,15 +259,16 @@ impl Wish {
     }
 
     /// Takes Berth's own annotations. Returns `berth/gang`.
-    fn annotate(&mut self, annotations: &Value) -> Option<bool> {
+    fn annotate(&mut self, annotations: &api::Labels) -> Option<bool> {
         let mut is_gang = None;
-        for (key, value) in texts(annotations)
+        for (key, value) in annotations
             .iter()
             .filter(|(key, _)| key.starts_with("berth/"))
         {
             let word = value.trim().to_lowercase();
             let (is_sound, hint) = match key.as_str() {
                 JOB | ATTEMPT | GPUS => continue,
+                key if ACCOUNTING.contains(&key) => continue,
                 "berth/gang" => {
                     is_gang = word.parse().ok();
                     (is_gang.is_some(), "give \"true\" or \"false\"")
@@ -294,56 +295,134 @@ impl Wish {
                 }
                 _ => (
                     false,
-                    "Berth knows berth/gang, berth/expected and berth/within",
+                    "Berth knows berth/gang, berth/expected, berth/within, berth/queue, berth/team and berth/qos",
                 ),
             };
             if !is_sound {
                 self.refusal = Some(format!("the annotation {key} is `{value:.60}`: {hint}"));
             }
         }
+        let within = self
+            .within
+            .map(|within| format!("{WITHIN}{}", within.name()));
+        self.hints.together.extend(within.map(Together::whole_gang));
         is_gang
     }
 }
 
 impl Pod {
-    pub(crate) fn read(pod: &Value, settings: &Settings) -> Self {
-        let (meta, status) = (&pod["metadata"], &pod["status"]);
-        let scheduled = find(&status["conditions"], "type", "PodScheduled");
-        let (node, notes) = (text(&pod["spec"]["nodeName"]), &meta["annotations"]);
-        let attempt = text(&notes[JOB])
-            .parse()
-            .ok()
-            .map(JobId)
-            .zip(text(&notes[ATTEMPT]).parse().ok().map(Epoch));
-        let mut own = Self {
-            uid: text(&meta["uid"]),
-            namespace: text(&meta["namespace"]),
-            name: text(&meta["name"]),
-            version: text(&meta["resourceVersion"]),
-            bound_for: attempt.filter(|_| !node.is_empty()),
-            node,
-            is_deleting: !meta["deletionTimestamp"].is_null(),
-            runs: status["phase"] == "Running",
-            grace_ends_ms: time_ms(&meta["deletionTimestamp"]),
-            stall: stall(pod),
-            end: End::read(pod),
-            load: Load::of_pod(pod),
-            is_mapped: !status["extendedResourceClaimStatus"].is_null(),
-            told: (text(&scheduled["reason"]), text(&scheduled["message"])),
-            is_disrupted: find(&status["conditions"], "type", "DisruptionTarget")["status"]
-                == "True",
+    pub(crate) fn read(object: &Value, settings: &Settings) -> Self {
+        Self::new(
+            &api::parse(object),
+            settings.schedules(&object["spec"]),
+            settings,
+        )
+    }
+
+    /// A pod without a UID that stands for those of a role in the gang of `sibling` that are yet to be created.
+    pub(crate) fn expected(
+        template: &Value,
+        role: &str,
+        sibling: &Self,
+        settings: &Settings,
+    ) -> Result<Self, String> {
+        // No API server has validated a template in a custom resource.
+        let api::Pod {
+            metadata, mut spec, ..
+        } = api::Pod::deserialize(template)
+            .map_err(|error| format!("its template is invalid: {error}"))?;
+        let mut metadata = api::Metadata {
+            name: format!("{role}-not-yet-created"),
+            namespace: sibling.namespace.clone(),
+            labels: metadata.labels,
+            annotations: metadata.annotations,
+            ..api::Metadata::default()
+        };
+        metadata.annotations.remove("berth/gang");
+        spec.scheduling_gates.clear();
+        spec.volumes.retain(|volume| volume.ephemeral.is_none());
+        spec.priority = sibling.wish.priority;
+        let mut pod = Self::new(
+            &api::Pod {
+                metadata,
+                spec,
+                ..api::Pod::default()
+            },
+            true,
+            settings,
+        );
+        pod.member = sibling.member.clone().map(|member| Member {
+            role: role.into(),
+            ..member
+        });
+        if !pod.wish.gpu_users.is_empty() {
+            // Admission plugins add tolerations to pods with GPUs.
+            pod.wish.rules.tolerate_like(&sibling.wish.rules);
+        }
+        Ok(pod)
+    }
+
+    fn new(given: &api::Pod, is_ours: bool, settings: &Settings) -> Self {
+        let api::Pod {
+            metadata,
+            spec,
+            status,
+        } = given;
+        let scheduled = api::condition(&status.conditions, "PodScheduled");
+        let (notes, affinity) = (&metadata.annotations, Affinity::read(given));
+        let attempt = || {
+            Some((
+                JobId(notes.get(JOB)?.parse().ok()?),
+                Epoch(notes.get(ATTEMPT)?.parse().ok()?),
+            ))
+        };
+        let mut pod = Self {
+            uid: metadata.uid.clone(),
+            namespace: metadata.namespace.clone(),
+            name: metadata.name.clone(),
+            version: metadata.resource_version.clone(),
+            bound_for: attempt().filter(|_| !spec.node_name.is_empty()),
+            node: spec.node_name.clone(),
+            is_deleting: metadata.deletion_timestamp.is_some(),
+            runs: status.phase == "Running",
+            grace_ends_ms: time_ms(&metadata.deletion_timestamp),
+            stall: stall(given),
+            end: End::read(given),
+            load: Load::of_pod(given, &affinity),
+            affinity,
+            is_mapped: status.extended_resource_claim_status.is_some(),
+            told: scheduled
+                .map(|told| (told.reason.clone(), told.message.clone()))
+                .unwrap_or_default(),
+            is_disrupted: api::is_true(&status.conditions, "DisruptionTarget"),
             ..Self::default()
         };
-        if settings.schedules(&pod["spec"]) {
-            own.wish = Wish::read(pod, settings);
-            own.member = Some(
-                Member::read(pod, own.wish.annotate(notes)).unwrap_or_else(|why| {
-                    own.wish.refusal.get_or_insert(why);
-                    Member::alone(pod)
-                }),
-            );
+        if is_ours {
+            pod.wish = Wish::read(given, settings);
+            let mut member = Member::read(given, pod.wish.annotate(notes)).unwrap_or_else(|why| {
+                pod.wish.refusal.get_or_insert(why);
+                Member::alone(given)
+            });
+            member.is_coupled |= !pod.wish.hints.together.is_empty()
+                || pod
+                    .affinity
+                    .near
+                    .iter()
+                    .any(|term| term.means(pod.load.looks()));
+            pod.member = Some(member);
         }
-        own
+        pod
+    }
+
+    /// `None` for a pod that is scheduled alone.
+    pub(crate) fn gang(&self) -> Option<&GangId> {
+        let gang = &self.member.as_ref()?.gang;
+        (gang.kind != Kind::Pod || gang.part != self.uid).then_some(gang)
+    }
+
+    /// True if the domains of other pods decide where it may go.
+    pub(crate) fn has_ties(&self) -> bool {
+        self.affinity.terms().next().is_some() || !self.wish.hints.together.is_empty()
     }
 
     pub(crate) fn is_alive(&self) -> bool {

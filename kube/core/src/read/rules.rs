@@ -6,16 +6,14 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::api::{self, Labels};
 use super::node::Node;
-use super::{items, text, texts};
 
-pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Keeps kube-scheduler off Berth's nodes.
 const OWN_TAINT: &str = "berth/only";
 const CORDON: &str = "node.kubernetes.io/unschedulable";
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct Requirement {
     /// A label; the node's name if `None`.
     key: Option<String>,
@@ -24,7 +22,7 @@ struct Requirement {
 }
 
 /// All requirements of one term must hold; any node will do if `None`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) struct Terms(Option<Vec<Vec<Requirement>>>);
 
 /// A taint, or with an operator its toleration.
@@ -45,59 +43,6 @@ pub(crate) struct Rules {
     pub(crate) volumes: Vec<Terms>,
 }
 
-/// A term of a required `podAntiAffinity`: pods whose node it will not share.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Shunned {
-    /// All if `None`.
-    namespaces: Option<Vec<String>>,
-    labels: Terms,
-}
-
-/// What such a term looks at.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Looks {
-    namespace: String,
-    pub(super) labels: BTreeMap<String, String>,
-}
-
-impl Looks {
-    pub(super) fn read(meta: &Value) -> Self {
-        Self {
-            namespace: text(&meta["namespace"]),
-            labels: texts(&meta["labels"]),
-        }
-    }
-}
-
-impl Shunned {
-    /// `None` for one that is not supported.
-    pub(super) fn all_of(pod: &Value) -> impl Iterator<Item = Option<Self>> {
-        let terms = items(&pod["spec"]["affinity"]["podAntiAffinity"][REQUIRED]).iter();
-        // Without a selector it means no pod.
-        terms
-            .filter(|term| term["labelSelector"].is_object())
-            .map(|term| {
-                let (selector, listed) = (&term["namespaceSelector"], items(&term["namespaces"]));
-                let namespaces = match listed {
-                    _ if selector.is_object() => None,
-                    [] => Some(vec![text(&pod["metadata"]["namespace"])]),
-                    _ => Some(listed.iter().map(text).collect()),
-                };
-                let is_known =
-                    term["topologyKey"] == HOSTNAME && Terms::of_labels(selector).0.is_none();
-                is_known.then(|| Self {
-                    namespaces,
-                    labels: Terms::of_labels(&term["labelSelector"]),
-                })
-            })
-    }
-
-    pub(super) fn means(&self, pod: &Looks) -> bool {
-        (self.namespaces.as_ref()).is_none_or(|all| all.contains(&pod.namespace))
-            && self.labels.hold(None, &pod.labels)
-    }
-}
-
 /// For the operators `Gt` and `Lt`.
 fn compares(found: &str, operator: &str, bound: &str) -> bool {
     let numbers = found.parse::<i64>().ok().zip(bound.parse::<i64>().ok());
@@ -109,12 +54,28 @@ fn compares(found: &str, operator: &str, bound: &str) -> bool {
 }
 
 impl Requirement {
-    fn read(own: &Value, is_label: bool) -> Self {
+    fn new(key: &str, operator: &str, values: Vec<String>) -> Self {
         Self {
-            key: is_label.then(|| text(&own["key"])),
-            operator: own["operator"].as_str().unwrap_or("In").into(),
-            values: items(&own["values"]).iter().map(text).collect(),
+            key: Some(key.into()),
+            operator: operator.into(),
+            values,
         }
+    }
+
+    fn read(given: &api::Requirement) -> Self {
+        Self::new(
+            &given.key,
+            given.operator.as_deref().unwrap_or("In"),
+            given.values.clone(),
+        )
+    }
+
+    fn all_of(selector: &api::LabelSelector) -> impl Iterator<Item = Self> {
+        let equal = selector
+            .match_labels
+            .iter()
+            .map(|(key, value)| Self::new(key, "In", vec![value.clone()]));
+        equal.chain(selector.match_expressions.iter().map(Self::read))
     }
 
     fn holds(&self, name: Option<&String>, labels: &BTreeMap<String, String>) -> bool {
@@ -133,60 +94,78 @@ impl Requirement {
 }
 
 impl Terms {
-    fn read(selector: &Value) -> Self {
-        let one = Requirement::read;
-        let terms = items(&selector["nodeSelectorTerms"]).iter().map(|term| {
-            let labels = items(&term["matchExpressions"])
+    fn any_of(terms: &[api::NodeTerm]) -> Self {
+        let terms = terms.iter().map(|term| {
+            let labels = term
+                .match_expressions
                 .iter()
-                .map(|own| one(own, true));
-            labels
-                .chain(
-                    items(&term["matchFields"])
-                        .iter()
-                        .map(|own| one(own, false)),
-                )
-                .collect()
+                .chain(&term.match_label_expressions);
+            let names = term.match_fields.iter().map(|field| Requirement {
+                key: None,
+                ..Requirement::read(field)
+            });
+            labels.map(Requirement::read).chain(names).collect()
         });
-        Self(selector.is_object().then(|| terms.collect()))
+        Self(Some(terms.collect()))
+    }
+
+    fn all_of(requirements: impl IntoIterator<Item = Requirement>) -> Self {
+        let all = Vec::from_iter(requirements);
+        Self((!all.is_empty()).then(|| vec![all]))
     }
 
     /// Where a persistent volume can be used. Old ones tell it by a label.
-    pub(crate) fn of_volume(volume: &Value) -> Self {
+    pub(super) fn of_volume(volume: &api::Volume) -> Self {
         const ZONE: &str = "topology.kubernetes.io/zone";
-        let labels = &volume["metadata"]["labels"];
-        let zones = labels[ZONE]
-            .as_str()
-            .or(labels["failure-domain.beta.kubernetes.io/zone"].as_str());
-        let in_zones = zones.map(|zones| Requirement {
-            key: Some(ZONE.into()),
-            operator: "In".into(),
-            values: zones.split("__").map(String::from).collect(),
-        });
-        let Self(terms) = Self::read(&volume["spec"]["nodeAffinity"]["required"]);
-        Self(terms.or(in_zones.map(|own| vec![vec![own]])))
+        let labels = &volume.metadata.labels;
+        let zones = labels
+            .get(ZONE)
+            .or(labels.get("failure-domain.beta.kubernetes.io/zone"));
+        match &volume.spec.node_affinity.required {
+            Some(selector) => Self::any_of(&selector.node_selector_terms),
+            None => Self::all_of(zones.map(|zones| {
+                Requirement::new(ZONE, "In", zones.split("__").map(String::from).collect())
+            })),
+        }
     }
 
     /// Those of a StorageClass.
-    pub(super) fn of_topologies(list: &Value) -> Self {
-        let terms = items(list).iter().map(|term| {
-            let all = items(&term["matchLabelExpressions"]).iter();
-            all.map(|own| Requirement::read(own, true)).collect()
-        });
-        Self((!items(list).is_empty()).then(|| terms.collect()))
+    pub(super) fn of_topologies(list: &[api::NodeTerm]) -> Self {
+        if list.is_empty() {
+            Self(None)
+        } else {
+            Self::any_of(list)
+        }
     }
 
     /// A selector of labels.
     pub(crate) fn of_labels(selector: &Value) -> Self {
-        let equal = texts(&selector["matchLabels"])
-            .into_iter()
-            .map(|(key, value)| Requirement {
-                key: Some(key),
-                operator: "In".into(),
-                values: vec![value],
-            });
-        let others = items(&selector["matchExpressions"]).iter();
-        let all = Vec::from_iter(equal.chain(others.map(|own| Requirement::read(own, true))));
-        Self((!all.is_empty()).then(|| vec![all]))
+        Self::of_selector(&api::parse(selector))
+    }
+
+    pub(super) fn of_selector(selector: &api::LabelSelector) -> Self {
+        Self::all_of(Requirement::all_of(selector))
+    }
+
+    /// The pods that a term of a pod with these labels selects: none if it has no selector.
+    pub(super) fn of_pods(term: &api::PodTerm, labels: &Labels) -> Self {
+        let Some(selector) = &term.label_selector else {
+            return Self(Some(Vec::new()));
+        };
+        let lists = [
+            ("In", &term.match_label_keys),
+            ("NotIn", &term.mismatch_label_keys),
+        ];
+        let by_keys = lists.into_iter().flat_map(|(operator, keys)| {
+            keys.iter().filter_map(move |key| {
+                Some(Requirement::new(
+                    key,
+                    operator,
+                    vec![labels.get(key)?.clone()],
+                ))
+            })
+        });
+        Self::all_of(Requirement::all_of(selector).chain(by_keys))
     }
 
     pub(crate) fn allow(&self, node: &Node) -> bool {
@@ -202,25 +181,23 @@ impl Terms {
 }
 
 impl Taint {
-    fn read(own: &Value) -> Self {
+    fn read(taint: &api::Taint) -> Self {
         Self {
-            key: text(&own["key"]),
-            operator: text(&own["operator"]),
-            value: text(&own["value"]),
-            effect: text(&own["effect"]),
+            key: taint.key.clone(),
+            operator: taint.operator.clone(),
+            value: taint.value.clone(),
+            effect: taint.effect.clone(),
         }
     }
 
     /// Those of a node's spec or of a device that keep Berth's pods away.
-    pub(super) fn all_of(spec: &Value) -> Vec<Self> {
-        let cordon = (spec["unschedulable"] == true).then(|| Self {
+    pub(super) fn all_of(taints: &[api::Taint], is_cordoned: bool) -> Vec<Self> {
+        let cordon = is_cordoned.then(|| Self {
             key: CORDON.into(),
             effect: "NoSchedule".into(),
             ..Self::default()
         });
-        let all = cordon
-            .into_iter()
-            .chain(items(&spec["taints"]).iter().map(Self::read));
+        let all = cordon.into_iter().chain(taints.iter().map(Self::read));
         all.filter(|own| {
             own.effect == "NoExecute" || (own.effect == "NoSchedule" && own.key != OWN_TAINT)
         })
@@ -240,14 +217,14 @@ impl Taint {
 }
 
 impl Rules {
-    pub(super) fn read(spec: &Value) -> Self {
+    pub(super) fn read(spec: &api::PodSpec) -> Self {
         Self {
-            labels: texts(&spec["nodeSelector"]),
-            affinity: Terms::read(&spec["affinity"]["nodeAffinity"][REQUIRED]),
-            tolerations: items(&spec["tolerations"])
-                .iter()
-                .map(Taint::read)
-                .collect(),
+            labels: spec.node_selector.clone(),
+            affinity: (spec.affinity.node_affinity.required.as_ref())
+                .map_or(Terms(None), |selector| {
+                    Terms::any_of(&selector.node_selector_terms)
+                }),
+            tolerations: spec.tolerations.iter().map(Taint::read).collect(),
             volumes: Vec::new(),
         }
     }
@@ -258,17 +235,30 @@ impl Rules {
         self.tolerations.extend_from_slice(&other.tolerations);
     }
 
+    /// True if the node selector and the node affinity allow a node.
+    pub(crate) fn selects(&self, node: &Node) -> bool {
+        self.labels
+            .iter()
+            .all(|(key, value)| node.labels.get(key) == Some(value))
+            && self.affinity.allow(node)
+    }
+
+    pub(crate) fn untolerated<'n>(&self, node: &'n Node) -> Option<&'n Taint> {
+        node.taints.iter().find(|taint| {
+            !self
+                .tolerations
+                .iter()
+                .any(|toleration| toleration.tolerates(taint))
+        })
+    }
+
     /// Why a node will not do.
     pub(crate) fn mismatch(&self, node: &Node) -> Option<String> {
         let label = self
             .labels
             .iter()
             .find(|(key, value)| node.labels.get(*key) != Some(value));
-        let taint = node
-            .taints
-            .iter()
-            .find(|taint| !self.tolerations.iter().any(|own| own.tolerates(taint)));
-        Some(match (label, taint) {
+        Some(match (label, self.untolerated(node)) {
             (Some((key, value)), _) => format!("no label {key}={value}, as nodeSelector asks"),
             _ if !self.affinity.allow(node) => "outside the node affinity".into(),
             _ if !self.volumes.iter().all(|own| own.allow(node)) => {

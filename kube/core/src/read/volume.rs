@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::amounts::Amounts;
 use super::rules::Terms;
-use super::{Name, find, items, text, texts};
+use super::{Name, api};
 
 /// Tells a provisioner where a volume is needed. It removes this if it cannot make one there.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -63,31 +63,37 @@ pub(crate) struct StorageClass {
 }
 
 impl Storage {
-    fn read(object: &Value, amounts: &Value) -> Self {
-        let spec = &object["spec"];
-        let old = object["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
+    fn read(api::Volume { metadata, spec, .. }: &api::Volume, amounts: &api::Quantities) -> Self {
+        let old = metadata
+            .annotations
+            .get("volume.beta.kubernetes.io/storage-class");
         Self {
-            class: text(old.unwrap_or(&spec["storageClassName"])),
+            class: old.unwrap_or(&spec.storage_class_name).clone(),
             bytes: Amounts::read(amounts).of("storage"),
-            access: items(&spec["accessModes"]).iter().map(text).collect(),
-            form: ["volumeMode", "volumeAttributesClassName"].map(|key| text(&spec[key])),
+            access: spec.access_modes.clone(),
+            form: [
+                spec.volume_mode.clone(),
+                spec.volume_attributes_class_name.clone(),
+            ],
         }
     }
 }
 
 impl Volume {
     pub(crate) fn read(volume: &Value) -> Self {
-        let (meta, claim) = (&volume["metadata"], &volume["spec"]["claimRef"]);
-        let name = (text(&claim["namespace"]), text(&claim["name"]));
+        let volume: api::Volume = api::parse(volume);
         Self {
-            version: text(&meta["resourceVersion"]),
-            reach: Terms::of_volume(volume),
-            storage: Storage::read(volume, &volume["spec"]["capacity"]),
-            labels: texts(&meta["labels"]),
-            is_free: volume["status"]["phase"] == "Available"
-                && claim.is_null()
-                && meta["deletionTimestamp"].is_null(),
-            claim: claim.is_object().then(|| (name, text(&claim["uid"]))),
+            reach: Terms::of_volume(&volume),
+            storage: Storage::read(&volume, &volume.spec.capacity),
+            version: volume.metadata.resource_version,
+            labels: volume.metadata.labels,
+            is_free: volume.status.phase == "Available"
+                && volume.spec.claim_ref.is_none()
+                && volume.metadata.deletion_timestamp.is_none(),
+            claim: volume
+                .spec
+                .claim_ref
+                .map(|claim| ((claim.namespace, claim.name), claim.uid)),
         }
     }
 
@@ -103,19 +109,23 @@ impl Volume {
 
 impl VolumeClaim {
     pub(crate) fn read(claim: &Value) -> Self {
-        let (meta, spec) = (&claim["metadata"], &claim["spec"]);
+        let mut claim: api::Volume = api::parse(claim);
         Self {
-            uid: text(&meta["uid"]),
-            version: text(&meta["resourceVersion"]),
-            owner: text(&find(&meta["ownerReferences"], "controller", true)["uid"]),
-            is_deleting: !meta["deletionTimestamp"].is_null(),
-            is_bound: claim["status"]["phase"] == "Bound",
-            volume: text(&spec["volumeName"]),
-            node: text(&meta["annotations"][SELECTED_NODE]),
             want: Want {
-                storage: Storage::read(claim, &spec["resources"]["requests"]),
-                labels: Terms::of_labels(&spec["selector"]),
+                storage: Storage::read(&claim, &claim.spec.resources.requests),
+                labels: Terms::of_selector(&claim.spec.selector),
             },
+            owner: claim.metadata.controller().uid.clone(),
+            uid: claim.metadata.uid,
+            version: claim.metadata.resource_version,
+            is_deleting: claim.metadata.deletion_timestamp.is_some(),
+            is_bound: claim.status.phase == "Bound",
+            volume: claim.spec.volume_name,
+            node: claim
+                .metadata
+                .annotations
+                .remove(SELECTED_NODE)
+                .unwrap_or_default(),
             awaited_ms: None,
         }
     }
@@ -123,10 +133,11 @@ impl VolumeClaim {
 
 impl StorageClass {
     pub(crate) fn read(class: &Value) -> Self {
+        let class: api::StorageClass = api::parse(class);
         Self {
-            waits: class["volumeBindingMode"] == "WaitForFirstConsumer",
-            makes: (class["provisioner"] != "kubernetes.io/no-provisioner")
-                .then(|| Terms::of_topologies(&class["allowedTopologies"])),
+            waits: class.volume_binding_mode == "WaitForFirstConsumer",
+            makes: (class.provisioner != "kubernetes.io/no-provisioner")
+                .then(|| Terms::of_topologies(&class.allowed_topologies)),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Which pods belong together, as each kind of controller says it.
 
-use serde_json::Value;
-
-use super::{Kind, find, items, text};
+use super::Kind;
+use super::api::{Owner, Pod};
 
 const SET: &str = "jobset.sigs.k8s.io";
+pub(super) const EXCLUSIVE: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
 const LWS: &str = "leaderworkerset.sigs.k8s.io";
 /// Keys that name a PodGroup.
 const GROUPS: [(Kind, &str); 4] = [
@@ -91,6 +91,7 @@ fn kind_of(api: &str, plural: &str) -> Option<Kind> {
 }
 
 /// What a pod says of its gang.
+#[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) gang: GangId,
     /// Its replicated job, replica type or worker group, or whether it leads.
@@ -106,16 +107,11 @@ pub(crate) struct Member {
 }
 
 /// A label or an annotation.
-fn said(pod: &Value, key: &str) -> Option<String> {
-    let [label, annotation] =
-        ["labels", "annotations"].map(|all| pod["metadata"][all][key].as_str());
-    label
-        .or(annotation)
-        .filter(|own| !own.is_empty())
-        .map(String::from)
+fn said(pod: &Pod, key: &str) -> Option<String> {
+    pod.metadata.said(key).map(String::from)
 }
 
-fn size_in(pod: &Value, key: &str) -> Result<Option<u64>, String> {
+fn size_in(pod: &Pod, key: &str) -> Result<Option<u64>, String> {
     let word = said(pod, key).unwrap_or_default();
     word.trim()
         .parse()
@@ -125,8 +121,7 @@ fn size_in(pod: &Value, key: &str) -> Result<Option<u64>, String> {
 
 /// Each Job of such a JobSet has a domain to itself. Its other pods are created once the first is bound, unless nodes were labelled for it.
 pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
-    has_annotation("alpha.jobset.sigs.k8s.io/exclusive-topology")
-        && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
+    has_annotation(EXCLUSIVE) && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
 }
 
 fn role_of(index: &str) -> String {
@@ -134,35 +129,35 @@ fn role_of(index: &str) -> String {
 }
 
 /// The PodGroup that a pod names.
-fn group_of(pod: &Value) -> Option<(Kind, String)> {
-    let own = pod["spec"]["schedulingGroup"]["podGroupName"].as_str();
+fn group_of(pod: &Pod) -> Option<(Kind, String)> {
+    let own = pod.spec.scheduling_group.pod_group_name.as_deref();
     let mut others = GROUPS.into_iter();
     (own.map(|name| (Kind::PodGroup, name.into())))
         .or_else(|| others.find_map(|(kind, key)| Some((kind, said(pod, key)?))))
 }
 
 /// The kind and name of the Kubeflow job or Ray cluster that a pod belongs to, and its role there.
-fn operator_of(pod: &Value, owner: &Value) -> Option<(Kind, String, String)> {
+fn operator_of(pod: &Pod, owner: &Owner) -> Option<(Kind, String, String)> {
     let kubeflow = |key: &str| said(pod, &format!("training.kubeflow.org/{key}"));
     // Its launcher belongs to a Job.
     if kubeflow("operator-name").is_some_and(|name| name == "mpi-operator") {
         return Some((Kind::MpiJob, kubeflow("job-name")?, kubeflow("job-role")?));
     }
-    let (api, _) = owner["apiVersion"].as_str()?.split_once('/')?;
+    let (api, _) = owner.api_version.split_once('/')?;
     let role = match api {
         "kubeflow.org" => kubeflow("replica-type")?.to_lowercase(),
         "ray.io" => said(pod, "ray.io/group")?,
         _ => return None,
     };
     Some((
-        kind_of(api, &(text(&owner["kind"]).to_lowercase() + "s"))?,
-        text(&owner["name"]),
+        kind_of(api, &(owner.kind.to_lowercase() + "s"))?,
+        owner.name.clone(),
         role,
     ))
 }
 
 /// True if a pod has a name by which others find it, or is told where to meet them.
-fn has_peers(pod: &Value) -> bool {
+fn has_peers(pod: &Pod) -> bool {
     const SIGNS: [&str; 7] = [
         "master_addr",
         "world_size",
@@ -172,26 +167,20 @@ fn has_peers(pod: &Value) -> bool {
         "machine_rank",
         "coordinator_address",
     ];
-    let mut words = items(&pod["spec"]["containers"])
-        .iter()
-        .flat_map(|container| {
-            let variables = items(&container["env"])
-                .iter()
-                .map(|variable| &variable["name"]);
-            variables
-                .chain(items(&container["command"]))
-                .chain(items(&container["args"]))
-        });
-    pod["spec"]["subdomain"].is_string()
+    let mut words = pod.spec.containers.iter().flat_map(|container| {
+        let variables = container.env.iter().map(|variable| &variable.name);
+        variables.chain(&container.command).chain(&container.args)
+    });
+    pod.spec.subdomain.is_some()
         || words.any(|word| {
-            let word = text(word).to_lowercase().replace('-', "_");
+            let word = word.to_lowercase().replace('-', "_");
             SIGNS.iter().any(|sign| word.contains(sign))
         })
 }
 
 impl Member {
-    pub(super) fn read(pod: &Value, is_gang: Option<bool>) -> Result<Self, String> {
-        let owner = find(&pod["metadata"]["ownerReferences"], "controller", true);
+    pub(super) fn read(pod: &Pod, is_gang: Option<bool>) -> Result<Self, String> {
+        let owner = pod.metadata.controller();
         let word =
             |prefix: &str, key: &str| said(pod, &format!("{prefix}/{key}")).unwrap_or_default();
         let (set, lws) = (|key| word(SET, key), |key| word(LWS, key));
@@ -204,9 +193,9 @@ impl Member {
         let (group, mut role, mut size) = (group_of(pod), String::new(), None);
         let (kind, name, part) = if is_gang == Some(false) {
             return Ok(Self::alone(pod));
-        } else if is_exclusive(|key| said(pod, key).is_some()) && owner["kind"] == "Job" {
+        } else if is_exclusive(|key| said(pod, key).is_some()) && owner.kind == "Job" {
             role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
-            (Kind::Job, text(&owner["name"]), text(&owner["uid"]))
+            (Kind::Job, owner.name.clone(), owner.uid.clone())
         } else if !set("jobset-name").is_empty() {
             role = set("replicatedjob-name");
             (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
@@ -222,8 +211,8 @@ impl Member {
         } else if let Some((kind, name, own)) = operator_of(pod, owner) {
             role = own;
             (kind, name, String::new())
-        } else if owner["kind"] == "Job" && owner["apiVersion"] == "batch/v1" {
-            (Kind::Job, text(&owner["name"]), text(&owner["uid"]))
+        } else if owner.kind == "Job" && owner.api_version == "batch/v1" {
+            (Kind::Job, owner.name.clone(), owner.uid.clone())
         } else if let Some(key) = UNREAD.into_iter().find(|key| said(pod, key).is_some()) {
             return Err(format!(
                 "{key} makes no gang of this pod: name a PodGroup by the label {}",
@@ -232,7 +221,7 @@ impl Member {
         } else {
             return Ok(Self::alone(pod));
         };
-        let namespace = text(&pod["metadata"]["namespace"]);
+        let namespace = pod.metadata.namespace.clone();
         Ok(Self {
             gang: GangId {
                 kind,
@@ -250,20 +239,20 @@ impl Member {
     }
 
     /// A pod by itself, under the name that it has in common with its like: the policy learns by names.
-    pub(super) fn alone(pod: &Value) -> Self {
-        let meta = &pod["metadata"];
-        let owner = find(&meta["ownerReferences"], "controller", true);
-        let name = owner["name"]
-            .as_str()
-            .or(meta["name"].as_str())
-            .unwrap_or_default();
-        let hash = format!("-{}", text(&meta["labels"]["pod-template-hash"]));
+    pub(super) fn alone(pod: &Pod) -> Self {
+        let (meta, owner) = (&pod.metadata, pod.metadata.controller());
+        let name = if owner.controller {
+            &owner.name
+        } else {
+            &meta.name
+        };
+        let hash = format!("-{}", meta.said("pod-template-hash").unwrap_or_default());
         Self {
             gang: GangId {
                 kind: Kind::Pod,
-                namespace: text(&meta["namespace"]),
+                namespace: meta.namespace.clone(),
                 name: name.strip_suffix(&hash).unwrap_or(name).into(),
-                part: text(&meta["uid"]),
+                part: meta.uid.clone(),
                 restart: String::new(),
             },
             role: String::new(),

@@ -217,14 +217,12 @@ fn anti_affinity_keeps_a_pod_off_the_node_of_those_that_it_means() {
 fn what_is_not_checked_holds_up_the_gang_with_its_reason() {
     let claim = |name| json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } });
     for (pod, expected) in [
-        (json!({ "spec": { "affinity": { "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [{ "topologyKey": "zone", "labelSelector": {} }] } } } }), "podAntiAffinity"),
-        (json!({ "spec": { "affinity": { "podAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [{}] } } } }), "podAffinity"),
-        (json!({ "spec": { "topologySpreadConstraints": [{ "whenUnsatisfiable": "DoNotSchedule" }] } }), "ScheduleAnyway"),
+        (shuns(json!({ "namespaceSelector": { "matchLabels": { "team": "a" } } })), "list the namespaces"),
         (json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), "data is not bound"),
         (json!({ "metadata": { "annotations": { "berth/expected": "2" } } }), "with its unit"),
-        (json!({ "metadata": { "annotations": { "berth/queue": "x" } } }), "Berth knows"),
+        (json!({ "metadata": { "annotations": { "berth/qeue": "x" } } }), "Berth knows"),
         (json!({ "metadata": { "annotations": { "gpu-fraction": "0.5" } } }), "a whole GPU"),
-        (claim("nic"), "device class nic"),
+        (claim("nic"), "DeviceClass nic does not exist"),
         (claim("none"), "none does not exist"),
     ] {
         let mut lab = Lab::new();

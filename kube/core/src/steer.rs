@@ -1,0 +1,431 @@
+//! Constraints among the pods of one job.
+//!
+//! The masters can keep a whole job within one domain of a layer. For all else, such as a zone, one role alone or a spread, the bridge
+//! looks for a valid arrangement and lets the job's selectors match only its domains or nodes. The masters still decide when it starts.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use berth_types::pods::{PodJob, StopKind};
+use berth_types::{JobId, Within};
+
+use crate::Bridge;
+use crate::ask::{Ask, Selector};
+use crate::domains::View;
+use crate::explain::Why;
+use crate::read::node::{HOSTNAME, Node, WITHIN};
+
+/// Between two searches for one job, and a twentieth more for each steered selector.
+const REPLAN_MS: u64 = 2_000;
+/// The masters may withhold nodes from a job, as for a reservation. So free domains are tried in turn, and busy ones more slowly.
+const TURN_MS: [u64; 2] = [30_000, 1_800_000];
+/// Most domains that one search fills.
+const MAX_TRIES: u32 = 1_024;
+/// Most pods of a spread group on one node.
+const MAX_PER_NODE: u32 = 16;
+
+/// GPUs, thousandths of CPUs, and bytes of memory.
+pub(crate) type Room = [u64; 3];
+
+/// The nodes that a selector matches while its job waits.
+pub(crate) struct Route {
+    pub(crate) nodes: BTreeSet<String>,
+    since_ms: u64,
+    planned_ms: u64,
+}
+
+/// What a job must say for the constraints among its pods to hold.
+#[derive(Default)]
+pub(crate) struct Steering {
+    pub(crate) within: Option<Within>,
+    /// By selector.
+    pub(crate) per_node: BTreeMap<u64, u32>,
+    nodes: BTreeMap<u64, BTreeSet<String>>,
+}
+
+struct Group<'b> {
+    id: u64,
+    selector: &'b Selector,
+    count: u64,
+    each: Room,
+    /// A spread or anti-affinity relates it to pods of the job.
+    is_scattered: bool,
+}
+
+struct Host<'b> {
+    node: &'b Node,
+    /// What is free now, and what would be without Berth's jobs.
+    room: [Room; 2],
+    /// How many pods of each group it holds by their selectors.
+    holds: Vec<u64>,
+}
+
+/// A partial arrangement.
+#[derive(Clone)]
+struct Draft {
+    /// By host.
+    room: Vec<Room>,
+    /// By group.
+    views: Vec<View>,
+    /// Pairs of group and host.
+    used: BTreeSet<(usize, usize)>,
+}
+
+struct Search<'b> {
+    groups: &'b [Group<'b>],
+    hosts: &'b [Host<'b>],
+    per_node: u32,
+    turn: usize,
+    tries: u32,
+}
+
+/// The topology keys by which a pod must share a domain with another of its job.
+fn shared_keys<'s>(pod: &'s Selector, other: &'s Selector) -> impl Iterator<Item = &'s String> {
+    let near = pod
+        .ties
+        .affinity
+        .near
+        .iter()
+        .filter(|term| pod.is_drawn(term, other));
+    let together = pod.ties.together.intersection(&other.ties.together);
+    near.map(|term| &term.key)
+        .chain(together.map(|together| &together.key))
+}
+
+fn rotate<T>(all: &mut [T], turn: usize) {
+    all.rotate_left(turn % all.len().max(1));
+}
+
+impl Search<'_> {
+    /// The sets of hosts that can hold a group, each host with its number of pods.
+    fn candidates(&self, at: usize, draft: &Draft) -> Vec<Vec<(usize, u64)>> {
+        let group = &self.groups[at];
+        let keys = Vec::from_iter(self.groups.iter().flat_map(|other| {
+            shared_keys(group.selector, other.selector)
+                .chain(shared_keys(other.selector, group.selector))
+        }));
+        let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
+        for (index, host) in self.hosts.iter().enumerate() {
+            let by_room = draft.room[index]
+                .iter()
+                .zip(group.each)
+                .filter_map(|(room, each)| room.checked_div(each));
+            let most = by_room
+                .chain(group.is_scattered.then_some(self.per_node.into()))
+                .fold(host.holds[at], u64::min);
+            if most > 0
+                && (group.is_scattered
+                    || draft.views[at].breach(group.selector, host.node).is_none())
+            {
+                let domain = keys.iter().map(|key| match key.strip_prefix(WITHIN) {
+                    Some(layer) => host.node.topology.get(layer),
+                    None => host.node.domain(key),
+                });
+                domains
+                    .entry(Vec::from_iter(domain))
+                    .or_default()
+                    .push((index, most));
+            }
+        }
+        let mut sets = Vec::from_iter(
+            domains
+                .into_values()
+                .filter(|set| set.iter().map(|host| host.1).sum::<u64>() >= group.count),
+        );
+        sets.sort_by_cached_key(|set| {
+            Reverse(
+                set.iter()
+                    .map(|host| self.hosts[host.0].room[0][0])
+                    .sum::<u64>(),
+            )
+        });
+        rotate(&mut sets, self.turn);
+        sets
+    }
+
+    fn fill(&self, at: usize, mut set: Vec<(usize, u64)>, mut draft: Draft) -> Option<Draft> {
+        let group = &self.groups[at];
+        rotate(&mut set, self.turn);
+        for _ in 0..group.count {
+            let is_valid = |host: usize| {
+                draft.views[at]
+                    .breach(group.selector, self.hosts[host].node)
+                    .is_none()
+            };
+            let (host, left) = set
+                .iter_mut()
+                .find(|(host, left)| *left > 0 && is_valid(*host))?;
+            *left -= 1;
+            draft.room[*host]
+                .iter_mut()
+                .zip(group.each)
+                .for_each(|(room, each)| *room -= each);
+            draft.used.insert((at, *host));
+            for (view, viewer) in draft.views.iter_mut().zip(self.groups) {
+                view.add(viewer.selector, group.selector, self.hosts[*host].node);
+            }
+        }
+        Some(draft)
+    }
+
+    /// Arranges the groups from `at` on.
+    fn arrange(&mut self, at: usize, draft: Draft) -> Option<Draft> {
+        if at == self.groups.len() {
+            return Some(draft);
+        }
+        self.candidates(at, &draft).into_iter().find_map(|set| {
+            self.tries = self.tries.checked_sub(1)?;
+            self.arrange(at + 1, self.fill(at, set, draft.clone())?)
+        })
+    }
+}
+
+impl Bridge {
+    fn groups(&self, asks: &[(Ask, u64)]) -> Vec<Group<'_>> {
+        let known =
+            Vec::from_iter(asks.iter().filter_map(|(ask, count)| {
+                Some((ask, *count, &self.selectors.get(&ask.selector)?.0))
+            }));
+        let scatters = |pod: &Selector, other: &Selector| {
+            pod.ties
+                .affinity
+                .scattering()
+                .any(|term| term.means(other.load.looks()))
+        };
+        let tied = known.iter().filter_map(|(ask, count, selector)| {
+            Some(Group {
+                id: ask.selector,
+                selector,
+                count: *count,
+                each: [
+                    selector.ties.gang.as_ref()?.1.into(),
+                    ask.millicpu.into(),
+                    ask.mem_bytes,
+                ],
+                is_scattered: known
+                    .iter()
+                    .any(|(.., other)| scatters(selector, other) || scatters(other, selector)),
+            })
+        });
+        let mut groups = Vec::from_iter(tied);
+        // A group that follows others comes after them.
+        groups.sort_by_key(|Group { selector, each, .. }| {
+            let follows = selector
+                .ties
+                .affinity
+                .near
+                .iter()
+                .any(|term| !term.means(selector.load.looks()));
+            (follows, selector.ties.is_expected, Reverse(*each))
+        });
+        groups
+    }
+
+    /// The layer whose domains the masters know by this label.
+    fn within_of(&self, key: &str) -> Option<Within> {
+        if key == HOSTNAME {
+            return Some(Within::Node);
+        }
+        let (layer, _) = self
+            .settings
+            .topology_labels
+            .iter()
+            .find(|(_, label)| self.knows_workloads && label == key)?;
+        let agrees = |node: &Node| {
+            node.labels
+                .get(key)
+                .is_none_or(|domain| node.topology.get(layer.name()) == Some(domain))
+        };
+        let within = Within::ALL
+            .into_iter()
+            .map(|(_, within)| within)
+            .find(|within| within.layer() == Some(*layer));
+        within.filter(|_| self.mirror.nodes.values().all(agrees))
+    }
+
+    fn hosts(&self, groups: &[Group]) -> Vec<Host<'_>> {
+        let open = self
+            .agents
+            .values()
+            .filter(|agent| !agent.is_closed && !agent.is_lost);
+        let mut hosts =
+            Vec::from_iter(open.filter_map(|agent| self.site(&agent.name)).map(|site| {
+                let holds = groups.iter().map(
+                    |Group {
+                         id,
+                         selector,
+                         count,
+                         ..
+                     }| match site.refusal_here(*id, selector) {
+                        Some(_) => 0,
+                        None if selector.load.clash(&selector.load).is_some() => 1,
+                        None => site.holds(selector).min(*count),
+                    },
+                );
+                Host {
+                    node: site.node,
+                    room: site.room(),
+                    holds: holds.collect(),
+                }
+            }));
+        hosts.sort_by_key(|host| Reverse(host.room[0][0]));
+        hosts
+    }
+
+    /// `None` if the job would not fit even without Berth's other jobs.
+    fn search(&self, groups: &[Group], waited_ms: u64) -> Option<Steering> {
+        let hosts = &self.hosts(groups);
+        let views = Vec::from_iter(groups.iter().map(|group| self.view(group.selector, &[])));
+        let arrange = |basis: usize, per_node| {
+            let draft = Draft {
+                room: hosts.iter().map(|host| host.room[basis]).collect(),
+                views: views.clone(),
+                used: BTreeSet::new(),
+            };
+            Search {
+                groups,
+                hosts,
+                per_node,
+                turn: (waited_ms / TURN_MS[basis]) as usize,
+                tries: MAX_TRIES,
+            }
+            .arrange(0, draft)
+        };
+        let most = if groups.iter().any(|group| group.is_scattered) {
+            MAX_PER_NODE
+        } else {
+            1
+        };
+        let (per_node, later) =
+            (1..=most).find_map(|per_node| Some((per_node, arrange(1, per_node)?)))?;
+        let (draft, mut steering) = (arrange(0, per_node).unwrap_or(later), Steering::default());
+        for (at, group) in groups.iter().enumerate() {
+            let is_followed = groups.iter().any(|other| {
+                shared_keys(other.selector, group.selector).any(|key| {
+                    shared_keys(group.selector, other.selector).all(|mutual| mutual != key)
+                })
+            });
+            let allowed = hosts.iter().enumerate().filter(|(index, host)| {
+                draft.used.contains(&(at, *index))
+                    || (!group.is_scattered
+                        && !is_followed
+                        && draft.views[at].breach(group.selector, host.node).is_none())
+            });
+            steering
+                .nodes
+                .entry(group.id)
+                .or_default()
+                .extend(allowed.map(|(_, host)| host.node.name.clone()));
+            steering
+                .per_node
+                .extend(group.is_scattered.then_some((group.id, per_node)));
+        }
+        Some(steering)
+    }
+
+    /// Steers a job with these groups and sizes. `has_strayed` if the masters' domains have turned out to differ from the labels.
+    pub(crate) fn steer(
+        &mut self,
+        asks: &[(Ask, u64)],
+        has_strayed: bool,
+    ) -> Result<Steering, Why> {
+        if matches!(asks, [(_, 1)]) {
+            return Ok(Steering::default());
+        }
+        let groups = self.groups(asks);
+        let pairs = || {
+            groups.iter().flat_map(|group| {
+                groups
+                    .iter()
+                    .map(|other| shared_keys(group.selector, other.selector))
+            })
+        };
+        let keys = BTreeSet::from_iter(pairs().flatten().filter(|key| !key.starts_with(WITHIN)));
+        let layers = Vec::from_iter(keys.iter().map(|key| {
+            let is_common = groups.len() == asks.len()
+                && pairs().all(|mut keys| keys.any(|other| other == *key));
+            self.within_of(key).filter(|_| is_common)
+        }));
+        let within = layers.iter().flatten().min().copied();
+        if !has_strayed && !layers.contains(&None) && groups.iter().all(|group| !group.is_scattered)
+        {
+            return Ok(Steering {
+                within,
+                ..Steering::default()
+            });
+        }
+        let before = asks
+            .iter()
+            .find_map(|(ask, _)| self.routes.get(&ask.selector));
+        let since_ms = before.map_or(self.now_ms, |route| route.since_ms);
+        let Some(mut steering) = self.search(&groups, self.now_ms - since_ms) else {
+            let terms = groups
+                .iter()
+                .flat_map(|group| group.selector.ties.affinity.terms());
+            let keys =
+                BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
+            let keys = Vec::from_iter(keys).join(", ");
+            let nodes = self.nodes_for(asks[0].0.selector).1;
+            return Err(Why::unschedulable(format!(
+                "the nodes cannot hold its gang as its affinity, spread or required topology asks by {keys}: label or add nodes, or relax that constraint{nodes}"
+            )));
+        };
+        for (id, nodes) in std::mem::take(&mut steering.nodes) {
+            self.mirror.due.all_nodes |= self
+                .routes
+                .get(&id)
+                .is_none_or(|route| route.nodes != nodes);
+            self.routes.insert(
+                id,
+                Route {
+                    nodes,
+                    since_ms,
+                    planned_ms: self.now_ms,
+                },
+            );
+        }
+        Ok(Steering { within, ..steering })
+    }
+
+    /// Lets a job's selectors match what their views allow again.
+    pub(crate) fn end_steering(&mut self, job: &PodJob) {
+        for task in &job.tasks {
+            self.mirror.due.all_nodes |= self.routes.remove(&task.pod.selector).is_some();
+        }
+    }
+
+    /// Keeps the arrangement of a waiting job up to date.
+    pub(crate) fn review_steering(&mut self, id: JobId) {
+        let waits = |job: &PodJob| job.tasks.len() > 1 && job.tasks[0].node.is_empty();
+        let Some(job) = self
+            .jobs
+            .get(&id)
+            .filter(|job| !self.views.is_empty() && waits(job))
+            .cloned()
+        else {
+            return;
+        };
+        let pause_ms = REPLAN_MS + REPLAN_MS * self.routes.len() as u64 / 20;
+        let route = job
+            .tasks
+            .iter()
+            .find_map(|task| self.routes.get(&task.pod.selector));
+        if route.is_some_and(|route| self.now_ms < route.planned_ms + pause_ms) {
+            return;
+        }
+        // A steered selector has the number of GPUs.
+        let asks = Vec::from_iter(job.tasks.iter().map(|task| Ask {
+            selector: task.pod.selector,
+            gpus: 0,
+            millicpu: task.millicpu,
+            mem_bytes: task.mem_bytes,
+        }));
+        let groups = Vec::from_iter(
+            asks.chunk_by(Ask::eq)
+                .map(|group| (group[0], group.len() as u64)),
+        );
+        if let Err(why) = self.steer(&groups, self.strayed.contains(&id)) {
+            self.stop(&job, StopKind::Withdraw, why.text);
+        }
+    }
+}

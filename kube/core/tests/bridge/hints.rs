@@ -1,0 +1,60 @@
+//! Queue, team and QOS, and what a pod asks for in vain.
+
+use berth_pods::{Bridge, Kind, Settings};
+use berth_types::pods::StopKind;
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, told};
+
+fn labelled(labels: Value) -> Value {
+    json!({ "metadata": { "labels": labels } })
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_pod_or_its_owner_names_queue_team_and_qos() {
+    for (pod, owner, expected) in [
+        (json!({ "berth/queue": "q", "berth/qos": "low" }), json!({ "berth/queue": "r", "berth/team": "t" }), ["q", "t", "low"]),
+        (json!({ "kueue.x-k8s.io/queue-name": "q" }), json!({}), ["vision", "", ""]),
+        (json!({ "kai.scheduler/queue": "q" }), json!({}), ["q", "", ""]),
+    ] {
+        let mut lab = Lab::new();
+        lab.bridge = Bridge::new(Settings { queue_labels: vec!["kai.scheduler/queue".into()], ..Settings::default() });
+        lab.gang(1, &["a"], labelled(pod));
+        lab.put(Kind::Coscheduling, "g", labelled(owner));
+        let spec = lab.decide().submissions.remove(0);
+        let named = spec.booking.unwrap_or_default();
+        assert_eq!([&spec.queue, &named.account, &named.qos], expected);
+    }
+}
+
+#[test]
+fn a_pending_gang_follows_its_labels_and_must_agree() {
+    let mut lab = Lab::new();
+    lab.gang(2, &["a", "b"], labelled(json!({ "berth/queue": "q" })));
+    let id = lab.accept(1, false).id;
+    lab.gang(2, &["b"], labelled(json!({ "berth/queue": "r" })));
+    assert_eq!(lab.decide().reports[0].stops[0].kind, StopKind::Withdraw);
+    lab.work.ended.push(id);
+    assert!(told(&lab.decide()).contains("berth/queue is both `q` and `r`"));
+}
+
+#[test]
+#[rustfmt::skip]
+fn an_event_says_what_has_no_effect() {
+    for (pod, expected) in [
+        (labelled(json!({ "kai.scheduler/queue": "vision", "volcano.sh/job-name": "j" })), None),
+        (labelled(json!({ "kai.scheduler/queue": "q" })), Some("the queue is vision")),
+        (labelled(json!({ "volcano.sh/anything": "1" })), Some("only Volcano")),
+        (labelled(json!({ "berth/within": "rack" })), Some("make it an annotation")),
+        (json!({ "spec": { "topologySpreadConstraints": [{ "whenUnsatisfiable": "ScheduleAnyway" }] } }), Some("use DoNotSchedule")),
+        (json!({ "spec": { "affinity": { "nodeAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": [{}] } } } }), Some("preferred nodeAffinity")),
+    ] {
+        let mut lab = Lab::new();
+        lab.pod("a", pod);
+        lab.accept(1, true);
+        let events = lab.decide().writes.remove(0).events;
+        assert_eq!(events.len(), 1 + expected.iter().len());
+        assert!(expected.is_none_or(|words| events[1].to_string().contains(words)), "{events:?}");
+    }
+}

@@ -1,0 +1,294 @@
+//! Topology from labels, affinity and spread.
+
+use std::collections::BTreeMap;
+
+use berth_pods::{Decision, Kind, Verb};
+use berth_types::pods::{Kubelet, PodNode};
+use berth_types::{JobSpec, Within};
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, asks, job, told, verbs, with};
+
+const CLIQUE: &str = "nvidia.com/gpu.clique";
+const PODSET: &str = "kueue.x-k8s.io/podset-required-topology";
+
+/// Nodes with four GPUs, whose first letter is their zone and their clique, and `n1`, which has neither.
+struct Racks {
+    lab: Lab,
+    agent: PodNode,
+    kubelets: BTreeMap<String, Kubelet>,
+}
+
+impl Racks {
+    fn new(names: &str) -> Self {
+        let mut lab = Lab::new();
+        let agent = lab.work.nodes[0].clone();
+        lab.work.knows_workloads = true;
+        lab.put(Kind::Node, "n1", json!({}));
+        let room = json!({ "cpu": "8", "pods": "110", "nvidia.com/gpu": "4" });
+        let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": room, "capacity": room });
+        for name in names.split(' ') {
+            let labels = json!({ "zone": name[..1], CLIQUE: name[..1] });
+            lab.put(
+                Kind::Node,
+                name,
+                json!({ "metadata": { "labels": labels }, "status": status }),
+            );
+            lab.work.nodes.push(PodNode {
+                name: name.into(),
+                ..agent.clone()
+            });
+        }
+        Self {
+            lab,
+            agent,
+            kubelets: BTreeMap::new(),
+        }
+    }
+
+    fn decide(&mut self) -> Decision {
+        let decision = self.lab.decide();
+        let reported = decision
+            .reports
+            .iter()
+            .flat_map(|report| report.kubelets.clone());
+        self.kubelets
+            .extend(reported.filter_map(|(name, kubelet)| Some((name, kubelet?))));
+        decision
+    }
+
+    fn submitted(&mut self) -> JobSpec {
+        let mut decision = self.decide();
+        assert_eq!(decision.submissions.len(), 1, "{}", told(&decision));
+        decision.submissions.remove(0)
+    }
+
+    /// The nodes that the masters may choose for a pod.
+    fn nodes(&self, spec: &JobSpec, rank: usize) -> String {
+        let selector = spec.pods.as_ref().expect("pods").members[rank].selector;
+        let matching = self
+            .kubelets
+            .iter()
+            .filter(|(_, kubelet)| kubelet.selectors.contains(&selector));
+        Vec::from_iter(matching.map(|(name, _)| name.as_str())).join(" ")
+    }
+
+    fn place(&mut self, id: u64, spec: &JobSpec, nodes: &str) {
+        let mut job = job(id, spec, true);
+        for (task, node) in job.tasks.iter_mut().zip(nodes.split(' ')) {
+            task.node = node.into();
+        }
+        self.lab.work.jobs.push(job);
+    }
+}
+
+fn worker(patch: Value) -> Value {
+    let containers = [asks(json!({ "nvidia.com/gpu": "4" }))];
+    with(
+        json!({ "metadata": { "labels": { "app": "a" } }, "spec": { "containers": containers } }),
+        &patch,
+    )
+}
+
+fn term(key: &str) -> Value {
+    json!({ "topologyKey": key, "labelSelector": { "matchLabels": { "app": "a" } } })
+}
+
+fn affinity(kind: &str, key: &str) -> Value {
+    let terms = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term(key)] });
+    worker(json!({ "spec": { "affinity": { kind: terms } } }))
+}
+
+fn spread(more: Value) -> Value {
+    let required = with(
+        term("zone"),
+        &json!({ "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule" }),
+    );
+    worker(json!({ "spec": { "topologySpreadConstraints": [with(required, &more)] } }))
+}
+
+fn annotated(key: &str, value: &str) -> Value {
+    worker(json!({ "metadata": { "annotations": { key: value } } }))
+}
+
+fn on(node: &str, pod: Value) -> Value {
+    with(
+        pod,
+        &json!({ "spec": { "nodeName": node, "containers": [] } }),
+    )
+}
+
+#[test]
+fn only_masters_that_know_topology_are_told_it_and_asked_to_keep_it() {
+    for (knows, domain, nodes) in [(true, Some("x"), "x1 y1 y2"), (false, None, "y1 y2")] {
+        let mut racks = Racks::new("x1 y1 y2");
+        racks.lab.work.knows_workloads = knows;
+        racks.lab.gang(2, &["a", "b"], annotated(PODSET, CLIQUE));
+        let spec = racks.submitted();
+        assert_eq!(
+            racks.kubelets["x1"]
+                .topology
+                .get("nvlink")
+                .map(String::as_str),
+            domain
+        );
+        assert_eq!(
+            (spec.within().is_some(), &*racks.nodes(&spec, 0)),
+            (knows, nodes)
+        );
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_gang_is_offered_valid_nodes_and_bound_to_no_others() {
+    for (pod, within, offered, valid, invalid) in [
+        (affinity("podAffinity", CLIQUE), Some(Within::Nvlink), "x1 y1 y2", "y1 y2", "x1 y1"),
+        (affinity("podAffinity", "zone"), None, "y1 y2", "y1 y2", "x1 y1"),
+        (annotated("kai.scheduler/topology-required-placement", "zone"), None, "y1 y2", "y1 y2", "x1 y1"),
+        (affinity("podAntiAffinity", "zone"), None, "x1 y1", "x1 y1", "y1 y2"),
+        (spread(json!({})), None, "x1 y1", "x1 y1", "y1 y2"),
+    ] {
+        for (nodes, verb) in [(valid, Verb::TryBind), (invalid, Verb::PatchStatus)] {
+            let mut racks = Racks::new("x1 y1 y2");
+            racks.lab.gang(2, &["a", "b"], pod.clone());
+            let spec = racks.submitted();
+            assert_eq!((spec.within(), &*racks.nodes(&spec, 0)), (within, offered), "{pod}");
+            racks.place(1, &spec, nodes);
+            assert_eq!(verbs(&racks.decide()), [(verb, "a"), (verb, "b")], "{pod}");
+            // The next attempt is steered, since agents may name other domains than the labels.
+            racks.lab.work.jobs.push(job(1, &spec, false));
+            racks.decide();
+            assert_eq!(racks.nodes(&spec, 0), if nodes == valid { offered } else { valid });
+        }
+    }
+}
+
+#[test]
+fn a_launcher_without_the_constraint_goes_anywhere() {
+    for pod in [annotated(PODSET, CLIQUE), affinity("podAffinity", CLIQUE)] {
+        let mut racks = Racks::new("x1 y1 y2");
+        racks.lab.gang(3, &["a", "b"], pod);
+        racks.lab.gang(
+            3,
+            &["launcher"],
+            json!({ "metadata": { "labels": { "app": "a" } } }),
+        );
+        let spec = racks.submitted();
+        assert_eq!(spec.within(), None);
+        assert_eq!(
+            [0, 2].map(|rank| racks.nodes(&spec, rank)),
+            ["y1 y2", "x1 y1 y2"]
+        );
+    }
+}
+
+#[test]
+fn a_waiting_gang_turns_to_the_domain_that_is_free() {
+    let mut racks = Racks::new("x1 x2 y1 y2");
+    racks.lab.gang(2, &["a", "b"], annotated(PODSET, "zone"));
+    let spec = racks.submitted();
+    assert_eq!(racks.nodes(&spec, 0), "x1 x2");
+    (racks.agent.name, racks.agent.gpus[0].is_used) = ("x1".into(), true);
+    racks.lab.work.nodes.push(racks.agent.clone());
+    racks.lab.work.jobs.push(job(1, &spec, false));
+    racks.decide();
+    assert_eq!(racks.nodes(&spec, 0), "y1 y2");
+}
+
+#[test]
+fn a_gang_that_no_domain_holds_is_told_so() {
+    let mut racks = Racks::new("x1 y1");
+    racks.lab.gang(2, &["a", "b"], annotated(PODSET, "zone"));
+    assert!(told(&racks.decide()).contains("\"Unschedulable\" \"the nodes cannot hold its gang"));
+}
+
+#[test]
+fn a_pod_that_joins_a_running_gang_stays_in_its_domain() {
+    for (pod, nodes) in [
+        (annotated(PODSET, "zone"), "y1 y2 y3"),
+        (annotated("berth/within", "nvlink"), "y1 y2 y3"),
+        (annotated("berth/within", "rack"), "y1 y2"),
+    ] {
+        let mut racks = Racks::new("x1 y1 y2 y3");
+        racks.lab.gang(2, &["a"], on("y1", pod.clone()));
+        racks.lab.gang(2, &["b"], on("y2", pod.clone()));
+        racks.lab.gang(2, &["c"], pod);
+        let spec = racks.submitted();
+        assert_eq!(racks.nodes(&spec, 0), nodes);
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn bound_pods_decide_where_another_may_go_until_they_end() {
+    let plain = || worker(json!({}));
+    let labelled = |pod, labels| with(pod, &json!({ "metadata": { "labels": labels } }));
+    for (first, second, beside, after) in [
+        (plain(), labelled(affinity("podAffinity", "zone"), json!({ "app": "b" })), "y1 y2", ""),
+        (plain(), affinity("podAntiAffinity", "zone"), "x1", "x1 y1 y2"),
+        (affinity("podAntiAffinity", "zone"), plain(), "x1", "x1 y1 y2"),
+        (plain(), spread(json!({})), "x1", "x1 y1 y2"),
+        (plain(), spread(json!({ "maxSkew": 2 })), "x1 y1 y2", "x1 y1 y2"),
+        (plain(), labelled(spread(json!({ "matchLabelKeys": ["rev"] })), json!({ "rev": "2" })), "x1 y1 y2", "x1 y1 y2"),
+        (plain(), with(spread(json!({})), &json!({ "spec": { "nodeSelector": { "zone": "y" } } })), "y1 y2", "y1 y2"),
+        (plain(), with(spread(json!({ "minDomains": 2 })), &json!({ "spec": { "nodeSelector": { "zone": "y" } } })), "", "y1 y2"),
+    ] {
+        let mut racks = Racks::new("x1 y1 y2");
+        racks.lab.pod("first", on("y1", first));
+        racks.lab.pod("second", second.clone());
+        let spec = racks.submitted();
+        assert_eq!(racks.nodes(&spec, 0), beside, "{second}");
+        racks.lab.pod("first", on("y1", json!({ "status": { "phase": "Succeeded" } })));
+        racks.decide();
+        assert_eq!(racks.nodes(&spec, 0), after, "{second}");
+    }
+}
+
+#[test]
+fn of_two_jobs_placed_in_conflict_one_is_bound() {
+    let mut racks = Racks::new("y1 y2");
+    racks.lab.pod("a", affinity("podAntiAffinity", "zone"));
+    racks.lab.pod("b", worker(json!({})));
+    let specs = racks.decide().submissions;
+    racks.place(1, &specs[0], "y1");
+    racks.place(2, &specs[1], "y2");
+    assert_eq!(
+        verbs(&racks.decide()),
+        [(Verb::Bind, "a"), (Verb::PatchStatus, "b")]
+    );
+}
+
+#[test]
+fn an_owners_topology_holds_for_pods_that_are_yet_to_be_created() {
+    let key = |name: &str| format!("leaderworkerset.sigs.k8s.io/{name}");
+    let mut racks = Racks::new("x1 y1 y2");
+    let set = json!({ "spec": { "leaderWorkerTemplate": { "size": 2, "workerTemplate": worker(json!({})) } } });
+    racks.lab.put(
+        Kind::LeaderWorkerSet,
+        "w",
+        with(annotated(&key("exclusive-topology"), "zone"), &set),
+    );
+    let labels = json!({ key("name"): "w", key("size"): "2", key("worker-index"): "0" });
+    racks.lab.pod(
+        "a",
+        with(
+            affinity("podAffinity", "zone"),
+            &json!({ "metadata": { "labels": labels } }),
+        ),
+    );
+    let spec = racks.submitted();
+    assert_eq!([0, 1].map(|rank| racks.nodes(&spec, rank)), ["y1 y2"; 2]);
+}
+
+#[test]
+fn only_a_pod_that_selects_itself_may_be_the_first() {
+    let (mut racks, pod) = (Racks::new("x1"), affinity("podAffinity", "zone"));
+    racks.lab.pod("a", pod.clone());
+    racks.lab.pod(
+        "b",
+        with(pod, &json!({ "metadata": { "labels": { "app": "b" } } })),
+    );
+    let specs = racks.decide().submissions;
+    assert_eq!([0, 1].map(|at| racks.nodes(&specs[at], 0)), ["x1", ""]);
+}
