@@ -64,6 +64,12 @@ pub fn of_options(options: &Options) -> Vec<String> {
     {
         warnings.push("--gres is ignored: --gpus-per-node applies".to_owned());
     }
+    if options.has("gpus-per-socket") && !options.has("exclusive") && !options.has("quiet") {
+        warnings.push(
+            "--gpus-per-socket counts --sockets-per-node, not the sockets of the job's CPUs"
+                .to_owned(),
+        );
+    }
     let clashing = CLASHING
         .into_iter()
         .filter(|(one, other)| options.has(one) && options.has(other));

@@ -201,3 +201,9 @@ fn heterogeneous_jobs_say_that_they_have_one_id() {
     );
     assert_eq!(text.matches("HetJobIdSet=7\n").count(), 2);
 }
+
+#[test]
+fn gpus_by_socket_say_which_sockets_count() {
+    let job = asked("--gpus-per-socket=1 --sockets-per-node=1 -c16").unwrap();
+    assert!(job.caveats[0].starts_with("--gpus-per-socket counts"));
+}
