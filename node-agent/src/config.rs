@@ -301,7 +301,10 @@ fn read_node(root: &mut Section<'_>, host: &Host, tls: bool) -> NodeSpec {
         port_count,
         agent_version: env!("CARGO_PKG_VERSION").into(),
         metrics: String::new(),
-        admission: Admission::default(),
+        admission: Admission {
+            only_pods: root.flag("only_pods").unwrap_or(false),
+            ..Admission::default()
+        },
         counted: read_counted(root),
     }
 }

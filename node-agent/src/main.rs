@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use berth_agent::config::{Config, Host};
 use berth_agent::entry;
+use berth_agent::gpu::location::Location;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::Groups;
 use berth_agent::keeper::{guard, server, stop};
@@ -194,7 +195,8 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             only,
         }) => probe::run(probe::Options {
             interval,
-            library: library.map(PathBuf::into_os_string),
+            library: (library.or_else(|| Location::find(Path::new("/")).library()))
+                .map(PathBuf::into_os_string),
             sysfs,
             tasks_dir: tasks_dir.map(PathBuf::into_os_string),
             without,

@@ -68,10 +68,16 @@ pub(super) fn hides_gpus(node: &NodeView) -> bool {
     node.isolation.enforced.iter().any(|name| name == "devices")
 }
 
-fn of_device_plugin(node: &NodeView) -> Option<Diagnosis> {
-    let cure = "use a DRA driver instead of the device plugin to run other jobs too";
-    let finding = || Diagnosis::new("jobs", Untested, "the node runs only pods", cure);
-    node.spec.admission.only_pods.then(finding)
+pub(super) fn of_only_pods(node: &NodeView) -> Option<Diagnosis> {
+    let cure = if crate::show::node::refuses_native_jobs(node) {
+        "run its agent on the host, without `only_pods`, to run other jobs too"
+    } else if node.spec.admission.only_pods {
+        "use a DRA driver instead of the device plugin to run other jobs too"
+    } else {
+        return None;
+    };
+    let finding = "the node runs only pods";
+    Some(Diagnosis::new("jobs", Untested, finding, cure))
 }
 
 pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
@@ -85,7 +91,7 @@ pub(super) fn of_node(node: &NodeView) -> Vec<Diagnosis> {
             "`systemctl status berth-agent` there; its log says why it does not reach the masters";
         return vec![Diagnosis::new("agent", Fault, "not connected", cure)];
     }
-    let mut all = Vec::from_iter(of_device_plugin(node));
+    let mut all = Vec::from_iter(of_only_pods(node));
     if !takes_jobs(node) {
         let cure = format!(
             "`berth node {name}` says more; `berth undrain {name}` ends an operator's drain"

@@ -124,7 +124,7 @@ async fn of_cluster(context: &Context, args: &Doctor) -> Result<Findings, Failur
     for node in &nodes {
         findings.extend(at(&node.spec.name, cluster::of_node(node)));
     }
-    nodes.retain(|node| cluster::takes_jobs(node) && !node.spec.admission.only_pods);
+    nodes.retain(|node| cluster::takes_jobs(node) && cluster::of_only_pods(node).is_none());
     if named.is_empty() && nodes.len() > USUAL_NODES {
         let finding = format!("{} more nodes got no test job", nodes.len() - USUAL_NODES);
         findings.extend(at(

@@ -65,9 +65,15 @@ fn reason(node: &NodeView) -> String {
     }
 }
 
+/// True if the node's agent has `only_pods`, with which it reserves the node for a user that cannot exist.
+pub fn refuses_native_jobs(node: &NodeView) -> bool {
+    node.spec.admission.users == [berth_types::admission::ONLY_PODS]
+}
+
 /// Whose jobs a node takes, unless it takes everybody's.
 fn only_for(node: &NodeView) -> String {
     match node.spec.admission.users.as_slice() {
+        _ if refuses_native_jobs(node) => "only pods".to_owned(),
         _ if node.spec.admission.only_pods => "only pods (it has a device plugin)".to_owned(),
         [] => String::new(),
         users => format!("only jobs of {} (its agent is not root)", users.join(", ")),
@@ -283,7 +289,7 @@ fn value(node: &NodeView) -> Value {
         "jobs": node.jobs.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "agent_version": spec.agent_version,
         "users": spec.admission.users,
-        "only_pods": spec.admission.only_pods,
+        "only_pods": spec.admission.only_pods || refuses_native_jobs(node),
         "serves": abilities(node),
         "reboot": Some(&node.reboot).filter(|stage| !stage.is_empty()),
         "isolation": {

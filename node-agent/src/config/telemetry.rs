@@ -25,6 +25,8 @@ pub struct Telemetry {
     pub deadline: Duration,
     /// The library; where the system finds it if absent.
     pub library: Option<PathBuf>,
+    /// Where the host's file system is mounted, to find the library in.
+    pub host_root: PathBuf,
 }
 
 /// `[telemetry]`, which only GPUs from a driver need.
@@ -34,6 +36,7 @@ pub(super) fn read(root: &mut Section<'_>, from_driver: bool) -> Option<Telemetr
         interval: table.duration("interval").unwrap_or(Duration::from_secs(1)),
         deadline: table.duration("deadline").unwrap_or(Duration::from_secs(5)),
         library: table.text("library").map(PathBuf::from),
+        host_root: (table.absolute("host_root")).map_or_else(|| "/".into(), PathBuf::from),
     };
     if telemetry.interval < LEAST_INTERVAL {
         table.fault("interval", "shorter than 10 ms", "1s is usual");

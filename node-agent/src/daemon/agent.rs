@@ -637,7 +637,7 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
         admission: Admission {
             users: preparer.accounts.users().to_vec(),
             abilities,
-            ..Admission::default()
+            ..config.node.admission.clone()
         },
         ..config.node.clone()
     }

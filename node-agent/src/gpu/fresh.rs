@@ -5,6 +5,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use crate::gpu::line::Line;
+use crate::gpu::location::Location;
 use crate::gpu::watch::{Settings, read, retired};
 
 /// The way to ask for checks.
@@ -29,7 +30,10 @@ impl Checks {
                 };
                 // A driver that hangs is the long-lived probe's to find.
                 if let Ok(Some(verdict)) = timeout(settings.deadline, verdict(&mut child)).await {
-                    fault = verdict.err();
+                    fault = verdict.err().map(|why| match settings.location() {
+                        Location::Awaited => "the GPU Operator's driver is not ready".to_owned(),
+                        Location::At(_) | Location::System => why,
+                    });
                 }
                 answer(number, fault.clone());
                 if let Some(mut child) = retired(child).await {

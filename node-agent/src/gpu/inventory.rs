@@ -190,6 +190,7 @@ impl Gpus {
                 }
                 self.make_offer(&mut outcome);
             }
+            News::AwaitsDriver => self.await_driver(&mut outcome),
             News::Silent { why } => {
                 self.probe_pid = None;
                 for at in 0..self.gpus.len() {
@@ -199,6 +200,28 @@ impl Gpus {
             }
         }
         outcome
+    }
+
+    /// A driver upgrade is no fault of the GPUs: they count as occupied, and return without a quarantine.
+    fn await_driver(&mut self, outcome: &mut Outcome) {
+        self.probe_pid = None;
+        let why = Some("waits for the GPU Operator's driver".to_owned());
+        for (gpu, known) in (0..).zip(&mut self.gpus) {
+            (known.condition, known.reading) = (GpuCondition::Unknown, None);
+            let fact = GpuFact {
+                // The refusal answers every look until the next reading.
+                look: u64::MAX,
+                condition: GpuCondition::Answering,
+                refusal: why.clone(),
+                digest: Some(Box::new(GpuDigest {
+                    at_ms: crate::clock::wall_ms(),
+                    occupied: why.clone(),
+                    ..GpuDigest::default()
+                })),
+                ..GpuFact::default()
+            };
+            outcome.inputs.push(Input::Gpu { gpu, fact });
+        }
     }
 
     /// The driver does not say which MIG instance an error is about, so it counts for all of the GPU.

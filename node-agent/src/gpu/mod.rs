@@ -9,6 +9,7 @@
 pub(crate) mod fresh;
 pub(crate) mod inventory;
 pub mod line;
+pub mod location;
 pub mod probe;
 pub(crate) mod procfs;
 pub mod watch;

@@ -8,6 +8,8 @@
 //! A GPU that is to be reset is let go of: no process may have it open meanwhile, so the probe is replaced by one that does
 //! not touch it. Every half a minute another child looks at that GPU for a moment, until it can be used again.
 //!
+//! A probe is also replaced as soon as the driver's [`Location`] changes, so that the GPU Operator can unload its driver.
+//!
 //! The pause doubles with each restart and shrinks back once a probe has lived. Nothing here is waited for by anything
 //! else of the agent, and a killed child that does not go away (a call inside the kernel) is left behind: a few of them
 //! at most, then none is started until one is gone.
@@ -26,6 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep, timeout, timeout_at};
 
 use crate::gpu::line::{Beat, Driver, LOOK_NOW, Line, MAX_LINE_BYTES, Waiting};
+use crate::gpu::location::Location;
 
 /// Pause before the first restart.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -39,6 +42,8 @@ const MAX_LEFT_BEHIND: usize = 3;
 const SAY: Duration = Duration::from_millis(100);
 /// A GPU that was let go of is looked at after so many intervals. While that lasts, some milliseconds, it cannot be reset.
 const INTERVALS_LET_GO: u32 = 30;
+/// Time between two looks at where the driver is.
+const LOCATE: Duration = Duration::from_millis(500);
 /// Lines that wait to be taken.
 const LINES: usize = 256;
 
@@ -49,6 +54,8 @@ pub struct Settings {
     pub program: PathBuf,
     /// The library; the driver's own if absent.
     pub library: Option<PathBuf>,
+    /// Where the host's file system is mounted.
+    pub host_root: PathBuf,
     /// Where sysfs is mounted.
     pub sysfs: PathBuf,
     /// Where tasks have their directories.
@@ -88,6 +95,8 @@ pub enum News {
     Xid(GpuXid),
     /// These calls do not return.
     Hanging(Vec<Waiting>),
+    /// The GPU Operator has no driver ready, and no probe runs.
+    AwaitsDriver,
     /// Nothing is heard of any GPU until the next reading.
     Silent {
         /// Why.
@@ -111,6 +120,17 @@ impl Looks {
 }
 
 impl Settings {
+    pub(super) fn location(&self) -> Location {
+        (self.library.clone()).map_or_else(|| Location::find(&self.host_root), Location::At)
+    }
+
+    /// Returns once the driver is no longer at `location`.
+    async fn driver_leaves(&self, location: &Location) {
+        while self.location() == *location {
+            sleep(LOCATE).await;
+        }
+    }
+
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
@@ -121,7 +141,7 @@ impl Settings {
             .arg(&self.tasks_dir)
             .arg("--sysfs")
             .arg(&self.sysfs);
-        if let Some(library) = &self.library {
+        if let Some(library) = self.location().library() {
             command.arg("--library").arg(library);
         }
         command
@@ -223,7 +243,7 @@ struct Watcher<N> {
 enum End {
     /// Nobody wants readings any more.
     NotWanted,
-    /// Others are to be let go of than it knows.
+    /// It holds other GPUs or another driver than it should.
     LetsGo,
     /// Some calls hang; others do not.
     Hanging,
@@ -234,8 +254,9 @@ enum End {
 impl<N: Fn(News) + Send + 'static> Watcher<N> {
     async fn run(mut self) {
         let mut pause = FIRST_PAUSE;
+        let settings = self.settings.clone();
         for restarts in 0.. {
-            let began = Instant::now();
+            let (began, location) = (Instant::now(), settings.location());
             let end = match self.spawn() {
                 Ok(mut child) => {
                     let pid = child.id().unwrap_or_default();
@@ -245,7 +266,10 @@ impl<N: Fn(News) + Send + 'static> Watcher<N> {
                         restarts,
                         without,
                     });
-                    let end = self.follow(&mut child, began + pause).await;
+                    let end = tokio::select! {
+                        end = self.follow(&mut child, began + pause) => end,
+                        () = settings.driver_leaves(&location) => End::LetsGo,
+                    };
                     self.left_behind.extend(retired(child).await);
                     end
                 }
@@ -262,9 +286,17 @@ impl<N: Fn(News) + Send + 'static> Watcher<N> {
                 }
                 End::Hanging => {}
                 End::Silent(why) => {
-                    tracing::warn!(why, "no GPU answers");
-                    (self.news)(News::Silent { why });
-                    sleep(pause).await;
+                    if [&location, &settings.location()].contains(&&Location::Awaited) {
+                        tracing::info!("waits for the GPU Operator's driver");
+                        (self.news)(News::AwaitsDriver);
+                    } else {
+                        tracing::warn!(why, "no GPU answers");
+                        (self.news)(News::Silent { why });
+                    }
+                    let moved = timeout(pause, settings.driver_leaves(&location));
+                    if moved.await.is_ok() {
+                        pause = FIRST_PAUSE;
+                    }
                 }
             }
             pause = (pause * 2).min(LONGEST_PAUSE);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use berth_accounts::{Refusal, Rules};
 use berth_agent_core::PrepareFault;
 use berth_types::Account;
-use berth_types::admission::MAX_NODE_USERS;
+use berth_types::admission::{MAX_NODE_USERS, ONLY_PODS};
 
 use crate::config::{Config, RunAs};
 
@@ -16,6 +16,9 @@ const FRESH: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) enum Accounts {
+    /// The node takes only pods, so no task runs, whatever a master sends. Holds a name that no certificate can have: a kubelet's
+    /// report overwrites `only_pods`, but masters of every version keep jobs off a node that is reserved for another user.
+    OnlyPods([String; 1]),
     /// Everybody's tasks run as the agent.
     Shared,
     /// The agent is not root: it runs the tasks of these users, as itself.
@@ -31,6 +34,7 @@ impl Accounts {
     pub(crate) fn new(config: &Config) -> Self {
         let (uid, rules) = (rustix::process::geteuid(), config.account_rules.clone());
         match config.accounts {
+            _ if config.node.admission.only_pods => Self::OnlyPods([ONLY_PODS.into()]),
             RunAs::Agent => Self::Shared,
             RunAs::Submitter if uid.is_root() => Self::Separate {
                 rules,
@@ -64,6 +68,7 @@ impl Accounts {
     pub(crate) fn users(&self) -> &[String] {
         match self {
             Self::Personal(users) => users,
+            Self::OnlyPods(nobody) => nobody,
             Self::Shared | Self::Separate { .. } => &[],
         }
     }
@@ -75,6 +80,11 @@ impl Accounts {
         sent: Option<&Account>,
     ) -> Result<Option<Account>, PrepareFault> {
         let found = match (self, sent) {
+            (Self::OnlyPods(_), _) => {
+                return Err(PrepareFault::of_node(
+                    "this node takes only pods".to_owned(),
+                ));
+            }
             (Self::Personal(users), _) if !users.iter().any(|own| own == user) => {
                 return Err(PrepareFault::of_node(format!(
                     "this node takes jobs of {} alone",

@@ -37,6 +37,7 @@ impl Watched {
             // A GPU that was let go of is looked at every 30 intervals: more than once within the deadline.
             interval: Duration::from_millis(20),
             deadline: Duration::from_millis(1_500),
+            host_root: dir.path().into(),
             sysfs: "/nowhere".into(),
         };
         let (sender, news) = unbounded_channel();
@@ -96,6 +97,28 @@ fn pid(number: u32) -> Pid {
 
 fn alive(number: u32) -> bool {
     std::path::Path::new(&format!("/proc/{number}")).exists()
+}
+
+#[tokio::test]
+async fn the_operators_driver_is_picked_up_and_released() {
+    let dir = tempfile::tempdir().unwrap();
+    let libraries = dir.path().join("run/nvidia/driver/usr/lib64");
+    let ready = dir.path().join("run/nvidia/validations/.driver-ctr-ready");
+    std::fs::create_dir_all(&libraries).unwrap();
+    std::fs::create_dir_all(ready.parent().unwrap()).unwrap();
+    let library = berth_fake_nvml::library().unwrap();
+    std::fs::copy(library, libraries.join("libnvidia-ml.so.1")).unwrap();
+    let mut stage = Stage::new(dir.path());
+    stage.play(&Scenario::healthy(1)).unwrap();
+    let program = with_scenario(&dir, &stage);
+    let mut watched = Watched::with(dir, stage, program, None);
+    watched.started().await;
+    std::fs::write(&ready, "").unwrap();
+    let (holder, _) = watched.started().await;
+    watched.reading(0).await;
+    std::fs::remove_file(&ready).unwrap();
+    watched.started().await;
+    assert!(!alive(holder));
 }
 
 #[tokio::test]
