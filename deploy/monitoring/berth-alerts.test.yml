@@ -24,7 +24,16 @@ tests:
       - {series: 'berth_jobs{master="1", state="pending"}', values: '0x180'}
       - {series: 'DCGM_FI_DEV_GPU_UTIL{gpu="0", Hostname="gpu-1", node="gpu-1"}', values: '97x180'}
       - {series: 'berth_gpu_task_info{gpu="0", Hostname="gpu-1", job="7", name="bert", user="ada"}', values: '1x180'}
+      - {series: 'up{job="berth-bridges"}', values: '1x180'}
+      - {series: 'berth_bridge_rounds_total', values: '0+300x180'}
+      - {series: 'berth_bridge_watch_errors_total{resource="pods"}', values: '2x180'}
+      - {series: 'berth_bridge_writes_total{verb="Bind", outcome="failed"}', values: '2x180'}
+      - {series: 'berth_bridge_rejecting_nodes', values: '0x180'}
     alert_rule_test:
+      - {eval_time: 3h, alertname: BerthPodsNotScheduled}
+      - {eval_time: 3h, alertname: BerthBridgeWatchFails}
+      - {eval_time: 3h, alertname: BerthBridgeWritesFail}
+      - {eval_time: 3h, alertname: BerthKubeletRejectsPods}
       - {eval_time: 3h, alertname: BerthNoLeader}
       - {eval_time: 3h, alertname: BerthPlanningStopped}
       - {eval_time: 3h, alertname: BerthMasterDown}
@@ -60,10 +69,19 @@ tests:
       - {series: 'berth_jobs{master="1", state="pending"}', values: '4x180'}
       - {series: 'DCGM_FI_DEV_GPU_UTIL{gpu="0", Hostname="gpu-2", node="gpu-2"}', values: '1x180'}
       - {series: 'berth_gpu_task_info{gpu="0", Hostname="gpu-2", job="7", name="bert", user="ada"}', values: '1x180'}
+      - {series: 'up{job="berth-bridges"}', values: '1x60'}
+      - {series: 'berth_bridge_rounds_total', values: '0+300x60'}
+      - {series: 'berth_bridge_watch_errors_total{resource="pods"}', values: '0+1x180'}
+      - {series: 'berth_bridge_writes_total{verb="Bind", outcome="failed"}', values: '0+1x180'}
+      - {series: 'berth_bridge_rejecting_nodes', values: '1x180'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3h
         exp_samples:
+          - {labels: '{alertname="BerthPodsNotScheduled"}', value: 1}
+          - {labels: '{alertname="BerthBridgeWatchFails"}', value: 1}
+          - {labels: '{alertname="BerthBridgeWritesFail"}', value: 1}
+          - {labels: '{alertname="BerthKubeletRejectsPods"}', value: 1}
           - {labels: '{alertname="BerthNoLeader"}', value: 1}
           - {labels: '{alertname="BerthPlanningStopped"}', value: 1}
           - {labels: '{alertname="BerthMasterDown"}', value: 1}
@@ -96,6 +114,7 @@ tests:
   - name: without any master there is no leader
     interval: 1m
     alert_rule_test:
+      - {eval_time: 5m, alertname: BerthPodsNotScheduled}
       - eval_time: 5m
         alertname: BerthNoLeader
         exp_alerts:

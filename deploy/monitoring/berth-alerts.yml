@@ -93,6 +93,43 @@ groups:
           summary: Node {{ $labels.node }} works, but its metrics cannot be read
           description: A firewall, or another program on the port. The agent's log says where it serves them.
 
+  # These are silent in a cluster without Kubernetes.
+  - name: berth-bridges
+    rules:
+      - alert: BerthPodsNotScheduled
+        expr: >-
+          count(last_over_time(up{job="berth-bridges"}[1d]))
+          unless sum(rate(berth_bridge_rounds_total[3m])) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: No bridge schedules pods
+          description: Running pods go on. The bridges are down, or cannot reach the API server or the masters; their logs say which.
+
+      - alert: BerthBridgeWatchFails
+        expr: sum by (resource) (rate(berth_bridge_watch_errors_total[3m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The bridge cannot watch {{ $labels.resource }}
+          description: It decides on missing or stale objects. Compare its ClusterRole with that of the Helm chart.
+
+      - alert: BerthBridgeWritesFail
+        expr: sum by (verb) (rate(berth_bridge_writes_total{outcome=~"refused|failed|lost"}[3m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The bridge's {{ $labels.verb }} calls to the API server keep failing
+          description: The cause is often an admission webhook or a missing permission. The bridge's log quotes the API server.
+
+      - alert: BerthKubeletRejectsPods
+        expr: max(max_over_time(berth_bridge_rejecting_nodes[3m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The kubelets of {{ $value }} nodes reject pods
+          description: These nodes get no pods for now. `kubectl get pods -A -o wide --field-selector status.phase=Failed` shows which and why.
+
   - name: berth-jobs
     rules:
       - alert: BerthGpusIdleWhileJobsWait

@@ -30,6 +30,13 @@ scrape_configs:
     #  - source_labels: [__meta_berth_label_zone]
     #    target_label: zone
 
+  #- job_name: berth-bridges          # for a Prometheus in Kubernetes, and the chart's `bridge.metrics`
+  #  kubernetes_sd_configs:
+  #    - role: pod
+  #      selectors: [{role: pod, label: "app.kubernetes.io/name=berth,app.kubernetes.io/component=bridge"}]
+  #  relabel_configs:
+  #    - {source_labels: [__meta_kubernetes_pod_container_port_name], regex: metrics, action: keep}
+
 # With a token instead of a certificate: leave out cert_file and key_file, and write beside every tls_config
 #     authorization:
 #       credentials_file: /etc/prometheus/berth/token

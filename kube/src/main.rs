@@ -1,23 +1,29 @@
 //! `berth-kube`: the shell around [`berth_pods::Bridge`]. It watches Kubernetes, asks the leader, and makes the calls that follow.
 
+mod joining;
 mod lease;
+mod metrics;
 mod run;
 mod watches;
 mod writes;
 
 use std::io::IsTerminal;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use berth_client::address::Sources;
+use berth_client::address::{Address, Sources};
 use berth_pods::Settings;
+use berth_types::Layer;
 use berth_types::pods::PodQuery;
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
+
+use crate::metrics::Metrics;
 
 /// For one call, to either side.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,6 +34,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Parser)]
 #[command(version)]
 struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// The masters, as host:port with commas between; default: BERTH_ADDR, or as for `berth`
     #[arg(long)]
     addr: Option<String>,
@@ -49,6 +57,18 @@ struct Args {
     /// The DRA driver that publishes them
     #[arg(long, value_name = "NAME", default_value_t = Settings::default().driver)]
     driver: String,
+    /// A node label that names a topology domain, such as rack=example.org/rack; precedes the built-in ones; may be repeated
+    #[arg(long, value_name = "LAYER=LABEL", value_parser = topology_label)]
+    topology_label: Vec<(Layer, String)>,
+    /// A pod label that names Berth's queue, such as kai.scheduler/queue; may be repeated
+    #[arg(long, value_name = "KEY")]
+    queue_label: Vec<String>,
+    /// A gang is evicted if a bound pod has not started after this long; 0 for no limit
+    #[arg(long, value_name = "TIME", default_value_t = Duration::from_millis(Settings::default().start_timeout_ms).into())]
+    start_timeout: humantime::Duration,
+    /// Serve /metrics and /healthz on this address, over HTTP and without authentication
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
     /// The Lease for leader election among bridges, in the namespace of the context or pod
     #[arg(long, value_name = "NAME", default_value = "berth-kube")]
     lease: String,
@@ -58,6 +78,66 @@ struct Args {
     /// Make the masters forget all pods and kubelets, and exit. Stop all bridges and their pods first
     #[arg(long)]
     forget: bool,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a certificate authority in a Secret, unless that exists; run by the Helm chart
+    Init {
+        /// The Secret, in the namespace of the context or pod
+        #[arg(long, value_name = "NAME")]
+        secret: String,
+    },
+    /// Get a certificate for this pod's Node from the registrar; run by the Helm chart
+    Join {
+        /// The signerName of the CertificateSigningRequest
+        #[arg(long, value_name = "NAME")]
+        signer: String,
+        /// The agent's tls_dir
+        #[arg(long, value_name = "DIR")]
+        into: PathBuf,
+    },
+    /// Let agents in pods join under their Node's name; needs an admin's certificate; run by the Helm chart
+    Registrar {
+        /// The signerName of the CertificateSigningRequests to answer
+        #[arg(long, value_name = "NAME")]
+        signer: String,
+        /// The agents' service account, in the namespace of the context or pod
+        #[arg(long, value_name = "NAME")]
+        account: String,
+    },
+}
+
+fn topology_label(text: &str) -> Result<(Layer, String), String> {
+    let (name, label) = text.split_once('=').unwrap_or_default();
+    match Layer::ALL.into_iter().find(|layer| layer.name() == name) {
+        Some(layer) if !label.is_empty() => Ok((layer, label.to_owned())),
+        _ => Err(format!(
+            "LAYER is one of {}, and LABEL a label's key",
+            Layer::ALL.map(|layer| layer.name()).join(", ")
+        )),
+    }
+}
+
+impl Args {
+    fn address(&self) -> Result<Address> {
+        let sources =
+            Sources::of_process(self.addr.clone(), self.dir.clone(), self.tls_dir.clone());
+        sources.resolve().map_err(with_hint)
+    }
+
+    fn settings(self, cluster: String) -> Settings {
+        Settings {
+            cluster,
+            scheduler_names: self.scheduler_name,
+            gpu_resources: self.gpu_resource,
+            device_class: self.device_class,
+            driver: self.driver,
+            start_timeout_ms: self.start_timeout.as_millis().try_into().unwrap_or(0),
+            topology_labels: [self.topology_label, Settings::default().topology_labels].concat(),
+            queue_labels: self.queue_label,
+        }
+    }
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -91,57 +171,95 @@ fn with_hint(error: berth_client::Error) -> anyhow::Error {
     }
 }
 
-async fn serve(args: Args) -> Result<()> {
+async fn serve(mut args: Args) -> Result<()> {
+    if let Some(command) = args.command.take() {
+        return run_command(command, &args).await;
+    }
     ensure!(
         (1..=3_600).contains(&args.lease_duration.as_secs()),
         "--lease-duration: give a time from 1s to 1h"
     );
-    let address = Sources::of_process(args.addr, args.dir, args.tls_dir)
-        .resolve()
-        .map_err(with_hint)?;
+    let address = args.address()?;
     let berth = address.client(TIMEOUT).map_err(with_hint)?;
     if args.forget {
         return forget(&berth).await.map_err(with_hint);
     }
-    let mut config = kube::Config::infer()
-        .await
-        .map_err(|error| anyhow!("{error}; hint: set KUBECONFIG, or run in a pod"))?;
-    tracing::info!(kubernetes = %config.cluster_url, masters = address.masters.join(","), "starts");
-    // A write is decided anew, not repeated.
-    config.default_retry = false;
-    let kube = kube::Client::try_from(config)?;
-    let mut lease = lease::Lease::new(&kube, args.lease, args.lease_duration);
+    let (kube, metrics) = (kubernetes().await?, Metrics::default());
+    if let Some(address) = args.metrics {
+        metrics.serve(address).await?;
+    }
+    let mut lease = lease::Lease::new(&kube, args.lease.clone(), args.lease_duration);
     let ends = std::rc::Rc::clone(&lease.ends);
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::spawn(berth_tls::keep_fresh(berth.dialler(), move || {
-        address.masters.clone()
-    }));
+    keep_fresh(&berth, address);
     let work = async {
-        let settings = Settings {
-            cluster: cluster_of(&kube).await?,
-            scheduler_names: args.scheduler_name,
-            gpu_resources: args.gpu_resource,
-            device_class: args.device_class,
-            driver: args.driver,
-            ..Settings::default()
-        };
+        let settings = args.settings(cluster_of(&kube).await?);
         loop {
             tracing::info!("waits for the lease");
             lease.until(true).await;
             tracing::info!("holds the lease");
+            metrics.leader.set(1);
             tokio::select! {
                 () = lease.until(false) => tracing::warn!("another bridge has taken the lease"),
-                error = run::run(&kube, &berth, settings.clone(), &ends) => return Err(error),
+                error = run::run(&kube, &berth, settings.clone(), &ends, &metrics) => return Err(error),
             }
+            metrics.leader.set(0);
+            metrics.set_counts(None);
         }
     };
-    let result = tokio::select! {
-        result = work => result,
-        _ = terminate.recv() => Ok(()),
-        _ = tokio::signal::ctrl_c() => Ok(()),
-    };
+    let result = until_signal(work).await;
     lease.release().await;
-    result
+    result.map(drop)
+}
+
+async fn run_command(command: Command, args: &Args) -> Result<()> {
+    let kube = kubernetes().await?;
+    match command {
+        Command::Init { secret } => joining::create_authority(kube, secret).await,
+        Command::Join { signer, into } => {
+            (until_signal(joining::join(kube, signer, &into)).await?).context("interrupted")
+        }
+        Command::Registrar { signer, account } => {
+            let address = args.address()?;
+            let berth = address.client(TIMEOUT).map_err(with_hint)?;
+            keep_fresh(&berth, address);
+            let registrar = joining::Registrar {
+                account: format!(
+                    "system:serviceaccount:{}:{account}",
+                    kube.default_namespace()
+                ),
+                api: kube::Api::all(kube),
+                berth,
+                signer,
+            };
+            until_signal(registrar.run()).await.map(drop)
+        }
+    }
+}
+
+/// `None` if a signal has ended the work.
+async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<Option<()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = work => result.map(Some),
+        _ = terminate.recv() => Ok(None),
+        _ = tokio::signal::ctrl_c() => Ok(None),
+    }
+}
+
+fn keep_fresh(berth: &berth_client::Client, address: Address) {
+    tracing::info!(masters = address.masters.join(","), "connects");
+    let masters = move || address.masters.clone();
+    tokio::spawn(berth_tls::keep_fresh(berth.dialler(), masters));
+}
+
+async fn kubernetes() -> Result<kube::Client> {
+    let mut config = kube::Config::infer()
+        .await
+        .map_err(|error| anyhow!("{error}; hint: set KUBECONFIG, or run in a pod"))?;
+    tracing::info!(kubernetes = %config.cluster_url, "starts");
+    // A write is decided anew, not repeated.
+    config.default_retry = false;
+    Ok(kube::Client::try_from(config)?)
 }
 
 /// Kubernetes has no id of its own, and this namespace lasts as long as it does.

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use crate::metrics::Metrics;
 use crate::watches::{Seen, watch};
 use crate::writes::Writer;
 
@@ -27,16 +28,18 @@ pub(crate) async fn run(
     berth: &Client,
     settings: Settings,
     lease_ends: &Cell<std::time::Instant>,
+    metrics: &Metrics,
 ) -> anyhow::Error {
     let (sender, mut news) = mpsc::channel(1_024);
-    let mut watches =
-        JoinSet::from_iter(Kind::ALL.map(|kind| watch(kube.clone(), kind, sender.clone())));
-    let mut shell = Shell {
-        bridge: Bridge::new(settings),
-        writer: Writer::new(kube.clone()),
-        writes: JoinSet::new(),
-        now_ms: 0,
-    };
+    let mut watches = JoinSet::from_iter(Kind::ALL.map(|kind| {
+        watch(
+            kube.clone(),
+            kind,
+            sender.clone(),
+            metrics.watch_errors(kind),
+        )
+    }));
+    let mut shell = Shell::new(kube, settings);
     let mut unlisted = BTreeSet::from(Kind::ALL);
     let (mut due, mut trouble) = (Instant::now(), Some(String::new()));
     loop {
@@ -52,10 +55,12 @@ pub(crate) async fn run(
                 continue;
             }
             Some(done) = shell.writes.join_next() => {
-                match done {
-                    Ok((write, outcome)) => shell.bridge.on_outcome(write, outcome),
+                let (write, outcome) = match done {
+                    Ok(done) => done,
                     Err(error) => return error.into(),
-                }
+                };
+                metrics.on_write(write.verb, &outcome);
+                shell.bridge.on_outcome(write, outcome);
                 continue;
             }
             _ = watches.join_next() => return anyhow::anyhow!("a watch has ended"),
@@ -66,8 +71,13 @@ pub(crate) async fn run(
             continue;
         }
         let (pause, now) = match shell.turn(berth).await {
-            Ok(is_busy) => (if is_busy { EVERY.0 } else { EVERY.1 }, None),
+            Ok(is_busy) => {
+                metrics.rounds.inc();
+                metrics.set_counts(Some(&shell.bridge.counts()));
+                (if is_busy { EVERY.0 } else { EVERY.1 }, None)
+            }
             Err(error) => {
+                metrics.master_errors.inc();
                 shell.bridge.look_again();
                 (crate::PAUSE, Some(crate::with_hint(error).to_string()))
             }
@@ -89,6 +99,15 @@ struct Shell {
 }
 
 impl Shell {
+    fn new(kube: &kube::Client, settings: Settings) -> Self {
+        Self {
+            bridge: Bridge::new(settings),
+            writer: Writer::new(kube.clone()),
+            writes: JoinSet::new(),
+            now_ms: 0,
+        }
+    }
+
     fn take(&mut self, kind: Kind, seen: Seen) {
         match seen {
             Seen::ListBegins => self.bridge.begin_list(kind),

@@ -6,6 +6,7 @@ use berth_pods::Kind;
 use futures_util::StreamExt;
 use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::watcher::{self, Event, watcher};
+use prometheus_client::metrics::counter::Counter;
 use serde_json::Value;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::SendError;
@@ -15,6 +16,9 @@ use crate::writes::words;
 
 /// Between two looks for a kind that is not there.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
+
+/// Between two attempts to list an optional kind that is forbidden.
+const ASK_AGAIN: Duration = Duration::from_secs(60);
 
 pub(crate) enum Seen {
     ListBegins,
@@ -61,18 +65,25 @@ fn seen(mut object: DynamicObject, exists: bool) -> Seen {
     Seen::Object(object.data, exists)
 }
 
+/// Roles that were written for earlier releases lack these kinds, and pods must still start.
+fn is_optional(kind: Kind) -> bool {
+    let (group, plural, _) = kind.resource();
+    matches!(group, "policy" | "kubeflow.org" | "ray.io") || plural == "resourceclaimtemplates"
+}
+
 /// Until nobody listens.
 pub(crate) async fn watch(
     kube: kube::Client,
     kind: Kind,
     news: Sender<News>,
+    errors: Counter,
 ) -> Result<(), SendError<News>> {
     let mut is_empty = false;
     loop {
         match timeout(crate::TIMEOUT, discover(&kube, kind)).await {
             Ok(Ok(Some(resource))) => {
                 is_empty = false;
-                follow(Api::all_with(kube.clone(), &resource), kind, &news).await?;
+                follow(Api::all_with(kube.clone(), &resource), kind, &news, &errors).await?;
             }
             _ if is_empty => {}
             Ok(Ok(None)) => {
@@ -92,6 +103,7 @@ async fn follow(
     api: Api<DynamicObject>,
     kind: Kind,
     news: &Sender<News>,
+    errors: &Counter,
 ) -> Result<(), SendError<News>> {
     use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
     // A connection that has died in silence is noticed when its watch should have ended.
@@ -105,6 +117,21 @@ async fn follow(
             Ok(Event::InitDone) => Seen::ListEnds,
             Ok(Event::Apply(object) | Event::InitApply(object)) => seen(object, true),
             Ok(Event::Delete(object)) => seen(object, false),
+            Err(InitialListFailed(kube::Error::Api(status)))
+                if status.code == 403 && is_optional(kind) =>
+            {
+                tracing::warn!(
+                    ?kind,
+                    "counts as empty until the bridge's role allows it: {}",
+                    status.message
+                );
+                errors.inc();
+                news.send((kind, Seen::ListEnds)).await?;
+                // An API server that has just started does not know the role yet.
+                failures += 1;
+                sleep(ASK_AGAIN.min(failures * crate::PAUSE)).await;
+                continue;
+            }
             Err(error) => {
                 let why = match error {
                     InitialListFailed(kube::Error::Api(own))
@@ -123,6 +150,7 @@ async fn follow(
                     ?kind,
                     "a watch has failed, and no pod starts before each kind was listed: {why}"
                 );
+                errors.inc();
                 failures += 1;
                 sleep(LOOK_AGAIN.min(failures * crate::PAUSE / 2)).await;
                 continue;

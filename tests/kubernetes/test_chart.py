@@ -13,7 +13,9 @@ import re
 import shutil
 import socket
 import ssl
+import sys
 import unittest
+import urllib.request
 from pathlib import Path
 from unittest import mock
 
@@ -21,9 +23,9 @@ import objects
 import tomllib
 import yaml
 from api import PORT
-from cluster import CHART
+from cluster import CHART, Cluster
 from harness import output, until
-from plane import Plane
+from plane import HERE, Plane
 
 ROOT = CHART.parents[2]
 BUILD = ROOT / "deploy/image/build"
@@ -32,6 +34,8 @@ HOST = "10.0.0.1"
 RELAY = "trap exit TERM; nc -ll -p 4180 -e nc 127.0.0.1 7680 & wait"
 PAGE = {"enabled": True, "proxy": {"image": "localhost/busybox:1", "command": ["sh", "-c", RELAY]}}
 OUTSIDE = {"external": {"masters": [f"{HOST}:7600"]}, "gateway": {"enabled": False}}
+AGENT = "app.kubernetes.io/component=agent"
+AGENTS = {"agent": {"enabled": True}}
 GOOD = {
     "defaults": {},
     "one master alone": {"masters": {"replicas": 1}, "bridge": {"enabled": False}, "gateway": {"enabled": False}},
@@ -43,6 +47,7 @@ GOOD = {
             "replicas": 5,
             "addresses": ["192.0.2.1", "192.0.2.2", "2001:db8::3", "d.example", "e.example"],
             "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["192.0.2.0/24"]},
+            "createAuthority": True,
             "joined": {"2": 6},
             "config": 'train_at = "02:30"\n[timeouts]\nnode = "6s"\n',
             "storage": {"className": "fast"},
@@ -76,6 +81,8 @@ BAD = [
     ({"external": {"masters": ["a.example"]}}, "external.masters"),
     ({"image": {"repository": "registry.example/berth:1"}}, "image.repository"),
     ({"bridge": {"schedulerNames": ["default-scheduler"]}}, "kube-scheduler's name"),
+    ({"bridge": {"topologyLabels": ["shelf=a"]}}, "bridge.topologyLabels"),
+    ({**AGENTS, "registrar": None}, "reset-then-reuse-values"),
     ({"page": {"enabled": True}}, "needs a proxy"),
 ]
 #: Verbs, groups, resources and names.
@@ -87,13 +94,16 @@ RIGHTS = [
     ("patch", "", "persistentvolumes persistentvolumeclaims", ""),
     ("list watch", "storage.k8s.io", "storageclasses", ""),
     ("get", "", "namespaces", "kube-system"),
-    ("list watch", "resource.k8s.io", "resourceclaims resourceslices deviceclasses", ""),
+    ("list watch", "resource.k8s.io", "resourceclaims resourceclaimtemplates resourceslices deviceclasses", ""),
     ("create patch delete", "resource.k8s.io", "resourceclaims", ""),
     ("patch", "resource.k8s.io", "resourceclaims/status resourceclaims/binding", ""),
     ("list watch", "batch", "jobs", ""),
     ("list watch", "scheduling.x-k8s.io scheduling.k8s.io scheduling.volcano.sh", "podgroups", ""),
     ("list watch", "jobset.x-k8s.io", "jobsets", ""),
     ("list watch", "leaderworkerset.x-k8s.io", "leaderworkersets", ""),
+    ("list watch", "kubeflow.org", "pytorchjobs tfjobs mpijobs jaxjobs xgboostjobs paddlejobs", ""),
+    ("list watch", "ray.io", "rayclusters", ""),
+    ("list watch", "policy", "poddisruptionbudgets", ""),
 ]
 LEASE = [("create", "coordination.k8s.io", "leases", ""), ("get update", "coordination.k8s.io", "leases", "berth-kube")]
 
@@ -124,10 +134,10 @@ class Chart(unittest.TestCase):
     def helm(self, *words, **options) -> str:
         return output("helm", f"--kubeconfig={self.plane.admin}", "-n", self.namespace, *words, **options)
 
-    def enter(self, namespace: str) -> None:
-        """A new namespace, which takes only pods of the strictest standard."""
+    def enter(self, namespace: str, standard: str = "restricted") -> None:
+        """A new namespace, which takes only pods of this security standard."""
         self.namespace = namespace
-        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+        labels = {f"pod-security.kubernetes.io/{mode}": standard for mode in ("enforce", "warn")}
         self.plane.api.create(objects.thing("Namespace", namespace, labels))
         self.addCleanup(self.helm, "uninstall", "berth", "--ignore-not-found")
 
@@ -139,6 +149,11 @@ class Chart(unittest.TestCase):
 
     def address(self, service: str) -> str:
         return self.kubectl("get", "service", service, "-o", "jsonpath={.spec.clusterIP}")
+
+
+def scrape(address: str) -> str:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=30) as answer:
+        return answer.read().decode()
 
 
 class Validation(Chart):
@@ -194,6 +209,14 @@ class Validation(Chart):
                 self.assertFalse(mounts & {"secret", "authority"})
         self.assertEqual(list(pod_specs(OUTSIDE)), ["berth-bridge"])
 
+    def test_agents_have_no_secret_and_come_only_on_request(self):
+        self.assertFalse(rendered({"agent": None, "registrar": None}, "DaemonSet", "Job"))
+        (agents,) = rendered({**GOOD["everything"], **AGENTS}, "DaemonSet")
+        spec = agents["spec"]["template"]["spec"]
+        self.assertEqual({key for volume in spec["volumes"] for key in volume}, {"name", "emptyDir", "hostPath"})
+        self.assertNotIn("system", spec["nodeSelector"])
+        self.assertEqual(set(pod_specs({**OUTSIDE, **AGENTS})), {"berth-bridge", "berth-registrar"})
+
     def test_a_components_setting_replaces_that_of_all_pods(self):
         specs = pod_specs(GOOD["everything"])
         self.assertEqual(specs["berth-master"]["nodeSelector"], {"pool": "masters"})
@@ -239,6 +262,20 @@ class Validation(Chart):
             self.install({})
         self.install({"masters": {"allowChange": True}})
 
+    def test_a_bridge_with_an_older_role_works_and_reports_what_it_lacks(self):
+        cluster = Cluster(self.plane)
+        self.enter("older")
+        self.install({})
+        role = json.loads(self.kubectl("get", "clusterrole", "berth-bridge", "-o", "json"))
+        role["rules"] = [rule for rule in role["rules"] if rule["apiGroups"] != ["policy"]]
+        self.kubectl("replace", "-f", "-", stdin=json.dumps(role))
+        config = self.plane.kubeconfig("older", self.kubectl("create", "token", "berth-bridge").strip(), "older")
+        flags = ["--addr", cluster.env["BERTH_ADDR"], "--metrics=127.0.0.1:9403"]
+        bridge = self.plane.start("bridge", "berth-kube", *flags, KUBECONFIG=str(config))
+        self.addCleanup(bridge.kill)
+        bridge.says("schedules pods")
+        self.assertRegex(scrape("127.0.0.1:9403"), r'errors_total{resource="poddisruptionbudgets.policy"} [1-9]')
+
     def test_no_image_is_made_without_the_programs(self):
         with self.assertRaisesRegex(AssertionError, "error: .* lacks berth, berth-scheduler"):
             output(BUILD, self.plane.logs, self.plane.directory / "image.tar")
@@ -279,6 +316,11 @@ def add_volumes(plane: Plane, count: int) -> None:
         plane.api.create(objects.thing("PersistentVolume", folder.name, nodeAffinity=where, **spec))
 
 
+def is_nvml_loaded() -> bool:
+    """By any process in the namespaces of `run`."""
+    return bool(output("grep", "-ls", "libnvidia-ml", *Path("/proc").glob("[0-9]*/maps"), check=False))
+
+
 class Install(Chart):
     @classmethod
     def setUpClass(cls) -> None:
@@ -287,12 +329,13 @@ class Install(Chart):
         for kind, *words in [("address", f"{HOST}/32"), ("route", "10.43.0.0/24", "src", HOST)]:
             output("ip", kind, "add", *words, "dev", "lo")
             cls.addClassCleanup(output, "ip", kind, "delete", *words, "dev", "lo")
-        flags = ["--bind-address=0.0.0.0", "--service-cluster-ip-range=10.43.0.0/24"]
+        flags = ["--bind-address=0.0.0.0", "--service-cluster-ip-range=10.43.0.0/24", "--allow-privileged"]
         cls.plane = cls.enterClassContext(Plane(*flags, accounts=True))
         cls.plane.controllers("*,-node-lifecycle-controller")
         cls.plane.scheduler()
-        runtime = start_node(cls.plane) / "run/containerd/containerd.sock"
-        add_volumes(cls.plane, 6)
+        cls.node = start_node(cls.plane)
+        runtime = cls.node / "run/containerd/containerd.sock"
+        add_volumes(cls.plane, 8)
         cls.image = cls.plane.directory / "image.tar"
         output(BUILD, program("berth-kube").parent, cls.image)
         output("ctr", "--address", runtime, "--namespace", "k8s.io", "images", "import", cls.image)
@@ -349,10 +392,10 @@ class Install(Chart):
         self.addCleanup(output, "berth-agent", "keeper-stop", "--dir", self.folder / "berth-agent", check=False)
         self.start("berth-agent", "node", settings).until("registers", lambda: self.berth("nodes", "-o", "name"))
 
-    def run_pod(self, name: str) -> str:
+    def run_pod(self, name: str, **spec) -> str:
         """Its job."""
         api = self.plane.api
-        api.create(objects.pod(name))
+        api.create(objects.pod(name, **spec))
         self.until(f"{name} succeeds", lambda: api.get("Pod", name)["status"]["phase"] == "Succeeded")
         job = api.get("Pod", name)["metadata"]["annotations"]["berth/job"]
         self.berth("wait", job)
@@ -444,6 +487,92 @@ class Install(Chart):
         self.assertIn("first", self.berth("job", first))
         self.run_pod("after-reinstall")
 
+    def install_driver(self) -> Path:
+        """As the GPU Operator does, with a DRA driver. Returns the file that says that the driver is ready."""
+        libraries = self.node / "run/nvidia/driver/usr/lib64"
+        libraries.mkdir(parents=True)
+        shutil.copy(shutil.which("libberth_fake_nvml.so", os.R_OK), libraries / "libnvidia-ml.so.1")
+        (self.node / "run/nvml.toml").write_text('[[gpu]]\nuuid = "GPU-0"\nvalues = { mem_used = 0, mem_util = 0 }\n')
+        self.plane.start("driver", sys.executable, HERE / "driver.py", self.node, self.plane.admin).says("is registered")
+        self.plane.api.create(objects.device_class())
+        self.plane.api.create(objects.resource_slice("real", ["GPU-0"]))
+        ready = self.node / "run/nvidia/validations/.driver-ctr-ready"
+        ready.parent.mkdir()
+        ready.touch()
+        return ready
+
+    def agent_log(self, container: str) -> str:
+        return self.kubectl("logs", "-l", AGENT, "-c", container, "--tail=-1", check=False)
+
+    def test_helm_alone_runs_a_gpu_pod_across_a_driver_upgrade(self):
+        self.enter("alone", "privileged")
+        self.tls = self.plane.directory / "alone"
+        self.enterContext(mock.patch.dict(os.environ, XDG_CONFIG_HOME=str(self.tls)))
+        scenario = {"name": "FAKE_NVML_SCENARIO", "value": "/host/run/nvml.toml"}
+        labels = {"topologyLabels": ["rack=example.org/rack"], "queueLabels": ["example.org/queue"]}
+        values = {
+            "masters": {"replicas": 1, "createAuthority": True, "config": 'timeouts.node = "2m"'},
+            "agent": {"enabled": True, "env": [scenario], "config": 'telemetry.deadline = "1m"'},
+            "bridge": {"replicas": 1, "metrics": True, "startTimeout": "1h", **labels},
+            "gateway": {"enabled": False},
+        }
+        self.masters = re.findall(r"berth join --addr (\S+)", self.install(values))[0]
+        self.await_ready()
+        self.berth("join", "--token", self.on_master("token", "create", "--role=admin", "--name=ada", "-o", "name"))
+        self.until("the agent joins", lambda: self.berth("nodes", "-o", "name") == "real")
+        self.kubectl("taint", "node", "real", "berth/only:NoSchedule")
+        self.addCleanup(self.kubectl, "taint", "node", "real", "berth/only-")
+        ready = self.install_driver()
+        self.run_pod("gpu", gpus=1, script='[ "$DEVICE_0" ]')
+        self.assertIn("only pods", self.berth("nodes"))
+        native = self.plane.write("native.toml", 'command = "true"\ncpus = 0.1\nmemory = "16MiB"')
+        self.berth("submit", native)
+
+        self.assertTrue(is_nvml_loaded())
+        ready.unlink()
+        self.until("the driver is released", lambda: not is_nvml_loaded())
+        self.until("the masters know why", lambda: "GPU Operator's driver" in self.berth("node", "real"))
+        key = self.secret("berth-authority", "ca-key.pem")
+        values["agent"]["metricsTokens"] = "# none"
+        self.install(values)
+        self.kubectl("rollout", "status", "daemonset/berth-agent")
+        self.assertEqual(self.secret("berth-authority", "ca-key.pem"), key)
+        ready.touch()
+        self.run_pod("upgraded", gpus=1, script='[ "$DEVICE_0" ]')
+        self.assertNotIn("`native` starts", self.berth("events"))
+        self.assertIn("only pods", self.berth("why", "native"))
+        self.check_bridge_metrics()
+        self.check_refused_joins()
+
+    def check_bridge_metrics(self) -> None:
+        address = self.kubectl("get", "pods", "-l", "app.kubernetes.io/component=bridge", "-o", "jsonpath={..podIP}")
+        page = scrape(f"{address}:9403")
+        self.assertIn('berth_bridge_writes_total{verb="Bind",outcome="done"} 2', page)
+        documented = re.findall(r"berth_bridge_\w+", (ROOT / "docs/reference/metrics.md").read_text())
+        self.assertEqual(set(re.findall(r"(?m)^\w+", page)), set(documented))
+
+    def check_refused_joins(self) -> None:
+        pod = self.kubectl("get", "pods", "-l", AGENT, "-o", "jsonpath={.items[0].metadata.name}")
+        bound = ["--bound-object-kind=Pod", f"--bound-object-name={pod}"]
+        self.berth("cert", "revoke", "node", "real")
+        for error, flags in {"only system:serviceaccount": None, "not bound to a pod": [], "is revoked": bound}.items():
+            config = self.plane.admin
+            if flags is not None:
+                config = self.plane.kubeconfig("agent", self.kubectl("create", "token", "berth-agent", *flags).strip())
+            words = ["join", "--signer=agents.berth.internal/alone.berth", "--into", self.tls / "refused"]
+            with self.assertRaisesRegex(AssertionError, error):
+                output("berth-kube", *words, env={**os.environ, "KUBECONFIG": str(config)})
+
+    def check_that_a_host_keeps_its_agent(self) -> None:
+        self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce-")
+        token = self.berth("token", "create", "--role=admin", "--name=registrar", "-o", "name")
+        self.kubectl("create", "secret", "generic", "berth-tokens", f"--from-literal=berth-registrar-0={token}")
+        self.helm("upgrade", "berth", CHART, "--reset-then-reuse-values", "--set=agent.enabled=true")
+        self.until("the pod is refused", lambda: "berth node remove real" in self.agent_log("certificate"))
+        self.kubectl("label", "node", "real", "berth/agent=host")
+        self.addCleanup(self.kubectl, "label", "node", "real", "berth/agent-")
+        self.until("the pod leaves", lambda: not self.kubectl("get", "pods", "-l", AGENT, "-o", "name"))
+
     def test_bridges_of_masters_outside_outlive_their_token(self):
         self.begin("outside")
         self.masters = f"{HOST}:7600"
@@ -462,6 +591,7 @@ class Install(Chart):
         self.kubectl("delete", "secret", "berth-tokens")
         self.kubectl("delete", "pods", "--all")
         self.await_ready()
+        self.check_that_a_host_keeps_its_agent()
         self.run_pod("without-token")
         self.helm("uninstall", "berth", "--cascade=foreground", "--wait")
         output("berth-kube", "--addr", self.masters, "--tls-dir", self.tls / "admin", "--forget")

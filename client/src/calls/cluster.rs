@@ -74,6 +74,24 @@ impl Client {
         self.unary(rpc::SECURITY_CREATE_TOKEN, request).await
     }
 
+    /// As an admin, has a node's signing request signed. Returns its certificate and then those of the authorities, all in DER.
+    pub async fn certify_node(&self, name: &str, request: Vec<u8>) -> Result<Vec<Vec<u8>>, Error> {
+        let token = self.create_token(v1::CreateTokenRequest {
+            role: v1::Role::Node.into(),
+            name: name.to_owned(),
+            lifetime_ms: 60_000,
+            uses: 1,
+        });
+        let request = v1::JoinRequest {
+            token: token.await?.token,
+            name: name.to_owned(),
+            signing_request: request.into(),
+        };
+        let answer = self.unary(rpc::SECURITY_JOIN, request).await?;
+        let chain = std::iter::once(&answer.certificate).chain(&answer.authorities);
+        Ok(chain.map(|der| der.to_vec()).collect())
+    }
+
     /// Certificates on record.
     pub async fn certificates(&self) -> Result<Vec<CertificateView>, Error> {
         let request = v1::ListCertificatesRequest {};

@@ -14,6 +14,8 @@ masters:
   # A Secret with ca.pem and ca-key.pem of `berth init`. All its files, such as metrics-tokens, are copied to
   # /run/berth/tls when a master's pod starts. The other pods use it in an init container, to sign their certificate.
   authoritySecret: berth-authority
+  # Creates that Secret if it does not exist. It outlives the release.
+  createAuthority: false
   # Where hosts and pods reach each master, for the cluster's whole life. An IP address becomes that of the master's
   # Service; a name must resolve to that Service. Default: addresses 11 to 15 of the Service range, which Kubernetes
   # gives away last. Set them if your tool uses `helm template`, which cannot ask for the range and assumes 10.96.0.0.
@@ -60,8 +62,40 @@ bridge:
   deviceClass: gpu.nvidia.com
   driver: gpu.nvidia.com
   leaseDuration: 15s
+  # A gang is evicted if a bound pod has not started after this long. Default: 30m. 0s for no limit.
+  startTimeout: ""
+  # Node labels that name topology domains, ahead of the built-in ones, such as [rack=example.org/rack].
+  topologyLabels: []
+  # Pod labels that name Berth's queue, such as [kai.scheduler/queue].
+  queueLabels: []
+  # Serves /metrics on the pods' port 9403, without authentication. They name no user, pod or node.
+  metrics: false
   resources:
     requests: {cpu: 100m, memory: 128Mi}
+
+# Agents as a DaemonSet, for nodes that run only pods. They are privileged, and take nothing from `pods`.
+agent:
+  enabled: false
+  # Nodes with the label berth/agent=host are always left out.
+  nodeSelector: {kubernetes.io/os: linux}
+  tolerations: [{operator: Exists}]
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
+  env: []
+  # The host's file system, as the GPU Operator's hostPaths.rootFS. The driver is looked for below it.
+  hostRoot: /
+  # More lines of agent.toml, with dotted keys, such as: telemetry.interval = "2s"
+  config: ""
+  # The content of the file metrics-tokens, which holds only hashes.
+  metricsTokens: ""
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+
+# Gives each of those agents a certificate for its Node's name. With `external`, it needs a token of the role admin.
+registrar:
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
 
 gateway:
   enabled: true
@@ -104,7 +138,7 @@ page:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
-# For all pods. The same key under `masters`, `bridge`, `gateway` or `page` replaces it there.
+# For all pods but agents. The same key under `masters`, `bridge`, `registrar`, `gateway` or `page` replaces it there.
 pods:
   # Root on a node with one of these pods can read the authority's key. Choose nodes that run no jobs.
   nodeSelector: {}

@@ -30,3 +30,36 @@ type: {{ .type }}
 loadBalancerSourceRanges: {{ toJson . }}
 {{- end }}
 {{- end }}
+
+{{- define "berth.pullSecrets" -}}
+{{- with .Values.image.pullSecrets -}}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes (list $ COMPONENT). A service account and its ClusterRole, whose `rules` must follow. */}}
+{{- define "berth.account" -}}
+{{- $name := printf "%s-%s" (include "berth.name" (first .)) (last .) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "berth.metadata" . | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name }}
+  labels: {{- include "berth.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ (first .).Release.Namespace | quote }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels: {{- include "berth.labels" . | nindent 4 }}
+{{- end }}

@@ -35,19 +35,14 @@ metadata:
   annotations:
     {{- merge (dict "kubectl.kubernetes.io/default-container" $role) ($parts.annotations | default dict) $own.podAnnotations | toYaml | nindent 4 }}
 spec:
-  automountServiceAccountToken: {{ eq $role "bridge" }}
+  automountServiceAccountToken: {{ has $role (list "bridge" "registrar") }}
   # Services would add variables that begin with BERTH_.
   enableServiceLinks: false
   securityContext: {{- toYaml $own.podSecurityContext | nindent 4 }}
   {{- range $key, $value := merge (pick $own "nodeSelector" "tolerations" "priorityClassName") ($parts.spec | default dict) }}
   {{- if $value }}{{ dict $key $value | toYaml | nindent 2 }}{{ end }}
   {{- end }}
-  {{- with $.Values.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - name: {{ quote . }}
-    {{- end }}
-  {{- end }}
+  {{- include "berth.pullSecrets" $ | nindent 2 }}
   affinity:
     {{- with $own.affinity }}{{ toYaml . | nindent 4 }}{{ end }}
     {{- if not (hasKey $own.affinity "podAntiAffinity") }}
@@ -89,7 +84,7 @@ spec:
           berth join --token - < "/secret/$POD_NAME"
           {{- else }}
           install -m 600 -t /authority /secret/ca.pem /secret/ca-key.pem
-          berth cert issue --authority /authority --role {{ $role }} --name "$POD_NAME"
+          berth cert issue --authority /authority --role {{ eq $role "registrar" | ternary "admin" $role }} --name "$POD_NAME"
           {{- end }}
       env: {{- include "berth.env" $self | nindent 8 }}
       volumeMounts:
@@ -159,7 +154,7 @@ spec:
     matchLabels: {{- include "berth.selector" . | nindent 6 }}
 {{- end }}
 
-{{/* Bridge, gateway or page. Takes (list $ COMPONENT), and the pod's parts from the template berth.COMPONENT. */}}
+{{/* Bridge, registrar, gateway or page. Takes (list $ COMPONENT), and the pod's parts from the template berth.COMPONENT. */}}
 {{- define "berth.workload" -}}
 {{- $ := first . }}
 {{- $replicas := dig "replicas" 1 (get $.Values (last .)) | int -}}

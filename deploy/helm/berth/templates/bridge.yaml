@@ -15,6 +15,19 @@ container:
     {{- range .gpuResources }}
     - --gpu-resource={{ . }}
     {{- end }}
+    {{- range .topologyLabels }}
+    - --topology-label={{ . }}
+    {{- end }}
+    {{- range .queueLabels }}
+    - --queue-label={{ . }}
+    {{- end }}
+    {{- with .startTimeout }}
+    - --start-timeout={{ . }}
+    {{- end }}
+    {{- if .metrics }}
+    - --metrics={{ include "berth.anyAddress" $ }}:9403
+  ports: [{name: metrics, containerPort: 9403}]
+    {{- end }}
     {{- end }}
 {{- end }}
 

@@ -1,16 +1,7 @@
 {{- if .Values.bridge.enabled }}
 {{- $bridge := list . "bridge" }}
 {{- $name := printf "%s-bridge" (include "berth.name" .) }}
-apiVersion: v1
-kind: ServiceAccount
-metadata: {{- include "berth.metadata" $bridge | nindent 2 }}
-automountServiceAccountToken: false
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: {{ $name }}
-  labels: {{- include "berth.labels" $bridge | nindent 4 }}
+{{ include "berth.account" $bridge }}
 rules:
   # An eviction deletes, since a disruption budget could split a gang.
   - apiGroups: [""]
@@ -40,7 +31,7 @@ rules:
     verbs: [get]
   # Which GPUs a pod gets.
   - apiGroups: [resource.k8s.io]
-    resources: [resourceslices, deviceclasses]
+    resources: [resourceslices, deviceclasses, resourceclaimtemplates]
     verbs: [list, watch]
   - apiGroups: [resource.k8s.io]
     resources: [resourceclaims]
@@ -61,15 +52,16 @@ rules:
   - apiGroups: [leaderworkerset.x-k8s.io]
     resources: [leaderworkersets]
     verbs: [list, watch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: {{ $name }}
-  labels: {{- include "berth.labels" $bridge | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}}
-subjects:
-  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}
+  - apiGroups: [kubeflow.org]
+    resources: [pytorchjobs, tfjobs, mpijobs, jaxjobs, xgboostjobs, paddlejobs]
+    verbs: [list, watch]
+  - apiGroups: [ray.io]
+    resources: [rayclusters]
+    verbs: [list, watch]
+  # Which pods are evicted last.
+  - apiGroups: [policy]
+    resources: [poddisruptionbudgets]
+    verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -1,0 +1,202 @@
+//! How the chart's agents get their certificates, with no secret in their pods' spec.
+//!
+//! An agent's pod creates a CertificateSigningRequest. The API server records in it the requester's service account and the Node of
+//! the requester's pod, neither of which the requester can choose. The registrar has the masters sign the key for that Node's name.
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use berth_client::{Client, Error};
+use berth_tls::{AUTHORITY, AUTHORITY_KEY, Authority, IDENTITY};
+use berth_types::{CertificateView, ErrorKind, NodeView, Role};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest as Request, CertificateSigningRequestCondition as Condition,
+};
+use k8s_openapi::api::core::v1::Secret;
+use kube::ResourceExt;
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
+use pem::Pem;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::{PAUSE, TIMEOUT};
+
+/// Where the API server records the Node of the pod that a token is bound to.
+const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+/// The label by which the chart's agents differ from those on hosts.
+const IN_POD: (&str, &str) = ("agent", "pod");
+
+/// Creates a Secret with a new certificate authority, unless the Secret exists.
+pub(crate) async fn create_authority(kube: kube::Client, name: String) -> Result<()> {
+    let authority = Authority::generate(berth_tls::now_ms())?;
+    let key = pem::encode(&Pem::new("PRIVATE KEY", authority.key_der()));
+    let mut secret = Secret::default();
+    secret.metadata.name = Some(name);
+    let files = [
+        (AUTHORITY.into(), chain_pem(authority.certificates())),
+        (AUTHORITY_KEY.into(), key),
+    ];
+    secret.string_data = Some(files.into());
+    let api = Api::<Secret>::default_namespaced(kube);
+    match timeout(TIMEOUT, api.create(&PostParams::default(), &secret)).await? {
+        Ok(_) => tracing::info!("created the certificate authority"),
+        Err(kube::Error::Api(status)) if status.code == 409 => tracing::info!("the Secret exists"),
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+fn chain_pem<'c>(certificates: impl Iterator<Item = &'c [u8]>) -> String {
+    let blocks = certificates.map(|der| pem::encode(&Pem::new("CERTIFICATE", der)));
+    blocks.collect()
+}
+
+/// The condition that has ended a request without a certificate.
+fn refusal(request: &Request) -> Option<&Condition> {
+    let mut conditions = request.status.as_ref()?.conditions.iter().flatten();
+    conditions.find(|condition| matches!(condition.type_.as_str(), "Denied" | "Failed"))
+}
+
+fn chain(request: &Request) -> Option<&ByteString> {
+    request.status.as_ref()?.certificate.as_ref()
+}
+
+/// Requests a certificate for this pod's Node, waits for it, and writes it into `dir`.
+pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Result<()> {
+    let key = rcgen::KeyPair::generate()?;
+    let signed = rcgen::CertificateParams::default().serialize_request(&key)?;
+    let mut request = Request::default();
+    request.metadata.generate_name = Some("berth-agent-".into());
+    request.spec.signer_name = signer;
+    request.spec.request = ByteString(signed.pem()?.into());
+    let usages = ["digital signature", "client auth", "server auth"];
+    request.spec.usages = Some(usages.map(String::from).into());
+    let api = Api::<Request>::all(kube);
+    request = timeout(TIMEOUT, api.create(&PostParams::default(), &request)).await??;
+    let (name, mut pause) = (request.name_any(), PAUSE);
+    tracing::info!(request = name, "waits for the registrar");
+    let blocks = loop {
+        if let Some(chain) = chain(&request) {
+            break pem::parse_many(&chain.0)?;
+        }
+        if let Some(refusal) = refusal(&request) {
+            bail!("{}", refusal.message.as_ref().unwrap_or(&refusal.type_));
+        }
+        sleep(pause).await;
+        pause = TIMEOUT.min(pause.mul_f32(1.1));
+        request = timeout(TIMEOUT, api.get(&name)).await??;
+    };
+    let (leaf, authorities) = blocks.split_first().context("the answer is empty")?;
+    std::fs::create_dir_all(dir)?;
+    std::fs::write(dir.join(AUTHORITY), pem::encode_many(authorities))?;
+    let mut private = std::fs::File::options();
+    private.write(true).create(true).truncate(true).mode(0o600);
+    let identity = pem::encode(leaf) + &key.serialize_pem();
+    Ok((private.open(dir.join(IDENTITY))?).write_all(identity.as_bytes())?)
+}
+
+/// Answers the requests to one signer.
+pub(crate) struct Registrar {
+    pub(crate) api: Api<Request>,
+    pub(crate) berth: Client,
+    pub(crate) signer: String,
+    /// Kubernetes' user name of the agents' service account.
+    pub(crate) account: String,
+}
+
+impl Registrar {
+    /// Never returns: what has failed is tried again.
+    pub(crate) async fn run(self) -> Result<()> {
+        tracing::info!(self.signer, "answers signing requests");
+        loop {
+            if let Err(error) = self.answer_all().await {
+                tracing::warn!("agents cannot join: {error:#}");
+            }
+            sleep(2 * PAUSE).await;
+        }
+    }
+
+    async fn answer_all(&self) -> Result<()> {
+        let filter = ListParams::default().fields(&format!("spec.signerName={}", self.signer));
+        let mut open = timeout(TIMEOUT, self.api.list(&filter)).await??.items;
+        open.retain(|request| chain(request).is_none() && refusal(request).is_none());
+        if open.is_empty() {
+            return Ok(());
+        }
+        let nodes = self.berth.nodes().await?;
+        let certificates = self.berth.certificates().await?;
+        for request in &open {
+            let node = self.entitled_node(request, &nodes, &certificates);
+            if let Err(error) = self.answer(request, node).await {
+                tracing::warn!(request = request.name_any(), "not answered: {error:#}");
+            }
+        }
+        Ok(())
+    }
+
+    /// The name that a request may get a certificate for, or why there is none.
+    fn entitled_node<'r>(
+        &self,
+        request: &'r Request,
+        nodes: &[NodeView],
+        certificates: &[CertificateView],
+    ) -> Result<&'r str, String> {
+        if request.spec.username.as_ref() != Some(&self.account) {
+            return Err(format!("only {} may join", self.account));
+        }
+        let name = (request.spec.extra.as_ref())
+            .and_then(|extra| extra.get(NODE_NAME)?.first())
+            .ok_or("the requester's token is not bound to a pod on a Node")?;
+        let node = nodes.iter().find(|node| node.spec.name == *name);
+        let label = node.map(|node| node.spec.labels.get(IN_POD.0).map(String::as_str));
+        if label.is_some_and(|label| label != Some(IN_POD.1)) {
+            return Err(format!(
+                "node {name} has an agent on its host; hint: keep it with `kubectl label node {name} berth/agent=host`, or uninstall it and run `berth node remove {name}`"
+            ));
+        }
+        let mut revoked = certificates.iter().filter(|known| known.revoked);
+        if revoked.any(|known| known.identity.role == Role::Node && known.identity.name == *name) {
+            return Err(format!(
+                "the certificate of node {name} is revoked; hint: to readmit it, run `berth join` once, anywhere, with a new token for that name"
+            ));
+        }
+        Ok(name)
+    }
+
+    async fn answer(&self, request: &Request, node: Result<&str, String>) -> Result<()> {
+        let node = match node {
+            Ok(node) => node,
+            Err(why) => return self.decide(request, "Denied", &why).await,
+        };
+        let der = pem::parse(&request.spec.request.0)?.into_contents();
+        let chain = match self.berth.certify_node(node, der).await {
+            Err(Error::Api(error)) if error.kind == ErrorKind::InvalidArgument => {
+                return self.decide(request, "Denied", &error.to_string()).await;
+            }
+            chain => chain_pem(chain?.iter().map(Vec::as_slice)),
+        };
+        let message = format!("joins as node {node}");
+        self.decide(request, "Approved", &message).await?;
+        let status = json!({ "certificate": ByteString(chain.into()) });
+        self.patch(request, "status", status).await
+    }
+
+    async fn decide(&self, request: &Request, verdict: &str, message: &str) -> Result<()> {
+        tracing::info!(request = request.name_any(), verdict, "{message}");
+        let condition =
+            json!({ "type": verdict, "status": "True", "reason": "Berth", "message": message });
+        let status = json!({ "conditions": [condition] });
+        self.patch(request, "approval", status).await
+    }
+
+    async fn patch(&self, request: &Request, part: &str, status: serde_json::Value) -> Result<()> {
+        let (name, params) = (request.name_any(), PatchParams::default());
+        let patch = Patch::Merge(json!({ "status": status }));
+        let call = self.api.patch_subresource(part, &name, &params, &patch);
+        timeout(TIMEOUT, call).await??;
+        Ok(())
+    }
+}

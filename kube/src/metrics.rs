@@ -1,0 +1,129 @@
+//! `/metrics` and `/healthz`. They name no user, pod or node, so they need no credentials.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::get;
+use berth_pods::{Counts, Kind, Outcome};
+use prometheus_client::encoding::text;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+type Counters<const LABELS: usize> = Family<[(&'static str, String); LABELS], Counter>;
+type Count = (&'static str, &'static str, fn(&Counts) -> usize);
+
+const COUNTS: [Count; 4] = [
+    (
+        "pending_pods",
+        "Berth's pods that wait for a node",
+        |counts| counts.pending_pods,
+    ),
+    ("jobs", "Unfinished jobs of pods", |counts| counts.jobs),
+    (
+        "kept_placements",
+        "Placements that wait for their pod to be created",
+        |counts| counts.kept_placements,
+    ),
+    (
+        "rejecting_nodes",
+        "Nodes that get no pods because their kubelet has rejected one",
+        |counts| counts.rejecting_nodes,
+    ),
+];
+
+/// Clones share their values.
+#[derive(Clone, Default)]
+pub(crate) struct Metrics {
+    pub(crate) leader: Gauge,
+    pub(crate) rounds: Counter,
+    pub(crate) master_errors: Counter,
+    writes: Counters<2>,
+    watch_errors: Counters<1>,
+    counts: [Gauge; COUNTS.len()],
+}
+
+impl Metrics {
+    /// `None` for a bridge that stands by.
+    pub(crate) fn set_counts(&self, counts: Option<&Counts>) {
+        for (gauge, (_, _, read)) in self.counts.iter().zip(COUNTS) {
+            gauge.set(counts.map_or(0, read) as i64);
+        }
+    }
+
+    pub(crate) fn on_write(&self, verb: berth_pods::Verb, outcome: &Outcome) {
+        let outcome = match outcome {
+            Outcome::Done => "done",
+            Outcome::Conflict => "conflict",
+            Outcome::Missing => "missing",
+            Outcome::Refused(_) => "refused",
+            Outcome::Failed(_) => "failed",
+            Outcome::Lost => "lost",
+        };
+        let labels = [("verb", format!("{verb:?}")), ("outcome", outcome.into())];
+        self.writes.get_or_create(&labels).inc();
+    }
+
+    pub(crate) fn watch_errors(&self, kind: Kind) -> Counter {
+        let (group, plural, _) = kind.resource();
+        let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
+        (self.watch_errors).get_or_create_owned(&[("resource", resource)])
+    }
+
+    /// Listens, and serves in the background.
+    pub(crate) async fn serve(&self, address: SocketAddr) -> Result<()> {
+        let listener = (TcpListener::bind(address).await)
+            .with_context(|| format!("--metrics: cannot listen on {address}"))?;
+        let registry = Arc::new(self.clone().registry());
+        let metrics = move || {
+            let mut page = String::new();
+            // Writing to a string cannot fail.
+            let _ = text::encode(&mut page, &registry);
+            std::future::ready(([(CONTENT_TYPE, OPEN_METRICS)], page))
+        };
+        let pages = axum::Router::new()
+            .route("/metrics", get(metrics))
+            .route("/healthz", get("ok\n"));
+        tokio::spawn(async {
+            if let Err(error) = berth_tls::serve_pages(listener, None, pages).await {
+                tracing::warn!(%error, "metrics are no longer served");
+            }
+        });
+        Ok(())
+    }
+
+    fn registry(self) -> Registry {
+        let mut registry = Registry::with_prefix("berth_bridge");
+        registry.register("leader", "1 if this bridge holds the lease", self.leader);
+        registry.register(
+            "rounds",
+            "Completed scheduling rounds, several a second even without pods",
+            self.rounds,
+        );
+        registry.register(
+            "master_errors",
+            "Rounds in which a call to the masters failed",
+            self.master_errors,
+        );
+        registry.register(
+            "writes",
+            "Calls to the API server for pods, claims and volumes",
+            self.writes,
+        );
+        registry.register(
+            "watch_errors",
+            "Failed or forbidden lists and watches",
+            self.watch_errors,
+        );
+        for (gauge, (name, help, _)) in self.counts.into_iter().zip(COUNTS) {
+            registry.register(name, help, gauge);
+        }
+        registry
+    }
+}
