@@ -306,8 +306,7 @@ pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
     {
         selection.users.push(site.user.clone());
     }
-    let (since_ms, _) = show::sacct::window(&selection, &options, &site)?;
-    host.warn(show::sacct::window_warning(&selection, &options).as_slice());
+    let (since_ms, until_ms) = show::sacct::window(&selection, &options, &site)?;
     let jobs = jobs(host, &selection, Some(since_ms), Detail::Steps).await?;
     let site = host.site(&options, &jobs);
     let rows = show::sacct::selected(
@@ -316,6 +315,7 @@ pub(super) async fn sacct(host: &Host, words: &[String]) -> Done {
         &options,
         &site,
     )?;
+    host.warn(show::sacct::window_warning(&rows, &selection, &options, until_ms).as_slice());
     print(&match options.has("json") {
         true => json::answer(
             "jobs",

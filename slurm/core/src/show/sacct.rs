@@ -68,10 +68,7 @@ pub fn window(
         .filter(|text| !text.eq_ignore_ascii_case("now"))
         .map(read)
         .transpose()?;
-    let is_moment = lacks_end(selection, options) && selection.states.iter().all(is_live);
-    let until_ms = until_ms.or(is_moment.then_some(from_ms));
-    let has_start = options.has("starttime") || !selection.states.is_empty();
-    if let Some(until_ms) = until_ms.filter(|ms| has_start && ms + 999 < from_ms) {
+    if let Some(until_ms) = until_ms.filter(|ms| options.has("starttime") && ms + 999 < from_ms) {
         return Err(Refusal::new(format!(
             "Start time ({}) requested is after end time ({}).",
             site.time(from_ms),
@@ -82,31 +79,6 @@ pub fn window(
         from_ms / 1_000 * 1_000,
         until_ms.map_or(u64::MAX, |ms| ms + 999),
     ))
-}
-
-fn is_live(state: &&str) -> bool {
-    ["PENDING", "RUNNING", "SUSPENDED"].contains(state)
-}
-
-/// True if Slurm looks only at the second of `--starttime`.
-fn lacks_end(selection: &Selection, options: &Options) -> bool {
-    !selection.states.is_empty() && options.has("starttime") && !options.has("endtime")
-}
-
-/// A warning where [`window`] is longer than Slurm's, in which hardly any job would have ended.
-pub fn window_warning(selection: &Selection, options: &Options) -> Option<String> {
-    (lacks_end(selection, options) && !selection.states.iter().all(is_live)).then(|| {
-        "--endtime defaults to now; with --state, Slurm's defaults to --starttime".to_owned()
-    })
-}
-
-/// True if nothing but resources kept a job from starting at this time.
-fn is_eligible_by(row: &Row<'_>, until_ms: u64) -> bool {
-    let job = row.job;
-    let has_started = row.rest.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
-    // An open window ends now, by the masters' clock.
-    let is_early = until_ms == u64::MAX && job.reason == "BeginTime";
-    has_started || !is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms)
 }
 
 /// The rows that `sacct` shows.
@@ -131,7 +103,6 @@ pub fn selected<'a>(
     };
     let passes = |row: &Row<'_>| {
         row.job.submitted_ms <= until_ms
-            && (!selection.named.is_empty() || is_eligible_by(row, until_ms))
             && row.job.ended_ms.is_none_or(|ms| ms >= from_ms)
             && is_within(row.total().cpus, cpus)
             && is_within(row.node_count(), nodes)
@@ -150,15 +121,16 @@ pub fn selected<'a>(
             ..row.clone()
         }))
     };
-    let is_period =
-        options.has("starttime") || options.has("endtime") || !selection.named.is_empty();
     let narrowed = |row: Row<'a>| {
-        let state = match is_period && !selection.states.is_empty() {
-            true => selection
+        let state = match options
+            .last_of(&["starttime", "endtime"])
+            .filter(|_| !selection.states.is_empty())
+        {
+            Some(_) => selection
                 .states
                 .iter()
                 .find(|state| was_in(&row, state, (from_ms, until_ms)))?,
-            false => row.account_state(),
+            None => row.account_state(),
         };
         selection.narrowed(row, state, site)
     };
@@ -174,13 +146,45 @@ pub fn selected<'a>(
 fn was_in(row: &Row<'_>, state: &str, (from_ms, until_ms): (u64, u64)) -> bool {
     let started_ms = row.run().map(|run| run.started_ms);
     let ended_ms = row.run().and_then(|run| run.ended_ms).or(row.job.ended_ms);
-    // The second in which a state ends belongs to the next state.
-    let is_later = |ms: u64| ms / 1_000 > from_ms / 1_000;
     match state {
-        "PENDING" => is_eligible_by(row, until_ms) && started_ms.or(ended_ms).is_none_or(is_later),
-        "RUNNING" => started_ms.is_some_and(|ms| ms <= until_ms) && ended_ms.is_none_or(is_later),
+        "PENDING" => started_ms.or(ended_ms).is_none_or(|ms| ms >= from_ms),
+        "RUNNING" => {
+            started_ms.is_some_and(|ms| ms <= until_ms) && ended_ms.is_none_or(|ms| ms >= from_ms)
+        }
         _ => state == row.account_state() && ended_ms.is_none_or(|ms| ms <= until_ms),
     }
+}
+
+/// True if nothing but resources kept a job from starting at this time.
+fn is_eligible_by(row: &Row<'_>, until_ms: u64) -> bool {
+    let job = row.job;
+    let has_started = row.rest.is_none() && job.started_ms.is_some_and(|ms| ms <= until_ms);
+    // An open window ends now, by the masters' clock.
+    let is_early = until_ms == u64::MAX && job.reason == "BeginTime";
+    has_started || !is_early && row.eligible_ms().is_some_and(|ms| ms <= until_ms)
+}
+
+/// A warning where Slurm could select other rows than these. Scripts rely on Berth's choice, which the manual states.
+pub fn window_warning(
+    rows: &[Row<'_>],
+    selection: &Selection,
+    options: &Options,
+    until_ms: u64,
+) -> Option<String> {
+    let is_open = !selection.states.is_empty() && !options.has("endtime");
+    let has = |state| selection.states.contains(&state);
+    let text = if is_open && options.has("starttime") {
+        "--endtime defaults to now; with --state, Slurm's defaults to --starttime"
+    } else if is_open && !selection.named.is_empty() && (has("PENDING") || has("RUNNING")) {
+        "--state selects by the present state; with --jobs, Slurm's selects by any past state"
+    } else if (selection.named.is_empty() || has("PENDING"))
+        && rows.iter().any(|row| !is_eligible_by(row, until_ms))
+    {
+        "jobs that are held or wait for a dependency or --begin are listed; Slurm's omits them"
+    } else {
+        return None;
+    };
+    Some(text.to_owned())
 }
 
 /// Its text.

@@ -121,7 +121,7 @@ fn a_step_takes_no_more_gpus_than_its_node_holds() {
 }
 
 #[test]
-fn sacct_counts_a_job_from_when_it_was_eligible() {
+fn sacct_warns_where_slurm_selects_other_jobs() {
     // Submitted at 02:00, released at 04:00 and started at 06:00.
     let jobs = [JobView {
         submitted_ms: NOW_MS - 6 * HOUR_MS,
@@ -129,25 +129,24 @@ fn sacct_counts_a_job_from_when_it_was_eligible() {
         ..running(NOW_MS - 2 * HOUR_MS)
     }];
     for (line, count, warns) in [
-        ("-E 03:00", Some(0), false),
-        ("-E 03:00 -j 7", Some(1), false),
-        ("-E 05:00", Some(1), false),
-        ("-s PD", Some(0), false),
-        ("-s PD -j 7", Some(1), false),
-        ("-s PD -j 7 -S 03:00", Some(0), false),
-        ("-s PD -S 05:00", Some(1), false),
-        ("-s PD -S 06:00", Some(0), false),
-        ("-s R -S 05:00", Some(0), false),
-        ("-s R -S 05:00 -E now", Some(1), false),
-        ("-s R,F -S 05:00", Some(1), true),
-        ("-s R -E 07:00", None, false),
+        ("-E 03:00", 1, true),
+        ("-E 03:00 -j 7", 1, false),
+        ("-E 05:00", 1, false),
+        ("-s PD", 0, false),
+        ("-s PD -j 7", 0, true),
+        ("-s R -S 05:00", 1, true),
+        ("-s R -S 05:00 -E now", 1, false),
     ] {
         let (options, _) = SACCT.read(&words(line)).unwrap();
         let named = options.get("jobs").unwrap_or_default();
         let selection = Selection::of(&options, named, &site()).unwrap();
         let found = sacct::selected(rows(&jobs, false), &selection, &options, &site());
-        assert_eq!(found.ok().map(|rows| rows.len()), count, "{line}");
-        assert_eq!(sacct::window_warning(&selection, &options).is_some(), warns);
+        let (found, (_, until_ms)) = (
+            found.unwrap(),
+            sacct::window(&selection, &options, &site()).unwrap(),
+        );
+        let warning = sacct::window_warning(&found, &selection, &options, until_ms);
+        assert_eq!((found.len(), warning.is_some()), (count, warns), "{line}");
     }
 }
 
