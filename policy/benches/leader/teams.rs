@@ -1,10 +1,11 @@
 //! What teams cost: two leaders with the same 10,000 users and the same jobs, one of them with 1,000 teams, in turns.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_api::Request;
 use berth_planner::{LARGE_CLUSTER, Planner, Reviewer};
 use berth_types::{Budget, Period, SiteConfig, Team};
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::busy::{Busy, default_policy};
 
@@ -91,13 +92,17 @@ impl Leader {
     }
 }
 
+fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("it is positive")
+}
+
 fn compare(what: &str, leaders: &mut [Leader; 2], turns: u32, step: impl Fn(&mut Leader)) {
     let mut times: [Vec<Duration>; 2] = Default::default();
     for _ in 0..turns {
         for (leader, times) in leaders.iter_mut().zip(&mut times) {
-            let began = Instant::now();
+            let began = cpu_time();
             step(leader);
-            times.push(began.elapsed());
+            times.push(cpu_time() - began);
         }
     }
     let [without, with] = times.map(|mut times| {
@@ -128,7 +133,7 @@ pub(crate) fn measure(teams: u64) {
             busy.tick(1);
         },
     );
-    let (config, began) = (site(teams + 1), Instant::now());
+    let (config, began) = (site(teams + 1), cpu_time());
     leaders[1].apply(config);
-    println!("adding a team: {:.2?}", began.elapsed());
+    println!("adding a team: {:.2?}", cpu_time() - began);
 }

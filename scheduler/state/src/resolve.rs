@@ -49,12 +49,12 @@ pub fn in_queue(
     queue: &str,
 ) -> Result<Arc<JobSpec>, Vec<Fault>> {
     let queue = named(state, spec, queue)?;
-    let is_plain = spec.batch.is_none() && spec.booking.is_none() && spec.requested.is_none();
-    if is_plain
-        && !state.teams.is_active()
+    let is_plain = spec.batch.is_none()
+        && spec.booking.is_none()
+        && spec.requested.is_none()
         && spec.queue == queue
-        && state.terms_in(queue).is_none()
-    {
+        && state.terms_in(queue).is_none();
+    if is_plain && !state.teams.is_active() {
         return Ok(Arc::clone(spec));
     }
     let (mut resolved, mut faults) = fill_in(state, spec, queue)?;
@@ -86,6 +86,12 @@ pub fn in_queue(
     }
     // Older masters would drop it.
     resolved.requested.take_if(|_| !state.keeps_requests());
+    // One that has got only its team needs no record of its request, like a plain job without teams.
+    if is_plain
+        && (resolved.time_limit_ms, resolved.priority) == (spec.time_limit_ms, spec.priority)
+    {
+        resolved.requested = None;
+    }
     faults.is_empty().then(|| Arc::new(resolved)).ok_or(faults)
 }
 
@@ -365,7 +371,7 @@ pub(crate) fn is_current(state: &State, spec: &JobSpec) -> bool {
 /// True if a resolved job has taken nothing from a queue or a reservation, and is [current](is_current). In a queue that gives its jobs
 /// nothing, renewing it would only copy it.
 pub(crate) fn is_plain_and_current(state: &State, spec: &JobSpec) -> bool {
-    let is_plain = spec.requested.as_ref().is_some_and(|requested| {
+    let is_plain = spec.requested.as_ref().is_none_or(|requested| {
         spec.groups
             .iter()
             .zip(&requested.groups)

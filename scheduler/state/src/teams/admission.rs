@@ -47,11 +47,9 @@ fn team_of(state: &State, spec: &JobSpec) -> Result<TeamId, Fault> {
     let by_group = spec
         .unix_groups()
         .iter()
-        .filter_map(|group| tree.by_group.get(group));
-    let own = (tree.by_member.get(user).into_iter().chain(by_group))
-        .flatten()
-        .copied();
-    let open = || tree.by_member.get(EVERYBODY).into_iter().flatten().copied();
+        .flat_map(|group| tree.by_group.of(group));
+    let own = tree.by_member.of(user).chain(by_group);
+    let open = || tree.by_member.of(EVERYBODY);
     let usable = |name: &str| {
         let is_it = |team: &TeamId| tree.name(*team) == name;
         own.clone().find(is_it).or_else(|| open().find(is_it))

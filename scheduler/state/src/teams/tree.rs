@@ -41,6 +41,32 @@ impl TeamNode {
     }
 }
 
+/// Teams by the name of a user or a group. Keyed by its hash, since a search among thousands of strings misses the cache at each one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Memberships(BTreeMap<u64, Vec<(String, TeamId)>>);
+
+impl Memberships {
+    fn hash(name: &str) -> u64 {
+        name.bytes().fold(0, |hash: u64, byte| {
+            hash.wrapping_mul(257).wrapping_add(byte.into())
+        })
+    }
+
+    fn add(&mut self, name: &str, team: TeamId) {
+        self.0
+            .entry(Self::hash(name))
+            .or_default()
+            .push((name.to_owned(), team));
+    }
+
+    pub(super) fn of(&self, name: &str) -> impl Iterator<Item = TeamId> + Clone {
+        let found = self.0.get(&Self::hash(name)).into_iter().flatten();
+        found
+            .filter(move |(member, _)| member == name)
+            .map(|(_, team)| *team)
+    }
+}
+
 /// Derived from the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
@@ -48,8 +74,8 @@ pub struct Tree {
     nodes: Vec<Option<TeamNode>>,
     /// By name.
     pub ids: BTreeMap<String, TeamId>,
-    pub(super) by_member: BTreeMap<String, Vec<TeamId>>,
-    pub(super) by_group: BTreeMap<String, Vec<TeamId>>,
+    pub(super) by_member: Memberships,
+    pub(super) by_group: Memberships,
     pub(super) unix_groups: BTreeSet<String>,
     /// The GPU models that some setting names.
     pub models: BTreeSet<String>,
@@ -136,7 +162,7 @@ impl Tree {
             (&mut self.by_member, &team.members),
             (&mut self.by_group, &team.groups),
         ] {
-            (names.iter()).for_each(|name| index.entry(name.clone()).or_default().push(id));
+            (names.iter()).for_each(|name| index.add(name, id));
         }
         self.unix_groups.extend(team.groups.iter().cloned());
         self.weighted_models.extend(models(&team.model_weights));

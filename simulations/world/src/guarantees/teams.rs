@@ -47,6 +47,20 @@ fn amount(state: &State, job: &Job, tasks: &[TaskPlacement], resource: Resource<
     tasks.iter().map(of_task).sum::<u64>().min(most)
 }
 
+/// The nodes that count once a job has these tasks, or 0 if it adds none: after a limit was lowered, jobs may still share nodes.
+fn nodes_with<'t>(
+    job: &Job,
+    tasks: &[TaskPlacement],
+    others: impl Iterator<Item = &'t TaskPlacement>,
+) -> u64 {
+    let (mut nodes, before) = (BTreeSet::from_iter(others.map(|task| task.node)), held(job));
+    let adds = tasks
+        .iter()
+        .any(|task| !nodes.contains(&task.node) && before.iter().all(|old| old.node != task.node));
+    nodes.extend(tasks.iter().map(|task| task.node));
+    if adds { nodes.len() as u64 } else { 0 }
+}
+
 pub(super) fn check(view: &View, plan: &Plan) -> Checked {
     let state = &view.state;
     if !state.teams.is_active() {
@@ -81,22 +95,7 @@ fn check_start(view: &View, job: &Job, placed: &BTreeMap<JobId, Vec<TaskPlacemen
                 .filter(|(other, _)| counts(other));
             let sum: u64 = if resource == Resource::Nodes {
                 let others = jobs.filter(|(other, _)| other.id != job.id);
-                let mut nodes =
-                    BTreeSet::from_iter(others.flat_map(|(_, tasks)| tasks).map(|task| task.node));
-                nodes.extend(
-                    held(job)
-                        .iter()
-                        .map(|task| task.node)
-                        .filter(|node| placed[&job.id].iter().any(|task| task.node == *node)),
-                );
-                let before = nodes.len();
-                nodes.extend(placed[&job.id].iter().map(|task| task.node));
-                // After a limit was lowered, jobs may still share the nodes that count already.
-                if nodes.len() > before {
-                    nodes.len() as u64
-                } else {
-                    0
-                }
+                nodes_with(job, &placed[&job.id], others.flat_map(|(_, tasks)| tasks))
             } else {
                 jobs.map(|(other, tasks)| amount(state, other, tasks, resource))
                     .sum()
