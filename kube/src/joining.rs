@@ -3,13 +3,11 @@
 //! An agent's pod creates a CertificateSigningRequest. The API server records in it the requester's service account and the Node of
 //! the requester's pod, neither of which the requester can choose. The registrar has the masters sign the key for that Node's name.
 
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use berth_client::{Client, Error};
-use berth_tls::{AUTHORITY, AUTHORITY_KEY, Authority, IDENTITY};
+use berth_tls::{AUTHORITY, AUTHORITY_KEY, Authority, KeyRequest};
 use berth_types::{CertificateView, ErrorKind, NodeView, Role};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
@@ -66,12 +64,12 @@ fn chain(request: &Request) -> Option<&ByteString> {
 
 /// Requests a certificate for this pod's Node, waits for it, and writes it into `dir`.
 pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Result<()> {
-    let key = rcgen::KeyPair::generate()?;
-    let signed = rcgen::CertificateParams::default().serialize_request(&key)?;
+    let key = KeyRequest::new()?;
     let mut request = Request::default();
     request.metadata.generate_name = Some("berth-agent-".into());
     request.spec.signer_name = signer;
-    request.spec.request = ByteString(signed.pem()?.into());
+    request.spec.request =
+        ByteString(pem::encode(&Pem::new("CERTIFICATE REQUEST", key.der.clone())).into());
     let usages = ["digital signature", "client auth", "server auth"];
     request.spec.usages = Some(usages.map(String::from).into());
     let api = Api::<Request>::all(kube);
@@ -89,13 +87,9 @@ pub(crate) async fn join(kube: kube::Client, signer: String, dir: &Path) -> Resu
         pause = TIMEOUT.min(pause.mul_f32(1.1));
         request = timeout(TIMEOUT, api.get(&name)).await??;
     };
-    let (leaf, authorities) = blocks.split_first().context("the answer is empty")?;
-    std::fs::create_dir_all(dir)?;
-    std::fs::write(dir.join(AUTHORITY), pem::encode_many(authorities))?;
-    let mut private = std::fs::File::options();
-    private.write(true).create(true).truncate(true).mode(0o600);
-    let identity = pem::encode(leaf) + &key.serialize_pem();
-    Ok((private.open(dir.join(IDENTITY))?).write_all(identity.as_bytes())?)
+    let mut blocks = blocks.into_iter().map(Pem::into_contents);
+    let leaf = blocks.next().context("the answer is empty")?;
+    Ok(key.save_chain(dir, leaf, blocks.collect())?)
 }
 
 /// Answers the requests to one signer.

@@ -303,7 +303,7 @@ pub(crate) const OWNERS: &[(&str, &[&str])] = &[
     ("nvml-wrapper", &["berth-agent"]),
     ("nvml-wrapper-sys", &["berth-fake-nvml"]),
     ("sd-notify", &["berth-host"]),
-    ("rcgen", &["berth-kube", "berth-tls"]),
+    ("rcgen", &["berth-tls"]),
     ("ring", &["berth-tls"]),
     ("rustls", &["berth-tls"]),
     ("tokio-rustls", &["berth-tls"]),

@@ -108,7 +108,13 @@ impl Bridge {
                 .is_some_and(|(groups, index)| index >= groups);
         (!owner.is_over && !is_scaled_down).then_some(match key.kind {
             _ if alive == 0 => REPLACEMENT_MS,
-            _ if task.pod.is_vacant => READINESS_MS,
+            _ if owner
+                .roles
+                .get(&task.pod.role)
+                .is_some_and(|role| role.late.is_some()) =>
+            {
+                READINESS_MS
+            }
             Kind::Job | Kind::JobSet | Kind::MpiJob => BACK_OFF_MS,
             _ => REPLACEMENT_MS,
         })

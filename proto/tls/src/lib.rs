@@ -46,7 +46,7 @@ pub use nodes::NodeAcceptor;
 pub use pages::{Page, Readers, serve_pages};
 pub use pin::{Joined, anonymous, join};
 pub use public::PublicAcceptor;
-pub use renew::{keep_fresh, renew, renew_if_due};
+pub use renew::{Request as KeyRequest, keep_fresh, renew, renew_if_due};
 pub use sealing::{SealingKeys, add_sealing_key};
 pub use token::{Claims, MAX_TOKEN_MS, MAX_USES, Names};
 pub use webhooks::{SigningKey, connect_public};

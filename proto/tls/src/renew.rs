@@ -22,17 +22,41 @@ const PAUSE_MS: u64 = 60_000;
 const SHORT_MS: u64 = 200;
 
 /// A new key, and the request for a certificate for it. The key never leaves this machine.
-pub(crate) struct Request {
+pub struct Request {
     key: KeyPair,
-    pub(crate) der: Vec<u8>,
+    /// The signing request.
+    pub der: Vec<u8>,
 }
 
 impl Request {
-    pub(crate) fn new() -> Result<Self, TlsError> {
+    /// Generates the key.
+    ///
+    /// # Errors
+    /// If the system has no randomness.
+    pub fn new() -> Result<Self, TlsError> {
         let key = KeyPair::generate()?;
         let request = CertificateParams::default().serialize_request(&key)?;
         let der = request.der().to_vec();
         Ok(Self { key, der })
+    }
+
+    /// Writes the key with a certificate that has come through a trusted third party.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub fn save_chain(
+        &self,
+        dir: &Path,
+        certificate: Vec<u8>,
+        authorities: Vec<Vec<u8>>,
+    ) -> Result<(), TlsError> {
+        let authorities = Vec::from_iter(authorities.into_iter().map(CertificateDer::from));
+        files::save(
+            dir,
+            &authorities,
+            &CertificateDer::from(certificate),
+            &self.key,
+        )
     }
 
     /// Writes what came back, if it is for this key and this identity.

@@ -239,12 +239,18 @@ fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
         settings,
     );
     let least = job.elastic_policy.and_then(|policy| policy.min_replicas);
+    let enough = job.run_policy.scheduling_policy.min_available;
+    let all = parts
+        .iter()
+        .map(|(_, part)| part.replicas.unwrap_or(1))
+        .fold(0, u64::saturating_add);
     let roles = parts.into_iter().map(|(name, part)| {
         let name = name.to_lowercase();
         let role = Role {
             count: part.replicas.unwrap_or(1).min(least.unwrap_or(u64::MAX)),
             // Whether it waits for the workers depends on the operator and its settings.
-            late: (name == "launcher").then_some(part.template),
+            late: (name == "launcher" && enough.is_none_or(|enough| enough >= all))
+                .then_some(part.template),
             ..Role::default()
         };
         (name, role)
@@ -252,7 +258,7 @@ fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
     Workload {
         size: Some(1),
         roles: roles.collect(),
-        enough: job.run_policy.scheduling_policy.min_available,
+        enough,
         is_over: job.run_policy.suspend,
         ..Workload::default()
     }

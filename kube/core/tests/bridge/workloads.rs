@@ -75,6 +75,7 @@ fn all_that_an_owner_declares_is_admitted_at_once() {
         (Kind::PyTorchJob, replicas.clone(), vec![torch("worker"); 2], "", 0),
         (Kind::PyTorchJob, replicas.clone(), ["worker", "worker", "master"].map(torch).into(), "worker worker master", 0),
         (Kind::PyTorchJob, with(replicas, &json!({ "elasticPolicy": { "minReplicas": 1 } })), ["worker", "worker", "master"].map(torch).into(), "worker master", 0),
+        (Kind::MpiJob, json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } }, "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": { "replicas": 2 } } }), vec![owned("kubeflow.org/v2beta1", "MPIJob", mpi.clone())], "", 0),
         (Kind::MpiJob, json!({ "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": {} } }), vec![owned("kubeflow.org/v2beta1", "MPIJob", mpi)], "worker launcher", 2),
         (Kind::RayCluster, rays(false), ["g", "g", "headgroup"].map(ray).into(), "g g headgroup", 0),
         (Kind::RayCluster, rays(true), ["g", "g", "headgroup"].map(ray).into(), "g headgroup", 0),

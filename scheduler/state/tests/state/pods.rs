@@ -3,7 +3,7 @@
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
 use berth_types::pods::*;
-use berth_types::rules::RELEASE_0_3;
+use berth_types::rules::{RELEASE_0_3, REQUESTS_SINCE};
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
 
 use crate::make;
@@ -12,7 +12,7 @@ use crate::setups::{NOW, after};
 const JOB: JobId = JobId(1);
 const NODE: NodeId = NodeId(1);
 
-pub(crate) fn commands() -> [(&'static str, Command); 4] {
+pub(crate) fn commands() -> [(&'static str, Command); 5] {
     [
         ("SubmitJob.Pods", submit(1, |_| {})),
         (
@@ -21,6 +21,7 @@ pub(crate) fn commands() -> [(&'static str, Command); 4] {
         ),
         ("RecordPods.Stop", stop(StopKind::Evict, 1)),
         ("RecordPods.News", news(PodStep::Exited(3))),
+        ("RecordPods.Takeover", takeover("u", "v")),
     ]
 }
 
@@ -136,7 +137,13 @@ fn placed(commands: impl IntoIterator<Item = Command>) -> State {
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     assert_eq!(
         commands().map(|(_, command)| command.since()),
-        [RELEASE_0_3; 4]
+        [
+            RELEASE_0_3,
+            RELEASE_0_3,
+            RELEASE_0_3,
+            RELEASE_0_3,
+            REQUESTS_SINCE
+        ]
     );
 }
 
@@ -246,7 +253,13 @@ fn an_offer_shrinks_as_tasks_end_and_comes_back_without_the_kubelet() {
 fn a_bridge_is_told_what_has_changed() {
     let before = placed([]);
     assert_eq!(query::pod_work(&before, None).jobs[0].tasks[0].gpus, [0]);
-    assert_eq!(query::pod_work(&before, Some(&before)), PodWork::default());
+    assert_eq!(
+        query::pod_work(&before, Some(&before)),
+        PodWork {
+            knows_workloads: true,
+            ..PodWork::default()
+        }
+    );
     let work = query::pod_work(&placed([news(PodStep::Exited(0))]), Some(&before));
     assert_eq!(
         (work.ended, work.nodes[0].gpus[0].is_used),
@@ -291,7 +304,6 @@ fn a_pod_that_takes_over_is_safe_from_stale_reports() {
         ("v", 7, false)
     );
     assert!(placed([takeover("u", "v"), end_of("v")]).jobs.is_empty());
-    assert!(takeover("u", "v").since() > RELEASE_0_3);
 }
 
 #[test]

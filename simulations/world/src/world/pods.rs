@@ -187,6 +187,17 @@ impl World<'_> {
         request: &Request,
         answer: Response,
     ) -> Checked {
+        if let Request::ReportPods(report) = request {
+            for takeover in &report.takeovers {
+                let text = format!("{} takes over from {}", takeover.pod.uid, takeover.before);
+                self.say(
+                    Actor::World,
+                    "bridge {} reports",
+                    [number as u64, 0, 0, 0],
+                    &text,
+                );
+            }
+        }
         let now_ms = EPOCH_MS + self.now();
         let own = &mut self.pods.bridges[number];
         match (answer, request) {

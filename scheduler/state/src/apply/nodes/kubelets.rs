@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_types::admission::ONLY_PODS;
 use berth_types::pods::Kubelet;
 use berth_types::{JobId, Layer, NodeId, NodeSpec, TaskPlacement};
 
@@ -13,13 +14,14 @@ impl Transition<'_> {
             return;
         };
         let before = std::mem::replace(&mut node.kubelet, kubelet.cloned().map(Arc::new));
-        let before = before.as_deref();
+        let (before, is_in_pod) = (before.as_deref(), node.spec.admission.users == [ONLY_PODS]);
         self.fit_to_kubelet(id);
         self.state.refresh_health(id);
         self.drop_barred_reservations(id);
         self.touched.insert(id);
         let words = |own: Option<&Kubelet>| match own.map(|own| own.picks_gpus) {
             Some(true) => "takes pods alone, since a device plugin hands out its GPUs",
+            Some(false) if is_in_pod => "takes only pods, since its agent runs in a pod",
             Some(false) => "takes pods and plain jobs",
             None => "takes no more pods",
         };

@@ -92,7 +92,7 @@ impl Transition<'_> {
             self.note_return(id, lost_ms, was_fenced, !restarted);
             self.begin_service(id);
             self.node_event(crate::NodeEvent::Returned.name(), id, "is back");
-        } else if restarted {
+        } else if restarted && spec.admission.users != [berth_types::admission::ONLY_PODS] {
             self.note_breakdown(id);
             self.node_event(
                 crate::NodeEvent::Restarted.name(),
