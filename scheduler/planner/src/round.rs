@@ -256,7 +256,17 @@ impl<'a> Round<'a> {
         jobs.retain(|job| self.startable(job.id).is_some());
         jobs.sort_by_key(|job| job.pending_key());
         for job in jobs {
-            self.start_unproposed(job, proposal);
+            let is_lower = |id: JobId| {
+                state
+                    .job(id)
+                    .is_some_and(|victim| victim.spec.priority < job.spec.priority)
+            };
+            let preempts = actions
+                .iter()
+                .any(|action| matches!(action, Action::Stop(id) if is_lower(*id)));
+            if !(preempts && self.preempt_behind_holds(job)) {
+                self.start_unproposed(job, proposal);
+            }
         }
     }
 

@@ -123,3 +123,31 @@ fn a_light_user_is_not_preempted_for_a_heavy_one() {
         ));
     }
 }
+
+#[test]
+fn a_node_that_is_held_for_a_higher_priority_prevents_no_preemption_elsewhere() {
+    for policy in ["learned", "fifo:preempt=yes,patience=0"] {
+        let mut site = Site::new(policy, &[1, 1]);
+        let low = [(); 2].map(|()| site.submit(1, |_| ()));
+        site.pass(MINUTE);
+        let [patient, urgent] =
+            [9, 5].map(|priority| site.submit(1, |spec| spec.priority = priority));
+        let mut view = site.lab.view();
+        let record = std::sync::Arc::make_mut(&mut view.state.jobs[&patient]);
+        std::sync::Arc::make_mut(&mut record.spec).pods = Some(
+            Pods {
+                never_preempts: true,
+                ..Pods::default()
+            }
+            .into(),
+        );
+        let plan = berth_planner::decide(&mut *site.policy, &view, &site.lab.limits);
+        let [bundle] = &plan.bundles[..] else {
+            panic!("{policy}: {plan:?}")
+        };
+        assert_eq!(
+            (bundle.starts[0].job, bundle.evictions[0].job),
+            (urgent, low[1])
+        );
+    }
+}

@@ -138,6 +138,25 @@ impl<'a> Round<'a> {
         started
     }
 
+    /// Starts a job in the place of lower priorities on nodes that are not held. The policy knows no holds, and would choose the same
+    /// victims on a held node in every round.
+    pub(crate) fn preempt_behind_holds(&mut self, job: &'a Job) -> bool {
+        if self.by_priority == ByPriority::Never
+            || self.stopped
+            || self.holds_against(job).is_empty()
+        {
+            return false;
+        }
+        let (shape, mut parts) = (self.shape_of(job), Vec::new());
+        add_whole(&mut parts, self.outranked_by(job));
+        self.room_among(job, shape, &parts)
+            .is_some_and(|(gone, placed)| {
+                let gone = Vec::from_iter(gone.into_iter().map(|at| parts[at].clone()));
+                let why = format!("job {} has a higher priority", job.label());
+                !gone.is_empty() && self.start_instead_of(job, Some(&placed), &gone, &why)
+            })
+    }
+
     /// The parts that have to go for a job to fit behind promises and holds, and where it fits then.
     pub(crate) fn room_among(
         &mut self,
