@@ -86,7 +86,9 @@ impl Bridge {
         let mut kept = Vec::new();
         if self.knows_workloads && (size > 1 || id.kind != Kind::Pod) {
             census.workload = key.text();
-            kept = self.take_over(&id.namespace, &census.workload, &mut census.free);
+            // A gang that restarts on a part of its placements would fail for the lack of the rest, again and again.
+            let least = if census.present == 0 { size } else { 0 };
+            kept = self.take_over(&id.namespace, &census.workload, &mut census.free, least);
             census.present += kept.len() as u64;
         }
         let mut lacking = size.saturating_sub(census.present);

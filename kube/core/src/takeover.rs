@@ -194,13 +194,20 @@ impl Bridge {
     }
 
     /// Takes the pods for which a placement is kept out of `free`. Returns the roles of all such placements, taken or not.
+    /// Fewer than `least` are given up.
     pub(crate) fn take_over(
         &mut self,
         namespace: &str,
         workload: &str,
         free: &mut Vec<Arc<Pod>>,
+        least: u64,
     ) -> Vec<String> {
         let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
+        if (openings.len() as u64) < least {
+            for (job, rank, _) in openings.drain(..) {
+                self.give_up(job.id, &job.tasks[rank]);
+            }
+        }
         let mut unmatched = Vec::new();
         for pod in std::mem::take(free) {
             let asked =

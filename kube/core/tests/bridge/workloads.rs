@@ -254,3 +254,19 @@ fn the_first_pod_of_an_exclusive_job_stands_for_all() {
     lab.pod("a", with(member(), &notes));
     assert_eq!(lab.decide().submissions[0].min_workers(), 3);
 }
+
+#[test]
+fn a_gang_restarts_on_all_of_its_placements_or_on_none() {
+    for (has_lost_one, takeovers, sizes) in [(false, 2, vec![]), (true, 0, vec![2])] {
+        let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
+        lab.work.jobs[0].tasks[1].has_ended = has_lost_one;
+        lab.pod("a", bound(json!({ "phase": "Failed" })));
+        ["c", "d"].iter().for_each(|name| lab.pod(name, member()));
+        let decision = lab.decide();
+        assert_eq!(
+            Vec::from_iter(decision.submissions.iter().map(|spec| spec.min_workers())),
+            sizes
+        );
+        assert_eq!(report(decision).takeovers.len(), takeovers);
+    }
+}
