@@ -59,7 +59,7 @@ impl Metrics {
 
     pub(crate) fn on_write(&self, verb: berth_pods::Verb, outcome: &Outcome) {
         let outcome = match outcome {
-            Outcome::Done => "done",
+            Outcome::Done | Outcome::Found(_) => "done",
             Outcome::Conflict => "conflict",
             Outcome::Missing => "missing",
             Outcome::Refused(_) => "refused",

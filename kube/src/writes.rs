@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_pods::{Outcome, Verb, Write};
+use berth_pods::{Kind, Outcome, Verb, Write};
 use kube::api::{DeleteParams, GetParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use serde_json::Value;
@@ -44,6 +44,9 @@ impl Writer {
             serde_json::from_str::<Value>(pod).is_ok_and(|own| own["metadata"]["uid"] != write.pod)
         };
         let outcome = match timeout(crate::TIMEOUT, self.call(&write)).await {
+            Ok(Ok(text)) if write.kind == Kind::Spark => {
+                serde_json::from_str(&text).map_or(Outcome::Lost, Outcome::Found)
+            }
             Ok(Ok(pod)) if write.verb == Verb::Get && is_other(&pod) => Outcome::Missing,
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(kube::Error::Api(status))) => match status.code {
@@ -65,6 +68,8 @@ impl Writer {
             Outcome::Refused(why) | Outcome::Failed(why) => {
                 tracing::warn!(?verb, ?kind, namespace, name, "{why}")
             }
+            // Spark's properties may hold credentials.
+            Outcome::Found(_) => {}
             outcome => tracing::debug!(?verb, ?kind, namespace, name, ?outcome),
         }
         for event in write.events.drain(..).filter(|_| outcome == Outcome::Done) {

@@ -17,6 +17,7 @@ use crate::explain::{Explanations, Why};
 use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror};
 use crate::read::node::TOPOLOGY_LABELS;
+use crate::read::owner::Workload;
 use crate::read::{Kind, Name};
 use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
@@ -116,7 +117,7 @@ pub(crate) struct Sent {
 pub(crate) struct Trouble {
     failures: u32,
     refusals: u32,
-    /// Its gang can never fit together with the pods that are yet to be created.
+    /// Its whole gang is more than the cluster or a limit allows.
     pub(crate) is_too_large: bool,
     /// The API server refuses every patch of a claim whose parameters were sent with unsorted keys.
     pub(crate) lacks_finalizer: bool,
@@ -276,7 +277,7 @@ impl Bridge {
         let why = Why::of_refusal(spec, error);
         for pod in spec.pods.iter().flat_map(|pods| &pods.members) {
             let trouble = self.troubles.entry(pod.uid.clone()).or_default();
-            trouble.is_too_large |= error.reason == "JOB_NEVER_FITS";
+            trouble.is_too_large |= ["JOB_NEVER_FITS", "QUEUE_REFUSES"].contains(&&*error.reason);
             trouble.pause = Some((self.sweep_ms + PAUSE_MS, why.clone()));
         }
     }
@@ -289,10 +290,11 @@ impl Bridge {
             .get_mut(&key)
             .filter(|own| own.version == write.version)
         {
-            let has_echo = matches!(
-                outcome,
-                Outcome::Done | Outcome::Conflict | Outcome::Missing
-            );
+            let has_echo = write.kind != Kind::Spark
+                && matches!(
+                    outcome,
+                    Outcome::Done | Outcome::Conflict | Outcome::Missing
+                );
             sent.until_ms = if has_echo {
                 self.now_ms + ECHO_MS
             } else {
@@ -301,6 +303,7 @@ impl Bridge {
         }
         let why = match outcome {
             _ if write.can_wait => return,
+            _ if write.kind == Kind::Spark => return self.on_spark_config(write.pod, outcome),
             Outcome::Missing if write.verb == Verb::Get => return self.mirror.bury(write.pod),
             Outcome::Done if write.verb == Verb::TryBind => {
                 if self
@@ -332,6 +335,25 @@ impl Bridge {
         self.pause(
             &write.pod,
             Why::waiting(format!("the API server refuses: {why}")),
+        );
+    }
+
+    /// A driver whose ConfigMap cannot be read starts by itself.
+    fn on_spark_config(&mut self, uid: String, outcome: Outcome) {
+        let Some(driver) = self.mirror.pods.get(&uid).filter(|pod| pod.is_alive()) else {
+            return;
+        };
+        let failures = &mut self.troubles.entry(uid).or_default().failures;
+        let config_map = match outcome {
+            Outcome::Found(config_map) => config_map,
+            Outcome::Failed(_) if *failures < 2 => return *failures += 1,
+            Outcome::Failed(_) | Outcome::Refused(_) => Value::Null,
+            _ => return,
+        };
+        let key = (Kind::Spark, (driver.namespace.clone(), driver.name.clone()));
+        self.mirror.set_workload(
+            key,
+            Some(Workload::read(Kind::Spark, &config_map, &self.settings)),
         );
     }
 

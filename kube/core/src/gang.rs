@@ -8,13 +8,17 @@ use std::sync::Arc;
 
 use berth_types::JobId;
 use berth_types::pods::{MAX_PODS, PodJob, PodStep, StopKind};
+use serde_json::Value;
 
 use crate::Bridge;
 use crate::ask::Ask;
 use crate::explain::Why;
 use crate::read::Kind;
+use crate::read::owner::{Role, Workload};
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangKey, Member};
+use crate::takeover::OWNER_IS_OVER;
+use crate::write::{Verb, Write};
 
 /// A gang that has begun waits so long for pods that it lacks to appear. It may have been scaled down.
 const PATIENCE_MS: u64 = 60_000;
@@ -28,13 +32,15 @@ const OWNER_MS: u64 = 30_000;
 struct Census {
     /// In no job.
     free: Vec<Arc<Pod>>,
+    /// So many at the end of `free` are beyond the size of their roles.
+    surplus: usize,
     queued: BTreeMap<JobId, Arc<PodJob>>,
     placed: BTreeMap<JobId, Arc<PodJob>>,
     /// Pods that have a place to stay in, or are done.
     present: u64,
     /// When the newest of its pods was made.
     newest_ms: u64,
-    /// Its pods need each other. Those of a Ray cluster only start together.
+    /// Its pods need each other. Those of Ray and Spark only start together.
     is_coupled: bool,
     /// A job whose pods are about to be deleted.
     evicted: Option<JobId>,
@@ -49,6 +55,21 @@ fn is_coupled(pod: &Pod) -> bool {
     pod.member.as_ref().is_some_and(|member| member.is_coupled)
 }
 
+/// How many pods of a JobSet's role will not run again.
+fn done_in((name, role): (&String, &Role), pods: &[Arc<Pod>]) -> u64 {
+    let own = pods
+        .iter()
+        .filter(|pod| pod.role() == name && !pod.is_deleting);
+    let succeeded = own
+        .clone()
+        .flat_map(|pod| &pod.end)
+        .filter(|end| end.step == PodStep::Exited(0));
+    let alive = own.filter(|pod| pod.is_alive()).count() as u64;
+    role.done
+        .max(succeeded.count() as u64)
+        .min(role.count.saturating_sub(alive))
+}
+
 impl Bridge {
     pub(crate) fn review_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
@@ -58,6 +79,15 @@ impl Bridge {
             .of(id)
             .filter_map(|uid| self.mirror.pods.get(uid));
         for pod in Vec::from_iter(pods.cloned()) {
+            if let Some(name) = self.unread_config_map(&pod) {
+                let object = (Kind::Spark, (pod.namespace.clone(), name.clone()));
+                self.send(Write::new(
+                    Verb::Get,
+                    object,
+                    (&pod.uid, &pod.uid),
+                    Value::Null,
+                ));
+            }
             match pod
                 .member
                 .as_ref()
@@ -81,37 +111,67 @@ impl Bridge {
         }
     }
 
-    fn review_stage(&mut self, id: &GangId, stage: &str, size: u64, pods: &[Arc<Pod>]) {
-        let (key, mut census) = (GangKey::of(id, stage), self.census(id, pods));
+    fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<&'p String> {
+        let name = pod.member.as_ref()?.config_map.as_ref()?;
+        (pod.is_alive() && self.owner(Kind::Spark, &pod.namespace, &pod.name).is_none())
+            .then_some(name)
+    }
+
+    fn review_stage(&mut self, id: &GangId, stage: &str, mut size: u64, pods: &[Arc<Pod>]) {
+        let owner = self.owner(id.kind, &id.namespace, &id.name);
+        let (identity, mut late) = (
+            owner
+                .map(|owner| owner.identity.clone())
+                .unwrap_or_default(),
+            Vec::new(),
+        );
+        for (name, role) in owner.into_iter().flat_map(|owner| owner.roles_in(stage)) {
+            let done = if id.kind == Kind::JobSet {
+                done_in((name, role), pods)
+            } else {
+                0
+            };
+            size = size.saturating_sub(done);
+            // A leader gets the workers of its own revision.
+            let count = if id.kind == Kind::LeaderWorkerSet {
+                size.saturating_sub(1)
+            } else {
+                role.count - done
+            };
+            late.extend(
+                (role.late.is_some() && count > 0).then(|| (name.clone(), count.min(size))),
+            );
+        }
+        let is_too_large = pods.iter().any(|pod| {
+            self.troubles
+                .get(&pod.uid)
+                .is_some_and(|trouble| trouble.is_too_large)
+        });
+        let goes_in_turns = is_too_large && owner.is_some_and(|owner| owner.may_be_sequence);
+        let (key, mut census) = (GangKey::of(id, stage, &identity), self.census(id, pods));
         let mut kept = Vec::new();
         if self.knows_workloads && (size > 1 || id.kind != Kind::Pod) {
             census.workload = key.text();
             // A gang that restarts on a part of its placements would fail for the lack of the rest, again and again.
             let least = if census.present == 0 { size } else { 0 };
-            kept = self.take_over(&id.namespace, &census.workload, &mut census.free, least);
+            kept = self.take_over(
+                &id.namespace,
+                &census.workload,
+                &mut census.free,
+                least,
+                &census.queued,
+            );
             census.present += kept.len() as u64;
         }
+        if size <= 1 || is_too_large && id.kind.is_elastic() {
+            return self.one_by_one(id, census.free, false);
+        }
         let mut lacking = size.saturating_sub(census.present);
-        let owner = self.owner(id.kind, &id.namespace, &id.name);
-        let is_too_large = |pod: &Arc<Pod>| {
-            self.troubles
-                .get(&pod.uid)
-                .is_some_and(|trouble| trouble.is_too_large)
-        };
-        let goes_in_turns =
-            owner.is_some_and(|owner| owner.may_be_sequence) && pods.iter().any(is_too_large);
-        let has_pod = |role: &String| {
-            kept.contains(role)
-                || pods.iter().any(|pod| {
-                    pod.role() == role
-                        && (pod.is_alive() || census.present > 0 && pod.end.is_some())
-                })
-        };
-        let roles = owner.into_iter().flat_map(|owner| owner.roles_in(stage));
-        let late = roles.filter(|(name, role)| role.late.is_some() && !has_pod(name));
-        for (role, count) in
-            Vec::from_iter(late.map(|(name, role)| (name.clone(), role.count.min(size))))
-        {
+        let counts = |pod: &Pod| pod.is_alive() || census.present > 0 && pod.end.is_some();
+        late.retain(|(role, _)| {
+            !kept.contains(role) && !pods.iter().any(|pod| pod.role() == role && counts(pod))
+        });
+        for (role, count) in late {
             if census.present > 0 || !self.knows_workloads || goes_in_turns {
                 lacking = lacking.saturating_sub(count);
             } else if census.queued.is_empty() && !census.free.is_empty() {
@@ -123,7 +183,7 @@ impl Bridge {
                 }
             }
         }
-        match lacking > 0 && size > 1 {
+        match lacking > 0 {
             true => self.complete(id, census, lacking as usize),
             false => self.one_by_one(id, census.free, false),
         }
@@ -143,6 +203,29 @@ impl Bridge {
         }
     }
 
+    /// An error if a pod's owner or PodGroup keeps it from starting.
+    fn check_owner(&self, pod: &Pod, gang: &GangId, group: Option<&Workload>) -> Result<(), Why> {
+        let owner = self.owner(gang.kind, &gang.namespace, &gang.name);
+        if let Some(field) = group.and_then(|own| own.unsupported) {
+            Err(Why::unsupported(format!(
+                "its PodGroup has {field}, which is not supported: drop it. The annotation berth/within keeps a gang together"
+            )))
+        } else if let Some(fault) = owner.and_then(|owner| owner.unsupported) {
+            Err(Why::unsupported(format!(
+                "its owner {} has {fault}: correct it",
+                gang.name
+            )))
+        } else if gang.kind.is_kubeflow() && owner.is_some_and(|owner| owner.is_over) {
+            Err(Why::waiting(OWNER_IS_OVER.into()))
+        } else if let Some(name) = self.unread_config_map(pod).filter(|_| pod.waits()) {
+            Err(Why::waiting(format!(
+                "waiting for the ConfigMap {name}, which declares its executors"
+            )))
+        } else {
+            Ok(())
+        }
+    }
+
     /// With whom a pod starts, and how many they must be.
     fn stage_of(&self, pod: &Pod, member: &Member) -> Result<(String, u64), Why> {
         let GangId {
@@ -156,19 +239,14 @@ impl Bridge {
             .group
             .as_ref()
             .and_then(|(kind, name)| find(*kind, name));
-        if let Some(field) = group.and_then(|own| own.unsupported) {
-            return Err(Why::unsupported(format!(
-                "its PodGroup has {field}, which is not supported: drop it. The annotation berth/within keeps a gang together"
-            )));
-        }
-        if let Some(fault) = find(*kind, name).and_then(|owner| owner.unsupported) {
-            return Err(Why::unsupported(format!(
-                "its owner {name} has {fault}: correct it"
-            )));
-        }
+        self.check_owner(pod, &member.gang, group)?;
         let (stage, size) = match find(*kind, name).or(group) {
             _ if !is_coupled(pod) => (String::new(), 1),
-            None if matches!(kind.resource().0, "kubeflow.org" | "ray.io")
+            // Only the driver waits for others.
+            own if *kind == Kind::Spark && (own.is_none() || !member.is_head()) => {
+                (String::new(), 1)
+            }
+            None if (kind.is_kubeflow() || *kind == Kind::RayCluster)
                 && pod.wish.created_ms + OWNER_MS <= self.now_ms =>
             {
                 (String::new(), 1)
@@ -202,6 +280,7 @@ impl Bridge {
         };
         match size <= MAX_PODS as u64 {
             true => Ok((stage, size)),
+            false if kind.is_elastic() => Ok((stage, 1)),
             false => Err(Why::unsupported(format!(
                 "a gang of {size} pods: at most {MAX_PODS}. With the annotation berth/gang: \"false\" each starts by itself"
             ))),
@@ -215,7 +294,7 @@ impl Bridge {
             .iter()
             .filter(|pod| pod.end.is_none() && !pod.is_deleting);
         for pod in live.clone() {
-            census.is_coupled |= is_coupled(pod) && owner.is_none_or(|owner| !owner.is_elastic);
+            census.is_coupled |= is_coupled(pod) && !id.kind.is_elastic();
             census.newest_ms = census.newest_ms.max(pod.wish.created_ms);
             match self.task_of(&pod.uid) {
                 None if pod.waits() => census.free.push(Arc::clone(pod)),
@@ -233,7 +312,7 @@ impl Bridge {
                 Some(_) => {}
             }
         }
-        // A group's name may have served an earlier run. A Job counts for itself what is done.
+        // A group's name may have served an earlier run. The size of a Job or JobSet leaves out what is done.
         let owners = BTreeSet::from_iter(
             live.clone()
                 .map(|pod| &pod.wish.owner)
@@ -242,11 +321,13 @@ impl Bridge {
         let oldest_ms = live.map(|pod| pod.wish.created_ms).min();
         let is_done = |pod: &&Arc<Pod>| {
             let end = pod.end.as_ref().filter(|end| {
-                end.step == PodStep::Exited(0) && id.kind != Kind::Job && !pod.is_deleting
+                end.step == PodStep::Exited(0)
+                    && !matches!(id.kind, Kind::Job | Kind::JobSet)
+                    && !pod.is_deleting
             });
             end.is_some_and(|end| {
                 let has_met = end.at_ms.map(|ms| ms - 999) > oldest_ms;
-                has_met || id.kind == Kind::JobSet || owners.contains(&pod.wish.owner)
+                has_met || owners.contains(&pod.wish.owner)
             })
         };
         census.present += pods.iter().filter(is_done).count() as u64;
@@ -264,16 +345,26 @@ impl Bridge {
                     .get(pod.role())
                     .is_some_and(|role| *count > role.count)
             }));
+            census.surplus = surplus.len();
             census.free.extend(surplus);
         }
         census
     }
 
     /// A gang lacks so many pods.
-    fn complete(&mut self, id: &GangId, census: Census, mut lacking: usize) {
+    fn complete(&mut self, id: &GangId, mut census: Census, mut lacking: usize) {
+        // One that was scaled up still has as many pods as it started with.
+        let started = census
+            .placed
+            .values()
+            .map(|job| job.tasks.len() as u64)
+            .max();
+        let has_grown = self.knows_workloads
+            && started.is_some_and(|started| (2..=census.present).contains(&started));
+        let is_stalled = census.is_coupled && !has_grown;
         if let Some(evicted) = census
             .evicted
-            .filter(|_| census.is_coupled && !census.placed.is_empty())
+            .filter(|_| is_stalled && !census.placed.is_empty())
         {
             for job in census.placed.values() {
                 self.stop(
@@ -307,7 +398,7 @@ impl Bridge {
             );
         }
         if let Some(job) = kept {
-            for rest in census.placed.values().filter(|_| census.is_coupled) {
+            for rest in census.placed.values().filter(|_| is_stalled) {
                 if *self.missed_ms.entry(job).or_insert(self.now_ms) + HALF_MS <= self.now_ms {
                     self.stop(
                         rest,
@@ -321,7 +412,15 @@ impl Bridge {
             ));
             census.free.iter().for_each(|pod| self.explain(pod, &why));
         } else if census.queued.is_empty() {
-            let completes = !census.placed.is_empty();
+            if census.present == 0 && (id.kind.is_kubeflow() || id.kind.is_elastic()) {
+                let why =
+                    Why::waiting("the minimum members of its gang are scheduled first".into());
+                let surplus = census
+                    .free
+                    .split_off(census.free.len().saturating_sub(census.surplus));
+                surplus.iter().for_each(|pod| self.explain(pod, &why));
+            }
+            let completes = !census.placed.is_empty() && !has_grown;
             self.gather(id, census, lacking, completes);
         }
     }

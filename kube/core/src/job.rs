@@ -5,6 +5,7 @@
 //!    `--stopping, never bound--> marked, so that no binding is still on its way --claims free-----^
 //! ```
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use crate::explain::{WAITING, Why};
 use crate::read::Kind;
 use crate::read::amounts::Clash;
 use crate::read::pod::{End, Pod};
+use crate::read::workload::Member;
 use crate::write::{Verb, Write};
 
 /// A gang that has too many pods for a node keeps off it for so long: one of them alone would fit at once.
@@ -63,19 +65,19 @@ impl Bridge {
         if job.stop.is_none() && !self.start_gang(&job, &seats) {
             return;
         }
-        self.review_budgets(&job, &pods);
+        self.review_protection(&job, &pods);
         let live = seats
             .into_iter()
             .enumerate()
             .filter(|(_, seat)| !seat.0.has_ended);
-        let alive = live.clone().filter(|(_, seat)| seat.1.is_alive()).count() as u64;
+        let peers = OnceCell::new();
         for (rank, seat @ (task, pod)) in live {
             if task.pod.is_late && job.stop.is_none() && is_unbound(&seat) {
                 self.start_late(&job, rank, seat);
             }
             self.watch_kubelet(&job, seat);
             if let Some(end) = self.follow(&job, seat)
-                && (pod.end.is_none() || !self.keeps(&job, task, end.step, alive))
+                && (pod.end.is_none() || !self.keeps(&job, rank, end.step, &peers))
             {
                 self.report.tasks.push(PodNews {
                     key: TaskKey {
@@ -129,14 +131,16 @@ impl Bridge {
         false
     }
 
-    fn review_budgets(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
+    /// Other jobs are preempted before one under a disruption budget, and before a gang that has pods beyond its minimum.
+    fn review_protection(&mut self, job: &PodJob, pods: &[Arc<Pod>]) {
         let budgets = self
             .mirror
             .budgets
             .range((job.namespace.clone(), String::new())..);
         let mut own = budgets.take_while(|((namespace, _), _)| *namespace == job.namespace);
-        let is_protected =
-            own.any(|(_, selector)| pods.iter().any(|pod| pod.load.has_labels(selector)));
+        let is_protected = own
+            .any(|(_, selector)| pods.iter().any(|pod| pod.load.has_labels(selector)))
+            || pods.len() > 1 && self.peers(job).count() > pods.len() as u64;
         if self.knows_workloads && is_protected != job.is_protected {
             self.report.protected.insert(job.id, is_protected);
         }
@@ -292,6 +296,10 @@ impl Bridge {
                 self.mirror.due.nodes.insert(task.node.clone());
                 return Some(End::DELETED);
             }
+            (None, Some(_)) if self.is_spared(job, (task, pod)) => {
+                self.mirror.due.nodes.insert(task.node.clone());
+                return Some(End::DELETED);
+            }
             (None, Some(why)) if is_bound => {
                 self.evict(
                     pod,
@@ -328,6 +336,20 @@ impl Bridge {
             }
         };
         self.has_no_claims(pod).then_some(end)
+    }
+
+    /// True for a Ray head or Spark driver that outlives the eviction of its workers. It then counts like another scheduler's pod.
+    fn is_spared(&self, job: &PodJob, (task, pod): Seat) -> bool {
+        let holds_no_device = task.gpus.is_empty() && pod.wish.claims.is_empty();
+        job.is_evicted
+            && pod.member.as_ref().is_some_and(Member::is_head)
+            && pod.runs
+            && holds_no_device
+            && job.tasks.iter().filter(|task| !task.has_ended).count() > 1
+            && self
+                .agents
+                .get(&task.node)
+                .is_some_and(|agent| !agent.is_closed)
     }
 
     pub(crate) fn evict(&mut self, pod: &Pod, why: &str, is_disruption: bool) {

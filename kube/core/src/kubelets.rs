@@ -7,13 +7,15 @@ use berth_types::pods::{PodJob, StopKind};
 
 use crate::Bridge;
 use crate::job::Seat;
-use crate::read::pod::Pod;
+use crate::read::pod::{Pod, Rejection, STARTING};
 
 /// A node gets no pods for so long after its first rejection, and twice as long after each further one.
 const AVOIDED_MS: u64 = 30_000;
 const MAX_DOUBLINGS: u32 = 5;
 /// After a start that has timed out, the next pod comes only once the gang is gone.
 const TIMEOUT_DOUBLINGS: u32 = 3;
+/// A pod that shows no error may be pulling a large image, and gets so many start timeouts.
+const PULL_TIMEOUTS: u64 = 4;
 const FORGIVEN_MS: u64 = 3_600_000;
 /// Beyond a pod's grace period.
 const TERMINATION_MS: u64 = 300_000;
@@ -51,15 +53,29 @@ impl Bridge {
 
     /// Looks at what its kubelet has done with a bound pod.
     pub(crate) fn watch_kubelet(&mut self, job: &PodJob, (task, pod): Seat) {
-        if let Some(end) = pod.end.as_ref().filter(|end| end.is_rejection) {
-            self.count_against((task, pod), &end.reason, 0);
+        match pod
+            .end
+            .as_ref()
+            .and_then(|end| Some((end.rejection?, &end.reason)))
+        {
+            Some((Rejection::Any, why)) => self.count_against((task, pod), why, 0),
+            Some((Rejection::Similar, _)) => {
+                self.crowd(task, true);
+                self.give_up(job.id, task);
+            }
+            None => {}
         }
-        let timeout_ms = self.settings.start_timeout_ms;
-        let is_awaited = job.stop.is_none() && pod.is_alive() && timeout_ms > 0;
+        let mut timeout_ms = self.settings.start_timeout_ms;
+        // Nothing would create a bare pod again, and nobody waits for it.
+        let is_bare = pod.wish.owner.is_empty() && pod.gang().is_none();
+        let is_awaited = job.stop.is_none() && pod.is_alive() && timeout_ms > 0 && !is_bare;
         let Some(state) = pod.stall.as_ref().filter(|_| is_awaited) else {
             self.kubelets.stalled_ms.remove(&pod.uid);
             return;
         };
+        if STARTING.contains(&state.as_str()) {
+            timeout_ms = timeout_ms.saturating_mul(PULL_TIMEOUTS);
+        }
         let since_ms = *self
             .kubelets
             .stalled_ms

@@ -23,6 +23,7 @@ mod site;
 mod spec;
 mod steer;
 mod takeover;
+mod vacancy;
 mod volumes;
 mod write;
 

@@ -15,7 +15,7 @@ use crate::read::owner::Workload;
 use crate::read::pod::{End, Pod};
 use crate::read::rules::Terms;
 use crate::read::volume::{StorageClass, Volume, VolumeClaim};
-use crate::read::workload::GangId;
+use crate::read::workload::{GangId, GangKey};
 use crate::read::{Kind, Name, text};
 use crate::volumes::Volumes;
 
@@ -218,6 +218,25 @@ impl Mirror {
         std::iter::once(&pod.wish.hints).chain(inherited)
     }
 
+    /// The pods of a gang, of all its stages and restarts.
+    pub(crate) fn members(
+        &self,
+        namespace: &str,
+        key: &GangKey<'_>,
+    ) -> impl Iterator<Item = &Arc<Pod>> {
+        let id = |restart: String| GangId {
+            kind: key.kind,
+            namespace: namespace.into(),
+            name: key.name.into(),
+            part: key.part.into(),
+            restart,
+        };
+        let gangs = self.gangs.0.range(id(String::new())..id(char::MAX.into()));
+        gangs
+            .flat_map(|(_, uids)| uids)
+            .filter_map(|uid| self.pods.get(uid))
+    }
+
     fn set_budget(&mut self, name: Name, budget: Option<&Value>) {
         let selector = budget
             .map(|budget| &budget["spec"]["selector"])
@@ -227,7 +246,7 @@ impl Mirror {
         put(&mut self.budgets, name, selector);
     }
 
-    fn set_workload(&mut self, key: (Kind, Name), workload: Option<Workload>) {
+    pub(crate) fn set_workload(&mut self, key: (Kind, Name), workload: Option<Workload>) {
         if self.workloads.get(&key) == workload.as_ref() {
             return;
         }
@@ -261,6 +280,17 @@ impl Mirror {
         let before = self.pods.remove(&pod.uid);
         if let Some(before) = &before {
             self.index_pod(before, false);
+            if pod.end.is_some()
+                && before
+                    .member
+                    .as_ref()
+                    .is_some_and(|member| member.config_map.is_some())
+            {
+                self.set_workload(
+                    (Kind::Spark, (before.namespace.clone(), before.name.clone())),
+                    None,
+                );
+            }
             // A deletion afterwards does not change how it has ended.
             pod.end = before.end.clone().or(pod.end);
         }

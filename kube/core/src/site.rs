@@ -252,7 +252,7 @@ impl Site<'_> {
             .or_else(|| {
                 self.bridge
                     .rejection(&self.node.name)
-                    .map(|_| "its kubelet has rejected a pod lately".into())
+                    .map(|_| "its kubelet has failed to start a pod lately".into())
             })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))

@@ -6,11 +6,12 @@
 //!    `--no pod will come, the node will not do, or the time is up--> the task ends <------'
 //! ```
 //!
-//! A pod that finds no placement kept for it becomes a job of its own.
+//! A pod that finds no placement kept for it becomes a job of its own. [`vacancy`](crate::vacancy) has the deadlines.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::pods::{PodJob, PodRef, PodStep, PodTakeover, PodTask};
+use berth_types::pods::{PodJob, PodRef, PodStep, PodTakeover, PodTask, StopKind};
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::Bridge;
@@ -23,12 +24,11 @@ use crate::read::pod::Pod;
 use crate::read::workload::GangKey;
 use crate::write::Write;
 
-/// For a replacement, or for the restart of a whole gang.
-const REPLACEMENT_MS: u64 = 120_000;
-/// The Job controller backs off for up to ten minutes.
-const BACK_OFF_MS: u64 = 660_000;
-/// For a pod that is created once others are ready.
-const READINESS_MS: u64 = 1_800_000;
+/// Kubeflow's operators leave pending pods behind, and some of those would never exit.
+pub(crate) const OWNER_IS_OVER: &str = "its owner has finished or is suspended";
+
+/// A job, a rank, and whether that can be taken over now.
+type Opening = (Arc<PodJob>, usize, bool);
 
 /// What stays in a job of a pod that it has let go.
 fn left_uid(pod: &Pod) -> String {
@@ -72,6 +72,21 @@ impl Bridge {
 
     /// An error unless the pods that a waiting job expects would still ask for the same.
     pub(crate) fn still_expects(&mut self, job: &PodJob, pods: &[Arc<Pod>]) -> Result<(), String> {
+        if let [task] = &job.tasks[..]
+            && task.pod.is_vacant
+        {
+            return self.still_lacks(job, task);
+        }
+        if let Some(key) = GangKey::parse(&job.workload) {
+            match self.owner(key.kind, &job.namespace, key.name) {
+                // A new bridge has yet to read its properties, which never change.
+                None if key.kind == Kind::Spark => return Ok(()),
+                Some(owner) if owner.is_over && key.kind.is_kubeflow() => {
+                    return Err(OWNER_IS_OVER.into());
+                }
+                _ => {}
+            }
+        }
         let mut vacant = Vec::from_iter(
             job.tasks
                 .iter()
@@ -90,38 +105,8 @@ impl Bridge {
         })
     }
 
-    /// For how long a task without a pod waits for one, while so many pods of its job are alive.
-    fn patience_ms(&self, job: &PodJob, task: &PodTask, alive: u64) -> Option<u64> {
-        let key = GangKey::parse(&job.workload)?;
-        if matches!(
-            key.kind,
-            Kind::Pod | Kind::PodGroup | Kind::Coscheduling | Kind::Volcano
-        ) {
-            // A group does not say whether pods will come.
-            return (alive > 0).then_some(REPLACEMENT_MS);
-        }
-        let owner = self.owner(key.kind, &job.namespace, key.name)?;
-        let is_scaled_down = owner.size_of(key.stage).is_some_and(|size| size <= alive)
-            || owner
-                .groups
-                .zip(key.part.parse::<u64>().ok())
-                .is_some_and(|(groups, index)| index >= groups);
-        (!owner.is_over && !is_scaled_down).then_some(match key.kind {
-            _ if alive == 0 => REPLACEMENT_MS,
-            _ if owner
-                .roles
-                .get(&task.pod.role)
-                .is_some_and(|role| role.late.is_some()) =>
-            {
-                READINESS_MS
-            }
-            Kind::Job | Kind::JobSet | Kind::MpiJob => BACK_OFF_MS,
-            _ => REPLACEMENT_MS,
-        })
-    }
-
     /// True if another pod could start in a task's placement.
-    fn is_reusable(&self, task: &PodTask) -> bool {
+    pub(crate) fn is_reusable(&self, task: &PodTask) -> bool {
         let is_open = self
             .agents
             .get(&task.node)
@@ -135,31 +120,8 @@ impl Bridge {
         is_open && !is_let_go && !task.has_ended && self.rejection(&task.node).is_none()
     }
 
-    /// True while a task whose pod has ended so keeps its placement.
-    pub(crate) fn keeps(
-        &mut self,
-        job: &PodJob,
-        task: &PodTask,
-        step: PodStep,
-        alive: u64,
-    ) -> bool {
-        let may_keep = job.stop.is_none() && !matches!(step, PodStep::Runs | PodStep::Exited(0));
-        let patience_ms = may_keep
-            .then(|| self.patience_ms(job, task, alive))
-            .flatten();
-        patience_ms
-            .filter(|_| self.is_reusable(task))
-            .is_some_and(|patience_ms| {
-                let since_ms = self
-                    .kept_ms
-                    .entry(task.pod.uid.clone())
-                    .or_insert(Some(self.now_ms));
-                since_ms.is_some_and(|since_ms| self.now_ms < since_ms + patience_ms)
-            })
-    }
-
-    /// The tasks of a workload's jobs that have no pod or are losing it, each with whether it can be taken over now.
-    fn openings(&self, namespace: &str, workload: &str) -> Vec<(Arc<PodJob>, usize, bool)> {
+    /// The tasks of a workload's jobs that have no pod or are losing it.
+    fn openings(&self, namespace: &str, workload: &str) -> Vec<Opening> {
         let ids = self.workloads.of(&(namespace.into(), workload.into()));
         let mut openings = Vec::new();
         for job in ids
@@ -194,13 +156,14 @@ impl Bridge {
     }
 
     /// Takes the pods for which a placement is kept out of `free`. Returns the roles of all such placements, taken or not.
-    /// Fewer than `least` are given up.
+    /// Fewer than `least` are given up. Pods in `queued` jobs are withdrawn for those that are left.
     pub(crate) fn take_over(
         &mut self,
         namespace: &str,
         workload: &str,
         free: &mut Vec<Arc<Pod>>,
         least: u64,
+        queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
         let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
         if (openings.len() as u64) < least {
@@ -216,22 +179,7 @@ impl Bridge {
                 free.push(pod);
                 continue;
             };
-            let mut order = Vec::from_iter((0..openings.len()).filter(|at| {
-                let task = &openings[*at].0.tasks[openings[*at].1];
-                task.pod.role == pod.role() && task.gpus.len() == ask.gpus as usize
-            }));
-            order.sort_by_key(|at| {
-                let (job, rank, is_free) = &openings[*at];
-                (
-                    job.tasks[*rank].millicpu.abs_diff(ask.millicpu),
-                    job.tasks[*rank].pod.name != pod.name,
-                    !is_free,
-                )
-            });
-            let Some(at) = order
-                .into_iter()
-                .find(|at| self.suits(&openings[*at].0, openings[*at].1, &pod, ask))
-            else {
+            let Some(at) = self.best_opening(&openings, &pod, ask) else {
                 unmatched.push(pod.role().to_owned());
                 free.push(pod);
                 continue;
@@ -248,20 +196,57 @@ impl Bridge {
                 self.explain(&pod, &Why::waiting(why));
             }
         }
-        for (job, rank, _) in openings {
+        let mut queued = Vec::from_iter(queued.values());
+        for (job, rank, is_free) in openings {
             let task = &job.tasks[rank];
             match unmatched.iter().position(|role| *role == task.pod.role) {
                 Some(at) => {
                     unmatched.swap_remove(at);
                     self.give_up(job.id, task);
                 }
-                None => roles.push(task.pod.role.clone()),
+                None => {
+                    roles.push(task.pod.role.clone());
+                    let has_role = |other: &&Arc<PodJob>| {
+                        is_free
+                            && other.tasks.iter().any(|own| {
+                                self.mirror
+                                    .pods
+                                    .get(&own.pod.uid)
+                                    .is_some_and(|pod| pod.role() == task.pod.role)
+                            })
+                    };
+                    if let Some(at) = queued.iter().position(has_role) {
+                        self.stop(
+                            queued.remove(at),
+                            StopKind::Withdraw,
+                            format!("job {} keeps a placement for it", job.id),
+                        );
+                    }
+                }
             }
         }
         roles
     }
 
-    fn give_up(&mut self, job: JobId, task: &PodTask) {
+    fn best_opening(&self, openings: &[Opening], pod: &Pod, ask: Ask) -> Option<usize> {
+        let mut order = Vec::from_iter((0..openings.len()).filter(|at| {
+            let task = &openings[*at].0.tasks[openings[*at].1];
+            task.pod.role == pod.role() && task.gpus.len() == ask.gpus as usize
+        }));
+        order.sort_by_key(|at| {
+            let (job, rank, is_free) = &openings[*at];
+            (
+                job.tasks[*rank].millicpu.abs_diff(ask.millicpu),
+                job.tasks[*rank].pod.name != pod.name,
+                !is_free,
+            )
+        });
+        order
+            .into_iter()
+            .find(|at| self.suits(&openings[*at].0, openings[*at].1, pod, ask))
+    }
+
+    pub(crate) fn give_up(&mut self, job: JobId, task: &PodTask) {
         self.kept_ms.insert(task.pod.uid.clone(), None);
         self.mirror.due.jobs.insert(job);
     }
@@ -275,25 +260,29 @@ impl Bridge {
     }
 
     fn hand_over(&mut self, job: &PodJob, rank: usize, pod: &Pod, is_let_go: bool) {
-        let before = &job.tasks[rank].pod;
+        let pod = PodRef {
+            name: pod.name.clone(),
+            uid: if is_let_go {
+                left_uid(pod)
+            } else {
+                pod.uid.clone()
+            },
+            is_vacant: is_let_go,
+            is_late: true,
+            ..job.tasks[rank].pod.clone()
+        };
+        self.report_takeover(job, rank, pod);
+    }
+
+    pub(crate) fn report_takeover(&mut self, job: &PodJob, rank: usize, pod: PodRef) {
         self.report.takeovers.push(PodTakeover {
             key: TaskKey {
                 job: job.id,
                 epoch: job.epoch,
                 rank: Rank(rank as u32),
             },
-            before: before.uid.clone(),
-            pod: PodRef {
-                name: pod.name.clone(),
-                uid: if is_let_go {
-                    left_uid(pod)
-                } else {
-                    pod.uid.clone()
-                },
-                is_vacant: is_let_go,
-                is_late: true,
-                ..before.clone()
-            },
+            before: job.tasks[rank].pod.uid.clone(),
+            pod,
         });
     }
 

@@ -9,7 +9,7 @@ use crate::read::{Kind, Name};
 /// What is done with an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
-    /// Looks whether the pod with [`Write::pod`] as its UID exists.
+    /// Looks whether the pod with [`Write::pod`] as its UID exists, or reads its ConfigMap.
     Get,
     /// The body is the object.
     Create,
@@ -51,6 +51,8 @@ pub struct Write {
 pub enum Outcome {
     /// Well.
     Done,
+    /// The ConfigMap that was asked for.
+    Found(Value),
     /// The object has changed since.
     Conflict,
     /// It does not exist.

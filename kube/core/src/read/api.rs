@@ -64,7 +64,7 @@ objects! {
         command: Vec<String>, args: Vec<String>, env: Vec<Reference>,
     }
     Port { container_port: u64, host_port: u64, host_ip = "hostIP": String, protocol: Option<String> }
-    PodVolume { name: String, ephemeral: Present, persistent_volume_claim: Option<VolumeSource> }
+    PodVolume { name: String, config_map: Reference, ephemeral: Present, persistent_volume_claim: Option<VolumeSource> }
     VolumeSource { claim_name: String }
     PodClaim { name: String, resource_claim_name: Option<String>, resource_claim_template_name: String }
     Affinity { node_affinity: NodeAffinity, pod_affinity: PodAffinity, pod_anti_affinity: PodAffinity }

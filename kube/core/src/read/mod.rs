@@ -10,6 +10,7 @@ pub(crate) mod node;
 pub(crate) mod owner;
 pub(crate) mod pod;
 pub(crate) mod rules;
+pub(crate) mod spark;
 pub(crate) mod volume;
 pub(crate) mod workload;
 
@@ -45,10 +46,12 @@ pub enum Kind {
     RayCluster,
     DisruptionBudget,
     ClaimTemplate,
+    /// A driver's ConfigMap. It is read when needed, not watched.
+    Spark,
 }
 
 impl Kind {
-    /// All of them.
+    /// All that are watched.
     pub const ALL: [Kind; 23] = [
         Kind::Pod,
         Kind::Node,
@@ -75,10 +78,28 @@ impl Kind {
         Kind::ClaimTemplate,
     ];
 
+    /// True if such a workload continues with the pods that it has.
+    pub(crate) fn is_elastic(self) -> bool {
+        matches!(self, Kind::RayCluster | Kind::Spark)
+    }
+
+    /// True if it names pods, but creates none.
+    pub(crate) fn is_group(self) -> bool {
+        matches!(
+            self,
+            Kind::Pod | Kind::PodGroup | Kind::Coscheduling | Kind::Volcano
+        )
+    }
+
+    pub(crate) fn is_kubeflow(self) -> bool {
+        self.resource().0 == "kubeflow.org"
+    }
+
     /// Its API group, its plural, and the version that is read if only one is.
     pub fn resource(self) -> (&'static str, &'static str, Option<&'static str>) {
         match self {
             Kind::Pod => ("", "pods", Some("v1")),
+            Kind::Spark => ("", "configmaps", Some("v1")),
             Kind::Node => ("", "nodes", Some("v1")),
             Kind::Volume => ("", "persistentvolumes", Some("v1")),
             Kind::VolumeClaim => ("", "persistentvolumeclaims", Some("v1")),

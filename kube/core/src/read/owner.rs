@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
-use super::Kind;
-use super::workload::is_exclusive;
+use super::hints::ACCOUNTING;
+use super::workload::{RAY_HEAD, is_exclusive};
+use super::{Kind, spark};
 use crate::Settings;
 
 /// What a controller's object says of its pods.
@@ -15,16 +17,14 @@ pub(crate) struct Workload {
     /// For pods without a role here.
     pub(crate) size: Option<u64>,
     pub(crate) roles: BTreeMap<String, Role>,
-    /// So many pods are enough, whatever the roles add up to.
-    enough: Option<u64>,
+    /// Pods take over no placement that was given under another identity: to an earlier object of this name, or on other terms.
+    pub(crate) identity: String,
     /// Only the leader or only the workers of a LeaderWorkerSet are Berth's.
     pub(crate) leads_apart: bool,
     /// How many groups a LeaderWorkerSet has.
     pub(crate) groups: Option<u64>,
     /// A Job whose pods take turns, and so cannot depend on each other.
     pub(crate) takes_turns: bool,
-    /// Once it runs, it continues with the pods that it has.
-    pub(crate) is_elastic: bool,
     /// A role may have ended before the next one begins.
     pub(crate) may_be_sequence: bool,
     /// Finished, suspended or being deleted: no more pods will come.
@@ -37,6 +37,8 @@ pub(crate) struct Role {
     /// Roles of one stage run at the same time.
     pub(crate) stage: String,
     pub(crate) count: u64,
+    /// So many of them have succeeded, and may no longer exist.
+    pub(crate) done: u64,
     /// The template of pods that are created only once others of the stage run.
     pub(crate) late: Option<Value>,
 }
@@ -50,8 +52,9 @@ macro_rules! objects {
 
 objects! {
     struct Object<S: Default> { metadata: Metadata, spec: S, status: Status }
-    struct Metadata { deletion_timestamp: Option<String>, annotations: BTreeMap<String, String> }
-    struct Status { conditions: Option<Vec<Condition>>, succeeded: u64, failed_indexes: String }
+    struct Metadata { uid: String, deletion_timestamp: Option<String>, annotations: BTreeMap<String, String> }
+    struct Status { conditions: Option<Vec<Condition>>, succeeded: u64, failed_indexes: String, replicated_jobs_status: Vec<RoleStatus> }
+    struct RoleStatus { name: String, succeeded: u64 }
     struct Condition { r#type: String, status: String }
 
     struct Job { parallelism: Option<u64>, completions: Option<u64>, suspend: bool, template: Value }
@@ -116,7 +119,11 @@ fn count_indices(list: &str) -> u64 {
 }
 
 /// The parts whose pods are in Berth's gang. If no template names the scheduler, a webhook does.
-fn in_gang<T>(mut parts: Vec<T>, template: fn(&T) -> &Value, settings: &Settings) -> Vec<T> {
+pub(super) fn in_gang<T>(
+    mut parts: Vec<T>,
+    template: fn(&T) -> &Value,
+    settings: &Settings,
+) -> Vec<T> {
     let is_ours = |part: &T| settings.schedules(&template(part)["spec"]);
     let is_named = parts.iter().any(is_ours);
     parts.retain(|part| {
@@ -167,7 +174,17 @@ fn of_job(
 }
 
 /// A role that waits for another to be ready joins its stage. One that waits for completion begins a stage, so no GPU waits for a download.
-fn of_job_set(set: JobSet, settings: &Settings) -> Workload {
+fn of_job_set(
+    Object {
+        spec: mut set,
+        status,
+        ..
+    }: Object<JobSet>,
+    settings: &Settings,
+) -> Workload {
+    // Each of those Jobs is a gang of its own.
+    set.replicated_jobs
+        .retain(|job| !is_exclusive(|key| job.template.metadata.annotations.contains_key(key)));
     let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
     let mut roles: BTreeMap<String, Role> = BTreeMap::new();
     for job in in_gang(
@@ -182,14 +199,17 @@ fn of_job_set(set: JobSet, settings: &Settings) -> Workload {
         let beside = ready
             .find_map(|other| roles.get(&other.name))
             .or(roles.values().next().filter(|_| is_in_order));
-        let awaited = Vec::from_iter(job.depends_on.iter().map(|other| other.name.as_str()));
+        let mut awaited = Vec::from_iter(job.depends_on.iter().map(|other| other.name.as_str()));
+        awaited.sort_unstable();
+        let pods = |jobs| job.template.spec.at_once(0).saturating_mul(jobs);
+        let status = status
+            .replicated_jobs_status
+            .iter()
+            .find(|role| role.name == job.name);
         let role = Role {
             stage: beside.map_or_else(|| awaited.join(","), |other| other.stage.clone()),
-            count: job
-                .template
-                .spec
-                .at_once(0)
-                .saturating_mul(job.replicas.unwrap_or(1)),
+            count: pods(job.replicas.unwrap_or(1)),
+            done: pods(status.map_or(0, |status| status.succeeded)),
             late: beside.map(|_| job.template.spec.template),
         };
         roles.insert(job.name, role);
@@ -201,6 +221,25 @@ fn of_job_set(set: JobSet, settings: &Settings) -> Workload {
         is_over: set.suspend,
         ..Workload::default()
     }
+}
+
+/// A digest of what a group was admitted for. A rolling update that changes nothing of it keeps the group's placements.
+fn terms_of(size: Option<u64>, templates: &[&Value], settings: &Settings) -> String {
+    let terms = templates.iter().map(|template| {
+        let (meta, spec) = (&template["metadata"], &template["spec"]);
+        let keys = ACCOUNTING
+            .into_iter()
+            .chain(settings.queue_labels.iter().map(String::as_str));
+        let names = keys.flat_map(|key| [&meta["labels"][key], &meta["annotations"][key]]);
+        let resources = spec["containers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|container| &container["resources"]);
+        Vec::from_iter(names.chain(resources).chain([&spec["priorityClassName"]]))
+    });
+    let digest = Sha256::digest(json!([size, Vec::from_iter(terms)]).to_string());
+    u32::from_be_bytes([0, 1, 2, 3].map(|at| digest[at])).to_string()
 }
 
 fn of_leader_worker_set(
@@ -217,6 +256,7 @@ fn of_leader_worker_set(
         &worker_template,
     ];
     let mut workload = Workload {
+        identity: terms_of(size, &both, settings),
         leads_apart: in_gang(both, |template| *template, settings).len() == 1,
         groups: spec.replicas,
         ..Workload::default()
@@ -238,19 +278,32 @@ fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
         |(_, part)| &part.template,
         settings,
     );
-    let least = job.elastic_policy.and_then(|policy| policy.min_replicas);
-    let enough = job.run_policy.scheduling_policy.min_available;
-    let all = parts
+    let elastic = job.elastic_policy.and_then(|policy| policy.min_replicas);
+    let enough = elastic
+        .into_iter()
+        .chain(job.run_policy.scheduling_policy.min_available)
+        .min();
+    let has_launcher = parts
         .iter()
+        .any(|(name, _)| name.eq_ignore_ascii_case("launcher"));
+    let others = parts
+        .iter()
+        .filter(|(name, _)| !name.eq_ignore_ascii_case("worker"));
+    let others = others
         .map(|(_, part)| part.replicas.unwrap_or(1))
         .fold(0, u64::saturating_add);
     let roles = parts.into_iter().map(|(name, part)| {
-        let name = name.to_lowercase();
+        let (name, all) = (name.to_lowercase(), part.replicas.unwrap_or(1));
         let role = Role {
-            count: part.replicas.unwrap_or(1).min(least.unwrap_or(u64::MAX)),
+            // Only workers can be missing. A minimum that equals their number leaves out a launcher that waits for them.
+            count: match enough
+                .filter(|enough| name == "worker" && !(has_launcher && *enough == all))
+            {
+                Some(enough) => all.min(enough.saturating_sub(others)),
+                None => all,
+            },
             // Whether it waits for the workers depends on the operator and its settings.
-            late: (name == "launcher" && enough.is_none_or(|enough| enough >= all))
-                .then_some(part.template),
+            late: (name == "launcher").then_some(part.template),
             ..Role::default()
         };
         (name, role)
@@ -258,7 +311,6 @@ fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
     Workload {
         size: Some(1),
         roles: roles.collect(),
-        enough,
         is_over: job.run_policy.suspend,
         ..Workload::default()
     }
@@ -267,7 +319,7 @@ fn of_training_job(job: TrainingJob, settings: &Settings) -> Workload {
 fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
     let mut groups = ray.worker_group_specs;
     groups.push(Replicas {
-        group_name: "headgroup".into(),
+        group_name: RAY_HEAD.into(),
         min_replicas: Some(1),
         ..ray.head_group_spec
     });
@@ -294,7 +346,6 @@ fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
     Workload {
         size: Some(1),
         roles: roles.collect(),
-        is_elastic: true,
         is_over: ray.suspend,
         ..Workload::default()
     }
@@ -302,7 +353,6 @@ fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
 
 fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
     let unchecked = [
-        "schedulingConstraints",
         "resourceClaims",
         "parentCompositePodGroupName",
         "networkTopology",
@@ -346,7 +396,9 @@ fn read_as<'v, S: Default + Deserialize<'v>>(
         || conditions.any(|condition| {
             condition.status == "True" && ENDS.contains(&condition.r#type.as_str())
         });
+    let uid = object.metadata.uid.clone();
     let mut workload = read(object);
+    workload.identity += &uid;
     workload.is_over |= is_over;
     workload
 }
@@ -354,8 +406,9 @@ fn read_as<'v, S: Default + Deserialize<'v>>(
 impl Workload {
     pub(crate) fn read(kind: Kind, object: &Value, settings: &Settings) -> Self {
         match kind {
+            Kind::Spark => spark::read(object, settings),
             Kind::Job => read_as(object, of_job),
-            Kind::JobSet => read_as(object, |set| of_job_set(set.spec, settings)),
+            Kind::JobSet => read_as(object, |set| of_job_set(set, settings)),
             Kind::LeaderWorkerSet => read_as(object, |set| of_leader_worker_set(set, settings)),
             Kind::RayCluster => read_as(object, |ray| of_ray_cluster(ray.spec, settings)),
             Kind::PodGroup | Kind::Coscheduling | Kind::Volcano => read_as(object, of_pod_group),
@@ -375,7 +428,6 @@ impl Workload {
             .roles_in(stage)
             .map(|(_, role)| role.count)
             .reduce(u64::saturating_add);
-        all.map(|all| all.min(self.enough.unwrap_or(all)))
-            .or(self.size)
+        all.or(self.size)
     }
 }

@@ -20,6 +20,8 @@ use crate::Settings;
 pub(crate) const JOB: &str = "berth/job";
 pub(crate) const ATTEMPT: &str = "berth/attempt";
 pub(crate) const GPUS: &str = "berth/gpus";
+/// Why a container waits while nothing is known to be wrong.
+pub(crate) const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 #[derive(Default)]
 pub(crate) struct Pod {
@@ -34,7 +36,7 @@ pub(crate) struct Pod {
     pub(crate) is_deleting: bool,
     pub(crate) grace_ends_ms: Option<u64>,
     pub(crate) runs: bool,
-    /// What it waits for, while it is bound and none of its containers runs.
+    /// What it waits for, while it is bound and has an error or no running container.
     pub(crate) stall: Option<String>,
     /// Once nothing of it can run any more.
     pub(crate) end: Option<End>,
@@ -56,8 +58,15 @@ pub(crate) struct End {
     pub(crate) step: PodStep,
     pub(crate) at_ms: Option<u64>,
     pub(crate) reason: String,
-    /// Its kubelet has not admitted it, for a fault of the node.
-    pub(crate) is_rejection: bool,
+    /// If its kubelet has not admitted it, and another might.
+    pub(crate) rejection: Option<Rejection>,
+}
+
+/// Which pods a kubelet would reject again.
+#[derive(Clone, Copy)]
+pub(crate) enum Rejection {
+    Any,
+    Similar,
 }
 
 /// A container that asks for GPUs by number.
@@ -96,7 +105,7 @@ impl End {
         step: PodStep::Left,
         at_ms: None,
         reason: String::new(),
-        is_rejection: false,
+        rejection: None,
     };
 
     fn read(
@@ -143,22 +152,29 @@ impl End {
             step,
             at_ms,
             reason,
-            is_rejection: is_node_fault(&status.reason),
+            rejection: rejection(status),
         })
     }
 }
 
 /// Other reasons for a rejection, such as a forbidden sysctl, would hold on every node.
-fn is_node_fault(reason: &str) -> bool {
-    reason.starts_with("OutOf")
-        || [
-            "UnexpectedAdmissionError",
-            "TopologyAffinityError",
-            "NodeAffinity",
-            "NodePorts",
-            "NodeShutdown",
-        ]
-        .contains(&reason)
+fn rejection(status: &api::PodStatus) -> Option<Rejection> {
+    match status.reason.as_str() {
+        "UnexpectedAdmissionError"
+        | "NodeAffinity"
+        | "NodePorts"
+        | "NodeShutdown"
+        | "InvalidNodeInfo"
+        | "UnknownReason" => Some(Rejection::Any),
+        "Evicted" if status.message.starts_with("Pod was rejected") => Some(Rejection::Any),
+        "TopologyAffinityError"
+        | "VolumeAttachmentLimitExceeded"
+        | "AppArmor"
+        | "PodFeatureUnsupported"
+        | "PodOSNotSupported"
+        | "SupplementalGroupsPolicyNotSupported" => Some(Rejection::Similar),
+        reason => reason.starts_with("OutOf").then_some(Rejection::Any),
+    }
 }
 
 fn millis(seconds: i64) -> u64 {
@@ -168,13 +184,15 @@ fn millis(seconds: i64) -> u64 {
 fn stall(pod: &api::Pod) -> Option<String> {
     let is_pending = pod.status.phase != "Running" && !pod.spec.node_name.is_empty();
     let states = pod.status.containers().map(|container| &container.state);
-    (is_pending && states.clone().all(|state| state.running.is_none())).then(|| {
-        let mut reasons = states.map(|state| state.waiting.reason.as_str());
-        reasons
-            .find(|reason| !["", "PodInitializing"].contains(reason))
-            .unwrap_or("Pending")
-            .to_owned()
-    })
+    let mut reasons = states
+        .clone()
+        .map(|state| state.waiting.reason.as_str())
+        .filter(|reason| !reason.is_empty());
+    // A sidecar may run beside a container that never will.
+    let error = reasons.clone().find(|reason| !STARTING.contains(reason));
+    let is_idle = states.clone().all(|state| state.running.is_none());
+    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or("Pending")));
+    reason.filter(|_| is_pending).map(String::from)
 }
 
 /// What a pod requires and Berth cannot give it.
@@ -355,8 +373,8 @@ impl Pod {
             role: role.into(),
             ..member
         });
-        if !pod.wish.gpu_users.is_empty() {
-            // Admission plugins add tolerations to pods with GPUs.
+        if !pod.wish.gpu_users.is_empty() || !settings.schedules(&template["spec"]) {
+            // Admission adds tolerations to pods with GPUs, and together with the scheduler's name.
             pod.wish.rules.tolerate_like(&sibling.wish.rules);
         }
         Ok(pod)

@@ -1,10 +1,11 @@
 //! Which pods belong together, as each kind of controller says it.
 
-use super::Kind;
 use super::api::{Owner, Pod};
+use super::{Kind, spark};
 
 const SET: &str = "jobset.sigs.k8s.io";
 pub(super) const EXCLUSIVE: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
+pub(super) const RAY_HEAD: &str = "headgroup";
 const LWS: &str = "leaderworkerset.sigs.k8s.io";
 /// Keys that name a PodGroup.
 const GROUPS: [(Kind, &str); 4] = [
@@ -54,32 +55,36 @@ pub(crate) struct GangKey<'a> {
     pub(crate) name: &'a str,
     pub(crate) part: &'a str,
     pub(crate) stage: &'a str,
+    /// See [`Workload::identity`](super::owner::Workload::identity).
+    pub(crate) identity: &'a str,
 }
 
 impl<'a> GangKey<'a> {
-    pub(crate) fn of(id: &'a GangId, stage: &'a str) -> Self {
+    pub(crate) fn of(id: &'a GangId, stage: &'a str, identity: &'a str) -> Self {
         Self {
             kind: id.kind,
             name: &id.name,
             part: &id.part,
             stage,
+            identity,
         }
     }
 
     pub(crate) fn text(&self) -> String {
         let (api, plural, _) = self.kind.resource();
-        let mut text = [api, plural, self.name, self.part, self.stage].join("/");
+        let mut text = [api, plural, self.name, self.part, self.stage, self.identity].join("/");
         berth_types::host::shorten(&mut text, 1_000);
         text
     }
 
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let mut words = text.splitn(5, '/');
+        let mut words = text.splitn(6, '/');
         Some(Self {
             kind: kind_of(words.next()?, words.next()?)?,
             name: words.next()?,
             part: words.next()?,
             stage: words.next()?,
+            identity: words.next().unwrap_or_default(),
         })
     }
 }
@@ -87,6 +92,7 @@ impl<'a> GangKey<'a> {
 fn kind_of(api: &str, plural: &str) -> Option<Kind> {
     Kind::ALL
         .into_iter()
+        .chain([Kind::Spark])
         .find(|kind| (kind.resource().0, kind.resource().1) == (api, plural))
 }
 
@@ -104,6 +110,8 @@ pub(crate) struct Member {
     pub(crate) is_forced: bool,
     /// False for a Job whose pods show no sign of working together.
     pub(crate) is_coupled: bool,
+    /// Of a Spark driver.
+    pub(crate) config_map: Option<String>,
 }
 
 /// A label or an annotation.
@@ -154,6 +162,23 @@ fn operator_of(pod: &Pod, owner: &Owner) -> Option<(Kind, String, String)> {
         owner.name.clone(),
         role,
     ))
+}
+
+/// The name and UID of the Spark driver that a pod is or belongs to, and its role.
+fn driver_of(pod: &Pod, owner: &Owner) -> Option<(String, String, String)> {
+    let (meta, role) = (&pod.metadata, said(pod, "spark-role")?);
+    let is_declared = meta
+        .said("spark-exec-resourceprofile-id")
+        .is_none_or(|profile| profile == "0");
+    match role.as_str() {
+        spark::DRIVER => {
+            spark::config_map(pod).map(|_| (meta.name.clone(), meta.uid.clone(), role))
+        }
+        spark::EXECUTOR if owner.kind == "Pod" && is_declared => {
+            Some((owner.name.clone(), owner.uid.clone(), role))
+        }
+        _ => None,
+    }
 }
 
 /// True if a pod has a name by which others find it, or is told where to meet them.
@@ -211,6 +236,9 @@ impl Member {
         } else if let Some((kind, name, own)) = operator_of(pod, owner) {
             role = own;
             (kind, name, String::new())
+        } else if let Some((name, uid, own)) = driver_of(pod, owner) {
+            role = own;
+            (Kind::Spark, name, uid)
         } else if owner.kind == "Job" && owner.api_version == "batch/v1" {
             (Kind::Job, owner.name.clone(), owner.uid.clone())
         } else if let Some(key) = UNREAD.into_iter().find(|key| said(pod, key).is_some()) {
@@ -235,7 +263,16 @@ impl Member {
             group,
             is_forced: is_gang == Some(true),
             is_coupled: kind != Kind::Job || is_gang == Some(true) || has_peers(pod),
+            config_map: spark::config_map(pod).filter(|_| kind == Kind::Spark),
         })
+    }
+
+    /// True for the pod of an elastic workload whose loss ends all of it.
+    pub(crate) fn is_head(&self) -> bool {
+        matches!(
+            (self.gang.kind, self.role.as_str()),
+            (Kind::Spark, spark::DRIVER) | (Kind::RayCluster, RAY_HEAD)
+        )
     }
 
     /// A pod by itself, under the name that it has in common with its like: the policy learns by names.
@@ -260,6 +297,7 @@ impl Member {
             group: None,
             is_forced: false,
             is_coupled: false,
+            config_map: None,
         }
     }
 }

@@ -49,7 +49,7 @@ fn each_controller_says_how_many_of_three_pods_start_at_once() {
         (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady" }), of_lws, vec![]),
         (Kind::PodGroup, json!({ "schedulingPolicy": { "gang": { "minCount": 3 } } }), of_group.clone(), vec![3]),
         (Kind::PodGroup, json!({ "schedulingPolicy": { "basic": {} } }), of_group.clone(), vec![1; 3]),
-        (Kind::PodGroup, json!({ "schedulingConstraints": { "topology": [] } }), of_group, vec![]),
+        (Kind::PodGroup, json!({ "resourceClaims": { "topology": [] } }), of_group, vec![]),
         (Kind::Volcano, json!({ "minMember": 2 }), labels(json!({ "scheduling.k8s.io/group-name": "w" })), vec![2]),
         (Kind::Job, json!({}), labels(json!({ "gang.scheduling.koordinator.sh/name": "w", "gang.scheduling.koordinator.sh/min-available": "3" })), vec![3]),
         (Kind::Job, json!({}), of_kueue.clone(), vec![3]),

@@ -6,6 +6,7 @@ mod hints;
 mod lab;
 mod nodes;
 mod places;
+mod spark;
 mod topology;
 mod volumes;
 mod workloads;

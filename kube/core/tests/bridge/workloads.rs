@@ -74,7 +74,9 @@ fn all_that_an_owner_declares_is_admitted_at_once() {
         (Kind::LeaderWorkerSet, json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 3, "workerTemplate": template } }), vec![owned("apps/v1", "StatefulSet", leader)], "leader worker worker", 4),
         (Kind::PyTorchJob, replicas.clone(), vec![torch("worker"); 2], "", 0),
         (Kind::PyTorchJob, replicas.clone(), ["worker", "worker", "master"].map(torch).into(), "worker worker master", 0),
-        (Kind::PyTorchJob, with(replicas, &json!({ "elasticPolicy": { "minReplicas": 1 } })), ["worker", "worker", "master"].map(torch).into(), "worker master", 0),
+        (Kind::PyTorchJob, with(replicas.clone(), &json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } } })), vec![torch("worker"); 2], "", 0),
+        (Kind::PyTorchJob, with(replicas.clone(), &json!({ "runPolicy": { "suspend": true } })), ["worker", "worker", "master"].map(torch).into(), "", 0),
+        (Kind::PyTorchJob, with(replicas, &json!({ "elasticPolicy": { "minReplicas": 2 } })), ["worker", "worker", "master"].map(torch).into(), "worker master", 0),
         (Kind::MpiJob, json!({ "runPolicy": { "schedulingPolicy": { "minAvailable": 2 } }, "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": { "replicas": 2 } } }), vec![owned("kubeflow.org/v2beta1", "MPIJob", mpi.clone())], "", 0),
         (Kind::MpiJob, json!({ "mpiReplicaSpecs": { "Launcher": { "template": template }, "Worker": {} } }), vec![owned("kubeflow.org/v2beta1", "MPIJob", mpi)], "worker launcher", 2),
         (Kind::RayCluster, rays(false), ["g", "g", "headgroup"].map(ray).into(), "g g headgroup", 0),
@@ -210,6 +212,10 @@ fn a_gang_leaves_if_a_pod_never_starts_but_not_while_an_init_container_works() {
             vec![StopKind::Evict],
         ),
         (json!({ "running": {} }), vec![]),
+        (
+            json!({ "waiting": { "reason": "PodInitializing" } }),
+            vec![],
+        ),
     ] {
         let (mut lab, _) = gang_with(bound(
             json!({ "phase": "Pending", "initContainerStatuses": [{ "state": state }] }),
@@ -260,6 +266,7 @@ fn a_gang_restarts_on_all_of_its_placements_or_on_none() {
     for (has_lost_one, takeovers, sizes) in [(false, 2, vec![]), (true, 0, vec![2])] {
         let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
         lab.work.jobs[0].tasks[1].has_ended = has_lost_one;
+        lab.work.jobs[0].tasks[0].runs = false;
         lab.pod("a", bound(json!({ "phase": "Failed" })));
         ["c", "d"].iter().for_each(|name| lab.pod(name, member()));
         let decision = lab.decide();
@@ -269,4 +276,65 @@ fn a_gang_restarts_on_all_of_its_placements_or_on_none() {
         );
         assert_eq!(report(decision).takeovers.len(), takeovers);
     }
+}
+
+#[test]
+fn a_gang_asks_for_another_node_before_its_replacement_exists() {
+    let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
+    lab.node(json!({ "spec": { "unschedulable": true } }));
+    let decision = lab.decide();
+    let spec = decision.submissions[0].clone();
+    let pods = spec.pods.as_ref().unwrap();
+    assert!(pods.completes_gang && pods.never_preempts && pods.members[0].is_vacant);
+    assert_eq!(report(decision).tasks, []);
+    lab.work.jobs.push(crate::lab::job(2, &spec, false));
+    let waiting = report(lab.decide());
+    assert_eq!((&*waiting.tasks[0].uid, waiting.stops.len()), ("b", 0));
+    lab.pod("c", member());
+    lab.accept(3, false);
+    assert_eq!(report(lab.decide()).stops[0].job.0, 2);
+}
+
+#[test]
+fn a_gang_that_is_scaled_beyond_the_cluster_keeps_running() {
+    let (mut lab, _) = gang_with(bound(json!({ "phase": "Running" })));
+    lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 3 } }));
+    lab.pod("c", member());
+    lab.accept(2, false);
+    lab.decide();
+    lab.now_ms += 600_000;
+    assert_eq!(report(lab.decide()).stops, []);
+    lab.pod("c", bound(json!({})));
+    assert_eq!(
+        Vec::from_iter(report(lab.decide()).protected.into_values()),
+        [true]
+    );
+}
+
+#[test]
+fn a_new_owner_of_the_same_name_inherits_no_placement() {
+    let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
+    let owner = json!({ "metadata": { "name": "w", "namespace": "vision", "uid": "new" }, "spec": { "parallelism": 2 } });
+    lab.bridge.on_object(Kind::Job, &owner, true);
+    lab.pod("c", member());
+    let report = report(lab.decide());
+    assert_eq!((report.takeovers.len(), report.tasks.len()), (0, 1));
+}
+
+#[test]
+fn a_job_set_waits_for_no_role_that_has_succeeded_or_is_a_gang_of_its_own() {
+    let mut lab = lab();
+    let exclusive = json!({ "metadata": { "annotations": { "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone" } } });
+    let roles = json!([{ "name": "node", "replicas": 2 }, { "name": "fetch" }, { "name": "rack", "template": exclusive }]);
+    let status = json!({ "replicatedJobsStatus": [{ "name": "fetch", "succeeded": 1 }] });
+    lab.put(
+        Kind::JobSet,
+        "w",
+        json!({ "spec": { "replicatedJobs": roles }, "status": status }),
+    );
+    let labels = json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": "node" });
+    ["a", "b"]
+        .iter()
+        .for_each(|name| lab.pod(name, owned("batch/v1", "Job", labels.clone())));
+    assert_eq!(lab.decide().submissions[0].min_workers(), 2);
 }

@@ -45,7 +45,9 @@ pub(super) fn check(state: &State, report: &mut Report) {
         let waits = attempt.tasks.iter().any(|t| assigned(t.phase));
         let phase_holds = match attempt.phase {
             AttemptPhase::Starting => waits,
-            AttemptPhase::Running => !waits || attempt.generation.is_some(),
+            AttemptPhase::Running => {
+                !waits || attempt.generation.is_some() || job.spec.pods.is_some()
+            }
             AttemptPhase::Stopping(_) => true,
         };
         report.expect(phase_holds, "ATTEMPT_PHASE", || {

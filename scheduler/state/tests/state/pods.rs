@@ -325,3 +325,16 @@ fn a_cordon_and_the_topology_last_across_a_registration_until_they_are_gone() {
     let node = &state.nodes[&NODE];
     assert!(node.is_schedulable() && !node.spec.labels.contains_key("nvlink"));
 }
+
+#[test]
+fn a_task_runs_only_while_its_pod_does() {
+    let steps = [
+        news(PodStep::Runs),
+        takeover("u", "u"),
+        takeover("u", "v"),
+        news(PodStep::Runs),
+    ];
+    let runs = [1, 2, 3, 4]
+        .map(|count| query::pod_work(&placed(steps[..count].to_vec()), None).jobs[0].tasks[0].runs);
+    assert_eq!(runs, [true, false, false, true]);
+}

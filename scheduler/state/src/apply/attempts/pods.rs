@@ -76,7 +76,8 @@ impl Transition<'_> {
     }
 
     fn take_over_task(&mut self, PodTakeover { key, before, pod }: &PodTakeover) {
-        let is_free = pod.is_valid() && !self.state.pods.contains_key(&pod.uid);
+        let is_kept = pod.uid == *before;
+        let is_free = pod.is_valid() && (is_kept || !self.state.pods.contains_key(&pod.uid));
         let Some((node, old)) = self
             .live_pod(*key)
             .filter(|(_, old)| is_free && old.uid == *before)
@@ -84,6 +85,7 @@ impl Transition<'_> {
             return;
         };
         let text = match (pod.is_vacant, old.is_vacant) {
+            _ if is_kept => format!("has lost pod {}, and keeps its placement", old.name),
             (true, _) => format!("lets pod {} go without starting it", old.name),
             (false, true) => format!("gives pod {} the placement that was kept", pod.name),
             (false, false) => format!("gives pod {} the placement of pod {}", pod.name, old.name),
@@ -94,6 +96,7 @@ impl Transition<'_> {
             is_late: true,
             ..pod.clone()
         };
+        self.set_phase(key.job, key.rank, |_| TaskPhase::Assigned);
         self.state.pods.remove(before);
         self.state.pods.insert(pod.uid.clone(), key.job);
         self.amend_pods(key.job, |pods| {
@@ -148,6 +151,7 @@ impl Transition<'_> {
                     usage: None,
                 };
                 self.record_task(node, key, &TaskInventory::Ended(exit));
+                self.forgive_deletions(key.job);
             }
             // That says nothing against the program or the node.
             PodStep::Left => {
@@ -158,6 +162,18 @@ impl Transition<'_> {
             }
         }
         self.review(key.job);
+    }
+
+    /// A driver deletes its executors before it ends.
+    fn forgive_deletions(&mut self, id: JobId) {
+        let is_done = self.job_of_pods(id).is_some_and(|job| {
+            job.failure.as_deref() == Some(&AttemptEnd::Cancelled)
+                && job.spec.pods.iter().any(|pods| !pods.workload.is_empty())
+                && has_done_group(job)
+        });
+        if is_done && let Some(job) = self.state.job_mut(id) {
+            job.failure = None;
+        }
     }
 }
 

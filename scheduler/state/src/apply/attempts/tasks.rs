@@ -142,7 +142,12 @@ impl Transition<'_> {
             && exit.at_ms <= back_ms.saturating_add(STOPS_MS)
     }
 
-    fn set_phase(&mut self, job: JobId, rank: Rank, phase: impl FnOnce(u64) -> TaskPhase) {
+    pub(super) fn set_phase(
+        &mut self,
+        job: JobId,
+        rank: Rank,
+        phase: impl FnOnce(u64) -> TaskPhase,
+    ) {
         if let Some(job) = self.state.job_mut(job) {
             job.set_phase(rank, phase);
         }

@@ -40,7 +40,7 @@ impl Transition<'_> {
             self.node_event(
                 "node.changed",
                 id,
-                &format!("gets no pods for a while, since its kubelet has rejected {new}"),
+                &format!("gets no pods for a while, since its kubelet has not started {new}"),
             );
         }
         if words(before) != words(kubelet) {

@@ -1,0 +1,191 @@
+//! The executors that a Spark driver will create, from the properties that `spark-submit` has written into its ConfigMap.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::api::Pod;
+use super::owner::{Role, Workload, in_gang};
+use crate::Settings;
+
+pub(crate) const DRIVER: &str = "driver";
+pub(super) const EXECUTOR: &str = "executor";
+const MIB: u64 = 1 << 20;
+
+/// Keys without the prefix `spark.`.
+struct Properties(BTreeMap<String, String>);
+
+/// The name of a driver's ConfigMap. It becomes part of a URL, and the API server has not validated it.
+pub(super) fn config_map(pod: &Pod) -> Option<String> {
+    let volume = pod
+        .spec
+        .volumes
+        .iter()
+        .find(|volume| volume.name == "spark-conf-volume-driver")?;
+    let name = &volume.config_map.name;
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+    (is_plain && name.contains("spark-drv")).then(|| name.clone())
+}
+
+impl Properties {
+    /// Java writes one line for each, and escapes punctuation with a backslash.
+    fn parse(text: &str) -> Self {
+        let pairs = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("spark.")?.split_once('='));
+        Self(
+            pairs
+                .map(|(key, value)| (key.into(), value.replace('\\', "").trim().into()))
+                .collect(),
+        )
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str)
+    }
+
+    fn number<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
+        self.get(key)?.parse().ok()
+    }
+
+    fn is_true(&self, key: &str) -> bool {
+        self.get(key)
+            .is_some_and(|word| word.eq_ignore_ascii_case("true"))
+    }
+
+    /// A size such as `4g`. A bare number counts in `unit` bytes.
+    fn mebibytes(&self, key: &str, unit: u64) -> Option<u64> {
+        let size = self.get(key)?.to_lowercase();
+        let digits = size.trim_end_matches(char::is_alphabetic);
+        let unit = match size[digits.len()..].chars().next() {
+            Some(letter) => 1 << (10 * "bkmgtp".find(letter)?),
+            None => unit,
+        };
+        Some(digits.parse::<u64>().ok()?.saturating_mul(unit) / MIB)
+    }
+
+    fn below(&self, prefix: &str) -> BTreeMap<&str, &str> {
+        self.0
+            .iter()
+            .filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value.as_str())))
+            .collect()
+    }
+
+    /// How many executors that Berth schedules the application needs.
+    fn executors(&self, settings: &Settings) -> u64 {
+        let scheduler = |role: &str| {
+            self.get(&format!("kubernetes.{role}.scheduler.name"))
+                .or(self.get("kubernetes.scheduler.name"))
+        };
+        let are_ours = match scheduler(EXECUTOR) {
+            Some(name) => settings.scheduler_names.iter().any(|ours| ours == name),
+            // A template or a webhook has named it for the driver.
+            None => scheduler(DRIVER).is_none(),
+        };
+        let is_local = self
+            .get("kubernetes.driver.master")
+            .is_some_and(|master| master.starts_with("local"));
+        let owns_them = self
+            .get("kubernetes.allocation.pods.allocator")
+            .is_none_or(|name| name == "direct");
+        let instances = self.number("executor.instances");
+        if !are_ours || is_local || !owns_them {
+            0
+        } else if self.is_true("dynamicAllocation.enabled") {
+            let initial = instances.max(self.number("dynamicAllocation.initialExecutors"));
+            self.number("dynamicAllocation.minExecutors")
+                .max(initial.min(Some(1)))
+                .unwrap_or(0)
+        } else {
+            instances.unwrap_or(2)
+        }
+    }
+
+    fn executor_mebibytes(&self) -> u64 {
+        let size = |key| self.mebibytes(key, MIB);
+        let heap = size("executor.memory").unwrap_or(1_024);
+        let factor = self
+            .number("executor.memoryOverheadFactor")
+            .or(self.number("kubernetes.memoryOverheadFactor"));
+        let overhead = ((heap as f64 * factor.unwrap_or(0.1)) as u64)
+            .max(size("executor.minMemoryOverhead").unwrap_or(384));
+        let more = [
+            size("executor.memoryOverhead").or(Some(overhead)),
+            size("executor.pyspark.memory")
+                .filter(|_| self.get("kubernetes.resource.type") == Some("python")),
+            self.mebibytes("memory.offHeap.size", 1)
+                .filter(|_| self.is_true("memory.offHeap.enabled")),
+        ];
+        more.into_iter().flatten().fold(heap, u64::saturating_add)
+    }
+
+    fn executor_template(&self) -> Value {
+        let cpus = self
+            .get("kubernetes.executor.request.cores")
+            .or(self.get("executor.cores"));
+        let mut requests = json!({ "cpu": cpus.unwrap_or("1"), "memory": format!("{}Mi", self.executor_mebibytes()) });
+        let (resources, mut tolerations) = (self.below("executor.resource."), Vec::new());
+        for (key, amount) in &resources {
+            if let Some(name) = key.strip_suffix(".amount")
+                && let Some(vendor) = resources.get(&*format!("{name}.vendor"))
+            {
+                let resource = format!("{vendor}/{name}");
+                // Nodes are commonly tainted with the name of their resource, and a pod template or admission plugin tolerates that.
+                tolerations.push(json!({ "key": resource, "operator": "Exists" }));
+                requests[resource] = json!(amount);
+            }
+        }
+        let mut nodes = self.below("kubernetes.node.selector.");
+        nodes.extend(self.below("kubernetes.executor.node.selector."));
+        let image = self
+            .get("kubernetes.executor.container.image")
+            .or(self.get("kubernetes.container.image"));
+        json!({
+            "metadata": { "labels": self.below("kubernetes.executor.label."), "annotations": self.below("kubernetes.executor.annotation.") },
+            "spec": {
+                "nodeSelector": nodes,
+                "tolerations": tolerations,
+                "containers": [{ "name": EXECUTOR, "image": image.unwrap_or(EXECUTOR), "resources": { "requests": requests } }],
+            },
+        })
+    }
+}
+
+/// Without properties, it declares no executors.
+pub(super) fn read(config_map: &Value, settings: &Settings) -> Workload {
+    let properties = config_map["data"]["spark.properties"]
+        .as_str()
+        .map(Properties::parse);
+    let executors = properties.map(|properties| {
+        (
+            properties.executors(settings),
+            properties.executor_template(),
+        )
+    });
+    let executors = in_gang(
+        Vec::from_iter(executors),
+        |(_, template)| template,
+        settings,
+    )
+    .into_iter();
+    let roles = executors
+        .map(|(count, template)| (EXECUTOR, count, Some(template)))
+        .chain([(DRIVER, 1, None)]);
+    Workload {
+        roles: roles
+            .map(|(name, count, late)| {
+                (
+                    name.into(),
+                    Role {
+                        count,
+                        late,
+                        ..Role::default()
+                    },
+                )
+            })
+            .collect(),
+        ..Workload::default()
+    }
+}

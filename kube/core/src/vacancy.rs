@@ -1,0 +1,205 @@
+//! How long a task without a pod keeps its placement, and what becomes of it if its node takes no other pod.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_types::pods::{PodJob, PodStep, PodTask};
+
+use crate::Bridge;
+use crate::read::Kind;
+use crate::read::pod::Pod;
+use crate::read::workload::GangKey;
+
+/// For a replacement, or for the restart of a whole gang.
+const REPLACEMENT_MS: u64 = 120_000;
+/// The Job controller backs off for up to ten minutes.
+const BACK_OFF_MS: u64 = 660_000;
+/// For a pod that is created once others are ready.
+const READINESS_MS: u64 = 1_800_000;
+/// For the masters to accept a placeholder.
+const SUBMISSION_MS: u64 = 2_000;
+
+/// The live pods of a job's gang, in all of its jobs or in none.
+#[derive(Default)]
+pub(crate) struct Peers {
+    /// Those with a node or a placement, by role.
+    placed: BTreeMap<String, Vec<Arc<Pod>>>,
+    /// The roles of the others, with whether one of them is in a job.
+    waiting: BTreeMap<String, bool>,
+}
+
+impl Peers {
+    pub(crate) fn count(&self) -> u64 {
+        self.placed.values().map(|pods| pods.len() as u64).sum()
+    }
+}
+
+impl Bridge {
+    pub(crate) fn peers(&self, job: &PodJob) -> Peers {
+        let mut peers = Peers::default();
+        let Some(key) = GangKey::parse(&job.workload) else {
+            return peers;
+        };
+        let owner = self.owner(key.kind, &job.namespace, key.name);
+        for pod in self
+            .mirror
+            .members(&job.namespace, &key)
+            .filter(|pod| pod.is_alive())
+        {
+            if owner
+                .and_then(|owner| owner.roles.get(pod.role()))
+                .is_some_and(|role| role.stage != key.stage)
+            {
+                continue;
+            }
+            match pod.node.is_empty() && self.place_of(&pod.uid).is_none() {
+                true => {
+                    *peers.waiting.entry(pod.role().into()).or_default() |=
+                        self.task_of(&pod.uid).is_some()
+                }
+                false => peers
+                    .placed
+                    .entry(pod.role().into())
+                    .or_default()
+                    .push(Arc::clone(pod)),
+            }
+        }
+        peers
+    }
+
+    /// For how long a task without a pod waits for one.
+    fn patience_ms(&self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<u64> {
+        let (key, alive) = (GangKey::parse(&job.workload)?, peers.count());
+        let owner = self.owner(key.kind, &job.namespace, key.name);
+        let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
+        let is_complete = match role {
+            Some(role) => {
+                role.count
+                    <= role
+                        .done
+                        .saturating_add(peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64)
+            }
+            None => {
+                let counted = || {
+                    peers
+                        .placed
+                        .values()
+                        .flatten()
+                        .next()?
+                        .member
+                        .as_ref()?
+                        .size
+                };
+                owner
+                    .and_then(|owner| owner.size)
+                    .or_else(counted)
+                    .is_some_and(|size| size <= alive)
+            }
+        };
+        match key.kind {
+            _ if is_complete => return None,
+            // A group does not say whether pods will come.
+            kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_MS),
+            Kind::Spark => {
+                self.mirror
+                    .pods
+                    .get(key.part)
+                    .filter(|driver| driver.is_alive())?;
+                return Some(if task.pod.is_vacant {
+                    READINESS_MS
+                } else {
+                    REPLACEMENT_MS
+                });
+            }
+            _ => {}
+        }
+        let owner = owner.filter(|owner| !owner.is_over && owner.identity == key.identity)?;
+        let is_surplus = owner
+            .groups
+            .zip(key.part.parse::<u64>().ok())
+            .is_some_and(|(groups, index)| index >= groups);
+        match key.kind {
+            // A rolling update may run more groups than the set has.
+            _ if alive == 0 => (!is_surplus).then_some(REPLACEMENT_MS),
+            _ if role.is_some_and(|role| role.late.is_some()) => Some(READINESS_MS),
+            Kind::Job | Kind::JobSet | Kind::MpiJob => Some(BACK_OFF_MS),
+            _ => Some(REPLACEMENT_MS),
+        }
+    }
+
+    /// `None` once the placement is given up.
+    fn kept_for_ms(&mut self, task: &PodTask) -> Option<u64> {
+        let since_ms = *self
+            .kept_ms
+            .entry(task.pod.uid.clone())
+            .or_insert(Some(self.now_ms));
+        Some(self.now_ms - since_ms?)
+    }
+
+    /// True while a task whose pod has ended so keeps its placement.
+    pub(crate) fn keeps(
+        &mut self,
+        job: &PodJob,
+        rank: usize,
+        step: PodStep,
+        peers: &OnceCell<Peers>,
+    ) -> bool {
+        if job.stop.is_some() || matches!(step, PodStep::Runs | PodStep::Exited(0)) {
+            return false;
+        }
+        let (task, peers) = (&job.tasks[rank], peers.get_or_init(|| self.peers(job)));
+        let Some((patience_ms, kept_ms)) = self
+            .patience_ms(job, task, peers)
+            .and_then(|ms| Some((ms, self.kept_for_ms(task)?)))
+        else {
+            return false;
+        };
+        if !self.is_reusable(task) {
+            // The task ends once its placeholder waits, or another job would take what it frees of a limit.
+            return self.submit_placeholder(job, task, peers).is_some() && kept_ms < SUBMISSION_MS;
+        }
+        if task.runs {
+            // So the masters know that nothing runs there.
+            self.report_takeover(job, rank, task.pod.clone());
+        }
+        kept_ms < patience_ms
+    }
+
+    /// Asks for another placement before the controller has created the replacement. A pod of the same role stands for that.
+    fn submit_placeholder(&mut self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<()> {
+        let (uid, role) = (format!("{}/next", task.pod.uid), &task.pod.role);
+        let model = peers.placed.get(role)?.first()?;
+        let id = model
+            .gang()
+            .filter(|id| !id.kind.is_group() && !id.kind.is_elastic())?;
+        if task.pod.is_vacant || peers.waiting.contains_key(role) || self.task_of(&uid).is_some() {
+            return None;
+        }
+        let (ask, at) = (self.ask(model).ok()?, self.submissions.len());
+        self.submit(id, &[(Arc::clone(model), ask)], true, &job.workload)
+            .ok()?;
+        let pods = Arc::make_mut(self.submissions.get_mut(at)?.1.pods.as_mut()?);
+        // The replacement may never come.
+        pods.never_preempts = true;
+        let pod = pods.members.first_mut()?;
+        (pod.name, pod.uid, pod.is_vacant) =
+            (format!("{:.200}-replacement", task.pod.name), uid, true);
+        Some(())
+    }
+
+    /// An error unless a placeholder that waits is still of use.
+    pub(crate) fn still_lacks(&mut self, job: &PodJob, task: &PodTask) -> Result<(), String> {
+        let peers = self.peers(job);
+        if peers.waiting.get(&task.pod.role) == Some(&true) {
+            return Err("the replacement waits in a job of its own".into());
+        }
+        match self
+            .patience_ms(job, task, &peers)
+            .zip(self.kept_for_ms(task))
+        {
+            Some((patience_ms, kept_ms)) if kept_ms < patience_ms && peers.count() > 0 => Ok(()),
+            _ => Err("its gang expects no replacement any more".into()),
+        }
+    }
+}
