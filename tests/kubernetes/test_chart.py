@@ -36,6 +36,7 @@ PAGE = {"enabled": True, "proxy": {"image": "localhost/busybox:1", "command": ["
 OUTSIDE = {"external": {"masters": [f"{HOST}:7600"]}, "gateway": {"enabled": False}}
 AGENT = "app.kubernetes.io/component=agent"
 AGENTS = {"agent": {"enabled": True}}
+LABELS = {"berth/schedule": "all"}
 GOOD = {
     "defaults": {},
     "one master alone": {"masters": {"replicas": 1}, "bridge": {"enabled": False}, "gateway": {"enabled": False}},
@@ -82,6 +83,8 @@ BAD = [
     ({"image": {"repository": "registry.example/berth:1"}}, "image.repository"),
     ({"bridge": {"schedulerNames": ["default-scheduler"]}}, "kube-scheduler's name"),
     ({"bridge": {"topologyLabels": ["shelf=a"]}}, "bridge.topologyLabels"),
+    ({"bridge": {"namespaceLabels": LABELS}}, "needs the API MutatingAdmissionPolicy"),
+    ({"bridge": {"namespaceLabels": LABELS, "enabled": False}}, "needs bridge.enabled"),
     ({**AGENTS, "registrar": None}, "reset-then-reuse-values"),
     ({"page": {"enabled": True}}, "needs a proxy"),
 ]
@@ -159,7 +162,8 @@ def scrape(address: str) -> str:
 class Validation(Chart):
     @classmethod
     def setUpClass(cls) -> None:
-        cls.plane = cls.enterClassContext(Plane())
+        gate = "--feature-gates=MutatingAdmissionPolicy=true"
+        cls.plane = cls.enterClassContext(Plane(gate, "--runtime-config=admissionregistration.k8s.io/v1beta1=true"))
 
     def test_the_chart_has_the_programs_version(self):
         chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
@@ -221,6 +225,30 @@ class Validation(Chart):
         specs = pod_specs(GOOD["everything"])
         self.assertEqual(specs["berth-master"]["nodeSelector"], {"pool": "masters"})
         self.assertEqual(specs["berth-page"]["nodeSelector"], {"system": "true"})
+
+    def test_pods_of_labelled_namespaces_go_to_berth(self):
+        self.enter("admission", "baseline")
+        self.install({"bridge": {"namespaceLabels": LABELS, "schedulerNames": ["berth", "second"]}})
+        self.plane.api.create(objects.thing("Namespace", "research", LABELS))
+        self.kubectl("label", "namespace", "admission", "kube-system", "berth/schedule=all")
+
+        def admitted(namespace: str = "research", owner: str = "", **spec) -> tuple[str, list[str]]:
+            pod = objects.thing("Pod", "p", containers=[{"name": "main", "image": "busybox"}], **spec)
+            if owner:
+                pod["metadata"]["ownerReferences"] = [{"apiVersion": "apps/v1", "kind": owner, "name": "a", "uid": "a"}]
+            spec = self.plane.api.call("POST", f"/api/v1/namespaces/{namespace}/pods?dryRun=All", pod)["spec"]
+            keys = [toleration.get("key", "") for toleration in spec["tolerations"]]
+            return spec["schedulerName"], [key for key in keys if not key.startswith("node.")]
+
+        taken, left = ("berth", ["berth/only"]), ("default-scheduler", [])
+        until("the policy is in force", lambda: admitted() == taken)
+        self.assertEqual(admitted(owner="ReplicaSet"), taken)
+        self.assertEqual(admitted(tolerations=[{"key": "berth/only", "operator": "Exists"}]), taken)
+        self.assertEqual(admitted(tolerations=[{"operator": "Exists"}]), ("berth", ["", "berth/only"]))
+        self.assertEqual(admitted(schedulerName="second"), ("second", ["berth/only"]))
+        self.assertEqual(admitted(schedulerName="volcano"), ("volcano", []))
+        self.assertEqual([admitted(owner="DaemonSet"), admitted(nodeName="a")], [left] * 2)
+        self.assertEqual([admitted(namespace) for namespace in ("default", "admission", "kube-system")], [left] * 3)
 
     def rights(self, account: str, namespace: str) -> set[tuple]:
         asked = {"spec": {"namespace": namespace}}

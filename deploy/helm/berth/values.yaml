@@ -58,6 +58,9 @@ bridge:
   # One holds the lease, and the others stand by.
   replicas: 2
   schedulerNames: [berth]
+  # New pods in namespaces with all of these labels, such as {berth/schedule: all}, get the first of those names and
+  # tolerate berth/only. Needs the API MutatingAdmissionPolicy, which is on by default from Kubernetes 1.36.
+  namespaceLabels: {}
   gpuResources: [nvidia.com/gpu]
   deviceClass: gpu.nvidia.com
   driver: gpu.nvidia.com
