@@ -1,5 +1,6 @@
 //! What a waiting pod asks for, with its claims and volumes; or why it cannot have a place yet.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::node::MAX_GPUS;
@@ -11,12 +12,14 @@ use crate::Bridge;
 use crate::claims::mapping;
 use crate::domains::Ties;
 use crate::explain::Why;
+use crate::read::Kind;
 use crate::read::amounts::Load;
-use crate::read::claim::Request;
+use crate::read::claim::{Request, gpus_in};
 use crate::read::hints::Accounting;
 use crate::read::pod::Pod;
-use crate::read::rules::Rules;
+use crate::read::rules::{Rules, Terms};
 use crate::read::volume::Want;
+use crate::subgroups::SUBGROUP_BITS;
 use crate::volumes::Need;
 
 /// How a pod asks for GPUs.
@@ -26,6 +29,10 @@ pub(crate) enum Gpus {
     /// By this extended resource; true if a claim can stand for it.
     Counted(String, bool),
     Claimed,
+    /// As [replicas](crate::replicas), which are part of its load.
+    Replicas {
+        is_renamed: bool,
+    },
 }
 
 /// What a pod demands of a node and the masters do not judge. They know it by its hash, and which nodes match: so a cordon changes
@@ -34,13 +41,19 @@ pub(crate) enum Gpus {
 pub(crate) struct Selector {
     pub(crate) rules: Rules,
     pub(crate) gpus: Gpus,
-    /// Without CPUs, memory and GPUs.
+    /// Without CPUs, memory and whole GPUs.
     pub(crate) load: Load,
     /// Of its claims that wait for a node.
     pub(crate) wants: Vec<Want>,
     /// Its claims that ask for more than a number of GPUs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) devices: Vec<Arc<[Request]>>,
+    /// By name: the claims that are yet to be allocated for it and other pods of its gang.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) shared: BTreeMap<String, Arc<[Request]>>,
+    /// By name: the claims that are allocated for other pods, with their nodes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) joined: BTreeMap<String, Terms>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) ties: Ties,
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
@@ -85,27 +98,39 @@ impl Bridge {
         if let Some(why) = &pod.wish.refusal {
             return Err(Why::unsupported(why.clone()));
         }
+        // It may require a topology.
+        if let Some((Kind::PodGroup, name)) =
+            pod.member.as_ref().and_then(|member| member.group.as_ref())
+            && !pod.uid.is_empty()
+            && self.owner(Kind::PodGroup, &pod.namespace, name).is_none()
+        {
+            return Err(Why::waiting(format!("its PodGroup {name} does not exist")));
+        }
         let claims = pod
             .wish
             .claims
             .iter()
             .map(|claim| self.requests_of(pod, claim));
-        let mut devices: Vec<_> = claims.collect::<Result<_, _>>()?;
-        let ((gpus, count), mut coming) = (self.gpus_of(pod, &devices)?, None);
-        devices.retain(|requests| {
-            requests
-                .iter()
-                .any(|request| !request.is_gpu || !request.filters.is_empty())
-        });
+        let claims: Vec<_> = claims.collect::<Result<_, _>>()?;
+        let ((gpus, mut count), mut coming) = (self.gpus_of(pod, &claims)?, None);
         let mut selector = Selector {
             rules: pod.wish.rules.clone(),
             gpus,
             load: pod.load.clone(),
             wants: Vec::new(),
-            devices,
-            ties: self.ties_of(pod, count),
+            devices: Vec::new(),
+            shared: BTreeMap::new(),
+            joined: BTreeMap::new(),
+            ties: Ties::default(),
             accounting: self.accounting(pod),
         };
+        count -= self.add_claims(&mut selector, pod, claims)? as u32;
+        let shared: u64 = selector
+            .shared
+            .values()
+            .map(|requests| gpus_in(requests))
+            .sum();
+        selector.ties = self.ties_of(pod, count - shared as u32);
         for need in self.mirror.volumes.needs(pod)? {
             match need {
                 Need::Bound(reach) => selector.rules.volumes.push(reach.clone()),
@@ -120,10 +145,45 @@ impl Bridge {
         if let Some((_, why)) = pause.filter(|(until_ms, _)| self.now_ms < *until_ms) {
             return Err(why.clone());
         }
+        let are_replicas = matches!(selector.gpus, Gpus::Replicas { .. });
         (selector.load.amounts.0).retain(|name, _| {
-            name != "cpu" && name != "memory" && !self.settings.gpu_resources.contains(name)
+            name != "cpu"
+                && name != "memory"
+                && (are_replicas || !self.settings.gpu_resources.contains(name))
         });
         Ok((selector, count, coming))
+    }
+
+    /// Adds the requests of a pod's claims to its selector. Returns how many of their GPUs are allocated for other pods.
+    fn add_claims(
+        &self,
+        selector: &mut Selector,
+        pod: &Pod,
+        claims: Vec<Arc<[Request]>>,
+    ) -> Result<u64, Why> {
+        let mut borrowed = 0;
+        for (name, requests) in pod.wish.claims.iter().zip(claims) {
+            let known = name.as_ref().ok().and_then(|name| {
+                self.mirror
+                    .claims
+                    .get_key_value(&(pod.namespace.clone(), name.clone()))
+            });
+            match known {
+                Some((name, claim)) if claim.serves_others(&pod.uid) => {
+                    self.may_join(pod, name, claim)?;
+                    selector.joined.insert(name.1.clone(), claim.reach.clone());
+                    borrowed += gpus_in(&requests);
+                }
+                Some(((_, name), _)) if self.is_shared_in_gang(pod, name) => {
+                    selector.shared.insert(name.clone(), requests);
+                }
+                _ if requests
+                    .iter()
+                    .all(|request| request.is_gpu && request.filters.is_empty()) => {}
+                _ => selector.devices.push(requests),
+            }
+        }
+        Ok(borrowed)
     }
 
     pub(crate) fn accounting(&self, pod: &Pod) -> Accounting {
@@ -139,7 +199,7 @@ impl Bridge {
         Sha256::digest(bytes)[..8]
             .iter()
             .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
-            | 1
+            | selector.ties.gang.as_ref().map_or(1, |_| SUBGROUP_BITS)
     }
 
     pub(crate) fn ask(&mut self, pod: &Pod) -> Result<Ask, Why> {
@@ -187,10 +247,9 @@ impl Bridge {
     }
 
     fn gpus_of(&self, pod: &Pod, claims: &[Arc<[Request]>]) -> Result<(Gpus, u32), Why> {
-        let requests = claims.iter().flat_map(|requests| requests.iter());
-        let claimed = requests
-            .filter(|request| request.is_gpu)
-            .filter_map(|request| request.count)
+        let claimed = claims
+            .iter()
+            .map(|requests| gpus_in(requests))
             .fold(0, u64::saturating_add);
         let count = claimed.saturating_add(pod.load.amounts.sum(&self.settings.gpu_resources));
         let users = &pod.wish.gpu_users;
@@ -206,6 +265,12 @@ impl Bridge {
                 return Err(Why::unsupported(format!(
                     "{count} GPUs in one pod: at most {MAX_GPUS}"
                 )));
+            }
+            None if claimed == 0 && self.settings.has_renamed_replicas(&pod.load.amounts) => {
+                Gpus::Replicas { is_renamed: true }
+            }
+            Some(_) if claimed == 0 && self.takes_replicas(pod) => {
+                return Ok((Gpus::Replicas { is_renamed: false }, 0));
             }
             None if claimed == 0 => Gpus::None,
             None => Gpus::Claimed,
@@ -244,11 +309,6 @@ impl Bridge {
                 .filter(|claim| !claim.is_deleting);
             let claim = claim
                 .ok_or_else(|| Why::waiting(format!("the ResourceClaim {name} does not exist")))?;
-            if claim.devices.is_some() && claim.holder() != Some(&pod.uid) {
-                return Err(Why::waiting(format!(
-                    "the ResourceClaim {name} is in use, and Berth gives a claim to one pod at a time: a ResourceClaimTemplate gives each its own"
-                )));
-            }
             &claim.requests
         } else if let Some(template) = self
             .mirror

@@ -15,7 +15,7 @@ use crate::devices::Chosen;
 use crate::domains::View;
 use crate::explain::{Explanations, Why};
 use crate::kubelets::Kubelets;
-use crate::mirror::{Index, Mirror};
+use crate::mirror::{Index, Mirror, put};
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
 use crate::read::{Kind, Name};
@@ -151,6 +151,12 @@ pub struct Bridge {
     pub(crate) routes: BTreeMap<u64, Route>,
     /// Jobs that were once placed against their ties.
     pub(crate) strayed: BTreeSet<JobId>,
+    /// The selectors by rank as the masters know them, for jobs with [subgroups](crate::subgroups).
+    pub(crate) subgroups: BTreeMap<JobId, Vec<u64>>,
+    /// The UIDs of tasks with GPUs, by node.
+    pub(crate) gpu_holders: Index<String>,
+    /// Nodes that offer [replicas](crate::replicas) under the name of whole GPUs.
+    pub(crate) replicated: BTreeSet<String>,
     pub(crate) chosen: Chosen,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
     pub(crate) seated: Index<String>,
@@ -246,8 +252,10 @@ impl Bridge {
         if take(&mut mirror.due.volumes) {
             mirror.due.jobs.append(&mut self.lack_volumes);
         }
+        self.review_replicas();
         self.review_views();
         for id in take(&mut self.mirror.due.jobs) {
+            self.review_lenders(id);
             self.review_job(id);
             self.review_steering(id);
         }
@@ -393,7 +401,12 @@ impl Bridge {
         (self.explanations.reasons).extend(reasons.map(|(job, code, text)| (job, (code, text))));
     }
 
-    fn set_job(&mut self, id: JobId, job: Option<PodJob>) {
+    fn set_job(&mut self, id: JobId, mut job: Option<PodJob>) {
+        put(
+            &mut self.subgroups,
+            id,
+            job.as_mut().and_then(crate::subgroups::merge),
+        );
         self.explanations.reasons.remove(&id);
         self.missed_ms.remove(&id);
         self.lack_volumes.remove(&id);
@@ -405,6 +418,7 @@ impl Bridge {
             );
             if now.is_none_or(|now| now.node != task.node || now.pod.uid != *uid || now.has_ended) {
                 self.seated.set(&task.node, uid, false);
+                self.gpu_holders.set(&task.node, uid, false);
                 self.tried.remove(uid);
                 self.chosen
                     .get_mut(&task.node)
@@ -434,6 +448,9 @@ impl Bridge {
         );
         for (rank, task) in job.tasks.iter().enumerate() {
             self.ranks.insert(task.pod.uid.clone(), (id, rank));
+            if !task.gpus.is_empty() && !task.has_ended && !task.pod.is_vacant {
+                self.gpu_holders.set(&task.node, &task.pod.uid, true);
+            }
             self.mirror.due.pods.insert(task.pod.uid.clone());
         }
         self.jobs.insert(id, Arc::new(job));

@@ -7,7 +7,7 @@ use crate::Bridge;
 use crate::devices::Picks;
 use crate::explain::WAITING;
 use crate::job::marked;
-use crate::read::claim::{Claim, own_name};
+use crate::read::claim::{Claim, gpus_in, own_name};
 use crate::read::pod::Pod;
 use crate::read::{Kind, Name};
 use crate::write::{Verb, Write};
@@ -57,8 +57,6 @@ impl Bridge {
         let Some(site) = site else {
             return Ok(writes);
         };
-        let trouble = self.troubles.get(&pod.uid);
-        let protects = trouble.is_none_or(|own| !own.lacks_finalizer);
         let mut devices = task.gpus.iter().map(|gpu| {
             let is_out = agent
                 .and_then(|own| own.gpus.get(usize::from(*gpu)))
@@ -70,45 +68,83 @@ impl Bridge {
                 .ok_or_else(|| format!("GPU {gpu} of node {} is unavailable", task.node))
         });
         let is_needed = |name: &Name| needs_mapping || name.1 != own_name(&pod.uid);
+        let mut borrowed = None;
         for name in pod.claim_names().filter(is_needed) {
             let Some(claim) = self.mirror.claims.get(&name) else {
                 writes.extend(needs_mapping.then(|| self.make_claim(pod, name)));
                 continue;
             };
-            let (requests, mut results) = (claim.supported_requests(), Picks::new());
-            for request in requests.iter().filter(|request| request.is_gpu) {
+            if self.is_left_to_sibling(pod, &name) {
+                continue;
+            }
+            let requests = claim.supported_requests();
+            let is_lent = gpus_in(requests) > 0
+                && self
+                    .lender(&name, claim)
+                    .is_some_and(|(_, lender)| lender.pod.uid != pod.uid);
+            let mut gpus = Picks::new();
+            for request in requests.iter().filter(|request| request.is_gpu && !is_lent) {
                 for _ in 0..request.count.unwrap_or(0) {
                     let gpu = devices
                         .next()
                         .ok_or("a ResourceClaim requests more GPUs than were allocated")?;
-                    results.push((request.name.clone(), gpu?));
+                    gpus.push((request.name.clone(), gpu?));
                 }
             }
-            match &claim.devices {
-                Some(held)
-                    if held
-                        .iter()
-                        .take(results.len())
-                        .eq(results.iter().map(|gpu| &gpu.1)) => {}
-                Some(_) => return Err(format!("the ResourceClaim {} has other GPUs", name.1)),
-                None if protects
-                    && claim.made_for.is_none()
-                    && !claim.finalizers.iter().any(|own| own == FINALIZER) =>
-                {
-                    let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
-                    writes.push(change(Verb::Patch, (&name, claim), &pod.uid, body));
-                }
-                None => {
-                    results.extend(self.picks(pod, &task.node, &name, requests)?);
-                    let body = json!({ "status": {
-                        "allocation": self.allocation(claim, &results, &task.node),
-                        "reservedFor": [{ "resource": "pods", "name": pod.name, "uid": pod.uid }],
-                    } });
-                    writes.push(change(Verb::PatchStatus, (&name, claim), &pod.uid, body));
-                }
+            writes.extend(self.reserve(pod, &task.node, (&name, claim), gpus)?);
+            borrowed = borrowed.or(is_lent.then_some(name.1));
+        }
+        match borrowed.zip(devices.next()) {
+            Some((name, _)) => Err(format!("the ResourceClaim {name} has other GPUs")),
+            None => Ok(writes),
+        }
+    }
+
+    /// The next write that allocates a claim, with these GPUs, and reserves it for a pod.
+    fn reserve(
+        &self,
+        pod: &Pod,
+        node: &String,
+        (name, claim): (&Name, &Claim),
+        mut results: Picks,
+    ) -> Result<Option<Write>, String> {
+        let protects = self
+            .troubles
+            .get(&pod.uid)
+            .is_none_or(|trouble| !trouble.lacks_finalizer);
+        // The API server merges this list by UID.
+        let mut status =
+            json!({ "reservedFor": [{ "resource": "pods", "name": pod.name, "uid": pod.uid }] });
+        match &claim.devices {
+            Some(held)
+                if held
+                    .iter()
+                    .take(results.len())
+                    .ne(results.iter().map(|gpu| &gpu.1)) =>
+            {
+                return Err(format!("the ResourceClaim {} has other GPUs", name.1));
+            }
+            Some(_) if claim.holders().contains(&pod.uid) => return Ok(None),
+            Some(_) => {}
+            None if protects
+                && claim.made_for.is_none()
+                && !claim.finalizers.iter().any(|own| own == FINALIZER) =>
+            {
+                let body = json!({ "metadata": { "finalizers": [FINALIZER] } });
+                return Ok(Some(change(Verb::Patch, (name, claim), &pod.uid, body)));
+            }
+            None => {
+                results.extend(self.picks(node, name, claim.supported_requests())?);
+                status["allocation"] = self.allocation(claim, &results, node);
             }
         }
-        Ok(writes)
+        let body = json!({ "status": status });
+        Ok(Some(change(
+            Verb::PatchStatus,
+            (name, claim),
+            &pod.uid,
+            body,
+        )))
     }
 
     /// Without the finalizer, so that it goes with its pod whatever becomes of the bridge.
@@ -158,7 +194,7 @@ impl Bridge {
         })
     }
 
-    /// True if a pod holds none, and none is on its way.
+    /// True if a pod holds none, none is on its way, and no other pod uses the GPUs of its task.
     pub(crate) fn has_no_claims(&self, pod: &Pod) -> bool {
         let claims = &self.mirror.claims;
         let mut held = self
@@ -167,6 +203,9 @@ impl Bridge {
             .of(&pod.uid)
             .filter_map(|name| claims.get(name));
         held.all(|claim| claim.is_deleting && claim.devices.is_none())
+            && self
+                .place_of(&pod.uid)
+                .is_none_or(|(_, task)| self.borrowers(task).is_empty())
             && pod.claim_names().all(|name| {
                 let version = claims.get(&name).map_or("", |own| &own.version);
                 self.under_way(Kind::Claim, name, version).is_none()
@@ -188,34 +227,52 @@ impl Bridge {
         })
     }
 
-    /// Frees a claim whose pod cannot use it.
-    pub(crate) fn review_claim(&mut self, name: &Name) {
-        let claim = self.mirror.claims.get(name);
-        let pod = claim.and_then(|own| self.mirror.pods.get(own.holder()?));
-        let Some((claim, pod)) = claim.zip(pod) else {
-            return;
-        };
+    /// True if a pod of Berth's has a claim that it cannot use.
+    fn must_release(&self, pod: &Pod, claim: &Claim) -> bool {
         let place = self.place_of(&pod.uid);
         let is_ours = pod.member.is_some() || place.is_some() || claim.made_for.is_some();
         let is_let_go = place.is_none_or(|(job, task)| {
             (job.stop.is_some() || task.pod.is_late) && marked(pod, job).is_some()
         });
-        if !is_ours || !(pod.end.is_some() || (pod.node.is_empty() && is_let_go)) {
+        is_ours && (pod.end.is_some() || (pod.node.is_empty() && is_let_go))
+    }
+
+    /// Takes a claim from the pods that cannot use it, and frees it with the last.
+    pub(crate) fn review_claim(&mut self, name: &Name) {
+        let Some(claim) = self.mirror.claims.get(name) else {
             return;
+        };
+        let (mut leaving, mut writes) = (Vec::new(), Vec::new());
+        let holders = claim
+            .holders()
+            .iter()
+            .filter_map(|uid| self.mirror.pods.get(uid));
+        for pod in holders.filter(|pod| self.must_release(pod, claim)) {
+            // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes that fail.
+            if self.place_of(&pod.uid).is_none()
+                && pod.end.is_none()
+                && let Some(mark) = self.release_mark(pod).filter(|mark| *mark != pod.told.1)
+            {
+                writes.push(Write::unscheduled(pod, WAITING, &mark, self.now_ms));
+            } else {
+                leaving.push(&pod.uid);
+            }
         }
-        // Fencing takes a placement away without a mark, so a binding may be in flight. Any write to the pod makes that fail.
-        if place.is_none()
-            && pod.end.is_none()
-            && let Some(mark) = self.release_mark(pod).filter(|mark| *mark != pod.told.1)
-        {
-            return self.send(Write::unscheduled(pod, WAITING, &mark, self.now_ms));
+        if let Some(uid) = leaving.first() {
+            if claim.made_for.is_some() && !claim.is_deleting {
+                writes.push(change(Verb::Delete, (name, claim), uid, json!({})));
+            } else if claim.devices.is_some() {
+                let gone = leaving
+                    .iter()
+                    .map(|uid| json!({ "$patch": "delete", "uid": uid }));
+                let status = match leaving.len() < claim.holders().len() {
+                    true => json!({ "reservedFor": Vec::from_iter(gone) }),
+                    false => json!({ "allocation": null, "reservedFor": null, "devices": null }),
+                };
+                let body = json!({ "status": status });
+                writes.push(change(Verb::PatchStatus, (name, claim), uid, body));
+            }
         }
-        if claim.made_for.is_some() && !claim.is_deleting {
-            self.send(change(Verb::Delete, (name, claim), &pod.uid, json!({})));
-        } else if claim.devices.is_some() {
-            let body =
-                json!({ "status": { "allocation": null, "reservedFor": null, "devices": null } });
-            self.send(change(Verb::PatchStatus, (name, claim), &pod.uid, body));
-        }
+        writes.into_iter().for_each(|write| self.send(write));
     }
 }

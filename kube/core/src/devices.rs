@@ -8,7 +8,7 @@ use crate::Bridge;
 use crate::job::Seat;
 use crate::read::Name;
 use crate::read::cel::Scalar;
-use crate::read::claim::Request;
+use crate::read::claim::{Claim, Request};
 use crate::read::node::{Device, DeviceId};
 use crate::read::pod::Pod;
 
@@ -58,7 +58,7 @@ impl<'b> Stock<'b> {
             )
         } else if matching.iter().all(|device| self.overlaps_gpu(device)) {
             format!(
-                "its devices of the class {class} overlap whole GPUs, which need the class {}",
+                "its devices of the class {class} overlap whole GPUs, which Berth allocates only by the class {}: request that class",
                 self.bridge.settings.device_class
             )
         } else if matching
@@ -129,9 +129,12 @@ impl<'b> Stock<'b> {
     }
 
     /// Takes the devices for all claims of a pod, or says why it cannot.
-    pub(crate) fn lacks(&mut self, claims: &[Arc<[Request]>]) -> Option<String> {
+    pub(crate) fn lacks<'c>(
+        &mut self,
+        mut claims: impl Iterator<Item = &'c Arc<[Request]>> + Clone,
+    ) -> Option<String> {
         let mut of_gpus = claims
-            .iter()
+            .clone()
             .flat_map(|requests| requests.iter())
             .filter(|request| request.is_gpu)
             .flat_map(|request| &request.filters);
@@ -140,9 +143,9 @@ impl<'b> Stock<'b> {
                 .iter()
                 .any(|gpu| gpu.is_whole && !filter.selects(&gpu.facts))
         }) {
-            return Some("a claim's selector must match every GPU of a node, and does not".into());
+            return Some("a claim's selector must match every GPU of a node, and does not: drop it, or select by what they have in common".into());
         }
-        claims.iter().find_map(|requests| self.take(requests).err())
+        claims.find_map(|requests| self.take(requests).err())
     }
 }
 
@@ -175,7 +178,6 @@ impl Bridge {
     /// What a claim is to get on a node besides GPUs.
     pub(crate) fn picks(
         &self,
-        pod: &Pod,
         node: &String,
         name: &Name,
         requests: &[Request],
@@ -183,7 +185,7 @@ impl Bridge {
         match self
             .chosen
             .get(node)
-            .and_then(|pods| pods.get(&pod.uid)?.get(name))
+            .and_then(|pods| pods.values().find_map(|claims| claims.get(name)))
         {
             Some(picks) => Ok(picks.clone()),
             None if requests.iter().all(|request| request.is_gpu) => Ok(Vec::new()),
@@ -191,20 +193,30 @@ impl Bridge {
         }
     }
 
+    /// True if a bound pod has the claim.
+    fn is_in_use(&self, claim: &Claim) -> bool {
+        claim
+            .users
+            .iter()
+            .filter_map(|uid| self.mirror.pods.get(uid))
+            .any(|user| !user.node.is_empty())
+    }
+
     fn choose_for(&mut self, pod: &Pod, node: &String) -> Result<(), String> {
         for name in pod.claim_names() {
             let claim = self.mirror.claims.get(&name);
             let Some(claim) = claim.filter(|claim| {
-                claim
-                    .supported_requests()
-                    .iter()
-                    .any(|request| !request.is_gpu)
+                !self.is_in_use(claim)
+                    && claim
+                        .supported_requests()
+                        .iter()
+                        .any(|request| !request.is_gpu)
             }) else {
                 continue;
             };
             let picks = match claim.devices {
                 Some(_) => Vec::new(),
-                None => self.picks(pod, node, &name, claim.supported_requests())?,
+                None => self.picks(node, &name, claim.supported_requests())?,
             };
             // Another scheduler may have allocated the same device at the same time.
             let here = self.published(node);

@@ -27,7 +27,7 @@ pub(crate) struct Ties {
     repelled_by: Vec<Term>,
     /// For each term, whether it selects the pod itself. Labels are otherwise no part of a selector.
     selects_itself: Vec<bool>,
-    /// The gang and the pod's number of GPUs, if any pod of the gang has ties. No other gang then shares the selector.
+    /// The gang and the pod's number of unshared GPUs, if any pod of the gang has ties. No other gang then shares the selector.
     #[serde(serialize_with = "as_text")]
     pub(crate) gang: Option<(GangId, u32)>,
     /// The pod is yet to be created, so the labels that its controller adds are unknown.
@@ -197,18 +197,29 @@ impl View {
 }
 
 impl Bridge {
-    /// The required topologies of a pod and its owner.
+    /// The required topologies of a pod and its owner. Pods that share a claim share a node.
     fn together(&self, pod: &Pod) -> BTreeSet<Together> {
         let all = self
             .mirror
             .hints_of(pod)
             .flat_map(|hints| &hints.together)
             .cloned();
-        all.map(|Together { key, set }| Together {
-            key,
-            set: set.or_else(|| Some(pod.role().into())),
-        })
-        .collect()
+        let shared = pod
+            .wish
+            .claims
+            .iter()
+            .flatten()
+            .filter(|name| self.is_shared_in_gang(pod, name));
+        let by_claims = shared.map(|name| Together {
+            key: HOSTNAME.into(),
+            set: Some(format!("ResourceClaim {name}")),
+        });
+        all.chain(by_claims)
+            .map(|Together { key, set }| Together {
+                key,
+                set: set.or_else(|| Some(pod.role().into())),
+            })
+            .collect()
     }
 
     pub(crate) fn ties_of(&self, pod: &Pod, gpus: u32) -> Ties {

@@ -179,6 +179,12 @@ impl Bridge {
             berth_types::host::shorten(&mut message, 1_000);
             write.add_event("NoEffect", &message, self.now_ms);
         }
+        if write.verb == Verb::Bind
+            && let caveats @ [_, ..] = &self.caveats(pod)[..]
+        {
+            let message = format!("not checked by Berth: {}", caveats.join("; "));
+            write.add_event("NotChecked", &message, self.now_ms);
+        }
     }
 
     pub(crate) fn nodes_for(&mut self, id: u64) -> (bool, String) {

@@ -10,6 +10,7 @@
 
 mod ask;
 mod bridge;
+mod caveats;
 mod claims;
 mod devices;
 mod domains;
@@ -19,9 +20,12 @@ mod job;
 mod kubelets;
 mod mirror;
 mod read;
+mod replicas;
+mod sharing;
 mod site;
 mod spec;
 mod steer;
+mod subgroups;
 mod takeover;
 mod vacancy;
 mod volumes;

@@ -94,8 +94,8 @@ pub(crate) struct Mirror {
     pub(crate) claim_templates: BTreeMap<Name, Requests>,
     pub(crate) claims: BTreeMap<Name, Claim>,
     /// Pods by the claims that they name.
-    claimants: Index<Name>,
-    /// Claims by [holder](Claim::holder).
+    pub(crate) claimants: Index<Name>,
+    /// Claims by [holder](Claim::holders).
     pub(crate) held: Index<String, Name>,
     pub(crate) allocated: Index<DeviceId, Name>,
     pub(crate) volumes: Volumes,
@@ -356,8 +356,8 @@ impl Mirror {
         };
         self.due
             .pods
-            .extend(self.claimants.of(name).chain(claim.holder()).cloned());
-        if let Some(uid) = claim.holder() {
+            .extend(self.claimants.of(name).chain(claim.holders()).cloned());
+        for uid in claim.holders() {
             self.held.set(uid, name, is_in);
         }
         for device in claim.devices.iter().flatten() {

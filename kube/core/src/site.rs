@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::pods::{Kubelet, PodNode};
+use berth_types::pods::{Kubelet, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
 use crate::ask::{Gpus, Selector};
@@ -19,6 +19,8 @@ pub(crate) struct Site<'b> {
     agent: &'b PodNode,
     /// A device plugin hands out its GPUs.
     pub(crate) has_plugin: bool,
+    /// It offers [replicas](crate::replicas) under the name of whole GPUs.
+    is_replicated: bool,
     /// Of the pods that Berth has not placed.
     others: Load,
     /// MIG devices, and GPUs as virtual machines get them.
@@ -31,11 +33,16 @@ impl Bridge {
     /// `None` unless both have the node.
     pub(crate) fn site(&self, name: &String) -> Option<Site<'_>> {
         let (node, agent) = (self.mirror.nodes.get(name)?, self.agents.get(name)?);
-        let (mut others, mut has_plugin) = (Load::default(), node.plugin_gpus > 0);
+        let (mut others, mut has_plugin) = (
+            Load::default(),
+            node.plugin_gpus > 0 || node.has_renamed_replicas,
+        );
+        let is_replicated = self.replicated.contains(name);
         for pod in self.bound_to(name) {
             let amounts = &pod.load.amounts;
             // Pods keep their GPUs while the plugin is away.
             has_plugin |= !pod.is_mapped && amounts.sum(&self.settings.gpu_resources) > 0;
+            has_plugin = has_plugin || self.settings.has_renamed_replicas(amounts);
             let Some((_, task)) = self
                 .place_of(&pod.uid)
                 .filter(|(_, task)| task.node == *name)
@@ -43,8 +50,14 @@ impl Bridge {
                 others.add(&pod.load);
                 continue;
             };
-            // What it was resized by.
-            for (what, booked) in [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)] {
+            // What it was resized by, and its replicas if the plugin has gone back to whole GPUs.
+            let gpus = self
+                .settings
+                .gpu_resources
+                .iter()
+                .filter(|_| task.gpus.is_empty() && !is_replicated);
+            let booked = [("cpu", task.millicpu.into()), ("memory", task.mem_bytes)];
+            for (what, booked) in gpus.map(|name| (name.as_str(), 0)).chain(booked) {
                 if let Some(more @ 1..) = amounts.of(what).checked_sub(booked) {
                     let sum = others.amounts.of(what).saturating_add(more);
                     others.amounts.0.insert(what.into(), sum);
@@ -59,6 +72,7 @@ impl Bridge {
             node,
             agent,
             has_plugin,
+            is_replicated,
             others,
             parts,
             devices,
@@ -100,9 +114,18 @@ impl Bridge {
             .filter_map(|name| self.mirror.claims.get(name));
         claims.any(|claim| {
             claim
-                .holder()
-                .is_none_or(|uid| self.place_of(uid).is_none())
+                .holders()
+                .iter()
+                .all(|uid| self.place_of(uid).is_none())
         })
+    }
+
+    /// The DRA devices of a node's GPUs, by index.
+    pub(crate) fn gpu_devices(&self, node: &String) -> Vec<Option<&Device>> {
+        self.agents
+            .get(node)
+            .map(|agent| Self::devices_of(agent, &self.published(node)))
+            .unwrap_or_default()
     }
 
     fn devices_of<'b>(agent: &PodNode, published: &[&'b Device]) -> Vec<Option<&'b Device>> {
@@ -218,8 +241,11 @@ impl Site<'_> {
             return most;
         }
         let mut stock = self.bridge.stock(&self.node.name, false);
+        if stock.lacks(selector.shared.values()).is_some() {
+            return 0;
+        }
         (0..most)
-            .take_while(|_| stock.lacks(&selector.devices).is_none())
+            .take_while(|_| stock.lacks(selector.devices.iter()).is_none())
             .count() as u64
     }
 
@@ -240,10 +266,9 @@ impl Site<'_> {
     }
 
     fn lacks_devices(&self, selector: &Selector, is_current: bool) -> Option<String> {
-        selector.devices.first()?;
-        self.bridge
-            .stock(&self.node.name, is_current)
-            .lacks(&selector.devices)
+        let claims = selector.shared.values().chain(&selector.devices);
+        claims.clone().next()?;
+        self.bridge.stock(&self.node.name, is_current).lacks(claims)
     }
 
     /// Why it will not do, whichever of Berth's pods leave.
@@ -253,6 +278,15 @@ impl Site<'_> {
                 self.bridge
                     .rejection(&self.node.name)
                     .map(|_| "its kubelet has failed to start a pod lately".into())
+            })
+            .or_else(|| {
+                let (name, _) = selector
+                    .joined
+                    .iter()
+                    .find(|(_, reach)| !reach.allow(self.node))?;
+                Some(format!(
+                    "the ResourceClaim {name} is in use on another node"
+                ))
             })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))
@@ -265,7 +299,7 @@ impl Site<'_> {
         self.refusal_here(id, selector).or_else(|| {
             if let Some(route) = self.bridge.routes.get(&id) {
                 let why = "not among the nodes chosen for the gang's topology";
-                return (!route.nodes.contains(&self.node.name)).then(|| why.into());
+                return (!route.nodes.contains_key(&self.node.name)).then(|| why.into());
             }
             let (what, key) = self.bridge.views.get(&id)?.breach(selector, self.node)?;
             Some(format!("{what}{key}"))
@@ -299,13 +333,20 @@ impl Site<'_> {
         let has_devices = self.devices.iter().any(Option::is_some);
         Some(match (gpus, self.has_plugin) {
             (Gpus::None, _) => return None,
+            (Gpus::Replicas { is_renamed: true }, _) if own.is_empty() => return None,
             _ if own.is_empty() => "its agent has no GPUs".into(),
             (Gpus::Claimed, true) => "a device plugin has its GPUs, so no claim can".into(),
             (Gpus::Counted(name, _), true) if self.node.allocatable.of(name) == 0 => {
                 format!("no {name}")
             }
-            (_, true) if self.node.plugin_gpus > own.len() as u64 => {
-                "its device plugin counts more GPUs than its agent, as with time-slicing, which is not supported".into()
+            (Gpus::Replicas { is_renamed: false }, _) if !self.is_replicated => {
+                "it has no time-sliced or MPS replicas".into()
+            }
+            (Gpus::Counted(..), _) if self.is_replicated => {
+                "it has time-sliced or MPS replicas, which a pod gets if its nodeSelector allows no node with whole GPUs".into()
+            }
+            (Gpus::Counted(..), _) if self.node.plugin_gpus > own.len() as u64 => {
+                "its device plugin counts more GPUs than its agent".into()
             }
             (_, true) if own.iter().any(|gpu| gpu.is_out) => {
                 "a GPU is out of service, and the device plugin might pick it".into()
@@ -337,7 +378,9 @@ impl Site<'_> {
                 .iter()
                 .copied()
                 .filter(|part| part.uuid == own.uuid);
+            let mut claims = self.bridge.mirror.allocated.of(&own.id);
             own.is_withheld
+                || claims.any(|name| self.bridge.lender_at(name, &self.node.name, gpu).is_none())
                 || parts
                     .chain([own])
                     .any(|one| self.bridge.is_claimed_by_others(one))
@@ -346,6 +389,9 @@ impl Site<'_> {
 
     fn taken_gpus(&self) -> Vec<u16> {
         let mut gpus = Vec::from_iter(0..self.agent.gpus.len() as u16);
+        if self.is_replicated {
+            return gpus;
+        }
         let before = self
             .agent
             .kubelet
@@ -378,12 +424,28 @@ impl Site<'_> {
         gpus
     }
 
+    /// The selectors that it matches, as the masters know them.
+    fn matched(&self) -> Vec<u64> {
+        let mut matched = Vec::new();
+        for (id, (selector, _)) in &self.bridge.selectors {
+            if self.refusal(*id, selector).is_none() {
+                match self
+                    .bridge
+                    .routes
+                    .get(id)
+                    .and_then(|route| route.nodes.get(&self.node.name))
+                {
+                    Some(subgroups) => matched.extend(subgroups),
+                    None => matched.push(*id),
+                }
+            }
+        }
+        matched.sort_unstable();
+        matched.truncate(MAX_SELECTORS);
+        matched
+    }
+
     fn kubelet(&self) -> Kubelet {
-        let matched = self
-            .bridge
-            .selectors
-            .iter()
-            .filter(|(id, own)| self.refusal(**id, &own.0).is_none());
         // A node that has not told what it has yet takes no pods, and plain jobs as before.
         let left = |name| {
             if self.node.allocatable.0.is_empty() {
@@ -411,7 +473,7 @@ impl Site<'_> {
             mem_bytes: left("memory"),
             picks_gpus: self.has_plugin,
             taken_gpus: self.taken_gpus(),
-            selectors: matched.map(|(id, _)| *id).collect(),
+            selectors: self.matched(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The job of some pods: those that ask for the same are a group.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::job::{MAX_GRACE_MS, MAX_GROUPS, MAX_NAME_LEN};
@@ -10,6 +10,7 @@ use berth_types::{Booking, GroupSpec, JobSpec, MILLI, Resources};
 use crate::Bridge;
 use crate::ask::Ask;
 use crate::explain::Why;
+use crate::read::claim::gpus_in;
 use crate::read::hints::{ACCOUNTING, Accounting};
 use crate::read::pod::Pod;
 use crate::read::workload::GangId;
@@ -22,19 +23,8 @@ const PACE_MS: u64 = 2_000;
 
 /// Pods that ask for the same, with what that is.
 fn groups_of(pods: &[(Arc<Pod>, Ask)]) -> Result<Vec<(Ask, Vec<&Pod>)>, Why> {
-    let (mut groups, mut claims) = (Vec::<(Ask, Vec<&Pod>)>::new(), BTreeSet::new());
+    let mut groups = Vec::<(Ask, Vec<&Pod>)>::new();
     for (pod, ask) in pods {
-        if let Some(name) = pod
-            .wish
-            .claims
-            .iter()
-            .flatten()
-            .find(|name| !claims.insert(*name))
-        {
-            return Err(Why::unsupported(format!(
-                "pods of one gang share the ResourceClaim {name}: a ResourceClaimTemplate gives each its own"
-            )));
-        }
         // Only the pods of one group can be kept on nodes of their own, as a host port or anti-affinity needs.
         let is_loner = pod.load.clash(&pod.load).is_some();
         let is_like = |own: &Ask| {
@@ -72,25 +62,27 @@ impl Bridge {
             self.mirror.due.gangs.insert(id.clone());
             return Ok(());
         }
+        let pods = &self.count_claims_once(pods)?;
         let groups = groups_of(pods)?;
         let [queue, team, qos] = self.common_accounting(pods)?;
         let sizes = groups.iter().map(|(ask, pods)| (*ask, pods.len() as u64));
-        let steering = self.steer(&Vec::from_iter(sizes), false)?;
-        let members = groups
-            .iter()
-            .flat_map(|(ask, pods)| pods.iter().map(move |pod| (ask, pod)));
-        let members = members.enumerate().map(|(rank, (ask, pod))| PodRef {
-            name: pod.name.clone(),
-            uid: if pod.uid.is_empty() {
-                format!("{}/{rank}", pods[0].0.uid)
-            } else {
-                pod.uid.clone()
-            },
-            selector: ask.selector,
-            role: if workload.is_empty() { "" } else { pod.role() }.into(),
-            is_vacant: pod.uid.is_empty(),
-            is_late: false,
-        });
+        let steering = self.steer(&Vec::from_iter(sizes), false, &[])?;
+        let (groups, members) = self.split(&groups, &steering);
+        let members = members
+            .into_iter()
+            .enumerate()
+            .map(|(rank, (selector, pod))| PodRef {
+                name: pod.name.clone(),
+                uid: if pod.uid.is_empty() {
+                    format!("{}/{rank}", pods[0].0.uid)
+                } else {
+                    pod.uid.clone()
+                },
+                selector,
+                role: if workload.is_empty() { "" } else { pod.role() }.into(),
+                is_vacant: pod.uid.is_empty(),
+                is_late: false,
+            });
         let wishes = || pods.iter().map(|(pod, _)| &pod.wish);
         let all = Pods {
             cluster: self.settings.cluster.clone(),
@@ -112,9 +104,7 @@ impl Bridge {
                 })
             }),
             priority: wishes().map(|own| own.priority).max().unwrap_or(0),
-            groups: (groups.iter().enumerate())
-                .map(|(number, (ask, pods))| self.group(number, *ask, pods, &steering))
-                .collect(),
+            groups,
             expected_ms: wishes().map(|own| own.expected_ms).max().unwrap_or(0),
             grace_ms: wishes()
                 .map(|own| own.grace_ms.min(MAX_GRACE_MS))
@@ -125,6 +115,64 @@ impl Bridge {
         self.submissions
             .push((wishes().map(|own| own.created_ms).max().unwrap_or(0), spec));
         Ok(())
+    }
+
+    /// Leaves the GPUs of a shared claim to the first pod that has it.
+    fn count_claims_once(&self, pods: &[(Arc<Pod>, Ask)]) -> Result<Vec<(Arc<Pod>, Ask)>, Why> {
+        let (mut pods, mut seen) = (pods.to_vec(), BTreeMap::new());
+        for (pod, ask) in &mut pods {
+            let Some((selector, _)) = self.selectors.get(&ask.selector) else {
+                continue;
+            };
+            for name in pod
+                .wish
+                .claims
+                .iter()
+                .flatten()
+                .filter(|name| !selector.joined.contains_key(*name))
+            {
+                let shared = selector.shared.get(name);
+                match (seen.insert(name.clone(), shared.is_some()), shared) {
+                    (None, _) => {}
+                    (Some(true), Some(requests)) => ask.gpus -= gpus_in(requests) as u32,
+                    _ => {
+                        return Err(Why::unsupported(format!(
+                            "its gang shares the ResourceClaim {name} with pods that are yet to be created: a ResourceClaimTemplate gives each its own"
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(pods)
+    }
+
+    /// The groups as the masters get them, and the pods by rank with their selectors.
+    fn split<'p>(
+        &self,
+        groups: &[(Ask, Vec<&'p Pod>)],
+        steering: &Steering,
+    ) -> (Vec<GroupSpec>, Vec<(u64, &'p Pod)>) {
+        let (mut specs, mut members) = (Vec::new(), Vec::new());
+        for (index, (ask, pods)) in groups.iter().enumerate() {
+            let mut add = |selector: u64, pods: &[&'p Pod], per_node| {
+                specs.push(Self::group(specs.len(), *ask, pods, per_node, steering));
+                members.extend(pods.iter().map(|pod| (selector, *pod)));
+            };
+            let Some(subgroups) = steering.subgroups.get(&index) else {
+                let per_node = pods.get(1).and_then(|_| self.most_on_a_node(*ask, pods));
+                add(ask.selector, pods, per_node);
+                continue;
+            };
+            let mut rest = pods.iter().copied();
+            for (selector, subgroup) in subgroups {
+                add(
+                    *selector,
+                    &Vec::from_iter(rest.by_ref().take(subgroup.pods)),
+                    Some(subgroup.per_node),
+                );
+            }
+        }
+        (specs, members)
     }
 
     fn common_accounting(&self, pods: &[(Arc<Pod>, Ask)]) -> Result<Accounting, Why> {
@@ -144,7 +192,7 @@ impl Bridge {
         Ok(common)
     }
 
-    /// Replicas that shun each other, are spread, or need a free volume each, go one by one. The masters would put them on one node, and back
+    /// Replicas that shun each other, are spread, share a claim, or need a free volume each, go one by one. The masters would put them on one node, and back
     /// off after each attempt.
     fn is_early(&mut self, pod: &Pod, ask: &Ask) -> bool {
         let mut wants = self
@@ -157,6 +205,12 @@ impl Bridge {
                 .affinity
                 .scattering()
                 .any(|term| term.means(pod.load.looks()))
+            && pod
+                .wish
+                .claims
+                .iter()
+                .flatten()
+                .all(|name| self.rivals(pod, name).next().is_none())
             && wants.all(|want| self.mirror.volumes.makes(want).is_some())
         {
             return false;
@@ -173,15 +227,14 @@ impl Bridge {
         }
     }
 
-    fn group(&self, number: usize, ask: Ask, pods: &[&Pod], steering: &Steering) -> GroupSpec {
+    fn group(
+        number: usize,
+        ask: Ask,
+        pods: &[&Pod],
+        per_node: Option<u32>,
+        steering: &Steering,
+    ) -> GroupSpec {
         let workers = pods.len() as u32;
-        let per_node = Some(ask)
-            .filter(|_| workers > 1)
-            .and_then(|ask| self.most_on_a_node(ask, pods));
-        let per_node = per_node
-            .into_iter()
-            .chain(steering.per_node.get(&ask.selector).copied())
-            .min();
         GroupSpec {
             name: format!("pods-{number}"),
             // Nobody runs it. It tells people and the policy what the program is.

@@ -13,7 +13,9 @@ use crate::Bridge;
 use crate::ask::{Ask, Selector};
 use crate::domains::View;
 use crate::explain::Why;
+use crate::read::claim::gpus_in;
 use crate::read::node::{HOSTNAME, Node, WITHIN};
+use crate::subgroups::{self, MAX_PER_NODE, Subgroup, Subgroups};
 
 /// Between two searches for one job, and a twentieth more for each steered selector.
 const REPLAN_MS: u64 = 2_000;
@@ -21,15 +23,16 @@ const REPLAN_MS: u64 = 2_000;
 const TURN_MS: [u64; 2] = [30_000, 1_800_000];
 /// Most domains that one search fills.
 const MAX_TRIES: u32 = 1_024;
-/// Most pods of a spread group on one node.
-const MAX_PER_NODE: u32 = 16;
 
 /// GPUs, thousandths of CPUs, and bytes of memory.
 pub(crate) type Room = [u64; 3];
 
+/// By node: the selector itself, or those of its subgroups that go there.
+type Nodes = BTreeMap<String, BTreeSet<u64>>;
+
 /// The nodes that a selector matches while its job waits.
 pub(crate) struct Route {
-    pub(crate) nodes: BTreeSet<String>,
+    pub(crate) nodes: Nodes,
     since_ms: u64,
     planned_ms: u64,
 }
@@ -38,16 +41,66 @@ pub(crate) struct Route {
 #[derive(Default)]
 pub(crate) struct Steering {
     pub(crate) within: Option<Within>,
+    /// By the index of the group, for those that are spread.
+    pub(crate) subgroups: BTreeMap<usize, Subgroups>,
     /// By selector.
-    pub(crate) per_node: BTreeMap<u64, u32>,
-    nodes: BTreeMap<u64, BTreeSet<String>>,
+    nodes: BTreeMap<u64, Nodes>,
+}
+
+impl Steering {
+    fn of(groups: &[Group], hosts: &[Host], draft: &Draft) -> Self {
+        let mut steering = Self::default();
+        for (at, group) in groups.iter().enumerate() {
+            let is_followed = groups.iter().any(|other| {
+                shared_keys(other.selector, group.selector).any(|key| {
+                    shared_keys(group.selector, other.selector).all(|mutual| mutual != key)
+                })
+            });
+            let ordinal = groups[..at]
+                .iter()
+                .filter(|other| other.id == group.id)
+                .count();
+            let nodes = steering.nodes.entry(group.id).or_default();
+            for (index, host) in hosts.iter().enumerate() {
+                let id = match draft.used.get(&(at, index)) {
+                    Some(&per_node) if group.is_scattered && group.selector.shared.is_empty() => {
+                        let id = subgroups::selector_of(group.id, ordinal, per_node);
+                        let all = steering.subgroups.entry(group.index).or_default();
+                        all.entry(id).or_insert(Subgroup { per_node, pods: 0 }).pods +=
+                            per_node as usize;
+                        id
+                    }
+                    None if group.is_scattered
+                        || is_followed
+                        || draft.views[at].breach(group.selector, host.node).is_some() =>
+                    {
+                        continue;
+                    }
+                    _ => group.id,
+                };
+                nodes.entry(host.node.name.clone()).or_default().insert(id);
+            }
+        }
+        steering
+    }
+
+    /// True if a job whose pods have these selectors has its subgroups.
+    fn suits(&self, submitted: &[u64]) -> bool {
+        self.subgroups.values().flatten().all(|(id, subgroup)| {
+            submitted.iter().filter(|other| *other == id).count() == subgroup.pods
+        })
+    }
 }
 
 struct Group<'b> {
+    /// Among the job's groups.
+    index: usize,
     id: u64,
     selector: &'b Selector,
     count: u64,
     each: Room,
+    /// The GPUs of the shared claims that no earlier group has. All its pods are then on one node.
+    shared_gpus: u64,
     /// A spread or anti-affinity relates it to pods of the job.
     is_scattered: bool,
 }
@@ -67,8 +120,8 @@ struct Draft {
     room: Vec<Room>,
     /// By group.
     views: Vec<View>,
-    /// Pairs of group and host.
-    used: BTreeSet<(usize, usize)>,
+    /// Pods by group and host.
+    used: BTreeMap<(usize, usize), u32>,
 }
 
 struct Search<'b> {
@@ -106,7 +159,12 @@ impl Search<'_> {
         }));
         let mut domains: BTreeMap<_, Vec<(usize, u64)>> = BTreeMap::new();
         for (index, host) in self.hosts.iter().enumerate() {
-            let by_room = draft.room[index]
+            let [gpus, millicpu, mem_bytes] = draft.room[index];
+            let Some(gpus) = gpus.checked_sub(group.shared_gpus) else {
+                continue;
+            };
+            let room = [gpus, millicpu, mem_bytes];
+            let by_room = room
                 .iter()
                 .zip(group.each)
                 .filter_map(|(room, each)| room.checked_div(each));
@@ -160,7 +218,11 @@ impl Search<'_> {
                 .iter_mut()
                 .zip(group.each)
                 .for_each(|(room, each)| *room -= each);
-            draft.used.insert((at, *host));
+            let here = draft.used.entry((at, *host)).or_default();
+            if *here == 0 {
+                draft.room[*host][0] -= group.shared_gpus;
+            }
+            *here += 1;
             for (view, viewer) in draft.views.iter_mut().zip(self.groups) {
                 view.add(viewer.selector, group.selector, self.hosts[*host].node);
             }
@@ -182,18 +244,19 @@ impl Search<'_> {
 
 impl Bridge {
     fn groups(&self, asks: &[(Ask, u64)]) -> Vec<Group<'_>> {
-        let known =
-            Vec::from_iter(asks.iter().filter_map(|(ask, count)| {
-                Some((ask, *count, &self.selectors.get(&ask.selector)?.0))
-            }));
+        let known = Vec::from_iter(asks.iter().enumerate().filter_map(|(index, (ask, count))| {
+            Some((index, ask, *count, &self.selectors.get(&ask.selector)?.0))
+        }));
         let scatters = |pod: &Selector, other: &Selector| {
             pod.ties
                 .affinity
                 .scattering()
                 .any(|term| term.means(other.load.looks()))
         };
-        let tied = known.iter().filter_map(|(ask, count, selector)| {
+        let tied = known.iter().filter_map(|(index, ask, count, selector)| {
             Some(Group {
+                index: *index,
+                shared_gpus: 0,
                 id: ask.selector,
                 selector,
                 count: *count,
@@ -218,6 +281,15 @@ impl Bridge {
                 .any(|term| !term.means(selector.load.looks()));
             (follows, selector.ties.is_expected, Reverse(*each))
         });
+        let mut claims = BTreeSet::new();
+        for group in &mut groups {
+            let first = group
+                .selector
+                .shared
+                .iter()
+                .filter(|(name, _)| claims.insert(*name));
+            group.shared_gpus = first.map(|(_, requests)| gpus_in(requests)).sum();
+        }
         groups
     }
 
@@ -272,15 +344,15 @@ impl Bridge {
         hosts
     }
 
-    /// `None` if the job would not fit even without Berth's other jobs.
-    fn search(&self, groups: &[Group], waited_ms: u64) -> Option<Steering> {
+    /// `None` if the job would not fit even without Berth's other jobs. It prefers an arrangement for the subgroups that were submitted.
+    fn search(&self, groups: &[Group], waited_ms: u64, submitted: &[u64]) -> Option<Steering> {
         let hosts = &self.hosts(groups);
         let views = Vec::from_iter(groups.iter().map(|group| self.view(group.selector, &[])));
         let arrange = |basis: usize, per_node| {
             let draft = Draft {
                 room: hosts.iter().map(|host| host.room[basis]).collect(),
                 views: views.clone(),
-                used: BTreeSet::new(),
+                used: BTreeMap::new(),
             };
             Search {
                 groups,
@@ -298,36 +370,19 @@ impl Bridge {
         };
         let (per_node, later) =
             (1..=most).find_map(|per_node| Some((per_node, arrange(1, per_node)?)))?;
-        let (draft, mut steering) = (arrange(0, per_node).unwrap_or(later), Steering::default());
-        for (at, group) in groups.iter().enumerate() {
-            let is_followed = groups.iter().any(|other| {
-                shared_keys(other.selector, group.selector).any(|key| {
-                    shared_keys(group.selector, other.selector).all(|mutual| mutual != key)
-                })
-            });
-            let allowed = hosts.iter().enumerate().filter(|(index, host)| {
-                draft.used.contains(&(at, *index))
-                    || (!group.is_scattered
-                        && !is_followed
-                        && draft.views[at].breach(group.selector, host.node).is_none())
-            });
-            steering
-                .nodes
-                .entry(group.id)
-                .or_default()
-                .extend(allowed.map(|(_, host)| host.node.name.clone()));
-            steering
-                .per_node
-                .extend(group.is_scattered.then_some((group.id, per_node)));
-        }
-        Some(steering)
+        let drafts = arrange(0, per_node).into_iter().chain([later]);
+        drafts
+            .map(|draft| Steering::of(groups, hosts, &draft))
+            .min_by_key(|steering| !steering.suits(submitted))
     }
 
     /// Steers a job with these groups and sizes. `has_strayed` if the masters' domains have turned out to differ from the labels.
+    /// `submitted` has the selectors of its pods, once the masters have the job.
     pub(crate) fn steer(
         &mut self,
         asks: &[(Ask, u64)],
         has_strayed: bool,
+        submitted: &[u64],
     ) -> Result<Steering, Why> {
         if matches!(asks, [(_, 1)]) {
             return Ok(Steering::default());
@@ -358,7 +413,7 @@ impl Bridge {
             .iter()
             .find_map(|(ask, _)| self.routes.get(&ask.selector));
         let since_ms = before.map_or(self.now_ms, |route| route.since_ms);
-        let Some(mut steering) = self.search(&groups, self.now_ms - since_ms) else {
+        let Some(mut steering) = self.search(&groups, self.now_ms - since_ms, submitted) else {
             let terms = groups
                 .iter()
                 .flat_map(|group| group.selector.ties.affinity.terms());
@@ -367,9 +422,14 @@ impl Bridge {
             let keys = Vec::from_iter(keys).join(", ");
             let nodes = self.nodes_for(asks[0].0.selector).1;
             return Err(Why::unschedulable(format!(
-                "the nodes cannot hold its gang as its affinity, spread or required topology asks by {keys}: label or add nodes, or relax that constraint{nodes}"
+                "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: label or add nodes, or relax that constraint{nodes}"
             )));
         };
+        if !submitted.is_empty() && !steering.suits(submitted) {
+            return Err(Why::waiting(
+                "its pods must be spread differently now".into(),
+            ));
+        }
         for (id, nodes) in std::mem::take(&mut steering.nodes) {
             self.mirror.due.all_nodes |= self
                 .routes
@@ -424,7 +484,12 @@ impl Bridge {
             asks.chunk_by(Ask::eq)
                 .map(|group| (group[0], group.len() as u64)),
         );
-        if let Err(why) = self.steer(&groups, self.strayed.contains(&id)) {
+        let submitted = self
+            .subgroups
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| asks.iter().map(|ask| ask.selector).collect());
+        if let Err(why) = self.steer(&groups, self.strayed.contains(&id), &submitted) {
             self.stop(&job, StopKind::Withdraw, why.text);
         }
     }

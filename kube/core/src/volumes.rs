@@ -22,6 +22,7 @@ use crate::write::{Verb, Write};
 const HOLD_MS: u64 = 120_000;
 /// A node for which a provisioner could not make a volume is not asked for its like so long.
 const SHUN_MS: u64 = 300_000;
+const UNCHECKED_LIMIT: &str = "its node's limit of attached CSI volumes (if one fails to attach, choose another node with a nodeSelector)";
 
 #[derive(Default)]
 pub(crate) struct Volumes {
@@ -135,7 +136,7 @@ impl Volumes {
             coming(format!("is not bound to the volume {volume} yet"))
         } else if !claim.node.is_empty() {
             coming(format!(
-                "waits for its provisioner to make a volume for node {}",
+                "waits for its provisioner to make a volume for node {}, whose storage capacity Berth has not checked",
                 claim.node
             ))
         } else if class.is_some_and(|own| own.waits) {
@@ -153,6 +154,19 @@ impl Volumes {
                 name.1
             ))
         }
+    }
+
+    /// What is not checked for the CSI volumes of a pod.
+    pub(crate) fn caveats(&self, pod: &Pod) -> Option<&'static str> {
+        let claims = pod
+            .wish
+            .volume_claims
+            .keys()
+            .filter_map(|name| self.claims.get(&(pod.namespace.clone(), name.clone())));
+        claims
+            .filter_map(|claim| self.all.get(&claim.volume))
+            .any(|volume| volume.is_csi)
+            .then_some(UNCHECKED_LIMIT)
     }
 
     /// Where a provisioner can make it.

@@ -163,7 +163,7 @@ impl Write {
             "kind": "Event",
             "metadata": { "generateName": "berth-" },
             "involvedObject": { "apiVersion": "v1", "kind": "Pod", "namespace": namespace, "name": name, "uid": self.pod },
-            "type": if reason == "Scheduled" { "Normal" } else { "Warning" },
+            "type": if matches!(reason, "Scheduled" | "NotChecked") { "Normal" } else { "Warning" },
             "reason": reason,
             "message": message,
             "source": { "component": "berth" },

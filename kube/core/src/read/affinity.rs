@@ -20,6 +20,9 @@ pub(crate) struct Term {
     /// All if `None`.
     namespaces: Option<Vec<String>>,
     labels: Terms,
+    /// It also selects namespaces by their labels.
+    #[serde(skip)]
+    has_unknown_namespaces: bool,
 }
 
 /// A spread constraint with `DoNotSchedule`.
@@ -56,7 +59,13 @@ impl Term {
             key: term.topology_key.clone(),
             namespaces,
             labels: Terms::of_pods(term, &pod.labels),
+            has_unknown_namespaces: selects_namespaces(term),
         }
+    }
+
+    /// True if it would select the pod, given the right labels on its namespace.
+    pub(crate) fn may_mean(&self, pod: &Looks) -> bool {
+        self.has_unknown_namespaces && self.labels.hold(None, &pod.labels)
     }
 
     pub(crate) fn means(&self, pod: &Looks) -> bool {

@@ -100,7 +100,7 @@ objects! {
     VolumeSpec {
         storage_class_name: String, access_modes: Vec<String>, volume_mode: String, volume_attributes_class_name: String,
         capacity: Quantities, claim_ref: Option<Reference>, node_affinity: VolumeAffinity,
-        resources: Resources, selector: LabelSelector, volume_name: String,
+        resources: Resources, selector: LabelSelector, volume_name: String, csi: Present,
     }
     VolumeAffinity { required: Option<NodeSelector> }
     VolumeStatus { phase: String }
@@ -131,13 +131,18 @@ objects! {
     }
     Constraint { requests: Vec<String>, match_attribute: Option<String> }
     ClaimStatus { allocation: Option<Allocation>, reserved_for: Vec<Reference> }
-    Allocation { devices: AllocatedDevices }
+    Allocation { devices: AllocatedDevices, node_selector: Option<NodeSelector> }
     AllocatedDevices { results: Vec<AllocatedDevice> }
     AllocatedDevice { driver: String, pool: String, device: String, admin_access: bool }
 
     // Any object that owns or groups pods. The spec's fields are those of PodGroups.
     Group { metadata: Metadata, spec: GroupSpec }
-    GroupSpec { queue: String, min_task_member: Present, sub_group_policy: Present, priority_class_name: Present, network_topology: Present }
+    GroupSpec {
+        queue: String, min_task_member: Present, sub_group_policy: Present, priority_class_name: Present, network_topology: Present,
+        scheduling_constraints: GroupConstraints,
+    }
+    GroupConstraints { topology: Vec<GroupTopology> }
+    GroupTopology { key: String }
 }
 
 pub(super) fn condition<'c>(all: &'c [Condition], kind: &str) -> Option<&'c Condition> {

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::api;
 use super::cel::Filter;
 use super::node::DeviceId;
+use super::rules::Terms;
 use crate::Settings;
 
 /// The claim that the bridge makes for a pod which asks for GPUs by number.
@@ -32,6 +33,15 @@ pub(crate) struct Request {
 /// The requests of one claim, or what of them is not supported, with advice.
 pub(crate) type Requests = Result<Arc<[Request]>, String>;
 
+/// The number of whole GPUs in a claim.
+pub(crate) fn gpus_in(requests: &[Request]) -> u64 {
+    requests
+        .iter()
+        .filter(|request| request.is_gpu)
+        .filter_map(|request| request.count)
+        .fold(0, u64::saturating_add)
+}
+
 pub(crate) struct Claim {
     pub(crate) version: String,
     pub(crate) finalizers: Vec<String>,
@@ -43,6 +53,8 @@ pub(crate) struct Claim {
     pub(crate) config: Vec<Value>,
     /// `None` until it is allocated.
     pub(crate) devices: Option<Vec<DeviceId>>,
+    /// The nodes that can use those devices.
+    pub(crate) reach: Terms,
     /// UIDs of those for whom it is reserved.
     pub(crate) users: Vec<String>,
 }
@@ -133,6 +145,13 @@ impl Claim {
             spec,
             status,
         } = api::parse(claim);
+        let nodes = status
+            .allocation
+            .as_ref()
+            .and_then(|allocation| allocation.node_selector.as_ref());
+        let reach = nodes
+            .map(|nodes| Terms::any_of(&nodes.node_selector_terms))
+            .unwrap_or_default();
         let devices = status.allocation.map(|allocation| {
             let held = allocation
                 .devices
@@ -157,6 +176,7 @@ impl Claim {
             requests: requests(&spec.devices, settings),
             config: spec.devices.config,
             devices,
+            reach,
             users: status
                 .reserved_for
                 .into_iter()
@@ -170,11 +190,16 @@ impl Claim {
         self.requests.as_deref().unwrap_or_default()
     }
 
-    /// The one pod that it is for.
-    pub(crate) fn holder(&self) -> Option<&String> {
+    /// The pods that it is for.
+    pub(crate) fn holders(&self) -> &[String] {
         self.made_for
             .as_ref()
-            .or(self.users.first().filter(|_| self.users.len() == 1))
+            .map_or(&self.users, std::slice::from_ref)
+    }
+
+    /// True if it is allocated, and not for this pod alone.
+    pub(crate) fn serves_others(&self, uid: &str) -> bool {
+        self.devices.is_some() && self.holders() != [uid]
     }
 }
 

@@ -97,6 +97,8 @@ pub(crate) struct Together {
 pub(crate) struct Hints {
     pub(crate) accounting: Accounting,
     pub(crate) together: Vec<Together>,
+    /// One of those is from the spec of a PodGroup.
+    pub(crate) has_group_topology: bool,
     /// Keys that name a queue of another scheduler, with their values.
     pub(crate) other_queues: Vec<(&'static str, String)>,
     /// Each with its advice.
@@ -141,6 +143,7 @@ impl Hints {
         Self {
             accounting: [queue, team, qos],
             together: gang.chain(podset).collect(),
+            has_group_topology: false,
             other_queues: OTHER_QUEUES
                 .into_iter()
                 .filter_map(|key| Some((key, value(key)?)))
@@ -174,6 +177,16 @@ impl Hints {
                 .ignored
                 .insert("topologySpreadConstraints with ScheduleAnyway (use DoNotSchedule)".into());
         }
+        let is_alone = pod
+            .metadata
+            .annotations
+            .get("berth/gang")
+            .is_some_and(|word| word.trim().eq_ignore_ascii_case("false"));
+        if is_alone && pod.spec.scheduling_group.pod_group_name.is_some() {
+            hints
+                .ignored
+                .insert("schedulingGroup and its topology (drop berth/gang)".into());
+        }
         hints
     }
 
@@ -187,6 +200,11 @@ impl Hints {
                 .insert(VOLCANO_QUEUE.into(), spec.queue);
         }
         let mut hints = Self::read(&metadata, settings);
+        for api::GroupTopology { key } in spec.scheduling_constraints.topology {
+            let set = Some(format!("PodGroup {}", metadata.name));
+            hints.together.push(Together { key, set });
+            hints.has_group_topology = true;
+        }
         for (field, value, advice) in [
             (
                 "minTaskMember",

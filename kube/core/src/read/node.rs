@@ -41,11 +41,14 @@ pub(crate) struct Node {
     /// Its domains by the name of the layer.
     pub(crate) topology: Labels,
     pub(crate) taints: Vec<Taint>,
+    /// Those with `PreferNoSchedule`.
+    pub(crate) soft_taints: Vec<Taint>,
     pub(crate) is_ready: bool,
     pub(crate) is_cordoned: bool,
     pub(crate) allocatable: Amounts,
     /// Those of a device plugin, healthy or not.
     pub(crate) plugin_gpus: u64,
+    pub(crate) has_renamed_replicas: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +80,7 @@ impl Node {
             spec,
             status,
         } = api::parse(node);
+        let capacity = Amounts::read(&status.capacity);
         let mut topology = Labels::new();
         for (layer, key) in &settings.topology_labels {
             if let Some(domain) = metadata.labels.get(key).filter(|domain| !domain.is_empty()) {
@@ -90,10 +94,12 @@ impl Node {
             labels: metadata.labels,
             topology,
             taints: Taint::all_of(&spec.taints, spec.unschedulable),
+            soft_taints: Taint::preferences(&spec.taints),
             is_ready: api::is_true(&status.conditions, "Ready"),
             is_cordoned: spec.unschedulable,
             allocatable: Amounts::read(&status.allocatable),
-            plugin_gpus: Amounts::read(&status.capacity).sum(&settings.gpu_resources),
+            plugin_gpus: capacity.sum(&settings.gpu_resources),
+            has_renamed_replicas: settings.has_renamed_replicas(&capacity),
         }
     }
 

@@ -20,6 +20,8 @@ use crate::Settings;
 pub(crate) const JOB: &str = "berth/job";
 pub(crate) const ATTEMPT: &str = "berth/attempt";
 pub(crate) const GPUS: &str = "berth/gpus";
+/// How NVIDIA's device plugin rejects a container with several replicas. That is no fault of the node.
+const TOO_MANY_REPLICAS: &str = "maximum request size for shared resources";
 /// Why a container waits while nothing is known to be wrong.
 pub(crate) const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
@@ -160,6 +162,7 @@ impl End {
 /// Other reasons for a rejection, such as a forbidden sysctl, would hold on every node.
 fn rejection(status: &api::PodStatus) -> Option<Rejection> {
     match status.reason.as_str() {
+        _ if status.message.contains(TOO_MANY_REPLICAS) => None,
         "UnexpectedAdmissionError"
         | "NodeAffinity"
         | "NodePorts"
@@ -203,7 +206,7 @@ fn unsupported(pod: &api::Pod) -> Option<String> {
         .find(|key| pod.metadata.annotations.contains_key(*key))
     {
         return Some(format!(
-            "the annotation {key} is not supported: drop it, and ask for a whole GPU in resources.limits"
+            "the annotation {key} is not supported: drop it, and ask for a whole GPU or a time-sliced replica in resources.limits"
         ));
     }
     let affinity = &pod.spec.affinity;
@@ -369,7 +372,9 @@ impl Pod {
             true,
             settings,
         );
+        let group = pod.member.take().and_then(|member| member.group);
         pod.member = sibling.member.clone().map(|member| Member {
+            group: group.or(member.group),
             role: role.into(),
             ..member
         });

@@ -94,7 +94,7 @@ impl Requirement {
 }
 
 impl Terms {
-    fn any_of(terms: &[api::NodeTerm]) -> Self {
+    pub(super) fn any_of(terms: &[api::NodeTerm]) -> Self {
         let terms = terms.iter().map(|term| {
             let labels = term
                 .match_expressions
@@ -204,6 +204,15 @@ impl Taint {
         .collect()
     }
 
+    /// Those that only ask pods to stay away.
+    pub(super) fn preferences(taints: &[api::Taint]) -> Vec<Self> {
+        taints
+            .iter()
+            .filter(|taint| taint.effect == "PreferNoSchedule" && taint.key != OWN_TAINT)
+            .map(Self::read)
+            .collect()
+    }
+
     fn tolerates(&self, taint: &Taint) -> bool {
         let by_value = match self.operator.as_str() {
             "" | "Equal" => self.value == taint.value,
@@ -243,13 +252,34 @@ impl Rules {
             && self.affinity.allow(node)
     }
 
-    pub(crate) fn untolerated<'n>(&self, node: &'n Node) -> Option<&'n Taint> {
-        node.taints.iter().find(|taint| {
-            !self
-                .tolerations
+    /// True if it allows a node, apart from passing states such as a cordon.
+    pub(crate) fn usually_allows(&self, node: &Node) -> bool {
+        self.selects(node)
+            && node
+                .taints
                 .iter()
-                .any(|toleration| toleration.tolerates(taint))
-        })
+                .all(|taint| taint.key.starts_with("node.kubernetes.io/") || self.tolerates(taint))
+    }
+
+    fn tolerates(&self, taint: &Taint) -> bool {
+        self.tolerations
+            .iter()
+            .any(|toleration| toleration.tolerates(taint))
+    }
+
+    pub(crate) fn untolerated<'n>(&self, node: &'n Node) -> Option<&'n Taint> {
+        node.taints.iter().find(|taint| !self.tolerates(taint))
+    }
+
+    /// The key of a `PreferNoSchedule` taint.
+    pub(crate) fn untolerated_preference<'n>(&self, node: &'n Node) -> Option<&'n str> {
+        Some(
+            &node
+                .soft_taints
+                .iter()
+                .find(|taint| !self.tolerates(taint))?
+                .key,
+        )
     }
 
     /// Why a node will not do.

@@ -35,6 +35,7 @@ pub(crate) struct Volume {
     storage: Storage,
     labels: BTreeMap<String, String>,
     pub(crate) is_free: bool,
+    pub(crate) is_csi: bool,
     /// The claim that it is meant for, whose UID may be empty.
     pub(crate) claim: Option<(Name, String)>,
 }
@@ -87,6 +88,7 @@ impl Volume {
             storage: Storage::read(&volume, &volume.spec.capacity),
             version: volume.metadata.resource_version,
             labels: volume.metadata.labels,
+            is_csi: volume.spec.csi.is_some(),
             is_free: volume.status.phase == "Available"
                 && volume.spec.claim_ref.is_none()
                 && volume.metadata.deletion_timestamp.is_none(),

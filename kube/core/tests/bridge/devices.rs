@@ -3,14 +3,14 @@
 use berth_pods::{Decision, Kind, Verb};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, job, told, verbs, with};
+use crate::lab::{Lab, asks, job, reported, told, verbs, with};
 
 fn cel(expression: &str) -> Value {
     json!({ "selectors": [{ "cel": { "expression": expression } }] })
 }
 
 /// The node has three NICs, of which the last two share a NUMA node.
-fn lab() -> Lab {
+pub(crate) fn lab() -> Lab {
     let mut lab = Lab::new();
     let nics = (0..3).map(|index| {
         let attributes = json!({ "model": { "string": "CX7" }, "rdma": { "bool": true }, "k8s.io/numa": { "int": index.min(1) } });
@@ -26,13 +26,13 @@ fn lab() -> Lab {
     lab
 }
 
-fn claim(more: Value) -> Value {
+pub(crate) fn claim(more: Value) -> Value {
     let request =
         json!({ "name": "r", "exactly": with(json!({ "deviceClassName": "nic" }), &more) });
     json!({ "metadata": { "finalizers": ["resource.kubernetes.io/delete-protection"] }, "spec": { "devices": { "requests": [request] } } })
 }
 
-fn user(name: &str) -> Value {
+pub(crate) fn user(name: &str) -> Value {
     json!({ "spec": { "resourceClaims": [{ "resourceClaimName": name }] } })
 }
 
@@ -69,7 +69,7 @@ fn a_claim_gets_what_it_selects_or_the_pod_is_told_why_not() {
         (claim(cel(&"(".repeat(500))), "cannot evaluate at `(`"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid.startsWith('GPU')")), "gpu-0"),
         (claim(gpu("device.attributes['gpu.nvidia.com'].uuid == 'GPU-1'")), "must match every GPU"),
-        (claim(with(cel("device.driver != 'net'"), &json!({ "deviceClassName": "any" }))), "need the class gpu.nvidia.com"),
+        (claim(with(cel("device.driver != 'net'"), &json!({ "deviceClassName": "any" }))), "only by the class gpu.nvidia.com"),
     ] {
         let mut lab = lab();
         lab.put(Kind::DeviceClass, "any", json!({}));
@@ -98,14 +98,7 @@ fn pods_placed_at_once_get_different_devices() {
     let decision = lab.decide();
     assert_eq!(allocated(&decision), "nic-0 nic-1 nic-2");
     assert!(told(&decision).contains("job 4 gives up"));
-    assert!(
-        decision.reports[0].kubelets[0]
-            .1
-            .as_ref()
-            .unwrap()
-            .selectors
-            .is_empty()
-    );
+    assert!(reported(&decision).selectors.is_empty());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use berth_pods::{Bridge, Kind, Settings};
 use berth_types::pods::StopKind;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, told};
+use crate::lab::{Lab, events, told};
 
 fn labelled(labels: Value) -> Value {
     json!({ "metadata": { "labels": labels } })
@@ -56,5 +56,29 @@ fn an_event_says_what_has_no_effect() {
         let events = lab.decide().writes.remove(0).events;
         assert_eq!(events.len(), 1 + expected.iter().len());
         assert!(expected.is_none_or(|words| events[1].to_string().contains(words)), "{events:?}");
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn an_event_says_what_was_not_checked() {
+    let tainted = json!({ "spec": { "taints": [{ "key": "t", "effect": "PreferNoSchedule" }] } });
+    let term = json!({ "topologyKey": "zone", "labelSelector": { "matchLabels": { "app": "a" } }, "namespaces": ["speech"], "namespaceSelector": { "matchLabels": { "team": "a" } } });
+    let apart = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
+    for (node, pod, expected) in [
+        (tainted.clone(), json!({}), Some("t:PreferNoSchedule")),
+        (tainted, json!({ "spec": { "tolerations": [{ "key": "t" }] } }), None),
+        (json!({}), labelled(json!({ "app": "a" })), Some("selects namespaces by label")),
+        (json!({}), json!({ "spec": { "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] } }), Some("attached CSI volumes")),
+    ] {
+        let mut lab = Lab::new();
+        lab.node(node);
+        lab.put(Kind::Pod, "theirs", json!({ "spec": { "nodeName": "n1", "affinity": apart } }));
+        lab.put(Kind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));
+        lab.put(Kind::Volume, "v", json!({ "spec": { "csi": {} } }));
+        lab.pod("a", pod);
+        lab.accept(1, true);
+        let events = events(&lab.decide());
+        assert_eq!(events.contains(expected.unwrap_or("not checked")), expected.is_some(), "{events}");
     }
 }

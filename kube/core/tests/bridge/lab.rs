@@ -1,7 +1,7 @@
 //! One node with four GPUs under DRA.
 
 use berth_pods::{Bridge, Decision, Kind, Verb};
-use berth_types::pods::{PodGpu, PodJob, PodNode, PodTask, PodWork};
+use berth_types::pods::{Kubelet, PodGpu, PodJob, PodNode, PodTask, PodWork};
 use berth_types::{Epoch, JobId, JobSpec};
 use serde_json::{Value, json};
 
@@ -32,6 +32,24 @@ pub(crate) fn verbs(decision: &Decision) -> Vec<(Verb, &str)> {
     writes.map(|own| (own.verb, &*own.name.1)).collect()
 }
 
+/// What the masters are told of the first node.
+pub(crate) fn reported(decision: &Decision) -> &Kubelet {
+    decision.reports[0].kubelets[0]
+        .1
+        .as_ref()
+        .expect("both have the node")
+}
+
+/// The messages of all events.
+pub(crate) fn events(decision: &Decision) -> String {
+    decision
+        .writes
+        .iter()
+        .flat_map(|write| &write.events)
+        .map(|event| event["message"].to_string())
+        .collect()
+}
+
 /// Reasons and messages for people.
 pub(crate) fn told(decision: &Decision) -> String {
     let conditions = decision
@@ -45,12 +63,12 @@ pub(crate) fn told(decision: &Decision) -> String {
 
 /// The job of a submission; on the node, with GPUs from the last, if `is_placed`.
 pub(crate) fn job(id: u64, spec: &JobSpec, is_placed: bool) -> PodJob {
-    let (pods, asked, mut gpus) = (
-        spec.pods.as_ref().expect("pods"),
-        &spec.groups[0].resources,
-        (0..4).rev(),
-    );
-    let tasks = pods.members.iter().map(|pod| PodTask {
+    let (pods, mut gpus) = (spec.pods.as_ref().expect("pods"), (0..4).rev().cycle());
+    let asked = spec
+        .groups
+        .iter()
+        .flat_map(|group| std::iter::repeat_n(&group.resources, group.min_workers as usize));
+    let tasks = pods.members.iter().zip(asked).map(|(pod, asked)| PodTask {
         pod: pod.clone(),
         millicpu: asked.millicpu,
         mem_bytes: asked.mem_bytes,

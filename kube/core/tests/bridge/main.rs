@@ -6,6 +6,8 @@ mod hints;
 mod lab;
 mod nodes;
 mod places;
+mod replicas;
+mod sharing;
 mod spark;
 mod topology;
 mod volumes;

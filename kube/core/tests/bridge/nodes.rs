@@ -4,13 +4,10 @@ use berth_pods::Kind;
 use berth_types::pods::Kubelet;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, told, with};
+use crate::lab::{Lab, asks, reported, told, with};
 
 fn kubelet(lab: &mut Lab) -> Kubelet {
-    lab.decide().reports[0].kubelets[0]
-        .1
-        .clone()
-        .expect("both have the node")
+    reported(&lab.decide()).clone()
 }
 
 fn of_others(requests: Value) -> Value {
@@ -44,7 +41,7 @@ fn a_node_suits_or_the_pod_is_told_why_not() {
     let taint = |key, effect| json!({ "spec": { "taints": [{ "key": key, "value": "v", "effect": effect }] } });
     let term = |key, operator, value| json!({ "matchExpressions": [{ "key": key, "operator": operator, "values": [value] }] });
     let near = |terms| json!({ "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": terms } } } });
-    let sliced = json!({ "status": { "capacity": { "nvidia.com/gpu": "8" }, "allocatable": { "nvidia.com/gpu": "8" } } });
+    let surplus = json!({ "status": { "capacity": { "nvidia.com/gpu": "5" }, "allocatable": { "nvidia.com/gpu": "5" } } });
     for (node, pod, expected) in [
         (taint("berth/only", "NoSchedule"), json!({}), ""),
         (taint("t", "PreferNoSchedule"), json!({}), ""),
@@ -59,7 +56,7 @@ fn a_node_suits_or_the_pod_is_told_why_not() {
         (json!({}), near(json!([term("cores", "Gt", "8"), {}])), "node affinity"),
         (json!({}), json!({ "volumes": [{ "persistentVolumeClaim": { "claimName": "data" } }] }), "volume is out of reach"),
         (json!({}), json!({ "containers": [asks(json!({ "rdma/hca": "2" }))] }), "rdma/hca"),
-        (sliced, json!({ "containers": [asks(json!({ "nvidia.com/gpu": "1" }))] }), "more GPUs than its agent"),
+        (surplus, json!({ "containers": [asks(json!({ "nvidia.com/gpu": "1" }))] }), "more GPUs than its agent"),
     ] {
         let mut lab = Lab::new();
         lab.put(Kind::VolumeClaim, "data", json!({ "spec": { "volumeName": "v" }, "status": { "phase": "Bound" } }));

@@ -4,7 +4,7 @@ use berth_pods::{Decision, Kind, Outcome, Verb};
 use berth_types::pods::{PodJob, PodStep, StopKind};
 use serde_json::json;
 
-use crate::lab::{Lab, asks, told, verbs, with};
+use crate::lab::{Lab, asks, reported, told, verbs, with};
 
 fn steps(decision: &Decision) -> Vec<PodStep> {
     decision
@@ -135,14 +135,7 @@ fn pods_on_their_way_count_against_what_masters_do_not() {
     }
     let decision = lab.decide();
     assert!(told(&decision).contains("job 2 gives up"));
-    assert!(
-        decision.reports[0].kubelets[0]
-            .1
-            .as_ref()
-            .unwrap()
-            .selectors
-            .is_empty()
-    );
+    assert!(reported(&decision).selectors.is_empty());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_pods::{Decision, Kind, Verb};
-use berth_types::pods::{Kubelet, PodNode};
+use berth_types::pods::{Kubelet, PodNode, StopKind};
 use berth_types::{JobSpec, Within};
 use serde_json::{Value, json};
 
@@ -291,4 +291,74 @@ fn only_a_pod_that_selects_itself_may_be_the_first() {
     );
     let specs = racks.decide().submissions;
     assert_eq!([0, 1].map(|at| racks.nodes(&specs[at], 0)), ["x1", ""]);
+}
+
+#[test]
+fn a_pod_group_requires_a_topology() {
+    for (key, within, nodes) in [
+        ("zone", None, "y1 y2"),
+        (CLIQUE, Some(Within::Nvlink), "x1 y1 y2"),
+    ] {
+        let mut racks = Racks::new("x1 y1 y2");
+        for name in ["a", "b"] {
+            racks.lab.pod(
+                name,
+                worker(json!({ "spec": { "schedulingGroup": { "podGroupName": "g" } } })),
+            );
+        }
+        let spec = json!({ "schedulingPolicy": { "gang": { "minCount": 2 } }, "schedulingConstraints": { "topology": [{ "key": key }] } });
+        racks.lab.put(Kind::PodGroup, "g", json!({ "spec": spec }));
+        let spec = racks.submitted();
+        assert_eq!((spec.within(), &*racks.nodes(&spec, 0)), (within, nodes));
+        racks.place(1, &spec, "x1 y1");
+        assert!(told(&racks.decide()).contains("the gang's domain"));
+    }
+}
+
+fn spread_gang(nodes: &str, size: usize) -> (Racks, JobSpec) {
+    let mut racks = Racks::new(nodes);
+    let small = json!({ "spec": { "containers": [asks(json!({}))] } });
+    for name in 0..size {
+        racks.lab.gang(
+            size as u32,
+            &[&name.to_string()],
+            with(spread(json!({})), &small),
+        );
+    }
+    let spec = racks.submitted();
+    racks.lab.work.jobs.push(job(1, &spec, false));
+    (racks, spec)
+}
+
+#[test]
+fn a_spread_gang_of_any_size_leaves_the_masters_only_a_valid_placement() {
+    for nodes in ["x1 y1 z1", "x1 y1 y2", "w1 x1 x2 y1 y2 y3 z1"] {
+        for size in 2..14 {
+            let (mut racks, spec) = spread_gang(nodes, size);
+            assert!(
+                racks
+                    .decide()
+                    .reports
+                    .iter()
+                    .all(|report| report.stops.is_empty())
+            );
+            let mut slots = Vec::new();
+            for group in &spec.groups {
+                let each = group.resources.most_per_node().min(group.min_workers);
+                for node in racks.nodes(&spec, slots.len()).split(' ') {
+                    slots.extend(vec![node.to_owned(); each as usize]);
+                }
+            }
+            assert_eq!(slots.len(), size, "{nodes}");
+            racks.place(1, &spec, &slots.join(" "));
+            assert_eq!(verbs(&racks.decide())[0].0, Verb::TryBind, "{slots:?}");
+        }
+    }
+}
+
+#[test]
+fn a_spread_gang_is_submitted_again_if_its_subgroups_no_longer_fit() {
+    let (mut racks, _) = spread_gang("x1 y1 z1", 4);
+    racks.lab.put(Kind::Node, "z1", json!({}));
+    assert_eq!(racks.decide().reports[0].stops[0].kind, StopKind::Withdraw);
 }

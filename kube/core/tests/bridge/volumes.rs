@@ -113,7 +113,10 @@ fn gpus_do_not_wait_for_a_provisioner_for_ever() {
     lab.work.ended.push(berth_types::JobId(1));
     lab.pod("a", uses("data"));
     let decision = lab.decide();
-    assert!(decision.submissions.is_empty() && told(&decision).contains("for node n1"));
+    assert!(
+        decision.submissions.is_empty()
+            && told(&decision).contains("for node n1, whose storage capacity")
+    );
     provision(&mut lab, "data", "a");
     assert_eq!(lab.decide().submissions.len(), 1);
 }

@@ -1,0 +1,117 @@
+//! Time-sliced and MPS nodes.
+
+use berth_pods::{Kind, Verb};
+use berth_types::pods::PodNode;
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, asks, events, job, reported, told, verbs, with};
+
+const GPU: &str = "nvidia.com/gpu";
+const NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];
+
+fn offers(name: &str, count: u32) -> Value {
+    json!({ "status": { "capacity": { name: count }, "allocatable": { name: count } } })
+}
+
+fn user(name: &str) -> Value {
+    json!({ "spec": { "containers": [asks(json!({ name: "1" }))] } })
+}
+
+/// The node has two replicas of each GPU, and a pod wants one.
+fn lab(name: &str) -> Lab {
+    let mut lab = Lab::new();
+    lab.node(offers(name, 8));
+    lab.pod("a", user(name));
+    lab
+}
+
+#[test]
+fn each_replica_takes_a_pod_which_is_told_that_no_quota_counts_it() {
+    for name in NAMES {
+        let mut lab = lab(name);
+        (0..8).for_each(|pod| lab.pod(&pod.to_string(), user(name)));
+        let decision = lab.decide();
+        let kubelet = reported(&decision);
+        assert_eq!(
+            (
+                kubelet.picks_gpus,
+                kubelet.taken_gpus.len(),
+                kubelet.selectors.len()
+            ),
+            (true, 4, 1)
+        );
+        lab.work.jobs.extend(
+            (1..)
+                .zip(&decision.submissions)
+                .map(|(id, spec)| job(id, spec, true)),
+        );
+        let decision = lab.decide();
+        assert_eq!(events(&decision).matches("GPU quotas").count(), 8);
+        assert!(told(&decision).contains("job 9 gives up"));
+    }
+}
+
+#[test]
+fn no_replica_is_given_beside_a_plain_job_or_a_failed_gpu() {
+    for name in NAMES {
+        for is_out in [true, false] {
+            let mut lab = lab(name);
+            let agent = &mut lab.work.nodes[0];
+            (agent.gpus[0].is_out, agent.has_plain_jobs) = (is_out, !is_out);
+            assert!(reported(&lab.decide()).selectors.is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_pod_that_allows_whole_gpus_waits_for_those() {
+    let taints = json!({ "taints": [{ "key": "t", "effect": "NoSchedule" }] });
+    for (node, pod, gpus) in [
+        (json!({}), json!({}), 1),
+        (json!({ "unschedulable": true }), json!({}), 1),
+        (taints, json!({}), 0),
+        (json!({}), json!({ "nodeSelector": { "zone": "a" } }), 0),
+    ] {
+        let mut lab = lab(GPU);
+        lab.work.nodes.push(PodNode {
+            name: "n2".into(),
+            ..lab.work.nodes[0].clone()
+        });
+        lab.put(
+            Kind::Node,
+            "n2",
+            with(offers(GPU, 4), &json!({ "spec": node })),
+        );
+        lab.pod("a", with(user(GPU), &json!({ "spec": pod })));
+        let decision = lab.decide();
+        assert_eq!(decision.submissions[0].groups[0].resources.devices(), gpus);
+        assert_eq!(reported(&decision).selectors.is_empty(), gpus == 1);
+    }
+}
+
+#[test]
+fn a_placement_for_a_replica_gets_no_whole_gpu() {
+    let mut lab = lab(GPU);
+    lab.accept(1, true);
+    lab.node(offers(GPU, 4));
+    assert_eq!(verbs(&lab.decide()), [(Verb::PatchStatus, "a")]);
+}
+
+#[test]
+fn too_many_replicas_in_a_container_are_no_fault_of_the_node() {
+    for (message, nodes) in [
+        ("maximum request size for shared resources is 1", 0),
+        ("unknown device", 1),
+    ] {
+        let mut lab = lab(GPU);
+        lab.accept(1, true);
+        let status =
+            json!({ "phase": "Failed", "reason": "UnexpectedAdmissionError", "message": message });
+        lab.pod(
+            "a",
+            json!({ "spec": { "nodeName": "n1" }, "status": status }),
+        );
+        lab.decide();
+        assert_eq!(lab.bridge.counts().rejecting_nodes, nodes);
+    }
+}
