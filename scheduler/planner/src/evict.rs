@@ -22,6 +22,8 @@ use berth_state::apply::MAX_RESERVATIONS;
 use berth_state::command::{Bundle, Eviction, Start};
 use berth_state::{Job, State, held_milligpu};
 
+const SCALED: &str = "gets the number of workers that was asked for";
+
 impl<'a> Round<'a> {
     /// Reservations come first: what they waited for is gone, so their jobs start exactly there.
     pub(crate) fn start_reserved(&mut self) {
@@ -125,7 +127,7 @@ impl<'a> Round<'a> {
                 continue;
             };
             let why = match job.can_regroup(true) {
-                true => "gets the number of workers that was asked for",
+                true => SCALED,
                 false => "restarts with the number of workers that was asked for",
             };
             let request = StartRequest {
@@ -134,10 +136,17 @@ impl<'a> Round<'a> {
                 slots: None,
                 why: "",
             };
-            if self.view.state.next_spec(job).min_workers() as usize > held(job).len() {
+            let grows = self.view.state.next_spec(job).min_workers() as usize > held(job).len();
+            if grows {
                 self.hold_ahead_of(job);
             }
-            let _ = self.try_bundle(&[job], &[(job, request)], &[], why);
+            if self
+                .try_bundle(&[job], &[(job, request)], &[], why)
+                .is_err()
+                && grows
+            {
+                self.reclaim_for_growth(job);
+            }
             // They must not keep the next job from shrinking.
             self.drop_holds();
         }
@@ -298,7 +307,7 @@ impl<'a> Round<'a> {
             .map(|job| Eviction {
                 job: job.id,
                 epoch: job.epoch,
-                reason: eviction_reason(job.id, requests, why),
+                reason: eviction_reason(&self.view.state, job.id, requests, why),
                 at_checkpoint: lossless.contains(&job.id)
                     && needs_checkpoint(&self.view.state, job)
                     && keeps.get(&job.id).is_none_or(Vec::is_empty),
@@ -433,7 +442,20 @@ impl<'a> Round<'a> {
 }
 
 /// Why a job is evicted, in the policy's words if it has any.
-fn eviction_reason(job: JobId, requests: &[(&Job, StartRequest<'_>)], why: &str) -> String {
+fn eviction_reason(
+    state: &State,
+    job: JobId,
+    requests: &[(&Job, StartRequest<'_>)],
+    why: &str,
+) -> String {
+    // Where others make room for its growth, `why` is their reason.
+    if let Some((last, request)) = requests.last()
+        && last.id == job
+        && request.slots.is_some()
+        && state.next_specs.contains_key(&job)
+    {
+        return SCALED.to_owned();
+    }
     if !why.is_empty() {
         return why.to_owned();
     }

@@ -357,3 +357,52 @@ fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
         assert!(site.runs(next) && site.runs(large[0]));
     }
 }
+
+#[test]
+fn a_job_that_is_scaled_up_reclaims_its_quota_and_no_more() {
+    for (policy, (workers, size, spared)) in policies()
+        .into_iter()
+        .flat_map(|policy| [(policy, (4, 4, 2)), (policy, (6, 2, 3))])
+    {
+        let mut site = Site::with_teams(policy, &[8]);
+        site.set_team("vision", |team| team.quota = amounts("gpus", 4));
+        let job = site.start(2, of("vision"));
+        let borrowers = [(); 3].map(|()| site.start(2, of("ads")));
+        site.lab.commit(Command::ScaleJob {
+            job,
+            group: 0,
+            min_workers: workers,
+            max_workers: workers,
+            user: String::new(),
+        });
+        site.pass(7 * MINUTE);
+        let undisturbed = borrowers.iter().filter(|job| site.is_undisturbed(**job));
+        assert_eq!(
+            (site.size(job), undisturbed.count()),
+            (size, spared),
+            "{policy}"
+        );
+    }
+}
+
+#[test]
+fn a_new_budget_counts_what_a_deleted_team_below_it_has_used() {
+    let mut site = Site::with_teams("fifo", &[8]);
+    site.lab.now_ms = Period::Year.around(site.lab.now_ms).end;
+    let first = site.start(4, of("vision"));
+    site.pass(3 * HOUR);
+    site.lab.end(first, 0);
+    site.configure(|config| _ = config.teams.remove("vision"));
+    site.pass(24 * HOUR);
+    let budget = |period| {
+        Some(Budget {
+            gpu_ms: 10 * HOUR,
+            period,
+            is_strict: false,
+        })
+    };
+    site.set_team("research", |team| team.budget = budget(Period::Day));
+    site.start(1, of("speech"));
+    site.set_team("research", |team| team.budget = budget(Period::Year));
+    site.stays_pending(1, of("speech"), "has spent its budget");
+}

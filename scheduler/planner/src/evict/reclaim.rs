@@ -47,7 +47,7 @@ impl<'a> Round<'a> {
 
     /// True if its queue's quota covers it.
     fn is_owed(&self, job: &Job) -> bool {
-        let needs = self.view.state.next_spec(job).min_milligpu();
+        let needs = lacking(job, self.view.state.next_spec(job).min_milligpu());
         needs > 0
             && !job.spec.start_now
             && may_preempt(job)
@@ -90,6 +90,17 @@ impl<'a> Round<'a> {
         memo.loans_are_no_help = !started;
         memo.unreclaimable = !started && (is_owed || memo.unreclaimable);
         started
+    }
+
+    /// The same for a running job that was scaled up, if a quota covers what it lacks.
+    pub(crate) fn reclaim_for_growth(&mut self, job: &'a Job) {
+        let shape = self.shape_of(job);
+        if self.is_owed(job) || self.is_owed_by_team(job, shape) {
+            self.reclaim(job, shape);
+            // A failure says nothing of the pending jobs of this shape.
+            self.memos[shape.index()] = Default::default();
+            self.team_memo.without_victims.clear();
+        }
     }
 
     /// Starts a job for which its queue's limit lacks so much, in the place of that queue's loans and lower priorities.
@@ -167,14 +178,17 @@ impl<'a> Round<'a> {
         self.promise_deferred();
         self.hold_ahead_of(job);
         self.search_behind_holds(job);
-        let leeway = self.leeway(job);
-        make_room(
+        let (leeway, own) = (self.leeway(job), held(job));
+        self.capacity.give(&job.spec.groups, &own);
+        let room = make_room(
             &mut self.capacity,
             self.shapes.get(shape),
             parts,
             leeway,
             &mut self.checks,
-        )
+        );
+        self.capacity.take(&job.spec.groups, &own, Leeway::ALL);
+        room
     }
 
     /// The parts that are in a job's way, and as many more as free what the limit lacks.
@@ -240,7 +254,9 @@ impl<'a> Round<'a> {
     /// True if a job has waited so long for its quota that loans go back without a checkpoint.
     fn is_quota_overdue(&mut self, job: &'a Job) -> bool {
         let shape = self.shape_of(job);
-        (self.is_owed(job) || self.is_owed_by_team(job, shape)) && self.has_waited_max_delay(job)
+        (self.is_owed(job) || self.is_owed_by_team(job, shape))
+            && job.attempt.is_none()
+            && self.has_waited_max_delay(job)
     }
 
     /// Jobs that lose no more than their loans go on with the rest.
@@ -252,7 +268,7 @@ impl<'a> Round<'a> {
         why: &str,
     ) -> bool {
         let mut left = remainders(gone);
-        let evicted: Vec<&Job> = left.iter().map(|(job, _)| *job).collect();
+        let mut evicted: Vec<&Job> = left.iter().map(|(job, _)| *job).collect();
         left.retain(|(job, tasks)| {
             job.lent_milligpu() > 0
                 && tasks
@@ -307,6 +323,7 @@ impl<'a> Round<'a> {
             why,
         };
         requests.push((job, request));
+        evicted.extend(job.attempt.as_ref().map(|_| job));
         self.try_bundle(&evicted, &requests, &lossless, why).is_ok()
     }
 
@@ -370,6 +387,11 @@ impl<'a> Round<'a> {
         });
         borrowers
     }
+}
+
+/// What a job lacks of so many GPUs.
+pub(crate) fn lacking(job: &Job, milligpu: u64) -> u64 {
+    milligpu.saturating_sub(job.attempt.as_ref().map_or(0, |_| own_milligpu(job)))
 }
 
 /// The jobs of these parts, each with its other tasks.

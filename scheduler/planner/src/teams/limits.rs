@@ -25,7 +25,7 @@ pub(crate) struct TeamMemo<'a> {
     /// The last job that a limit has kept waiting, if the rest of its line must wait too.
     pub(crate) blocked_line: Option<JobId>,
     /// Requests by queue, QOS and team for which nobody could be preempted. Without a team, for all that have no quota left.
-    pub(super) without_victims: BTreeSet<(ShapeId, &'a str, &'a str, Option<TeamId>)>,
+    pub(crate) without_victims: BTreeSet<(ShapeId, &'a str, &'a str, Option<TeamId>)>,
     /// The same at a limit.
     pub(super) stuck: BTreeSet<(ShapeId, &'a str, &'a str, TeamId, Scope)>,
     /// Jobs of preemptible classes, and jobs beyond their team's quota: the cheapest to stop first, found when first needed.

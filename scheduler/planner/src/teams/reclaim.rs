@@ -10,7 +10,7 @@ use berth_types::Resource;
 use super::{borrows, branch, change_firm};
 use crate::capacity::shape::ShapeId;
 use crate::evict::price::lost_gpu_ms;
-use crate::evict::reclaim::{MAX_BORROWERS, Part, add_whole, loan_reason};
+use crate::evict::reclaim::{MAX_BORROWERS, Part, add_whole, lacking, loan_reason};
 use crate::evict::{held, is_evictable};
 use crate::guarantees::preemption::{is_protected, may_preempt};
 use crate::place::Placed;
@@ -26,7 +26,7 @@ impl<'a> Round<'a> {
         }
         let (usable, needs) = (
             self.usable_models(shape).all,
-            self.shapes.get(shape).least_milligpu(),
+            lacking(job, self.shapes.get(shape).least_milligpu()),
         );
         self.queues.teams.as_ref().is_some_and(|teams| {
             (state.teams.tree.lineage(job.spec.team()))
@@ -256,7 +256,7 @@ impl<'a> Round<'a> {
             return Vec::new();
         };
         let (needs, mut staying) = (
-            self.shapes.get(shape).least_milligpu(),
+            lacking(job, self.shapes.get(shape).least_milligpu()),
             teams.staying.clone(),
         );
         let mut owes = |victim: &Job| {

@@ -51,9 +51,12 @@ pub struct TeamRecord {
     had: u64,
     had_by_model: BTreeMap<String, u64>,
     /// GPU time in the budget's period.
-    pub(crate) spent: u64,
-    /// All three are as of this time.
+    spent: u64,
+    /// All GPU times are as of this time.
     until_ms: u64,
+    /// GPU time in the current period of each length, for a later budget. Teams below it may have moved or gone by then.
+    #[serde(default)]
+    by_period: [u64; Period::ALL.len()],
 }
 
 static UNUSED: TeamRecord = TeamRecord {
@@ -66,6 +69,7 @@ static UNUSED: TeamRecord = TeamRecord {
     had_by_model: BTreeMap::new(),
     spent: 0,
     until_ms: 0,
+    by_period: [0; Period::ALL.len()],
 };
 
 impl TeamRecord {
@@ -86,9 +90,19 @@ impl TeamRecord {
 
     /// Its GPU time in the current period of its budget.
     pub fn spent_by(&self, period: Period, now_ms: u64) -> u64 {
+        self.carried(self.spent, period, now_ms)
+    }
+
+    /// Begins the count of a new budget. The teams that are below it now have used `of_tree` in this period.
+    pub(crate) fn begin_budget(&mut self, period: Period, of_tree: u64) {
+        self.spent = of_tree.max(self.by_period[period as usize]);
+    }
+
+    /// Brings the GPU time of a period up to now.
+    fn carried(&self, gpu_time: u64, period: Period, now_ms: u64) -> u64 {
         let start_ms = period.around(now_ms).start;
         let settled = if self.until_ms >= start_ms {
-            self.spent
+            gpu_time
         } else {
             0
         };
@@ -105,6 +119,8 @@ impl TeamRecord {
         self.had_by_model = had.filter(|(_, had)| *had > 0).collect();
         self.had = self.had_by(None, now_ms);
         self.spent = period.map_or(0, |period| self.spent_by(period, now_ms));
+        self.by_period = Period::ALL
+            .map(|(_, period)| self.carried(self.by_period[period as usize], period, now_ms));
         self.until_ms = now_ms;
     }
 }

@@ -256,7 +256,9 @@ impl State {
                 }
             }
             for (team, spent) in spent {
-                teams.settled_record(team, now_ms).spent = spent;
+                teams
+                    .settled_record(team, now_ms)
+                    .begin_budget(period, spent);
             }
         }
     }
