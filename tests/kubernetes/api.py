@@ -18,6 +18,7 @@ PORT = 6443
 AWAY = (OSError, http.client.HTTPException)
 #: The version of each kind, and whether its objects are in namespaces.
 KINDS = {
+    "ConfigMap": ("v1", True),
     "Event": ("v1", True),
     "Namespace": ("v1", False),
     "Node": ("v1", False),

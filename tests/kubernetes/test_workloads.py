@@ -5,6 +5,7 @@ Kubernetes' own controller runs the Jobs. The other operators are played here: t
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Callable
 
@@ -34,6 +35,12 @@ def definition(kind: str) -> dict:
 
 def prefixed(prefix: str, **labels: str) -> dict:
     return {f"{prefix}/{key.replace('_', '-')}": value for key, value in labels.items()}
+
+
+def owned(made: dict, kind: str, owner: dict) -> dict:
+    link = {"apiVersion": KINDS[kind][0], "kind": kind, "name": name_of(owner), "uid": owner["metadata"]["uid"]}
+    made["metadata"]["ownerReferences"] = [{**link, "controller": True}]
+    return made
 
 
 class Workloads(Scenario):
@@ -83,6 +90,22 @@ class Workloads(Scenario):
         spec = {"headGroupSpec": {"template": TEMPLATE}, "workerGroupSpecs": [{"groupName": "gpus", **ONE}]}
         self.operate("RayCluster", spec, [{"ray.io/group": one} for one in ("headgroup", "gpus")])
 
+    def test_spark(self) -> None:
+        properties = "spark.executor.resource.gpu.amount=8\nspark.executor.resource.gpu.vendor=nvidia.com\n"
+        for name in "ab":
+            volume = {"name": "spark-conf-volume-driver", "configMap": {"name": f"spark-drv-{name}"}}
+            self.create(pod(f"{name}-driver", labels={"spark-role": "driver"}, volumes=[volume]))
+            self.create({"kind": "ConfigMap", "metadata": volume["configMap"], "data": {"spark.properties": properties}})
+
+        def reconcile() -> None:
+            pods = {name_of(one): one for one in self.pods()}
+            for index, name in itertools.product("01", "ab"):
+                driver = pods[f"{name}-driver"]
+                if driver["status"]["phase"] == "Running" and f"{name}-{index}" not in pods:
+                    self.create(owned(pod(f"{name}-{index}", gpus=8, labels={"spark-role": "executor"}), "Pod", driver))
+
+        self.both_complete(reconcile, size=3)
+
     def operate(self, kind: str, spec: dict, roles: list[dict], is_late: bool = False) -> None:
         """`roles` has the labels of two pods. If `is_late`, the second comes once the first runs."""
         owners = [self.api.create(thing(kind, name, **spec), self.namespace) for name in "ab"]
@@ -93,20 +116,18 @@ class Workloads(Scenario):
                 for owner in owners:
                     name = name_of(owner)
                     made = pod(f"{name}-{index}", gpus=8, labels=json.loads(json.dumps(labels).replace("NAME", name)))
-                    link = {"apiVersion": OWNERS[kind], "kind": kind, "name": name, "uid": owner["metadata"]["uid"]}
-                    made["metadata"]["ownerReferences"] = [{**link, "controller": True}]
                     is_due = not (is_late and index) or phases.get(f"{name}-0") == "Running"
                     if is_due and name_of(made) not in phases:
-                        self.create(made)
+                        self.create(owned(made, kind, owner))
 
         self.both_complete(reconcile)
 
-    def both_complete(self, reconcile: Callable) -> None:
+    def both_complete(self, reconcile: Callable, size: int = 2) -> None:
         def whole_gang() -> list[dict] | None:
             reconcile()
             alive = [one for one in self.pods() if "deletionTimestamp" not in one["metadata"]]
             running = [one for one in alive if one["status"]["phase"] == "Running"]
-            return running if [name_of(one)[0] for one in running] in (["a", "a"], ["b", "b"]) else None
+            return running if [name_of(one)[0] for one in running] in (["a"] * size, ["b"] * size) else None
 
         for index in range(2):
             killed = self.until("one runs whole", whole_gang)[index]

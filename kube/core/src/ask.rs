@@ -59,6 +59,9 @@ pub(crate) struct Selector {
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
     #[serde(skip_serializing_if = "is_default")]
     accounting: Accounting,
+    /// Nodes whose kubelets have rejected a pod of the same owner.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rejected_by: Vec<String>,
 }
 
 /// Unused fields stay out of the hash, so that pending jobs survive an upgrade of the bridge.
@@ -123,6 +126,7 @@ impl Bridge {
             joined: BTreeMap::new(),
             ties: Ties::default(),
             accounting: self.accounting(pod),
+            rejected_by: self.rejected_by(pod),
         };
         count -= self.add_claims(&mut selector, pod, claims)? as u32;
         let shared: u64 = selector

@@ -18,6 +18,7 @@ use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror, put};
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
+use crate::read::workload::gang_in;
 use crate::read::{Kind, Name};
 use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
@@ -432,7 +433,7 @@ impl Bridge {
             self.mirror.due.pods.insert(uid.clone());
         }
         self.workloads.set(
-            &(before.namespace.clone(), before.workload.clone()),
+            &(before.namespace.clone(), gang_in(&before.workload).into()),
             &id,
             false,
         );
@@ -442,7 +443,7 @@ impl Bridge {
         }
         let Some(job) = job else { return };
         self.workloads.set(
-            &(job.namespace.clone(), job.workload.clone()),
+            &(job.namespace.clone(), gang_in(&job.workload).into()),
             &id,
             !job.workload.is_empty(),
         );

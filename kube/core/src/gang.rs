@@ -70,6 +70,38 @@ fn done_in((name, role): (&String, &Role), pods: &[Arc<Pod>]) -> u64 {
         .min(role.count.saturating_sub(alive))
 }
 
+/// The size of a stage without the pods that are done, and its roles that come late with their sizes.
+fn left_to_run<'r>(
+    kind: Kind,
+    roles: impl Iterator<Item = (&'r String, &'r Role)>,
+    mut size: u64,
+    pods: &[Arc<Pod>],
+) -> (u64, Vec<(String, u64)>) {
+    let mut late = Vec::new();
+    for (name, role) in roles {
+        let count = match kind {
+            Kind::JobSet => {
+                let done = done_in((name, role), pods);
+                size = size.saturating_sub(done);
+                role.count - done
+            }
+            // A leader gets the workers of its own revision.
+            Kind::LeaderWorkerSet => size.saturating_sub(1),
+            _ => role.count,
+        };
+        late.extend((role.late.is_some() && count > 0).then(|| (name.clone(), count.min(size))));
+    }
+    (size, late)
+}
+
+impl Census {
+    /// True if the gang still has as many pods as it started with. If it lacks some, it was scaled up.
+    fn is_intact(&self) -> bool {
+        let started = self.placed.values().map(|job| job.tasks.len() as u64).max();
+        started.is_some_and(|started| (2..=self.present).contains(&started))
+    }
+}
+
 impl Bridge {
     pub(crate) fn review_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
@@ -117,31 +149,13 @@ impl Bridge {
             .then_some(name)
     }
 
-    fn review_stage(&mut self, id: &GangId, stage: &str, mut size: u64, pods: &[Arc<Pod>]) {
+    fn review_stage(&mut self, id: &GangId, stage: &str, size: u64, pods: &[Arc<Pod>]) {
         let owner = self.owner(id.kind, &id.namespace, &id.name);
-        let (identity, mut late) = (
-            owner
-                .map(|owner| owner.identity.clone())
-                .unwrap_or_default(),
-            Vec::new(),
-        );
-        for (name, role) in owner.into_iter().flat_map(|owner| owner.roles_in(stage)) {
-            let done = if id.kind == Kind::JobSet {
-                done_in((name, role), pods)
-            } else {
-                0
-            };
-            size = size.saturating_sub(done);
-            // A leader gets the workers of its own revision.
-            let count = if id.kind == Kind::LeaderWorkerSet {
-                size.saturating_sub(1)
-            } else {
-                role.count - done
-            };
-            late.extend(
-                (role.late.is_some() && count > 0).then(|| (name.clone(), count.min(size))),
-            );
-        }
+        let identity = owner
+            .map(|owner| owner.identity.clone())
+            .unwrap_or_default();
+        let roles = owner.into_iter().flat_map(|owner| owner.roles_in(stage));
+        let (size, mut late) = left_to_run(id.kind, roles, size, pods);
         let is_too_large = pods.iter().any(|pod| {
             self.troubles
                 .get(&pod.uid)
@@ -353,14 +367,7 @@ impl Bridge {
 
     /// A gang lacks so many pods.
     fn complete(&mut self, id: &GangId, mut census: Census, mut lacking: usize) {
-        // One that was scaled up still has as many pods as it started with.
-        let started = census
-            .placed
-            .values()
-            .map(|job| job.tasks.len() as u64)
-            .max();
-        let has_grown = self.knows_workloads
-            && started.is_some_and(|started| (2..=census.present).contains(&started));
+        let has_grown = self.knows_workloads && census.is_intact();
         let is_stalled = census.is_coupled && !has_grown;
         if let Some(evicted) = census
             .evicted

@@ -16,6 +16,8 @@ const MAX_DOUBLINGS: u32 = 5;
 const TIMEOUT_DOUBLINGS: u32 = 3;
 /// A pod that shows no error may be pulling a large image, and gets so many start timeouts.
 const PULL_TIMEOUTS: u64 = 4;
+/// An owner's pods keep off a node for so long, if its kubelet has rejected one for what it asks.
+const MISFIT_MS: u64 = 300_000;
 const FORGIVEN_MS: u64 = 3_600_000;
 /// Beyond a pod's grace period.
 const TERMINATION_MS: u64 = 300_000;
@@ -32,6 +34,8 @@ struct Rejections {
 pub(crate) struct Kubelets {
     /// By node.
     rejections: BTreeMap<String, Rejections>,
+    /// By the UID of an owner: nodes that its pods keep off, and until when.
+    misfits: BTreeMap<String, BTreeMap<String, u64>>,
     /// By UID: since when a bound pod was seen without a running container.
     stalled_ms: BTreeMap<String, u64>,
 }
@@ -41,6 +45,19 @@ impl Bridge {
     pub(crate) fn rejection(&self, node: &str) -> Option<&str> {
         let known = self.kubelets.rejections.get(node)?;
         (self.now_ms < known.until_ms).then_some(&known.last.1)
+    }
+
+    pub(crate) fn rejected_by(&self, pod: &Pod) -> Vec<String> {
+        let nodes = self
+            .kubelets
+            .misfits
+            .get(&pod.wish.owner)
+            .filter(|_| !pod.wish.owner.is_empty());
+        nodes
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+            .cloned()
+            .collect()
     }
 
     /// True if a pod should long be gone. It then counts like another scheduler's, and nobody waits for it.
@@ -60,7 +77,12 @@ impl Bridge {
         {
             Some((Rejection::Any, why)) => self.count_against((task, pod), why, 0),
             Some((Rejection::Similar, _)) => {
-                self.crowd(task, true);
+                let nodes = self
+                    .kubelets
+                    .misfits
+                    .entry(pod.wish.owner.clone())
+                    .or_default();
+                nodes.insert(task.node.clone(), self.now_ms + MISFIT_MS);
                 self.give_up(job.id, task);
             }
             None => {}
@@ -110,10 +132,15 @@ impl Bridge {
     pub(crate) fn sweep_kubelets(&mut self) {
         let Kubelets {
             rejections,
+            misfits,
             stalled_ms,
         } = &mut self.kubelets;
         self.mirror.due.nodes.extend(rejections.keys().cloned());
         rejections.retain(|_, known| self.now_ms < known.until_ms + FORGIVEN_MS);
+        misfits.retain(|_, nodes| {
+            nodes.retain(|_, until_ms| self.now_ms < *until_ms);
+            !nodes.is_empty()
+        });
         stalled_ms.retain(|uid, _| self.mirror.pods.contains_key(uid));
     }
 }

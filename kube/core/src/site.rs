@@ -288,6 +288,12 @@ impl Site<'_> {
                     "the ResourceClaim {name} is in use on another node"
                 ))
             })
+            .or_else(|| {
+                selector
+                    .rejected_by
+                    .contains(&self.node.name)
+                    .then(|| "its kubelet has rejected a pod of the same owner lately".into())
+            })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))
             .or_else(|| self.lacks_devices(selector, false))

@@ -13,7 +13,7 @@ use crate::explain::Why;
 use crate::read::claim::gpus_in;
 use crate::read::hints::{ACCOUNTING, Accounting};
 use crate::read::pod::Pod;
-use crate::read::workload::GangId;
+use crate::read::workload::{GangId, with_accounting};
 use crate::steer::Steering;
 
 /// So many nodes tell how many pods one holds.
@@ -64,7 +64,7 @@ impl Bridge {
         }
         let pods = &self.count_claims_once(pods)?;
         let groups = groups_of(pods)?;
-        let [queue, team, qos] = self.common_accounting(pods)?;
+        let accounting = self.common_accounting(pods)?;
         let sizes = groups.iter().map(|(ask, pods)| (*ask, pods.len() as u64));
         let steering = self.steer(&Vec::from_iter(sizes), false, &[])?;
         let (groups, members) = self.split(&groups, &steering);
@@ -90,9 +90,10 @@ impl Bridge {
             members: members.collect(),
             never_preempts: wishes().any(|own| own.never_preempts),
             completes_gang,
-            workload: workload.into(),
+            workload: with_accounting(workload, &accounting),
             is_protected: false,
         };
+        let [queue, team, qos] = accounting;
         let spec = JobSpec {
             name: format!("{:.MAX_NAME_LEN$}", id.name),
             queue: queue.unwrap_or_else(|| id.namespace.clone()),

@@ -21,7 +21,7 @@ use crate::job::{Seat, mark, marked};
 use crate::read::Kind;
 use crate::read::owner::Workload;
 use crate::read::pod::Pod;
-use crate::read::workload::GangKey;
+use crate::read::workload::{GangKey, has_accounting};
 use crate::write::Write;
 
 /// Kubeflow's operators leave pending pods behind, and some of those would never exit.
@@ -256,6 +256,7 @@ impl Bridge {
         let (site, left) = (self.site(&job.tasks[rank].node), left_uid(pod));
         site.zip(self.selectors.get(&ask.selector))
             .is_some_and(|(site, (selector, _))| site.mismatch(selector).is_none())
+            && has_accounting(&job.workload, &self.accounting(pod))
             && job.tasks.iter().all(|task| task.pod.uid != left)
     }
 

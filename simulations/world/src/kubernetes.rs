@@ -6,8 +6,9 @@ use berth_pods::{Kind, Outcome, Settings, Verb, Write};
 use berth_types::NodeSpec;
 use serde_json::{Value, json};
 
-/// When grace periods end: after the run, so that no pod counts as stuck.
+/// When grace periods end: after the run, or long before it for a pod that is stuck.
 const TIME: &str = "2027-01-16T08:00:00Z";
+pub(crate) const STUCK: &str = "2027-01-14T08:00:00Z";
 /// Ranks wait so long for one that is missing, and then fail.
 const TIMEOUT_MS: u64 = 20_000;
 const GROUP: &str = "kueue.x-k8s.io/pod-group-name";

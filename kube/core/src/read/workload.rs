@@ -1,6 +1,7 @@
 //! Which pods belong together, as each kind of controller says it.
 
 use super::api::{Owner, Pod};
+use super::hints::Accounting;
 use super::{Kind, spark};
 
 const SET: &str = "jobset.sigs.k8s.io";
@@ -73,12 +74,12 @@ impl<'a> GangKey<'a> {
     pub(crate) fn text(&self) -> String {
         let (api, plural, _) = self.kind.resource();
         let mut text = [api, plural, self.name, self.part, self.stage, self.identity].join("/");
-        berth_types::host::shorten(&mut text, 1_000);
+        berth_types::host::shorten(&mut text, 700);
         text
     }
 
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
-        let mut words = text.splitn(6, '/');
+        let mut words = gang_in(text).splitn(6, '/');
         Some(Self {
             kind: kind_of(words.next()?, words.next()?)?,
             name: words.next()?,
@@ -87,6 +88,28 @@ impl<'a> GangKey<'a> {
             identity: words.next().unwrap_or_default(),
         })
     }
+}
+
+/// A job's `workload` is the text of its [`GangKey`], then a line each for the queue, team and QOS that its pods have named.
+pub(crate) fn with_accounting(workload: &str, accounting: &Accounting) -> String {
+    let names = accounting
+        .iter()
+        .map(|name| name.as_deref().unwrap_or_default())
+        .filter(|_| !workload.is_empty());
+    let mut text = Vec::from_iter([gang_in(workload)].into_iter().chain(names)).join("\n");
+    berth_types::host::shorten(&mut text, 1_000);
+    text.trim_end().into()
+}
+
+pub(crate) fn gang_in(workload: &str) -> &str {
+    workload.lines().next().unwrap_or_default()
+}
+
+/// True if a pod names no queue, team or QOS but those of a job's `workload`.
+pub(crate) fn has_accounting(workload: &str, accounting: &Accounting) -> bool {
+    (1..)
+        .zip(accounting)
+        .all(|(line, name)| name.is_none() || name.as_deref() == workload.lines().nth(line))
 }
 
 fn kind_of(api: &str, plural: &str) -> Option<Kind> {

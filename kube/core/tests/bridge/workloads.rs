@@ -17,7 +17,8 @@ fn report(decision: Decision) -> PodReport {
 }
 
 fn owned(api: &str, kind: &str, labels: Value) -> Value {
-    let owner = json!({ "apiVersion": api, "kind": kind, "name": "w", "controller": true });
+    let owner =
+        json!({ "apiVersion": api, "kind": kind, "name": "w", "uid": "w", "controller": true });
     json!({ "metadata": { "ownerReferences": [owner], "labels": labels }, "spec": { "subdomain": "w" } })
 }
 
@@ -337,4 +338,42 @@ fn a_job_set_waits_for_no_role_that_has_succeeded_or_is_a_gang_of_its_own() {
         .iter()
         .for_each(|name| lab.pod(name, owned("batch/v1", "Job", labels.clone())));
     assert_eq!(lab.decide().submissions[0].min_workers(), 2);
+}
+
+#[test]
+fn a_replacement_that_names_another_team_is_a_job_of_that_team() {
+    let (mut lab, _) = gang_with(bound(json!({ "phase": "Failed" })));
+    lab.pod(
+        "c",
+        owned("batch/v1", "Job", json!({ "berth/team": "ads" })),
+    );
+    let decision = lab.decide();
+    assert_eq!(
+        decision.submissions[0].booked(|booking| &booking.account),
+        "ads"
+    );
+    assert_eq!(report(decision).takeovers, []);
+}
+
+#[test]
+fn a_rejection_for_what_a_pod_asks_closes_the_node_to_its_owner_alone() {
+    let (mut lab, _) = gang_with(bound(
+        json!({ "phase": "Failed", "reason": "TopologyAffinityError" }),
+    ));
+    lab.pod("c", member());
+    lab.pod("other", json!({}));
+    let decision = lab.decide();
+    let matched = &decision.reports[0].kubelets[0]
+        .1
+        .as_ref()
+        .unwrap()
+        .selectors;
+    let pods = decision
+        .submissions
+        .iter()
+        .map(|spec| &spec.pods.as_ref().unwrap().members[0]);
+    assert_eq!(
+        Vec::from_iter(pods.map(|pod| (&*pod.name, matched.contains(&pod.selector)))),
+        [("other", true), ("c", false)]
+    );
 }

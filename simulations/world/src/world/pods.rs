@@ -1,5 +1,5 @@
 //! Pods beside the plain jobs. Two bridges work at once, without a lease: their watches lag and expire, their writes come late or
-//! get no answer, and they are killed. Pods come late and fail, and kubelets reject them or never start them.
+//! get no answer, and they are killed. Pods come late and fail, and kubelets reject them, never start them or never stop them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::checkers::Checked;
 use crate::chronicle::Actor;
 use crate::client::{Client, Purpose};
 use crate::dice::Dice;
-use crate::kubernetes::{Gang, Kubernetes, text};
+use crate::kubernetes::{Gang, Kubernetes, STUCK, text};
 use crate::report::Violation;
 use crate::workload::QUEUES;
 
@@ -369,10 +369,19 @@ impl World<'_> {
                     .map(|own| own.1),
                 pod["status"]["phase"] == "Running",
             );
-            if !machine.power
-                || (pod["metadata"]["deletionTimestamp"].is_string()
-                    && self.fates.client.chance(200))
-            {
+            let (grace_ends, dice) = (
+                &pod["metadata"]["deletionTimestamp"],
+                &mut self.fates.client,
+            );
+            let may_stop =
+                grace_ends.is_string() && (grace_ends != STUCK || self.healing.is_some());
+            if may_stop && self.healing.is_none() && dice.chance(15) {
+                own.patch(
+                    Kind::Pod,
+                    &name,
+                    &json!({ "metadata": { "deletionTimestamp": STUCK } }),
+                );
+            } else if !machine.power || may_stop && dice.chance(200) {
                 own.remove(Kind::Pod, &name);
             } else if gpu.is_some() || runs {
                 let mut plain = machine
