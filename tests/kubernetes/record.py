@@ -72,8 +72,9 @@ class Record:
             (self.pod if found["kind"] == "Pod" else self.claim)(found["metadata"]["uid"], found, exists)
         self.audit(plane)
 
-    def reserved(self, uid: str) -> set:
-        own = (one for one in self.claims.values() if any(by["uid"] == uid for by in one["status"]["reservedFor"]))
+    def reserved(self, *uids: str) -> set:
+        """The devices of the claims that all of these pods have."""
+        own = (one for one in self.claims.values() if {by["uid"] for by in one["status"]["reservedFor"]} >= set(uids))
         return {device for claim in own for device in devices(claim)}
 
     def pod(self, uid: str, pod: dict, exists: bool) -> None:
@@ -83,7 +84,7 @@ class Record:
             if any(node != node_of(pod) for node, _ in own):
                 self.faults.add(f"{name_of(pod)} is on {node_of(pod)} with {own}")
             for other in self.running:
-                if both := own & self.gpus[other]:
+                if both := own & self.gpus[other] - self.reserved(uid, other):
                     self.faults.add(f"{name_of(pod)} and {name_of(self.pods[other])} both hold {both}")
             self.running.add(uid)
             self.together.append(set(self.running))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kubelets import Kubelets
-from objects import claim_template, devices, name_of, node, node_of, pod, thing
+from objects import GPU, claim_template, devices, name_of, node, node_of, pod, thing
 from plane import HERE
 from scenario import Scenario
 
@@ -15,6 +15,10 @@ TAINT = {"key": "team", "value": "vision", "effect": "NoSchedule"}
 
 def on(host: str, name: str, **more) -> dict:
     return pod(name, nodeSelector={HOST: host}, **more)
+
+
+def gang(size: int) -> dict:
+    return {"kueue.x-k8s.io/pod-group-name": "g", "kueue.x-k8s.io/pod-group-total-count": str(size)}
 
 
 def terms(key: str, operator: str, *values: str) -> dict:
@@ -130,11 +134,43 @@ class Placement(Scenario):
         self.assertEqual(self.runs("c"), self.runs("b"))
 
     def test_a_gang_is_spread_over_zones(self) -> None:
-        gang = {"kueue.x-k8s.io/pod-group-name": "g", "kueue.x-k8s.io/pod-group-total-count": "4"}
-        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": gang}}
+        peers = {"topologyKey": "zone", "labelSelector": {"matchLabels": gang(4)}}
         spread = [{**peers, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]
-        self.create(*(pod(name, labels=gang, topologySpreadConstraints=spread) for name in "abcd"))
-        self.assertCountEqual(map(self.runs, "abcd"), ["east", "west"] * 2)
+        self.plane.kubectl("label", "node", "plugin", "zone=north")
+        self.addCleanup(self.plane.kubectl, "label", "node", "plugin", "zone-")
+        self.create(*(pod(name, gpus=1, labels=gang(4), topologySpreadConstraints=spread) for name in "abcd"))
+        self.assertEqual(set(map(self.runs, "abcd")), {"east", "west", "plugin"})
+
+    def test_a_shared_gpu_is_held_until_its_last_user_is_gone(self) -> None:
+        self.create(thing("ResourceClaim", "gpu", **claim_template("", 1)["spec"]["spec"]))
+        self.addCleanup(self.api.delete, "ResourceClaim", "gpu", self.namespace)
+        shared = [{"name": "gpu", "resourceClaimName": "gpu"}]
+        self.create(*(pod(name, labels=gang(2), resourceClaims=shared) for name in "ab"))
+        job = self.job_of("a")
+        self.create(pod("c", resourceClaims=shared))
+        self.assertEqual(len(set(map(self.runs, "abc"))), 1)
+        for name in "ab":
+            self.kubelets.finish(self.pod(name))
+        self.create(pod("d", resourceClaims=shared))
+        self.assertEqual(self.runs("d"), self.runs("c"))
+        self.assertEqual(self.cluster.json("status")["gpus_used"], 1)
+        self.cluster.berth("cancel", job)
+        self.until("the other users are evicted", lambda: not (self.pod("c") or self.pod("d")))
+
+    def test_each_replica_of_a_gpu_takes_a_pod(self) -> None:
+        def offer(count: int) -> None:
+            room = {GPU: str(count)}
+            self.api.patch("Node", "plugin/status", {"status": {"capacity": room, "allocatable": room}})
+
+        offer(4)
+        self.addCleanup(offer, 2)
+        self.create(*(on("plugin", name, gpus=1) for name in "abcd"))
+        self.assertEqual(set(map(self.runs, "abcd")), {"plugin"})
+        self.create(on("plugin", "next", gpus=1))
+        self.waits("next", f"not enough of the resource {GPU}")
+        self.kubelets.finish(self.pod("a"))
+        self.runs("next")
+        self.until("it is told", lambda: "GPU quotas" in self.plane.kubectl("get", "events", "-n", self.namespace))
 
     def test_a_channel_goes_to_one_pod_at_a_time(self) -> None:
         driver = "channels.example.org"

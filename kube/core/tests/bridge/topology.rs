@@ -362,3 +362,18 @@ fn a_spread_gang_is_submitted_again_if_its_subgroups_no_longer_fit() {
     racks.lab.put(Kind::Node, "z1", json!({}));
     assert_eq!(racks.decide().reports[0].stops[0].kind, StopKind::Withdraw);
 }
+
+#[test]
+fn a_pod_with_another_owner_waits_for_its_pod_group_too() {
+    let mut lab = Lab::new();
+    let labels = json!({ "jobset.sigs.k8s.io/jobset-name": "s" });
+    let spec = json!({ "schedulingGroup": { "podGroupName": "g" } });
+    lab.put(Kind::JobSet, "s", json!({}));
+    lab.pod(
+        "a",
+        json!({ "metadata": { "labels": labels }, "spec": spec }),
+    );
+    assert!(told(&lab.decide()).contains("its PodGroup g does not exist"));
+    lab.put(Kind::PodGroup, "g", json!({}));
+    assert_eq!(lab.decide().submissions.len(), 1);
+}
