@@ -1,5 +1,7 @@
 //! Which job a text means: an id, the start of one, a name, or an element of an array.
 
+use std::collections::BTreeSet;
+
 use berth_types::{ErrorKind, Indices, JobFilter, JobId, JobView, MAX_PAGE};
 use futures_util::future::BoxFuture;
 
@@ -154,17 +156,82 @@ fn choose(text: &str, mut jobs: Vec<JobView>, more: bool) -> Result<JobView, Err
     }
 }
 
+/// The teams whose jobs are wanted; all jobs by default. Masters have no such filter, so the client applies it.
+#[derive(Debug, Default)]
+pub struct Teams(Option<BTreeSet<String>>);
+
+impl Teams {
+    /// A team and the teams below it.
+    pub async fn below(client: &Client, name: &str) -> Result<Self, Error> {
+        let (config, _) = client.config().await?;
+        if !config.teams.contains_key(name) {
+            return Err(Error::NotFound {
+                what: format!("there is no team `{name}`"),
+                hint: "`berth teams` lists them".into(),
+            });
+        }
+        let is_below = |team: &&String| config.lineage(team).any(|(above, _)| above == name);
+        Ok(Self(Some(
+            config.teams.keys().filter(is_below).cloned().collect(),
+        )))
+    }
+
+    /// True if no job is left out.
+    pub fn are_all(&self) -> bool {
+        self.0.is_none()
+    }
+
+    fn have(&self, job: &JobView) -> bool {
+        let team = job.spec.booked(|booking| &booking.account);
+        self.0.as_ref().is_none_or(|names| names.contains(team))
+    }
+
+    /// As [`Client::list`], but a page before the last may be short or empty.
+    pub async fn list(
+        &self,
+        client: &Client,
+        filter: &JobFilter,
+    ) -> Result<(Vec<JobView>, Option<u64>), Error> {
+        if self.are_all() {
+            return client.list(filter).await;
+        }
+        let mut scan = JobFilter {
+            limit: MAX_PAGE,
+            ..filter.clone()
+        };
+        loop {
+            let (mut jobs, next) = client.list(&scan).await?;
+            let mut wanted = (0..scan.limit).zip(&jobs).filter(|(_, job)| self.have(job));
+            let Some((surplus_at, _)) = wanted.nth(filter.limit.max(1) as usize) else {
+                jobs.retain(|job| self.have(job));
+                return Ok((jobs, next));
+            };
+            // Only a master can make the token that continues at this job.
+            scan.limit = surplus_at;
+        }
+    }
+}
+
 /// As many jobs as the filter's limit says, over several pages if need be.
 pub async fn page(
     client: &Client,
     filter: &JobFilter,
+) -> Result<(Vec<JobView>, Option<u64>), Error> {
+    page_of(client, filter, &Teams::default()).await
+}
+
+/// As [`page`], of the jobs of these teams.
+pub async fn page_of(
+    client: &Client,
+    filter: &JobFilter,
+    teams: &Teams,
 ) -> Result<(Vec<JobView>, Option<u64>), Error> {
     let mut filter = filter.clone();
     let mut left = filter.limit;
     let (mut all, is_from_start) = (Vec::new(), filter.page_token.is_none());
     let next = loop {
         filter.limit = left.clamp(1, MAX_PAGE);
-        let (jobs, next) = client.list(&filter).await?;
+        let (jobs, next) = teams.list(client, &filter).await?;
         left = left.saturating_sub(u32::try_from(jobs.len()).unwrap_or(u32::MAX));
         all.extend(jobs);
         if left == 0 || next.is_none() {
@@ -174,12 +241,13 @@ pub async fn page(
     };
     if filter.in_turn && filter.page_token.is_some() {
         // The order of the queue changes between two pages, so jobs come twice or not at all. The order of ids stays.
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         all.retain(|job| seen.insert(job.id));
         if is_from_start && next.is_none() {
             (filter.in_turn, filter.finished, filter.page_token) = (false, false, None);
             filter.limit = MAX_PAGE;
             let by_id = client.list_all(&filter, false).await?.jobs.into_iter();
+            let by_id = by_id.filter(|job| teams.have(job));
             all.extend(by_id.filter(|job| seen.insert(job.id)).take(left as usize));
         }
     }

@@ -23,6 +23,9 @@ pub(crate) struct Jobs {
     /// Only jobs of this queue
     #[arg(short, long, visible_alias = "partition")]
     pub(crate) queue: Option<String>,
+    /// Only jobs of this team and of the teams below it
+    #[arg(long, value_name = "NAME")]
+    pub(crate) team: Option<String>,
     /// Only jobs whose name has this prefix
     #[arg(short, long)]
     pub(crate) name: Option<String>,

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Write};
 
 use berth_client::Client;
-use berth_client::lookup::{find, is_hidden, page};
+use berth_client::lookup::{Teams, find, is_hidden, page_of};
 use berth_job::summary::{state_from, state_word};
 use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
@@ -29,12 +29,16 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
     let client = context.client()?;
     let mut filter = filter(context, args)?;
+    let teams = &match &args.team {
+        Some(name) => Teams::below(&client, name).await?,
+        None => Teams::default(),
+    };
     if context.screen.format == Format::Csv && args.limit.is_none() {
         // A table has no place to say that there is more.
         filter.limit = u32::MAX;
     }
     if context.screen.format == Format::Name && args.limit.is_none() && !args.watch {
-        return names(context, &client, filter).await;
+        return names(context, &client, filter, teams).await;
     }
     let for_people = context.screen.for_people();
     // People come for a sweep's results. Scripts may wait for its list to be empty.
@@ -43,8 +47,8 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
     loop {
         // People look for what runs first; scripts sort for themselves, and get the newest first as ever.
         let (mut jobs, next) = match for_people && filter.states.is_empty() {
-            true => page_for_people(&client, &filter).await?,
-            false => page(&client, &filter).await?,
+            true => page_for_people(&client, &filter, teams).await?,
+            false => page_of(&client, &filter, teams).await?,
         };
         if for_people {
             newest_end_last(&mut jobs);
@@ -55,7 +59,7 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
         }
         context.screen.print_item_or_page(&view, args.watch)?;
         if for_people && !args.watch {
-            tell_what_is_left_out(&client, &filter, jobs.len(), next).await?;
+            tell_what_is_left_out(&client, &filter, teams, jobs.len(), next).await?;
         }
         if for_people && !args.watch && curves::has_more(&context.screen, &jobs) {
             note("there are more metrics: add -o wide");
@@ -68,10 +72,15 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
 }
 
 /// All ids, such as for `berth cancel`. A page is printed before the next is asked for: there may be a million.
-async fn names(context: &Context, client: &Client, mut filter: JobFilter) -> Outcome {
+async fn names(
+    context: &Context,
+    client: &Client,
+    mut filter: JobFilter,
+    teams: &Teams,
+) -> Outcome {
     filter.limit = MAX_PAGE;
     loop {
-        let (jobs, next) = client.list(&filter).await?;
+        let (jobs, next) = teams.list(client, &filter).await?;
         let view = job::list(&context.screen, &jobs, next, now_ms());
         context.screen.print(&view)?;
         if next.is_none() {
@@ -90,6 +99,7 @@ fn newest_end_last(jobs: &mut [JobView]) {
 async fn tell_what_is_left_out(
     client: &Client,
     filter: &JobFilter,
+    teams: &Teams,
     shown: usize,
     next: Option<u64>,
 ) -> Result<(), Failure> {
@@ -104,7 +114,7 @@ async fn tell_what_is_left_out(
     }
     let is_full = next.is_some() || shown >= filter.limit as usize;
     if is_full {
-        let (left, or_more) = left_out(client, filter, shown).await?;
+        let (left, or_more) = left_out(client, filter, teams, shown).await?;
         if left > 0 {
             let or_more = if or_more { " or more" } else { "" };
             let page = next.map_or(String::new(), |token| format!(" or --page-token {token}"));
@@ -112,9 +122,11 @@ async fn tell_what_is_left_out(
             note(&format!(
                 "{left}{or_more} jobs are left out: add --limit {limit}{page}"
             ));
+        } else if or_more {
+            note("more jobs may be left out: raise --limit");
         }
     }
-    if is_plain(filter) && !filter.finished && std::io::stdout().is_terminal() {
+    if is_plain(filter, teams) && !filter.finished && std::io::stdout().is_terminal() {
         let counts = client.status().await?.jobs;
         let finished: u64 = JobState::OVER
             .iter()
@@ -130,19 +142,20 @@ async fn tell_what_is_left_out(
 }
 
 /// True if every job is wanted, finished ones perhaps excepted.
-fn is_plain(filter: &JobFilter) -> bool {
+fn is_plain(filter: &JobFilter, teams: &Teams) -> bool {
     let texts = [&filter.user, &filter.queue, &filter.name_prefix];
-    filter.states.is_empty() && texts.iter().all(|text| text.is_none())
+    teams.are_all() && filter.states.is_empty() && texts.iter().all(|text| text.is_none())
 }
 
 /// How many jobs that are wanted are not shown, and whether there may be more than that.
 async fn left_out(
     client: &Client,
     filter: &JobFilter,
+    teams: &Teams,
     shown: usize,
 ) -> Result<(u64, bool), Failure> {
     let without_those = |count: u64| count.saturating_sub(shown as u64);
-    if is_plain(filter) && filter.page_token.is_none() {
+    if is_plain(filter, teams) && filter.page_token.is_none() {
         let counts = client.status().await?.jobs;
         let wanted = counts
             .iter()
@@ -155,7 +168,7 @@ async fn left_out(
     };
     let mut count = 0;
     for _ in 0..COUNTED_PAGES {
-        let (jobs, next) = client.list(&rest).await?;
+        let (jobs, next) = teams.list(client, &rest).await?;
         count += jobs.len() as u64;
         if next.is_none() {
             return Ok((without_those(count), false));
@@ -199,6 +212,7 @@ fn filter(context: &Context, args: &Jobs) -> Result<JobFilter, Failure> {
 async fn page_for_people(
     client: &Client,
     filter: &JobFilter,
+    teams: &Teams,
 ) -> Result<(Vec<JobView>, Option<u64>), Failure> {
     let placed = JobFilter {
         states: JobState::PLACED.into(),
@@ -208,7 +222,7 @@ async fn page_for_people(
     };
     let is_first = filter.page_token.is_none();
     let mut all = match is_first {
-        true => page(client, &placed).await?.0,
+        true => page_of(client, &placed, teams).await?.0,
         false => Vec::new(),
     };
     let seen = u32::try_from(all.len()).unwrap_or(u32::MAX);
@@ -220,7 +234,7 @@ async fn page_for_people(
             limit: (filter.limit / NEXT_PART).max(1),
             ..filter.clone()
         };
-        let (mut next, _) = page(client, &next).await?;
+        let (mut next, _) = page_of(client, &next, teams).await?;
         next.retain(|job| all.iter().all(|known| known.id != job.id));
         all.truncate(all.len().saturating_sub(next.len()).max(1));
         all.extend(next);
@@ -234,12 +248,12 @@ async fn page_for_people(
         limit: left,
         ..filter.clone()
     };
-    let (mut more, next) = page(client, &others).await?;
+    let (mut more, next) = page_of(client, &others, teams).await?;
     // One may have ended, or lost its place, since the first question.
     more.retain(|job| all.iter().all(|known| known.id != job.id));
     if is_first {
         // And one that got its place between both is in neither answer.
-        let mut late = page(client, &placed).await?.0;
+        let mut late = page_of(client, &placed, teams).await?.0;
         late.retain(|job| all.iter().chain(&more).all(|known| known.id != job.id));
         all.splice(0..0, late);
     }
