@@ -156,7 +156,7 @@ impl Client {
         self.has_waited.load(Ordering::Relaxed)
     }
 
-    /// One like it that calls for this person, which only a page may do.
+    /// One like it that calls for this person, which the web UI may do, and an admin to submit a job.
     pub fn for_person(&self, name: &str) -> Result<Self, Error> {
         let person = name
             .parse()

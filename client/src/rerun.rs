@@ -13,6 +13,15 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::lookup::page;
 
+/// How masters refuse a submission on behalf of another user.
+const NOT_FOR_OWNER: [&str; 5] = [
+    "UNIMPLEMENTED",
+    "ROLE",
+    "NAME",
+    "UNKNOWN_PERSON",
+    "CERTIFICATE_REVOKED",
+];
+
 /// How a job is submitted again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rerun {
@@ -104,8 +113,35 @@ pub async fn submit_again(
     if let Some(origin) = spec.origin.as_mut().map(Arc::make_mut) {
         (origin.input, origin.terminal) = (None, None);
     }
-    let (id, _) = client.submit_new(&spec).await?;
-    Ok((id, spec))
+    Ok((submit_as_owner(client, job.id, &spec).await?, spec))
+}
+
+/// Masters give a job to the name in the caller's certificate, so an admin calls on behalf of the owner. Without a certificate they
+/// keep the user that an admin's job names.
+async fn submit_as_owner(client: &Client, ended: JobId, spec: &JobSpec) -> Result<JobId, Error> {
+    let owner = &spec.user;
+    let certificate = client.dialler().leaf();
+    if certificate.is_none_or(|leaf| leaf.identity.name == *owner) {
+        return Ok(client.submit_new(spec).await?.0);
+    }
+    // Masters that lack this call would ignore for whom the job is submitted.
+    let answer = match client.caller().await {
+        Ok(_) => client.for_person(owner)?.submit_new(spec).await,
+        Err(error) => Err(error),
+    };
+    match answer {
+        Err(Error::Api(mut error)) if NOT_FOR_OWNER.contains(&error.reason.as_str()) => {
+            error.message = format!(
+                "job {ended} cannot be resubmitted as its owner {owner}: {}",
+                error.message
+            );
+            error.hint = format!(
+                "let {owner} requeue it; an admin can if `berth cert list` has a valid certificate of {owner} and all masters are upgraded"
+            );
+            Err(Error::Api(error))
+        }
+        answer => Ok(answer?.0),
+    }
 }
 
 /// The jobs with the newest checkpoints: this one or a later run of it, or of an array the latest such run of each element.

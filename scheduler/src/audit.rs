@@ -191,6 +191,12 @@ impl Audit {
         let role = caller
             .map(|leaf| leaf.identity.role)
             .or((remote.peer == Peer::Local).then_some(Role::Admin));
+        let via = match (&remote.peer, caller) {
+            (Peer::Certified(peer), Some(caller)) if peer.identity != caller.identity => {
+                Some(&peer.identity.name)
+            }
+            _ => None,
+        };
         let mut line = Line {
             audit: self,
             fields: json!({
@@ -199,6 +205,7 @@ impl Audit {
                 "who": caller.map(|leaf| &leaf.identity.name),
                 "role": role.map(Role::as_str),
                 "by_job": caller.and_then(|leaf| leaf.job).map(|job| job.0),
+                "via": via,
                 "uid": remote.uid,
                 "from": remote.address.map_or("unix".to_owned(), |address| address.to_string()),
                 "call": short(path.trim_start_matches("/berth.v1.").to_owned()),

@@ -1,4 +1,4 @@
-//! Calls that a page makes for somebody who has signed in there. They have that person's name and role.
+//! Calls that the web UI makes for a signed-in user, or an admin for the owner of a job. They have that person's name and role.
 
 use std::sync::Arc;
 
@@ -34,6 +34,9 @@ const CALLS: [&str; 21] = [
     "Views/GetCurves",
 ];
 
+/// What an admin needs to resubmit another user's job. It is no new right: admins can issue a certificate of any name.
+const ADMIN_CALLS: [&str; 2] = ["Jobs/Submit", "Cluster/Status"];
+
 fn leaf(identity: Identity) -> Arc<Leaf> {
     Arc::new(Leaf {
         identity,
@@ -44,14 +47,12 @@ fn leaf(identity: Identity) -> Arc<Leaf> {
     })
 }
 
-/// The person of this name. `page` is `None` for an admin of this host, whose people have the roles of its accounts.
-pub(super) async fn person(
-    shared: &Shared,
-    page: Option<&Leaf>,
-    name: &str,
-    path: &str,
-) -> Result<Arc<Leaf>, ApiError> {
-    if let Some(other) = page.filter(|leaf| leaf.identity.role != Role::Page) {
+/// Fails unless this certificate may make this call for another person.
+fn check_call(page: Option<&Leaf>, path: &str) -> Result<(), ApiError> {
+    let call = path.strip_prefix("/berth.v1.").unwrap_or_default();
+    let is_admin = |leaf: &Leaf| leaf.identity.role == Role::Admin && leaf.job.is_none();
+    let resubmits = page.is_some_and(is_admin) && ADMIN_CALLS.contains(&call);
+    if let Some(other) = page.filter(|leaf| leaf.identity.role != Role::Page && !resubmits) {
         let hint = "join with a token of `berth token create --role page`";
         return Err(denied(
             "ROLE",
@@ -59,13 +60,24 @@ pub(super) async fn person(
             hint,
         ));
     }
-    if !(path.strip_prefix("/berth.v1.")).is_some_and(|call| CALLS.contains(&call)) {
+    if !resubmits && !CALLS.contains(&call) {
         return Err(denied(
             "ROLE",
             format!("{path} cannot be called for others"),
             "use `berth`",
         ));
     }
+    Ok(())
+}
+
+/// The person of this name. `page` is `None` for an admin of this host, whose people have the roles of its accounts.
+pub(super) async fn person(
+    shared: &Shared,
+    page: Option<&Leaf>,
+    name: &str,
+    path: &str,
+) -> Result<Arc<Leaf>, ApiError> {
+    check_call(page, path)?;
     let hint = "have the proxy send another name, with `berth ui --user-header`";
     let mut identity =
         Identity::new(Role::Submitter, name).map_err(|what| denied("NAME", what, hint))?;

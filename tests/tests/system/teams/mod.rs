@@ -36,7 +36,11 @@ impl Site {
             for (role, name) in [("node", "n1"), ("submitter", "ada")] {
                 site.ok(&format!("berth cert issue --authority tls --role {role} --name {name} --tls-dir tls-{name}")).await;
             }
-            configure(master, &format!("tls_dir = '{dir}/tls'")).unwrap();
+            configure(
+                master,
+                &format!("tls_dir = '{dir}/tls'\naudit_log = '{dir}/audit'"),
+            )
+            .unwrap();
             configure(
                 &site.0.agents[0].config,
                 &format!("tls_dir = '{dir}/tls-n1'\naccounts = 'agent'"),
@@ -168,6 +172,73 @@ async fn holds_and_priorities_of_admins_are_not_for_owners() {
     site.fails("ada release 1", "admin").await;
     site.fails("ada update 1 --priority 5", "admin").await;
     site.ok("berth update 1 --priority 5; berth hold --for-owner 1; ada release 1; berth hold 1; berth release 1").await;
+}
+
+#[tokio::test]
+async fn a_job_that_an_admin_requeues_keeps_its_owner_and_team() {
+    for has_tls in [false, true] {
+        let site = Site::start(has_tls, None).await;
+        site.ok("berth team set audio --members bob; berth team set vision --members bob")
+            .await;
+        let bob = match has_tls {
+            true => {
+                "token=$(berth token create --role submitter --name bob -o name); export BERTH_TLS_DIR=bob; berth join --token $token --tls-dir bob;"
+            }
+            false => "USER=bob",
+        };
+        site.ok(&format!(
+            "({bob} berth submit job.toml --team vision); berth cancel 1; berth requeue --hold 1"
+        ))
+        .await;
+        let job = site.json("berth job 2").await;
+        assert_eq!(
+            [&job["user"], &job["spec"]["booking"]["account"]],
+            ["bob", "vision"]
+        );
+        if has_tls {
+            site.until(r#"grep Jobs/Submit audit | grep '"who":"bob"' | grep '"via":"'"#)
+                .await;
+            site.fails("ada requeue 1", "status: 77").await;
+            site.fails(
+                "berth cert revoke submitter bob; berth requeue 1",
+                "cannot be resubmitted as its owner bob",
+            )
+            .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_jobs_of_a_team_include_those_of_the_teams_below() {
+    let site = Site::start(false, None).await;
+    site.ok(
+        "for team in lab ads 'vision --parent lab'; do berth team set $team --members '*'; done",
+    )
+    .await;
+    site.ok("for team in lab vision ads vision ads vision ads; do berth submit job.toml --team $team; done; berth cancel 2").await;
+    for (flags, ids) in [
+        ("lab", "6 4 1"),
+        ("vision --all", "6 4 2"),
+        ("lab --limit 2", "6 4"),
+    ] {
+        assert_eq!(
+            site.ok(&format!("berth jobs -o name --team {flags} | xargs"))
+                .await,
+            ids
+        );
+    }
+    let token = site.json("berth jobs --team lab --limit 1").await["next_page_token"].take();
+    assert_eq!(
+        site.ok(&format!(
+            "berth jobs -o name --team lab --page-token {token}"
+        ))
+        .await,
+        "4\n1"
+    );
+    site.ok("berth jobs --team lab --limit 1 2>&1 | grep '^2 jobs are left out'")
+        .await;
+    site.fails("berth jobs --team none", "there is no team `none`")
+        .await;
 }
 
 #[tokio::test]
