@@ -17,6 +17,7 @@ use berth_types::{MILLI, StepExit, StepRecord};
 
 use super::allocation::Allocation;
 use super::host::Host;
+use super::tasks::EPILOG_TIMEOUT;
 use super::{Done, refuse};
 use crate::step::driver::{self, Launch, Order, Placed, Unfinished};
 use crate::step::streams::{Streams, input};
@@ -373,6 +374,9 @@ impl<'a> Step<'a> {
             .any(|start| name.starts_with(start))
         });
         env.extend(variables);
+        // It holds whatever `--export` says.
+        let timeout = self.host.variable(EPILOG_TIMEOUT);
+        env.extend(timeout.map(|text| (EPILOG_TIMEOUT.to_owned(), text)));
         Ok(TaskPlan {
             job: self.held.job.id.0,
             nodes_by_rank: tasks

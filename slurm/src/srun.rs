@@ -35,6 +35,7 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
     if said[0].1.is_empty() {
         return Err(Refusal::bare("srun: fatal: No command given to execute.").into());
     }
+    super::tasks::epilog_timeout(&host.env)?;
     let inherited = host
         .variable("SLURM_JOB_ID")
         .or_else(|| host.variable("SLURM_JOBID"))

@@ -15,6 +15,8 @@ use berth_agent_protocol::step::DEADLINE_VARIABLE;
 use berth_proto::step::{CHUNK_BYTES, Incoming, encode};
 use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{FromTasks, TaskPlan, ToTasks, from_tasks, to_tasks};
+use berth_slurm::Refusal;
+use berth_slurm::environment::Env;
 use berth_types::{HostUsage, JobId, StepExit, StepRecord};
 use bytes::Bytes;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -186,4 +188,16 @@ async fn record(host: &Host, plan: &TaskPlan, exit: StepExit) {
         )
         .await;
     }
+}
+
+/// The variable of `srun` that limits a `--task-epilog`.
+pub(super) const EPILOG_TIMEOUT: &str = "BERTH_TASK_EPILOG_TIMEOUT";
+
+/// `None` if the variable is unset, empty or zero.
+pub(super) fn epilog_timeout(env: &Env) -> Result<Option<Duration>, Refusal> {
+    let text = env.get(EPILOG_TIMEOUT).filter(|text| !text.is_empty());
+    text.map(|text| berth_frontend::values::duration(text))
+        .transpose()
+        .map(|timeout| timeout.filter(|timeout| !timeout.is_zero()))
+        .map_err(|why| Refusal::new(format!("{EPILOG_TIMEOUT}: {why}")))
 }

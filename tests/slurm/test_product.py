@@ -53,9 +53,12 @@ class Scripts(Case):
         self.says(script, "2 3 2", "gpu=5 gpu=3 gpu=5 gpu=2 gpu=4")
         self.says("srun -Q --exclusive --gpus-per-socket=1 --sockets-per-node=1 printenv SLURM_GPUS_ON_NODE", "4")
 
-    def test_a_task_epilog_is_killed(self) -> None:
-        script = r"printf '#!/bin/sh\nsleep 600\n' > slow; chmod +x slow; srun -Q --task-epilog=./slow true; echo $?"
-        self.says(script, "srun: error: TaskEpilog failed status=9, killed after 5 s", "0")
+    def test_a_task_epilog_is_killed_only_on_request(self) -> None:
+        script = r"""printf '#!/bin/sh\nsleep $NAP; echo done > file\n' > slow; chmod +x slow
+            NAP=5.5 srun -Q --task-epilog=./slow true &
+            BERTH_TASK_EPILOG_TIMEOUT=5 srun --task-epilog=./slow true 2>&1 | cut -d: -f3
+            BERTH_TASK_EPILOG_TIMEOUT=1s srun -Q --export=NAP=600 --task-epilog=./slow true; echo $?; wait; cat file"""
+        self.says(script, " BERTH_TASK_EPILOG_TIMEOUT", "srun: error: TaskEpilog failed status=9, killed after 1 s", "0", "done")
 
     def test_a_requeue_tells_which_elements_it_skips(self) -> None:
         array = "sbatch -QH -a 0-1 --wrap true; scontrol release 1_0; is 1_0 COMPLETED"

@@ -27,8 +27,6 @@ use crate::step::streams::create;
 
 const TASK_PID: &str = "SLURM_TASK_PID";
 const CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
-/// Slurm's time for a `--task-epilog`.
-const EPILOG_LIMIT: Duration = Duration::from_secs(5);
 /// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
 const LATE: (Timespec, u32) = (
     Timespec {
@@ -139,15 +137,14 @@ fn start<'a>(
         .env(TASK_PID, child.id().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    let (rank, is_over, epilog) = (
-        task.rank,
-        Arc::clone(&program.is_over),
-        Some(epilog).filter(|_| !plan.epilog.is_empty()),
-    );
+    let (rank, is_over) = (task.rank, Arc::clone(&program.is_over));
+    let epilog = Some(epilog).filter(|_| !plan.epilog.is_empty());
+    // `srun` has checked it.
+    let timeout = super::epilog_timeout(&plan.env).unwrap_or_default();
     std::thread::spawn(move || {
         let exit = see_through(child, rank, outputs, &is_over);
         // The task's exit code stays, as under Slurm.
-        if let Some(Err(why)) = epilog.map(run_epilog) {
+        if let Some(Err(why)) = epilog.map(|epilog| run_epilog(epilog, timeout)) {
             crate::console::note(&format!("srun: error: TaskEpilog failed {why}"));
         }
         events.send(Event::Exited(rank, exit))
@@ -156,14 +153,16 @@ fn start<'a>(
 }
 
 /// Its children end with the step.
-fn run_epilog(mut command: Command) -> Result<(), String> {
+fn run_epilog(mut command: Command, timeout: Option<Duration>) -> Result<(), String> {
     let failed = |error| format!("to run: {error}");
     let (mut child, began) = (command.spawn().map_err(failed)?, Instant::now());
     let mut killed = String::new();
-    while child.try_wait().map_err(failed)?.is_none() {
-        if began.elapsed() >= EPILOG_LIMIT {
+    while let Some(timeout) = timeout
+        && child.try_wait().map_err(failed)?.is_none()
+    {
+        if began.elapsed() >= timeout {
             child.kill().map_err(failed)?;
-            killed = format!(", killed after {} s", EPILOG_LIMIT.as_secs());
+            killed = format!(", killed after {} s", timeout.as_secs_f64());
             break;
         }
         std::thread::sleep(Duration::from_millis(10));
