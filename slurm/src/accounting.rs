@@ -4,8 +4,9 @@ use berth_client::{Client, Error};
 use berth_slurm::commands::{SACCTMGR, SREPORT, SSHARE};
 use berth_slurm::show::sreport::Report;
 use berth_slurm::show::{accounts, sshare};
-use berth_types::SiteConfig;
+use berth_types::{Isolation, SiteConfig};
 use nix::unistd::{Group, User};
+use tokio::time::timeout;
 
 use super::host::Host;
 use super::{Done, look, print, read};
@@ -82,6 +83,11 @@ pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
     let (options, _) = read(&SSHARE, words)?;
     look::helped(&options, sshare::FIELDS)?;
     let config = with_group_members(host, &[options.list("users").join(",")]).await?;
+    if config.teams.is_empty() {
+        let queues = host.patient(host.any_client()?).queues().await?;
+        let text = sshare::of_queues(&queues, &options, &host.site(&options, &[]))?;
+        return print(&text).map(|()| 0);
+    }
     let teams = or_empty(host.patient(host.any_client()?).teams().await)?;
     print(&sshare::text(
         &config,
@@ -120,8 +126,14 @@ pub(super) async fn sreport(host: &Host, words: &[String]) -> Done {
     print(&report.text((&config, &usage), &options, &site, &full_name)?).map(|()| 0)
 }
 
-/// `None` if no master tells soon: `scontrol show config` works without one, and in node hooks.
-pub(super) async fn config_if_reachable(host: &Host) -> Option<SiteConfig> {
-    let answer = tokio::time::timeout(std::time::Duration::from_secs(2), config(host)).await;
-    answer.ok()?.ok()
+/// With the isolation of each node. Empty if no master tells soon: `scontrol show config` works without one, and in node hooks.
+pub(super) async fn config_if_reachable(host: &Host) -> (Option<SiteConfig>, Vec<Isolation>) {
+    let limit = std::time::Duration::from_secs(2);
+    let nodes = async { host.any_client().ok()?.nodes().await.ok() };
+    let (config, nodes) = tokio::join!(timeout(limit, config(host)), timeout(limit, nodes));
+    let nodes = nodes.ok().flatten().unwrap_or_default();
+    (
+        config.ok().and_then(Result::ok),
+        nodes.into_iter().map(|node| node.isolation).collect(),
+    )
 }

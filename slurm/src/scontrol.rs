@@ -226,10 +226,8 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
     if is("hostnames", 5) || is("hostlistsorted", 5) {
         return hosts(host, entity, &named);
     } else if is("config", 1) {
-        return Ok(scontrol::config(
-            &site,
-            crate::accounting::config_if_reachable(host).await.as_ref(),
-        ));
+        let (config, nodes) = crate::accounting::config_if_reachable(host).await;
+        return Ok(scontrol::config(&site, config.as_ref(), &nodes));
     } else if is("jobs", 1) || is("jobid", 1) || is("steps", 2) {
         return jobs(host, &named, is("steps", 2), options).await;
     } else if is("licenses", 3) && options.has("json") {

@@ -2,7 +2,7 @@
 
 use berth_types::allotment::CLUSTER_NAME;
 use berth_types::array::MAX_ELEMENTS;
-use berth_types::{MILLI, NodeState, SiteConfig, hostlist};
+use berth_types::{Isolation, IsolationKind, MILLI, NodeState, SiteConfig, hostlist};
 
 use super::Site;
 use super::facts::NULL;
@@ -437,9 +437,33 @@ fn enforced(config: &SiteConfig) -> String {
     or(words.join(","), "none")
 }
 
+/// `JobAcctGatherType`, `ProctrackType` and `TaskPlugin`. Each is empty unless all nodes that have reported agree.
+fn plugins(nodes: &[Isolation]) -> [&'static str; 3] {
+    let of_node = |node: &Isolation| {
+        let task = if node.enforced.is_empty() {
+            NULL
+        } else {
+            "task/cgroup"
+        };
+        match node.kind {
+            IsolationKind::Unknown => None,
+            IsolationKind::ProcessGroup => Some(["jobacct_gather/linux", "proctrack/pgid", NULL]),
+            IsolationKind::Cgroup => Some(["jobacct_gather/cgroup", "proctrack/cgroup", task]),
+        }
+    };
+    nodes
+        .iter()
+        .filter_map(of_node)
+        .reduce(|all, node| {
+            std::array::from_fn(|at| if all[at] == node[at] { all[at] } else { "" })
+        })
+        .unwrap_or_default()
+}
+
 /// The settings that clients look at, as Slurm would have them to behave as Berth does. What differs by node is left out, and so
 /// is what depends on an unknown `config`.
-pub fn config(site: &Site, config: Option<&SiteConfig>) -> String {
+pub fn config(site: &Site, config: Option<&SiteConfig>, nodes: &[Isolation]) -> String {
+    let [gather, proctrack, task] = plugins(nodes);
     let enforced = config.map(enforced).unwrap_or_default();
     let (age, most) = (
         format!("{} sec", MIN_JOB_AGE_MS / 1_000),
@@ -451,6 +475,7 @@ pub fn config(site: &Site, config: Option<&SiteConfig>) -> String {
         ("AccountingStorageType", "accounting_storage/slurmdbd"),
         ("ClusterName", CLUSTER_NAME),
         ("GresTypes", "gpu"),
+        ("JobAcctGatherType", gather),
         ("JobRequeue", "1"),
         ("KillWait", "30 sec"),
         ("MaxArraySize", &most),
@@ -459,10 +484,13 @@ pub fn config(site: &Site, config: Option<&SiteConfig>) -> String {
         ("MpiDefault", "(null)"),
         ("OverTimeLimit", "0 min"),
         ("PriorityType", "priority/multifactor"),
+        ("ProctrackType", proctrack),
         ("SchedulerType", "sched/backfill"),
         ("SelectType", "select/cons_tres"),
         ("SelectTypeParameters", "CR_CPU_MEMORY"),
         ("SLURM_VERSION", VERSION),
+        ("TaskPlugin", task),
+        ("TmpFS", "/tmp"),
     ];
     format!(
         "Configuration data as of {}\n{}",

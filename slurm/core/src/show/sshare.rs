@@ -1,9 +1,9 @@
 //! `sshare`. Usage is the thousandths of GPUs that a team has held on average.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::allotment::CLUSTER_NAME;
-use berth_types::{SiteConfig, Team, TeamView};
+use berth_types::{QueueView, SiteConfig, Team, TeamView};
 
 use super::teams::{Association, associations, passes};
 use super::units::or;
@@ -77,16 +77,7 @@ fn ranks<'c>(
         .collect()
 }
 
-/// Its text.
-///
-/// # Errors
-/// For an unknown field.
-pub fn text(
-    config: &SiteConfig,
-    views: &[TeamView],
-    options: &Options,
-    site: &Site,
-) -> Result<String, Refusal> {
+fn columns(options: &Options) -> Result<Vec<format::Sized>, Refusal> {
     let partition = if options.has("partition") {
         "Partition"
     } else {
@@ -97,7 +88,20 @@ pub fn text(
         false => "EffectvUsage,FairShare",
     };
     let usual = format!("Account,User,{partition},RawShares,NormShares,RawUsage,{usual}");
-    let columns = format::sized_columns(FIELDS, &or(options.list("format").join(","), &usual))?;
+    format::sized_columns(FIELDS, &or(options.list("format").join(","), &usual))
+}
+
+/// Its text.
+///
+/// # Errors
+/// For an unknown field.
+pub fn text(
+    config: &SiteConfig,
+    views: &[TeamView],
+    options: &Options,
+    site: &Site,
+) -> Result<String, Refusal> {
+    let columns = columns(options)?;
     let (accounts, mut users) = (options.list("accounts"), options.list("users"));
     users.extend(users.is_empty().then_some(site.user.as_str()));
     let is_shown = |team: &str| !options.has("Users") && passes(&accounts, team);
@@ -142,4 +146,72 @@ pub fn text(
         }
     };
     Ok(format::lay_out_sized(&columns, &rows, options, value))
+}
+
+/// The text for a cluster without teams, where queues share the cluster and users share a queue.
+///
+/// # Errors
+/// For an unknown field.
+pub fn of_queues(queues: &[QueueView], options: &Options, site: &Site) -> Result<String, Refusal> {
+    let columns = columns(options)?;
+    // Snakemake asks so for the accounts that a user may name, and would reject all others.
+    let asks_for_members = columns
+        .iter()
+        .all(|column| ["Account", "User"].contains(&column.0.name));
+    let (accounts, users) = (options.list("accounts"), options.list("users"));
+    let is_shown = |user: &str| match users.is_empty() {
+        true => options.has("all") || user == site.user,
+        false => users.contains(&user),
+    };
+    let weights: f64 = queues
+        .iter()
+        .map(|queue| f64::from(queue.rules.weight))
+        .sum();
+    // Masters report 1000 for every queue while all usage rounds to 0.
+    let has_usage = queues.iter().any(|queue| {
+        queue.served_per_mille != 1_000 || queue.averages.values().any(|usage| *usage > 0)
+    });
+    let served = |queue: &QueueView| f64::from(queue.rules.weight) * queue.served_per_mille as f64;
+    let all_served = queues.iter().map(served).sum::<f64>().max(1.0);
+    let mut rows = Vec::new();
+    for queue in queues.iter().filter(|queue| passes(&accounts, &queue.name)) {
+        let total: u64 = queue.averages.values().sum();
+        if !options.has("Users") {
+            let share = f64::from(queue.rules.weight) / weights;
+            let used = if has_usage {
+                served(queue) / all_served
+            } else {
+                0.0
+            };
+            rows.push((queue, "", share, total, used));
+        }
+        if asks_for_members || !queue.terms.fair_share {
+            continue;
+        }
+        let names = BTreeSet::from_iter(queue.averages.keys().chain([&site.user]));
+        for &user in names.iter().filter(|user| is_shown(user)) {
+            let usage = queue.averages.get(user).copied().unwrap_or(0);
+            let used = usage as f64 / total.max(1) as f64;
+            rows.push((queue, user.as_str(), 1.0 / names.len() as f64, usage, used));
+        }
+    }
+    Ok(format::lay_out_sized(
+        &columns,
+        &rows,
+        options,
+        |&(queue, user, share, usage, used), field| match (field, user) {
+            ("Account", "") | ("Partition", _) => queue.name.clone(),
+            ("Account", _) => format!(" {}", queue.name),
+            ("User", _) => user.to_owned(),
+            ("Cluster", _) => CLUSTER_NAME.to_owned(),
+            ("RawShares", "") => queue.rules.weight.to_string(),
+            ("RawShares", _) => "1".to_owned(),
+            ("NormShares", _) => format!("{share:.6}"),
+            ("RawUsage", _) if queue.terms.fair_share => usage.to_string(),
+            ("NormUsage" | "EffectvUsage", _) => format!("{used:.6}"),
+            // Slurm's classic formula.
+            ("FairShare", _) if !user.is_empty() => format!("{:.6}", (-used / share).exp2()),
+            _ => String::new(),
+        },
+    ))
 }

@@ -3,7 +3,10 @@
 use berth_slurm::commands::{SPRIO, SREPORT, SSHARE};
 use berth_slurm::show::sreport::Report;
 use berth_slurm::show::{Site, rows, scontrol, squeue, sshare};
-use berth_types::{JobId, JobView, SiteConfig, TeamUsage, TeamUsageRow, TeamView};
+use berth_types::{
+    Isolation, IsolationKind, JobId, JobView, QueueView, SiteConfig, TeamUsage, TeamUsageRow,
+    TeamView,
+};
 
 fn site() -> Site {
     Site {
@@ -147,11 +150,11 @@ fn the_factors_of_a_priority_add_up() {
 #[test]
 fn the_configuration_has_only_what_is_known() {
     let value = |config: Option<&SiteConfig>, key: &str| {
-        let text = scontrol::config(&site(), config);
+        let text = scontrol::config(&site(), config, &[]);
         let line = text.lines().find(|line| line.starts_with(key))?;
         Some(line.split_once(" = ")?.1.to_owned())
     };
-    for key in ["AccountingStorageEnforce", "ProctrackType", "TmpFS"] {
+    for key in ["AccountingStorageEnforce", "ProctrackType"] {
         assert_eq!(value(None, key), None);
     }
     let grace_ms = super::job_of("-n1").unwrap().grace_ms;
@@ -174,4 +177,57 @@ fn the_configuration_has_only_what_is_known() {
             enforced
         );
     }
+}
+
+#[test]
+fn plugins_are_those_that_all_nodes_have() {
+    use IsolationKind::{Cgroup, ProcessGroup, Unknown};
+    for (kinds, expected) in [
+        (
+            [Cgroup, Unknown],
+            "jobacct_gather/cgroup proctrack/cgroup task/cgroup /tmp",
+        ),
+        (
+            [ProcessGroup; 2],
+            "jobacct_gather/linux proctrack/pgid (null) /tmp",
+        ),
+        ([Cgroup, ProcessGroup], "/tmp"),
+    ] {
+        let nodes = kinds.map(|kind| Isolation {
+            kind,
+            enforced: vec!["devices".into()],
+            note: String::new(),
+        });
+        let text = scontrol::config(&site(), None, &nodes);
+        let keys = ["JobAcctGatherType", "ProctrackType", "TaskPlugin", "TmpFS"];
+        let pairs = text.lines().filter_map(|line| line.split_once(" = "));
+        let values = pairs.filter_map(|(key, value)| keys.contains(&key.trim()).then_some(value));
+        assert_eq!(Vec::from_iter(values).join(" "), expected);
+    }
+}
+
+#[test]
+fn without_teams_shares_are_those_of_queues_and_no_memberships() {
+    let mut queues = ["fair", "plain"].map(|name| QueueView {
+        name: name.into(),
+        ..QueueView::default()
+    });
+    (queues[0].terms.fair_share, queues[0].served_per_mille) = (true, 1_000);
+    queues[0].averages = [("ada".into(), 100), ("bob".into(), 300)].into();
+    for (line, expected) in [
+        (
+            "-nP",
+            "fair||1|0.500000|400|1.000000|; fair|ada|1|0.500000|100|0.250000|0.707107;plain||1|0.500000||0.000000|;",
+        ),
+        ("-nPUa -o user,rawusage", "ada|100;bob|300;"),
+        ("-nU -o Account%256", ""),
+    ] {
+        let (options, _) = SSHARE.read(&super::words(line)).unwrap();
+        let text = sshare::of_queues(&queues, &options, &site()).unwrap();
+        assert_eq!(text.replace('\n', ";"), expected);
+    }
+    (queues[0].averages, queues[1].served_per_mille) = ([("ada".into(), 0)].into(), 1_000);
+    let (options, _) = SSHARE.read(&super::words("-nP -o effectv")).unwrap();
+    let text = sshare::of_queues(&queues, &options, &site()).unwrap();
+    assert_eq!(text, "0.000000\n".repeat(3));
 }
