@@ -106,6 +106,7 @@ RIGHTS = [
     ("list watch", "leaderworkerset.x-k8s.io", "leaderworkersets", ""),
     ("list watch", "kubeflow.org", "pytorchjobs tfjobs mpijobs jaxjobs xgboostjobs paddlejobs", ""),
     ("list watch", "ray.io", "rayclusters", ""),
+    ("get", "", "configmaps", ""),
     ("list watch", "policy", "poddisruptionbudgets", ""),
 ]
 LEASE = [("create", "coordination.k8s.io", "leases", ""), ("get update", "coordination.k8s.io", "leases", "berth-kube")]
@@ -268,6 +269,10 @@ class Validation(Chart):
             anybodys = self.rights("another", namespace)
             self.assertEqual(self.rights("berth-bridge", namespace) - anybodys, listed)
             self.assertEqual(self.rights("default", namespace), anybodys)
+
+    def test_the_bridge_can_be_denied_config_maps(self):
+        (role,) = rendered({"bridge": {"readSparkConfig": False}}, "ClusterRole")
+        self.assertFalse([rule for rule in role["rules"] if "configmaps" in rule["resources"]])
 
     def test_an_upgrade_keeps_secrets_and_cannot_split_the_masters(self):
         self.enter("upgrades")

@@ -71,6 +71,8 @@ bridge:
   topologyLabels: []
   # Pod labels that name Berth's queue, such as [kai.scheduler/queue].
   queueLabels: []
+  # Admits a Spark driver together with its executors. The bridge's account can then get any ConfigMap by name.
+  readSparkConfig: true
   # Serves /metrics on the pods' port 9403, without authentication. They name no user, pod or node.
   metrics: false
   resources:

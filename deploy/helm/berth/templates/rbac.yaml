@@ -58,6 +58,12 @@ rules:
   - apiGroups: [ray.io]
     resources: [rayclusters]
     verbs: [list, watch]
+  {{- if .Values.bridge.readSparkConfig }}
+  # Which executors a Spark driver will ask for. Kubernetes cannot limit this to the names spark-drv-*.
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [get]
+  {{- end }}
   # Which pods are evicted last.
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
