@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use berth_client::{Client, Error};
 use berth_slurm::options::Options;
+use berth_slurm::settings::Settings;
 use berth_slurm::values;
 use berth_types::NodeView;
 
@@ -44,6 +45,18 @@ pub(super) async fn in_filter(
     };
     resolve(&host.any_client()?, &mut names).await?;
     Ok(options.with(filter, &names.join(",")))
+}
+
+/// With names for the addresses in the node lists of `scontrol update` and `create`.
+pub(super) async fn in_settings(host: &Host, mut settings: Settings) -> Done<Settings> {
+    for list in settings.node_lists() {
+        let mut names = values::nodes(list).unwrap_or_default();
+        if names.iter().any(|name| is_address(name)) {
+            resolve(&host.any_client()?, &mut names).await?;
+            *list = names.join(",");
+        }
+    }
+    Ok(settings)
 }
 
 /// With a `--nodelist` of nodes that exist. A misspelt one would look like a node without jobs. `localhost` is this node.

@@ -83,3 +83,17 @@ class Site(unittest.TestCase):
         self.cluster.start_nodes(1, scratch="1GiB")
         told = self.shell("sinfo -h -o %d; sbatch -QH --tmp=500 --wrap true; squeue -h -o %d; sbatch --tmp=2G --wrap true 2> /dev/null; echo $?")
         self.assertEqual(told, ["1024", "500M", "1"])
+
+    def test_all_commands_know_the_hosts_of_a_task_under_berth_up(self) -> None:
+        script = """
+            host=$(srun -Q -N2 scontrol show hostnames | tail -1); echo $host
+            sinfo -h -n $host -o %N
+            scontrol show node $host | grep -Po 'NodeName=\\K\\S+'
+            sbatch -QW -w $host -o out --wrap "printenv SLURMD_NODENAME; srun -w $host printenv SLURMD_NODENAME"; cat out
+            sbatch -QH --wrap true; scontrol update JobId=3 ExcNodeList=$host; squeue -h -j 3 -o %x
+            scontrol create PartitionName=one Nodes=$host; sinfo -h -p one -o %N"""
+        for flag, name in {"": "n2", "--name-by-address": "127.0.0.12"}.items():
+            where = f"unset BERTH_ADDR; export BERTH_DIR={self.home}/{name}"
+            self.addCleanup(self.shell, f"{where}; berth down")
+            said = self.shell(f"{where}; berth up --masters 1 --agents 2 {flag}; {script}")
+            self.assertEqual(said[-7:], ["127.0.0.12", *[name] * 6], said)

@@ -22,6 +22,9 @@ pub(crate) struct Up {
     /// Memory per simulated GPU [default: 16GiB]
     #[arg(long, value_name = "MEMORY")]
     pub(crate) gpu_memory: Option<String>,
+    /// Name the nodes by their loopback addresses instead of n1, n2 …, so that programs can connect to a node's name
+    #[arg(long)]
+    pub(crate) name_by_address: bool,
     /// Give these local users access (comma-separated); their jobs run as you
     #[arg(long, value_name = "ACCOUNTS", value_delimiter = ',')]
     pub(crate) invite: Option<Vec<String>>,
@@ -31,6 +34,7 @@ pub(crate) struct Up {
     /// Enable and start the installed system services instead (needs root); jobs run as the users who submit them
     #[arg(long, conflicts_with_all = [
         "masters", "agents", "gpus_per_agent", "gpu_model", "gpu_memory", "invite", "webhooks", "cpus_per_agent", "memory_per_agent", "policy", "storage",
+        "name_by_address",
     ])]
     pub(crate) team: bool,
     /// CPUs that each node offers [default: what the machine has]

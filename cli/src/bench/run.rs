@@ -38,6 +38,7 @@ pub(super) fn own_cluster(args: &BenchRun) -> Plan {
         masters: args.masters,
         first_port: 0,
         agents: 1,
+        name_by_address: false,
         master: MasterSettings::default(),
         agent: AgentSettings {
             gpus: Some(0),

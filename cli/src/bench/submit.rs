@@ -27,6 +27,7 @@ pub(super) fn own_cluster(args: &BenchSubmit) -> Plan {
         masters: args.masters,
         first_port: 0,
         agents: 0,
+        name_by_address: false,
         master: MasterSettings {
             policy: None,
             storage: args.storage.clone(),

@@ -33,6 +33,8 @@ pub(crate) struct Plan {
     pub(crate) first_port: u16,
     /// Number of agents.
     pub(crate) agents: u32,
+    /// Nodes are named by their addresses.
+    pub(crate) name_by_address: bool,
     /// What the masters have in common.
     pub(crate) master: MasterSettings,
     /// What each agent offers.
@@ -109,8 +111,12 @@ fn write_new(dir: &Path, plan: &Plan) -> Result<Cluster, Failure> {
         })
         .collect();
     let agents: Vec<AgentEntry> = (1..=plan.agents)
-        .map(|n| AgentEntry {
-            name: format!("n{n}"),
+        .zip(0..)
+        .map(|(n, number)| AgentEntry {
+            name: match plan.name_by_address {
+                true => daemons::own_address(number),
+                false => format!("n{n}"),
+            },
         })
         .collect();
     let mut settings = plan.master.clone();

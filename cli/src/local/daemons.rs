@@ -217,7 +217,7 @@ pub(crate) struct AgentSettings {
 
 /// An address of its own for each agent, as hosts have: MPI and others tell nodes apart by them, and take 127.0.0.1 for the host that
 /// they are on.
-fn own_address(number: u16) -> String {
+pub(crate) fn own_address(number: u16) -> String {
     let [high, low] = number.saturating_add(11).to_be_bytes();
     format!("127.0.{high}.{low}")
 }

@@ -85,6 +85,15 @@ impl Settings {
         own.last().map(|(_, value)| value)
     }
 
+    /// The values of `Nodes` and `ExcNodeList`.
+    pub fn node_lists(&mut self) -> impl Iterator<Item = &mut String> {
+        let names_nodes =
+            |key: &str| abbreviates(key, "nodes", 4) || abbreviates(key, "excnodelist", 3);
+        self.0
+            .iter_mut()
+            .filter_map(move |(key, value)| names_nodes(key).then_some(value))
+    }
+
     pub(crate) fn read<T>(
         &mut self,
         keyword: &str,

@@ -146,7 +146,7 @@ async fn called(host: &Host, name: &str) -> Done<Vec<Named>> {
 }
 
 pub(super) async fn update(host: &Host, words: &[String], is_new: bool) -> Done {
-    let mut settings = Settings::of(words)?;
+    let mut settings = crate::nodes::in_settings(host, Settings::of(words)?).await?;
     if let Some(ids) = settings.take("jobid", 3) {
         let mut wanted = settings.job(&host.site(&Options::default(), &[]))?;
         if ids.contains('+')

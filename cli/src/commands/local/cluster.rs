@@ -40,6 +40,7 @@ fn plan_of(args: &Up, dir: &Path) -> Result<Plan, Failure> {
         masters,
         first_port: 0,
         agents: args.agents.unwrap_or(usual),
+        name_by_address: args.name_by_address,
         master: MasterSettings {
             policy: args.policy.clone(),
             storage: args.storage.clone(),
@@ -154,6 +155,7 @@ pub(crate) async fn dev(context: &Context, args: &Dev) -> Outcome {
         masters: 1,
         first_port: args.port,
         agents: 1,
+        name_by_address: false,
         master: MasterSettings {
             policy: args.policy.clone(),
             storage: None,

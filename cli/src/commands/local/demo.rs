@@ -22,6 +22,7 @@ pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
         masters: 1,
         first_port: 0,
         agents: 1,
+        name_by_address: false,
         master: MasterSettings {
             policy: args.policy.clone(),
             storage: None,
