@@ -43,6 +43,9 @@ pub(crate) struct BenchSubmit {
     /// Compare the latency with and without so many clients that list jobs, in turns
     #[arg(long, value_name = "N", conflicts_with_all = ["report_memory", "distinct", "etcd"])]
     pub(crate) listers: Option<std::num::NonZeroU16>,
+    /// Compare the rate with and without so many teams of ten users, on two temporary clusters in turns
+    #[arg(long, value_name = "N", conflicts_with_all = ["report_memory", "distinct", "etcd", "listers"])]
+    pub(crate) teams: Option<std::num::NonZeroU16>,
     /// Number of masters in the temporary cluster
     #[arg(long, default_value_t = 3)]
     pub(crate) masters: u32,

@@ -57,6 +57,8 @@ pub(super) enum Calls {
     EqualJobs,
     /// Each has its own name, so that masters cannot share a spec.
     DistinctJobs,
+    /// Each is of a random one among so many users.
+    OfUsers(u64),
     /// The very same bytes as for equal jobs: etcd's `PutRequest` has key and value where a submission has key and spec.
     EtcdPuts,
 }
@@ -113,6 +115,10 @@ pub(super) fn trivial_job(user: &str, millicpu: u32) -> JobSpec {
     }
 }
 
+pub(super) fn user_name(number: u64) -> String {
+    format!("user{number}")
+}
+
 struct Shared {
     calls: Calls,
     master: String,
@@ -137,7 +143,9 @@ pub(super) async fn run(load: &Load) -> std::result::Result<Result, Failure> {
 pub(super) async fn run_with(load: &Load, calls: Calls) -> std::result::Result<Result, Failure> {
     let path = match calls {
         Calls::EtcdPuts => "/etcdserverpb.KV/Put",
-        Calls::EqualJobs | Calls::DistinctJobs => berth_proto::rpc::JOBS_SUBMIT.path,
+        Calls::EqualJobs | Calls::DistinctJobs | Calls::OfUsers(_) => {
+            berth_proto::rpc::JOBS_SUBMIT.path
+        }
     };
     let uri = Uri::try_from(format!("http://{}{path}", load.master));
     let histogram = Histogram::new_with_max(MAX_LATENCY_US, 3)
@@ -304,15 +312,22 @@ fn template(spec: &JobSpec) -> Bytes {
 
 /// A whole request, encoded and with gRPC's prefix.
 fn frame(template: &[u8], key: Uuid, calls: Calls) -> Bytes {
-    let mut text = [0; KEY_LEN];
+    let (mut text, (_, random)) = ([0; KEY_LEN], key.as_u64_pair());
     let key = &*key.hyphenated().encode_lower(&mut text);
     let mut frame = [&[0; FRAME_HEAD][..], &KEY_HEAD, key.as_bytes(), template].concat();
-    if calls == Calls::DistinctJobs {
-        // Protobuf merges concatenated messages.
-        let spec = Some(Box::new(v1::JobSpec {
+    let spec = match calls {
+        Calls::DistinctJobs => Some(Box::new(v1::JobSpec {
             name: key[KEY_LEN - 12..].to_owned(),
             ..Default::default()
-        }));
+        })),
+        Calls::OfUsers(users) => Some(Box::new(v1::JobSpec {
+            user: user_name(random % users),
+            ..Default::default()
+        })),
+        Calls::EqualJobs | Calls::EtcdPuts => None,
+    };
+    if spec.is_some() {
+        // Protobuf merges concatenated messages.
         frame.extend(
             SubmitRequest {
                 spec,

@@ -13,6 +13,7 @@ mod run;
 mod start;
 mod submit;
 mod target;
+mod teams;
 
 use crate::args::{Bench, BenchWhat};
 use crate::context::Context;

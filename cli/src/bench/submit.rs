@@ -59,6 +59,11 @@ pub(super) async fn measure(context: &Context, args: &BenchSubmit) -> Outcome {
             .print(&under_load(args, &client, &context.user(), None).await?.0)?;
         return Ok(0);
     }
+    if let Some(teams) = args.teams {
+        let view = super::teams::compare(context, args, teams.get().into()).await?;
+        context.screen.print(&view)?;
+        return Ok(0);
+    }
     let target = Target::new(context, &own_cluster(args)).await?;
     let client = target.client(context)?;
     let drained = hold(&client, args, target.own).await?;
