@@ -191,9 +191,14 @@ impl Bridge {
     }
 
     pub(crate) fn accounting(&self, pod: &Pod) -> Accounting {
+        let driver = pod
+            .gang()
+            .filter(|gang| gang.kind == Kind::Spark)
+            .and_then(|gang| self.mirror.pods.get(&gang.part));
         std::array::from_fn(|at| {
             self.mirror
                 .hints_of(pod)
+                .chain(driver.map(|driver| &driver.wish.hints))
                 .find_map(|hints| hints.accounting[at].clone())
         })
     }

@@ -18,7 +18,7 @@ use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror, put};
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
-use crate::read::workload::gang_in;
+use crate::read::workload::{GangId, gang_in};
 use crate::read::{Kind, Name};
 use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
@@ -167,6 +167,8 @@ pub struct Bridge {
     pub(crate) tried: BTreeSet<String>,
     /// Since when jobs were seen to wait while the rest of their gangs ran.
     pub(crate) missed_ms: BTreeMap<JobId, u64>,
+    /// By gang and `workload`: its size when it last lacked no pod.
+    pub(crate) whole_sizes: BTreeMap<(GangId, String), u64>,
     /// By selector: the last of the pods that go one by one to be submitted, and until when the next waits for it.
     pub(crate) ahead: BTreeMap<u64, (String, u64)>,
     /// Placed jobs that wait for volumes.
@@ -487,6 +489,8 @@ impl Bridge {
         );
         mirror.volumes.sweep(now_ms, &mut mirror.due);
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
+        self.whole_sizes
+            .retain(|(id, _), _| mirror.gangs.of(id).next().is_some());
         self.ahead.retain(|_, own| mirror.waiting.contains(&own.0));
         self.tried.retain(|uid| mirror.waiting.contains(uid));
         let unused = self

@@ -94,14 +94,6 @@ fn left_to_run<'r>(
     (size, late)
 }
 
-impl Census {
-    /// True if the gang still has as many pods as it started with. If it lacks some, it was scaled up.
-    fn is_intact(&self) -> bool {
-        let started = self.placed.values().map(|job| job.tasks.len() as u64).max();
-        started.is_some_and(|started| (2..=self.present).contains(&started))
-    }
-}
-
 impl Bridge {
     pub(crate) fn review_gang(&mut self, id: &GangId) {
         let mut stages: BTreeMap<String, (u64, Vec<Arc<Pod>>)> = BTreeMap::new();
@@ -176,6 +168,10 @@ impl Bridge {
                 &census.queued,
             );
             census.present += kept.len() as u64;
+            if census.is_coupled && (1..=census.present).contains(&size) {
+                self.whole_sizes
+                    .insert((id.clone(), census.workload.clone()), size);
+            }
         }
         if size <= 1 || is_too_large && id.kind.is_elastic() {
             return self.one_by_one(id, census.free, false);
@@ -365,9 +361,24 @@ impl Bridge {
         census
     }
 
+    /// True if a gang lacks pods only because it was scaled up. A new bridge takes its largest job for its earlier size.
+    fn has_grown(&self, id: &GangId, census: &Census) -> bool {
+        let largest = census
+            .placed
+            .values()
+            .map(|job| job.tasks.len() as u64)
+            .max()
+            .filter(|size| *size > 1);
+        let whole = self
+            .whole_sizes
+            .get(&(id.clone(), census.workload.clone()))
+            .copied();
+        self.knows_workloads && whole.or(largest).is_some_and(|size| size <= census.present)
+    }
+
     /// A gang lacks so many pods.
     fn complete(&mut self, id: &GangId, mut census: Census, mut lacking: usize) {
-        let has_grown = self.knows_workloads && census.is_intact();
+        let has_grown = self.has_grown(id, &census);
         let is_stalled = census.is_coupled && !has_grown;
         if let Some(evicted) = census
             .evicted
@@ -386,11 +397,12 @@ impl Bridge {
         if census.present > 0 && !census.is_coupled {
             return self.one_by_one(id, census.free, !census.placed.is_empty());
         }
+        let queued: usize = census.queued.values().map(|job| job.tasks.len()).sum();
         if census.present > 0 && self.now_ms >= census.newest_ms + PATIENCE_MS {
-            let queued = census.queued.values().map(|job| job.tasks.len());
-            lacking = lacking
-                .min(census.free.len() + queued.sum::<usize>())
-                .max(1);
+            lacking = lacking.min(census.free.len() + queued).max(1);
+        } else if census.present > 0 && queued > 0 && census.free.len() + queued < lacking {
+            // Replacements stay in the queue until the next ones exist.
+            return;
         }
         let kept = census
             .queued

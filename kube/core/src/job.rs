@@ -346,10 +346,43 @@ impl Bridge {
             && pod.runs
             && holds_no_device
             && job.tasks.iter().filter(|task| !task.has_ended).count() > 1
-            && self
-                .agents
-                .get(&task.node)
-                .is_some_and(|agent| !agent.is_closed)
+            && self.agents.get(&task.node).is_some_and(|agent| {
+                !agent.is_closed
+                    || agent
+                        .kubelet
+                        .as_ref()
+                        .is_some_and(|kubelet| kubelet.is_cordoned)
+            })
+            && !self.is_in_the_way((task, pod))
+    }
+
+    /// True if a waiting pod of a higher priority would fit on this pod's node, but not beside it.
+    fn is_in_the_way(&self, (task, pod): Seat) -> bool {
+        let Some(site) = self.site(&task.node) else {
+            return false;
+        };
+        let [_, millicpu, mem_bytes] = site.room()[1];
+        let waiting = self
+            .mirror
+            .waiting
+            .iter()
+            .filter_map(|uid| self.mirror.pods.get(uid));
+        let higher = waiting
+            .filter(|other| other.wish.priority > pod.wish.priority && !other.wish.never_preempts);
+        higher
+            .filter_map(|other| self.task_of(&other.uid))
+            .any(|(_, other)| {
+                let left = millicpu
+                    .checked_sub(other.millicpu.into())
+                    .zip(mem_bytes.checked_sub(other.mem_bytes));
+                left.is_some_and(|(millicpu, mem_bytes)| {
+                    millicpu < task.millicpu.into() || mem_bytes < task.mem_bytes
+                }) && other.node.is_empty()
+                    && self
+                        .selectors
+                        .get(&other.pod.selector)
+                        .is_some_and(|(selector, _)| site.mismatch(selector).is_none())
+            })
     }
 
     pub(crate) fn evict(&mut self, pod: &Pod, why: &str, is_disruption: bool) {

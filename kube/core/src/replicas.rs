@@ -60,12 +60,14 @@ impl Bridge {
             && !nodes
                 .values()
                 .filter(|node| rules.usually_allows(node))
-                .any(|node| match node.plugin_gpus {
-                    0 => self.gpu_devices(&node.name).iter().any(Option::is_some),
-                    count => self
+                .any(|node| {
+                    let gpus = self
                         .agents
                         .get(&node.name)
-                        .is_some_and(|agent| count <= agent.gpus.len() as u64),
+                        .map_or(0, |agent| agent.gpus.len() as u64);
+                    // Also while its plugin or driver is away.
+                    (1..=gpus).contains(&node.plugin_gpus)
+                        || gpus > 0 && node.plugin_gpus == 0 && !node.has_renamed_replicas
                 })
     }
 }

@@ -225,13 +225,18 @@ impl Site<'_> {
         Some(format!("not enough of the resource {name}"))
     }
 
+    /// How many such pods its extended resources hold beside this load.
+    pub(crate) fn holds_beside(&self, selector: &Selector, beside: &Load) -> u64 {
+        let amounts = selector.load.amounts.0.iter();
+        amounts
+            .map(|(name, amount)| self.left(name, beside) / amount)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
     /// How many such pods it holds, CPUs, memory and GPUs apart.
     pub(crate) fn holds(&self, selector: &Selector) -> u64 {
-        let amounts = selector.load.amounts.0.iter();
-        let most = amounts
-            .map(|(name, amount)| self.left(name, &self.others) / amount)
-            .min()
-            .unwrap_or(u64::MAX);
+        let most = self.holds_beside(selector, &self.others);
         if selector
             .devices
             .iter()

@@ -8,7 +8,7 @@ use berth_types::pods::{PodRef, Pods};
 use berth_types::{Booking, GroupSpec, JobSpec, MILLI, Resources};
 
 use crate::Bridge;
-use crate::ask::Ask;
+use crate::ask::{Ask, Gpus};
 use crate::explain::Why;
 use crate::read::claim::gpus_in;
 use crate::read::hints::{ACCOUNTING, Accounting};
@@ -132,6 +132,19 @@ impl Bridge {
                 .flatten()
                 .filter(|name| !selector.joined.contains_key(*name))
             {
+                // Each would have room made for all the claim's GPUs.
+                let rivals = self
+                    .rivals(pod, name)
+                    .filter(|rival| rival.wish.priority >= pod.wish.priority);
+                let mut jobs = rivals.filter_map(|rival| self.task_of(&rival.uid));
+                if !seen.contains_key(name)
+                    && let Some((job, _)) = jobs.find(|(_, task)| task.pod.selector == ask.selector)
+                {
+                    return Err(Why::waiting(format!(
+                        "job {} allocates their shared ResourceClaim {name} first",
+                        job.id
+                    )));
+                }
                 let shared = selector.shared.get(name);
                 match (seen.insert(name.clone(), shared.is_some()), shared) {
                     (None, _) => {}
@@ -268,6 +281,19 @@ impl Bridge {
         let wants = volumes.own_wants(pods.first()?, pods.last()?);
         let sites = self.agents.keys().filter_map(|name| self.site(name));
         let suitable = sites.filter(|site| site.mismatch(selector).is_none());
+        // No pod is preempted for a replica, so only the free ones count, if they are enough.
+        if matches!(selector.gpus, Gpus::Replicas { .. }) && wants.is_empty() {
+            let free = Vec::from_iter(
+                suitable
+                    .clone()
+                    .map(|site| site.holds_beside(selector, &site.load(|_| true)).min(all)),
+            );
+            let is_enough =
+                |each: &u64| free.iter().filter(|free| *free >= each).count() as u64 * each >= all;
+            if let Some(each) = (1..=free.iter().copied().max().unwrap_or(0)).rfind(is_enough) {
+                return each.try_into().ok();
+            }
+        }
         suitable
             .take(SAMPLE)
             .map(|site| volumes.holds(&wants, site.node, site.holds(selector).min(all)))

@@ -370,7 +370,10 @@ impl Bridge {
         };
         let (per_node, later) =
             (1..=most).find_map(|per_node| Some((per_node, arrange(1, per_node)?)))?;
-        let drafts = arrange(0, per_node).into_iter().chain([later]);
+        let drafts = (per_node..=most)
+            .find_map(|per_node| arrange(0, per_node))
+            .into_iter()
+            .chain([later]);
         drafts
             .map(|draft| Steering::of(groups, hosts, &draft))
             .min_by_key(|steering| !steering.suits(submitted))

@@ -78,6 +78,21 @@ impl Bridge {
             return self.still_lacks(job, task);
         }
         if let Some(key) = GangKey::parse(&job.workload) {
+            let reason = self.explanations.reasons.get(&job.id);
+            if key.kind.is_elastic()
+                && pods.len() > 1
+                && reason.is_some_and(|(code, _)| {
+                    ["ReqNodeNotAvail", "BadConstraints"].contains(&code.as_str())
+                })
+            {
+                for pod in pods {
+                    self.troubles
+                        .entry(pod.uid.clone())
+                        .or_default()
+                        .is_too_large = true;
+                }
+                return Err("its nodes cannot hold all of it, so it starts pod by pod".into());
+            }
             match self.owner(key.kind, &job.namespace, key.name) {
                 // A new bridge has yet to read its properties, which never change.
                 None if key.kind == Kind::Spark => return Ok(()),

@@ -25,8 +25,8 @@ const SUBMISSION_MS: u64 = 2_000;
 pub(crate) struct Peers {
     /// Those with a node or a placement, by role.
     placed: BTreeMap<String, Vec<Arc<Pod>>>,
-    /// The roles of the others, with whether one of them is in a job.
-    waiting: BTreeMap<String, bool>,
+    /// The others by role: whether each is in a job.
+    waiting: BTreeMap<String, Vec<bool>>,
 }
 
 impl Peers {
@@ -54,10 +54,11 @@ impl Bridge {
                 continue;
             }
             match pod.node.is_empty() && self.place_of(&pod.uid).is_none() {
-                true => {
-                    *peers.waiting.entry(pod.role().into()).or_default() |=
-                        self.task_of(&pod.uid).is_some()
-                }
+                true => peers
+                    .waiting
+                    .entry(pod.role().into())
+                    .or_default()
+                    .push(self.task_of(&pod.uid).is_some()),
                 false => peers
                     .placed
                     .entry(pod.role().into())
@@ -68,37 +69,39 @@ impl Bridge {
         peers
     }
 
+    /// How many more pods of a task's role its gang needs to have placed, if that is known.
+    fn unplaced(&self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<u64> {
+        let key = GangKey::parse(&job.workload)?;
+        let owner = self.owner(key.kind, &job.namespace, key.name);
+        if let Some(role) = owner.and_then(|owner| owner.roles.get(&task.pod.role)) {
+            let placed = peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64;
+            return Some(role.count.saturating_sub(role.done).saturating_sub(placed));
+        }
+        let counted = || {
+            peers
+                .placed
+                .values()
+                .flatten()
+                .next()?
+                .member
+                .as_ref()?
+                .size
+        };
+        Some(
+            owner
+                .and_then(|owner| owner.size)
+                .or_else(counted)?
+                .saturating_sub(peers.count()),
+        )
+    }
+
     /// For how long a task without a pod waits for one.
     fn patience_ms(&self, job: &PodJob, task: &PodTask, peers: &Peers) -> Option<u64> {
         let (key, alive) = (GangKey::parse(&job.workload)?, peers.count());
         let owner = self.owner(key.kind, &job.namespace, key.name);
         let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
-        let is_complete = match role {
-            Some(role) => {
-                role.count
-                    <= role
-                        .done
-                        .saturating_add(peers.placed.get(&task.pod.role).map_or(0, Vec::len) as u64)
-            }
-            None => {
-                let counted = || {
-                    peers
-                        .placed
-                        .values()
-                        .flatten()
-                        .next()?
-                        .member
-                        .as_ref()?
-                        .size
-                };
-                owner
-                    .and_then(|owner| owner.size)
-                    .or_else(counted)
-                    .is_some_and(|size| size <= alive)
-            }
-        };
         match key.kind {
-            _ if is_complete => return None,
+            _ if self.unplaced(job, task, peers) == Some(0) => return None,
             // A group does not say whether pods will come.
             kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_MS),
             Kind::Spark => {
@@ -173,7 +176,9 @@ impl Bridge {
         let id = model
             .gang()
             .filter(|id| !id.kind.is_group() && !id.kind.is_elastic())?;
-        if task.pod.is_vacant || peers.waiting.contains_key(role) || self.task_of(&uid).is_some() {
+        let exists = peers.waiting.get(role).map_or(0, Vec::len) as u64
+            >= self.unplaced(job, task, peers)?;
+        if task.pod.is_vacant || exists || self.task_of(&uid).is_some() {
             return None;
         }
         let (ask, at) = (self.ask(model).ok()?, self.submissions.len());
@@ -191,8 +196,19 @@ impl Bridge {
     /// An error unless a placeholder that waits is still of use.
     pub(crate) fn still_lacks(&mut self, job: &PodJob, task: &PodTask) -> Result<(), String> {
         let peers = self.peers(job);
-        if peers.waiting.get(&task.pod.role) == Some(&true) {
-            return Err("the replacement waits in a job of its own".into());
+        let waiting = peers.waiting.get(&task.pod.role).into_iter().flatten();
+        if Some(waiting.filter(|is_queued| **is_queued).count() as u64)
+            >= self.unplaced(job, task, &peers)
+        {
+            return Err("the replacement has a job of its own, or is not needed".into());
+        }
+        // A new bridge learns the selector from this.
+        if let Some(model) = peers
+            .placed
+            .get(&task.pod.role)
+            .and_then(|pods| pods.first())
+        {
+            self.ask(model).map_err(|why| why.text)?;
         }
         match self
             .patience_ms(job, task, &peers)

@@ -5,7 +5,7 @@ use berth_types::pods::PodStep;
 use berth_types::{ApiError, Fault};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, verbs, with};
+use crate::lab::{Lab, asks, verbs, with};
 
 const GPUS: &str = "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
 
@@ -120,5 +120,43 @@ fn executors_take_over_and_the_driver_outlives_their_eviction() {
             news.any(|news| news.uid == "d" && news.step == PodStep::Left),
             is_evicted
         );
+    }
+}
+
+#[test]
+fn a_driver_starts_alone_if_its_node_pool_is_too_small() {
+    let mut lab = submitted(GPUS);
+    let id = lab.accept(1, false).id;
+    lab.work
+        .reasons
+        .push((id, "ReqNodeNotAvail".into(), String::new()));
+    assert_eq!(lab.decide().reports[0].stops.len(), 1);
+    lab.work.ended.push(id);
+    assert_eq!(lab.decide().submissions[0].min_workers(), 1);
+}
+
+#[test]
+fn further_executors_are_in_the_queue_of_their_driver() {
+    let mut lab = submitted("dynamicAllocation.enabled=true");
+    let labels = json!({ "metadata": { "labels": { "berth/queue": "etl" } } });
+    lab.pod("d", running(with(driver("spark-drv-1-conf-map"), &labels)));
+    lab.pod("e", executor());
+    assert_eq!(lab.decide().submissions[0].queue, "etl");
+}
+
+#[test]
+fn a_driver_is_evicted_only_if_a_higher_priority_needs_its_cpus() {
+    for (cpus, deleted) in [("7", 0), ("8", 1)] {
+        let mut lab = submitted(GPUS);
+        let mut job = lab.accept(1, true);
+        lab.pod("d", running(driver("spark-drv-1-conf-map")));
+        lab.pod(
+            "high",
+            json!({ "spec": { "priority": 9, "containers": [asks(json!({ "cpu": cpus }))] } }),
+        );
+        lab.accept(2, false);
+        (job.stop, job.is_evicted) = (Some("why".into()), true);
+        lab.work.jobs.push(job);
+        assert_eq!(verbs(&lab.decide()).len(), deleted);
     }
 }

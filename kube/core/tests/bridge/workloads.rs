@@ -377,3 +377,17 @@ fn a_rejection_for_what_a_pod_asks_closes_the_node_to_its_owner_alone() {
         [("other", true), ("c", false)]
     );
 }
+
+#[test]
+fn a_gang_that_has_grown_needs_all_of_its_pods() {
+    let (mut lab, _) = gang_with(bound(json!({ "phase": "Running" })));
+    lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 3 } }));
+    lab.pod("c", bound(json!({})));
+    lab.decide();
+    lab.pod("c", bound(json!({ "phase": "Failed" })));
+    lab.pod("d", member());
+    lab.accept(2, false);
+    lab.decide();
+    lab.now_ms += 300_000;
+    assert_eq!(report(lab.decide()).stops[0].kind, StopKind::Evict);
+}
