@@ -59,7 +59,7 @@ pub(crate) struct Selector {
     /// Part of the hash, so that a pending pod is submitted again when its queue, team or QOS changes.
     #[serde(skip_serializing_if = "is_default")]
     accounting: Accounting,
-    /// Nodes whose kubelets have rejected a pod of the same owner.
+    /// Nodes whose kubelets have rejected a similar pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rejected_by: Vec<String>,
 }

@@ -34,10 +34,18 @@ struct Rejections {
 pub(crate) struct Kubelets {
     /// By node.
     rejections: BTreeMap<String, Rejections>,
-    /// By the UID of an owner: nodes that its pods keep off, and until when.
+    /// By [`origin`]: nodes that its pods keep off, and until when.
     misfits: BTreeMap<String, BTreeMap<String, u64>>,
     /// By UID: since when a bound pod was seen without a running container.
     stalled_ms: BTreeMap<String, u64>,
+}
+
+/// The same for pods that are likely to ask a kubelet for the same.
+fn origin(pod: &Pod) -> String {
+    match pod.wish.owner.as_str() {
+        "" => format!("{}/{}", pod.namespace, pod.wish.image),
+        owner => owner.into(),
+    }
 }
 
 impl Bridge {
@@ -48,11 +56,7 @@ impl Bridge {
     }
 
     pub(crate) fn rejected_by(&self, pod: &Pod) -> Vec<String> {
-        let nodes = self
-            .kubelets
-            .misfits
-            .get(&pod.wish.owner)
-            .filter(|_| !pod.wish.owner.is_empty());
+        let nodes = self.kubelets.misfits.get(&origin(pod));
         nodes
             .into_iter()
             .flat_map(BTreeMap::keys)
@@ -77,11 +81,7 @@ impl Bridge {
         {
             Some((Rejection::Any, why)) => self.count_against((task, pod), why, 0),
             Some((Rejection::Similar, _)) => {
-                let nodes = self
-                    .kubelets
-                    .misfits
-                    .entry(pod.wish.owner.clone())
-                    .or_default();
+                let nodes = self.kubelets.misfits.entry(origin(pod)).or_default();
                 nodes.insert(task.node.clone(), self.now_ms + MISFIT_MS);
                 self.give_up(job.id, task);
             }

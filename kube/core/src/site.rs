@@ -297,7 +297,7 @@ impl Site<'_> {
                 selector
                     .rejected_by
                     .contains(&self.node.name)
-                    .then(|| "its kubelet has rejected a pod of the same owner lately".into())
+                    .then(|| "its kubelet has rejected a similar pod lately".into())
             })
             .or_else(|| self.lacks(&selector.load, &self.others))
             .or_else(|| self.lacks_gpus(&selector.gpus))

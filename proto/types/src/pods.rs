@@ -35,7 +35,7 @@ pub struct Pods {
     /// Names the gang whose later pods may take over its placements. Empty if none may.
     #[serde(default)]
     pub workload: String,
-    /// A disruption budget covers one of them, so other jobs are preempted first.
+    /// A disruption budget covers one of them, or their gang has surplus pods, so other jobs are preempted first.
     #[serde(default)]
     pub is_protected: bool,
 }
@@ -98,12 +98,12 @@ pub struct PodReport {
     /// Carried out between `stops` and `tasks`.
     #[serde(default)]
     pub takeovers: Vec<PodTakeover>,
-    /// By job: whether a disruption budget covers one of its pods.
+    /// By job: see [`Pods::is_protected`].
     #[serde(default)]
     pub protected: BTreeMap<JobId, bool>,
 }
 
-/// A task gets another pod, and keeps its placement.
+/// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits for a replacement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodTakeover {
     /// The task.

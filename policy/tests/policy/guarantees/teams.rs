@@ -360,9 +360,8 @@ fn nodes_are_held_for_a_team_below_its_share_but_not_against_a_quota() {
 
 #[test]
 fn a_job_that_is_scaled_up_reclaims_its_quota_and_no_more() {
-    for (policy, (workers, size, spared)) in policies()
-        .into_iter()
-        .flat_map(|policy| [(policy, (4, 4, 2)), (policy, (6, 2, 3))])
+    for (policy, (workers, size, spared)) in
+        policies().flat_map(|policy| [(policy, (4, 4, 2)), (policy, (6, 2, 3))])
     {
         let mut site = Site::with_teams(policy, &[8]);
         site.set_team("vision", |team| team.quota = amounts("gpus", 4));
