@@ -292,10 +292,7 @@ impl Bridge {
             (Some(_), _) => End::DELETED,
             // Somebody else has bound it, so it counts as any other pod.
             (None, _) if !is_bound && !pod.node.is_empty() => return Some(End::DELETED),
-            (None, _) if self.is_stuck(pod) => {
-                self.mirror.due.nodes.insert(task.node.clone());
-                return Some(End::DELETED);
-            }
+            (None, _) if self.is_stuck(pod) => return Some(End::DELETED),
             (None, Some(_)) if self.is_spared(job, (task, pod)) => {
                 self.mirror.due.nodes.insert(task.node.clone());
                 return Some(End::DELETED);

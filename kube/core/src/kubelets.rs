@@ -21,6 +21,8 @@ const MISFIT_MS: u64 = 300_000;
 const FORGIVEN_MS: u64 = 3_600_000;
 /// Beyond a pod's grace period.
 const TERMINATION_MS: u64 = 300_000;
+/// Its GPUs are withheld well before its task ends, so that no late report of another bridge offers them.
+const OVERDUE_MS: u64 = 120_000;
 
 #[derive(Default)]
 struct Rejections {
@@ -66,10 +68,19 @@ impl Bridge {
 
     /// True if a pod should long be gone. It then counts like another scheduler's, and nobody waits for it.
     pub(crate) fn is_stuck(&self, pod: &Pod) -> bool {
+        self.has_outlived(pod, TERMINATION_MS)
+    }
+
+    /// True if a pod is stuck, or is about to be.
+    pub(crate) fn is_overdue(&self, pod: &Pod) -> bool {
+        self.has_outlived(pod, OVERDUE_MS)
+    }
+
+    fn has_outlived(&self, pod: &Pod, beyond_grace_ms: u64) -> bool {
         pod.end.is_none()
             && pod
                 .grace_ends_ms
-                .is_some_and(|ms| ms + TERMINATION_MS <= self.now_ms)
+                .is_some_and(|ms| ms + beyond_grace_ms <= self.now_ms)
     }
 
     /// Looks at what its kubelet has done with a bound pod.
@@ -86,6 +97,9 @@ impl Bridge {
                 self.give_up(job.id, task);
             }
             None => {}
+        }
+        if self.is_overdue(pod) {
+            self.mirror.due.nodes.insert(task.node.clone());
         }
         let mut timeout_ms = self.settings.start_timeout_ms;
         // Nothing would create a bare pod again, and nobody waits for it.

@@ -113,10 +113,14 @@ impl Bridge {
             .of(&device.id)
             .filter_map(|name| self.mirror.claims.get(name));
         claims.any(|claim| {
-            claim
-                .holders()
-                .iter()
-                .all(|uid| self.place_of(uid).is_none())
+            claim.holders().iter().all(|uid| {
+                self.place_of(uid).is_none()
+                    || self
+                        .mirror
+                        .pods
+                        .get(uid)
+                        .is_some_and(|pod| self.is_overdue(pod))
+            })
         })
     }
 

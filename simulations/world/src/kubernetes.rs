@@ -6,8 +6,9 @@ use berth_pods::{Kind, Outcome, Settings, Verb, Write};
 use berth_types::NodeSpec;
 use serde_json::{Value, json};
 
-/// When grace periods end: after the run, or long before it for a pod that is stuck.
+/// When grace periods end: after the run, or before it for a pod that is overdue or stuck.
 const TIME: &str = "2027-01-16T08:00:00Z";
+pub(crate) const OVERDUE: &str = "2027-01-15T07:58:00Z";
 pub(crate) const STUCK: &str = "2027-01-14T08:00:00Z";
 /// Ranks wait so long for one that is missing, and then fail.
 const TIMEOUT_MS: u64 = 20_000;
@@ -102,6 +103,7 @@ impl Kubernetes {
     pub(crate) fn delete(&mut self, kind: Kind, name: &str) {
         let object = self.objects.get(&(kind, name.into()));
         match object.is_some_and(|own| own["spec"]["nodeName"].is_string()) {
+            true if object.is_some_and(|own| own["metadata"]["deletionTimestamp"].is_string()) => {}
             true => self.patch(
                 kind,
                 name,

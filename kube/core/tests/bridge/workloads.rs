@@ -391,3 +391,25 @@ fn a_gang_that_has_grown_needs_all_of_its_pods() {
     lab.now_ms += 300_000;
     assert_eq!(report(lab.decide()).stops[0].kind, StopKind::Evict);
 }
+
+#[test]
+fn the_gpu_of_a_pod_that_does_not_stop_is_withheld_before_its_task_ends() {
+    let deleted = json!({ "metadata": { "deletionTimestamp": "1970-01-01T00:00:30Z" } });
+    let (mut lab, _) = gang_with(with(bound(json!({ "phase": "Running" })), &deleted));
+    let task = &mut lab.work.jobs[0].tasks[1];
+    (task.gpus, task.runs) = (vec![3], true);
+    let device = json!({ "driver": "gpu.nvidia.com", "pool": "n1", "device": "gpu-0" });
+    let status = json!({ "allocation": { "devices": { "results": [device] } }, "reservedFor": [{ "uid": "b" }] });
+    lab.put(Kind::Claim, "gpu", json!({ "status": status }));
+    for expected in [(vec![], 0), (vec![3], 0), (vec![3], 1)] {
+        let mut report = report(lab.decide());
+        assert_eq!(
+            (
+                report.kubelets.remove(0).1.unwrap().taken_gpus,
+                report.tasks.len()
+            ),
+            expected
+        );
+        lab.now_ms += 170_000;
+    }
+}

@@ -14,7 +14,7 @@ use crate::checkers::Checked;
 use crate::chronicle::Actor;
 use crate::client::{Client, Purpose};
 use crate::dice::Dice;
-use crate::kubernetes::{Gang, Kubernetes, STUCK, text};
+use crate::kubernetes::{Gang, Kubernetes, OVERDUE, STUCK, text};
 use crate::report::Violation;
 use crate::workload::QUEUES;
 
@@ -276,6 +276,7 @@ impl World<'_> {
             }
         }
         self.disturb_pods();
+        self.stall_terminations();
         self.pods.kubernetes.control(now, LOOK_MS);
         self.run_kubelets()
     }
@@ -353,6 +354,41 @@ impl World<'_> {
         }
     }
 
+    /// A run is shorter than the bridge's deadlines, so grace periods are backdated. The minutes between overdue and stuck have passed
+    /// once every bridge has seen the first.
+    fn stall_terminations(&mut self) {
+        let seen = self
+            .pods
+            .bridges
+            .iter()
+            .map(|own| own.watched)
+            .min()
+            .flatten();
+        let pods = self
+            .pods
+            .kubernetes
+            .all(Kind::Pod)
+            .filter(|_| self.healing.is_none());
+        let stalled = Vec::from_iter(pods.filter_map(|(name, pod)| {
+            let grace_ends = match pod["metadata"]["deletionTimestamp"].as_str()? {
+                STUCK => None,
+                OVERDUE => (text(&pod["metadata"]["resourceVersion"])
+                    .parse::<usize>()
+                    .ok()
+                    < seen)
+                    .then_some(STUCK),
+                _ => self.fates.client.chance(20).then_some(OVERDUE),
+            };
+            Some((
+                name.clone(),
+                json!({ "metadata": { "deletionTimestamp": grace_ends? } }),
+            ))
+        }));
+        for (name, patch) in stalled {
+            self.pods.kubernetes.patch(Kind::Pod, &name, &patch);
+        }
+    }
+
     fn run_kubelets(&mut self) -> Checked {
         let (own, mut used) = (&mut self.pods.kubernetes, BTreeSet::new());
         let live = own
@@ -369,19 +405,10 @@ impl World<'_> {
                     .map(|own| own.1),
                 pod["status"]["phase"] == "Running",
             );
-            let (grace_ends, dice) = (
-                &pod["metadata"]["deletionTimestamp"],
-                &mut self.fates.client,
-            );
-            let may_stop =
-                grace_ends.is_string() && (grace_ends != STUCK || self.healing.is_some());
-            if may_stop && self.healing.is_none() && dice.chance(15) {
-                own.patch(
-                    Kind::Pod,
-                    &name,
-                    &json!({ "metadata": { "deletionTimestamp": STUCK } }),
-                );
-            } else if !machine.power || may_stop && dice.chance(200) {
+            let grace_ends = text(&pod["metadata"]["deletionTimestamp"]);
+            let may_stop = !grace_ends.is_empty()
+                && (![OVERDUE, STUCK].contains(&grace_ends) || self.healing.is_some());
+            if !machine.power || may_stop && self.fates.client.chance(200) {
                 own.remove(Kind::Pod, &name);
             } else if gpu.is_some() || runs {
                 let mut plain = machine
