@@ -141,19 +141,25 @@ fn planned<'r>(
 ) -> impl Iterator<Item = Release<'r>> {
     bundles
         .iter()
-        .flat_map(|bundle| &bundle.starts)
-        .filter_map(move |start| {
+        .flat_map(|bundle| bundle.starts.iter().map(move |start| (bundle, start)))
+        .filter_map(move |(bundle, start)| {
             let spec = &state.jobs.get(&start.job)?.spec;
             // A ready reservation is among the releases already.
             if state.reservations.contains_key(&start.job) {
                 return None;
             }
+            // The tasks that a job keeps come first, and are released with its attempt.
+            let eviction = bundle
+                .evictions
+                .iter()
+                .find(|eviction| eviction.job == start.job);
+            let kept = eviction.map_or(0, |eviction| eviction.keeps.len());
             let when = yet_to_start(spec, now_ms, now_ms, trust);
             Some(Release {
                 when,
                 job: start.job,
                 spec,
-                held: Held::Places(&start.placements),
+                held: Held::Places(&start.placements[kept..]),
             })
         })
 }

@@ -238,3 +238,17 @@ fn only_failed_changes_in_a_row_end_changes_in_place() {
         [1, 0, 1]
     );
 }
+
+#[test]
+fn a_backfill_reservation_counts_the_gpu_of_a_survivor_once() {
+    let (mut lab, job) = regrouping(2, 2);
+    exit(&mut lab, job, 0, 137);
+    lab.submit(lab::job(6, 500)).expect("it is sound");
+    let plan = lab.plan(&lab::in_order(&lab.state, Backfill::BehindReservation));
+    let places = plan.reservation.expect("it has to wait").placements;
+    let on_node = |node| places.iter().filter(|place| place.node == node).count();
+    assert!(
+        places.iter().all(|place| on_node(place.node) <= 4),
+        "{places:?}"
+    );
+}
