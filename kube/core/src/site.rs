@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use berth_types::node::MAX_GPUS;
 use berth_types::pods::{Kubelet, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
@@ -402,7 +403,34 @@ impl Site<'_> {
         })
     }
 
+    /// All indices that the node's GPUs can have, if a pod that does not stop holds one that the agent has lost. That GPU may come back
+    /// under any of them.
+    fn unsafe_gpus(&self) -> Option<Vec<u16>> {
+        let (bridge, name) = (self.bridge, &self.node.name);
+        let overdue = bridge
+            .bound_to(name)
+            .filter(|pod| pod.member.is_some() && bridge.is_overdue(pod));
+        let claims = overdue
+            .flat_map(|pod| bridge.mirror.held.of(&pod.uid))
+            .filter_map(|name| bridge.mirror.claims.get(name));
+        let mut held = claims.flat_map(|claim| claim.devices.iter().flatten());
+        let whole = || {
+            bridge
+                .published(name)
+                .into_iter()
+                .filter(|device| device.is_whole)
+        };
+        held.any(|id| {
+            whole().any(|device| device.id == *id)
+                && self.devices.iter().flatten().all(|device| device.id != *id)
+        })
+        .then(|| (0..whole().count().min(MAX_GPUS) as u16).collect())
+    }
+
     fn taken_gpus(&self) -> Vec<u16> {
+        if let Some(all) = self.unsafe_gpus() {
+            return all;
+        }
         let mut gpus = Vec::from_iter(0..self.agent.gpus.len() as u16);
         if self.is_replicated {
             return gpus;

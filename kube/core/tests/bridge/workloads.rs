@@ -412,4 +412,16 @@ fn the_gpu_of_a_pod_that_does_not_stop_is_withheld_before_its_task_ends() {
         );
         lab.now_ms += 170_000;
     }
+    // The agent loses that GPU, and may find it again.
+    lab.work.nodes = Lab::new().work.nodes;
+    lab.work.nodes[0].gpus.pop();
+    assert_eq!(
+        report(lab.decide())
+            .kubelets
+            .remove(0)
+            .1
+            .unwrap()
+            .taken_gpus,
+        [0, 1, 2, 3]
+    );
 }

@@ -294,6 +294,15 @@ impl World<'_> {
         });
         if let Some((name, gpu)) = out {
             self.operate(Operation::Return { name, gpu });
+        } else if state
+            .teams
+            .config
+            .teams
+            .values()
+            .any(|team| team.budget.is_some())
+        {
+            // Unlike `berth`, this operator names no revision, so a delayed call can bring back an earlier configuration.
+            self.change_teams(false);
         }
     }
 
