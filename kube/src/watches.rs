@@ -68,7 +68,10 @@ fn seen(mut object: DynamicObject, exists: bool) -> Seen {
 /// Roles that were written for earlier releases lack these kinds, and pods must still start.
 fn is_optional(kind: Kind) -> bool {
     let (group, plural, _) = kind.resource();
-    matches!(group, "policy" | "kubeflow.org" | "ray.io") || plural == "resourceclaimtemplates"
+    matches!(
+        group,
+        "policy" | "kubeflow.org" | "trainer.kubeflow.org" | "ray.io"
+    ) || plural == "resourceclaimtemplates"
 }
 
 /// Until nobody listens.

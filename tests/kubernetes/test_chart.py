@@ -105,6 +105,7 @@ RIGHTS = [
     ("list watch", "jobset.x-k8s.io", "jobsets", ""),
     ("list watch", "leaderworkerset.x-k8s.io", "leaderworkersets", ""),
     ("list watch", "kubeflow.org", "pytorchjobs tfjobs mpijobs jaxjobs xgboostjobs paddlejobs", ""),
+    ("list watch", "trainer.kubeflow.org", "trainjobs", ""),
     ("list watch", "ray.io", "rayclusters", ""),
     ("get", "", "configmaps", ""),
     ("list watch", "policy", "poddisruptionbudgets", ""),

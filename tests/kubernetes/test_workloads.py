@@ -17,6 +17,7 @@ from scenario import Scenario
 OWNERS = {
     "JobSet": "jobset.x-k8s.io/v1alpha2",
     "LeaderWorkerSet": "leaderworkerset.x-k8s.io/v1",
+    "TrainJob": "trainer.kubeflow.org/v1alpha1",
     "PyTorchJob": "kubeflow.org/v1",
     "MPIJob": "kubeflow.org/v2beta1",
     "RayCluster": "ray.io/v1",
@@ -70,6 +71,23 @@ class Workloads(Scenario):
         spec = {"replicatedJobs": [{"name": "node", **part}, {"name": "launcher", "dependsOn": after, **part}]}
         roles = [prefixed("jobset.sigs.k8s.io", jobset_name="NAME", replicatedjob_name=one) for one in ("node", "launcher")]
         self.operate("JobSet", spec, roles, is_late=True)
+
+    def test_train_job(self) -> None:
+        for name in "ab":
+            made = thing("TrainJob", name)
+            made["metadata"]["labels"] = {"berth/queue": "trainers"}
+            self.create(made)
+        self.test_job_set()
+        self.assertEqual(len(self.cluster.jobs("--all", "--queue", "trainers")), 2)
+
+    def test_success_policy(self) -> None:
+        made = job(pod("a", gpus=8), 2)
+        made["spec"].update(completionMode="Indexed", successPolicy={"rules": [{"succeededCount": 1}]}, ttlSecondsAfterFinished=0)
+        self.create(made)
+        self.until("both run", lambda: [one["status"]["phase"] for one in self.pods()] == ["Running"] * 2)
+        first = self.pods()[0]
+        self.kubelets.finish(first)
+        self.reaches(first["metadata"]["annotations"]["berth/job"], "completed")
 
     def test_leader_worker_set(self) -> None:
         spec = {"startupPolicy": "LeaderReady", "leaderWorkerTemplate": {"size": 2, "workerTemplate": TEMPLATE}}
@@ -141,7 +159,7 @@ class Workloads(Scenario):
             for one in members:
                 self.kubelets.finish(one)
         self.await_idle()
-        jobs = self.cluster.jobs("--all", "--queue", self.namespace)
+        jobs = self.cluster.jobs("--all", "--user", f"kube:{self.namespace}")
         self.assertEqual([one["state"] for one in jobs], ["completed"] * 4)
         self.record()
         self.assertEqual(self.plane.forbidden(), set())

@@ -18,7 +18,7 @@ use crate::kubelets::Kubelets;
 use crate::mirror::{Index, Mirror, put};
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
-use crate::read::workload::{GangId, gang_in};
+use crate::read::workload::{GangId, GangKey, gang_in};
 use crate::read::{Kind, Name};
 use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
@@ -488,6 +488,14 @@ impl Bridge {
                 .map(|(key, _)| key.1),
         );
         mirror.volumes.sweep(now_ms, &mut mirror.due);
+        let owners = self
+            .workloads
+            .keys()
+            .filter_map(|(_, workload)| GangKey::parse(workload));
+        let identities = BTreeSet::from_iter(owners.map(|key| key.identity));
+        mirror
+            .results
+            .retain(|identity, _| identities.contains(identity.as_str()));
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
         self.whole_sizes
             .retain(|(id, _), _| mirror.gangs.of(id).next().is_some());

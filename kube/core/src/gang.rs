@@ -50,6 +50,22 @@ struct Census {
     expected: Vec<(Arc<Pod>, Ask)>,
 }
 
+impl Census {
+    fn of(free: Vec<Arc<Pod>>) -> Self {
+        Self {
+            free,
+            ..Self::default()
+        }
+    }
+}
+
+/// A pod's [replica](Member::replica) and role.
+fn replica_of(pod: &Pod) -> Option<(&Option<String>, &String)> {
+    pod.member
+        .as_ref()
+        .map(|member| (&member.replica, &member.role))
+}
+
 /// False for a pod that can run without the others.
 fn is_coupled(pod: &Pod) -> bool {
     pod.member.as_ref().is_some_and(|member| member.is_coupled)
@@ -199,17 +215,34 @@ impl Bridge {
         }
     }
 
+    /// Makes a job of each pod, or of each multi-host replica of Ray.
     fn one_by_one(&mut self, id: &GangId, pods: Vec<Arc<Pod>>, completes: bool) {
-        for pod in pods {
-            self.gather(
-                id,
-                Census {
-                    free: vec![pod],
-                    ..Census::default()
-                },
-                1,
-                completes,
-            );
+        let mut replicas: BTreeMap<_, Vec<Arc<Pod>>> = BTreeMap::new();
+        for pod in &pods {
+            let owner = self.owner(id.kind, &id.namespace, &id.name);
+            match owner.and_then(|owner| owner.roles.get(pod.role())?.hosts) {
+                Some(hosts @ 2..) => replicas
+                    .entry((replica_of(pod), hosts as usize))
+                    .or_default()
+                    .push(Arc::clone(pod)),
+                _ => self.gather(id, Census::of(vec![Arc::clone(pod)]), 1, completes),
+            }
+        }
+        for ((replica, hosts), mut free) in replicas {
+            let all = self
+                .mirror
+                .gangs
+                .of(id)
+                .filter_map(|uid| self.mirror.pods.get(uid));
+            let alive = all
+                .filter(|pod| pod.is_alive() && replica_of(pod) == replica)
+                .count();
+            let mut lacking = hosts - alive.saturating_sub(free.len()) % hosts;
+            while !free.is_empty() {
+                let next = free.drain(..lacking.min(free.len())).collect();
+                self.gather(id, Census::of(next), lacking, completes);
+                lacking = hosts;
+            }
         }
     }
 
@@ -341,9 +374,14 @@ impl Bridge {
             })
         };
         census.present += pods.iter().filter(is_done).count() as u64;
-        census
-            .free
-            .sort_by_cached_key(|pod| (pod.wish.created_ms, pod.name.len(), pod.name.clone()));
+        census.free.sort_by_cached_key(|pod| {
+            (
+                replica_of(pod).map(|(name, _)| name.clone()),
+                pod.wish.created_ms,
+                pod.name.len(),
+                pod.name.clone(),
+            )
+        });
         if let Some(owner) = owner.filter(|owner| !owner.roles.is_empty()) {
             // Surplus workers must not take the place of the master.
             let mut counts: BTreeMap<String, u64> = BTreeMap::new();

@@ -19,7 +19,7 @@ use crate::explain::{WAITING, Why};
 use crate::read::Kind;
 use crate::read::amounts::Clash;
 use crate::read::pod::{End, Pod};
-use crate::read::workload::Member;
+use crate::read::workload::{GangKey, Member};
 use crate::write::{Verb, Write};
 
 /// A gang that has too many pods for a node keeps off it for so long: one of them alone would fit at once.
@@ -70,7 +70,7 @@ impl Bridge {
             .into_iter()
             .enumerate()
             .filter(|(_, seat)| !seat.0.has_ended);
-        let peers = OnceCell::new();
+        let (peers, deletion) = (OnceCell::new(), OnceCell::new());
         for (rank, seat @ (task, pod)) in live {
             if task.pod.is_late && job.stop.is_none() && is_unbound(&seat) {
                 self.start_late(&job, rank, seat);
@@ -85,7 +85,10 @@ impl Bridge {
                         epoch: job.epoch,
                         rank: Rank(rank as u32),
                     },
-                    step: end.step,
+                    step: match end.step {
+                        PodStep::Left => *deletion.get_or_init(|| self.deletion_in(&job, &pods)),
+                        step => step,
+                    },
                     at_ms: end
                         .at_ms
                         .filter(|_| !self.kept_ms.contains_key(&task.pod.uid)),
@@ -97,6 +100,22 @@ impl Bridge {
                     },
                 });
             }
+        }
+    }
+
+    /// What the deletion of one of its pods means for a job's outcome.
+    fn deletion_in(&self, job: &PodJob, pods: &[Arc<Pod>]) -> PodStep {
+        let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
+        let Some(key) =
+            GangKey::parse(&job.workload).filter(|key| has_pods && key.kind.has_result())
+        else {
+            return PodStep::Left;
+        };
+        match self.mirror.results.get(key.identity) {
+            Some(true) => PodStep::Dismissed,
+            Some(false) => PodStep::Aborted,
+            None if pods.iter().any(|pod| pod.runs && pod.is_alive()) => PodStep::Dismissed,
+            None => PodStep::Left,
         }
     }
 

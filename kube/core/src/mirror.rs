@@ -100,6 +100,8 @@ pub(crate) struct Mirror {
     pub(crate) allocated: Index<DeviceId, Name>,
     pub(crate) volumes: Volumes,
     pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
+    /// By [identity](Workload::identity): whether owners that are over have succeeded. They may be deleted before their pods.
+    pub(crate) results: BTreeMap<String, bool>,
     /// The selectors of PodDisruptionBudgets.
     pub(crate) budgets: BTreeMap<Name, Terms>,
     /// Everything, and whether the list that is under way has had it.
@@ -123,6 +125,12 @@ impl Mirror {
         );
         // The last word of a pod may be the first of its end.
         self.set(kind, name.clone(), Some(object), settings);
+        if kind.has_result()
+            && let Some(owner) = self.workloads.get(&(kind, name.clone()))
+        {
+            let result = (owner.is_over || !exists).then_some(owner.has_succeeded);
+            put(&mut self.results, owner.identity.clone(), result);
+        }
         if !exists {
             self.set(kind, name, None, settings);
         }
@@ -192,7 +200,9 @@ impl Mirror {
                 put(&mut self.hints, (kind, name.clone()), hints);
                 self.set_workload(
                     (kind, name),
-                    object.map(|owner| Workload::read(kind, owner, settings)),
+                    object
+                        .filter(|_| kind != Kind::TrainJob)
+                        .map(|owner| Workload::read(kind, owner, settings)),
                 );
             }
         }
@@ -206,11 +216,15 @@ impl Mirror {
         put(&mut self.nodes, name, node);
     }
 
-    /// The hints of a pod, then those of its owner and its PodGroup.
+    /// The hints of a pod, then those of its owners and its PodGroup.
     pub(crate) fn hints_of<'m>(&'m self, pod: &'m Pod) -> impl Iterator<Item = &'m Hints> {
         let member = pod.member.iter().filter(|_| !self.hints.is_empty());
         let owners = member.flat_map(|member| {
+            let above = [Kind::JobSet, Kind::TrainJob]
+                .into_iter()
+                .filter(|kind| *kind != member.gang.kind);
             std::iter::once((member.gang.kind, member.gang.name.clone()))
+                .chain(above.filter_map(|kind| Some((kind, member.job_set.clone()?))))
                 .chain(member.group.clone())
         });
         let inherited = owners

@@ -138,8 +138,10 @@ impl From<&PodNews> for v1::PodNews {
             is_over: n.step != PodStep::Runs,
             exit_code: match n.step {
                 PodStep::Exited(code) => Some(code),
-                PodStep::Runs | PodStep::Left => None,
+                _ => None,
             },
+            is_aborted: matches!(n.step, PodStep::Dismissed | PodStep::Aborted)
+                .then_some(n.step == PodStep::Aborted),
             at_ms: n.at_ms,
             reason: n.reason.clone(),
             uid: n.uid.clone(),
@@ -151,9 +153,12 @@ impl TryFrom<v1::PodNews> for PodNews {
     type Error = DecodeError;
 
     fn try_from(n: v1::PodNews) -> Result<Self, DecodeError> {
-        let step = match n.is_over {
-            true => n.exit_code.map_or(PodStep::Left, PodStep::Exited),
-            false => PodStep::Runs,
+        let step = match (n.exit_code, n.is_aborted) {
+            _ if !n.is_over => PodStep::Runs,
+            (Some(code), _) => PodStep::Exited(code),
+            (None, None) => PodStep::Left,
+            (None, Some(false)) => PodStep::Dismissed,
+            (None, Some(true)) => PodStep::Aborted,
         };
         Ok(Self {
             key: required(n.key, "key")?,

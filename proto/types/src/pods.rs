@@ -163,6 +163,10 @@ pub enum PodStep {
     Exited(i32),
     /// It was deleted, or will never be bound to this place.
     Left,
+    /// The same, and its workload has succeeded or goes on without it.
+    Dismissed,
+    /// The same, and its workload has failed, or was deleted or suspended.
+    Aborted,
 }
 
 /// A bridge's question.
@@ -290,7 +294,9 @@ impl PodReport {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         !self.takeovers.is_empty()
             || !self.protected.is_empty()
-            || self.tasks.iter().any(|news| !news.uid.is_empty())
+            || self.tasks.iter().any(|news| {
+                !news.uid.is_empty() || matches!(news.step, PodStep::Dismissed | PodStep::Aborted)
+            })
             || kubelets.any(|kubelet| {
                 kubelet.is_cordoned || !kubelet.rejection.is_empty() || !kubelet.topology.is_empty()
             })

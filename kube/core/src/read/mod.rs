@@ -44,6 +44,8 @@ pub enum Kind {
     XgboostJob,
     PaddleJob,
     RayCluster,
+    /// Only its labels and annotations are read. Its JobSet has the same name.
+    TrainJob,
     DisruptionBudget,
     ClaimTemplate,
     /// A driver's ConfigMap. It is read when needed, not watched.
@@ -52,7 +54,7 @@ pub enum Kind {
 
 impl Kind {
     /// All that are watched.
-    pub const ALL: [Kind; 23] = [
+    pub const ALL: [Kind; 24] = [
         Kind::Pod,
         Kind::Node,
         Kind::Volume,
@@ -74,6 +76,7 @@ impl Kind {
         Kind::XgboostJob,
         Kind::PaddleJob,
         Kind::RayCluster,
+        Kind::TrainJob,
         Kind::DisruptionBudget,
         Kind::ClaimTemplate,
     ];
@@ -89,6 +92,11 @@ impl Kind {
             self,
             Kind::Pod | Kind::PodGroup | Kind::Coscheduling | Kind::Volcano
         )
+    }
+
+    /// True if its status says whether it has succeeded.
+    pub(crate) fn has_result(self) -> bool {
+        matches!(self, Kind::Job | Kind::JobSet) || self.is_kubeflow()
     }
 
     pub(crate) fn is_kubeflow(self) -> bool {
@@ -121,6 +129,7 @@ impl Kind {
             Kind::XgboostJob => ("kubeflow.org", "xgboostjobs", None),
             Kind::PaddleJob => ("kubeflow.org", "paddlejobs", None),
             Kind::RayCluster => ("ray.io", "rayclusters", None),
+            Kind::TrainJob => ("trainer.kubeflow.org", "trainjobs", None),
             Kind::DisruptionBudget => ("policy", "poddisruptionbudgets", None),
         }
     }

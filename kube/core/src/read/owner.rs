@@ -29,6 +29,7 @@ pub(crate) struct Workload {
     pub(crate) may_be_sequence: bool,
     /// Finished, suspended or being deleted: no more pods will come.
     pub(crate) is_over: bool,
+    pub(crate) has_succeeded: bool,
     pub(crate) unsupported: Option<&'static str>,
 }
 
@@ -39,6 +40,8 @@ pub(crate) struct Role {
     pub(crate) count: u64,
     /// So many of them have succeeded, and may no longer exist.
     pub(crate) done: u64,
+    /// Of a Ray worker group: so many pods make one replica.
+    pub(crate) hosts: Option<u64>,
     /// The template of pods that are created only once others of the stage run.
     pub(crate) late: Option<Value>,
 }
@@ -210,6 +213,7 @@ fn of_job_set(
             stage: beside.map_or_else(|| awaited.join(","), |other| other.stage.clone()),
             count: pods(job.replicas.unwrap_or(1)),
             done: pods(status.map_or(0, |status| status.succeeded)),
+            hosts: None,
             late: beside.map(|_| job.template.spec.template),
         };
         roles.insert(job.name, role);
@@ -339,6 +343,7 @@ fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
                 group.group_name,
                 Role {
                     count,
+                    hosts: group.num_of_hosts,
                     ..Role::default()
                 },
             )
@@ -377,29 +382,27 @@ fn read_as<'v, S: Default + Deserialize<'v>>(
     object: &'v Value,
     read: impl FnOnce(Object<S>) -> Workload,
 ) -> Workload {
-    const ENDS: [&str; 6] = [
-        "Complete",
-        "Completed",
-        "Succeeded",
-        "SuccessCriteriaMet",
-        "Failed",
-        "FailureTarget",
-    ];
     let Ok(object) = Object::<S>::deserialize(object) else {
         return Workload {
             unsupported: Some("a negative number or a value of the wrong type"),
             ..Workload::default()
         };
     };
-    let mut conditions = object.status.conditions.iter().flatten();
-    let is_over = object.metadata.deletion_timestamp.is_some()
-        || conditions.any(|condition| {
-            condition.status == "True" && ENDS.contains(&condition.r#type.as_str())
-        });
+    let has_any = |types: &[&str]| {
+        let mut conditions = object.status.conditions.iter().flatten();
+        conditions.any(|condition| {
+            condition.status == "True" && types.contains(&condition.r#type.as_str())
+        })
+    };
+    let has_succeeded = has_any(&["Complete", "Completed", "Succeeded", "SuccessCriteriaMet"]);
+    let is_over = has_succeeded
+        || has_any(&["Failed", "FailureTarget"])
+        || object.metadata.deletion_timestamp.is_some();
     let uid = object.metadata.uid.clone();
     let mut workload = read(object);
     workload.identity += &uid;
     workload.is_over |= is_over;
+    workload.has_succeeded = has_succeeded;
     workload
 }
 

@@ -133,6 +133,10 @@ pub(crate) struct Member {
     pub(crate) is_forced: bool,
     /// False for a Job whose pods show no sign of working together.
     pub(crate) is_coupled: bool,
+    /// The name of its JobSet, even if its Job is the gang.
+    pub(crate) job_set: Option<String>,
+    /// Of a Ray worker: the multi-host replica that it is a host of, if KubeRay says.
+    pub(crate) replica: Option<String>,
     /// Of a Spark driver.
     pub(crate) config_map: Option<String>,
 }
@@ -286,6 +290,8 @@ impl Member {
             group,
             is_forced: is_gang == Some(true),
             is_coupled: kind != Kind::Job || is_gang == Some(true) || has_peers(pod),
+            job_set: said(pod, &format!("{SET}/jobset-name")),
+            replica: said(pod, "ray.io/worker-group-replica-name"),
             config_map: spark::config_map(pod).filter(|_| kind == Kind::Spark),
         })
     }
@@ -320,6 +326,8 @@ impl Member {
             group: None,
             is_forced: false,
             is_coupled: false,
+            job_set: None,
+            replica: None,
             config_map: None,
         }
     }

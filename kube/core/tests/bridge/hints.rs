@@ -82,3 +82,21 @@ fn an_event_says_what_was_not_checked() {
         assert_eq!(events.contains(expected.unwrap_or("not checked")), expected.is_some(), "{events}");
     }
 }
+
+#[test]
+fn the_labels_of_a_train_job_count_for_the_pods_of_its_job_set() {
+    let mut lab = Lab::new();
+    lab.put(
+        Kind::TrainJob,
+        "w",
+        labelled(json!({ "berth/queue": "q", "kueue.x-k8s.io/priority-class": "high" })),
+    );
+    lab.put(Kind::JobSet, "w", json!({}));
+    lab.pod(
+        "a",
+        labelled(json!({ "jobset.sigs.k8s.io/jobset-name": "w" })),
+    );
+    assert_eq!(lab.decide().submissions[0].queue, "q");
+    lab.accept(1, true);
+    assert!(events(&lab.decide()).contains("kueue.x-k8s.io/priority-class"));
+}

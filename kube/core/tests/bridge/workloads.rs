@@ -122,7 +122,7 @@ fn a_replacement_waits_for_a_pod_that_is_still_terminating() {
     let kubelet = after.kubelets[0].1.as_ref().unwrap();
     assert_eq!(
         (after.tasks[0].step, kubelet.millicpu),
-        (PodStep::Left, 7_000)
+        (PodStep::Dismissed, 7_000)
     );
 }
 
@@ -424,4 +424,50 @@ fn the_gpu_of_a_pod_that_does_not_stop_is_withheld_before_its_task_ends() {
             .taken_gpus,
         [0, 1, 2, 3]
     );
+}
+
+#[test]
+fn a_deletion_is_judged_by_how_the_owner_has_ended_even_if_that_is_gone() {
+    for (condition, exists, step) in [
+        ("SuccessCriteriaMet", true, PodStep::Dismissed),
+        ("Complete", false, PodStep::Dismissed),
+        ("Failed", true, PodStep::Aborted),
+        ("Running", false, PodStep::Aborted),
+    ] {
+        let (mut lab, _) = gang_with(bound(json!({})));
+        let status = json!({ "conditions": [{ "type": condition, "status": "True" }] });
+        let owner = json!({ "metadata": { "name": "w", "namespace": "vision", "uid": "w" }, "status": status });
+        lab.bridge.on_object(Kind::Job, &owner, exists);
+        lab.decide();
+        for uid in ["a", "b"] {
+            lab.bridge
+                .on_object(Kind::Pod, &json!({ "metadata": { "uid": uid } }), false);
+        }
+        assert_eq!(report(lab.decide()).tasks[1].step, step, "{condition}");
+    }
+}
+
+#[test]
+fn ray_scales_up_by_whole_replicas() {
+    for (is_labelled, expected) in [(true, ["a c", "b d"]), (false, ["a b", "c d"])] {
+        let mut lab = lab();
+        let groups = json!([{ "groupName": "g", "numOfHosts": 2 }]);
+        lab.put(
+            Kind::RayCluster,
+            "w",
+            json!({ "spec": { "workerGroupSpecs": groups } }),
+        );
+        for (name, replica) in [("a", "x"), ("b", "y"), ("c", "x"), ("d", "y"), ("e", "z")] {
+            let labels = json!({ "ray.io/group": "g", "ray.io/worker-group-replica-name": if is_labelled { replica } else { "" } });
+            lab.pod(name, owned("ray.io/v1", "RayCluster", labels));
+        }
+        let jobs = lab
+            .decide()
+            .submissions
+            .into_iter()
+            .flat_map(|spec| spec.pods);
+        let names =
+            jobs.map(|pods| Vec::from_iter(pods.members.iter().map(|pod| &*pod.name)).join(" "));
+        assert_eq!(Vec::from_iter(names), expected);
+    }
 }

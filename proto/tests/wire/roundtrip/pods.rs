@@ -46,6 +46,8 @@ fn what_a_bridge_tells() {
         PodStep::Exited(0),
         PodStep::Exited(-1),
         PodStep::Left,
+        PodStep::Dismissed,
+        PodStep::Aborted,
     ];
     let report = PodReport {
         takeovers: vec![PodTakeover {

@@ -42,7 +42,7 @@ impl Transition<'_> {
         let (left, others): (Vec<_>, Vec<_>) = report
             .tasks
             .iter()
-            .partition(|news| news.step == PodStep::Left);
+            .partition(|news| !matches!(news.step, PodStep::Runs | PodStep::Exited(_)));
         for news in others.into_iter().chain(left) {
             self.record_pod(news);
         }
@@ -153,10 +153,13 @@ impl Transition<'_> {
                 self.record_task(node, key, &TaskInventory::Ended(exit));
                 self.forgive_deletions(key.job);
             }
+            PodStep::Dismissed => self.end_task(key.job, key.rank, -1, at_ms),
             // That says nothing against the program or the node.
-            PodStep::Left => {
+            PodStep::Left | PodStep::Aborted => {
                 self.end_task(key.job, key.rank, -1, at_ms);
-                if !self.job_of_pods(key.job).is_some_and(has_done_group) {
+                if news.step == PodStep::Aborted
+                    || !self.job_of_pods(key.job).is_some_and(has_done_group)
+                {
                     self.attempt_failed(key.job, key.rank, AttemptEnd::Cancelled);
                 }
             }

@@ -368,18 +368,14 @@ impl Transition<'_> {
     /// The attempt's end, for people.
     pub(super) fn why_ended(&self, id: JobId, end: &AttemptEnd) -> String {
         let pods = self.state.job(id).filter(|job| job.spec.pods.is_some());
-        let has_parts = |job: &Arc<Job>| {
-            job.spec.groups.len() > 1
-                || job
-                    .spec
-                    .pods
-                    .iter()
-                    .flat_map(|pods| &pods.members)
-                    .any(|pod| !pod.role.is_empty())
-        };
+        let is_workload =
+            |job: &Arc<Job>| job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
         match end {
             AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
-            AttemptEnd::Completed if pods.is_some_and(has_parts) => {
+            AttemptEnd::Completed if pods.is_some_and(is_workload) => {
+                "its pods exited 0 or were no longer needed".to_owned()
+            }
+            AttemptEnd::Completed if pods.is_some_and(|job| job.spec.groups.len() > 1) => {
                 "a group of its pods exited 0, and none failed".to_owned()
             }
             AttemptEnd::Completed => {
