@@ -4,6 +4,7 @@ mod checkpoints;
 mod limits;
 mod obstacles;
 mod order;
+mod pods;
 mod preemption;
 mod teams;
 

@@ -109,6 +109,9 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         let job = check_turn(state, start, evicted.contains(&start.job))?;
         check_shape(job.id, state.next_spec(job), &start.placements)?;
         let kept = is_kept(state, job, start, reserves)?;
+        if !kept {
+            room.free_reservation(job);
+        }
         room.take_queue(job, milligpu_of(&start.placements), kept)?;
         if !kept {
             room.take_team(job, &start.placements)?;
@@ -288,13 +291,16 @@ pub(super) fn check_shape(
     Ok(())
 }
 
-/// True if this place is kept for the job. It starts exactly there, once it is vacated.
+/// True if this place is kept for the job. It starts exactly there, once it is vacated, unless it [may bypass](State::may_bypass) it.
 fn is_kept(state: &State, job: &Job, start: &Start, reserves: bool) -> Result<bool, PlanFault> {
     let Some(reservation) = state.reservations.get(&job.id) else {
         return Ok(false);
     };
     if reserves {
         return Err(PlanFault::AlreadyReserved(job.id));
+    }
+    if state.may_bypass(reservation) {
+        return Ok(false);
     }
     if reservation.placements != start.placements {
         return Err(PlanFault::ReservedElsewhere(job.id));

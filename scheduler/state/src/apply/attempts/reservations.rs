@@ -10,10 +10,21 @@ use berth_types::{Epoch, JobId, NodeId};
 
 use crate::apply::transition::{Transition, short};
 use crate::command::{Eviction, Start};
-use crate::{Claim, Reservation, milligpu_of};
+use crate::{Claim, Reservation, State, milligpu_of};
 
 /// Most reservations at a time; every attempt's end looks at all of them.
 pub const MAX_RESERVATIONS: usize = 1_024;
+
+impl State {
+    /// True if the job of a reservation may start on any free resources instead: it waits for pods, whose end is up to their kubelets.
+    pub fn may_bypass(&self, reservation: &Reservation) -> bool {
+        let mut victims = reservation
+            .waits_for
+            .iter()
+            .filter_map(|(id, _)| self.job(*id));
+        self.keeps_requests() && victims.any(|victim| victim.spec.pods.is_some())
+    }
+}
 
 impl Transition<'_> {
     pub(in crate::apply) fn reserve(&mut self, start: &Start, evictions: &[Eviction]) {

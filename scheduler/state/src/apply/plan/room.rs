@@ -14,7 +14,7 @@ use berth_types::{
 use super::PlanFault;
 use crate::command::Start;
 use crate::teams::{Allocated, TeamRoom};
-use crate::{Claim, Job, Node, State, held_milligpu};
+use crate::{Claim, Job, Node, State, held_milligpu, milligpu_of};
 
 /// Amounts that become free and that are taken.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,6 +55,20 @@ impl<'a> Room<'a> {
         self.teams.change_charge(job, false);
         if let Some(queue) = self.state.queue_of(&job.spec) {
             self.queues.entry(queue).or_default().freed += held_milligpu(job);
+        }
+    }
+
+    /// What is reserved for a pending job counts as free.
+    pub(super) fn free_reservation(&mut self, job: &Job) {
+        let Some(reservation) = self.state.reservations.get(&job.id) else {
+            return;
+        };
+        self.teams.change_charge(job, false);
+        if let Some(queue) = self.state.queue_of(&job.spec) {
+            self.queues.entry(queue).or_default().freed += milligpu_of(&reservation.placements);
+        }
+        for placement in &reservation.placements {
+            self.free(Claim::of(job, placement));
         }
     }
 
