@@ -133,3 +133,13 @@ fn a_workload_ends_as_its_owner_does() {
         );
     }
 }
+
+#[test]
+fn why_names_only_the_nodes_that_still_have_pods() {
+    let mut site = Site::with_kubelets(&[1, 1]);
+    let job = site.submit_pods(&["a", "b"], 0);
+    site.report(job, 0, PodStep::Dismissed);
+    let state = &site.lab.state;
+    let text = berth_planner::why(state, &state.jobs[&job], None, site.lab.now_ms).text;
+    assert!(text.starts_with("runs on n1;"), "{text}");
+}

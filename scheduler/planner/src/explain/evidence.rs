@@ -35,6 +35,16 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
     };
     let capacity = Capacity::of_nodes(state.nodes.values(), Look::Now);
     let mut tallies: BTreeMap<(u32, u8), Tally> = BTreeMap::new();
+    // Classes that a pod's selector or the like rules out share a line with the first that reads the same.
+    let mut first = BTreeMap::new();
+    let shown = Vec::from_iter((0u32..).zip(&capacity.classes).map(|(index, class)| {
+        match group.constraints().mismatch(&*class.spec) {
+            Some(Mismatch::Admission(_)) => *first
+                .entry(line(class, 0, group, &Tally::default()))
+                .or_insert(index),
+            _ => index,
+        }
+    }));
     for (index, seat) in (0u32..).zip(&capacity.seats) {
         let state = match seat.node.state() {
             NodeState::Ready if seat.node.resting => 3,
@@ -44,13 +54,16 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
         };
         let class = &capacity.classes[seat.class as usize];
         let room = NodeRoom::of(&capacity, groups, index, Leeway::ALL);
-        tallies.entry((seat.class, state)).or_default().add(
-            class,
-            group,
-            &room,
-            capacity.now.whole[index as usize],
-            &seat.node,
-        );
+        tallies
+            .entry((shown[seat.class as usize], state))
+            .or_default()
+            .add(
+                class,
+                group,
+                &room,
+                capacity.now.whole[index as usize],
+                &seat.node,
+            );
     }
     let mut lines: Vec<String> = (tallies.iter())
         .map(|(&(class, state), tally)| {

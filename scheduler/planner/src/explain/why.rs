@@ -1,7 +1,9 @@
 //! Why one job is where it is: the one reason, and the nearest change that would start it.
 
+use std::collections::BTreeSet;
+
 use berth_types::units::counted;
-use berth_types::{Attempt, JobId, JobState, NodeState};
+use berth_types::{Attempt, JobId, JobState, NodeState, TaskPhase};
 
 use crate::HeadReservation;
 use crate::backfill::release::Trust;
@@ -53,14 +55,18 @@ pub fn why(state: &State, job: &Job, told: Option<&WaitReason>, now_ms: u64) -> 
 }
 
 fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> WhyParts {
+    let has_pods = job.spec.pods.is_some();
     let mut nodes: Vec<&str> = (attempt.workers())
+        .filter(|task| !has_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
         .filter_map(|task| state.nodes.get(&task.placement.node))
         .map(|node| node.spec.name.as_str())
         .collect();
-    nodes.dedup();
+    let mut seen = BTreeSet::new();
+    nodes.retain(|node| seen.insert(*node));
     let does = match job_state {
         JobState::Starting => "starts on",
         JobState::Stopping => "is being stopped on",
+        _ if has_pods && job.tally.assigned == job.tally.live() => "waits for new pods on",
         _ => "runs on",
     };
     let mut text = format!("{does} {}", reason::names(nodes.into_iter()));
