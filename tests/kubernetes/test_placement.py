@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kubelets import Kubelets
-from objects import GPU, claim_template, devices, name_of, node, node_of, pod, thing
+from objects import DRIVER, GPU, claim_template, devices, name_of, node, node_of, pod, thing
 from plane import HERE
 from scenario import Scenario
 
@@ -185,6 +185,18 @@ class Placement(Scenario):
         self.waits("next", "not enough free devices")
         self.kubelets.finish(self.pod("plugin"))
         self.runs("next")
+
+    def test_a_claim_gets_its_first_alternative_that_fits(self) -> None:
+        each = [
+            {"name": holds, "deviceClassName": DRIVER, "selectors": [{"cel": {"expression": holds}}]}
+            for holds in ("false", "true")
+        ]
+        config = [{"requests": [f"gpus/{one['name']}"], "opaque": {"driver": DRIVER, "parameters": {}}} for one in each]
+        asked = {"requests": [{"name": "gpus", "firstAvailable": each}], "config": config}
+        self.create(thing("ResourceClaimTemplate", "either", spec={"devices": asked}), pod("a", claim="either"))
+        self.runs("a")
+        [claim] = self.api.all("ResourceClaim", self.namespace)
+        self.assertEqual(claim["status"]["allocation"]["devices"]["results"][0]["request"], "gpus/true")
 
     def test_a_pod_names_its_queue_and_is_told_what_has_no_effect(self) -> None:
         self.cluster.berth("queue", "set", "named", "--limit=1")

@@ -97,7 +97,7 @@ fn still_waits(pod: &Pod, task: &PodTask) -> Result<(), String> {
 
 impl Bridge {
     /// With its number of GPUs, and what is told of a volume that is on its way.
-    fn selector_of(&self, pod: &Pod) -> Result<(Selector, u32, Option<String>), Why> {
+    pub(crate) fn selector_of(&self, pod: &Pod) -> Result<(Selector, u32, Option<String>), Why> {
         if let Some(why) = &pod.wish.refusal {
             return Err(Why::unsupported(why.clone()));
         }
@@ -339,7 +339,7 @@ impl Bridge {
         let requests = requests
             .as_ref()
             .map_err(|what| unsupported("ResourceClaim", name, what))?;
-        for Request { class, is_gpu, .. } in requests.iter() {
+        for Request { class, is_gpu, .. } in requests.iter().flat_map(Request::alternatives) {
             match self.mirror.classes.get(class).map(|class| &class.filters) {
                 None => {
                     return Err(Why::waiting(format!(

@@ -20,6 +20,7 @@ use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
 use crate::read::workload::{GangId, GangKey, gang_in};
 use crate::read::{Kind, Name};
+use crate::reserved::Footprints;
 use crate::steer::Route;
 use crate::write::{Outcome, Verb, Write};
 
@@ -154,11 +155,12 @@ pub struct Bridge {
     pub(crate) strayed: BTreeSet<JobId>,
     /// The selectors by rank as the masters know them, for jobs with [subgroups](crate::subgroups).
     pub(crate) subgroups: BTreeMap<JobId, Vec<u64>>,
-    /// The UIDs of tasks with GPUs, by node.
-    pub(crate) gpu_holders: Index<String>,
+    /// The UIDs of tasks that have not ended, by node.
+    pub(crate) placed: Index<String>,
     /// Nodes that offer [replicas](crate::replicas) under the name of whole GPUs.
     pub(crate) replicated: BTreeSet<String>,
     pub(crate) chosen: Chosen,
+    pub(crate) footprints: Footprints,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
     pub(crate) seated: Index<String>,
     /// By node: selectors that found no room beside Berth's other pods, and until when they keep off it at least.
@@ -257,6 +259,7 @@ impl Bridge {
         }
         self.review_replicas();
         self.review_views();
+        self.review_footprints();
         for id in take(&mut self.mirror.due.jobs) {
             self.review_lenders(id);
             self.review_job(id);
@@ -421,7 +424,7 @@ impl Bridge {
             );
             if now.is_none_or(|now| now.node != task.node || now.pod.uid != *uid || now.has_ended) {
                 self.seated.set(&task.node, uid, false);
-                self.gpu_holders.set(&task.node, uid, false);
+                self.placed.set(&task.node, uid, false);
                 self.tried.remove(uid);
                 self.chosen
                     .get_mut(&task.node)
@@ -451,8 +454,8 @@ impl Bridge {
         );
         for (rank, task) in job.tasks.iter().enumerate() {
             self.ranks.insert(task.pod.uid.clone(), (id, rank));
-            if !task.gpus.is_empty() && !task.has_ended && !task.pod.is_vacant {
-                self.gpu_holders.set(&task.node, &task.pod.uid, true);
+            if !task.node.is_empty() && !task.has_ended {
+                self.placed.set(&task.node, &task.pod.uid, true);
             }
             self.mirror.due.pods.insert(task.pod.uid.clone());
         }
@@ -505,7 +508,17 @@ impl Bridge {
             .selectors
             .extract_if(.., |_, own| own.1 + SELECTOR_MS <= now_ms);
         mirror.due.all_nodes |= unused.count() > 0;
+        let used = BTreeSet::from_iter(
+            self.selectors
+                .values()
+                .flat_map(|(selector, _)| &selector.ties.repelled_by),
+        );
+        mirror
+            .repelling_forms
+            .retain(|form, terms| !terms.is_empty() || used.contains(form));
         self.routes.retain(|id, _| self.selectors.contains_key(id));
+        self.footprints
+            .retain(|(id, _), _| self.jobs.contains_key(id));
         self.strayed.retain(|id| self.jobs.contains_key(id));
     }
 

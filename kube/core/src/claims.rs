@@ -7,7 +7,7 @@ use crate::Bridge;
 use crate::devices::Picks;
 use crate::explain::WAITING;
 use crate::job::marked;
-use crate::read::claim::{Claim, gpus_in, own_name};
+use crate::read::claim::{Claim, Request, gpus_in, own_name, refers_to};
 use crate::read::pod::Pod;
 use crate::read::{Kind, Name};
 use crate::write::{Verb, Write};
@@ -84,6 +84,10 @@ impl Bridge {
                     .is_some_and(|(_, lender)| lender.pod.uid != pod.uid);
             let mut gpus = Picks::new();
             for request in requests.iter().filter(|request| request.is_gpu && !is_lent) {
+                let request = match request.filters.is_empty() {
+                    true => request,
+                    false => self.stock(&task.node, false).gpu_alternative(request)?,
+                };
                 for _ in 0..request.count.unwrap_or(0) {
                     let gpu = devices
                         .next()
@@ -134,7 +138,7 @@ impl Bridge {
                 return Ok(Some(change(Verb::Patch, (name, claim), &pod.uid, body)));
             }
             None => {
-                results.extend(self.picks(node, name, claim.supported_requests())?);
+                results.extend(self.picks(pod, node, name, claim.supported_requests())?);
                 status["allocation"] = self.allocation(claim, &results, node);
             }
         }
@@ -167,26 +171,39 @@ impl Bridge {
     }
 
     fn allocation(&self, claim: &Claim, results: &Picks, node: &str) -> Value {
+        let is_used = |name: &str| results.iter().any(|(request, _)| refers_to(name, request));
+        let of_claim = claim.config.iter().filter(|entry| {
+            let names = entry["requests"]
+                .as_array()
+                .filter(|names| !names.is_empty());
+            names.is_none_or(|names| names.iter().filter_map(Value::as_str).any(is_used))
+        });
+        let requests = claim
+            .supported_requests()
+            .iter()
+            .flat_map(Request::alternatives)
+            .filter(|request| is_used(&request.name));
         let results = results.iter().map(|(request, id)| {
             json!({ "request": request, "driver": id.driver, "pool": id.pool, "device": id.name })
         });
-        let of_classes = claim.supported_requests().iter().flat_map(|request| {
+        let of_classes = requests.flat_map(|request| {
             let class = self.mirror.classes.get(&request.class);
             class
                 .into_iter()
                 .flat_map(|class| &class.config)
                 .map(|entry| (entry, Some(&request.name)))
         });
-        let config = of_classes
-            .chain(claim.config.iter().map(|entry| (entry, None)))
-            .map(|(entry, request)| {
-                let mut entry = entry.clone();
-                entry["source"] = request.map_or("FromClaim", |_| "FromClass").into();
-                if let Some(name) = request {
-                    entry["requests"] = json!([name]);
-                }
-                entry
-            });
+        let config =
+            of_classes
+                .chain(of_claim.map(|entry| (entry, None)))
+                .map(|(entry, request)| {
+                    let mut entry = entry.clone();
+                    entry["source"] = request.map_or("FromClaim", |_| "FromClass").into();
+                    if let Some(name) = request {
+                        entry["requests"] = json!([name]);
+                    }
+                    entry
+                });
         let here = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         json!({
             "devices": { "results": Vec::from_iter(results), "config": Vec::from_iter(config) },
@@ -194,7 +211,7 @@ impl Bridge {
         })
     }
 
-    /// True if a pod holds none, none is on its way, and no other pod uses the GPUs of its task.
+    /// True if a pod holds none, and none is on its way.
     pub(crate) fn has_no_claims(&self, pod: &Pod) -> bool {
         let claims = &self.mirror.claims;
         let mut held = self
@@ -203,9 +220,6 @@ impl Bridge {
             .of(&pod.uid)
             .filter_map(|name| claims.get(name));
         held.all(|claim| claim.is_deleting && claim.devices.is_none())
-            && self
-                .place_of(&pod.uid)
-                .is_none_or(|(_, task)| self.borrowers(task).is_empty())
             && pod.claim_names().all(|name| {
                 let version = claims.get(&name).map_or("", |own| &own.version);
                 self.under_way(Kind::Claim, name, version).is_none()

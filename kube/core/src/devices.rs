@@ -23,6 +23,7 @@ pub(crate) struct Stock<'b> {
     bridge: &'b Bridge,
     all: Vec<&'b Device>,
     taken: BTreeSet<&'b DeviceId>,
+    agent_has_gpus: bool,
 }
 
 impl<'b> Stock<'b> {
@@ -43,10 +44,52 @@ impl<'b> Stock<'b> {
     /// True if the masters may give this device, or the GPU that it is part of, to a job.
     fn overlaps_gpu(&self, device: &Device) -> bool {
         device.id.driver == self.bridge.settings.driver
+            && (self.agent_has_gpus || !device.is_vfio)
             && self
-                .all
+                .gpus()
+                .any(|gpu| device.overlaps(gpu) || device.uuid.is_empty())
+    }
+
+    fn gpus(&self) -> impl Iterator<Item = &'b Device> {
+        self.all.iter().copied().filter(|device| device.is_whole)
+    }
+
+    fn is_taken(&self, device: &Device) -> bool {
+        self.taken.contains(&device.id)
+            || device.is_vfio
+                && self
+                    .gpus()
+                    .any(|gpu| device.overlaps(gpu) && self.taken.contains(&gpu.id))
+    }
+
+    /// The first alternative of a request for whole GPUs that holds whichever of them the masters choose.
+    pub(crate) fn gpu_alternative<'r>(
+        &self,
+        request: &'r Request,
+    ) -> Result<&'r Request, &'static str> {
+        let selects = |request: &Request, gpu: &Device| {
+            request
+                .filters
                 .iter()
-                .any(|gpu| gpu.is_whole && (gpu.uuid == device.uuid || device.uuid.is_empty()))
+                .all(|filter| filter.selects(&gpu.facts))
+        };
+        match request
+            .alternatives()
+            .find(|request| self.gpus().all(|gpu| selects(request, gpu)))
+        {
+            Some(request) => Ok(request),
+            None if request
+                .alternatives()
+                .any(|request| self.gpus().any(|gpu| selects(request, gpu))) =>
+            {
+                Err(
+                    "a claim's selector must match every GPU of a node, and does not: drop it, or select by what they have in common",
+                )
+            }
+            None => Err(
+                "no GPU matches a claim's selector: drop it, or correct it by `kubectl get resourceslices -o yaml`",
+            ),
+        }
     }
 
     fn shortage(&self, request: &Request, matching: &[&Device]) -> String {
@@ -55,6 +98,14 @@ impl<'b> Stock<'b> {
             format!(
                 "no node-local device of the class {class} matches the request {}",
                 request.name
+            )
+        } else if matching
+            .iter()
+            .all(|device| device.is_vfio && self.overlaps_gpu(device))
+        {
+            format!(
+                "VFIO would take a GPU away from its Berth agent: use a node whose agent is configured without `gpus`, or request the class {}",
+                self.bridge.settings.device_class
             )
         } else if matching.iter().all(|device| self.overlaps_gpu(device)) {
             format!(
@@ -82,8 +133,8 @@ impl<'b> Stock<'b> {
         let mut picks: Vec<(String, &DeviceId)> = Vec::new();
         for (request, matching) in wants {
             let free = matching.iter().filter(|device| {
-                let is_taken = self.taken.contains(&device.id)
-                    || picks.iter().any(|pick| *pick.1 == device.id);
+                let is_taken =
+                    self.is_taken(device) || picks.iter().any(|pick| *pick.1 == device.id);
                 !(is_taken
                     || device.is_withheld
                     || device.is_divisible
@@ -107,10 +158,33 @@ impl<'b> Stock<'b> {
         Ok(picks)
     }
 
-    /// Takes the devices for one claim. The request with the fewest candidates chooses first.
+    /// Takes the devices for one claim.
     pub(crate) fn take(&mut self, requests: &[Request]) -> Result<Picks, String> {
-        let others = requests.iter().filter(|request| !request.is_gpu);
-        let mut wants = Vec::from_iter(others.map(|request| (request, self.matching(request))));
+        self.take_first(
+            &[],
+            &Vec::from_iter(requests.iter().filter(|request| !request.is_gpu)),
+        )
+    }
+
+    /// Tries the alternatives of the `open` requests in order. An error is that of the last.
+    fn take_first(&mut self, settled: &[&Request], open: &[&Request]) -> Result<Picks, String> {
+        let [next, rest @ ..] = open else {
+            return self.take_exactly(settled);
+        };
+        let mut result = Err(String::new());
+        for alternative in next.alternatives() {
+            result = result.or_else(|_| self.take_first(&[settled, &[alternative]].concat(), rest));
+        }
+        result
+    }
+
+    /// The request with the fewest candidates chooses first.
+    fn take_exactly(&mut self, requests: &[&Request]) -> Result<Picks, String> {
+        let mut wants = Vec::from_iter(
+            requests
+                .iter()
+                .map(|request| (*request, self.matching(request))),
+        );
         wants.sort_by_key(|(_, matching)| matching.len());
         let path = requests
             .iter()
@@ -136,14 +210,9 @@ impl<'b> Stock<'b> {
         let mut of_gpus = claims
             .clone()
             .flat_map(|requests| requests.iter())
-            .filter(|request| request.is_gpu)
-            .flat_map(|request| &request.filters);
-        if of_gpus.any(|filter| {
-            self.all
-                .iter()
-                .any(|gpu| gpu.is_whole && !filter.selects(&gpu.facts))
-        }) {
-            return Some("a claim's selector must match every GPU of a node, and does not: drop it, or select by what they have in common".into());
+            .filter(|request| request.is_gpu);
+        if let Some(why) = of_gpus.find_map(|request| self.gpu_alternative(request).err()) {
+            return Some(why.into());
         }
         claims.find_map(|requests| self.take(requests).err())
     }
@@ -172,12 +241,17 @@ impl Bridge {
             bridge: self,
             all,
             taken,
+            agent_has_gpus: self
+                .agents
+                .get(node)
+                .is_none_or(|agent| !agent.gpus.is_empty()),
         }
     }
 
     /// What a claim is to get on a node besides GPUs.
     pub(crate) fn picks(
         &self,
+        pod: &Pod,
         node: &String,
         name: &Name,
         requests: &[Request],
@@ -189,7 +263,12 @@ impl Bridge {
         {
             Some(picks) => Ok(picks.clone()),
             None if requests.iter().all(|request| request.is_gpu) => Ok(Vec::new()),
-            None => self.stock(node, true).take(requests),
+            None => match self.place_of(&pod.uid) {
+                Some((job, task)) if !task.pod.is_late => {
+                    self.unreserved_stock(node, Some(job.id)).take(requests)
+                }
+                _ => self.stock(node, true).take(requests),
+            },
         }
     }
 
@@ -216,7 +295,7 @@ impl Bridge {
             };
             let picks = match claim.devices {
                 Some(_) => Vec::new(),
-                None => self.picks(node, &name, claim.supported_requests())?,
+                None => self.picks(pod, node, &name, claim.supported_requests())?,
             };
             // Another scheduler may have allocated the same device at the same time.
             let here = self.published(node);
@@ -247,6 +326,7 @@ impl Bridge {
     pub(crate) fn choose_devices(&mut self, seats: &[Seat]) -> Result<(), String> {
         let (mut result, mut served) = (Ok(()), BTreeSet::new());
         for (task, pod) in seats.iter().filter(|(_, pod)| !pod.wish.claims.is_empty()) {
+            self.leave_room_for_sharers(pod, task)?;
             match self.choose_for(pod, &task.node) {
                 Ok(()) => _ = served.insert(&task.node),
                 Err(why) => {

@@ -23,8 +23,9 @@ use crate::read::workload::GangId;
 pub(crate) struct Ties {
     pub(crate) affinity: Affinity,
     pub(crate) together: BTreeSet<Together>,
-    /// Anti-affinity of bound pods against this one. It gives the pod a selector apart from pods with other labels.
-    repelled_by: Vec<Term>,
+    /// The widened anti-affinity terms of bound pods that select this one, each followed by the terms that exempt it. That gives the pod
+    /// a selector apart from pods with other labels, which does not change as the bound pods come and go.
+    pub(crate) repelled_by: Vec<Term>,
     /// For each term, whether it selects the pod itself. Labels are otherwise no part of a selector.
     selects_itself: Vec<bool>,
     /// The gang and the pod's number of unshared GPUs, if any pod of the gang has ties. No other gang then shares the selector.
@@ -58,10 +59,15 @@ impl Selector {
         self.ties != Ties::default()
     }
 
+    pub(crate) fn exclusive_job(&self) -> Option<&str> {
+        self.ties.together.iter().find_map(Together::exclusive_job)
+    }
+
     /// True if one of its affinity terms draws it to a pod of the same job. Pods that select each other do not follow a launcher that
     /// only has their labels. A pod that is yet to be created is taken to match a term like its own.
     pub(crate) fn is_drawn(&self, term: &Term, other: &Self) -> bool {
-        let is_unknown = self.ties.is_expected || other.ties.is_expected;
+        let is_unknown = (self.ties.is_expected || other.ties.is_expected)
+            && self.exclusive_job() == other.exclusive_job();
         let mut keys = (other.ties.affinity.near.iter().map(|term| &term.key))
             .chain(other.ties.together.iter().map(|together| &together.key));
         match keys.any(|key| *key == term.key) {
@@ -230,11 +236,15 @@ impl Bridge {
         let gang = pod.gang().filter(is_tied).map(|gang| (gang.clone(), gpus));
         // A selector that changes costs its job its queue position, and these are distinct enough already.
         let is_distinct = gang.is_some() || !pod.affinity.apart.is_empty();
-        let repelling = self
+        let looks = pod.load.looks();
+        let forms = self
             .mirror
-            .repelling
-            .keys()
-            .filter(|term| !is_distinct && term.means(pod.load.looks()));
+            .repelling_forms
+            .iter()
+            .filter(|(form, _)| !is_distinct && form.means(looks));
+        let repelling = forms.flat_map(|(form, terms)| {
+            std::iter::once(form).chain(terms.iter().filter(|term| !term.means(looks)))
+        });
         Ties {
             affinity: pod.affinity.clone(),
             together,

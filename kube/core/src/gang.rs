@@ -189,6 +189,9 @@ impl Bridge {
                     .insert((id.clone(), census.workload.clone()), size);
             }
         }
+        if size == 1 && census.free.len() == 1 && id.kind == Kind::LeaderWorkerSet {
+            return self.gather(id, census, 1, false);
+        }
         if size <= 1 || is_too_large && id.kind.is_elastic() {
             return self.one_by_one(id, census.free, false);
         }

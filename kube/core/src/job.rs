@@ -259,6 +259,7 @@ impl Bridge {
             site.load(is_other),
             site.load(|pod| is_other(pod) && (!pod.is_deleting || self.is_stuck(pod))),
         );
+        later.add(&self.reserved_against(seats).unwrap_or_default());
         let mut fits = true;
         for (at, (task, pod)) in seats.iter().enumerate() {
             if let Some(why) = site.mismatch(&demands[at]) {
@@ -310,7 +311,9 @@ impl Bridge {
             (Some(end), _) if is_bound || task.runs => end.clone(),
             (Some(_), _) => End::DELETED,
             // Somebody else has bound it, so it counts as any other pod.
-            (None, _) if !is_bound && !pod.node.is_empty() => return Some(End::DELETED),
+            (None, _) if !is_bound && !pod.node.is_empty() => {
+                return self.borrowers(task).is_empty().then_some(End::DELETED);
+            }
             (None, _) if self.is_stuck(pod) => return Some(End::DELETED),
             (None, Some(_)) if self.is_spared(job, (task, pod)) => {
                 self.mirror.due.nodes.insert(task.node.clone());
@@ -351,7 +354,7 @@ impl Bridge {
                 });
             }
         };
-        self.has_no_claims(pod).then_some(end)
+        (self.has_no_claims(pod) && self.borrowers(task).is_empty()).then_some(end)
     }
 
     /// True for a Ray head or Spark driver that outlives the eviction of its workers. It then counts like another scheduler's pod.

@@ -21,6 +21,7 @@ mod kubelets;
 mod mirror;
 mod read;
 mod replicas;
+mod reserved;
 mod sharing;
 mod site;
 mod spec;

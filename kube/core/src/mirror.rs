@@ -79,6 +79,8 @@ pub(crate) struct Mirror {
     pub(crate) tied: Index<GangId>,
     /// Bound pods by their anti-affinity terms.
     pub(crate) repelling: Index<Term>,
+    /// Those terms by their [widened](Term::widened) form. A key stays while a selector has it.
+    pub(crate) repelling_forms: BTreeMap<Term, BTreeSet<Term>>,
     /// Bound and pending pods by their anti-affinity terms.
     pub(crate) may_repel: Index<Term>,
     /// The hints of objects that own or group pods.
@@ -348,6 +350,13 @@ impl Mirror {
             self.may_repel.set(term, &pod.uid, is_in);
             self.repelling
                 .set(term, &pod.uid, is_in && !pod.node.is_empty());
+            if !pod.node.is_empty() {
+                let terms = self.repelling_forms.entry(term.widened()).or_default();
+                match self.repelling.of(term).next() {
+                    Some(_) => terms.insert(term.clone()),
+                    None => terms.remove(term),
+                };
+            }
         }
         if let Some(member) = &pod.member {
             self.tied

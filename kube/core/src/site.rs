@@ -152,13 +152,7 @@ impl Bridge {
     pub(crate) fn review_node(&mut self, name: &String) {
         let mut crowded = self.crowded.remove(name).unwrap_or_default();
         if let Some(site) = self.site(name).filter(|_| !crowded.is_empty()) {
-            let all = site.load(|_| true);
-            let lacks = |id: &u64| {
-                self.selectors.get(id).and_then(|own| {
-                    site.lacks(&own.0.load, &all)
-                        .or_else(|| site.lacks_devices(&own.0, true))
-                })
-            };
+            let lacks = |id: &u64| site.lacks_now(&self.selectors.get(id)?.0);
             crowded.retain(|id, until_ms| self.now_ms < *until_ms || lacks(id).is_some());
             self.crowded.insert(name.clone(), crowded);
         }
@@ -278,7 +272,21 @@ impl Site<'_> {
     fn lacks_devices(&self, selector: &Selector, is_current: bool) -> Option<String> {
         let claims = selector.shared.values().chain(&selector.devices);
         claims.clone().next()?;
-        self.bridge.stock(&self.node.name, is_current).lacks(claims)
+        match is_current {
+            true => self
+                .bridge
+                .unreserved_stock(&self.node.name, None)
+                .lacks(claims),
+            false => self.bridge.stock(&self.node.name, false).lacks(claims),
+        }
+    }
+
+    /// Why such a pod does not fit beside the node's pods and kept placements.
+    fn lacks_now(&self, selector: &Selector) -> Option<String> {
+        let mut load = self.load(|_| true);
+        load.add(&self.bridge.reserved_load(&self.node.name, None));
+        self.lacks(&selector.load, &load)
+            .or_else(|| self.lacks_devices(selector, true))
     }
 
     /// Why it will not do, whichever of Berth's pods leave.
@@ -295,7 +303,7 @@ impl Site<'_> {
                     .iter()
                     .find(|(_, reach)| !reach.allow(self.node))?;
                 Some(format!(
-                    "the ResourceClaim {name} is in use on another node"
+                    "the ResourceClaim {name} is in use on another node (a ResourceClaimTemplate gives each pod its own)"
                 ))
             })
             .or_else(|| {
@@ -332,9 +340,9 @@ impl Site<'_> {
         };
         self.mismatch(selector).or_else(shunned).or_else(|| {
             self.bridge.crowded.get(&self.node.name)?.get(&id)?;
-            self.lacks(&selector.load, &self.load(|_| true))
-                .or_else(|| self.lacks_devices(selector, true))
-                .or(Some("no room for the gang's pods a moment ago".into()))
+            self.lacks_now(selector).or(Some(
+                "no room for a gang or the users of a claim a moment ago".into(),
+            ))
         })
     }
 
@@ -389,18 +397,17 @@ impl Site<'_> {
     pub(crate) fn is_taken(&self, gpu: u16) -> bool {
         let device = self.devices.get(usize::from(gpu)).copied().flatten();
         device.is_none_or(|own| {
-            let parts = self
-                .parts
-                .iter()
-                .copied()
-                .filter(|part| part.uuid == own.uuid);
+            let mut parts = self.parts.iter().filter(|part| part.overlaps(own));
             let mut claims = self.bridge.mirror.allocated.of(&own.id);
             own.is_withheld
                 || claims.any(|name| self.bridge.lender_at(name, &self.node.name, gpu).is_none())
-                || parts
-                    .chain([own])
-                    .any(|one| self.bridge.is_claimed_by_others(one))
+                || self.bridge.is_claimed_by_others(own)
+                || parts.any(|part| self.is_allocated(part))
         })
+    }
+
+    fn is_allocated(&self, device: &Device) -> bool {
+        self.bridge.mirror.allocated.of(&device.id).next().is_some()
     }
 
     /// All indices that the node's GPUs can have, if a pod that does not stop holds one that the agent has lost. That GPU may come back
@@ -458,8 +465,11 @@ impl Site<'_> {
             let has_devices = self.devices.iter().any(Option::is_some);
             let is_split = |gpu: u16| {
                 self.parts.iter().any(|part| {
-                    part.uuid
-                        .eq_ignore_ascii_case(&self.agent.gpus[usize::from(gpu)].uuid)
+                    // The driver stops publishing a GPU that it has passed through.
+                    part.is_vfio && self.is_allocated(part)
+                        || part
+                            .uuid
+                            .eq_ignore_ascii_case(&self.agent.gpus[usize::from(gpu)].uuid)
                 })
             };
             gpus.retain(|gpu| (has_devices || is_split(*gpu)) && self.is_taken(*gpu));

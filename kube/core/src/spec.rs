@@ -133,16 +133,12 @@ impl Bridge {
                 .filter(|name| !selector.joined.contains_key(*name))
             {
                 // Each would have room made for all the claim's GPUs.
-                let rivals = self
-                    .rivals(pod, name)
-                    .filter(|rival| rival.wish.priority >= pod.wish.priority);
-                let mut jobs = rivals.filter_map(|rival| self.task_of(&rival.uid));
                 if !seen.contains_key(name)
-                    && let Some((job, _)) = jobs.find(|(_, task)| task.pod.selector == ask.selector)
+                    && let Some(first) = self.first_claimant(pod, name, *ask)
                 {
                     return Err(Why::waiting(format!(
-                        "job {} allocates their shared ResourceClaim {name} first",
-                        job.id
+                        "pod {} allocates their shared ResourceClaim {name} first",
+                        first.name
                     )));
                 }
                 let shared = selector.shared.get(name);

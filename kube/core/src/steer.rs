@@ -271,15 +271,20 @@ impl Bridge {
             })
         });
         let mut groups = Vec::from_iter(tied);
-        // A group that follows others comes after them.
-        groups.sort_by_key(|Group { selector, each, .. }| {
+        // A group that follows others comes after them. An exclusive Job is arranged whole before the next.
+        groups.sort_by_key(|&Group { selector, each, .. }| {
             let follows = selector
                 .ties
                 .affinity
                 .near
                 .iter()
                 .any(|term| !term.means(selector.load.looks()));
-            (follows, selector.ties.is_expected, Reverse(*each))
+            (
+                follows,
+                Reverse(selector.exclusive_job()),
+                selector.ties.is_expected,
+                Reverse(each),
+            )
         });
         let mut claims = BTreeSet::new();
         for group in &mut groups {
@@ -423,9 +428,13 @@ impl Bridge {
             let keys =
                 BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
             let keys = Vec::from_iter(keys).join(", ");
+            let or_wait = match groups.iter().any(|group| group.is_scattered) {
+                true => "wait for the pods that it must avoid, ",
+                false => "",
+            };
             let nodes = self.nodes_for(asks[0].0.selector).1;
             return Err(Why::unschedulable(format!(
-                "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: label or add nodes, or relax that constraint{nodes}"
+                "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: {or_wait}label or add nodes, or relax that constraint{nodes}"
             )));
         };
         if !submitted.is_empty() && !steering.suits(submitted) {

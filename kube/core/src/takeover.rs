@@ -170,6 +170,21 @@ impl Bridge {
         openings
     }
 
+    /// How many of a workload's placements have live pods. In a restart, the first new pod may come before those are deleted.
+    fn occupied(&self, namespace: &str, workload: &str) -> usize {
+        let ids = self.workloads.of(&(namespace.into(), workload.into()));
+        let jobs = ids
+            .filter_map(|id| self.jobs.get(id))
+            .filter(|job| job.stop.is_none());
+        let tasks = jobs
+            .flat_map(|job| &job.tasks)
+            .filter(|task| self.is_reusable(task));
+        tasks
+            .filter_map(|task| self.mirror.pods.get(&task.pod.uid))
+            .filter(|pod| pod.is_alive())
+            .count()
+    }
+
     /// Takes the pods for which a placement is kept out of `free`. Returns the roles of all such placements, taken or not.
     /// Fewer than `least` are given up. Pods in `queued` jobs are withdrawn for those that are left.
     pub(crate) fn take_over(
@@ -181,7 +196,7 @@ impl Bridge {
         queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
         let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
-        if (openings.len() as u64) < least {
+        if least > 0 && ((openings.len() + self.occupied(namespace, workload)) as u64) < least {
             for (job, rank, _) in openings.drain(..) {
                 self.give_up(job.id, &job.tasks[rank]);
             }
@@ -246,7 +261,7 @@ impl Bridge {
     fn best_opening(&self, openings: &[Opening], pod: &Pod, ask: Ask) -> Option<usize> {
         let mut order = Vec::from_iter((0..openings.len()).filter(|at| {
             let task = &openings[*at].0.tasks[openings[*at].1];
-            task.pod.role == pod.role() && task.gpus.len() == ask.gpus as usize
+            task.pod.role == pod.role() && task.gpus.len() >= ask.gpus as usize
         }));
         order.sort_by_key(|at| {
             let (job, rank, is_free) = &openings[*at];
@@ -268,6 +283,9 @@ impl Bridge {
 
     /// Webhooks add sidecars to a template, so a pod may be larger than its placement. Its kubelet's room is checked before it is bound.
     fn suits(&self, job: &PodJob, rank: usize, pod: &Pod, ask: Ask) -> bool {
+        if !self.has_gpus_for(&job.tasks[rank], pod, ask) {
+            return false;
+        }
         let (site, left) = (self.site(&job.tasks[rank].node), left_uid(pod));
         site.zip(self.selectors.get(&ask.selector))
             .is_some_and(|(site, (selector, _))| site.mismatch(selector).is_none())

@@ -17,6 +17,8 @@ const REPLACEMENT_MS: u64 = 120_000;
 const BACK_OFF_MS: u64 = 660_000;
 /// For a pod that is created once others are ready.
 const READINESS_MS: u64 = 1_800_000;
+/// A pod that is pending for so long lacks room.
+const PENDING_MS: u64 = 10_000;
 /// For the masters to accept a placeholder.
 const SUBMISSION_MS: u64 = 2_000;
 
@@ -27,6 +29,8 @@ pub(crate) struct Peers {
     placed: BTreeMap<String, Vec<Arc<Pod>>>,
     /// The others by role: whether each is in a job.
     waiting: BTreeMap<String, Vec<bool>>,
+    /// A pod of another stage finds no room, perhaps for the placements of this one.
+    is_other_stage_stuck: bool,
 }
 
 impl Peers {
@@ -51,6 +55,9 @@ impl Bridge {
                 .and_then(|owner| owner.roles.get(pod.role()))
                 .is_some_and(|role| role.stage != key.stage)
             {
+                peers.is_other_stage_stuck |= pod.waits()
+                    && self.place_of(&pod.uid).is_none()
+                    && pod.wish.created_ms + PENDING_MS <= self.now_ms;
                 continue;
             }
             match pod.node.is_empty() && self.place_of(&pod.uid).is_none() {
@@ -124,7 +131,9 @@ impl Bridge {
             .is_some_and(|(groups, index)| index >= groups);
         match key.kind {
             // A rolling update may run more groups than the set has.
-            _ if alive == 0 => (!is_surplus).then_some(REPLACEMENT_MS),
+            _ if alive == 0 => {
+                (!is_surplus && !peers.is_other_stage_stuck).then_some(REPLACEMENT_MS)
+            }
             _ if role.is_some_and(|role| role.late.is_some()) => Some(READINESS_MS),
             Kind::Job | Kind::JobSet | Kind::MpiJob => Some(BACK_OFF_MS),
             _ => Some(REPLACEMENT_MS),

@@ -63,6 +63,14 @@ impl Term {
         }
     }
 
+    /// Equal for all terms of the form "every group but my own", which operators make for exclusive topology.
+    pub(crate) fn widened(&self) -> Self {
+        Self {
+            labels: self.labels.widened(),
+            ..self.clone()
+        }
+    }
+
     /// True if it would select the pod, given the right labels on its namespace.
     pub(crate) fn may_mean(&self, pod: &Looks) -> bool {
         self.has_unknown_namespaces && self.labels.hold(None, &pod.labels)

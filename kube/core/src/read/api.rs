@@ -124,9 +124,10 @@ objects! {
     Claim { metadata: Metadata, spec: ClaimSpec, status: ClaimStatus }
     ClaimSpec { devices: DeviceClaim }
     DeviceClaim { requests: Vec<Request>, constraints: Vec<Constraint>, config: Vec<Value> }
-    Request { name: String, exactly: Option<ExactRequest> }
+    Request { name: String, exactly: Option<ExactRequest>, first_available: Vec<ExactRequest> }
+    // Only a subrequest has a name.
     ExactRequest {
-        device_class_name: String, selectors: Vec<DeviceSelector>, allocation_mode: String, count: Option<u64>,
+        name: String, device_class_name: String, selectors: Vec<DeviceSelector>, allocation_mode: String, count: Option<u64>,
         admin_access: bool, capacity: Present, tolerations: Vec<IgnoredAny>,
     }
     Constraint { requests: Vec<String>, match_attribute: Option<String> }

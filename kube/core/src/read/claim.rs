@@ -11,6 +11,9 @@ use super::node::DeviceId;
 use super::rules::Terms;
 use crate::Settings;
 
+/// Bounds the search through the alternatives of one claim.
+const MAX_COMBINATIONS: usize = 64;
+
 /// The claim that the bridge makes for a pod which asks for GPUs by number.
 pub(crate) fn own_name(uid: &str) -> String {
     format!("berth-{uid}")
@@ -18,6 +21,7 @@ pub(crate) fn own_name(uid: &str) -> String {
 
 #[derive(Serialize)]
 pub(crate) struct Request {
+    /// `REQUEST/SUBREQUEST` for an alternative of `firstAvailable`.
     pub(crate) name: String,
     pub(crate) class: String,
     /// True for whole GPUs, which the masters choose. The bridge chooses all other devices.
@@ -28,6 +32,21 @@ pub(crate) struct Request {
     /// The path of the attribute in which the devices of all such requests of the claim agree.
     pub(crate) shared_attribute: Option<String>,
     pub(crate) has_tolerations: bool,
+    /// The further alternatives of `firstAvailable`. Each has as many whole GPUs as this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    fallbacks: Vec<Request>,
+}
+
+impl Request {
+    /// In the order of preference.
+    pub(crate) fn alternatives(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.fallbacks)
+    }
+}
+
+/// True if a name in a constraint or configuration means this request or subrequest.
+pub(crate) fn refers_to(name: &str, request: &str) -> bool {
+    name == request || request.split('/').next() == Some(name)
 }
 
 /// The requests of one claim, or what of them is not supported, with advice.
@@ -73,6 +92,23 @@ fn filters(selectors: &[api::DeviceSelector]) -> Result<Vec<Filter>, String> {
         .collect()
 }
 
+fn first_available(
+    mut alternatives: impl Iterator<Item = Result<Request, String>>,
+) -> Result<Request, String> {
+    let mut first = alternatives
+        .next()
+        .ok_or("a request of an unknown kind: use `exactly` or `firstAvailable`")??;
+    for other in alternatives {
+        let other = other?;
+        if other.is_gpu != first.is_gpu || first.is_gpu && other.count != first.count {
+            return Err("firstAvailable with different numbers of whole GPUs: keep only alternatives with the same number".into());
+        }
+        first.has_tolerations |= other.has_tolerations;
+        first.fallbacks.push(other);
+    }
+    Ok(first)
+}
+
 fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
     let constraint = match &claim.constraints[..] {
         [] => None,
@@ -88,47 +124,72 @@ fn requests(claim: &api::DeviceClaim, settings: &Settings) -> Requests {
             );
         }
     };
-    let read = |request: &api::Request| {
-        let exact = request
-            .exactly
-            .as_ref()
-            .ok_or("firstAvailable: request one of the alternatives with `exactly`")?;
-        let is_gpu = exact.device_class_name == settings.device_class;
-        let takes_all = exact.allocation_mode == "All";
-        let constraint =
-            constraint.filter(|(names, _)| names.is_empty() || names.contains(&request.name));
-        let unsupported = [
-            (
-                is_gpu && takes_all,
-                "allocationMode All for GPUs: give their count",
-            ),
-            (
-                is_gpu && constraint.is_some(),
-                "a constraint on GPUs: drop it, or list only the other requests in it",
-            ),
-            (
-                exact.admin_access,
-                "adminAccess: remove schedulerName, since such a pod takes no device from others",
-            ),
-            (
-                exact.capacity.is_some(),
-                "a capacity request: drop it, and request a whole device",
-            ),
-        ];
-        if let Some((_, what)) = unsupported.into_iter().find(|(is_there, _)| *is_there) {
-            return Err(what.to_owned());
-        }
-        Ok(Request {
-            name: request.name.clone(),
-            class: exact.device_class_name.clone(),
-            is_gpu,
-            filters: filters(&exact.selectors)?,
-            count: (!takes_all).then(|| exact.count.unwrap_or(1)),
-            shared_attribute: constraint.map(|(_, attribute)| format!("attributes/{attribute}")),
-            has_tolerations: !exact.tolerations.is_empty(),
-        })
+    let counts = claim
+        .requests
+        .iter()
+        .map(|request| request.first_available.len().max(1));
+    if counts.fold(1, usize::saturating_mul) > MAX_COMBINATIONS {
+        return Err(format!(
+            "more than {MAX_COMBINATIONS} combinations of firstAvailable: drop some alternatives, or split the claim"
+        ));
+    }
+    let read = |request: &api::Request| match &request.exactly {
+        Some(exact) => exactly(request.name.clone(), exact, constraint, settings),
+        None => first_available(request.first_available.iter().map(|exact| {
+            exactly(
+                format!("{}/{}", request.name, exact.name),
+                exact,
+                constraint,
+                settings,
+            )
+        })),
     };
     claim.requests.iter().map(read).collect()
+}
+
+/// Reads a request or subrequest. `constraint` has the requests and the attribute of the claim's `matchAttribute`.
+fn exactly(
+    name: String,
+    exact: &api::ExactRequest,
+    constraint: Option<(&Vec<String>, &String)>,
+    settings: &Settings,
+) -> Result<Request, String> {
+    let is_gpu = exact.device_class_name == settings.device_class;
+    let takes_all = exact.allocation_mode == "All";
+    let constraint = constraint.filter(|(names, _)| {
+        names.is_empty() || names.iter().any(|listed| refers_to(listed, &name))
+    });
+    let unsupported = [
+        (
+            is_gpu && takes_all,
+            "allocationMode All for GPUs: give their count",
+        ),
+        (
+            is_gpu && constraint.is_some(),
+            "a constraint on GPUs: drop it, or list only the other requests in it",
+        ),
+        (
+            exact.admin_access,
+            "adminAccess: remove schedulerName, since such a pod takes no device from others",
+        ),
+        (
+            exact.capacity.is_some(),
+            "a capacity request: drop it, and request a whole device",
+        ),
+    ];
+    if let Some((_, what)) = unsupported.into_iter().find(|(is_there, _)| *is_there) {
+        return Err(what.to_owned());
+    }
+    Ok(Request {
+        name,
+        class: exact.device_class_name.clone(),
+        is_gpu,
+        filters: filters(&exact.selectors)?,
+        count: (!takes_all).then(|| exact.count.unwrap_or(1)),
+        shared_attribute: constraint.map(|(_, attribute)| format!("attributes/{attribute}")),
+        has_tolerations: !exact.tolerations.is_empty(),
+        fallbacks: Vec::new(),
+    })
 }
 
 pub(crate) fn read_template(template: &Value, settings: &Settings) -> Requests {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::api;
-use super::workload::{EXCLUSIVE, is_exclusive};
+use super::workload::{EXCLUSIVE, exclusive_job};
 use crate::Settings;
 
 /// The keys of [`Accounting`], in its order.
@@ -25,6 +25,8 @@ const GANG_TOPOLOGY: [&str; 2] = [
     "kai.scheduler/topology-required-placement",
     "leaderworkerset.sigs.k8s.io/exclusive-topology",
 ];
+/// Begins the [set](Together::set) of a Job that has a domain to itself.
+const OF_JOB: &str = "Job ";
 
 const PACKS: &str = "Berth places a gang as compactly as it can";
 const PRIORITY: &str = "set the pod's spec.priorityClassName";
@@ -106,6 +108,10 @@ pub(crate) struct Hints {
 }
 
 impl Together {
+    pub(crate) fn exclusive_job(&self) -> Option<&str> {
+        self.set.as_ref()?.strip_prefix(OF_JOB)
+    }
+
     pub(super) fn whole_gang(key: String) -> Self {
         Self {
             key,
@@ -123,10 +129,8 @@ impl Hints {
             key,
             set: value("kueue.x-k8s.io/podset-group-name"),
         });
-        let exclusive = is_exclusive(|key| meta.said(key).is_some()).then_some(EXCLUSIVE);
         let gang = GANG_TOPOLOGY
             .into_iter()
-            .chain(exclusive)
             .filter_map(value)
             .map(Together::whole_gang);
         let keys = meta.labels.keys().chain(meta.annotations.keys());
@@ -159,6 +163,12 @@ impl Hints {
 
     pub(super) fn of_pod(pod: &api::Pod, settings: &Settings) -> Self {
         let (mut hints, affinity) = (Self::read(&pod.metadata, settings), &pod.spec.affinity);
+        if let Some((job, key)) = exclusive_job(&pod.metadata).zip(pod.metadata.said(EXCLUSIVE)) {
+            hints.together.push(Together {
+                key: key.into(),
+                set: Some(format!("{OF_JOB}{job}")),
+            });
+        }
         for (field, terms) in [
             ("nodeAffinity", &affinity.node_affinity.preferred),
             ("podAffinity", &affinity.pod_affinity.preferred),

@@ -13,6 +13,12 @@ pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Followed by the name of a layer, this is the topology key of `berth/within`. No label can have such a key.
 pub(crate) const WITHIN: &str = "berth/within: ";
 
+/// The standard attribute, and the one of earlier versions of NVIDIA's driver.
+const PCI_ADDRESS: [&str; 2] = [
+    "attributes/resource.kubernetes.io/pciBusID",
+    "attributes/gpu.nvidia.com/pcieBusID",
+];
+
 /// The labels of NVIDIA's GPU Operator and Topograph, Google Cloud, AWS and Oracle Cloud.
 pub(crate) const TOPOLOGY_LABELS: [(Layer, &str); 18] = [
     (Layer::Nvlink, "nvidia.com/gpu.clique"),
@@ -60,10 +66,12 @@ pub(crate) struct DeviceId {
 
 pub(crate) struct Device {
     pub(crate) id: DeviceId,
-    /// Of the whole GPU.
+    /// Of the whole GPU, except for a VFIO device, whose UUID is unrelated.
     pub(crate) uuid: String,
     /// A whole GPU: neither a MIG device, nor a GPU as virtual machines get it, nor a device of another driver.
     pub(crate) is_whole: bool,
+    /// A GPU for passthrough to a virtual machine.
+    pub(crate) is_vfio: bool,
     /// Only the newest of a pool counts.
     pub(crate) generation: u64,
     /// Tainted, or in need of steps that only kube-scheduler takes.
@@ -138,6 +146,16 @@ fn facts(device: &api::Device, driver: &str) -> Facts {
 }
 
 impl Device {
+    /// True if this device is that whole GPU or a part of it. A VFIO device may be any GPU unless both have a PCI address.
+    pub(crate) fn overlaps(&self, gpu: &Self) -> bool {
+        if !self.is_vfio {
+            return self.uuid == gpu.uuid;
+        }
+        let [own, other] =
+            [self, gpu].map(|device| PCI_ADDRESS.iter().find_map(|path| device.facts.get(*path)));
+        own.zip(other).is_none_or(|(own, other)| own == other)
+    }
+
     /// The node of a ResourceSlice, and its devices.
     pub(crate) fn all_of(slice: &Value, settings: &Settings) -> (String, Vec<Self>) {
         let api::Slice { spec } = api::parse(slice);
@@ -148,8 +166,8 @@ impl Device {
                     Some(Scalar::Text(text)) if !text.is_empty() => Some(text),
                     _ => None,
                 };
-            let is_part = text("type")
-                .is_some_and(|kind| kind.starts_with("mig") || kind.starts_with("vfio"));
+            let [is_mig, is_vfio] = ["mig", "vfio"]
+                .map(|prefix| text("type").is_some_and(|kind| kind.starts_with(prefix)));
             Self {
                 id: DeviceId {
                     pool: spec.pool.name.clone(),
@@ -160,7 +178,8 @@ impl Device {
                     .or(text("uuid"))
                     .cloned()
                     .unwrap_or_default(),
-                is_whole: spec.driver == settings.driver && !is_part,
+                is_whole: spec.driver == settings.driver && !is_mig && !is_vfio,
+                is_vfio,
                 generation: spec.pool.generation,
                 is_withheld: !Taint::all_of(&device.taints, false).is_empty()
                     || !device.binding_conditions.is_empty(),

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::hints::ACCOUNTING;
-use super::workload::{RAY_HEAD, is_exclusive};
+use super::workload::{EXCLUSIVE, MAX_EXCLUSIVE, RAY_HEAD, SET, is_exclusive};
 use super::{Kind, spark};
 use crate::Settings;
 
@@ -176,32 +176,80 @@ fn of_job(
     }
 }
 
+impl ReplicatedJob {
+    /// The node label of the domains that its Jobs have to themselves.
+    fn exclusive_key<'m>(&'m self, set: &'m Metadata) -> Option<&'m String> {
+        let said = |key: &str| {
+            self.template
+                .metadata
+                .annotations
+                .get(key)
+                .or(set.annotations.get(key))
+        };
+        said(EXCLUSIVE).filter(|_| is_exclusive(|key| said(key).is_some()))
+    }
+
+    /// Splits its role into a leader and workers for each exclusive Job. Unless `is_joint`, each Job is a stage.
+    fn exclusive_roles(&self, key: &str, whole: &Role, is_joint: bool) -> Vec<(String, Role)> {
+        let (spec, mut roles) = (&self.template.spec, Vec::new());
+        for index in 0..self.replicas.unwrap_or(1) {
+            let (job, meta) = (format!("{}.{index}", self.name), &spec.template["metadata"]);
+            let mut notes = meta["annotations"].as_object().cloned().unwrap_or_default();
+            notes.insert(EXCLUSIVE.into(), key.into());
+            notes.insert(
+                format!("{SET}/replicatedjob-name"),
+                self.name.as_str().into(),
+            );
+            notes.insert(format!("{SET}/job-index"), index.to_string().into());
+            let template = json!({ "metadata": { "labels": meta["labels"], "annotations": notes }, "spec": spec.template["spec"] });
+            for (name, mut role) in leader_and_workers(spec.at_once(0), template) {
+                role.stage
+                    .clone_from(if is_joint { &whole.stage } else { &job });
+                role.count = role.count.min(whole.count);
+                // The status does not say which Jobs have succeeded.
+                role.done = whole.done.min(role.count);
+                roles.push((format!("{job}.{name}"), role));
+            }
+        }
+        roles
+    }
+}
+
 /// A role that waits for another to be ready joins its stage. One that waits for completion begins a stage, so no GPU waits for a download.
 fn of_job_set(
     Object {
-        spec: mut set,
+        metadata,
+        spec: set,
         status,
-        ..
     }: Object<JobSet>,
     settings: &Settings,
 ) -> Workload {
-    // Each of those Jobs is a gang of its own.
-    set.replicated_jobs
-        .retain(|job| !is_exclusive(|key| job.template.metadata.annotations.contains_key(key)));
-    let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
-    let mut roles: BTreeMap<String, Role> = BTreeMap::new();
-    for job in in_gang(
+    let exclusive = |job: &ReplicatedJob| {
+        job.exclusive_key(&metadata)
+            .map(|_| job.replicas.unwrap_or(1))
+    };
+    let mut jobs = in_gang(
         set.replicated_jobs,
         |job| &job.template.spec.template,
         settings,
-    ) {
+    );
+    // Each of those Jobs is a gang of its own.
+    jobs.retain(|job| exclusive(job) <= Some(MAX_EXCLUSIVE));
+    let are_few = jobs
+        .iter()
+        .map(|job| exclusive(job).unwrap_or(1))
+        .sum::<u64>()
+        <= MAX_EXCLUSIVE;
+    let is_in_order = set.startup_policy.startup_policy_order == "InOrder";
+    let (mut roles, mut stages) = (BTreeMap::new(), BTreeMap::<&String, String>::new());
+    for job in &jobs {
         let mut ready = job
             .depends_on
             .iter()
             .filter(|other| other.status == "Ready");
         let beside = ready
-            .find_map(|other| roles.get(&other.name))
-            .or(roles.values().next().filter(|_| is_in_order));
+            .find_map(|other| stages.get(&other.name))
+            .or(stages.values().next().filter(|_| is_in_order));
         let mut awaited = Vec::from_iter(job.depends_on.iter().map(|other| other.name.as_str()));
         awaited.sort_unstable();
         let pods = |jobs| job.template.spec.at_once(0).saturating_mul(jobs);
@@ -210,13 +258,21 @@ fn of_job_set(
             .iter()
             .find(|role| role.name == job.name);
         let role = Role {
-            stage: beside.map_or_else(|| awaited.join(","), |other| other.stage.clone()),
+            stage: beside.map_or_else(|| awaited.join(","), String::clone),
             count: pods(job.replicas.unwrap_or(1)),
             done: pods(status.map_or(0, |status| status.succeeded)),
             hosts: None,
-            late: beside.map(|_| job.template.spec.template),
+            late: beside.map(|_| job.template.spec.template.clone()),
         };
-        roles.insert(job.name, role);
+        // A template lacks the anti-affinity that keeps late Jobs apart.
+        let (key, is_joint) = (job.exclusive_key(&metadata), are_few && beside.is_none());
+        if key.is_none() || is_joint {
+            stages.insert(&job.name, role.stage.clone());
+        }
+        match key {
+            Some(key) => roles.extend(job.exclusive_roles(key, &role, is_joint)),
+            None => _ = roles.insert(job.name.clone(), role),
+        }
     }
     Workload {
         size: Some(1),

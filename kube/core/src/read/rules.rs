@@ -168,6 +168,15 @@ impl Terms {
         Self::all_of(Requirement::all_of(selector).chain(by_keys))
     }
 
+    /// The same without the values of `NotIn`.
+    pub(super) fn widened(&self) -> Self {
+        let mut wide = self.clone();
+        let all = wide.0.iter_mut().flatten().flatten();
+        all.filter(|requirement| requirement.operator == "NotIn")
+            .for_each(|requirement| requirement.values.clear());
+        wide
+    }
+
     pub(crate) fn allow(&self, node: &Node) -> bool {
         self.hold(Some(&node.name), &node.labels)
     }

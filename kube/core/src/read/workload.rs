@@ -1,11 +1,15 @@
 //! Which pods belong together, as each kind of controller says it.
 
-use super::api::{Owner, Pod};
+use berth_types::job::MAX_GROUPS;
+
+use super::api::{Metadata, Owner, Pod};
 use super::hints::Accounting;
 use super::{Kind, spark};
 
-const SET: &str = "jobset.sigs.k8s.io";
+pub(super) const SET: &str = "jobset.sigs.k8s.io";
 pub(super) const EXCLUSIVE: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
+/// Most exclusive Jobs in one gang: each is two groups.
+pub(super) const MAX_EXCLUSIVE: u64 = MAX_GROUPS as u64 / 2;
 pub(super) const RAY_HEAD: &str = "headgroup";
 const LWS: &str = "leaderworkerset.sigs.k8s.io";
 /// Keys that name a PodGroup.
@@ -159,6 +163,13 @@ pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
     has_annotation(EXCLUSIVE) && !has_annotation("alpha.jobset.sigs.k8s.io/node-selector")
 }
 
+/// The replicated job and index of a pod's Job, if that has a domain to itself.
+pub(super) fn exclusive_job(meta: &Metadata) -> Option<String> {
+    let word = |key: &str| meta.said(&format!("{SET}/{key}")).unwrap_or_default();
+    is_exclusive(|key| meta.said(key).is_some())
+        .then(|| format!("{}.{}", word("replicatedjob-name"), word("job-index")))
+}
+
 fn role_of(index: &str) -> String {
     if index == "0" { "leader" } else { "worker" }.into()
 }
@@ -245,9 +256,14 @@ impl Member {
         let (group, mut role, mut size) = (group_of(pod), String::new(), None);
         let (kind, name, part) = if is_gang == Some(false) {
             return Ok(Self::alone(pod));
-        } else if is_exclusive(|key| said(pod, key).is_some()) && owner.kind == "Job" {
+        } else if let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") {
             role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
-            (Kind::Job, owner.name.clone(), owner.uid.clone())
+            if matches!(set("replicatedjob-replicas").parse(), Ok(..=MAX_EXCLUSIVE)) {
+                role = format!("{job}.{role}");
+                (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
+            } else {
+                (Kind::Job, owner.name.clone(), owner.uid.clone())
+            }
         } else if !set("jobset-name").is_empty() {
             role = set("replicatedjob-name");
             (Kind::JobSet, set("jobset-name"), set("jobset-uid"))

@@ -25,6 +25,15 @@ fn lab(name: &str) -> Lab {
     lab
 }
 
+fn second_node(lab: &mut Lab, node: Value) {
+    lab.work.nodes.push(PodNode {
+        name: "n2".into(),
+        ..lab.work.nodes[0].clone()
+    });
+    let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "pods": "110" } });
+    lab.put(Kind::Node, "n2", with(node, &json!({ "status": status })));
+}
+
 #[test]
 fn each_replica_takes_a_pod_which_is_told_that_no_quota_counts_it() {
     for name in NAMES {
@@ -73,15 +82,7 @@ fn a_pod_that_allows_whole_gpus_waits_for_those() {
         (json!({}), json!({ "nodeSelector": { "zone": "a" } }), 0),
     ] {
         let mut lab = lab(GPU);
-        lab.work.nodes.push(PodNode {
-            name: "n2".into(),
-            ..lab.work.nodes[0].clone()
-        });
-        lab.put(
-            Kind::Node,
-            "n2",
-            with(offers(GPU, 4), &json!({ "spec": node })),
-        );
+        second_node(&mut lab, with(offers(GPU, 4), &json!({ "spec": node })));
         lab.pod("a", with(user(GPU), &json!({ "spec": pod })));
         let decision = lab.decide();
         assert_eq!(decision.submissions[0].groups[0].resources.devices(), gpus);
@@ -114,4 +115,27 @@ fn too_many_replicas_in_a_container_are_no_fault_of_the_node() {
         lab.decide();
         assert_eq!(lab.bridge.counts().rejecting_nodes, nodes);
     }
+}
+
+#[test]
+fn a_pod_waits_for_whole_gpus_while_their_plugin_is_away() {
+    let mut lab = lab(GPU);
+    second_node(&mut lab, offers(GPU, 0));
+    assert_eq!(lab.decide().submissions[0].groups[0].resources.devices(), 1);
+}
+
+#[test]
+fn a_gang_is_divided_by_the_replicas_that_are_free() {
+    let mut lab = Lab::new();
+    lab.node(offers(GPU, 8));
+    second_node(&mut lab, offers(GPU, 8));
+    for (id, node) in [(1, "n1"), (2, "n2")] {
+        let pod = json!({ "spec": { "containers": [asks(json!({ GPU: "6" }))] } });
+        lab.pod(node, pod.clone());
+        lab.accept(id, true);
+        lab.work.jobs[0].tasks[0].node = node.into();
+        lab.pod(node, with(pod, &json!({ "spec": { "nodeName": node } })));
+    }
+    lab.gang(4, &["a", "b", "c", "d"], user(GPU));
+    assert_eq!(lab.decide().submissions[0].groups[0].resources.per_node, 2);
 }

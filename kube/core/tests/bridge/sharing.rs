@@ -1,12 +1,12 @@
 //! Claims that several pods use.
 
 use berth_pods::{Decision, Kind, Outcome, Verb};
-use berth_types::pods::{PodJob, StopKind};
+use berth_types::pods::{PodJob, PodNode, StopKind};
 use berth_types::{JobId, Within};
 use serde_json::{Value, json};
 
 use crate::devices::{claim, lab, user};
-use crate::lab::{Lab, job, reported, told, verbs, with};
+use crate::lab::{Lab, asks, job, reported, told, verbs, with};
 
 const GPU: &str = "gpu.nvidia.com";
 
@@ -184,4 +184,123 @@ fn a_later_pod_goes_only_where_the_claim_is() {
     shared.lab.pod("late", user("c"));
     shared.lab.accept(3, false);
     assert!(told(&shared.settle()).contains("c is in use on another node"));
+}
+
+#[test]
+fn only_one_of_the_pods_that_share_a_claim_asks_for_its_gpus() {
+    let mut lab = Shared::new(GPU).lab;
+    for name in ["b", "c", "d"] {
+        lab.pod(name, user("c"));
+    }
+    // The first submission is lost, and the next comes after the pause between such pods.
+    assert_eq!(lab.decide().submissions.len(), 1);
+    lab.pod("a", user("c"));
+    let specs = lab.decide().submissions;
+    assert_eq!(specs.len(), 1);
+    lab.work.jobs.push(job(1, &specs[0], false));
+    for _ in 0..2 {
+        assert_eq!(lab.decide().submissions, []);
+    }
+}
+
+/// The gang of `a` and `b` shares the claim, and `a`, whose task has the GPUs, has failed. The bridge is new.
+fn without_lender() -> (Shared, PodJob) {
+    let mut shared = Shared::new(GPU);
+    shared.lab.work.knows_workloads = true;
+    shared.lab.gang(2, &["a", "b"], user("c"));
+    let job = shared.lab.accept(1, true);
+    shared.settle();
+    shared.lab = lab();
+    shared.lab.work.knows_workloads = true;
+    shared.lab.work.jobs.push(job.clone());
+    shared.lab.put(Kind::Claim, "c", shared.claim.clone());
+    for (name, phase) in [("a", "Failed"), ("b", "Pending")] {
+        let patch = json!({ "spec": { "nodeName": "n1" }, "status": { "phase": phase } });
+        shared.lab.gang(2, &[name], with(user("c"), &patch));
+    }
+    assert!(ended(&shared.settle()).is_empty());
+    (shared, job)
+}
+
+/// The pod `next` is as given, and the masters carry out the takeover that follows.
+fn hand_over(shared: &mut Shared, job: &mut PodJob, next: Value) {
+    shared.lab.gang(2, &["next"], next);
+    job.tasks[0].pod = shared.settle().reports[0].takeovers[0].pod.clone();
+    shared.lab.work.jobs.push(job.clone());
+}
+
+#[test]
+fn a_replacement_takes_over_the_task_that_holds_a_shared_claim() {
+    let (mut shared, mut job) = without_lender();
+    let allocation = shared.claim["status"]["allocation"].clone();
+    hand_over(&mut shared, &mut job, user("c"));
+    assert_eq!(verbs(&shared.settle()), [(Verb::Bind, "next")]);
+    assert_eq!(shared.claim["status"]["allocation"], allocation);
+    assert_eq!(shared.users.len(), 2);
+}
+
+#[test]
+fn a_replacement_without_the_claim_does_not_get_its_gpus() {
+    for gpus in ["0", "3"] {
+        let (mut shared, _) = without_lender();
+        let containers = [asks(json!({ "nvidia.com/gpu": gpus }))];
+        shared.lab.gang(
+            2,
+            &["next"],
+            json!({ "spec": { "containers": containers } }),
+        );
+        assert_eq!(shared.settle().submissions.len(), 1);
+        assert!(ended(&shared.settle()).is_empty());
+    }
+}
+
+#[test]
+fn shared_gpus_stay_allocated_if_the_replacement_is_let_go() {
+    let (mut shared, mut job) = without_lender();
+    let large = with(
+        user("c"),
+        &json!({ "spec": { "containers": [asks(json!({ "cpu": "8" }))] } }),
+    );
+    hand_over(&mut shared, &mut job, large.clone());
+    let marked = with(large, &shared.settle().writes[0].body);
+    hand_over(&mut shared, &mut job, marked);
+    let decision = shared.settle();
+    assert!(job.tasks[0].pod.is_vacant && ended(&decision).is_empty());
+    assert_eq!(decision.submissions[0].groups[0].resources.devices(), 0);
+    shared.bound("b", "Succeeded");
+    assert_eq!(ended(&shared.settle()), [1, 1]);
+}
+
+#[test]
+fn the_first_user_of_a_claim_prefers_a_node_that_holds_the_others() {
+    for (each, elsewhere, attempt, moves) in [
+        (5, 10, 1, true),
+        (4, 10, 1, false),
+        (5, 9, 1, false),
+        (5, 10, 4, false),
+    ] {
+        let mut lab = Shared::new("nic").lab;
+        lab.work.nodes.push(PodNode {
+            name: "n2".into(),
+            ..PodNode::default()
+        });
+        let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }], "allocatable": { "cpu": elsewhere, "pods": 9 } });
+        lab.put(Kind::Node, "n2", json!({ "status": status }));
+        let nics = ["x", "y", "z"].map(|name| json!({ "name": name }));
+        let spec =
+            json!({ "driver": "net", "nodeName": "n2", "pool": { "name": "n2" }, "devices": nics });
+        lab.put(Kind::Slice, "n2", json!({ "spec": spec }));
+        let size = json!({ "spec": { "containers": [asks(json!({ "cpu": each }))] } });
+        for name in ["a", "b"] {
+            lab.pod(name, with(user("c"), &size));
+        }
+        lab.accept(1, true);
+        lab.work.jobs[0].epoch.0 = attempt;
+        let decision = lab.decide();
+        assert_eq!(
+            verbs(&decision),
+            [(Verb::PatchStatus, if moves { "a" } else { "c" })]
+        );
+        assert!(!moves || reported(&decision).selectors.is_empty());
+    }
 }

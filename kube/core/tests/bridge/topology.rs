@@ -377,3 +377,93 @@ fn a_pod_with_another_owner_waits_for_its_pod_group_too() {
     lab.put(Kind::PodGroup, "g", json!({}));
     assert_eq!(lab.decide().submissions.len(), 1);
 }
+
+#[test]
+fn a_spread_gang_shares_idle_nodes_rather_than_wait_for_busy_ones() {
+    let mut racks = Racks::new("x1 x2 y1 y2");
+    let busy = racks
+        .lab
+        .work
+        .nodes
+        .iter_mut()
+        .filter(|node| node.name.ends_with('2'));
+    busy.flat_map(|node| &mut node.gpus)
+        .for_each(|gpu| gpu.is_used = true);
+    let small = json!({ "spec": { "containers": [asks(json!({ "nvidia.com/gpu": "1" }))] } });
+    racks
+        .lab
+        .gang(4, &["a", "b", "c", "d"], with(spread(json!({})), &small));
+    let spec = racks.submitted();
+    assert_eq!(
+        (spec.groups[0].resources.per_node, &*racks.nodes(&spec, 0)),
+        (2, "x1 y1")
+    );
+}
+
+#[test]
+fn the_exclusive_jobs_of_a_job_set_start_together_in_a_domain_each() {
+    let mut racks = Racks::new("a1 a2 b1 c1 c2");
+    let exclusive = annotated("alpha.jobset.sigs.k8s.io/exclusive-topology", CLIQUE);
+    let jobs = json!([{ "name": "w", "replicas": 2, "template": { "spec": { "parallelism": 2, "template": worker(json!({})) } } }]);
+    racks.lab.put(
+        Kind::JobSet,
+        "s",
+        json!({ "metadata": exclusive["metadata"], "spec": { "replicatedJobs": jobs } }),
+    );
+    for index in ["0", "1"] {
+        assert_eq!(racks.decide().submissions, []);
+        let key = "jobset.sigs.k8s.io/job-index";
+        let [near, apart] = ["In", "NotIn"].map(|operator| {
+            let all = json!([{ "key": key, "operator": "Exists" }, { "key": key, "operator": operator, "values": [index] }]);
+            json!({ "requiredDuringSchedulingIgnoredDuringExecution": [{ "topologyKey": CLIQUE, "labelSelector": { "matchExpressions": all } }] })
+        });
+        let labels = json!({
+            key: index, "jobset.sigs.k8s.io/jobset-name": "s", "jobset.sigs.k8s.io/replicatedjob-name": "w",
+            "jobset.sigs.k8s.io/replicatedjob-replicas": "2", "batch.kubernetes.io/job-completion-index": "0",
+        });
+        let leader = json!({
+            "metadata": { "labels": labels, "ownerReferences": [{ "kind": "Job", "name": index, "controller": true }] },
+            "spec": { "affinity": { "podAffinity": near, "podAntiAffinity": apart } },
+        });
+        racks.lab.pod(index, with(exclusive.clone(), &leader));
+    }
+    let spec = racks.submitted();
+    assert_eq!(
+        [0, 1, 2, 3].map(|rank| racks.nodes(&spec, rank)),
+        ["c1", "a1", "c1 c2", "a1 a2"]
+    );
+    racks.place(1, &spec, "c1 a1 c2 a2");
+    assert_eq!(
+        verbs(&racks.decide()),
+        [(Verb::TryBind, "1"), (Verb::TryBind, "0")]
+    );
+}
+
+#[test]
+fn a_pending_pod_keeps_its_queue_position_while_exclusive_pods_come_and_go() {
+    let mut racks = Racks::new("a1 b1 c1");
+    let exclusive = |node: &str, phase: &str| {
+        let others = json!({ "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": [node] }] });
+        let apart = json!({ "requiredDuringSchedulingIgnoredDuringExecution": [{ "topologyKey": "zone", "labelSelector": others }] });
+        json!({ "spec": { "nodeName": node, "affinity": { "podAntiAffinity": apart } }, "status": { "phase": phase } })
+    };
+    racks.lab.put(Kind::Pod, "a1", exclusive("a1", "Running"));
+    racks.lab.pod("p", worker(json!({})));
+    let spec = racks.submitted();
+    racks.lab.work.jobs.push(job(1, &spec, false));
+    racks.lab.pod(
+        "exempt",
+        worker(json!({ "metadata": { "labels": { "app": "a1" } } })),
+    );
+    let exempt = racks.submitted();
+    assert_eq!(racks.nodes(&exempt, 0), "a1 b1 c1");
+    for (node, phase, nodes) in [
+        ("b1", "Running", "c1"),
+        ("a1", "Failed", "a1 c1"),
+        ("b1", "Failed", "a1 b1 c1"),
+    ] {
+        racks.lab.put(Kind::Pod, node, exclusive(node, phase));
+        assert_eq!(racks.decide().reports[0].stops, []);
+        assert_eq!(racks.nodes(&spec, 0), nodes);
+    }
+}

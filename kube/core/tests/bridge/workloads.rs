@@ -326,7 +326,7 @@ fn a_new_owner_of_the_same_name_inherits_no_placement() {
 fn a_job_set_waits_for_no_role_that_has_succeeded_or_is_a_gang_of_its_own() {
     let mut lab = lab();
     let exclusive = json!({ "metadata": { "annotations": { "alpha.jobset.sigs.k8s.io/exclusive-topology": "zone" } } });
-    let roles = json!([{ "name": "node", "replicas": 2 }, { "name": "fetch" }, { "name": "rack", "template": exclusive }]);
+    let roles = json!([{ "name": "node", "replicas": 2 }, { "name": "fetch" }, { "name": "rack", "replicas": 17, "template": exclusive }]);
     let status = json!({ "replicatedJobsStatus": [{ "name": "fetch", "succeeded": 1 }] });
     lab.put(
         Kind::JobSet,
@@ -470,4 +470,66 @@ fn ray_scales_up_by_whole_replicas() {
             jobs.map(|pods| Vec::from_iter(pods.members.iter().map(|pod| &*pod.name)).join(" "));
         assert_eq!(Vec::from_iter(names), expected);
     }
+}
+
+#[test]
+fn a_new_leader_gets_its_placement_before_the_old_workers_are_deleted() {
+    for names in [&["0"][..], &["0", "1"]] {
+        let member = |index: &str, revision: &str| {
+            let size = names.len().to_string();
+            let labels = [
+                ("name", "w"),
+                ("size", &size),
+                ("worker-index", index),
+                ("template-revision-hash", revision),
+            ];
+            let labels =
+                labels.map(|(key, value)| (format!("leaderworkerset.sigs.k8s.io/{key}"), value));
+            owned("apps/v1", "StatefulSet", Value::from_iter(labels))
+        };
+        let mut lab = lab();
+        lab.put(Kind::LeaderWorkerSet, "w", json!({}));
+        names
+            .iter()
+            .for_each(|name| lab.pod(name, member(name, "old")));
+        lab.accept(1, true);
+        names
+            .iter()
+            .for_each(|name| lab.pod(name, with(bound(json!({})), &member(name, "old"))));
+        lab.bridge
+            .on_object(Kind::Pod, &json!({ "metadata": { "uid": "0" } }), false);
+        lab.pod("next", member("0", "new"));
+        assert_eq!(report(lab.decide()).takeovers[0].pod.uid, "next");
+    }
+}
+
+#[test]
+fn a_later_stage_frees_its_placements_if_a_restarted_earlier_one_finds_no_room() {
+    let mut lab = lab();
+    let jobs = json!([{ "name": "fetch" }, { "name": "node", "replicas": 2, "dependsOn": [{ "name": "fetch", "status": "Complete" }] }]);
+    lab.put(
+        Kind::JobSet,
+        "w",
+        json!({ "spec": { "replicatedJobs": jobs } }),
+    );
+    let of_set = |role| {
+        owned(
+            "batch/v1",
+            "Job",
+            json!({ "jobset.sigs.k8s.io/jobset-name": "w", "jobset.sigs.k8s.io/replicatedjob-name": role }),
+        )
+    };
+    ["a", "b"]
+        .iter()
+        .for_each(|name| lab.pod(name, of_set("node")));
+    lab.accept(1, true);
+    ["a", "b"].iter().for_each(|name| {
+        lab.pod(
+            name,
+            with(bound(json!({ "phase": "Failed" })), &of_set("node")),
+        )
+    });
+    lab.pod("c", of_set("fetch"));
+    assert_eq!(report(lab.decide()).tasks, []);
+    assert_eq!(report(lab.decide()).tasks.len(), 2);
 }
