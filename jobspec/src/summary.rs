@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use berth_types::{
-    AttemptEnd, CheckpointPlaces, CheckpointRecord, JobId, JobState, JobView, NodeId, Outcome, When,
+    AttemptEnd, CheckpointPlaces, CheckpointRecord, JobId, JobState, JobView, NodeId, Outcome,
+    TaskPhase, TaskRecord, When,
 };
 
 /// The state in one word; also what `--state` takes.
@@ -62,10 +63,16 @@ pub fn label(job: &JobView) -> String {
     }
 }
 
+/// The workers of the current attempt, without the pods that a running job has lost: other jobs may have their GPUs.
+fn current_workers(job: &JobView) -> impl Iterator<Item = &TaskRecord> {
+    let runs_pods = job.spec.pods.is_some() && job.state == JobState::Running;
+    let tasks = job.attempt.iter().flat_map(|attempt| attempt.workers());
+    tasks.filter(move |task| !runs_pods || !matches!(task.phase, TaskPhase::Ended { .. }))
+}
+
 /// Nodes of the current attempt.
 pub fn current_nodes(job: &JobView) -> BTreeSet<NodeId> {
-    let tasks = job.attempt.iter().flat_map(|a| a.workers());
-    tasks.map(|t| t.placement.node).collect()
+    current_workers(job).map(|t| t.placement.node).collect()
 }
 
 /// A node's name, or one made of its id if the view has none.
@@ -93,8 +100,8 @@ pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
 /// GPUs held by the current attempt, or asked for at least.
 pub fn milligpu(job: &JobView) -> u64 {
     match &job.attempt {
-        Some(attempt) => {
-            let shares = attempt.workers().flat_map(|t| &t.placement.gpus);
+        Some(_) => {
+            let shares = current_workers(job).flat_map(|t| &t.placement.gpus);
             shares.map(|s| u64::from(s.milligpu)).sum()
         }
         None => {

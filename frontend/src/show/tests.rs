@@ -475,3 +475,15 @@ MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
         "2023-11-14T22:13:20.000Z  task.ended               job 7 on n1       exit code 0\n"
     );
 }
+
+#[test]
+fn a_running_job_does_not_show_the_gpus_of_a_pod_that_has_ended() {
+    let mut job = running(7);
+    let all = berth_job::summary::milligpu(&job);
+    Arc::make_mut(&mut job.spec).pods = Some(Arc::default());
+    job.attempt.as_mut().unwrap().tasks[0].phase = TaskPhase::Ended {
+        code: -1,
+        at_ms: T0,
+    };
+    assert_eq!(berth_job::summary::milligpu(&job), all - 500);
+}
