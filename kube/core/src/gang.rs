@@ -92,12 +92,16 @@ fn left_to_run<'r>(
     roles: impl Iterator<Item = (&'r String, &'r Role)>,
     mut size: u64,
     pods: &[Arc<Pod>],
+    has_succeeded: impl Fn(&String) -> bool,
 ) -> (u64, Vec<(String, u64)>) {
     let mut late = Vec::new();
     for (name, role) in roles {
         let count = match kind {
             Kind::JobSet => {
-                let done = done_in((name, role), pods);
+                let done = match role.job.as_ref().is_some_and(&has_succeeded) {
+                    true => role.count,
+                    false => done_in((name, role), pods),
+                };
                 size = size.saturating_sub(done);
                 role.count - done
             }
@@ -151,6 +155,12 @@ impl Bridge {
         }
     }
 
+    /// For a [Job](Role::job) of a JobSet, whose status only counts those.
+    fn has_succeeded(&self, set: &GangId, job: &str) -> bool {
+        self.owner(Kind::Job, &set.namespace, &format!("{}-{job}", set.name))
+            .is_some_and(|job| job.has_succeeded)
+    }
+
     fn unread_config_map<'p>(&self, pod: &'p Pod) -> Option<&'p String> {
         let name = pod.member.as_ref()?.config_map.as_ref()?;
         (pod.is_alive() && self.owner(Kind::Spark, &pod.namespace, &pod.name).is_none())
@@ -163,7 +173,9 @@ impl Bridge {
             .map(|owner| owner.identity.clone())
             .unwrap_or_default();
         let roles = owner.into_iter().flat_map(|owner| owner.roles_in(stage));
-        let (size, mut late) = left_to_run(id.kind, roles, size, pods);
+        let (size, mut late) = left_to_run(id.kind, roles, size, pods, |job| {
+            self.has_succeeded(id, job)
+        });
         let is_too_large = pods.iter().any(|pod| {
             self.troubles
                 .get(&pod.uid)

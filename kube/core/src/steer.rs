@@ -145,6 +145,22 @@ fn shared_keys<'s>(pod: &'s Selector, other: &'s Selector) -> impl Iterator<Item
         .chain(together.map(|together| &together.key))
 }
 
+/// What the pods of a gang are told if no arrangement exists. `keys` are those by which they share domains.
+fn unarrangeable(groups: &[Group], keys: BTreeSet<&String>) -> String {
+    let terms = groups
+        .iter()
+        .flat_map(|group| group.selector.ties.affinity.terms());
+    let keys = BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
+    let keys = Vec::from_iter(keys).join(", ");
+    let or_wait = match groups.iter().any(|group| group.is_scattered) {
+        true => "wait for the pods that it must avoid, ",
+        false => "",
+    };
+    format!(
+        "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: {or_wait}label or add nodes, or relax that constraint"
+    )
+}
+
 fn rotate<T>(all: &mut [T], turn: usize) {
     all.rotate_left(turn % all.len().max(1));
 }
@@ -422,20 +438,10 @@ impl Bridge {
             .find_map(|(ask, _)| self.routes.get(&ask.selector));
         let since_ms = before.map_or(self.now_ms, |route| route.since_ms);
         let Some(mut steering) = self.search(&groups, self.now_ms - since_ms, submitted) else {
-            let terms = groups
-                .iter()
-                .flat_map(|group| group.selector.ties.affinity.terms());
-            let keys =
-                BTreeSet::from_iter(terms.map(|term| &term.key).chain(keys).map(String::as_str));
-            let keys = Vec::from_iter(keys).join(", ");
-            let or_wait = match groups.iter().any(|group| group.is_scattered) {
-                true => "wait for the pods that it must avoid, ",
-                false => "",
-            };
-            let nodes = self.nodes_for(asks[0].0.selector).1;
-            return Err(Why::unschedulable(format!(
-                "the nodes cannot hold its gang as its affinity, spread, required topology or shared claim asks by {keys}: {or_wait}label or add nodes, or relax that constraint{nodes}"
-            )));
+            let why = unarrangeable(&groups, keys);
+            return Err(Why::unschedulable(
+                why + &self.nodes_for(asks[0].0.selector).1,
+            ));
         };
         if !submitted.is_empty() && !steering.suits(submitted) {
             return Err(Why::waiting(

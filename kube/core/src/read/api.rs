@@ -136,11 +136,11 @@ objects! {
     AllocatedDevices { results: Vec<AllocatedDevice> }
     AllocatedDevice { driver: String, pool: String, device: String, admin_access: bool }
 
-    // Any object that owns or groups pods. The spec's fields are those of PodGroups.
+    // Any object that owns or groups pods. The spec's fields are those of PodGroups, but for the last.
     Group { metadata: Metadata, spec: GroupSpec }
     GroupSpec {
         queue: String, min_task_member: Present, sub_group_policy: Present, priority_class_name: Present, network_topology: Present,
-        scheduling_constraints: GroupConstraints,
+        scheduling_constraints: GroupConstraints, startup_policy: Value,
     }
     GroupConstraints { topology: Vec<GroupTopology> }
     GroupTopology { key: String }

@@ -21,6 +21,7 @@ const OTHER_QUEUES: [&str; 6] = [
     "yunikorn.apache.org/queue",
 ];
 const PODSET_TOPOLOGY: &str = "kueue.x-k8s.io/podset-required-topology";
+const SUBGROUP_TOPOLOGY: &str = "leaderworkerset.sigs.k8s.io/subgroup-exclusive-topology";
 const GANG_TOPOLOGY: [&str; 2] = [
     "kai.scheduler/topology-required-placement",
     "leaderworkerset.sigs.k8s.io/exclusive-topology",
@@ -232,6 +233,9 @@ impl Hints {
             hints
                 .ignored
                 .extend(value.map(|_| format!("{field} of its PodGroup ({advice})")));
+        }
+        if spec.startup_policy == "LeaderReady" && metadata.said(SUBGROUP_TOPOLOGY).is_some() {
+            hints.ignored.insert(format!("{SUBGROUP_TOPOLOGY} on the placements kept for workers, which may then wait (use startupPolicy LeaderCreated)"));
         }
         let misplaced = (metadata.annotations.keys())
             .filter(|key| key.starts_with("berth/") && !ACCOUNTING.contains(&key.as_str()));

@@ -40,6 +40,8 @@ pub(crate) struct Role {
     pub(crate) count: u64,
     /// So many of them have succeeded, and may no longer exist.
     pub(crate) done: u64,
+    /// If it is a part of one Job: that Job's name, after the JobSet's and a dash.
+    pub(crate) job: Option<String>,
     /// Of a Ray worker group: so many pods make one replica.
     pub(crate) hosts: Option<u64>,
     /// The template of pods that are created only once others of the stage run.
@@ -206,8 +208,7 @@ impl ReplicatedJob {
                 role.stage
                     .clone_from(if is_joint { &whole.stage } else { &job });
                 role.count = role.count.min(whole.count);
-                // The status does not say which Jobs have succeeded.
-                role.done = whole.done.min(role.count);
+                role.job = Some(format!("{}-{index}", self.name));
                 roles.push((format!("{job}.{name}"), role));
             }
         }
@@ -262,6 +263,7 @@ fn of_job_set(
             count: pods(job.replicas.unwrap_or(1)),
             done: pods(status.map_or(0, |status| status.succeeded)),
             hosts: None,
+            job: None,
             late: beside.map(|_| job.template.spec.template.clone()),
         };
         // A template lacks the anti-affinity that keeps late Jobs apart.

@@ -404,11 +404,16 @@ fn a_spread_gang_shares_idle_nodes_rather_than_wait_for_busy_ones() {
 fn the_exclusive_jobs_of_a_job_set_start_together_in_a_domain_each() {
     let mut racks = Racks::new("a1 a2 b1 c1 c2");
     let exclusive = annotated("alpha.jobset.sigs.k8s.io/exclusive-topology", CLIQUE);
-    let jobs = json!([{ "name": "w", "replicas": 2, "template": { "spec": { "parallelism": 2, "template": worker(json!({})) } } }]);
+    let jobs = json!([{ "name": "w", "replicas": 3, "template": { "spec": { "parallelism": 2, "template": worker(json!({})) } } }]);
     racks.lab.put(
         Kind::JobSet,
         "s",
         json!({ "metadata": exclusive["metadata"], "spec": { "replicatedJobs": jobs } }),
+    );
+    racks.lab.put(
+        Kind::Job,
+        "s-w-2",
+        json!({ "status": { "conditions": [{ "type": "Complete", "status": "True" }] } }),
     );
     for index in ["0", "1"] {
         assert_eq!(racks.decide().submissions, []);
@@ -419,7 +424,7 @@ fn the_exclusive_jobs_of_a_job_set_start_together_in_a_domain_each() {
         });
         let labels = json!({
             key: index, "jobset.sigs.k8s.io/jobset-name": "s", "jobset.sigs.k8s.io/replicatedjob-name": "w",
-            "jobset.sigs.k8s.io/replicatedjob-replicas": "2", "batch.kubernetes.io/job-completion-index": "0",
+            "jobset.sigs.k8s.io/replicatedjob-replicas": "3", "batch.kubernetes.io/job-completion-index": "0",
         });
         let leader = json!({
             "metadata": { "labels": labels, "ownerReferences": [{ "kind": "Job", "name": index, "controller": true }] },
