@@ -19,6 +19,7 @@ AWAY = (OSError, http.client.HTTPException)
 #: The version of each kind, and whether its objects are in namespaces.
 KINDS = {
     "ConfigMap": ("v1", True),
+    "CustomResourceDefinition": ("apiextensions.k8s.io/v1", False),
     "Event": ("v1", True),
     "Namespace": ("v1", False),
     "Node": ("v1", False),

@@ -30,6 +30,15 @@ class Scenario(unittest.TestCase):
         cls.plane.controllers()
         cls.cluster = Cluster(cls.plane, cls.masters)
 
+    @classmethod
+    def await_definitions(cls) -> None:
+        """`kubectl wait` fails on a CustomResourceDefinition that has no conditions yet."""
+
+        def is_established(one: dict) -> bool:
+            return bool(one["status"].get("conditions")) and condition(one, "Established").get("status") == "True"
+
+        until("all kinds are served", lambda: all(map(is_established, cls.api.all("CustomResourceDefinition", ""))))
+
     def setUp(self) -> None:
         self.namespace = self.id().rpartition(".test_")[2].replace("_", "-")[:30].strip("-")
         self.create(thing("Namespace", self.namespace))

@@ -17,7 +17,7 @@ class Gangs(Scenario):
     def setUpClass(cls) -> None:
         super().setUpClass()
         cls.plane.kubectl("create", "-f", HERE / "pod-groups.yaml")
-        cls.plane.kubectl("wait", "--for=condition=Established", "-f", HERE / "pod-groups.yaml")
+        cls.await_definitions()
         cls.kubelets = Kubelets(cls.plane)
         for index in range(NODES):
             cls.cluster.node(f"berth-{index}", dra=False, taints=[{"key": "berth/only", "effect": "NoSchedule"}])

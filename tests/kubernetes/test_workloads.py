@@ -48,11 +48,10 @@ class Workloads(Scenario):
     @classmethod
     def setUpClass(cls) -> None:
         super().setUpClass()
-        KINDS["CustomResourceDefinition"] = ("apiextensions.k8s.io/v1", False)
         for kind, version in OWNERS.items():
             KINDS[kind] = (version, True)
             cls.api.create(definition(kind))
-        cls.plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
+        cls.await_definitions()
         cls.kubelets = Kubelets(cls.plane)
         cls.cluster.node("plugin", dra=False)
         cls.cluster.node("dra")
