@@ -7,7 +7,7 @@ use berth_types::pods::{PodJob, StopKind};
 
 use crate::Bridge;
 use crate::job::Seat;
-use crate::read::pod::{Pod, Rejection, STARTING};
+use crate::read::pod::{Pod, Rejection, SILENT, STARTING};
 
 /// A node gets no pods for so long after its first rejection, and twice as long after each further one.
 const AVOIDED_MS: u64 = 30_000;
@@ -16,7 +16,7 @@ const MAX_DOUBLINGS: u32 = 5;
 const TIMEOUT_DOUBLINGS: u32 = 3;
 /// A pod that shows no error may be pulling a large image, and gets so many start timeouts.
 const PULL_TIMEOUTS: u64 = 4;
-/// An owner's pods keep off a node for so long, if its kubelet has rejected one for what it asks.
+/// An owner's pods keep off a node for so long, if its kubelet has not started one for what it asks.
 const MISFIT_MS: u64 = 300_000;
 const FORGIVEN_MS: u64 = 3_600_000;
 /// Beyond a pod's grace period.
@@ -92,8 +92,7 @@ impl Bridge {
         {
             Some((Rejection::Any, why)) => self.count_against((task, pod), why, 0),
             Some((Rejection::Similar, _)) => {
-                let nodes = self.kubelets.misfits.entry(origin(pod)).or_default();
-                nodes.insert(task.node.clone(), self.now_ms + MISFIT_MS);
+                self.keep_owner_off((task, pod));
                 self.give_up(job.id, task);
             }
             None => {}
@@ -101,13 +100,27 @@ impl Bridge {
         if self.is_overdue(pod) {
             self.mirror.due.nodes.insert(task.node.clone());
         }
+        if job.stop.is_none()
+            && let Some(why) = self.start_timeout(pod)
+        {
+            // One user's wrong image or missing Secret must not close nodes to others.
+            match pod.stall.as_deref() {
+                Some(SILENT) => self.count_against((task, pod), &why, TIMEOUT_DOUBLINGS),
+                _ => self.keep_owner_off((task, pod)),
+            }
+            self.stop(job, StopKind::Evict, why);
+        }
+    }
+
+    /// The reason for its eviction, once a bound pod has been stalled for too long.
+    fn start_timeout(&mut self, pod: &Pod) -> Option<String> {
         let mut timeout_ms = self.settings.start_timeout_ms;
         // Nothing would create a bare pod again, and nobody waits for it.
         let is_bare = pod.wish.owner.is_empty() && pod.gang().is_none();
-        let is_awaited = job.stop.is_none() && pod.is_alive() && timeout_ms > 0 && !is_bare;
+        let is_awaited = pod.is_alive() && timeout_ms > 0 && !is_bare;
         let Some(state) = pod.stall.as_ref().filter(|_| is_awaited) else {
             self.kubelets.stalled_ms.remove(&pod.uid);
-            return;
+            return None;
         };
         if STARTING.contains(&state.as_str()) {
             timeout_ms = timeout_ms.saturating_mul(PULL_TIMEOUTS);
@@ -117,15 +130,33 @@ impl Bridge {
             .stalled_ms
             .entry(pod.uid.clone())
             .or_insert(self.now_ms);
-        if self.now_ms - since_ms >= timeout_ms {
-            let timeout = humantime::format_duration(Duration::from_millis(timeout_ms));
-            let why = format!(
+        let timeout = humantime::format_duration(Duration::from_millis(timeout_ms));
+        (self.now_ms - since_ms >= timeout_ms).then(|| {
+            format!(
                 "pod {}: not started within {timeout} ({state:.60})",
                 pod.name
-            );
-            self.count_against((task, pod), &why, TIMEOUT_DOUBLINGS);
-            self.stop(job, StopKind::Evict, why);
+            )
+        })
+    }
+
+    /// The start timeout also holds for pods that a fence or a restore has left without a job.
+    fn watch_orphans(&mut self) {
+        let orphans = self.mirror.pods.values().filter(|pod| {
+            pod.stall.is_some()
+                && pod.is_alive()
+                && pod.bound_for.is_some()
+                && self.place_of(&pod.uid).is_none()
+        });
+        for pod in Vec::from_iter(orphans.cloned()) {
+            if let Some(why) = self.start_timeout(&pod) {
+                self.evict(&pod, &why, true);
+            }
         }
+    }
+
+    fn keep_owner_off(&mut self, (task, pod): Seat) {
+        let nodes = self.kubelets.misfits.entry(origin(pod)).or_default();
+        nodes.insert(task.node.clone(), self.now_ms + MISFIT_MS);
     }
 
     fn count_against(&mut self, (task, pod): Seat, why: &str, least_doublings: u32) {
@@ -144,6 +175,7 @@ impl Bridge {
     }
 
     pub(crate) fn sweep_kubelets(&mut self) {
+        self.watch_orphans();
         let Kubelets {
             rejections,
             misfits,
@@ -155,6 +187,11 @@ impl Bridge {
             nodes.retain(|_, until_ms| self.now_ms < *until_ms);
             !nodes.is_empty()
         });
-        stalled_ms.retain(|uid, _| self.mirror.pods.contains_key(uid));
+        stalled_ms.retain(|uid, _| {
+            self.mirror
+                .pods
+                .get(uid)
+                .is_some_and(|pod| pod.stall.is_some())
+        });
     }
 }

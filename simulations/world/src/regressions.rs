@@ -135,4 +135,8 @@ pub const SEEDS: &[(u64, &str)] = &[
         5009700,
         "the bridge freed the claim of a pod whose binding was in flight when its node was fenced",
     ),
+    (
+        46273,
+        "a pod that was bound as its node was fenced had no start timeout",
+    ),
 ];

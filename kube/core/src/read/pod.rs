@@ -24,6 +24,8 @@ pub(crate) const GPUS: &str = "berth/gpus";
 const TOO_MANY_REPLICAS: &str = "maximum request size for shared resources";
 /// Why a container waits while nothing is known to be wrong.
 pub(crate) const STARTING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+/// The stall of a pod for which its kubelet gives no reason.
+pub(crate) const SILENT: &str = "Pending";
 
 #[derive(Default)]
 pub(crate) struct Pod {
@@ -194,7 +196,7 @@ fn stall(pod: &api::Pod) -> Option<String> {
     // A sidecar may run beside a container that never will.
     let error = reasons.clone().find(|reason| !STARTING.contains(reason));
     let is_idle = states.clone().all(|state| state.running.is_none());
-    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or("Pending")));
+    let reason = error.or_else(|| is_idle.then(|| reasons.next().unwrap_or(SILENT)));
     reason.filter(|_| is_pending).map(String::from)
 }
 

@@ -533,3 +533,33 @@ fn a_later_stage_frees_its_placements_if_a_restarted_earlier_one_finds_no_room()
     assert_eq!(report(lab.decide()).tasks, []);
     assert_eq!(report(lab.decide()).tasks.len(), 2);
 }
+
+#[test]
+fn a_wrong_image_closes_no_node_to_others_but_a_silent_kubelet_does() {
+    for (state, closed) in [
+        (json!({ "waiting": { "reason": "ImagePullBackOff" } }), 0),
+        (json!({}), 1),
+    ] {
+        let (mut lab, _) = gang_with(bound(json!({ "containerStatuses": [{ "state": state }] })));
+        lab.decide();
+        lab.now_ms += 1_800_000;
+        assert_eq!(report(lab.decide()).stops.len(), 1);
+        assert_eq!(lab.bridge.counts().rejecting_nodes, closed);
+    }
+}
+
+#[test]
+fn the_start_timeout_holds_for_a_bound_pod_whose_job_is_gone() {
+    let mut lab = lab();
+    let notes =
+        json!({ "metadata": { "annotations": { "berth/job": "1", "berth/attempt": "1" } } });
+    lab.pod("stalled", with(bound(json!({})), &notes));
+    lab.pod(
+        "running",
+        with(bound(json!({ "phase": "Running" })), &notes),
+    );
+    lab.pod("pinned", bound(json!({})));
+    assert_eq!(verbs(&lab.decide()), []);
+    lab.now_ms += 1_800_000;
+    assert_eq!(verbs(&lab.decide()), [(Verb::PatchStatus, "stalled")]);
+}

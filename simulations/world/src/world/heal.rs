@@ -245,10 +245,14 @@ impl World<'_> {
             self.counts.acknowledged + self.counts.refused,
             idle,
         );
+        // The bridge avoids a node for minutes after its kubelet has not started a pod.
+        let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
+        let is_backing_off =
+            !state.pods.is_empty() && kubelets.any(|kubelet| !kubelet.rejection.is_empty());
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
-        if mark != healing.mark {
+        if mark != healing.mark || is_backing_off {
             healing.mark = mark;
             healing.moved_ms = now;
         }
