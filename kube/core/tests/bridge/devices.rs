@@ -271,7 +271,7 @@ fn awaiting(worker: &Value, node: &str) -> Lab {
         .to_string()
         .replace("ClaimName", "ClaimTemplateName")
         .parse()
-        .unwrap();
+        .expect("JSON");
     let spec = json!({ "startupPolicy": "LeaderReady", "leaderWorkerTemplate": { "size": 2, "workerTemplate": template } });
     lab.put(Kind::LeaderWorkerSet, "w", json!({ "spec": spec }));
     lab.pod("a", member("0", &json!({ "spec": { "nodeName": node } })));
