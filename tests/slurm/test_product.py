@@ -88,7 +88,8 @@ class Scripts(Case):
 
     def test_a_step_outlives_its_master(self):
         step = "srun -N2 sh -c 'touch runs; until [ -e go ]; do sleep 0.1; done; echo on' > out & await [ -e runs ]"
-        again = 'kill -9 $SCHEDULER_PID; touch go; await "! ps -o stat= -p $SCHEDULER_PID | grep -v Z"'
+        # Its port is free only once all of its threads have ended.
+        again = 'kill -9 $SCHEDULER_PID; touch go; await "! ps -L -o stat= -p $SCHEDULER_PID | grep -v Z"'
         again += '; step=$!; berth-scheduler --config "$SCHEDULER_CONFIG" 2> log & wait $step'
         self.says(f"{step}; {again}; cat out; is 1 COMPLETED; sacct -nP -j 1.0 -o state; kill $!", "on", "on", "COMPLETED")
 
