@@ -177,6 +177,10 @@ fn a_place_is_free_only_once_its_pod_has_ended() {
             vec![stop(StopKind::Retry, 1), news(PodStep::Left)],
             Some(Pending),
         ),
+        (
+            vec![takeover("u", "v"), stop(StopKind::Retry, 1)],
+            Some(Starting),
+        ),
         (vec![news(PodStep::Exited(75))], None),
     ] {
         let state = placed(commands.clone());

@@ -119,7 +119,7 @@ impl Transition<'_> {
         let (id, reason) = (job.id, short(&stop.reason));
         match (stop.kind, job.attempt.as_ref().map(|own| &own.phase)) {
             (StopKind::Withdraw, None) => self.finish(id, Outcome::Cancelled, reason),
-            (StopKind::Retry, Some(AttemptPhase::Starting)) => {
+            (StopKind::Retry, Some(AttemptPhase::Starting)) if awaits_first_pod(job) => {
                 self.stop(id, AttemptEnd::NotStarted { reason });
             }
             (StopKind::Evict, Some(AttemptPhase::Starting | AttemptPhase::Running)) => {
@@ -178,6 +178,13 @@ impl Transition<'_> {
             job.failure = None;
         }
     }
+}
+
+/// True while a pod that the job was submitted with has yet to start. Only a lagging bridge asks for a retry after that.
+fn awaits_first_pod(job: &Job) -> bool {
+    let tasks = job.attempt.iter().flat_map(|attempt| &attempt.tasks);
+    let mut all = tasks.zip(job.spec.pods.iter().flat_map(|pods| &pods.members));
+    all.any(|(task, pod)| task.phase == TaskPhase::Assigned && !pod.is_late && !pod.is_vacant)
 }
 
 /// True if all pods of one role in a group have exited 0.
