@@ -425,7 +425,18 @@ impl AgentCore {
         let full_inventory = std::mem::take(&mut self.inventory_due);
         let events = if full_inventory {
             let mut events = std::mem::take(&mut self.events);
-            events.retain(|event| matches!(event, TaskEvent::Usage(..)));
+            // The inventory repeats all the others.
+            events.retain(|event| {
+                matches!(
+                    event,
+                    TaskEvent::Usage(..)
+                        | TaskEvent::Readiness(..)
+                        | TaskEvent::Described(..)
+                        | TaskEvent::Completing(..)
+                        | TaskEvent::CopyFailed { .. }
+                        | TaskEvent::NotResumed { .. }
+                )
+            });
             self.inventory_at_ms = now_ms;
             events.extend(self.inventory());
             events

@@ -139,4 +139,12 @@ pub const SEEDS: &[(u64, &str)] = &[
         46273,
         "a pod that was bound as its node was fenced had no start timeout",
     ),
+    (
+        35591,
+        "a lagging bridge's retry stopped a gang whose pods had all been replaced",
+    ),
+    (
+        54148,
+        "an agent's full inventory dropped the news that a role was ready",
+    ),
 ];
