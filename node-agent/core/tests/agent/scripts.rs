@@ -641,3 +641,27 @@ fn heartbeats_keep_the_silence_short() {
     assert!(matches!(&effects[..], [Effect::Report { report, .. }] if report.events.is_empty()));
     assert_eq!(bench.tick(999), []);
 }
+
+#[test]
+fn a_full_inventory_does_not_swallow_a_readiness_result() {
+    let (mut bench, key) = (Bench::connected(), key(2, 1, 0));
+    bench.run(key);
+    let order = berth_types::CheckOrder {
+        key,
+        port: 1,
+        ready: berth_types::Check::Port,
+        live: None,
+        was_ready: false,
+    };
+    bench.again(|d| d.check_orders.push(order.clone()));
+    bench.step(Input::Probed {
+        key,
+        ready: berth_agent_core::Answer::Passed(Vec::new()),
+        live: None,
+    });
+    let effects = bench.again(|d| {
+        d.check_orders.push(order);
+        d.stop.push(stop(1, 4));
+    });
+    assert!(crate::bench::events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..))));
+}
