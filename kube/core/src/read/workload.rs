@@ -165,7 +165,7 @@ pub(super) fn is_exclusive(has_annotation: impl Fn(&str) -> bool) -> bool {
 
 /// The replicated job and index of a pod's Job, if that has a domain to itself.
 pub(super) fn exclusive_job(meta: &Metadata) -> Option<String> {
-    let word = |key: &str| meta.said(&format!("{SET}/{key}")).unwrap_or_default();
+    let word = |key: &str| meta.said(&format!("{SET}/{key}")).unwrap_or("0");
     is_exclusive(|key| meta.said(key).is_some())
         .then(|| format!("{}.{}", word("replicatedjob-name"), word("job-index")))
 }
@@ -258,7 +258,9 @@ impl Member {
             return Ok(Self::alone(pod));
         } else if let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") {
             role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
-            if matches!(set("replicatedjob-replicas").parse(), Ok(..=MAX_EXCLUSIVE)) {
+            if !set("jobset-name").is_empty()
+                && set("replicatedjob-replicas").parse().unwrap_or(1) <= MAX_EXCLUSIVE
+            {
                 role = format!("{job}.{role}");
                 (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
             } else {
