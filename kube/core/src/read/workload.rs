@@ -258,9 +258,8 @@ impl Member {
             return Ok(Self::alone(pod));
         } else if let Some(job) = exclusive_job(&pod.metadata).filter(|_| owner.kind == "Job") {
             role = role_of(&word("batch.kubernetes.io", "job-completion-index"));
-            if !set("jobset-name").is_empty()
-                && set("replicatedjob-replicas").parse().unwrap_or(1) <= MAX_EXCLUSIVE
-            {
+            let jobs = set("replicatedjob-replicas").parse().unwrap_or(1);
+            if !set("jobset-name").is_empty() && jobs <= MAX_EXCLUSIVE {
                 role = format!("{job}.{role}");
                 (Kind::JobSet, set("jobset-name"), set("jobset-uid"))
             } else {
@@ -294,11 +293,10 @@ impl Member {
         } else {
             return Ok(Self::alone(pod));
         };
-        let namespace = pod.metadata.namespace.clone();
         Ok(Self {
             gang: GangId {
                 kind,
-                namespace,
+                namespace: pod.metadata.namespace.clone(),
                 name,
                 part,
                 restart: set("restart-attempt") + &lws("template-revision-hash"),
