@@ -21,6 +21,8 @@ pub const GUARANTEES_SINCE: u32 = 16;
 /// brought atomic updates, roles with their own launcher and world, warnings about hardware, the reboot and removal of nodes, and for
 /// services restricted API keys, their usage, and models by replica; and teams, QOS and holds by admins.
 pub const REQUESTS_SINCE: u32 = 17;
+/// The cluster version of release 0.5.0. Commands and rules of `apply` that 0.4.0 lacks need it.
+pub const RELEASE_0_5: u32 = 18;
 
 impl JobSpec {
     fn needs_guarantees(&self) -> bool {

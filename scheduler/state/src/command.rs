@@ -40,9 +40,9 @@ pub struct LogEntry {
 /// what else has changed in what they do, and 5 [`Command::SetTime`]. 6 knows arrays, dependencies and [`Command::ChangeJob`]. 7 knows
 /// setups, secrets and which jobs a node admits. 8 to 14 were [never released](berth_types::unreleased).
 /// 15 knows what [`RELEASE_0_3`] lists, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
-/// Release `1d2f392` is 4, `539a154` is 7, and `9fb97b12` is 15.
-pub const CLUSTER_VERSION: u32 = 17;
-pub use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3, REQUESTS_SINCE};
+/// 18 is [`RELEASE_0_5`]. Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
+pub const CLUSTER_VERSION: u32 = 18;
+pub use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 pub use berth_types::setup::SETUP_SINCE;
 
 /// A change to the replicated state.
