@@ -107,11 +107,7 @@ pub fn policy(choice: u64) -> Box<dyn Policy> {
 
 /// Runs the seeds asked for. `quiet` shows no progress.
 pub fn run(options: &ChaosOptions, quiet: bool) -> Campaign {
-    run_seeds(&options.seeds(), options, quiet)
-}
-
-/// Runs exactly these seeds, without the regression seeds that [`run`] adds.
-pub fn run_seeds(seeds: &[u64], options: &ChaosOptions, quiet: bool) -> Campaign {
+    let seeds = options.seeds();
     let begin = Instant::now();
     let bar = progress_bar(seeds.len() as u64, quiet);
     let queue = Mutex::new(seeds.iter().copied().enumerate());

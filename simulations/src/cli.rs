@@ -111,18 +111,12 @@ pub enum Output {
 }
 
 impl ChaosOptions {
-    /// The seeds to run, those that once found something first.
+    /// The seeds to run.
     pub fn seeds(&self) -> Vec<u64> {
         if let Some(seed) = self.seed {
             return vec![seed];
         }
-        let asked = self.start..self.start.saturating_add(self.seeds);
-        let known: Vec<u64> = berth_world::regressions::SEEDS
-            .iter()
-            .map(|(seed, _)| *seed)
-            .collect();
-        let fresh = asked.filter(|seed| !known.contains(seed));
-        known.iter().copied().chain(fresh).collect()
+        (self.start..self.start.saturating_add(self.seeds)).collect()
     }
 }
 

@@ -133,6 +133,5 @@ fn a_campaign_sums_up_the_seeds_that_ran() {
     let output = interrupt(child, ready);
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(130), "{said}");
-    // Regressions beyond that range come on top.
-    assert!(said.contains(" of 10000"), "{said}");
+    assert!(said.contains(" of 1000000"), "{said}");
 }

@@ -24,7 +24,6 @@ mod network;
 mod number;
 pub mod options;
 mod pairing;
-pub mod regressions;
 mod report;
 mod stream;
 pub mod training;
