@@ -75,6 +75,10 @@ def main(programs: Path, fixture: Path, scratch: Path, way: str, *client: str) -
         found = run_by_client(programs, fixture, scratch, Path(*client))
     else:
         found = run(programs, fixture, scratch, way)
+    compare(fixture, found)
+
+
+def compare(fixture: Path, found: str) -> None:
     expected = (fixture / "outcome.txt").read_text()
     if found != expected:
         sys.exit("".join(difflib.unified_diff(expected.splitlines(True), found.splitlines(True), "then", "now")))

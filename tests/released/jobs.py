@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import getpass
 import json
 from typing import Any
 
-from cluster import PROJECT, Cluster
-from harness import until
+import pods
+from api import ReleasedApi
+from cluster import ADDRESS, HERE, PROJECT, Cluster
+from harness import Daemon, run, until
 
 SECRET = "it's a $ecret"
 SWEEP = {"LR": ["0.1", "1e-3"]}
@@ -119,7 +122,46 @@ def submit_later_kinds(cluster: Cluster) -> None:
     cluster.berth("submit", "service.json")
 
 
+#: Teams came after these releases, whose fixtures have no pods and no allocation of `salloc` either.
+BEFORE_TEAMS = {BEFORE_SLURM, "9fb97b12"}
+#: The team runs one job at a time, and the higher QOS goes first.
+TEAM_JOBS = {"team-normal": {"account": "vision"}, "team-urgent": {"account": "vision", "qos": "urgent"}}
+
+
+def submit_for_teams(cluster: Cluster, release: str) -> None:
+    cluster.berth("config", "apply", "site.toml")
+    cluster.berth("team", "set", "everyone", "--default-for", getpass.getuser())
+    for name, accounting in TEAM_JOBS.items():
+        job = {"name": name, "command": f"{{ echo {name} begins; sleep 0.5; echo {name} ends; }} >> results/team", "accounting": accounting}
+        cluster.berth("submit", "-", typed=json.dumps(job))
+    pods.submit(ReleasedApi(HERE / release, cluster.env["BERTH_ADDR"]))
+    cluster.berth("slurm", "install", cluster.dir / "slurm")
+    salloc = [cluster.dir / "slurm/salloc", "--no-shell", "--job-name=salloc", "--nodes=2"]
+    caller = Daemon(cluster.dir / "salloc.log", salloc, cwd=PROJECT, env=cluster.env)
+    try:
+        caller.says("Pending job allocation")
+    finally:
+        caller.kill()
+
+
+def outcome_for_teams(cluster: Cluster, release: str) -> list[str]:
+    cluster.berth("config", "diff", "site.toml")
+    until("the allocation is granted", lambda: cluster.json("job", "salloc")["state"] == "running")
+    allocation = cluster.json("job", "salloc")["id"]
+    cluster.berth("slurm", "install", cluster.dir / "slurm")
+    step = [f"--jobid={allocation}", "sh", "-c", "./say salloc-$SLURM_PROCID of $SLURM_NTASKS"]
+    run(cluster.dir / "slurm/srun", *step, cwd=PROJECT, env=cluster.env)
+    cluster.berth("cancel", "--yes", allocation)
+    # Pods that took all GPUs at once would change the size of the elastic job.
+    jobs = wait_for_ends(cluster, but=STAYING | {"pods"})
+    bookings = {job["name"]: cluster.json("job", job["id"])["spec"]["booking"] for job in jobs if job["name"] in {*TEAM_JOBS, "pods", "salloc"}}
+    lines = [f"team: {name}: {booking['account']}, QOS {booking['qos']}" for name, booking in bookings.items()]
+    return lines + pods.run(ReleasedApi(HERE / release, ADDRESS))
+
+
 def submit(cluster: Cluster, release: str) -> None:
+    if release not in BEFORE_TEAMS:
+        submit_for_teams(cluster, release)
     for name in ("TOKEN", "TOKEN_FILE"):
         cluster.berth("secret", "set", name, typed=SECRET)
     for name, job in JOBS.items():
@@ -143,8 +185,9 @@ def outcome(cluster: Cluster, release: str) -> str:
     if release != BEFORE_SLURM:
         cluster.berth("wait", "service")
         cluster.berth("cancel", "--yes", "service")
+    lines = [] if release in BEFORE_TEAMS else outcome_for_teams(cluster, release)
     staying = [job for job in wait_for_ends(cluster, but=STAYING) if job["name"] in STAYING]
-    lines = [f"waits: {job['name']}: {job['state']}, {job['reason']}" for job in staying]
+    lines += [f"waits: {job['name']}: {job['state']}, {job['reason']}" for job in staying]
     ids = {job["name"]: job["id"] for job in staying}
     cluster.berth("release", ids["held"])
     cluster.berth("cancel", ids["begin-far"])

@@ -3,6 +3,7 @@
 PROGRAMS is `target/debug` of a checkout of the release, after `cargo build --bins`. FIXTURE is a folder beside this file, named after
 the release's commit. It gets a master's data directory and a backup, in which all jobs of `jobs.py` wait, the key of their secrets,
 and `outcome.txt`: what the release makes of both. A fixture is made once, and never changed to suit newer programs.
+Run it with the Python of the environment `grpc` (`tests/frameworks/environment.py`), and then `calls.py`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 from pathlib import Path
 
 import jobs
+from api import save_descriptors
 from check import OPENERS, run
 from cluster import Cluster, project
 
@@ -37,6 +39,7 @@ def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def main(programs: Path, fixture: Path, scratch: Path) -> None:
     fixture.mkdir()
+    save_descriptors(fixture)
     cluster = Cluster(programs, scratch / "making", clock_set_back(programs, scratch))
     with project(), cluster:
         cluster.berth("secret", "new-key", cluster.secret_keys)
