@@ -6,6 +6,7 @@ mod bytes;
 mod certificates;
 mod copies;
 mod epochs;
+mod interrupted_tasks;
 mod invariants;
 mod keys;
 mod laws;

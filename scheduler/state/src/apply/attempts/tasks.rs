@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use berth_types::rules::RELEASE_0_5;
 use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory, TaskKey,
@@ -93,7 +94,12 @@ impl Transition<'_> {
                 let job = self.state.jobs.get(&key.job).map(AsRef::as_ref);
                 let lost = lost_nodes(job).first().copied();
                 let lost = lost.or_else(|| self.was_away(node, phase, exit).then_some(node));
-                self.end_task(key.job, key.rank, exit.code, exit.at_ms);
+                // Whatever reads the task's record takes 0 for success.
+                let code = match exit.code {
+                    0 if exit.node_fault && self.state.cluster_version >= RELEASE_0_5 => -1,
+                    code => code,
+                };
+                self.end_task(key.job, key.rank, code, exit.at_ms);
                 if key.rank.0 == 0 {
                     self.end_script(key.job, exit);
                 }
