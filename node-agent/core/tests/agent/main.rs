@@ -6,6 +6,7 @@ mod crowd;
 mod gpus;
 mod hooks;
 mod laws;
+mod lease_expiry;
 mod model;
 mod notice;
 mod scripts;

@@ -5,11 +5,13 @@ mod cost;
 mod idle;
 mod lab;
 mod laws;
+mod overtaking;
 mod partitions;
 mod queues;
 mod resizing;
 mod script;
 mod scripts;
+mod single_worker;
 mod starvation;
 
 /// Policies are another crate's; its tests run scripts with them.

@@ -4,28 +4,35 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod bridge_versions;
 mod clocks;
 mod cluster;
 mod copies;
 #[cfg(debug_assertions)]
 mod cost;
 mod disk;
+mod failure_cause;
+mod forwarding;
 mod gangs;
 mod gateway_reports;
 mod gpus;
 mod kinds;
 mod lease;
+mod lost_tasks;
 mod nodes;
 mod pace;
 mod patience;
 mod pools;
 mod reads;
+mod reconnects;
 mod reopened;
 mod requests;
 mod restore;
 mod roles;
+mod scripted_agents;
 mod service;
 mod speculation;
+mod start_timeout;
 mod teams;
 
 use std::sync::Arc;

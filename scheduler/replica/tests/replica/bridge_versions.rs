@@ -1,0 +1,38 @@
+//! The versions by which Kubernetes bridges ask for changes.
+
+use berth_api::{Request, Response};
+use berth_replica::Input;
+use berth_types::pods::{PodQuery, PodWork};
+
+use crate::cluster::Cluster;
+use crate::kinds;
+
+fn list_pods(cluster: &mut Cluster, changed_after: u64) -> PodWork {
+    let query = PodQuery {
+        changed_after,
+        ..PodQuery::default()
+    };
+    match cluster.ask(cluster.leader(), Request::ListPods(query)) {
+        Response::Pods(work) => *work,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_bridge_misses_no_job_when_the_leader_begins_to_serve_twice_in_one_term() {
+    let mut cluster = Cluster::for_all_kinds();
+    let leader = cluster.leader();
+    let version = list_pods(&mut cluster, 0).version;
+    let job = cluster.submit(leader, kinds::spec("pods"));
+    // To correct the cluster's time, the leader drops its memory and its agents without an election.
+    let now_ms = cluster.now_ms + 24 * kinds::HOUR_MS;
+    cluster
+        .inputs
+        .push_back((leader, Input::WallClock { now_ms }));
+    cluster.run(1_000);
+    assert!(cluster.closed.contains_key(&1));
+    // Another bridge asks first.
+    list_pods(&mut cluster, 0);
+    let changed = list_pods(&mut cluster, version).jobs;
+    assert_eq!(Vec::from_iter(changed.iter().map(|job| job.id)), [job]);
+}

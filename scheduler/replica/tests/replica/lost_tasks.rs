@@ -1,0 +1,62 @@
+//! Where lost independent tasks run again. An agent that has stopped a task of an attempt ignores further launches of that attempt.
+
+use berth_types::{JobId, TaskKey};
+
+use crate::cluster::{Cluster, gang, key, running};
+use crate::scripted_agents::{launched, run_with_heartbeats};
+
+/// Each node's session has the node's number.
+const NODES: [u64; 6] = [1, 2, 3, 4, 5, 6];
+
+/// Starts what the leader launches within two seconds, and returns it by node.
+fn start_tasks(cluster: &mut Cluster) -> Vec<(u64, TaskKey)> {
+    run_with_heartbeats(cluster, &NODES, 2_000);
+    let mut started = Vec::new();
+    for node in NODES {
+        for task in launched(cluster, node) {
+            cluster.report(node, task, running());
+            started.push((node, task));
+        }
+    }
+    started
+}
+
+/// Adds a node, or reboots it so that its tasks are lost.
+fn boot(cluster: &mut Cluster, node: u64) {
+    cluster.connect(node, &format!("n{node}"), cluster.now_ms, Vec::new());
+}
+
+/// Three tasks that fill a node each. Rank 1 was lost on n2 and on n4, which are both idle now, and runs on n5.
+fn lost_twice() -> (Cluster, JobId) {
+    let mut cluster = Cluster::new(1);
+    (1..=3).for_each(|node| boot(&mut cluster, node));
+    let mut spec = gang(3);
+    spec.groups[0].gang = false;
+    spec.groups[0].resources.milligpu = 2_000;
+    let job = cluster.submit(cluster.leader(), spec);
+    assert_eq!(start_tasks(&mut cluster).len(), 3);
+    for (lost, new) in [(2, 4), (4, 5)] {
+        boot(&mut cluster, lost);
+        boot(&mut cluster, new);
+        assert_eq!(start_tasks(&mut cluster), [(new, key(job, 1, 1))]);
+    }
+    (cluster, job)
+}
+
+#[test]
+fn a_task_that_is_lost_a_third_time_avoids_the_node_of_its_first_copy() {
+    let (mut cluster, job) = lost_twice();
+    boot(&mut cluster, 5);
+    assert_eq!(start_tasks(&mut cluster), []);
+    boot(&mut cluster, 6);
+    assert_eq!(start_tasks(&mut cluster), [(6, key(job, 1, 1))]);
+}
+
+#[test]
+fn a_lost_task_avoids_the_node_that_lost_another_ranks_copy() {
+    let (mut cluster, job) = lost_twice();
+    boot(&mut cluster, 3);
+    assert_eq!(start_tasks(&mut cluster), []);
+    boot(&mut cluster, 6);
+    assert_eq!(start_tasks(&mut cluster), [(6, key(job, 1, 2))]);
+}
