@@ -4,21 +4,18 @@
 
 mod verdict;
 
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_host::subprocess::{RunError, Stdout, Subprocess};
 use berth_types::{ApiError, ErrorKind, JobId, JobSpec, Workflow};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use crate::config::SubmitHook;
-use crate::provider::listen;
 pub(crate) use verdict::Verdict;
 
 /// This wait and a run must end before the client hangs up. Otherwise a burst would only start and kill hooks.
@@ -30,17 +27,6 @@ const MAX_MESSAGE_BYTES: usize = 1_000;
 pub(crate) struct Hook {
     settings: SubmitHook,
     running: Semaphore,
-}
-
-/// Kills a process group when it is dropped, which a caller that hangs up also causes.
-struct Group(Option<Pid>);
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        if let Some(pid) = self.0 {
-            let _ = kill_process_group(pid, Signal::KILL);
-        }
-    }
 }
 
 impl Hook {
@@ -122,64 +108,27 @@ impl Hook {
 
     async fn ask(&self, input: &Value) -> Result<Verdict, ApiError> {
         let limit = self.settings.timeout;
-        let mut errors = Vec::new();
-        let output = timeout(limit, self.run(format!("{input}\n"), &mut errors)).await;
-        let output = output.unwrap_or_else(|_| Err(format!("it took longer than {limit:?}")));
-        let verdict = output.and_then(|output| Verdict::parse(&output));
-        let verdict = verdict.map_err(|why| failed(&why, &errors))?;
+        let (program, input) = (&self.settings.command, format!("{input}\n"));
+        let subprocess = Subprocess {
+            timeout: limit,
+            input: input.as_bytes(),
+            stdout: Stdout::AtMost(MAX_OUTPUT_BYTES),
+            kill_group: true,
+        };
+        let finished = subprocess.run(Command::new(program)).await;
+        let verdict = match finished.status {
+            Ok(status) if status.success() => Verdict::parse(&finished.stdout),
+            Ok(status) => Err(format!("it ended with {status}")),
+            Err(RunError::Io(error)) => Err(format!("{program} cannot be started: {error}")),
+            Err(RunError::TimedOut) => Err(format!("it took longer than {limit:?}")),
+            Err(RunError::TooMuchOutput) => {
+                Err(format!("it printed more than {MAX_OUTPUT_BYTES} bytes"))
+            }
+        };
+        let verdict = verdict.map_err(|why| failed(&why, &finished.stderr))?;
         match &verdict.refuse {
             Some(why) => Err(refused(why)),
             None => Ok(verdict),
-        }
-    }
-
-    /// Returns the program's standard output.
-    async fn run(&self, input: String, errors: &mut Vec<u8>) -> Result<Vec<u8>, String> {
-        let mut child = Command::new(&self.settings.command)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|error| format!("{} cannot be started: {error}", self.settings.command))?;
-        let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
-        let (mut stdin, stdout) = child
-            .stdin
-            .take()
-            .zip(child.stdout.take())
-            .expect("both are piped");
-        let (mut stderr, mut output) = (child.stderr.take(), Vec::new());
-        let write = async move {
-            // A hook need not read its input.
-            let _ = stdin.write_all(input.as_bytes()).await;
-            Ok(())
-        };
-        let read = async {
-            match stdout
-                .take(MAX_OUTPUT_BYTES as u64 + 1)
-                .read_to_end(&mut output)
-                .await?
-            {
-                ..=MAX_OUTPUT_BYTES => Ok(()),
-                _ => Err(std::io::Error::other(format!(
-                    "it printed more than {MAX_OUTPUT_BYTES} bytes"
-                ))),
-            }
-        };
-        let read_errors = async {
-            listen(&mut stderr, errors).await;
-            Ok(())
-        };
-        let wait = async {
-            // Background processes would keep the pipes open.
-            let _group = group;
-            child.wait().await
-        };
-        match tokio::try_join!(wait, write, read, read_errors) {
-            Ok((status, ..)) if status.success() => Ok(output),
-            Ok((status, ..)) => Err(format!("it ended with {status}")),
-            Err(error) => Err(error.to_string()),
         }
     }
 }

@@ -5,24 +5,16 @@
 //! itself.
 
 use std::collections::BTreeMap;
-use std::process::Stdio;
-use std::time::Duration;
 
+use berth_host::subprocess::{RunError, Stdout, Subprocess};
 use berth_replica::Input;
 use berth_replica::ProviderRequest;
-use tokio::io::AsyncReadExt;
-use tokio::process::{ChildStderr, Command};
+use tokio::process::Command;
 use tokio::runtime::Handle;
-use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::config::PoolSettings;
 use crate::inbox::{Inbox, Message};
-
-/// What is kept of what a program says.
-const MOST_WORDS: usize = 4_096;
-/// What a program said right before its end arrives within this time, though what it has started may go on speaking.
-const LAST_WORDS: Duration = Duration::from_millis(50);
 
 /// The pools' programs.
 pub(crate) struct Provider {
@@ -72,50 +64,29 @@ async fn run(pool: &PoolSettings, node: &str, wanted: ProviderRequest) -> Result
     command
         .args([word, node])
         .env("BERTH_POOL", &pool.config.name)
-        .env("BERTH_NODE", node)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
-    let named = |error: std::io::Error| format!("{}: {error}", program.display());
-    let mut child = command.spawn().map_err(named)?;
-    let (mut stderr, mut words) = (child.stderr.take(), Vec::new());
-    let ended = async {
-        tokio::select! {
-            status = child.wait() => status,
-            () = listen(&mut stderr, &mut words) => child.wait().await,
-        }
+        .env("BERTH_NODE", node);
+    // `up` may leave the new node's processes running.
+    let subprocess = Subprocess {
+        timeout: pool.timeout,
+        input: &[],
+        stdout: Stdout::Discard,
+        kill_group: false,
     };
-    let status = timeout(pool.timeout, ended).await;
-    let status = status.map_err(|_| format!("took longer than {:?}", pool.timeout))?;
-    if status.as_ref().is_ok_and(std::process::ExitStatus::success) {
-        return Ok(());
-    }
-    let _ = timeout(LAST_WORDS, listen(&mut stderr, &mut words)).await;
-    let words = String::from_utf8_lossy(&words);
-    let last = words.trim().lines().last().unwrap_or("no error output");
-    match status {
+    let finished = subprocess.run(command).await;
+    let stderr = String::from_utf8_lossy(&finished.stderr);
+    let last = stderr.trim().lines().last().unwrap_or("no error output");
+    match finished.status {
+        Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("{status}: {last}")),
-        Err(error) => Err(named(error)),
-    }
-}
-
-/// Takes down what is said, until nobody says anything more.
-pub(crate) async fn listen(stderr: &mut Option<ChildStderr>, words: &mut Vec<u8>) {
-    let mut buffer = [0; 512];
-    while let Some(stream) = stderr {
-        match stream.read(&mut buffer).await {
-            Ok(0) | Err(_) => return,
-            Ok(read) => words.extend(&buffer[..read]),
-        }
-        let over = words.len().saturating_sub(MOST_WORDS);
-        words.drain(..over);
+        Err(RunError::Io(error)) => Err(format!("{}: {error}", program.display())),
+        Err(_) => Err(format!("took longer than {:?}", pool.timeout)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::time::Duration;
 
     use berth_replica::PoolConfig;
 

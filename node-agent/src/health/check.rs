@@ -1,23 +1,19 @@
 //! The operator's test of a GPU or of the node: a command whose exit code decides.
 //!
 //! It is told what to test by `CUDA_VISIBLE_DEVICES` (the GPU's UUID, or its number where it has none),
-//! `BERTH_TEST_GPU` (its number; empty for the whole node) and `BERTH_NODE`. Whatever it says on standard output is kept
-//! as the reason.
+//! `BERTH_TEST_GPU` (its number; empty for the whole node) and `BERTH_NODE`. The last line of its standard output,
+//! or else of its standard error, is kept as the reason.
 
-use std::process::Stdio;
+use std::time::Duration;
 
 use berth_agent_core::Input;
+use berth_host::subprocess::{RunError, Stdout, Subprocess};
 use berth_types::HealthCheck;
-use tokio::io::AsyncReadExt;
 use tokio::process::Command;
-use tokio::time::timeout;
 
-use crate::config::Health;
+use super::hooks::last_words;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::Event;
-
-/// Bytes of its output that are looked at.
-const OUTPUT: u64 = 4_096;
 
 impl Agent {
     /// Runs the test beside the event loop; without a command the core's own look suffices.
@@ -45,9 +41,9 @@ impl Agent {
             .env("CUDA_VISIBLE_DEVICES", device)
             .env("BERTH_TEST_GPU", gpu)
             .env("BERTH_NODE", &self.node.name);
-        let (health, out) = (self.health.clone(), self.out.clone());
+        let (timeout, out) = (self.health.test_timeout, self.out.clone());
         tokio::spawn(async move {
-            let (passed, text) = run(command, &health).await;
+            let (passed, text) = run(command, timeout).await;
             tracing::info!(gpu = ?check.gpu, passed, text, "tested");
             out.send(Event::Fact(checked(check, passed, text)));
         });
@@ -62,46 +58,60 @@ fn checked(check: HealthCheck, passed: bool, text: String) -> Input {
     }
 }
 
-async fn run(mut command: Command, health: &Health) -> (bool, String) {
-    let program = &health.test[0];
-    let child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn();
-    let mut child = match child {
-        Ok(child) => child,
-        Err(error) => return (false, format!("{program} cannot be run: {error}")),
+async fn run(command: Command, timeout: Duration) -> (bool, String) {
+    let program = command.as_std().get_program().display().to_string();
+    let subprocess = Subprocess {
+        timeout,
+        input: &[],
+        stdout: Stdout::Tail,
+        kill_group: true,
     };
-    let stdout = child.stdout.take();
-    let ended = timeout(health.test_timeout, async {
-        let mut said = Vec::new();
-        if let Some(stdout) = stdout {
-            // A test that closes its output early is judged by its exit code alone.
-            let _ = stdout.take(OUTPUT).read_to_end(&mut said).await;
-        }
-        (child.wait().await, said)
-    });
-    match ended.await {
-        Ok((Ok(status), said)) => {
-            let said = String::from_utf8_lossy(&said);
-            let line = said.lines().rev().find(|line| !line.trim().is_empty());
-            let line = line
-                .map(|line| format!(": {}", line.trim()))
-                .unwrap_or_default();
-            let verdict = match status.code() {
-                Some(0) => format!("{program} passed{line}"),
-                Some(code) => format!("{program} exited {code}{line}"),
-                None => format!("{program} was killed{line}"),
-            };
-            (status.success(), verdict)
-        }
-        Ok((Err(error), _)) => (false, format!("{program}: {error}")),
-        Err(_) => {
-            let limit = humantime::format_duration(health.test_timeout);
-            (false, format!("{program} took longer than {limit}"))
+    let finished = subprocess.run(command).await;
+    let passed = finished
+        .status
+        .as_ref()
+        .is_ok_and(|status| status.success());
+    let verdict = match finished.status.map(|status| status.code()) {
+        Ok(Some(0)) => "passed".to_owned(),
+        Ok(Some(code)) => format!("exited {code}"),
+        Ok(None) => "was killed".to_owned(),
+        Err(RunError::Io(error)) => format!("cannot be run: {error}"),
+        Err(_) => format!("took longer than {}", humantime::format_duration(timeout)),
+    };
+    let streams = [&finished.stdout, &finished.stderr].into_iter();
+    let lines = streams.flat_map(|stream| stream.rsplit(|byte| *byte == b'\n'));
+    match lines.map(last_words).find(|line| !line.is_empty()) {
+        Some(line) => (passed, format!("{program} {verdict}: {line}")),
+        None => (passed, format!("{program} {verdict}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_exit_code_decides_however_much_a_test_prints() {
+        for (script, passed, text) in [
+            (
+                "seq 90000; seq 90000 >&2; echo fine",
+                true,
+                "sh passed: fine",
+            ),
+            ("seq 90000; echo ECC; exit 2", false, "sh exited 2: ECC"),
+            (
+                "echo no device >&2; exit 1",
+                false,
+                "sh exited 1: no device",
+            ),
+            ("sleep 600 &", true, "sh passed"),
+        ] {
+            let mut command = Command::new("sh");
+            command.args(["-ec", script]);
+            assert_eq!(
+                run(command, Duration::from_secs(120)).await,
+                (passed, text.to_owned())
+            );
         }
     }
 }

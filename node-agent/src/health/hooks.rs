@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use berth_agent_core::{HookRun, Input, PrepareFault};
+use berth_host::subprocess::{RunError, Stdout, Subprocess};
 use berth_types::Hook;
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::net::unix::pipe::Receiver;
-use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::process::Command;
+use tokio::time::sleep;
 
 use crate::config::Hooks;
 use crate::daemon::event::{Event, EventSender};
@@ -19,9 +18,7 @@ use crate::entry::Entry;
 use crate::keeper::confinement;
 use crate::launch::accounts::login_env;
 
-/// Kept of what a hook prints: its last words.
-const KEPT_BYTES: usize = 4 << 10;
-/// Of these, told.
+/// How much of a hook's output goes into a message.
 const TOLD_BYTES: usize = 300;
 
 /// Runs a prolog or an epilog; its end comes back as a fact. `entry` also finds the user and group ids of the job's tasks.
@@ -141,93 +138,30 @@ async fn run_program(
         ErrorKind::PermissionDenied => format!("{name} is not executable"),
         _ => format!("{name} cannot be run: {e}"),
     };
-    let (reader, writer) = std::io::pipe().map_err(cannot)?;
-    let words = Receiver::from_owned_fd(reader.into()).map_err(cannot)?;
     let mut command = Command::new(program);
-    command
-        .args(args)
-        .env_clear()
-        .envs(env)
-        .stdin(Stdio::null())
-        .stdout(writer.try_clone().map_err(cannot)?)
-        .stderr(writer)
-        .process_group(0)
-        .kill_on_drop(true);
+    command.args(args).env_clear().envs(env);
     entry.apply(command.as_std_mut()).map_err(cannot)?;
-    let child = command.spawn().map_err(cannot)?;
-    // It holds the pipe's other end, too.
-    drop(command);
-    let (ended, told) = follow(child, words, time_limit).await;
-    let how = match ended {
-        Some(Ok(status)) if status.success() => return Ok(()),
-        Some(Ok(status)) => describe(status),
-        Some(Err(error)) => format!("cannot be waited for: {error}"),
-        None => format!(
+    let subprocess = Subprocess {
+        timeout: time_limit,
+        input: &[],
+        stdout: Stdout::ToStderr,
+        kill_group: true,
+    };
+    let finished = subprocess.run(command).await;
+    let how = match finished.status {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => describe(status),
+        Err(RunError::Io(error)) => return Err(cannot(error)),
+        Err(_) => format!(
             "took longer than {}",
             humantime::format_duration(time_limit)
         ),
     };
-    let words = last_words(&told);
+    let words = last_words(&finished.stderr);
     Err(match words.as_str() {
         "" => format!("{name} {how}"),
         words => format!("{name} {how}: {words}"),
     })
-}
-
-/// Until it ends or is ended; its whole process group goes with it. No status if it took too long.
-async fn follow(
-    mut child: Child,
-    words: Receiver,
-    time_limit: Duration,
-) -> (Option<std::io::Result<ExitStatus>>, Vec<u8>) {
-    let group = child.id();
-    let deadline = Instant::now() + time_limit;
-    let mut told = Vec::new();
-    let status = {
-        let reading = async {
-            while words.readable().await.is_ok() && take(&words, &mut told) != Took::End {}
-            // Closed: only its end is left to wait for.
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = reading => None,
-            status = timeout_at(deadline, child.wait()) => status.ok(),
-        }
-    };
-    // What it left running holds the pipe open and has no business here; nobody else can have the number, since a group
-    // keeps it for as long as it has members.
-    if let Some(group) = group.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
-        let _ = kill_process_group(group, Signal::KILL);
-    }
-    if status.is_none() {
-        let _ = child.wait().await;
-    }
-    while take(&words, &mut told) == Took::Words {}
-    (status, told)
-}
-
-/// What a look into the pipe found.
-#[derive(PartialEq, Eq)]
-enum Took {
-    Words,
-    NothingNow,
-    End,
-}
-
-/// Takes what is there, and keeps the end of it.
-fn take(words: &Receiver, told: &mut Vec<u8>) -> Took {
-    let mut chunk = [0; 4 << 10];
-    match words.try_read(&mut chunk) {
-        Ok(0) => Took::End,
-        Ok(read) => {
-            told.extend_from_slice(&chunk[..read]);
-            let surplus = told.len().saturating_sub(KEPT_BYTES);
-            told.drain(..surplus);
-            Took::Words
-        }
-        Err(e) if e.kind() == ErrorKind::WouldBlock => Took::NothingNow,
-        Err(_) => Took::End,
-    }
 }
 
 fn describe(status: ExitStatus) -> String {

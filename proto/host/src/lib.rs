@@ -1,5 +1,5 @@
 //! What every program of ours asks of its host in the same way: to replace a file as a whole, to tell the service manager
-//! how it does, and to learn who calls.
+//! how it does, to run hooks, to measure processes, and to learn who calls.
 //!
 //! Must not know who asks, or what files mean. Start reading at [`NewFile`]; daemons also at [`service`].
 
@@ -10,6 +10,7 @@ mod output;
 mod peer;
 mod pid;
 pub mod service;
+pub mod subprocess;
 pub mod terminal;
 
 pub use file::{NewFile, UNFINISHED, replace, sync_dir};

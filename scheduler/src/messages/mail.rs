@@ -1,10 +1,9 @@
 //! A message as mail: to an SMTP relay, or through a program that is called as sendmail is.
 
 use std::path::Path;
-use std::process::Stdio;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tokio::io::AsyncWriteExt;
+use berth_host::subprocess::{RunError, Stdout, Subprocess};
 use tokio::process::Command;
 
 use super::{Failed, Letter, for_now, smtp};
@@ -90,22 +89,25 @@ fn host_name() -> String {
 }
 
 async fn through(program: &Path, to: &str, text: &str) -> Result<(), Failed> {
-    let failed = |error| for_now(format!("{}: {error}", program.display()));
     let mut command = Command::new(program);
-    command.args(["-i", "--", to]).kill_on_drop(true);
-    (command.stdin(Stdio::piped()).stdout(Stdio::null())).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(failed)?;
-    if let Some(mut input) = child.stdin.take() {
-        // If it does not read, its exit code tells why.
-        let _ = input.write_all(text.as_bytes()).await;
-    }
-    let ended = child.wait_with_output().await.map_err(failed)?;
+    command.args(["-i", "--", to]);
+    // sendmail may deliver in the background.
+    let subprocess = Subprocess {
+        timeout: super::TIMEOUT,
+        input: text.as_bytes(),
+        stdout: Stdout::Discard,
+        kill_group: false,
+    };
+    let finished = subprocess.run(command).await;
+    let status = finished.status.map_err(|error| match error {
+        RunError::Io(error) => for_now(format!("{}: {error}", program.display())),
+        _ => for_now("no answer"),
+    })?;
     let why = format!(
-        "{}: {}",
-        ended.status,
-        String::from_utf8_lossy(&ended.stderr).trim()
+        "{status}: {}",
+        String::from_utf8_lossy(&finished.stderr).trim()
     );
-    match ended.status.code() {
+    match status.code() {
         Some(0) => Ok(()),
         Some(code) if FOR_GOOD.contains(&code) => Err(Failed::ForGood(why)),
         _ => Err(for_now(format!(
